@@ -11,7 +11,8 @@ use bytes::Bytes;
 use std::fmt;
 use std::sync::Arc;
 
-/// The memory that a member of a collection takes beside its name and value once it is decoded: as a sibling, and as a command sees it.
+/// The memory overhead of a decoded collection member, excluding its name and value. It covers both the sibling and the
+/// copy that a command sees.
 pub const DECODED_MEMBER_BYTES: usize = 224;
 
 /// Smaller claims are not counted: every command takes about this much anyway.
@@ -22,7 +23,7 @@ pub const UNCOUNTED_BYTES: usize = 1024;
 pub enum Refused {
     /// It needs more than one request may use, or other requests hold the memory and it cannot wait.
     NoMemory,
-    /// It is to start again once its connection has waited for the memory.
+    /// The command must restart after its connection has waited for the memory.
     Deferred,
 }
 
@@ -43,7 +44,7 @@ impl Refused {
 
 /// The memory account of one client's requests.
 pub trait Account: Send + Sync {
-    /// Counts `bytes` until the claim is dropped. `may_defer`: the command can be restarted.
+    /// Reserves `bytes` until the claim is dropped. `may_defer` is true if the command can be restarted.
     fn claim(&self, bytes: u64, may_defer: bool) -> Result<Claim, Refused>;
 }
 
@@ -73,13 +74,13 @@ impl Allowance {
         }
     }
 
-    /// For a result whose size is known only while it is built.
+    /// Returns a meter for a result whose size is not known in advance.
     pub fn meter(&self) -> Meter {
         Meter { allowance: self.clone(), claim: Claim::default(), claimed: UNCOUNTED_BYTES, used: 0, refused: None }
     }
 }
 
-/// An allowance is not part of what a request means.
+/// All allowances compare equal, so that they do not affect the equality of requests.
 impl PartialEq for Allowance {
     fn eq(&self, _: &Allowance) -> bool {
         true
@@ -114,7 +115,8 @@ impl Claim {
         self.0.extend(other.0);
     }
 
-    /// The same bytes, which keep the claim until their last copy is dropped. Not for values that are stored: a cache may keep those.
+    /// Attaches the claim to `bytes`, so that it lasts until their last clone is dropped. Do not use this for stored
+    /// values, because a cache may retain them.
     pub fn cover(self, bytes: Bytes) -> Bytes {
         if self.is_empty() { bytes } else { Bytes::from_owner(Covered { bytes, _claim: self }) }
     }
@@ -151,7 +153,7 @@ impl Meter {
     pub fn add(&mut self, bytes: usize) -> Result<(), Refused> {
         self.used = self.used.saturating_add(bytes);
         if self.used > self.claimed && self.refused.is_none() {
-            // In growing steps, so that many small additions take the budget's lock only a few times.
+            // Claim in growing steps, so that many small additions lock the budget only a few times.
             let step = (self.used - self.claimed).max(self.claimed / 8).max(UNCOUNTED_BYTES);
             match self.allowance.claim(step) {
                 Ok(claim) => self.claim.join(claim),
@@ -162,7 +164,7 @@ impl Meter {
         self.refused.map_or(Ok(()), Err)
     }
 
-    /// Takes the claim on all that was counted, unless something was refused.
+    /// Returns the accumulated claim, or the error if an addition was refused.
     pub fn finish(&mut self) -> Result<Claim, Refused> {
         self.refused.map_or_else(|| Ok(std::mem::take(&mut self.claim)), Err)
     }

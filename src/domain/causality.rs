@@ -22,12 +22,12 @@ pub use context::Context;
 
 use serde::{Deserialize, Serialize};
 
-/// A node's name for life: 160 random bits, printed as 40 hex digits, as Redis Cluster does.
+/// A node's permanent identifier: 160 random bits, printed as 40 hex digits as in Redis Cluster.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct NodeId(pub [u8; 20]);
 
 impl NodeId {
-    /// The first 64 bits: the node's name inside actors and hints. Membership refuses two nodes with one tag.
+    /// The first 64 bits, which identify the node in actors and hints. Membership rejects duplicate tags.
     pub fn tag(&self) -> NodeTag {
         let mut head = [0; 8];
         head.copy_from_slice(&self.0[..8]);
@@ -69,21 +69,22 @@ impl std::fmt::Display for NodeTag {
     }
 }
 
-/// The name under which one node writes one key: the node and the HLC at which it took up that key. With a request
-/// `ID` it is a hash of database, key and id instead, the same on every coordinator.
+/// The identity under which one node writes one key: the node, and the HLC at which it started writing that key. A
+/// write with a request `ID` uses a hash of the database, key and id instead, which is the same on every coordinator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Actor {
     /// The node's tag, or the first half of the request id's hash.
     pub node: NodeTag,
-    /// When the node took up the key, or the second half of the hash.
+    /// When the node started writing the key, or the second half of the request id's hash.
     pub actor_epoch: Hlc,
 }
 
-/// The name of one write event. Never reused.
+/// The unique identifier of a write. It is never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Dot {
-    /// The time comes first: of two dots the later is the greater, and the actor breaks ties (what GET shows).
+    /// The write's timestamp. It is the first field so that dots sort by time, with the actor breaking ties. This order
+    /// decides which sibling `GET` returns.
     pub hlc: Hlc,
-    /// Who wrote.
+    /// The writer.
     pub actor: Actor,
 }

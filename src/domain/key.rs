@@ -27,7 +27,7 @@ use memchr::memchr;
 /// Number of slots, as in Redis Cluster.
 pub const SLOTS: u16 = 16384;
 
-/// The longest key in bytes. fjall holds keys of up to 65,535 bytes; the rest is room for our prefixes and a sub-key.
+/// The maximum key length in bytes. fjall allows 65,535 bytes; the remainder is reserved for prefixes and a sub-key.
 pub const KEY_BYTES_MAX: usize = 32 * 1024;
 
 /// Number of databases (Redis's `databases`).
@@ -35,10 +35,10 @@ pub const DATABASES: u8 = 16;
 
 const HEADER_BYTES: usize = 11;
 
-/// Stands where the length does, for a key that is too long to be stored.
+/// The value of the length field for a key that is too long to be stored.
 const TOO_LONG: u16 = u16::MAX;
 
-/// Redis Cluster's CRC16, reckoned sixteen bytes at a time.
+/// Redis Cluster's CRC16, computed sixteen bytes at a time.
 static CRC16: Crc<u16, Table<16>> = Crc::<u16, Table<16>>::new(&CRC_16_XMODEM);
 
 /// The slot of a key: CRC16 of the key, or of its `{hash tag}`, modulo 16384. Exactly Redis Cluster's.
@@ -46,7 +46,7 @@ pub fn slot(key: &[u8]) -> u16 {
     CRC16.checksum(hash_tag(key)) % SLOTS
 }
 
-/// What lies between the first `{` and the first `}` after it, if anything does; else the whole key.
+/// Returns the bytes between the first `{` and the next `}`, or the whole key if there are none.
 fn hash_tag(key: &[u8]) -> &[u8] {
     let tag = || {
         let behind = &key[memchr(b'{', key)? + 1..];
@@ -80,27 +80,27 @@ impl Token {
     }
 }
 
-/// A run of slots, both ends included; `first` is not above `last`, `last` is below [`SLOTS`].
+/// An inclusive range of slots, where `first` ≤ `last` < [`SLOTS`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Slots {
-    /// The first.
+    /// The first slot.
     pub first: u16,
-    /// The last.
+    /// The last slot.
     pub last: u16,
 }
 
 impl Slots {
-    /// All there are.
+    /// Every slot.
     pub const ALL: Slots = Slots { first: 0, last: SLOTS - 1 };
 
-    /// The storage keys of these slots: from the first (included) to the second (excluded; `None`: to the end).
+    /// The half-open range of storage keys in these slots. An upper bound of `None` means unbounded.
     pub fn range(self) -> ([u8; 8], Option<[u8; 8]>) {
         let edge = |slot: u16| Token::first_of(slot).0.to_be_bytes();
         (edge(self.first), (self.last + 1 < SLOTS).then(|| edge(self.last + 1)))
     }
 }
 
-/// How many partitions there are: a power of two between 1 and 16384, fixed at the cluster's birth.
+/// The partition count, a power of two between 1 and 16384.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Partitions {
     bits: u8,
@@ -117,12 +117,12 @@ impl Partitions {
             .then(|| Partitions { bits: count.trailing_zeros() as u8 })
     }
 
-    /// Q.
+    /// The number of partitions, Q.
     pub fn count(self) -> u32 {
         1 << self.bits
     }
 
-    /// Twice as many; as many as there are slots at most.
+    /// Doubles the count, up to the number of slots.
     pub fn doubled(self) -> Partitions {
         Partitions { bits: (self.bits + 1).min(SLOTS.trailing_zeros() as u8) }
     }
@@ -143,13 +143,13 @@ impl Partitions {
         (partition.0 * run, partition.0 * run + (run - 1))
     }
 
-    /// The run of slots of a partition.
+    /// The slot range of a partition.
     pub fn run(self, partition: Partition) -> Slots {
         let (first, last) = self.slots(partition);
         Slots { first, last }
     }
 
-    /// The storage keys of a partition: from the first (included) to the second (excluded; `None`: to the end).
+    /// The half-open range of storage keys in a partition. An upper bound of `None` means unbounded.
     pub fn range(self, partition: Partition) -> ([u8; 8], Option<[u8; 8]>) {
         let edge = |n: u32| (u64::from(n) << (63 - self.bits) << 1).to_be_bytes();
         let next = u32::from(partition.0) + 1;
@@ -157,7 +157,7 @@ impl Partitions {
     }
 }
 
-/// A key as it lies in storage and travels between nodes: token, database, key. See the module's layout.
+/// A key as it is stored and sent between nodes: token, database and user key. The module header has the layout.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize)]
 pub struct StorageKey(Bytes);
 
@@ -186,8 +186,9 @@ impl StorageKey {
         Ok(StorageKey(Bytes::from(bytes)))
     }
 
-    /// The storage key of a user's key of any length. Of one that is longer than [`KEY_BYTES_MAX`] it is a name, to tell it from
-    /// others: nothing is ever stored under it, and no other node takes it ([`StorageKey::is_storable`]).
+    /// The storage key for a user key of any length. A key longer than [`KEY_BYTES_MAX`] gets a placeholder that only
+    /// distinguishes it from other keys. Nothing is stored under a placeholder, and other nodes reject it
+    /// ([`StorageKey::is_storable`]).
     pub fn any(database: u8, key: &[u8]) -> StorageKey {
         StorageKey::new(database, key).unwrap_or_else(|KeyTooLong| {
             let (token, hash) = (Token::of(key).0.to_be_bytes(), xxhash_rust::xxh3::xxh3_128(key).to_be_bytes());
@@ -197,7 +198,7 @@ impl StorageKey {
 
     /// Whether it can be stored: the user's key is not too long.
     pub fn is_storable(&self) -> bool {
-        // The high byte tells: no stored key is that long.
+        // Checking the high byte is enough, because no stored key is that long.
         self.0[9] != TOO_LONG.to_be_bytes()[0]
     }
 
@@ -208,25 +209,25 @@ impl StorageKey {
         StorageKey(bytes.into())
     }
 
-    /// Takes bytes that came from storage or a peer; `None` when their shape is not that of a storage key.
+    /// Parses bytes from storage or a peer. Returns `None` if they are not a valid storage key.
     pub fn from_bytes(bytes: Bytes) -> Option<StorageKey> {
         let length = usize::from(u16::from_be_bytes([*bytes.get(9)?, *bytes.get(10)?]));
         (bytes.len() >= HEADER_BYTES + length && bytes[8] < DATABASES && length <= KEY_BYTES_MAX)
             .then_some(StorageKey(bytes))
     }
 
-    /// How many bytes lie behind the user's key in a name that something is stored under; `None` if it is too short for one.
+    /// The length of the suffix that follows the user key in a raw storage key, or `None` if `name` is truncated.
     pub fn bytes_behind(name: &[u8]) -> Option<usize> {
         let length = usize::from(u16::from_be_bytes([*name.get(9)?, *name.get(10)?]));
         name.len().checked_sub(HEADER_BYTES + length)
     }
 
-    /// The whole, as stored.
+    /// The encoded key.
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
     }
 
-    /// The key's position.
+    /// The key's position on the ring.
     pub fn token(&self) -> Token {
         let mut head = [0; 8];
         head.copy_from_slice(&self.0[..8]);
@@ -238,7 +239,7 @@ impl StorageKey {
         self.0[8]
     }
 
-    /// The user's key; of one that is too long a hash.
+    /// The user key, or its hash if the key is too long to be stored.
     pub fn user_key(&self) -> &[u8] {
         let length = usize::from(u16::from_be_bytes([self.0[9], self.0[10]]));
         &self.0[HEADER_BYTES..self.0.len().min(HEADER_BYTES + length)]
@@ -258,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_that_are_too_long_are_told_apart_and_never_stored() {
+    fn oversized_keys_are_distinct_but_not_storable() {
         let longest = StorageKey::any(3, &[b'k'; KEY_BYTES_MAX]);
         assert!(longest.is_storable() && longest.user_key() == [b'k'; KEY_BYTES_MAX]);
         let long = |last: u8| StorageKey::any(3, &[&[b'k'; 70_000][..], &[last]].concat());
@@ -271,7 +272,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn slots_are_those_that_another_library_finds(key in "[{}a-c0-9]{0,40}") {
+        fn slots_match_the_redis_protocol_crate(key in "[{}a-c0-9]{0,40}") {
             prop_assert_eq!(slot(key.as_bytes()), redis_protocol::redis_keyslot(key.as_bytes()));
         }
 

@@ -63,19 +63,19 @@ pub fn paged_bytes_min() -> usize {
     if is_simulated() { 200 } else { 8 << 10 }
 }
 
-/// A key's replica: its siblings and what they have seen. The context covers every sibling's dot. What stands for the values is
-/// said in [`value`].
+/// One replica of a key: its siblings and their causal context, which covers every sibling's dot. [`value`] describes
+/// the representations that `V` can have.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Object<V = Bytes> {
     /// Everything this replica has seen of the key.
     pub context: Context,
-    /// The values of which none has seen the others, and the members of a collection, sorted by dot.
+    /// The concurrent values, and the members of a collection, sorted by dot.
     pub siblings: Vec<Sibling<V>>,
     /// When the members of a collection expire; strings have registers of their own.
     pub lifetime: Register,
 }
 
-// Anything longer is moved by a call to `memcpy`, and objects are moved often.
+// Objects are moved often, and moving a larger type requires a call to `memcpy`.
 const _: () = assert!(size_of::<Object>() <= 128);
 
 impl<V> Default for Object<V> {
@@ -89,27 +89,27 @@ impl<V> Default for Object<V> {
 pub struct Sibling<V = Bytes> {
     /// The write that made it.
     pub dot: Dot,
-    /// The node that minted the dot (the actor's node, but for writes with an `ID`).
+    /// The node that created the dot. This is the actor's node, except for writes with an `ID`.
     pub writer: NodeTag,
-    /// The value as it was written, without what was added to it ([`counter`]); `None`: a tombstone.
+    /// The written value, excluding later increments ([`counter`]), or `None` for a tombstone.
     pub value: Option<V>,
-    /// Which member of a collection it is; `None`: a string, or a tombstone.
+    /// The name of a collection member, or `None` for a string or a tombstone.
     pub name: Option<Name>,
-    /// The expiry register. For a member it is not all that counts: see [`lifetime`].
+    /// The expiry register. For a member, a newer register of the key may override it; see [`lifetime`].
     pub expiry: Register,
-    /// Increments: for each actor when it last counted, and its sum. Sorted by actor.
+    /// For each actor, the time of its last increment and the sum of its increments. Sorted by actor.
     pub increments: Vec<(Actor, Hlc, i64)>,
-    /// Whether this is a counter sibling: base 0, and counter siblings of one object add up.
+    /// Whether this is a counter sibling. These start from 0, and readers see their sum.
     pub counter: bool,
 }
 
-/// When an expiry was set (zero: never), and the absolute Unix milliseconds, or none.
+/// An expiry register: when it was set (zero if never), and the deadline in Unix milliseconds, if any.
 pub type Register = (Hlc, Option<u64>);
 
-/// Which member a sibling is.
+/// Identifies a member of a collection.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Name {
-    /// What it belongs to.
+    /// The type of the collection.
     pub kind: Kind,
     /// Field, member or position.
     pub name: Bytes,

@@ -65,11 +65,11 @@ use crate::domain::key::{Partition, Partitions};
 pub use assignment::RANKS;
 pub use member::RingMember;
 
-/// Partition → preference list, for one list of members.
+/// Maps each partition to its preference list, for one member list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ring {
     partitions: Partitions,
-    /// What the indexes in the lists mean.
+    /// The nodes that the indexes in `lists` refer to.
     members: Vec<NodeId>,
     /// How many members have a place in the ring.
     width: usize,
@@ -78,21 +78,26 @@ pub struct Ring {
 }
 
 impl Ring {
-    /// Replays the history that `members` holds, past members included. At most 65,535 may be present.
+    /// Builds the ring by replaying the history in `members`, which includes former members. At most 65,535 may be
+    /// current.
     ///
-    /// For N = 3, compared with the ring before a join, the joiner gets its share; compared with the ring before a
-    /// leave, the leaver's homes are given out. Beyond that, where nobody has a zone (or all the same) and weights are
-    /// equal, a join moves nothing and a leave one home at most. With zones or unequal weights a join moves at most a
-    /// quarter of the share plus 8 homes between others (over random histories: 0.1 % of the shares), a leave at most as
-    /// many as the leaver held plus 8 (3 %; most when a zone vanishes). For other N swaps of ranks add to this: 12 % of
-    /// the joiner's share for N = 1, 1 % for the others, over the same histories.
+    /// For N = 3, a joining node receives its share of replicas, and a leaving node's replicas are redistributed. With
+    /// equal weights and no zones (or a single zone), a join moves nothing else, and a leave moves at most one more
+    /// replica.
+    ///
+    /// With zones or unequal weights, a join also moves up to a quarter of the share plus 8 replicas between other
+    /// nodes (0.1% of the shares over random histories). A leave also moves up to as many as the node held plus 8 (3%
+    /// over random histories, and most when a zone disappears).
+    ///
+    /// For other values of N, rank swaps add more movement over the same histories: 12% of the joining node's share for
+    /// N = 1, and 1% otherwise.
     pub fn new(members: &[RingMember], partitions: Partitions) -> Ring {
         Ring::with_splits(members, partitions, &[])
     }
 
-    /// The same where the number of partitions was doubled at some places in the order of joins and leaves. A doubling moves
-    /// nothing within the first [`RANKS`] ranks: both halves of a partition begin with its list. `founded`: how many partitions
-    /// there were in the beginning.
+    /// Like [`Ring::new`], but starts with `founded` partitions and doubles them at each position in the history that
+    /// `splits` lists. A split moves nothing within the first [`RANKS`] ranks, because both halves inherit the
+    /// partition's list.
     pub fn with_splits(members: &[RingMember], founded: Partitions, splits: &[u64]) -> Ring {
         let partitions = splits.iter().fold(founded, |partitions, _| partitions.doubled());
         let mut history: Vec<&RingMember> = members.iter().collect();
@@ -113,8 +118,8 @@ impl Ring {
         Ring { partitions, width: members.len(), members, lists }
     }
 
-    /// The same ring with indexes that mean other ids. `index`: where in `members` each of the present ones is found; whoever is
-    /// not there is in no list.
+    /// Renumbers the preference lists to index into `members`. `index` returns each current node's position there; a
+    /// node whose position is out of range is dropped from every list.
     pub fn indexed(self, members: &[NodeId], index: impl Fn(&NodeId) -> usize) -> Ring {
         let new: Vec<usize> = self.members.iter().map(index).collect();
         let lists = self.lists.iter().map(|old| new[usize::from(*old)]).filter(|new| *new < members.len());
@@ -123,7 +128,7 @@ impl Ring {
         Ring { partitions: self.partitions, members: members.to_vec(), width, lists }
     }
 
-    /// The same ring cut into more partitions: each part has the list of the whole.
+    /// Splits the ring into more partitions, each of which inherits its parent's preference list.
     pub fn refined(self, partitions: Partitions) -> Ring {
         let parts = (partitions.count() / self.partitions.count().min(partitions.count())) as usize;
         if parts <= 1 || self.width == 0 {
@@ -133,8 +138,8 @@ impl Ring {
         Ring { partitions, lists: lists.collect(), ..self }
     }
 
-    /// What the indexes in preference lists refer to, sorted by id: the present members, unless the ring was
-    /// [given others](Ring::indexed).
+    /// The nodes that preference lists index into, sorted by id. These are the current members, unless the ring was
+    /// [renumbered](Ring::indexed).
     pub fn members(&self) -> &[NodeId] {
         &self.members
     }
@@ -144,26 +149,26 @@ impl Ring {
         self.width
     }
 
-    /// All present members as indexes into [`Ring::members`], in the order in which they answer for a partition: for a
-    /// database with N = n the first n are its homes, the rest its fallbacks. Empty for a ring without members and for
-    /// a partition beyond Q.
+    /// A partition's preference list: all current nodes, as indexes into [`Ring::members`]. The first N are its home
+    /// nodes, and the rest are fallback nodes. The list is empty if the ring has no members or the partition is out of
+    /// range.
     pub fn preference(&self, partition: Partition) -> &[u16] {
         let start = usize::from(partition.0) * self.width;
         self.lists.get(start..start + self.width).unwrap_or(&[])
     }
 
-    /// The first `n` of [`Ring::preference`], or all when there are fewer members.
+    /// The first `n` nodes of [`Ring::preference`], or all of them if there are fewer.
     ///
-    /// Over all partitions each node is home for its share (see the module), rounded up or down, for n = 1 and n = 3,
-    /// and less than two off for n = 2, whatever the zones and weights. For n = 4 and 5 the same is aimed at: equal
-    /// weights are seldom more than one off, unequal ones may be where heavy nodes would have to be everywhere. Beyond
-    /// [`RANKS`] it is left to chance.
+    /// For n = 1 and n = 3, each node is a home node for its share of the partitions, rounded up or down. For n = 2 the
+    /// error is less than two. Both hold for any zones and weights. For n = 4 and 5 balance is best effort: the error
+    /// is rarely above one with equal weights, but can be if heavy nodes would have to be in every list. Ranks beyond
+    /// [`RANKS`] are pseudorandom.
     pub fn homes(&self, partition: Partition, n: usize) -> &[u16] {
         let list = self.preference(partition);
         &list[..n.min(list.len())]
     }
 
-    /// Q.
+    /// The partition count, Q.
     pub fn partitions(&self) -> Partitions {
         self.partitions
     }

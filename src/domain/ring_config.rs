@@ -31,62 +31,62 @@ use std::collections::{BTreeMap, BTreeSet};
 
 pub use quorums::Quorums;
 
-/// How far the change to another ring is.
+/// The phase of a ring change.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Phase {
     /// There is one ring.
     #[default]
     Stable,
-    /// Reads go by the old ring, writes to both; new homes copy.
+    /// Reads use the old ring and writes go to both, while the new home nodes copy their data.
     Transfer,
-    /// Reads go by the new ring, writes still to both.
+    /// Reads use the new ring, and writes still go to both.
     Switched,
 }
 
-/// A place in the ring.
+/// A position in the ring, which one node holds at a time.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct RingPosition {
-    /// Its place in the order of all joins and leaves, from 1.
+    /// The sequence number of its join among all joins and leaves, starting at 1.
     pub joined: u64,
-    /// What its partitions are drawn by; the id of the node that took it first, as a rule.
+    /// The id that seeds its partition assignment. This is usually the id of its first holder.
     pub id: NodeId,
-    /// Its place in that order when it was left.
+    /// The sequence number at which the position was given up.
     pub left: Option<u64>,
-    /// Who holds it.
+    /// The node that holds the position.
     pub node: NodeId,
-    /// What that node shares with others that fail together; empty: nothing.
+    /// The node's failure domain, or empty if it has none.
     pub zone: String,
     /// Its share of the partitions, relative to the others'.
     pub weight: u32,
 }
 
-/// All that a ring follows from, and the quorums that go with it.
+/// The inputs from which a ring is computed, and the quorum sizes to use with it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberList {
-    /// All positions there ever were, in the order in which they were taken.
+    /// All current and former positions, in join order.
     pub positions: Vec<RingPosition>,
-    /// The places, in the order of joins and leaves, at which the number of partitions was doubled.
+    /// The sequence numbers at which the partition count was doubled.
     pub splits: Vec<u64>,
-    /// The quorums of the databases, as set.
+    /// The configured quorum sizes of each database.
     pub quorums: [Quorums; DATABASES as usize],
 }
 
-/// One version of what all members agree on. See the module.
+/// One version of the ring configuration that the nodes have agreed on.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Configuration {
-    /// One more than that of the configuration before.
+    /// The previous configuration's version plus one.
     pub version: u64,
-    /// The digest of the configuration before; 0 in the first.
+    /// The previous configuration's digest, or 0 in the first configuration.
     pub before: u64,
-    /// How far the change is.
+    /// The phase of the ring change.
     pub phase: Phase,
-    /// What reads go by: the old list in [`Phase::Transfer`], the new one from [`Phase::Switched`] on.
+    /// The list that reads use: the old one in [`Phase::Transfer`], and the new one from [`Phase::Switched`] on.
     pub ring: MemberList,
     /// The other list, which writes go to as well; `None` in [`Phase::Stable`].
     pub other: Option<MemberList>,
-    /// Ids that never return: who was declared dead, and who was let go.
+    /// The nodes that were declared dead or removed after leaving. They can never rejoin.
     pub removed: BTreeSet<NodeId>,
-    /// The version by which the last member was declared dead; 0: none was.
+    /// The most recent version that declared a node dead, or 0 if none did.
     pub last_death: u64,
 }
 
@@ -101,18 +101,18 @@ impl MemberList {
         self.taken().find(|position| position.node == *node)
     }
 
-    /// Who has a position.
+    /// The nodes that hold a position.
     pub fn nodes(&self) -> BTreeSet<NodeId> {
         self.taken().map(|position| position.node).collect()
     }
 
-    /// How many partitions there are in a cluster that was founded with so many.
+    /// The current partition count, given the count at the cluster's creation.
     pub fn partitions(&self, founded: Partitions) -> Partitions {
         self.splits.iter().fold(founded, |partitions, _| partitions.doubled())
     }
 
-    /// The ring of this list. `nodes`: the members, sorted by id, that its indexes are to mean; all that have a position must be
-    /// among them. `partitions`: how many the cluster was founded with.
+    /// Computes the ring. `founded` is the partition count at the cluster's creation. The preference lists index into
+    /// `nodes`, which must be sorted by id and include every node that holds a position.
     pub fn ring(&self, founded: Partitions, nodes: &[NodeId]) -> Ring {
         let member = |position: &RingPosition| RingMember {
             id: position.id,
@@ -128,15 +128,14 @@ impl MemberList {
             .indexed(nodes, |position| index(position).unwrap_or(usize::MAX))
     }
 
-    /// The last place in the order of joins and leaves that is taken.
+    /// The highest sequence number of any join, leave or split.
     fn last_place(&self) -> u64 {
         let positions = self.positions.iter().map(|position| position.joined.max(position.left.unwrap_or_default()));
         positions.chain(self.splits.iter().copied()).max().unwrap_or_default()
     }
 
-    /// This list once all wishes are fulfilled; the same list when they are. `removed`: whose positions are to be left in any
-    /// case. `planned`: the target so far; what it has done already is done in the same order again, so that no more moves
-    /// than must.
+    /// Returns this list with all requested changes applied. Nodes in `removed` always lose their positions. `planned`
+    /// is the current target, whose steps are repeated in the same order so that no more data moves than necessary.
     pub fn with(
         &self,
         desired_state: &DesiredState,
@@ -166,7 +165,7 @@ impl MemberList {
         list
     }
 
-    /// What has to be done for the members' wishes, in no order.
+    /// The steps needed to reach the desired state, in no particular order.
     fn steps(&self, desired_state: &DesiredState, removed: &BTreeSet<NodeId>) -> Vec<ListChange> {
         let mut steps = Vec::new();
         for position in self.taken() {
@@ -198,7 +197,7 @@ impl MemberList {
         steps
     }
 
-    /// At which place this list, a target, has taken a step.
+    /// The sequence number at which this list applied `step`, if it did.
     fn place_of(&self, step: &ListChange) -> Option<u64> {
         match step {
             ListChange::Leave(position) => self.positions.iter().find(|known| known.id == *position)?.left,
@@ -239,12 +238,12 @@ impl MemberList {
     }
 }
 
-/// One thing that is done to a member list.
+/// One change to a member list.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum ListChange {
     /// A node takes a position with this zone and weight.
     Join(NodeId, String, u32),
-    /// A position is left.
+    /// A position is given up.
     Leave(NodeId),
     /// The number of partitions is doubled.
     Split(u8),
@@ -257,7 +256,7 @@ impl Configuration {
         Configuration { version: 0, before: 0, phase: Phase::Stable, ring, other: None, removed, last_death: 0 }
     }
 
-    /// Tells this configuration from every other.
+    /// A nonzero hash that identifies this configuration.
     pub fn digest(&self) -> u64 {
         // Writing to a vector fails only for types whose length is unknown, which these do not contain.
         xxhash_rust::xxh3::xxh3_64(&postcard::to_allocvec(self).unwrap_or_default()).max(1)
@@ -269,28 +268,28 @@ impl Configuration {
         Some(Configuration { ring, ..self.clone() })
     }
 
-    /// The configuration that follows this one and differs from it in nothing else.
+    /// A copy with the next version number, which names this configuration as its predecessor.
     pub fn successor(&self) -> Configuration {
         Configuration { version: self.version + 1, before: self.digest(), ..self.clone() }
     }
 
-    /// Who votes about the next configuration: whom this one reads by, and has not declared dead.
+    /// The nodes that vote on the next configuration: those in the read ring that have not been declared dead.
     pub fn voters(&self) -> BTreeSet<NodeId> {
         self.ring.nodes().into_iter().filter(|node| !self.removed.contains(node)).collect()
     }
 
-    /// Who has a place in one of the rings, the dead included.
+    /// The nodes that hold a position in either ring, including dead ones.
     pub fn in_ring(&self) -> BTreeSet<NodeId> {
         let other = self.other.iter().flat_map(MemberList::nodes);
         self.ring.nodes().into_iter().chain(other).collect()
     }
 
-    /// The position of a node in the ring read by, or else in the other.
+    /// A node's position in the read ring, or else in the other ring.
     pub fn position_of(&self, node: &NodeId) -> Option<&RingPosition> {
         self.ring.position_of(node).or_else(|| self.other.as_ref()?.position_of(node))
     }
 
-    /// The list that the cluster is on its way to.
+    /// The list that will be in effect when the current change completes.
     pub fn target(&self) -> &MemberList {
         match self.phase {
             Phase::Transfer => self.other.as_ref().unwrap_or(&self.ring),
@@ -298,7 +297,7 @@ impl Configuration {
         }
     }
 
-    /// What no cluster could have agreed on, if anything.
+    /// Checks that the configuration is valid.
     pub fn check(&self) -> Result<(), &'static str> {
         if self.other.is_some() != (self.phase != Phase::Stable) {
             return Err("a configuration has the wrong number of rings");
@@ -308,7 +307,7 @@ impl Configuration {
 }
 
 impl MemberList {
-    /// What no cluster could have agreed on, if anything: nobody could read it back.
+    /// Checks that the list is valid. Nodes refuse to decode a cluster state that contains an invalid list.
     pub fn check(&self) -> Result<(), &'static str> {
         let (mut nodes, mut ids) = (BTreeSet::new(), BTreeSet::new());
         if !self.positions.iter().all(|position| ids.insert(position.id))
@@ -328,12 +327,12 @@ impl MemberList {
 }
 
 impl DesiredState {
-    /// Who is to be declared dead, or replaced, and is not yet: the first of them.
+    /// The node with the lowest id among those waiting to be declared dead or replaced.
     pub fn death(&self, configuration: &Configuration) -> Option<NodeId> {
         self.dead().filter(|dead| !configuration.removed.contains(dead)).min()
     }
 
-    /// Takes back what is not fulfilled by the ring that is read by: from now on that is what is wished for.
+    /// Cancels all pending requests by making the desired state match the read ring.
     pub fn cancel(&mut self, configuration: &Configuration) {
         let members: Vec<NodeId> = self.members.keys().copied().collect();
         for id in members {
@@ -357,7 +356,7 @@ impl DesiredState {
     }
 }
 
-/// The most positions there may ever have been: each costs a step whenever the ring is computed.
+/// The maximum number of current and former positions. Each adds a step to every computation of the ring.
 pub const POSITIONS_MAX: usize = 10_000;
 
 /// How often the number of partitions can be doubled: from 1 to 16384.

@@ -16,7 +16,7 @@ use crate::domain::ring::Ring;
 use smallvec::SmallVec;
 use std::collections::BTreeSet;
 
-/// The owners of a range, by their places in the ring's members: the master, then its replicas in ascending order.
+/// The owners of a range, as indexes into the ring's members: the master, then its replicas in ascending order.
 pub type Owners = SmallVec<[u16; 4]>;
 
 /// A run of slots with the same owners.
@@ -26,22 +26,22 @@ pub struct Range {
     pub first: u16,
     /// The last slot, included.
     pub last: u16,
-    /// Who answers for it; never empty.
+    /// The nodes that serve the range. There is always at least one.
     pub owners: Owners,
 }
 
-/// The map. See the module.
+/// Maps each slot to its owners.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SlotOwners {
     ranges: Vec<Range>,
     slots_per_partition: u16,
-    /// For each partition the place of its range.
+    /// The index in `ranges` for each partition.
     ranges_of: Vec<u16>,
 }
 
 impl SlotOwners {
-    /// Draws the map of a ring of at least one member, whose keys have `homes` homes. `in_service`: for each member of the
-    /// ring, whether cluster clients are to be sent to it.
+    /// Builds the map for a nonempty ring with `homes` home nodes per key. `in_service` says, for each node of the
+    /// ring, whether cluster clients may be directed to it.
     pub fn new(ring: &Ring, homes: usize, in_service: &[bool]) -> SlotOwners {
         let partitions = ring.partitions();
         let mut slot_owners = SlotOwners {
@@ -66,29 +66,29 @@ impl SlotOwners {
         &self.ranges
     }
 
-    /// All ranges, in order, as libraries are to hear of them that take a node for a replica when they hear of it first as
-    /// one (redis-py): a node that is master of anything is named as a replica only behind the first range it is master of.
+    /// All ranges in order, but a master is listed as a replica only after its first range as a master. Some clients,
+    /// such as redis-py, treat a node as a replica if it first appears as one.
     pub fn introduction_order(&self) -> Vec<Range> {
         let masters: BTreeSet<u16> = self.ranges.iter().map(|range| range.owners[0]).collect();
-        let (mut known, mut told): (BTreeSet<u16>, Vec<Range>) = Default::default();
+        let (mut known, mut listed): (BTreeSet<u16>, Vec<Range>) = Default::default();
         for range in &self.ranges {
             known.insert(range.owners[0]);
             let mut owners = range.owners.clone();
             owners.retain(|owner| known.contains(owner) || !masters.contains(owner));
-            match told.last_mut().filter(|before| before.owners == owners) {
+            match listed.last_mut().filter(|before| before.owners == owners) {
                 Some(before) => before.last = range.last,
-                None => told.push(Range { owners, ..*range }),
+                None => listed.push(Range { owners, ..*range }),
             }
         }
-        told
+        listed
     }
 
-    /// Who answers for a slot below [`SLOTS`]: the master first.
+    /// The owners of a slot below [`SLOTS`], starting with the master.
     pub fn owners(&self, slot: u16) -> &[u16] {
         &self.ranges[usize::from(self.ranges_of[usize::from(slot / self.slots_per_partition)])].owners
     }
 
-    /// The runs of slots that a node is master of: first and last, in order, as long as can be.
+    /// The inclusive slot ranges that a node is the master of, in order and with adjacent ranges merged.
     pub fn primary_ranges(&self, node: usize) -> Vec<(u16, u16)> {
         let mut runs: Vec<(u16, u16)> = Vec::new();
         for range in self.ranges.iter().filter(|range| usize::from(range.owners[0]) == node) {
@@ -108,7 +108,7 @@ fn owners(preference: &[u16], homes: usize, in_service: &[bool]) -> Owners {
     if owners.is_empty() {
         owners.extend(preference.iter().find(serves).or(preference.first()).copied());
     }
-    // The order of the replicas means nothing to clients, and equal lists can be drawn as one range.
+    // Clients ignore the order of replicas, and sorting them lets more ranges merge.
     if let Some((_, replicas)) = owners.split_first_mut() {
         replicas.sort_unstable();
     }
@@ -141,7 +141,7 @@ mod tests {
         assert_eq!(owners(&[2, 3, 1, 0], 3, &all)[..], [2, 1, 3]);
         assert_eq!(owners(&[2, 3, 1, 0], 3, &[true, true, false, true])[..], [3, 1]);
         assert_eq!(owners(&[2, 3, 1, 0], 3, &[true, false, false, false])[..], [0], "a fallback stands in");
-        assert_eq!(owners(&[2, 3, 1, 0], 3, &[false; 4])[..], [2], "somebody must be named");
+        assert_eq!(owners(&[2, 3, 1, 0], 3, &[false; 4])[..], [2], "every slot needs an owner");
     }
 
     #[test]
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_stops_leaves_its_slots_to_more_than_one() {
+    fn slots_of_a_stopped_node_spread_over_several_nodes() {
         let ring = ring(5, 256);
         let before = SlotOwners::new(&ring, 3, &[true; 5]);
         let after = SlotOwners::new(&ring, 3, &[true, true, false, true, true]);
@@ -204,10 +204,10 @@ mod tests {
                     prop_assert_eq!(found, wanted);
                 }
             }
-            let told = slot_owners.introduction_order();
+            let listed = slot_owners.introduction_order();
             let mut known = std::collections::BTreeSet::new();
             let (mut next, mut all) = (0u32, 0);
-            for range in &told {
+            for range in &listed {
                 prop_assert_eq!(u32::from(range.first), next, "no gap, no overlap");
                 next = u32::from(range.last) + 1;
                 known.insert(range.owners[0]);
@@ -220,12 +220,14 @@ mod tests {
                 all += usize::from(range.owners.len() == slot_owners.owners(range.first).len());
             }
             prop_assert_eq!(next, u32::from(SLOTS));
-            prop_assert!(told.windows(2).all(|pair| pair[0].owners != pair[1].owners));
-            prop_assert!(all > 0 || slot_owners.ranges().len() <= usize::from(members), "named in full once introduced");
+            prop_assert!(listed.windows(2).all(|pair| pair[0].owners != pair[1].owners));
+            prop_assert!(
+                all > 0 || slot_owners.ranges().len() <= usize::from(members), "replicas are listed once introduced"
+            );
             let mut led: Vec<(u16, u16, usize)> = Vec::new();
             for node in 0..usize::from(members) {
                 let runs = slot_owners.primary_ranges(node);
-                prop_assert!(runs.windows(2).all(|pair| pair[0].1 + 1 < pair[1].0), "as long as can be");
+                prop_assert!(runs.windows(2).all(|pair| pair[0].1 + 1 < pair[1].0), "adjacent ranges are merged");
                 led.extend(runs.into_iter().map(|(first, last)| (first, last, node)));
             }
             led.sort_unstable();

@@ -37,18 +37,19 @@ pub struct HybridClock {
     ended: bool,
 }
 
-/// A stamp would reach the lease: the driver has not persisted far enough ahead. Nothing was stamped.
+/// No timestamp was issued, because it would reach the lease that the driver has persisted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the clock lease is exhausted")]
 pub struct LeaseSpent;
 
 impl HybridClock {
-    /// A clock that stamps above `start` (the persisted lease of the last incarnation, or zero) and below `lease`.
+    /// Creates a clock whose timestamps are above `start` and below `lease`. `start` is the previous incarnation's
+    /// persisted lease, or zero.
     pub fn new(start: Hlc, lease: Hlc, drift_ms_max: u64) -> HybridClock {
         HybridClock { last: start, lease, wanted: Hlc(0), drift_ms_max, drift_ms_seen: 0, drifts: 0, ended: false }
     }
 
-    /// A new stamp: above `above`, above every earlier stamp, and not before `now_ms`.
+    /// Issues a timestamp that is greater than `above` and every earlier timestamp, and not before `now_ms`.
     pub fn timestamp(&mut self, now_ms: u64, above: Hlc) -> Result<Hlc, LeaseSpent> {
         let next = self.last.max(above).0.checked_add(1).ok_or(LeaseSpent)?;
         let next = Hlc(next).max(Hlc::from_ms(now_ms));
@@ -60,8 +61,8 @@ impl HybridClock {
         Ok(next)
     }
 
-    /// Takes notice of another node's HLC. Further ahead of the wall clock than the drift allows: counted, and followed
-    /// only as far as allowed. Returns whether it was too far ahead.
+    /// Observes another node's HLC, and returns whether it is more than the drift limit ahead of the wall clock. Such
+    /// an HLC is counted, and advances this clock only up to the limit.
     pub fn hear(&mut self, now_ms: u64, heard: Hlc) -> bool {
         let bound = Hlc::from_ms(now_ms + self.drift_ms_max);
         let ahead_ms = heard.ms().saturating_sub(now_ms);
@@ -74,34 +75,35 @@ impl HybridClock {
         too_far
     }
 
-    /// Goes on to the wall clock, as far as the lease allows: every later stamp is above what this returns.
+    /// Advances to the wall clock, as far as the lease allows. Every later timestamp is above the returned value.
     pub fn advance(&mut self, now_ms: u64) -> Hlc {
         self.follow(Hlc::from_ms(now_ms))
     }
 
-    /// The same to another clock's reading.
+    /// Like [`HybridClock::advance`], but advances to another clock's reading.
     pub fn follow(&mut self, reading: Hlc) -> Hlc {
         let leased = Hlc(self.lease.0.saturating_sub(1));
         self.last = self.last.max(reading.min(leased));
         self.last
     }
 
-    /// Stamps nothing at or below this from now on.
+    /// Ensures that all later timestamps are greater than `above`.
     pub fn raise(&mut self, above: Hlc) {
         if !self.ended {
             self.last = self.last.max(above);
         }
     }
 
-    /// Stops for good: no stamp is given any more, and what [`HybridClock::last`] and [`HybridClock::advance`] return stays
-    /// as it is. Gives the lease to persist: with it the next incarnation goes on here, and not where this one might have gone.
+    /// Stops the clock permanently: it issues no more timestamps, and [`HybridClock::last`] and
+    /// [`HybridClock::advance`] keep returning the same value. Returns the lease to persist, which lets the next
+    /// incarnation resume here instead of at the end of the old lease.
     pub fn end(&mut self) -> Hlc {
         self.ended = true;
         self.lease = Hlc(self.last.0.saturating_add(1));
         self.lease
     }
 
-    /// The last stamp given or heard.
+    /// The latest timestamp that was issued or observed.
     pub fn last(&self) -> Hlc {
         self.last
     }
@@ -111,20 +113,20 @@ impl HybridClock {
         self.lease
     }
 
-    /// The highest stamp that was refused because it would have reached the lease: a later lease should be above it.
+    /// The highest timestamp that was refused for reaching the lease. The next lease should be above it.
     pub fn wanted(&self) -> Hlc {
         self.wanted
     }
 
-    /// The driver has persisted a later lease.
+    /// Extends the lease after the driver has persisted it.
     pub fn extend(&mut self, lease: Hlc) {
         if !self.ended {
             self.lease = self.lease.max(lease);
         }
     }
 
-    /// Gives up what the lease in force has beyond `lease`: no stamp reaches it from now on. Nothing changes when that is
-    /// no less, or not above the last stamp. It may be persisted afterwards.
+    /// Lowers the lease to `lease`, which the caller may then persist. Does nothing unless `lease` is below the current
+    /// lease and above the last timestamp.
     pub fn shorten(&mut self, lease: Hlc) {
         if lease > self.last {
             self.lease = self.lease.min(lease);
@@ -136,17 +138,17 @@ impl HybridClock {
         self.drift_ms_max
     }
 
-    /// Allows a changed drift bound.
+    /// Changes the drift bound.
     pub fn set_drift_ms_max(&mut self, drift_ms_max: u64) {
         self.drift_ms_max = drift_ms_max;
     }
 
-    /// The furthest any heard HLC was ahead of the wall clock, in milliseconds.
+    /// The furthest that any observed HLC was ahead of the wall clock, in milliseconds.
     pub fn drift_ms_seen(&self) -> u64 {
         self.drift_ms_seen
     }
 
-    /// How often a heard HLC was further ahead than allowed.
+    /// The number of observed HLCs that exceeded the drift bound.
     pub fn drifts(&self) -> u64 {
         self.drifts
     }
@@ -158,7 +160,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn nothing_is_stamped_at_the_lease() {
+    fn timestamps_stay_below_the_lease() {
         let mut clock = HybridClock::new(Hlc(0), Hlc(12), 500);
         assert_eq!(clock.timestamp(0, Hlc(10)), Ok(Hlc(11)));
         assert_eq!(clock.timestamp(0, Hlc(0)), Err(LeaseSpent));
@@ -167,14 +169,14 @@ mod tests {
     }
 
     #[test]
-    fn above_the_last_hlc_of_all_there_is_no_stamp() {
+    fn timestamp_above_the_maximum_hlc_is_refused() {
         let mut clock = HybridClock::new(Hlc(0), Hlc(u64::MAX), 500);
         assert_eq!(clock.timestamp(0, Hlc(u64::MAX)), Err(LeaseSpent));
-        assert_eq!(clock.timestamp(0, Hlc(0)), Ok(Hlc(1)), "and the clock has not moved");
+        assert_eq!(clock.timestamp(0, Hlc(0)), Ok(Hlc(1)), "the clock has not moved");
     }
 
     #[test]
-    fn what_an_advance_returns_is_below_every_later_stamp_and_above_every_earlier_one() {
+    fn advance_returns_a_value_between_earlier_and_later_timestamps() {
         let mut clock = HybridClock::new(Hlc(0), Hlc::from_ms(50), 500);
         let before = clock.timestamp(10, Hlc(0)).unwrap();
         let reading = clock.advance(20);
@@ -186,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_has_ended_says_nothing_new_and_the_next_life_goes_on_there() {
+    fn ended_clock_is_frozen_and_the_next_incarnation_resumes_from_it() {
         let mut clock = HybridClock::new(Hlc(0), Hlc::from_ms(4000), 500);
         let last = clock.timestamp(10, Hlc(0)).unwrap();
         let lease = clock.end();
@@ -195,13 +197,13 @@ mod tests {
         clock.hear(300, Hlc::from_ms(200));
         clock.raise(Hlc::from_ms(300));
         assert_eq!(clock.timestamp(20, Hlc(0)), Err(LeaseSpent));
-        assert_eq!((clock.last(), clock.advance(20)), (last, last), "what is told of it holds for the next life, too");
+        assert_eq!((clock.last(), clock.advance(20)), (last, last), "readings must stay valid after a restart");
         let mut next = HybridClock::new(lease, Hlc::from_ms(4000), 500);
         assert!(next.timestamp(5, Hlc(0)).is_ok_and(|timestamp| timestamp > lease && timestamp < Hlc::from_ms(11)));
     }
 
     #[test]
-    fn hearing_follows_only_as_far_as_the_drift_allows() {
+    fn observed_hlc_advances_the_clock_only_up_to_the_drift_bound() {
         let mut clock = HybridClock::new(Hlc(0), Hlc(u64::MAX), 500);
         assert!(!clock.hear(1000, Hlc::from_ms(1400)));
         assert_eq!(clock.last(), Hlc::from_ms(1400));
@@ -212,7 +214,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn stamps_rise_whatever_the_wall_clock_does(
+        fn timestamps_increase_regardless_of_the_wall_clock(
             steps in proptest::collection::vec((0u64..5000, 0u64..(5000 << 16), any::<bool>()), 1..60)
         ) {
             let mut clock = HybridClock::new(Hlc(0), Hlc(u64::MAX), 500);

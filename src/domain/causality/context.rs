@@ -3,23 +3,23 @@
 use super::{Actor, Dot, Hlc};
 use serde::{Deserialize, Serialize};
 
-/// For each actor the highest HLC seen of it. Kept sorted by actor; no actor twice.
+/// The highest HLC seen from each actor. Entries are sorted by actor, without duplicates.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "Vec<(Actor, Hlc)>", from = "Vec<(Actor, Hlc)>")]
 pub struct Context {
-    // One for each of three homes lies in the context itself.
+    // Three entries, one for each home node, fit without a heap allocation.
     entries: smallvec::SmallVec<[(Actor, Hlc); 3]>,
 }
 
 impl Clone for Context {
-    // The derived one would copy entry by entry.
+    // A derived `Clone` would copy the entries one at a time.
     fn clone(&self) -> Context {
         Context { entries: smallvec::SmallVec::from_slice(&self.entries) }
     }
 }
 
 impl Context {
-    /// Has seen nothing.
+    /// Creates an empty context.
     pub fn new() -> Context {
         Context::default()
     }
@@ -34,12 +34,12 @@ impl Context {
         &self.entries
     }
 
-    /// The highest HLC seen of an actor.
+    /// The highest HLC seen from an actor.
     pub fn get(&self, actor: &Actor) -> Option<Hlc> {
         self.position(actor).map(|at| self.entries[at].1)
     }
 
-    /// Which of the entries is an actor's.
+    /// The index of an actor's entry.
     #[inline]
     pub fn position(&self, actor: &Actor) -> Option<usize> {
         match self.entries.spilled() {
@@ -53,12 +53,12 @@ impl Context {
         self.get(&dot.actor).is_some_and(|seen| seen >= dot.hlc)
     }
 
-    /// Whether everything the other has seen was seen here too.
+    /// Whether this context covers everything that `other` covers.
     pub fn descends(&self, other: &Context) -> bool {
         other.entries.iter().all(|(actor, hlc)| self.get(actor).is_some_and(|seen| seen >= *hlc))
     }
 
-    /// Sees a write.
+    /// Records a write as seen.
     pub fn add(&mut self, dot: Dot) {
         match self.position(&dot.actor) {
             Some(at) => self.entries[at].1 = self.entries[at].1.max(dot.hlc),
@@ -69,7 +69,7 @@ impl Context {
         }
     }
 
-    /// Sees all the other has seen: the maximum of the two.
+    /// Merges `other` into this context by taking the maximum for each actor.
     pub fn join(&mut self, other: &Context) {
         for (actor, hlc) in &other.entries {
             self.add(Dot { hlc: *hlc, actor: *actor });

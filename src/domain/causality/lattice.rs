@@ -4,16 +4,15 @@
 
 use std::fmt::Debug;
 
-/// The two joined.
+/// Returns the join of `a` and `b`, and checks that `join` reports changes correctly.
 #[track_caller]
 pub(crate) fn join<T: Clone + PartialEq + Debug>(a: &T, b: &T, join: impl Fn(&mut T, &T) -> bool) -> T {
     let mut result = a.clone();
-    assert_eq!(join(&mut result, b), result != *a, "whether it changed: {a:?} joined with {b:?}");
+    assert_eq!(join(&mut result, b), result != *a, "wrong change flag: {a:?} joined with {b:?}");
     result
 }
 
-/// Holds when a join changes nothing that is joined already, and order and grouping do not matter. Gives the first two,
-/// joined.
+/// Asserts that `join` is idempotent, commutative and associative. Returns the join of `a` and `b`.
 #[track_caller]
 pub(crate) fn check<T: Clone + PartialEq + Debug>(a: &T, b: &T, c: &T, join: impl Fn(&mut T, &T) -> bool) -> T {
     let joined = |a: &T, b: &T| self::join(a, b, &join);

@@ -18,17 +18,17 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 const VERSION: u8 = 1;
 const ENTRY_BYTES: usize = 24;
 
-/// The most entries a client's context may have; beyond that it did not come from us. No write that names a context or
-/// an id makes an object's context longer; else a client could make a key grow for ever.
+/// The maximum number of entries in a client's context; the server never issues a longer one. A write with a context or
+/// a request id cannot grow an object's context past this limit, so a client cannot grow a key without bound.
 pub const ENTRIES_MAX: usize = 4096;
 
-/// Why a text is no context.
+/// Why a token could not be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
     /// Not base64url, too short, or of a wrong length.
     #[error("it is not a context that this server issued")]
     Malformed,
-    /// The checksum does not fit: it was changed on the way.
+    /// The checksum does not match, so the token has been altered.
     #[error("it is damaged: its checksum does not match")]
     Damaged,
     /// From another version of the server.
@@ -36,7 +36,7 @@ pub enum TokenError {
     Version(u8),
 }
 
-/// The context's text.
+/// Encodes a context as a token.
 pub fn encode(context: &Context) -> String {
     let mut bytes = Vec::with_capacity(1 + context.entries().len() * ENTRY_BYTES + 4);
     bytes.push(VERSION);
@@ -50,7 +50,7 @@ pub fn encode(context: &Context) -> String {
     URL_SAFE_NO_PAD.encode(bytes)
 }
 
-/// The text's context.
+/// Decodes a token.
 pub fn decode(text: &[u8]) -> Result<Context, TokenError> {
     if text.len() > (1 + ENTRIES_MAX * ENTRY_BYTES + 4) * 4 / 3 + 4 {
         return Err(TokenError::Malformed);
@@ -71,8 +71,8 @@ pub fn decode(text: &[u8]) -> Result<Context, TokenError> {
 }
 
 fn entry(bytes: &[u8]) -> (Actor, Hlc) {
-    let mut arguments = bytes.chunks_exact(8).map(|word| word.iter().fold(0, |sum, byte| sum << 8 | u64::from(*byte)));
-    let mut next = || arguments.next().unwrap_or_default();
+    let mut words = bytes.chunks_exact(8).map(|word| word.iter().fold(0, |sum, byte| sum << 8 | u64::from(*byte)));
+    let mut next = || words.next().unwrap_or_default();
     (Actor { node: NodeTag(next()), actor_epoch: Hlc(next()) }, Hlc(next()))
 }
 
@@ -83,14 +83,16 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_context_comes_back_as_it_went(entries in proptest::collection::vec((any::<u64>(), any::<u64>(), any::<u64>()), 0..20)) {
+        fn context_round_trips(
+            entries in proptest::collection::vec((any::<u64>(), any::<u64>(), any::<u64>()), 0..20)
+        ) {
             let context: Context =
                 entries.into_iter().map(|(n, b, h)| (Actor { node: NodeTag(n), actor_epoch: Hlc(b) }, Hlc(h))).collect();
             prop_assert_eq!(decode(encode(&context).as_bytes()), Ok(context));
         }
 
         #[test]
-        fn a_changed_letter_is_noticed(at in 0usize..40, letter in "[A-Za-z0-9_-]") {
+        fn changed_character_is_detected(at in 0usize..40, letter in "[A-Za-z0-9_-]") {
             let context: Context = [(Actor { node: NodeTag(7), actor_epoch: Hlc(8) }, Hlc(9))].into_iter().collect();
             let text = encode(&context);
             let mut changed = text.clone();
@@ -99,7 +101,7 @@ mod tests {
         }
 
         #[test]
-        fn anything_else_is_an_error_not_a_panic(bytes in proptest::collection::vec(any::<u8>(), 0..100)) {
+        fn arbitrary_bytes_are_rejected_without_panicking(bytes in proptest::collection::vec(any::<u8>(), 0..100)) {
             prop_assert!(decode(&bytes).is_err());
         }
     }

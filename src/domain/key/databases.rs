@@ -17,23 +17,23 @@ use std::sync::atomic::{AtomicU64, Ordering};
 const BITS: u32 = 4;
 const MASK: u64 = (1 << BITS) - 1;
 
-/// Which stored database each index means.
+/// Maps each index to a stored database.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "u64", into = "u64")]
 pub struct Databases(u64);
 
-/// A word that would give two indexes one meaning.
+/// The error for an encoded mapping in which two indexes refer to the same database.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("two indexes refer to the same database")]
 pub struct NoPermutation;
 
 impl Databases {
-    /// The stored database behind an index below [`DATABASES`].
+    /// The stored database for `index`, which must be below [`DATABASES`].
     pub fn stored(self, index: u8) -> u8 {
         (self.0 >> shift(index) & MASK) as u8
     }
 
-    /// From now on each of two indexes means what the other did.
+    /// Swaps the stored databases of two indexes.
     pub fn swap(&mut self, first: u8, second: u8) {
         let differ = self.stored(first) ^ self.stored(second);
         self.0 ^= u64::from(differ) << shift(first);
@@ -44,7 +44,6 @@ impl Databases {
 }
 
 impl From<Databases> for u64 {
-    /// The whole in one word.
     fn from(databases: Databases) -> u64 {
         databases.0
     }
@@ -55,22 +54,22 @@ impl TryFrom<u64> for Databases {
 
     fn try_from(word: u64) -> Result<Databases, NoPermutation> {
         let read = Databases(word);
-        let meant = (0..DATABASES).fold(0u16, |meant, index| meant | 1 << read.stored(index));
-        if meant == u16::MAX { Ok(read) } else { Err(NoPermutation) }
+        let targets = (0..DATABASES).fold(0u16, |targets, index| targets | 1 << read.stored(index));
+        if targets == u16::MAX { Ok(read) } else { Err(NoPermutation) }
     }
 }
 
-/// [`Databases`] that one sets and all may look at.
+/// An atomic [`Databases`] with one writer and many readers.
 #[derive(Debug)]
 pub struct Shown(AtomicU64);
 
 impl Shown {
-    /// Shows these from now on.
+    /// Publishes a new mapping.
     pub fn set(&self, databases: Databases) {
         self.0.store(databases.0, Ordering::Relaxed);
     }
 
-    /// What is shown.
+    /// The current mapping.
     pub fn get(&self) -> Databases {
         Databases(self.0.load(Ordering::Relaxed))
     }
@@ -83,7 +82,7 @@ impl Default for Shown {
 }
 
 impl Default for Databases {
-    /// Each index means the stored database of its own number.
+    /// The identity mapping.
     fn default() -> Databases {
         Databases((0..DATABASES).fold(0, |word, index| word | u64::from(index) << shift(index)))
     }
@@ -106,7 +105,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn swapping_is_swapping_in_a_list(swaps in proptest::collection::vec((0..DATABASES, 0..DATABASES), 0..40)) {
+        fn swap_matches_swapping_vector_elements(
+            swaps in proptest::collection::vec((0..DATABASES, 0..DATABASES), 0..40)
+        ) {
             let mut databases = Databases::default();
             let mut list: Vec<u8> = (0..DATABASES).collect();
             for (first, second) in swaps {
@@ -121,13 +122,13 @@ mod tests {
 
         #[test]
         fn a_word_is_read_only_if_it_is_a_permutation(word: u64) {
-            let meant: std::collections::BTreeSet<u64> = (0..16).map(|index| word >> (index * 4) & 15).collect();
-            prop_assert_eq!(Databases::try_from(word).is_ok(), meant.len() == 16);
+            let targets: std::collections::BTreeSet<u64> = (0..16).map(|index| word >> (index * 4) & 15).collect();
+            prop_assert_eq!(Databases::try_from(word).is_ok(), targets.len() == 16);
         }
     }
 
     #[test]
-    fn to_begin_with_an_index_means_the_database_of_its_number() {
+    fn default_mapping_is_the_identity() {
         assert!((0..DATABASES).all(|index| Databases::default().stored(index) == index));
         assert_eq!(Databases::try_from(0), Err(NoPermutation));
         assert_eq!(Shown::default().get(), Databases::default());

@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn the_text_form_is_read_back() {
+    fn text_form_round_trips() {
         for text in ["", "0-16383:ffff", "0-99:ffff 100-100:2 4096-4159:2"] {
             assert_eq!(set(text).to_string(), text);
         }

@@ -39,34 +39,34 @@ const VERSION: u8 = 7;
 const HEADER_BYTES: usize = 9;
 const DOT_BYTES: usize = 24;
 
-/// Room for the summary of what three actors have written.
+/// Enough capacity for a summary with three actors.
 const SUMMARY_BYTES: usize = 128;
 
-/// Where more than this part of the siblings has changed, the whole object is not much longer.
+/// If more than one in this many siblings has changed, a delta saves little over sending the whole object.
 const CHANGED_PART_MIN: usize = 4;
 
-/// One change of a long collection.
+/// One change to a large collection.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Delta {
-    /// The epoch of this node's actor for the key; zero: it has none.
+    /// The epoch of this node's actor for the key, or zero if it has none.
     pub actor_epoch: Hlc,
     /// The siblings that are gone.
     pub removed: Vec<Removed>,
-    /// Context and lifetime as they are from now on, and the siblings that were written.
+    /// The new context and lifetime, and the siblings that were written.
     pub written: Object<Held>,
 }
 
-/// A sibling that is gone.
+/// A sibling that a delta removes.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Removed {
-    /// Which one.
+    /// The sibling's dot.
     pub dot: Dot,
-    /// The name it had; `None`: it was a tombstone.
+    /// The member's name, or `None` for a tombstone.
     pub name: Option<Bytes>,
 }
 
 impl Removed {
-    /// What is said of a sibling that goes.
+    /// Describes the removal of `sibling`.
     pub fn of<V>(sibling: &Sibling<V>) -> Removed {
         Removed { dot: sibling.dot, name: sibling.name.as_ref().map(|name| name.name.clone()) }
     }
@@ -90,7 +90,7 @@ fn read_removed(reader: &mut Reader<'_>) -> Result<Vec<Removed>, Damaged> {
     removed.collect()
 }
 
-/// Changes of one key as other replicas get them, with a summary of what they were made to.
+/// Encodes changes to one key for other replicas, with a summary of the object that they were applied to.
 pub fn encode_changes(before: &Summary, changes: &[Delta]) -> Bytes {
     let bytes = |delta: &Delta| delta.written.encoded_bytes() + 2 * DOT_BYTES * delta.removed.len();
     let mut out = Vec::with_capacity(changes.iter().map(bytes).sum::<usize>() + SUMMARY_BYTES);
@@ -99,7 +99,7 @@ pub fn encode_changes(before: &Summary, changes: &[Delta]) -> Bytes {
     Bytes::from(out)
 }
 
-/// Reads what [`encode_changes`] has made.
+/// Decodes the output of [`encode_changes`].
 pub fn read_changes(bytes: &Bytes) -> Result<(Summary, Vec<Delta>), Damaged> {
     let mut reader = Reader::over(bytes);
     let before = Summary::read(&mut reader)?;
@@ -113,10 +113,12 @@ pub fn read_changes(bytes: &Bytes) -> Result<(Summary, Vec<Delta>), Damaged> {
 }
 
 impl Delta {
-    /// What has become of a collection; `None` if that is more than a change of some members: then it travels whole.
+    /// Computes the delta from `before` to `after`. Returns `None` if more has changed than a few members, in which
+    /// case the whole object must be sent.
     pub fn between(before: &Object<Held>, after: &Object<Held>) -> Option<Delta> {
-        let is_anew = before.lifetime != after.lifetime || before.deadlines().newest() != after.deadlines().newest();
-        if is_anew || !after.has_members() {
+        let expiry_changed =
+            before.lifetime != after.lifetime || before.deadlines().newest() != after.deadlines().newest();
+        if expiry_changed || !after.has_members() {
             return None;
         }
         fn others<'a>(all: &'a Object<Held>, known: &'a Object<Held>) -> impl Iterator<Item = &'a Sibling<Held>> {
@@ -135,7 +137,7 @@ impl Delta {
         Some(Delta { actor_epoch: Hlc::default(), removed, written })
     }
 
-    /// Appends all but the epoch.
+    /// Appends the encoded delta, without the actor epoch.
     fn encode(&self, out: &mut Vec<u8>) {
         put_count(out, self.removed.len());
         for Removed { dot, name } in &self.removed {
@@ -148,8 +150,9 @@ impl Delta {
 }
 
 impl Object<Held> {
-    /// The copy that results from some changes, for a replica that has seen all that they were made to. Unlike an index,
-    /// it takes any changes, whatever has become of the key since. Merge the result into this object.
+    /// Returns a copy with `changes` applied, which the caller should merge into this object. This replica must have
+    /// seen the state that the changes were based on. Unlike an index, this accepts any changes, however the key has
+    /// changed since.
     pub fn changed_by(&self, changes: Vec<Delta>) -> Object<Held> {
         let mut copy = self.clone();
         for Delta { removed, written, .. } in changes {
@@ -177,7 +180,7 @@ pub struct Block {
 }
 
 impl Block {
-    /// An empty one behind the record or block that has this [`hash`].
+    /// Creates an empty block that follows the record or block whose [`hash`] is `before`.
     pub fn behind(before: u64) -> Block {
         let mut body = Vec::new();
         put_u8(&mut body, VERSION);
@@ -185,13 +188,13 @@ impl Block {
         Block { body }
     }
 
-    /// One that is stored, to be filled further; `None` if it is damaged.
+    /// Reopens a stored block for appending. Returns `None` if it is damaged.
     pub fn resume(sealed: &[u8]) -> Option<Block> {
         let body = codec::unseal(sealed).ok().filter(|body| body.len() >= HEADER_BYTES && body[0] == VERSION)?;
         Some(Block { body: body.to_vec() })
     }
 
-    /// The [`hash`] of what it lies behind.
+    /// The [`hash`] of the preceding record or block.
     pub fn before(&self) -> u64 {
         u64::from_le_bytes(std::array::from_fn(|at| self.body[1 + at]))
     }
@@ -212,7 +215,7 @@ impl Block {
         self.sealed_behind(&[])
     }
 
-    /// The same bytes behind others, which the seal does not cover.
+    /// Returns `head` followed by the sealed block. The checksum does not cover `head`.
     pub fn sealed_behind(&self, head: &[u8]) -> Vec<u8> {
         let mut sealed = Vec::with_capacity(head.len() + self.body.len() + 4);
         sealed.extend_from_slice(head);
@@ -222,17 +225,17 @@ impl Block {
     }
 }
 
-/// What the block behind a record or block names it by.
+/// The hash by which a block refers to the preceding record or block.
 pub fn hash(before: &[u8]) -> u64 {
     xxh3_64(before)
 }
 
-/// Whether a block was written behind what has this [`hash`].
+/// Whether `block` follows the record or block whose [`hash`] is `before`.
 pub fn is_behind(block: &[u8], before: u64) -> bool {
     is_block(block) && block.get(1..HEADER_BYTES) == Some(&before.to_le_bytes()[..])
 }
 
-/// Whether these bytes begin as a block does.
+/// Whether `bytes` starts with the format version of a block.
 pub fn is_block(bytes: &[u8]) -> bool {
     bytes.first() == Some(&VERSION)
 }
@@ -249,32 +252,32 @@ pub fn read_block(block: &Bytes) -> Result<Vec<Delta>, Damaged> {
     Ok(deltas)
 }
 
-/// The record that a record and the blocks behind it say together.
+/// Applies the delta blocks that follow a record, and returns the updated record.
 pub fn replay(mut record: Record, blocks: &[Bytes]) -> Result<Record, Damaged> {
     if blocks.is_empty() {
         return Ok(record);
     }
-    // What became of each sibling, in order: whether it was written or went.
-    let mut fates: Vec<(Dot, Option<Sibling<Held>>)> = Vec::new();
+    // Every write (`Some`) and removal (`None`) of a sibling, in order.
+    let mut events: Vec<(Dot, Option<Sibling<Held>>)> = Vec::new();
     let written = |sibling: Sibling<Held>| (sibling.dot, Some(sibling));
-    fates.extend(std::mem::take(&mut record.object.siblings).into_iter().map(written));
+    events.extend(std::mem::take(&mut record.object.siblings).into_iter().map(written));
     for block in blocks {
         for delta in read_block(block)? {
-            fates.extend(delta.removed.into_iter().map(|removed| (removed.dot, None)));
-            fates.extend(delta.written.siblings.into_iter().map(written));
+            events.extend(delta.removed.into_iter().map(|removed| (removed.dot, None)));
+            events.extend(delta.written.siblings.into_iter().map(written));
             record.actor_epoch = (delta.actor_epoch != Hlc::default()).then_some(delta.actor_epoch);
             (record.object.context, record.object.lifetime) = (delta.written.context, delta.written.lifetime);
         }
     }
-    // The last one counts. Most come in the order of their dots, so this takes little time.
-    fates.sort_by_key(|(dot, _)| *dot);
-    fates.dedup_by(|later, kept| {
+    // The last event for each dot wins. Sorting is cheap because most events are already in dot order.
+    events.sort_by_key(|(dot, _)| *dot);
+    events.dedup_by(|later, kept| {
         let is_same = later.0 == kept.0;
         if is_same {
             std::mem::swap(later, kept);
         }
         is_same
     });
-    record.object.siblings = fates.into_iter().filter_map(|(_, sibling)| sibling).collect();
+    record.object.siblings = events.into_iter().filter_map(|(_, sibling)| sibling).collect();
     Ok(record)
 }

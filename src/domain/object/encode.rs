@@ -43,13 +43,13 @@ const WRITER: u8 = 8;
 const COUNTER: u8 = 16;
 const INCREMENTS: u8 = 32;
 
-/// What nearly every sibling is: its actor's last write to the key.
+/// Set if the sibling is its actor's last write to the key, which is nearly always the case.
 pub(super) const LAST: u32 = 1 << 31;
 
-/// In the second version: it has a name.
+/// Set if the sibling is a member (version 2 only).
 pub(super) const NAMED: u32 = 1 << 30;
 
-/// The same: its expiry register is that of the sibling before.
+/// Set if the sibling has the same expiry register as the previous one (version 2 only).
 pub(super) const SAME_REGISTER: u32 = 1 << 29;
 
 pub(super) const ENTRY_BYTES: usize = 24;
@@ -68,7 +68,7 @@ impl<V: Value> Object<V> {
         }
     }
 
-    /// Appends the object's bytes as a piece.
+    /// Appends the encoded object with a length prefix.
     pub fn encode_piece(&self, out: &mut Vec<u8>) {
         out.reserve(4 + self.encoded_bytes());
         put_count(out, 0);
@@ -78,7 +78,7 @@ impl<V: Value> Object<V> {
         out[from - 4..from].copy_from_slice(&bytes.to_le_bytes());
     }
 
-    /// A guess at the encoded length, for reserving room.
+    /// Estimates the encoded length, for reserving capacity.
     pub fn encoded_bytes(&self) -> usize {
         let values: usize = self.siblings.iter().map(Sibling::encoded_bytes).sum();
         29 + self.context.entries().len() * ENTRY_BYTES + values
@@ -89,7 +89,7 @@ impl<V: Value> Object<V> {
         Object::read_last(Reader::over(bytes))
     }
 
-    /// Reads an object that must be all that is left.
+    /// Reads an object, and fails if any bytes follow it.
     pub(super) fn read_last(mut reader: Reader<'_>) -> Result<Object<V>, Damaged> {
         let object = Object::read(&mut reader)?;
         reader.finish()?;
@@ -158,7 +158,8 @@ impl<'a> Siblings<'a> {
         reader.finish()
     }
 
-    /// The sibling at a position. `register_at` is the position of the sibling that spells out its expiry register, which may be itself.
+    /// Decodes the sibling at offset `at`. `register_at` is the offset of the sibling that stores its expiry register,
+    /// and may equal `at`.
     pub(super) fn at(&self, at: usize, register_at: usize) -> Result<Sibling<Held>, Damaged> {
         let mut read = Vec::with_capacity(2);
         if register_at != at {
@@ -173,7 +174,7 @@ impl<'a> Siblings<'a> {
     }
 }
 
-/// As [`Object::has_members`], of an object's bytes. They are read up to the first member.
+/// Like [`Object::has_members`], but for an encoded object. Decoding stops at the first member.
 pub(super) fn has_members(mut reader: Reader<'_>) -> Result<bool, Damaged> {
     if reader.u8()? != VERSION_OF_MEMBERS {
         return Ok(false);
@@ -190,7 +191,7 @@ pub(super) fn has_members(mut reader: Reader<'_>) -> Result<bool, Damaged> {
 }
 
 impl<V: Value> Sibling<V> {
-    /// A guess at its length.
+    /// Estimates the encoded length.
     pub(super) fn encoded_bytes(&self) -> usize {
         let value = self.value.as_ref().map_or(0, V::encoded_bytes);
         match &self.name {
@@ -199,7 +200,7 @@ impl<V: Value> Sibling<V> {
         }
     }
 
-    /// `before`: the register of the sibling before, where that may be referred to.
+    /// `before` is the previous sibling's register, if the format allows sharing it.
     fn encode(&self, context: &Context, before: Option<Register>, out: &mut Vec<u8>) {
         let is_same = before == Some(self.expiry);
         let bits = if self.name.is_some() { NAMED } else { 0 } | if is_same { SAME_REGISTER } else { 0 };
@@ -238,7 +239,7 @@ impl<V: Value> Sibling<V> {
         }
     }
 
-    /// Reads one, and puts it behind those before it.
+    /// Decodes one sibling and appends it to `siblings`.
     #[inline]
     fn read(
         context: &Context,
@@ -272,7 +273,7 @@ impl<V: Value> Sibling<V> {
     }
 }
 
-/// Appends all that stands before the first sibling; with a `lifetime` in the second version.
+/// Appends everything that precedes the first sibling. Passing a `lifetime` selects version 2.
 pub(super) fn put_header(out: &mut Vec<u8>, lifetime: Option<Register>, context: &Context, siblings: usize) {
     match lifetime {
         Some(lifetime) => {
@@ -289,7 +290,7 @@ pub(super) fn put_header(out: &mut Vec<u8>, lifetime: Option<Register>, context:
     put_count(out, siblings);
 }
 
-/// Appends what a sibling has before its flags.
+/// Appends the fields that precede a sibling's flags.
 #[inline(always)]
 pub(super) fn put_dot(out: &mut Vec<u8>, context: &Context, dot: Dot, bits: u32) {
     // The context covers every sibling's dot, so its actor is there.
@@ -302,26 +303,26 @@ pub(super) fn put_dot(out: &mut Vec<u8>, context: &Context, dot: Dot, bits: u32)
     }
 }
 
-/// The entries of a context as they lie.
+/// Reads the context entries without decoding them.
 #[inline]
 pub(super) fn read_entries<'a>(reader: &mut Reader<'a>) -> Result<&'a [[u8; ENTRY_BYTES]], Damaged> {
     let entries = reader.count(ENTRY_BYTES)?;
     Ok(reader.slice(entries * ENTRY_BYTES)?.as_chunks().0)
 }
 
-/// What one of them says.
+/// Decodes one context entry.
 #[inline]
 pub(super) fn entry(bytes: &[u8; ENTRY_BYTES]) -> (Actor, Hlc) {
     let word = |at: usize| u64::from_le_bytes(bytes.as_chunks().0[at]);
     (Actor { node: NodeTag(word(0)), actor_epoch: Hlc(word(1)) }, Hlc(word(2)))
 }
 
-/// A guess at the length of a member whose name and value have so many bytes.
+/// Estimates the encoded length of a member whose name and value total `bytes`.
 pub fn member_bytes(bytes: usize, increments: usize) -> usize {
     22 + bytes + increments * INCREMENT_BYTES
 }
 
-/// What only the second version has.
+/// Reads the header fields that only version 2 has.
 pub(super) fn read_lifetime(reader: &mut Reader<'_>) -> Result<Register, Damaged> {
     if !reader.bytes()?.is_empty() {
         return Err(Damaged::Malformed("page of a collection"));

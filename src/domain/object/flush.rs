@@ -15,7 +15,7 @@ use crate::domain::causality::{Hlc, NodeTag};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// One database's flush vector: for each node, up to which HLC everything it minted there is dead.
+/// One database's flush vector: for each node, the HLC up to which its writes have been flushed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FlushVector(BTreeMap<NodeTag, Hlc>);
 
@@ -23,46 +23,46 @@ pub struct FlushVector(BTreeMap<NodeTag, Hlc>);
 pub type FlushVectors = BTreeMap<u8, FlushVector>;
 
 impl FlushVector {
-    /// Everything `writer` minted up to `up_to` is dead. Whether that is news.
+    /// Marks the writes of `writer` up to `up_to` as flushed. Returns whether the vector changed.
     pub fn raise(&mut self, writer: NodeTag, up_to: Hlc) -> bool {
-        let news = up_to > self.of(writer);
-        if news {
+        let changed = up_to > self.of(writer);
+        if changed {
             self.0.insert(writer, up_to);
         }
-        news
+        changed
     }
 
-    /// Takes over whatever the other line strikes out beyond this one. Whether that is anything.
+    /// Merges `other` into this vector, and returns whether it changed.
     pub fn join(&mut self, other: &FlushVector) -> bool {
-        other.0.iter().fold(false, |news, (writer, up_to)| self.raise(*writer, *up_to) || news)
+        other.0.iter().fold(false, |changed, (writer, up_to)| self.raise(*writer, *up_to) || changed)
     }
 
-    /// Up to where a node's dots are dead; zero: none is.
+    /// The HLC up to which a node's writes are flushed, or zero if none are.
     pub fn of(&self, writer: NodeTag) -> Hlc {
         self.0.get(&writer).copied().unwrap_or_default()
     }
 
-    /// The highest HLC of all: nothing above it is dead.
+    /// The highest HLC in the vector. No later write is flushed.
     pub fn highest(&self) -> Hlc {
         self.0.values().copied().max().unwrap_or_default()
     }
 
-    /// How many nodes it names.
+    /// The number of nodes that have an entry.
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether it strikes out nothing.
+    /// Whether the vector flushes nothing.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Whether it strikes out this sibling.
+    /// Whether the vector flushes this sibling.
     pub fn kills<V>(&self, sibling: &Sibling<V>) -> bool {
         self.0.get(&sibling.writer).is_some_and(|up_to| sibling.dot.hlc <= *up_to)
     }
 
-    /// A short name for it: two lines with one name strike out the same.
+    /// A hash of the vector. Vectors with equal digests flush the same writes.
     pub fn digest(&self) -> u64 {
         let mut hash = xxhash_rust::xxh3::Xxh3::new();
         for (writer, up_to) in &self.0 {
@@ -75,21 +75,21 @@ impl FlushVector {
 
 impl FromIterator<(NodeTag, Hlc)> for FlushVector {
     fn from_iter<I: IntoIterator<Item = (NodeTag, Hlc)>>(entries: I) -> FlushVector {
-        let mut line = FlushVector::default();
+        let mut vector = FlushVector::default();
         for (writer, up_to) in entries {
-            line.raise(writer, up_to);
+            vector.raise(writer, up_to);
         }
-        line
+        vector
     }
 }
 
 impl<V> Object<V> {
-    /// Drops the dead siblings; the context stays. Whether there were any.
-    pub fn flush(&mut self, line: &FlushVector) -> bool {
+    /// Removes the flushed siblings but keeps the context. Returns whether any were removed.
+    pub fn flush(&mut self, vector: &FlushVector) -> bool {
         let before = self.siblings.len();
-        self.siblings.retain(|sibling| !line.kills(sibling));
-        // An expiry of members that were all struck out is not one for those to come.
-        if self.lifetime.0 <= line.highest() && !self.has_members() {
+        self.siblings.retain(|sibling| !vector.kills(sibling));
+        // Future members must not inherit the expiry of a flushed collection.
+        if self.lifetime.0 <= vector.highest() && !self.has_members() {
             self.lifetime = Register::default();
         }
         self.siblings.len() < before
@@ -104,43 +104,45 @@ mod tests {
     use crate::domain::policy::Conflict;
     use proptest::prelude::*;
 
-    fn lines() -> impl Strategy<Value = FlushVector> {
-        proptest::collection::vec((0u64..4, 0u64..300), 0..5).prop_map(line)
+    fn vectors() -> impl Strategy<Value = FlushVector> {
+        proptest::collection::vec((0u64..4, 0u64..300), 0..5).prop_map(vector)
     }
 
-    fn line(entries: Vec<(u64, u64)>) -> FlushVector {
+    fn vector(entries: Vec<(u64, u64)>) -> FlushVector {
         entries.into_iter().map(|(writer, up_to)| (NodeTag(writer), Hlc(up_to))).collect()
     }
 
-    fn flushed(object: &Object, line: &FlushVector) -> Object {
+    fn flushed(object: &Object, vector: &FlushVector) -> Object {
         let mut object = object.clone();
-        object.flush(line);
+        object.flush(vector);
         object
     }
 
     proptest! {
         #[test]
-        fn lines_are_joined_by_maximum(a in lines(), b in lines(), c in lines()) {
+        fn flush_vectors_are_joined_by_maximum(a in vectors(), b in vectors(), c in vectors()) {
             let ab = lattice::check(&a, &b, &c, FlushVector::join);
             prop_assert!(ab.highest() == a.highest().max(b.highest()));
             prop_assert_eq!(a.digest() == b.digest(), a == b);
         }
 
-        /// The model remembers every flush by itself: a value is dead if any one of them strikes it out.
+        /// The model keeps each flush separately, and removes a value if any of them covers it.
         #[test]
-        fn a_value_is_dead_once_any_flush_has_struck_it_out(
+        fn value_is_removed_if_any_flush_covers_it(
             steps in steps(),
             flushes in proptest::collection::vec(proptest::collection::vec((0u64..3, 0u64..300), 0..4), 0..4),
         ) {
-            let all = flushes.iter().fold(FlushVector::default(), |all, entries| lattice::join(&all, &line(entries.clone()), FlushVector::join));
+            let all = flushes.iter().fold(FlushVector::default(), |all, entries| {
+                lattice::join(&all, &vector(entries.clone()), FlushVector::join)
+            });
             for state in run(&steps, Conflict::Siblings).into_iter().flatten() {
-                let struck_out = |sibling: &Sibling| {
+                let is_flushed = |sibling: &Sibling| {
                     flushes.iter().flatten().any(|(writer, up_to)| {
                         sibling.writer == NodeTag(*writer) && sibling.dot.hlc.0 <= *up_to && *up_to > 0
                     })
                 };
                 let living: Vec<Sibling> =
-                    state.object.siblings.iter().filter(|sibling| !struck_out(sibling)).cloned().collect();
+                    state.object.siblings.iter().filter(|sibling| !is_flushed(sibling)).cloned().collect();
                 let mut object = state.object.clone();
                 prop_assert_eq!(object.flush(&all), living.len() < state.object.siblings.len());
                 prop_assert_eq!(&object.siblings, &living);
@@ -152,14 +154,14 @@ mod tests {
 
         /// It does not matter which of the replicas learns of a flush first.
         #[test]
-        fn flushing_before_a_merge_or_after_it_ends_the_same(steps in steps(), line in lines()) {
+        fn flush_commutes_with_merge(steps in steps(), vector in vectors()) {
             let states = run(&steps, Conflict::Siblings);
             let last: Vec<&Object> = states.iter().filter_map(|states| states.last()).map(|state| &state.object).collect();
             for (a, b) in last.iter().zip(last.iter().rev()) {
                 let merge = |a: Object, b: Object| a.merge(b, Conflict::Siblings);
-                let both = merge(flushed(a, &line), flushed(b, &line));
-                prop_assert_eq!(&flushed(&merge((*a).clone(), (*b).clone()), &line), &both);
-                prop_assert_eq!(&flushed(&merge(flushed(a, &line), (*b).clone()), &line), &both);
+                let both = merge(flushed(a, &vector), flushed(b, &vector));
+                prop_assert_eq!(&flushed(&merge((*a).clone(), (*b).clone()), &vector), &both);
+                prop_assert_eq!(&flushed(&merge(flushed(a, &vector), (*b).clone()), &vector), &both);
             }
         }
     }

@@ -11,19 +11,19 @@ use super::value::Value;
 use super::{Object, Register, Sibling};
 use crate::domain::causality::{Actor, Dot, Hlc};
 
-/// So many context entries that name no sibling are left alone.
+/// The number of unreferenced context entries that an object may have before it needs garbage collection.
 pub(super) const ENTRIES_SPARE: usize = 3;
 
-/// What may be forgotten.
+/// The limits on what garbage collection may remove.
 #[derive(Clone, Copy)]
 pub struct GcBounds<'a> {
-    /// Everything at or below is settled.
+    /// Every write at or below this timestamp is causally stable.
     pub gc_watermark: Hlc,
-    /// Clocks may differ by so much: an expired value goes once the GC watermark is further than that beyond its expiry.
+    /// The maximum clock skew. An expired value is removed once the GC watermark is more than this past its expiry.
     pub drift_ms_max: u64,
-    /// Whether an actor is a member. Request ids are not; see [`GcBounds::ids_from`].
+    /// Whether an actor is a cluster node rather than a request id; see [`GcBounds::ids_from`].
     pub is_member: &'a dyn Fn(&Actor) -> bool,
-    /// Context entries of request ids are kept from here on, so that a late retry is still recognised.
+    /// Context entries of request ids at or above this timestamp are kept, so that a late retry is still recognized.
     pub ids_from: Hlc,
 }
 
@@ -34,8 +34,8 @@ impl GcBounds<'_> {
 }
 
 impl<V: Value> Object<V> {
-    /// Whether a reaper should look at this object again once it is settled: something in it may then be forgotten. A few
-    /// spare context entries are not worth writing the record anew.
+    /// Whether the reaper should revisit this object once it is causally stable. A few unreferenced context entries do
+    /// not justify rewriting the record.
     pub fn may_have_garbage(&self) -> bool {
         let spare = if self.siblings.is_empty() { 0 } else { ENTRIES_SPARE };
         self.siblings.iter().any(|sibling| sibling.value.is_none())
@@ -43,14 +43,14 @@ impl<V: Value> Object<V> {
             || self.context.entries().len() > self.siblings.len() + spare
     }
 
-    /// When its siblings expire, and the key as a whole.
+    /// The expiry times of the siblings and of the key.
     fn expiries(&self) -> impl Iterator<Item = u64> {
         let deadlines = self.deadlines();
         self.siblings.iter().filter_map(move |sibling| deadlines.of(sibling)).chain(self.lifetime.1)
     }
 
-    /// For one that [may have garbage](Object::may_have_garbage): the lowest GC watermark at which something in it may be forgotten. Entries of
-    /// request ids may be kept for longer.
+    /// The lowest GC watermark at which something can be removed from an object that [may have
+    /// garbage](Object::may_have_garbage). Entries of request ids may be kept for longer.
     pub fn collectable_from(&self, drift_ms_max: u64) -> Hlc {
         let spare = self.context.entries().len() > self.siblings.len();
         let waits_for_expiry = !spare && self.siblings.iter().any(|sibling| sibling.value.is_some());
@@ -58,30 +58,31 @@ impl<V: Value> Object<V> {
         self.highest().max(expiry.filter(|_| waits_for_expiry).unwrap_or_default())
     }
 
-    /// The same for one of which all was forgotten that could be at this GC watermark: the next GC watermark above it; `None` if what is kept is
-    /// kept for another reason.
+    /// The next GC watermark at which something can be removed, given that garbage was collected at `gc_watermark`.
+    /// Returns `None` if the remaining garbage is kept for another reason.
     pub fn collectable_after(&self, gc_watermark: Hlc, drift_ms_max: u64) -> Option<Hlc> {
         let first = self.collectable_from(drift_ms_max);
         let later = self.expiries().map(|at| gone(at, drift_ms_max).max(first));
         [first].into_iter().chain(later).filter(|collectable| *collectable > gc_watermark).min()
     }
 
-    /// Whether there is nothing in it but a settled past: tombstones, all at or below the GC watermark.
+    /// Whether the object is causally stable and contains only tombstones.
     pub fn is_garbage(&self, gc_watermark: Hlc) -> bool {
         self.siblings.iter().all(|sibling| sibling.value.is_none()) && self.is_stable(gc_watermark)
     }
 
-    /// Whether every stamp in it lies at or below the GC watermark.
+    /// Whether every timestamp in the object is at or below the GC watermark.
     pub fn is_stable(&self, gc_watermark: Hlc) -> bool {
-        // Most objects fall at the first dot.
+        // The first dot is enough to rule out most objects.
         self.siblings.first().is_none_or(|sibling| sibling.dot.hlc <= gc_watermark) && self.highest() <= gc_watermark
     }
 
-    /// Forgets what is settled: expired values, context entries that name no sibling, a lone tombstone, and one that stands beside
-    /// members. Gives whether anything was; an object that is empty afterwards need not be kept at all.
+    /// Removes garbage from a causally stable object: expired values, unreferenced context entries, and tombstones that
+    /// are alone or accompany members. Returns whether anything was removed. An object that ends up empty can be
+    /// deleted.
     ///
-    /// The expiry of a key stays until it has passed, also where no member is left, and with it what says that they are gone: homes
-    /// that have forgotten it would take the key's next life for a part of this one.
+    /// The key's expiry and its tombstones are kept until that expiry has passed, even if no member remains. A home
+    /// node that dropped them earlier would treat a recreated key as a continuation of the deleted one.
     pub fn collect_garbage(&mut self, below: &GcBounds<'_>) -> bool {
         if !self.is_stable(below.gc_watermark) {
             return false;
@@ -106,8 +107,8 @@ impl<V: Value> Object<V> {
         before != (self.siblings.len(), self.context.entries().len(), self.lifetime)
     }
 
-    /// Takes out the siblings at or below the GC watermark that `held` neither has nor has seen: what an old copy brings of a past
-    /// that may have been forgotten. Gives how many those are.
+    /// Removes the siblings at or below the GC watermark that `held` has not seen. They come from a stale copy, and may
+    /// already have been garbage-collected here. Returns the number removed.
     pub fn drop_forgotten<W>(&mut self, gc_watermark: Hlc, held: &Object<W>) -> usize {
         let before = self.siblings.len();
         self.siblings.retain(|sibling| !is_forgotten(sibling, gc_watermark, held));
@@ -117,13 +118,14 @@ impl<V: Value> Object<V> {
         before - self.siblings.len()
     }
 
-    /// Whether it brings an expiry that was settled, and is not held any more. One that says "never" does no harm.
+    /// Whether this copy has a causally stable expiry that `held` no longer has. A register without a deadline is
+    /// harmless, and is ignored.
     fn has_forgotten_lifetime<W>(&self, gc_watermark: Hlc, held: &Object<W>) -> bool {
         self.lifetime.1.is_some() && self.lifetime.0 <= gc_watermark && self.lifetime > held.lifetime
     }
 
-    /// As [`Object::drop_forgotten`], for those alone that show a reader nothing: another home that has not forgotten them yet
-    /// and this one, which has, read the same. Their context entries stay.
+    /// Like [`Object::drop_forgotten`], but removes only tombstones and expired siblings, and keeps their context
+    /// entries. Reads return the same result whether or not a home node has collected them yet.
     pub fn drop_forgotten_past<W>(&mut self, gc_watermark: Hlc, held: &Object<W>, now_ms: u64) {
         let deadlines = self.deadlines();
         self.siblings
@@ -133,9 +135,9 @@ impl<V: Value> Object<V> {
         }
     }
 
-    /// Takes out the expired siblings that were not in `held`, if all is settled: the reaper of this home took them, or would; and so
-    /// with tombstones beside members. Homes that reap by turns would otherwise hand them to each other for ever. Their context
-    /// entries stay.
+    /// If the object is causally stable, removes garbage that `held` lacks because this node's reaper has collected it
+    /// or would do so: expired siblings, and tombstones that accompany members. Otherwise home nodes that reap at
+    /// different times would send them back and forth forever. Their context entries are kept.
     pub fn drop_reaped<W: Value>(&mut self, gc_watermark: Hlc, drift_ms_max: u64, held: &Object<W>) {
         let (deadlines, has_members) = (self.deadlines(), self.has_members());
         let reaped = |sibling: &Sibling<V>| {
@@ -150,15 +152,15 @@ impl<V: Value> Object<V> {
         }
     }
 
-    /// Takes out the siblings that are wholly at or below the GC watermark and `may` go: no other home holds them any more, and what
-    /// covered them here is lost. The context goes on covering them. Gives how many those are.
+    /// Removes the causally stable siblings that `may` accepts, and returns their number. This is for siblings that no
+    /// other home node still holds, when the write that replaced them was lost here. The context still covers them.
     pub fn drop_stable(&mut self, gc_watermark: Hlc, may: impl Fn(&Dot) -> bool) -> usize {
         let before = self.siblings.len();
         self.siblings.retain(|sibling| sibling.highest() > gc_watermark || !may(&sibling.dot));
         before - self.siblings.len()
     }
 
-    /// Whether [`Object::drop_forgotten`] would take any out.
+    /// Whether [`Object::drop_forgotten`] would remove anything.
     pub fn has_forgotten<W>(&self, gc_watermark: Hlc, held: &Object<W>) -> bool {
         self.siblings.iter().any(|sibling| is_forgotten(sibling, gc_watermark, held))
             || (self.has_members() && self.has_forgotten_lifetime(gc_watermark, held))
@@ -169,13 +171,13 @@ fn has_expired(at: Option<u64>, gc_watermark: Hlc, drift_ms_max: u64) -> bool {
     at.is_some_and(|at| gc_watermark.ms() > at.saturating_add(drift_ms_max))
 }
 
-/// The lowest GC watermark at which a value that expires then may be forgotten.
+/// The lowest GC watermark at which a value with the expiry time `at` can be removed.
 pub(super) fn gone(at: u64, drift_ms_max: u64) -> Hlc {
     Hlc::from_ms(at.saturating_add(drift_ms_max).saturating_add(1))
 }
 
 fn is_forgotten<V, W>(sibling: &Sibling<V>, gc_watermark: Hlc, held: &Object<W>) -> bool {
-    // Covered ones are no danger: merging drops them. Those that are held are covered, too.
+    // A covered sibling is harmless: either `held` has it, or the merge drops it.
     sibling.dot.hlc <= gc_watermark && !held.context.covers(&sibling.dot)
 }
 
@@ -215,20 +217,16 @@ mod tests {
     }
 
     #[test]
-    fn a_lone_tombstone_goes_with_its_whole_past_and_not_before_all_of_it_is_settled() {
+    fn lone_tombstone_is_collected_only_when_the_whole_object_is_stable() {
         let mut object = overwritten(&[(1, 5, Some("x")), (2, 9, None)]);
         assert!(!object.collect_garbage(&below(8)));
-        assert_eq!(
-            object.context.entries().len(),
-            2,
-            "facts: a whole object goes below the floor before its context shrinks"
-        );
+        assert_eq!(object.context.entries().len(), 2, "the context must not shrink until the whole object is stable");
         assert!(object.collect_garbage(&below(9)));
         assert!(object.is_empty());
     }
 
     #[test]
-    fn a_value_keeps_what_names_it_and_forgets_who_wrote_before() {
+    fn gc_keeps_only_the_context_entries_that_siblings_refer_to() {
         let mut object = overwritten(&[(1, 5, Some("x")), (2, 9, Some("y"))]);
         assert!(object.collect_garbage(&below(20)));
         assert_eq!(object.context.entries(), [(actor(2), Hlc(9))]);
@@ -237,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tombstone_beside_a_value_stays_so_that_homes_do_not_differ_for_long() {
+    fn tombstone_concurrent_with_a_value_is_kept() {
         let mut object = overwritten(&[(1, 5, None)]);
         object.put(&Default::default(), sibling(2, 7, Some("y")), Conflict::Siblings);
         assert!(!object.collect_garbage(&below(20)));
@@ -245,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn an_expired_value_goes_when_the_floor_is_past_its_expiry_and_every_clocks_drift() {
+    fn expired_value_is_collected_once_the_watermark_passes_expiry_plus_drift() {
         let mut object = Object::default();
         let mut value = sibling(1, 5, Some("x"));
         value.expiry = (Hlc(5), Some(1000));
@@ -256,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_collectable_from_the_floor_on_at_which_something_goes() {
+    fn collectable_from_is_the_first_watermark_that_removes_something() {
         let expiring = |node, at| {
             let mut value = sibling(node, 5 + node, Some("x"));
             value.expiry = (Hlc(5 + node), Some(at));
@@ -294,18 +292,18 @@ mod tests {
     }
 
     #[test]
-    fn what_is_kept_for_another_reason_does_not_hide_what_is_collectable_later() {
+    fn retained_request_id_does_not_hide_a_later_expiry() {
         let mut object = overwritten(&[(777, 5, Some("x")), (2, 9, Some("y"))]);
         object.siblings[0].expiry.1 = Some(1000);
         assert_eq!((object.collectable_from(500), object.collectable_after(Hlc(8), 500)), (Hlc(9), Some(Hlc(9))));
-        assert!(!object.clone().collect_garbage(&below(20)), "the one who wrote first is no member");
+        assert!(!object.clone().collect_garbage(&below(20)), "the first actor is a request id");
         assert_eq!(object.collectable_after(Hlc(20), 500), Some(Hlc(1501 << 16)));
         assert!(object.clone().collect_garbage(&below(1501 << 16)));
         assert_eq!(object.collectable_after(Hlc(1501 << 16), 500), None);
     }
 
     #[test]
-    fn a_register_or_an_increment_above_the_floor_keeps_all() {
+    fn register_or_increment_above_the_watermark_prevents_gc() {
         let mut object = overwritten(&[(1, 5, None)]);
         object.siblings[0].expiry = (Hlc(30), None);
         assert!(!object.collect_garbage(&below(20)));
@@ -315,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_id_is_remembered_for_its_time() {
+    fn request_id_is_kept_for_its_retention_period() {
         let mut object = overwritten(&[(777, 5, Some("x")), (2, 9, Some("y"))]);
         assert!(!object.collect_garbage(&GcBounds { ids_from: Hlc(3), ..below(20) }));
         assert!(object.collect_garbage(&GcBounds { ids_from: Hlc(6), ..below(20) }));
@@ -323,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn an_old_copy_brings_only_what_is_new_or_known() {
+    fn stale_copy_contributes_only_new_or_known_siblings() {
         let held = overwritten(&[(1, 5, Some("known"))]);
         let mut old = overwritten(&[(1, 5, Some("known"))]);
         old.put(&Default::default(), sibling(2, 8, Some("forgotten")), Conflict::Siblings);
@@ -334,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_settled_and_held_nowhere_else_goes_alone_and_stays_covered() {
+    fn drop_stable_removes_only_selected_siblings_and_keeps_the_context() {
         let mut object = overwritten(&[(1, 5, Some("forgotten by all others"))]);
         object.put(&Default::default(), sibling(2, 8, Some("held")), Conflict::Siblings);
         object.put(&Default::default(), sibling(3, 30, Some("new")), Conflict::Siblings);
@@ -346,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_counted_since_keeps_a_sibling_that_nobody_else_holds() {
+    fn drop_stable_keeps_a_sibling_with_a_recent_increment() {
         let mut object = overwritten(&[(1, 5, Some("1"))]);
         object.siblings[0].increments.push((actor(2), Hlc(30), 1));
         assert_eq!(object.drop_stable(Hlc(10), |_| true), 0);

@@ -37,52 +37,52 @@ use expiry_bounds::ExpiryBounds;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// So many siblings may share their names with newer ones.
+/// The maximum number of rivals, which are siblings that share their name with a newer sibling.
 const RIVALS_MAX: usize = 64;
 
-/// See the module.
+/// The index of a large collection.
 #[derive(Clone, Debug)]
 pub struct Indexed {
     actor_epoch: Option<Hlc>,
     kind: Kind,
     context: Context,
-    /// The context, with the stamps of whatever was added to members.
+    /// The context, extended with the timestamps of the members' increments.
     seen: Context,
     lifetime: Register,
-    /// The newest expiry register: the lifetime's, or a member's. It holds for every member.
+    /// The newest expiry register of the key and its members. It applies to every member.
     newest: Register,
     expiry_bounds: ExpiryBounds,
-    /// No sibling has a lower stamp.
+    /// A lower bound on the siblings' timestamps.
     lowest: Hlc,
     /// The newest sibling of each name, by its [key](entry::key).
     members: RankedMap<IndexEntry>,
-    /// Older siblings of some of these names.
+    /// Siblings that share their name with a newer one in `members`.
     rivals: Vec<Sibling<Held>>,
     /// The members of a sorted set by their scores ([`score_order`](crate::domain::collection::score_order)), then by their names.
     scores: RankedMap<Pair>,
-    /// Where the pages of both are.
+    /// The page store for both trees.
     pages: Option<Arc<dyn Pages>>,
     tombstones: Vec<Sibling<Held>>,
-    /// Of all siblings' digests.
+    /// The sum of all siblings' digests.
     digests: u128,
     bytes: usize,
-    /// How often something was changed.
+    /// The number of changes so far.
     changes: u64,
 }
 
 impl Indexed {
-    /// Indexes a record; `None` if it is no collection, or one that is not indexed.
+    /// Indexes a record. Returns `None` unless it is a collection that can be indexed.
     pub fn of(Record { actor_epoch, object }: Record) -> Option<Indexed> {
         Indexed::of_object(&object, actor_epoch)
     }
 
-    /// The same for who still needs the object.
+    /// Like [`Indexed::of`], but borrows the object.
     pub fn of_object(object: &Object<Held>, actor_epoch: Option<Hlc>) -> Option<Indexed> {
         let mut indexed = Indexed::without_siblings(object, actor_epoch)?;
         let kind = indexed.kind;
         let key = |sibling| entry::key(kind, name_of(sibling).unwrap_or_default());
         let mut siblings: Vec<_> = object.siblings.iter().map(|sibling| (key(sibling), sibling)).collect();
-        // In their order they take little time, and little room.
+        // Inserting in key order is faster and makes the tree more compact.
         siblings.sort_unstable_by_key(|(key, _)| *key);
         for (_, sibling) in siblings {
             indexed.put_unscored(sibling)?;
@@ -121,14 +121,14 @@ impl Indexed {
         })
     }
 
-    /// The record that says the same; `None` if it [has failed](Indexed::has_failed).
+    /// Builds the equivalent record. Returns `None` if the index [has failed](Indexed::has_failed).
     pub fn record(&self) -> Option<Record> {
         let mut siblings = Vec::with_capacity(self.len() + self.rivals.len() + self.tombstones.len());
-        // Whether a page was missing is asked in the end.
+        // Missing pages are detected at the end of this function.
         self.members.for_each(|entry| siblings.push(entry.sibling(self.kind)));
         siblings.extend(self.rivals.iter().chain(&self.tombstones).cloned());
         siblings.sort_unstable_by_key(|sibling| sibling.dot);
-        self.sound(Record {
+        self.unless_failed(Record {
             actor_epoch: self.actor_epoch,
             object: Object { context: self.context.clone(), siblings, lifetime: self.lifetime },
         })
@@ -139,12 +139,12 @@ impl Indexed {
         (self.members.has_failed() || self.scores.has_failed()) && !is_broken(Mutation::LostPageIsEmpty)
     }
 
-    /// An answer, unless a page was missing for it.
-    fn sound<T>(&self, answer: T) -> Option<T> {
+    /// Returns `answer`, unless a page could not be read.
+    fn unless_failed<T>(&self, answer: T) -> Option<T> {
         (!self.has_failed()).then_some(answer)
     }
 
-    /// What it is a collection of.
+    /// The type of the collection.
     pub fn kind(&self) -> Kind {
         self.kind
     }
@@ -154,22 +154,22 @@ impl Indexed {
         self.actor_epoch
     }
 
-    /// Sets that epoch, before [applying](Indexed::apply) changes that this node has made to a snapshot.
+    /// Sets the actor epoch. Call this before [applying](Indexed::apply) changes that this node made to a snapshot.
     pub fn set_actor_epoch(&mut self, actor_epoch: Option<Hlc>) {
         self.actor_epoch = actor_epoch;
     }
 
-    /// What it has seen.
+    /// The causal context.
     pub fn context(&self) -> &Context {
         &self.context
     }
 
-    /// No stamp in it is higher.
+    /// An upper bound on the timestamps in the collection.
     pub fn highest(&self) -> Hlc {
         self.seen.highest().max(self.newest.0)
     }
 
-    /// No sibling has a lower stamp.
+    /// A lower bound on the siblings' timestamps.
     pub fn lowest(&self) -> Hlc {
         self.lowest
     }
@@ -179,7 +179,7 @@ impl Indexed {
         self.newest.1.is_some_and(|at| at <= now_ms)
     }
 
-    /// Its context, lifetime and tombstones: all but the members.
+    /// The object without its members: the context, lifetime and tombstones.
     pub fn past(&self) -> Object<Held> {
         let mut siblings = self.tombstones.clone();
         siblings.sort_unstable_by_key(|sibling| sibling.dot);
@@ -196,35 +196,35 @@ impl Indexed {
         Some(object)
     }
 
-    /// The members with such dots, in no order.
-    fn siblings_where(&self, is_meant: impl Fn(&Dot) -> bool) -> Option<Vec<Sibling<Held>>> {
-        let mut siblings: Vec<_> = self.rivals.iter().filter(|rival| is_meant(&rival.dot)).cloned().collect();
+    /// The members whose dots match the predicate, in no particular order.
+    fn siblings_where(&self, predicate: impl Fn(&Dot) -> bool) -> Option<Vec<Sibling<Held>>> {
+        let mut siblings: Vec<_> = self.rivals.iter().filter(|rival| predicate(&rival.dot)).cloned().collect();
         self.members.for_each(|entry| {
-            if is_meant(&entry.dot) {
+            if predicate(&entry.dot) {
                 siblings.push(entry.sibling(self.kind));
             }
         })?;
         Some(siblings)
     }
 
-    /// What WATCH remembers of it, unless it [is over](Indexed::is_over).
+    /// The version that `WATCH` records. It is valid only if the collection has not [expired](Indexed::is_over).
     pub fn watch_version(&self, key: &StorageKey) -> WatchVersion {
         let members = self.tombstones.iter().fold(self.digests, |sum, tombstone| sum.wrapping_sub(tombstone.digest()));
         WatchVersion::with(of_members(members, self.lifetime, key), self.context.clone())
     }
 
-    /// What other replicas compare.
+    /// The summary that replicas use to compare their copies.
     pub fn summary(&self, key: &StorageKey) -> Summary {
         let digest = of_members(self.digests, self.lifetime, key);
         Summary { digest, seen: self.seen.clone(), newest: self.newest }
     }
 
-    /// About how many bytes its record has.
+    /// The approximate size of the encoded record.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Rises with each change.
+    /// A counter that increases with each change.
     pub fn changes(&self) -> u64 {
         self.changes
     }
@@ -234,7 +234,7 @@ impl Indexed {
         self.members.len()
     }
 
-    /// Whether it has none.
+    /// Whether the collection has no members.
     pub fn is_empty(&self) -> bool {
         self.members.is_empty()
     }
@@ -244,12 +244,13 @@ impl Indexed {
         self.entry(name).map(|entry| self.shown(entry))
     }
 
-    /// The members of some ranks: of a list in its order, of others in one that is the same on every node.
+    /// The members in a range of ranks. Lists and streams use their own order, and other types use a hash order that is
+    /// the same on every node.
     pub fn members(&self, ranks: std::ops::Range<usize>) -> impl Iterator<Item = Member> {
         self.members.range(ranks).map(|(_, entry)| self.shown(entry))
     }
 
-    /// All that readers see, in the order in which they see it; `None` if it [has failed](Indexed::has_failed).
+    /// The whole collection, ordered as readers see it. Returns `None` if the index [has failed](Indexed::has_failed).
     pub fn held(&self) -> Option<collection::Held> {
         let mut members: Vec<(Dot, Member)> = Vec::with_capacity(self.len());
         self.members.for_each(|entry| members.push((entry.dot, self.shown(entry))))?;
@@ -260,7 +261,7 @@ impl Indexed {
         if self.kind == Kind::Set {
             collection::sort_integer_set(&mut members, |member| &member.name[..]);
         }
-        self.sound(collection::Held::Collection(Collection { kind: self.kind, members }))
+        self.unless_failed(collection::Held::Collection(Collection { kind: self.kind, members }))
     }
 
     fn entry(&self, name: &[u8]) -> Option<&IndexEntry> {
@@ -271,7 +272,7 @@ impl Indexed {
         self.rivals.iter().any(|rival| rival.is_named(self.kind, name))
     }
 
-    /// Whether readers see its value as it lies there.
+    /// Whether readers see the entry's stored value unchanged, because it has no increments or rivals.
     fn is_plain(&self, entry: &IndexEntry) -> bool {
         entry.is_plain() && !self.has_rival(entry.name())
     }
@@ -283,12 +284,12 @@ impl Indexed {
         let name = entry.name();
         let siblings = self.with_rivals(name, Some(entry));
         let object = Object { context: Context::new(), siblings, lifetime: self.newest };
-        // None of them has expired, or nobody would ask.
+        // Callers have already checked that the collection has not expired.
         let value = object.siblings_of(self.kind, name, 0).pop().map(|(_, value)| value);
         Member { value: value.unwrap_or_default(), ..entry.pair.member() }
     }
 
-    /// A member as it stands among the scores.
+    /// A member's entry in the score tree.
     fn scored_pair(&self, entry: &IndexEntry) -> (u64, Pair) {
         let pair = match self.is_plain(entry) {
             true => entry.pair.clone(),
@@ -309,8 +310,9 @@ impl Indexed {
         siblings
     }
 
-    /// As much of the object as these changes need: the members that they name, what every write takes away, and one member that stays, so that the
-    /// key does not begin anew. `None` if they need more. New stamps must be above [`Indexed::highest`].
+    /// Extracts the part of the object that `writes` need: the members that they name, the tombstones (which every
+    /// write removes), and one untouched member, so that the edit does not recreate the key. Returns `None` if they
+    /// need more. New timestamps must be above [`Indexed::highest`].
     pub fn part(&self, writes: &[Write]) -> Option<Object<Held>> {
         let mut names = BTreeSet::new();
         for write in writes {
@@ -332,16 +334,16 @@ impl Indexed {
 
     /// The [part](Indexed::part) for changes of these members.
     pub fn part_with(&self, names: BTreeSet<&[u8]>) -> Option<Object<Held>> {
-        let (_, stays) = self.members.range(0..self.len()).find(|(_, entry)| !names.contains(entry.name()))?;
+        let (_, untouched) = self.members.range(0..self.len()).find(|(_, entry)| !names.contains(entry.name()))?;
         let named = names.into_iter().flat_map(|name| self.siblings_of(name));
-        let mut siblings: Vec<_> = named.chain([stays.sibling(self.kind)]).collect();
+        let mut siblings: Vec<_> = named.chain([untouched.sibling(self.kind)]).collect();
         siblings.extend(self.tombstones.iter().cloned());
         siblings.sort_unstable_by_key(|sibling| sibling.dot);
-        self.sound(Object { context: self.context.clone(), siblings, lifetime: self.newest })
+        self.unless_failed(Object { context: self.context.clone(), siblings, lifetime: self.newest })
     }
 
-    /// Takes over what an edit has made of a [part](Indexed::part), in the name born at `actor_epoch`. Gives the change; `None` if it cannot be indexed any
-    /// more.
+    /// Updates the index with an edit of a [part](Indexed::part), made by the actor with `actor_epoch`. Returns the
+    /// delta, or `None` if the collection can no longer be indexed.
     pub fn take(&mut self, actor_epoch: Hlc, before: &Object<Held>, after: Object<Held>) -> Option<Delta> {
         self.changes += 1;
         let is_gone = |sibling: &&Sibling<Held>| after.sibling(&sibling.dot) != Some(sibling);
@@ -354,11 +356,12 @@ impl Indexed {
         Some(Delta { actor_epoch, removed, written: Object { context, siblings, lifetime: self.lifetime } })
     }
 
-    /// Applies changes that another replica has made to what `before` sums up. Gives what they came to here, or `None`: then the whole object is needed, and
-    /// this index is to be thrown away if it has [changed](Indexed::changes).
+    /// Applies changes that another replica made to the state that `before` summarizes, and returns the resulting local
+    /// deltas. If it returns `None`, the whole object is needed, and this index must be discarded if it has
+    /// [changed](Indexed::changes).
     ///
-    /// Either this replica held the same, or it has seen all that the other one had: then what it does not hold of that was removed, and it lacks nothing
-    /// that the new context covers.
+    /// This replica must hold the same state, or have seen all of it. Any sibling of that state that is missing here
+    /// was then removed, so the new context covers no write that this replica has yet to receive.
     pub fn apply(&mut self, key: &StorageKey, before: &Summary, changes: Vec<Delta>) -> Option<Vec<Delta>> {
         let own = self.summary(key);
         if !own.includes(before) || own.newest < before.newest || !self.can_merge(before.newest) {
@@ -376,14 +379,15 @@ impl Indexed {
 
     fn apply_one(&mut self, Delta { mut removed, written, .. }: Delta) -> Option<Delta> {
         let Object { context, siblings: mut new, .. } = written;
-        // Each change takes the tombstones away that its writer has seen, also those that it has forgotten.
+        // A change removes every tombstone that its writer had seen, including those that the writer has
+        // garbage-collected.
         removed.extend(self.tombstones.iter().filter(|own| context.covers(&own.dot)).map(Removed::of));
         removed.retain(|one| new.binary_search_by_key(&one.dot, |sibling| sibling.dot).is_err());
         new.retain_mut(|sibling| {
             if !self.context.covers(&sibling.dot) {
                 return true;
             }
-            // It was removed here, or something was added to it.
+            // This replica has seen the sibling: either it was removed here, or the change increments it.
             let held = name_of(sibling).map_or_else(|| self.tombstones.clone(), |name| self.siblings_of(name));
             let Some(own) = held.into_iter().find(|own| own.dot == sibling.dot) else { return false };
             removed.push(Removed::of(&own));
@@ -394,7 +398,7 @@ impl Indexed {
         let context = self.context.clone();
         self.see(&context, &new);
         let gone = self.exchange(removed, &new)?;
-        // Whoever has no member left begins anew with the next one.
+        // An empty collection cannot stay indexed, because its next member recreates the key.
         let written = Object { context, siblings: new, lifetime: self.lifetime };
         (!self.is_empty()).then(|| Delta { actor_epoch: self.actor_epoch.unwrap_or_default(), removed: gone, written })
     }
@@ -414,13 +418,14 @@ impl Indexed {
             && Deadlines::by(self.newest).register(sibling) == self.newest
     }
 
-    /// Takes siblings out and puts others in. Gives those that were there to be taken out; `None` if this cannot be indexed any more.
+    /// Removes and inserts siblings. Returns the removals that found their sibling, or `None` if the collection can no
+    /// longer be indexed.
     fn exchange(&mut self, mut removed: Vec<Removed>, written: &[Sibling<Held>]) -> Option<Vec<Removed>> {
         removed.sort_unstable_by_key(|one| one.dot);
         removed.dedup_by_key(|one| one.dot);
         let (mut is_replaced, mut others) = (vec![false; removed.len()], Vec::with_capacity(written.len()));
         for sibling in written {
-            // In the place of the only one of its name no other member has to move.
+            // Replace a member in place if it has no rivals, so that no other entry has to move.
             let may_replace = |name: &&[u8]| !removed.is_empty() && self.fits(sibling) && !self.has_rival(name);
             let old = name_of(sibling).filter(may_replace).and_then(|name| Some((name, self.entry(name)?.dot)));
             let old = old.and_then(|(name, dot)| Some((name, removed.binary_search_by_key(&dot, |one| one.dot).ok()?)));
@@ -435,7 +440,7 @@ impl Indexed {
         let mut is_replaced = is_replaced.into_iter();
         removed.retain(|one| is_replaced.next() == Some(true) || self.take_out(one));
         others.into_iter().try_for_each(|sibling| self.put(sibling))?;
-        self.sound(removed)
+        self.unless_failed(removed)
     }
 
     /// Adds a sibling. `None` if this cannot be indexed any more.
@@ -446,7 +451,7 @@ impl Indexed {
         }
     }
 
-    /// The same, and leaves the scores as they are.
+    /// Adds a sibling without updating the score tree.
     fn put_unscored(&mut self, sibling: &Sibling<Held>) -> Option<()> {
         match (name_of(sibling), &sibling.value) {
             (None, None) => self.put_tombstone(sibling.clone()),
@@ -469,7 +474,7 @@ impl Indexed {
         self.tombstones.push(tombstone);
     }
 
-    /// Gives the entry that had its name, and counts no more.
+    /// Inserts an entry and updates the totals. Returns the entry that it replaced.
     fn put_entry(&mut self, entry: IndexEntry) -> Option<IndexEntry> {
         self.count_in(entry.dot, entry.digest(), entry.encoded_bytes());
         self.expiry_bounds = self.expiry_bounds.with(entry.expiry);
@@ -477,12 +482,12 @@ impl Indexed {
         self.members.insert(number, entry).inspect(|old| self.count_out(old.digest(), old.encoded_bytes()))
     }
 
-    fn take_entry(&mut self, name: &[u8], is_meant: impl FnOnce(&IndexEntry) -> bool) -> Option<IndexEntry> {
-        let taken = self.members.remove_if(entry::key(self.kind, name), is_meant);
+    fn take_entry(&mut self, name: &[u8], predicate: impl FnOnce(&IndexEntry) -> bool) -> Option<IndexEntry> {
+        let taken = self.members.remove_if(entry::key(self.kind, name), predicate);
         taken.inspect(|old| self.count_out(old.digest(), old.encoded_bytes()))
     }
 
-    /// Takes a sibling out. Whether it was there.
+    /// Removes a sibling, and returns whether it was present.
     fn take_out(&mut self, one: &Removed) -> bool {
         let take = |siblings: &mut Vec<Sibling<Held>>| {
             siblings.iter().position(|own| own.dot == one.dot).map(|at| siblings.swap_remove(at))
@@ -520,7 +525,7 @@ impl Indexed {
         self.bytes = self.bytes.saturating_sub(bytes);
     }
 
-    /// Changes siblings of one name, and its place among the scores.
+    /// Runs `change` on the siblings of one name, then updates that member's entry in the score tree.
     fn rescored<T>(&mut self, name: &[u8], change: impl FnOnce(&mut Indexed) -> T) -> T {
         if self.kind != Kind::SortedSet {
             return change(self);
@@ -543,7 +548,7 @@ fn name_of(sibling: &Sibling<Held>) -> Option<&[u8]> {
     sibling.name.as_ref().map(|name| &name.name[..])
 }
 
-/// Where a member's score stands among others.
+/// The sort key of an encoded score.
 fn order(score: &[u8]) -> u64 {
     collection::score_order(collection::score(score).unwrap_or_default())
 }

@@ -6,7 +6,7 @@ use super::{Object, Sibling};
 use crate::domain::causality::{Dot, Hlc, NodeTag};
 
 impl<V: Value> Sibling<V> {
-    /// A sibling just written: its expiry register is set by its own dot, nothing was counted.
+    /// Creates a sibling without increments, whose expiry register has the timestamp of its dot.
     pub fn new(dot: Dot, writer: NodeTag, value: Option<V>, expiry: Option<u64>) -> Sibling<V> {
         Sibling { dot, writer, value, name: None, expiry: (dot.hlc, expiry), increments: Vec::new(), counter: false }
     }
@@ -19,7 +19,7 @@ impl<V: Value> Sibling<V> {
 }
 
 impl<V: Value> Object<V> {
-    /// Whether nothing was ever seen of the key.
+    /// Whether the object has neither siblings nor context entries.
     pub fn is_empty(&self) -> bool {
         self.siblings.is_empty() && self.context.is_empty()
     }
@@ -35,28 +35,28 @@ impl<V: Value> Object<V> {
         self.siblings.iter().filter(move |sibling| deadlines.is_live(sibling, now_ms))
     }
 
-    /// The sibling that says what the key holds, for a string the one GET shows: the live one with the greatest (HLC, actor), the
-    /// same on every node.
+    /// The live sibling with the greatest (HLC, actor), which is the same on every node. It determines the key's type
+    /// and, for a string, the value that `GET` returns.
     pub fn shown(&self, now_ms: u64) -> Option<&Sibling<V>> {
         self.live(now_ms).last()
     }
 
-    /// The highest HLC in the object: a new stamp must be above it.
+    /// The highest HLC in the object. A new timestamp must be above it.
     pub fn highest(&self) -> Hlc {
         self.siblings.iter().map(Sibling::highest).fold(self.context.highest().max(self.lifetime.0), Hlc::max)
     }
 
-    /// The node that gave the highest stamp in the object, as far as the object names it.
+    /// The node that issued the object's highest timestamp, as far as the object records it.
     pub fn latest_writer(&self) -> Option<NodeTag> {
         let seen = self.context.entries().iter().map(|(actor, hlc)| (*hlc, actor.node));
         let written = self.siblings.iter().map(|sibling| (sibling.dot.hlc.max(sibling.expiry.0), sibling.writer));
         let counted = self.siblings.iter().flat_map(|sibling| &sibling.increments);
         let counted = counted.map(|(actor, hlc, _)| (*hlc, actor.node));
-        // A dot is in the context, too, there perhaps under a request's name: the sibling's word counts.
+        // Each dot is also in the context, but possibly under a request id. Siblings come last so that they win ties.
         seen.chain(counted).chain(written).max_by_key(|(hlc, _)| *hlc).map(|(_, writer)| writer)
     }
 
-    /// Whether any sibling has a value: what DBSIZE counts, expired ones apart.
+    /// Whether any sibling has a value. `DBSIZE` counts such keys unless they have expired.
     pub fn has_value(&self) -> bool {
         self.siblings.iter().any(|sibling| sibling.value.is_some())
     }

@@ -33,7 +33,7 @@ pub struct Deadlines {
 }
 
 impl Deadlines {
-    /// Those of a key whose newest register is this one.
+    /// The deadlines of a key whose newest register is `newest`.
     pub(super) fn by(newest: Register) -> Deadlines {
         Deadlines { newest }
     }
@@ -43,9 +43,9 @@ impl Deadlines {
         self.newest
     }
 
-    /// The register that holds for a sibling.
+    /// The register that applies to a sibling.
     pub fn register<V>(&self, sibling: &Sibling<V>) -> Register {
-        if sibling.name.is_some() && self.holds(sibling) { self.newest } else { sibling.expiry }
+        if sibling.name.is_some() && self.overrides(sibling) { self.newest } else { sibling.expiry }
     }
 
     /// When a sibling expires, in Unix milliseconds; `None`: never.
@@ -58,19 +58,19 @@ impl Deadlines {
         sibling.value.is_some() && self.of(sibling).is_none_or(|at| at > now_ms)
     }
 
-    /// Whether this expiry had passed when the other, later one was set: then that one revives nothing.
+    /// Whether this expiry had already passed when `later` was set, in which case `later` must not revive any member.
     pub(super) fn had_passed(&self, later: &Deadlines) -> bool {
         let (set, _) = later.newest;
         self.newest < later.newest && self.ends_members(set.ms())
     }
 
-    /// Whether the newest register has passed, and so is to be written into the members.
+    /// Whether the newest register has expired, and must therefore be written into the members.
     fn ends_members(&self, now_ms: u64) -> bool {
         self.newest.1.is_some_and(|at| at <= now_ms) && !is_broken(Mutation::PassedExpiryUnwritten)
     }
 
-    /// A sibling as it goes into a merge with a copy that has the other deadlines. If those are later, it takes the register along by which it has
-    /// ended, or by which alone it lives.
+    /// Prepares a sibling for merging with a copy whose deadlines are `other`. If those are newer, the register in
+    /// effect is written into the sibling when it has expired the sibling or is all that keeps it alive.
     #[inline]
     pub(super) fn before_merge<V>(&self, mut sibling: Sibling<V>, other: &Deadlines) -> Sibling<V> {
         if self.newest < other.newest && (self.had_passed(other) || Deadlines::by(sibling.expiry).had_passed(other)) {
@@ -79,8 +79,8 @@ impl Deadlines {
         sibling
     }
 
-    /// Whether the newest register holds for a member that has another.
-    fn holds<V>(&self, member: &Sibling<V>) -> bool {
+    /// Whether the newest register overrides a member's own.
+    fn overrides<V>(&self, member: &Sibling<V>) -> bool {
         let ((set, until), (own_set, own_until)) = (self.newest, member.expiry);
         let was_alive = own_until.is_none_or(|at| at > set.ms());
         let was_over = set < member.dot.hlc && until.is_some_and(|at| at <= member.dot.hlc.ms());
@@ -98,19 +98,19 @@ impl<V> Object<V> {
 }
 
 impl<V: Value> Object<V> {
-    /// When what the key shows expires, in Unix milliseconds; `None`: never, or it shows nothing.
+    /// When the key's visible value expires, in Unix milliseconds. Returns `None` if there is no value or no expiry.
     pub fn expiry(&self, now_ms: u64) -> Option<u64> {
         let deadlines = self.deadlines();
         self.shown(now_ms).and_then(|shown| deadlines.of(shown))
     }
 
-    /// Whether anything that is live expires.
+    /// Whether any live sibling has an expiry.
     pub fn expires(&self, now_ms: u64) -> bool {
         let deadlines = self.deadlines();
         self.live(now_ms).any(|sibling| deadlines.of(sibling).is_some())
     }
 
-    /// Writes a register that has passed into the members it has ended.
+    /// If the newest register has expired, writes it into the members that it applies to.
     pub fn end_expired(&mut self, now_ms: u64) {
         let deadlines = self.deadlines();
         if deadlines.ends_members(now_ms) || is_broken(Mutation::FutureExpiryWritten) {
@@ -118,8 +118,11 @@ impl<V: Value> Object<V> {
         }
     }
 
-    /// Makes room for a member that is written now: what has expired goes. Gives the member's register. Where no member is alive the key begins anew, without an expiry: by a register
-    /// above all that is known of its past, and no higher, so that of two who begin it at once neither takes away the expiry that was set since.
+    /// Prepares to write a member: removes the siblings that are not live, and returns the new member's register.
+    ///
+    /// If no member is alive, the key is recreated without an expiry. The new register is just above the key's known
+    /// history and no higher. If two nodes recreate the key concurrently, neither then clears an expiry that the other
+    /// has set since.
     pub(super) fn begin(&mut self, now_ms: u64) -> Register {
         let deadlines = self.deadlines();
         let live = self.live(now_ms).filter(|sibling| sibling.name.is_some());

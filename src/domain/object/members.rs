@@ -18,16 +18,16 @@ use smallvec::SmallVec;
 use std::collections::HashMap;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// So few are compared one by one.
+/// Up to this many names are looked up by linear search.
 const FEW: usize = 8;
 
 impl<V> Sibling<V> {
-    /// What a key holds that shows this sibling; `None`: a string.
+    /// The type of collection that this sibling belongs to, or `None` for a string.
     pub fn kind(&self) -> Option<Kind> {
         self.name.as_ref().map(|name| name.kind)
     }
 
-    /// Whether it is this member.
+    /// Whether this sibling is the member with the given kind and name.
     pub fn is_named(&self, kind: Kind, name: &[u8]) -> bool {
         self.name.as_ref().is_some_and(|own| own.kind == kind && own.name == name)
     }
@@ -39,14 +39,14 @@ impl<V> Object<V> {
         self.siblings.iter().any(|sibling| sibling.name.is_some())
     }
 
-    /// How many siblings stand beside each other: not the members of a collection, each of which has a name of its own.
+    /// The number of siblings that are strings or tombstones rather than collection members.
     pub fn strings(&self) -> usize {
         self.siblings.iter().filter(|sibling| sibling.name.is_none()).count()
     }
 }
 
 impl<V: Value> Object<V> {
-    /// What a reader at `now_ms` sees. A string whose bytes lie elsewhere is an empty one.
+    /// The value that a reader sees at `now_ms`. A string whose bytes are not loaded appears empty.
     pub fn held(&self, now_ms: u64) -> Held {
         match self.shown(now_ms).map(Sibling::kind) {
             None => Held::Nothing,
@@ -55,12 +55,12 @@ impl<V: Value> Object<V> {
         }
     }
 
-    /// Whether it is one live member and no other, as what a probe shows of a long collection.
+    /// Whether the object has exactly one member, which is live. A probe of a large collection returns such an object.
     pub fn may_stand_for_more(&self, now_ms: u64) -> bool {
         self.siblings.len() - self.strings() == 1 && self.shown(now_ms).is_some_and(|shown| shown.name.is_some())
     }
 
-    /// What a request is shown of that.
+    /// The part of the visible value that a request needs.
     pub fn select(&self, request: &Request, now_ms: u64) -> Selection {
         let names = request.names().filter(|names| names.len() <= FEW);
         Selection::from(match names.zip(self.shown(now_ms).and_then(Sibling::kind)) {
@@ -89,7 +89,8 @@ impl<V: Value> Object<V> {
         Collection { kind, members }
     }
 
-    /// The members a reader sees, and beside each its other siblings that live; in the order of their dots, or by name in a list or stream.
+    /// All live members, including concurrent siblings with the same name. Lists and streams are sorted by name, and
+    /// other types by dot.
     pub fn all_members(&self, kind: Kind, now_ms: u64) -> Vec<Member> {
         let siblings = self.live(now_ms).filter(|sibling| sibling.kind() == Some(kind));
         let mut members: Vec<Member> = siblings.map(|sibling| self.member(sibling, now_ms)).collect();
@@ -99,7 +100,7 @@ impl<V: Value> Object<V> {
         members
     }
 
-    /// The siblings of one member that live, each with its value; counter siblings as one, at the place of the last.
+    /// The live siblings of one member, with their values. Counter siblings are summed into the last of them.
     pub fn siblings_of(&self, kind: Kind, name: &[u8], now_ms: u64) -> Vec<(&Sibling<V>, Bytes)> {
         let own: Vec<&Sibling<V>> = self.live(now_ms).filter(|sibling| sibling.is_named(kind, name)).collect();
         let last_counter = own.iter().rfind(|sibling| sibling.counter).map(|sibling| sibling.dot);
@@ -107,7 +108,7 @@ impl<V: Value> Object<V> {
         shown.map(|sibling| (sibling, self.member(sibling, now_ms).value)).collect()
     }
 
-    /// A member as this sibling shows it.
+    /// Converts a sibling to a member, applying its increments.
     fn member(&self, sibling: &Sibling<V>, now_ms: u64) -> Member {
         let (kind, name) = match &sibling.name {
             Some(name) => (name.kind, name.name.clone()),
@@ -128,7 +129,7 @@ impl<V: Value> Object<V> {
     }
 }
 
-/// A member's value with a whole number added to it.
+/// Adds an integer to a member's value.
 fn sum(kind: Kind, base: &Bytes, added: i128) -> Bytes {
     match kind {
         Kind::SortedSet => {
@@ -141,9 +142,9 @@ fn sum(kind: Kind, base: &Bytes, added: i128) -> Bytes {
     }
 }
 
-/// Of siblings with one name the last stays, at its own place.
+/// Keeps only the last sibling with each name, preserving their order.
 fn keep_last_of_each_name<V>(siblings: &mut Vec<&Sibling<V>>) {
-    // Nearly always all names differ, and their hashes show that.
+    // Names are nearly always distinct, which comparing their hashes proves cheaply.
     let hash = |sibling: &&Sibling<V>| sibling.name.as_ref().map_or(0, |name| xxh3_64(&name.name));
     let mut hashes: SmallVec<[u64; 2 * FEW]> = siblings.iter().map(hash).collect();
     hashes.sort_unstable();

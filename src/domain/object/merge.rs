@@ -8,14 +8,14 @@ use crate::domain::policy::Conflict;
 use std::cmp::Ordering;
 
 impl<V: Value> Object<V> {
-    /// What both replicas together know. A sibling survives when both have it, or when the side that lacks it has not
-    /// seen it; one that both have is merged inside. With [`Conflict::Newest`] only the sibling with the greatest dot is
-    /// kept, a tombstone included: a total order is what keeps that merge associative.
+    /// Merges two replicas. A sibling survives if both have it, or if the replica that lacks it has never seen it. If
+    /// both have it, its expiry and increments are merged. [`Conflict::Newest`] keeps only the sibling with the
+    /// greatest dot, even if that is a tombstone, because the total order keeps the merge associative.
     pub fn merge(self, other: Object<V>, conflict: Conflict) -> Object<V> {
         if other.is_empty() || self == other { self } else { self.merged(other, conflict) }
     }
 
-    /// As [`Object::merge`], for who still needs this one: of its siblings only those that stay are copied.
+    /// Like [`Object::merge`], but borrows `self` and clones only the siblings that survive.
     pub fn merged(&self, other: Object<V>, conflict: Conflict) -> Object<V> {
         if other.is_empty() {
             return self.clone();
@@ -53,8 +53,8 @@ impl<V: Value> Object<V> {
         merged
     }
 
-    /// Drops the siblings that the conflict rule does not keep. Members stay: one that only this copy knows is no rival of another, and of
-    /// two siblings of one name either may cover what a removal elsewhere had not seen.
+    /// Drops the siblings that the conflict rule does not keep. Members are always kept: different names do not
+    /// conflict, and a concurrent removal may have seen only one of two siblings with the same name.
     pub(super) fn apply_conflict_rule(&mut self, conflict: Conflict) {
         if conflict == Conflict::Newest && self.siblings.len() > 1 {
             let newest = self.siblings.iter().rposition(|sibling| sibling.name.is_none());
@@ -69,7 +69,7 @@ impl<V: Value> Object<V> {
 }
 
 impl<V> Sibling<V> {
-    /// One sibling on two replicas: the newest entry wins in the expiry register and in each actor's increments.
+    /// Merges two copies of one sibling. The newest expiry register wins, as does each actor's newest increment entry.
     pub(super) fn merge(mut self, other: Sibling<V>) -> Sibling<V> {
         self.expiry = self.expiry.max(other.expiry);
         self.counter |= other.counter;
@@ -84,7 +84,7 @@ fn merge_increments(ours: Vec<(Actor, Hlc, i64)>, theirs: Vec<(Actor, Hlc, i64)>
     }
     let mut all: Vec<_> = ours.into_iter().chain(theirs).collect();
     all.sort_unstable();
-    // Sorted by actor, then HLC: of one actor's entries the last is the newest.
+    // Entries are sorted by actor and then HLC, so each actor's last entry is its newest.
     all.dedup_by(|later, earlier| {
         let same = later.0 == earlier.0;
         if same {

@@ -18,19 +18,19 @@ const REPLICAS: usize = 3;
 /// A step of a history on a few replicas of one key.
 #[derive(Clone, Debug)]
 pub(crate) enum Step {
-    /// A plain SET at a replica: has seen all that the replica holds.
+    /// A plain `SET`, which overwrites everything that the replica holds.
     Overwrite { at: usize, tombstone: bool },
-    /// A DYN.SET at a replica, with the context read at another one earlier (or none at all).
+    /// A `DYN.SET` with a context that was read from replica `read`, or with an empty context.
     Put { at: usize, read: Option<usize>, tombstone: bool },
-    /// One replica's state reaches another, now or late (an old state).
+    /// A replica receives another replica's current or earlier state.
     Send { from: usize, to: usize, age: usize },
     /// EXPIRE at a replica.
     Expire { at: usize, when: u64 },
     /// INCRBY at a replica that has read another one.
     Increment { at: usize, read: usize, by: i64 },
-    /// A replica falls back to an old state of its own; the names under which it wrote are void.
+    /// A replica reverts to an earlier state, and continues with a new actor.
     Crash { at: usize, age: usize },
-    /// A replica hands its record to another and forgets it.
+    /// A replica hands its record off to another and deletes its own copy.
     HandOff { at: usize, to: usize },
 }
 
@@ -50,7 +50,7 @@ pub(crate) fn steps() -> impl Strategy<Value = Vec<Step>> {
     proptest::collection::vec(step, 1..40)
 }
 
-/// A naive replica: every write heard of, with all its writer had seen (itself excluded).
+/// Maps each write that a replica has received to the other writes that its writer had seen.
 type History = BTreeMap<Dot, BTreeSet<Dot>>;
 
 fn shown(history: &History) -> BTreeSet<Dot> {
@@ -58,7 +58,7 @@ fn shown(history: &History) -> BTreeSet<Dot> {
     history.keys().filter(|dot| !seen_by_another.contains(dot)).copied().collect()
 }
 
-/// What a write wrote.
+/// The kind of value that a write stored.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Kind {
     Tombstone,
@@ -71,7 +71,7 @@ pub(crate) struct Replica {
     pub(crate) object: Object,
     history: History,
     kinds: BTreeMap<Dot, Kind>,
-    /// Each addition, by its stamp: to which write, and how much.
+    /// The target write and the amount of each increment, by timestamp.
     added: BTreeMap<Hlc, (Dot, i64)>,
     actor_epoch: Hlc,
 }
@@ -89,7 +89,7 @@ impl Default for Replica {
 }
 
 impl Replica {
-    /// Writes that are shown and have a value, the latest last.
+    /// The visible writes that are not tombstones, oldest first.
     fn values(&self) -> Vec<Dot> {
         shown(&self.history).into_iter().filter(|dot| self.kinds[dot] != Kind::Tombstone).collect()
     }
@@ -98,14 +98,14 @@ impl Replica {
         self.added.values().filter(|(to, _)| to == dot).map(|(_, by)| by).sum()
     }
 
-    /// Hears of all that another one has heard of.
+    /// Adds another replica's history to this one.
     fn learn(&mut self, other: Replica) {
         self.history.extend(other.history);
         self.kinds.extend(other.kinds);
         self.added.extend(other.added);
     }
 
-    /// What GET must show.
+    /// The number that `GET` must return.
     fn number(&self) -> Option<i64> {
         let values = self.values();
         let last = values.last()?;
@@ -116,7 +116,7 @@ impl Replica {
     }
 }
 
-/// Runs a history; returns all states each replica ever had, the last one last.
+/// Runs a history, and returns every state of each replica, oldest first.
 pub(crate) fn run(steps: &[Step], conflict: Conflict) -> Vec<Vec<Replica>> {
     let mut states: Vec<Vec<Replica>> = vec![vec![Replica::default()]; REPLICAS];
     let mut clock = 0u64;
@@ -194,7 +194,7 @@ fn receive(mut replica: Replica, other: Replica, conflict: Conflict) -> Replica 
     replica
 }
 
-/// Adds to what is there together with what was read.
+/// Merges the replica that was read, then increments the result.
 fn increment(replica: Replica, at: usize, read: Replica, clock: &mut u64, by: i64, conflict: Conflict) -> Replica {
     let mut replica = receive(replica, read, conflict);
     *clock = (*clock).max(replica.object.highest().0) + 1;
@@ -225,7 +225,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
 
     #[test]
-    fn an_object_shows_what_full_histories_show(steps in steps()) {
+    fn object_matches_the_full_history_model(steps in steps()) {
         for replica in run(&steps, Conflict::Siblings).into_iter().flatten() {
             prop_assert_eq!(dots(&replica.object), shown(&replica.history));
             let number = replica.number().map(|number| Bytes::from(number.to_string()));
@@ -255,7 +255,7 @@ proptest! {
     }
 
     #[test]
-    fn newest_keeps_the_greatest_dot_ever_written_last(steps in steps()) {
+    fn newest_wins_policy_converges_on_one_sibling(steps in steps()) {
         let states = run(&steps, Conflict::Newest);
         let all = states.iter().filter_map(|states| states.last());
         let whole = all.fold(Object::default(), |whole, state| merged(&whole, &state.object, Conflict::Newest));
@@ -264,7 +264,7 @@ proptest! {
     }
 
     #[test]
-    fn the_context_covers_every_sibling_and_stamps_rise(steps in steps()) {
+    fn siblings_are_sorted_and_covered_by_the_context(steps in steps()) {
         for replica in run(&steps, Conflict::Siblings).into_iter().flatten() {
             let object = &replica.object;
             prop_assert!(object.siblings.iter().all(|sibling| object.context.covers(&sibling.dot)));
@@ -273,7 +273,7 @@ proptest! {
     }
 
     #[test]
-    fn an_object_comes_back_as_it_was_written(steps in steps()) {
+    fn object_and_record_round_trip(steps in steps()) {
         for replica in run(&steps, Conflict::Siblings).into_iter().flatten() {
             let mut bytes = Vec::new();
             replica.object.encode(&mut bytes);
@@ -284,7 +284,7 @@ proptest! {
     }
 
     #[test]
-    fn a_changed_record_is_noticed(steps in steps(), at in any::<proptest::sample::Index>(), bit in 0u8..8) {
+    fn corrupted_record_is_detected(steps in steps(), at in any::<proptest::sample::Index>(), bit in 0u8..8) {
         let states = run(&steps, Conflict::Siblings);
         let object = states[0].last().unwrap().object.clone();
         let bytes = super::record::Record { actor_epoch: None, object: object.into_held() }.encode();
@@ -308,12 +308,13 @@ fn value(node: u64, hlc: u64) -> Sibling {
 }
 
 #[test]
-fn an_object_whose_dots_are_written_out_is_read_as_well() {
+fn decoder_accepts_an_explicit_hlc_in_a_dot() {
     let mut object = Object::default();
     object.overwrite(value(1, 5));
     let mut bytes = Vec::new();
     object.encode(&mut bytes);
-    // Behind version, one context entry and two counts: the actor's place, its highest bit for the HLC that is not written.
+    // The actor index follows the version, one context entry and two counts. Its highest bit means that the HLC is
+    // omitted.
     let place = 1 + 4 + 24 + 4;
     assert_eq!(bytes[place..place + 4], [0, 0, 0, 0x80]);
     bytes[place + 3] = 0;
@@ -323,7 +324,7 @@ fn an_object_whose_dots_are_written_out_is_read_as_well() {
 
 #[test]
 fn a_put_is_not_a_merge() {
-    // A client whose context knows nothing of A:5 writes through A: A:5 must stay, though A:9 is higher.
+    // A client that has not seen A:5 writes through A. A:5 must survive, although A:9 is higher.
     let mut object = Object::default();
     object.overwrite(value(1, 5));
     object.put(&Context::new(), value(1, 9), Conflict::Siblings);
@@ -344,7 +345,7 @@ fn increments_of_concurrent_coordinators_all_count() {
 }
 
 #[test]
-fn a_value_beside_a_concurrent_delete_stays_visible() {
+fn value_survives_a_concurrent_delete() {
     let mut base = Object::default();
     base.overwrite(value(1, 5));
     let (mut written, mut deleted) = (base.clone(), base);
@@ -369,8 +370,8 @@ fn expiry_is_absolute_and_the_newest_setting_wins() {
 }
 
 #[test]
-fn settling_two_newest_replicas_never_empties_them() {
-    // facts: with `newest`, stamps not above everything in the object answered would make this merge empty.
+fn newest_wins_merge_never_drops_all_siblings() {
+    // With `Newest`, this merge would be empty if new timestamps were not above everything in the object.
     let mut a = Object::default();
     a.overwrite(value(2, 12));
     let mut b = a.clone();

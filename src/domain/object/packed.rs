@@ -20,16 +20,16 @@ use crate::util::codec::{Reader, put_bytes, put_u8, put_u64};
 use smallvec::SmallVec;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// What an object has beside context entries and siblings, and what its first sibling has more than the others; at most.
+/// An upper bound on the size of an object's fixed fields plus the extra fields of its first sibling.
 const HEADER_BYTES: usize = 45;
 
-/// An object in its encoding. See the module.
+/// A view of an encoded object.
 #[derive(Clone, Copy, Debug)]
 pub struct Packed<'a> {
     entries: &'a [[u8; ENTRY_BYTES]],
     siblings: &'a [u8],
     count: usize,
-    /// `None`: a string.
+    /// The collection type, or `None` for a string.
     kind: Option<Kind>,
     register: Register,
     first: Dot,
@@ -37,12 +37,12 @@ pub struct Packed<'a> {
     digests: u128,
 }
 
-/// A sibling as it lies there.
+/// A view of an encoded sibling.
 #[derive(Clone, Copy, Debug)]
 pub struct PackedSibling<'a> {
     /// The write that made it.
     pub dot: Dot,
-    /// Its name; that of a string is empty.
+    /// The member's name, which is empty for a string.
     pub name: &'a [u8],
     /// Its value.
     pub value: &'a [u8],
@@ -60,19 +60,19 @@ struct Siblings<'a> {
 impl<'a> Iterator for Siblings<'a> {
     type Item = PackedSibling<'a>;
 
-    // Each caller needs a part of a sibling; the rest is then not read.
+    // Inlining lets the compiler skip the fields that a caller does not use.
     #[inline(always)]
     fn next(&mut self) -> Option<PackedSibling<'a>> {
         Some(read_sibling(&mut self.reader, self.entries, self.is_named)?.0)
     }
 }
 
-/// What trees, counters and the reaper have to know of such an object.
+/// The properties of a packed object that Merkle trees, key counters and the reaper need.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Totals {
     /// Its digest.
     pub digest: Digest,
-    /// When all of it expires, in Unix milliseconds.
+    /// When the object expires, in Unix milliseconds.
     pub expiry: Option<u64>,
     highest: Hlc,
     /// How many more context entries it has than siblings.
@@ -91,7 +91,7 @@ impl Totals {
         expiry.map_or(self.highest, |at| self.highest.max(gone(at, drift_ms_max)))
     }
 
-    /// Of what was written just now: the newest stamp is in its context.
+    /// The totals of an object that was just written, whose highest timestamp is therefore in its context.
     fn written(digest: Digest, expiry: Option<u64>, context: &Context, siblings: usize) -> Totals {
         let spare_entries = context.entries().len().saturating_sub(siblings);
         Totals { digest, expiry, highest: context.highest(), spare_entries }
@@ -99,7 +99,7 @@ impl Totals {
 }
 
 impl<'a> Packed<'a> {
-    /// `None` if the bytes are another object, or none.
+    /// Returns `None` if `bytes` is malformed or does not qualify as a packed object.
     pub fn of(bytes: &'a [u8]) -> Option<Packed<'a>> {
         let mut reader = Reader::new(bytes);
         let lifetime = match reader.u8().ok()? {
@@ -134,7 +134,7 @@ impl<'a> Packed<'a> {
         })
     }
 
-    /// What it holds; `None`: a string.
+    /// The collection type, or `None` for a string.
     pub fn kind(&self) -> Option<Kind> {
         self.kind
     }
@@ -144,7 +144,7 @@ impl<'a> Packed<'a> {
         self.register
     }
 
-    /// The stamp of its oldest sibling.
+    /// The timestamp of the oldest sibling.
     pub fn lowest(&self) -> Hlc {
         self.first.hlc
     }
@@ -186,7 +186,8 @@ impl<'a> Packed<'a> {
         Totals { digest: self.digest(key), expiry: self.register.1, highest: self.highest(), spare_entries }
     }
 
-    /// Whether merging the two gives this one, for certain. `unseen` is shown those of its dots that the other one does not cover.
+    /// Whether merging with `held` is certain to produce this object. Calls `unseen` for the dots that `held` does not
+    /// cover.
     pub fn supersedes(&self, held: &Packed<'_>, mut unseen: impl FnMut(Dot)) -> bool {
         let mut entries = self.entries.iter().map(entry);
         let is_seen = |(actor, hlc)| entries.any(|own| own.0 == actor && own.1 >= hlc);
@@ -212,8 +213,9 @@ impl<'a> Packed<'a> {
         HEADER_BYTES + (self.entries.len() + 1) * ENTRY_BYTES + self.siblings.len() + added
     }
 
-    /// Appends this collection with members in the place of all that have their names. Their names differ, their dots rise from above
-    /// [`Packed::highest`], and `context` is its own with those dots.
+    /// Appends this collection to `out`, with `members` replacing any siblings of the same names. The new members must
+    /// have distinct names and ascending dots above [`Packed::highest`]. `context` must be the object's context plus
+    /// those dots.
     pub fn put_members(
         &self,
         key: &StorageKey,
@@ -246,12 +248,12 @@ impl<'a> Packed<'a> {
         Totals::written(of_members(digests, self.register, key), self.register.1, context, count as usize)
     }
 
-    /// The value of the newest member that has a name.
+    /// The value of the newest member with the given name.
     pub fn value(&self, name: &[u8]) -> Option<&'a [u8]> {
         self.siblings().filter(|sibling| is_same_name(sibling.name, name)).map(|sibling| sibling.value).last()
     }
 
-    /// Names and values by turns; `None` if a name may have several siblings.
+    /// Alternating names and values, or `None` if a name may have several siblings.
     pub fn pairs(&self) -> Option<SmallVec<[&'a [u8]; 32]>> {
         let (mut pairs, mut hashes) = (SmallVec::new(), SmallVec::<[u64; 16]>::new());
         for PackedSibling { name, value, .. } in self.siblings() {
@@ -282,13 +284,13 @@ pub fn put_string(
     Totals::written(of_string(dot, (dot.hlc, expiry), key), expiry, context, 1)
 }
 
-/// Names that begin alike mostly end differently, and that shows without a call.
+/// Names with a common prefix usually differ in their last byte, so checking it first avoids a call to `memcmp`.
 #[inline]
 fn is_same_name(one: &[u8], other: &[u8]) -> bool {
     one.last() == other.last() && one == other
 }
 
-/// Appends all of a sibling but its body. Without a register it has that of the one before.
+/// Appends the fields that precede a sibling's body. If `register` is `None`, it shares the previous sibling's.
 #[inline(always)]
 fn begin_sibling(out: &mut Vec<u8>, context: &Context, dot: Dot, bits: u32, register: Option<Register>) {
     put_dot(out, context, dot, bits | if register.is_none() { SAME_REGISTER } else { 0 });
@@ -298,7 +300,7 @@ fn begin_sibling(out: &mut Vec<u8>, context: &Context, dot: Dot, bits: u32, regi
     set.into_iter().chain(at).for_each(|word| put_u64(out, word));
 }
 
-/// A sibling, and its register unless that is the one before.
+/// Reads a sibling and its register. The register is `None` if it is shared with the previous sibling.
 #[inline(always)]
 fn read_sibling<'a>(
     reader: &mut Reader<'a>,

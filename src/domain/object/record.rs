@@ -33,9 +33,10 @@ const SEAL_BYTES: usize = 4;
 /// A key's record on this node.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Record<V = Held> {
-    /// The epoch of this node's actor for the key; `None` if it has not written it in this record's life.
+    /// The epoch of this node's actor for the key, or `None` if the node has not written the key since this record was
+    /// created.
     pub actor_epoch: Option<Hlc>,
-    /// What the node holds.
+    /// This node's replica of the key.
     pub object: Object<V>,
 }
 
@@ -57,7 +58,7 @@ impl<V: Value> Record<V> {
 }
 
 impl Record {
-    /// Reads a record. A damaged one is an error: never read as absent.
+    /// Decodes a record. A damaged record is an error, and is never treated as absent.
     pub fn decode(bytes: &Bytes) -> Result<Record, Damaged> {
         Record::read(Reader::within(codec::unseal(bytes)?, bytes))
     }
@@ -68,24 +69,25 @@ impl Record {
         Ok(record.object)
     }
 
-    /// How many bytes its values have that lie apart.
+    /// The total size of the values that are stored in blob files.
     pub fn blob_bytes(&self) -> usize {
         self.object.apart().map(|apart| apart.bytes as usize).sum()
     }
 
-    /// The record's bytes, sealed. [`object_bytes`] finds the object inside them again, if all its values are there.
+    /// Encodes the record with its checksum. If all values are inline, [`object_bytes`] can extract the encoded object.
     pub fn encode(&self) -> Bytes {
         self.encode_behind(&[])
     }
 
-    /// The same bytes behind others, which the seal does not cover.
+    /// Returns `head` followed by the encoded record. The checksum does not cover `head`.
     pub fn encode_behind(&self, head: &[u8]) -> Bytes {
         let version = if self.object.apart().next().is_some() { HEAD } else { WHOLE };
         assemble(head, (version, self.actor_epoch), self.object.encoded_bytes(), |out| self.object.encode(out))
     }
 }
 
-/// As [`Record::encode_behind`], of an object that has all its values, about so many `bytes`, and is appended by `object`.
+/// Like [`Record::encode_behind`], but the `object` callback appends the encoded object, whose values must all be
+/// inline. `bytes` is an estimate of its size.
 pub fn whole_behind(head: &[u8], actor_epoch: Option<Hlc>, bytes: usize, object: impl FnOnce(&mut Vec<u8>)) -> Bytes {
     assemble(head, (WHOLE, actor_epoch), bytes, object)
 }
@@ -105,7 +107,8 @@ fn assemble(
     })
 }
 
-/// The epoch and the object of a record, if that is sound, [`Packed`] takes it, and nothing may lie behind it.
+/// Returns a record's actor epoch and [`Packed`] object. Returns `None` if the record is damaged, is not packed, or may
+/// be followed by deltas.
 #[inline]
 pub fn packed(record: &[u8]) -> Option<(Option<Hlc>, Packed<'_>)> {
     let ([WHOLE, actor_epoch @ ..], _) = record.split_first_chunk::<HEADER_BYTES>()? else { return None };
@@ -117,7 +120,7 @@ pub fn packed(record: &[u8]) -> Option<(Option<Hlc>, Packed<'_>)> {
     Some((Some(Hlc(u64::from_le_bytes(*actor_epoch))).filter(|actor_epoch| *actor_epoch != Hlc::default()), object))
 }
 
-/// The same object, for who has seen the record's seal already.
+/// Returns the packed object of a record whose checksum the caller has already verified.
 #[inline]
 pub fn packed_unchecked(record: &[u8]) -> Option<Packed<'_>> {
     Packed::of(record.get(HEADER_BYTES..record.len().checked_sub(SEAL_BYTES)?)?)
@@ -130,47 +133,49 @@ pub fn inline_collection_bytes_max() -> usize {
     if is_simulated() { 2 * paged_bytes_min() } else { 256 << 10 }
 }
 
-/// Whether these are the bytes of an object with members, and [many](inline_collection_bytes_max).
+/// Whether `object` encodes a collection that is larger than [`inline_collection_bytes_max`].
 pub fn is_slow_collection(object: &[u8]) -> bool {
     object.len() > inline_collection_bytes_max() && object[0] == VERSION_OF_MEMBERS
 }
 
-/// Whether it is the record of a long collection: one that has all members, or the root of their pages.
+/// Whether this is a large collection's record, which either contains all members or is the root of their pages.
 pub fn is_large_collection(record: &[u8]) -> bool {
     is_root(record)
         || (record.len() >= paged_bytes_min() && record[0] == WHOLE && record[HEADER_BYTES] == VERSION_OF_MEMBERS)
 }
 
-/// Whether it is a [root record](super::indexed::root). That is no [`Record`]: only the store sees it.
+/// Whether this is a [root record](super::indexed::root). Only the store sees these; they do not decode as a
+/// [`Record`].
 pub fn is_root(record: &[u8]) -> bool {
     record.len() >= ROOT_BYTES_MIN && record[0] == ROOT
 }
 
-/// Whether all values are in a record's bytes.
+/// Whether all of a record's values are inline.
 pub fn is_whole(record: &[u8]) -> bool {
     record.first() != Some(&HEAD)
 }
 
-/// The object's bytes within a record that is [whole](is_whole) and sound.
+/// The encoded object within a valid record that is [whole](is_whole).
 pub fn object_bytes(record: &Bytes) -> Bytes {
     record.slice(HEADER_BYTES..record.len() - SEAL_BYTES)
 }
 
-/// How many bytes a record has, wherever its values lie.
+/// The size of a record, including its values in blob files.
 pub fn whole_bytes(record: &Bytes) -> usize {
     let apart = if is_whole(record) { None } else { Record::decode(record).ok() };
     record.len() + apart.map_or(0, |record| record.blob_bytes())
 }
 
-/// Whether two records, sound and of one key, say the same, wherever their values lie.
+/// Whether two valid records of one key are equivalent, regardless of where their values are stored.
 pub fn is_same(a: &Bytes, b: &Bytes) -> bool {
     let head =
         |record: &Bytes| Record::decode(record).map(|record| (record.actor_epoch, record.object.into_metadata()));
     a == b || (is_whole(a) != is_whole(b) && matches!((head(a), head(b)), (Ok(a), Ok(b)) if a == b))
 }
 
-/// Has the values of at least `bytes_min` bytes written elsewhere: `write` says where each lies. Gives what is left of the record,
-/// behind `head`; `None` if it has no such values, or is no record. Its seal is not looked at: who has just made it need not.
+/// Passes each value of at least `bytes_min` bytes to `write`, which stores it in a blob file and returns its location.
+/// Returns `head` followed by the remaining record, or `None` if there is no such value or the record is malformed. The
+/// checksum is not verified, because the caller has just encoded the record.
 pub fn separate<E>(
     record: &Bytes,
     head: &[u8],
@@ -178,7 +183,7 @@ pub fn separate<E>(
     write: &mut dyn FnMut(&Bytes) -> Result<BlobRef, E>,
 ) -> Result<Option<Bytes>, E> {
     let body = record.len().checked_sub(SEAL_BYTES).filter(|bytes| *bytes >= bytes_min.max(HEADER_BYTES));
-    // Commands look at all members. To read a million would hold up every commit.
+    // Members stay inline, because commands read all of them. Decoding a million here would also delay every commit.
     let body = body.filter(|body| has_members(Reader::within(&record[HEADER_BYTES..*body], record)) != Ok(true));
     let Some(Ok(read)) = body.map(|body| Record::<Held>::read(Reader::within(&record[..body], record))) else {
         return Ok(None);
@@ -217,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn large_values_go_elsewhere_and_all_else_stays() {
+    fn only_large_values_move_to_blob_files() {
         let whole = record(&[5, 300, 100, 99]);
         let encoded = whole.encode();
         let mut written = Vec::new();
@@ -234,7 +239,7 @@ mod tests {
         let read = Record::decode(&head).unwrap();
         assert_eq!(read.object.apart().map(|apart| apart.offset).collect::<Vec<_>>(), [1, 2]);
         assert_eq!(read.object.value_bytes(), whole.object.value_bytes());
-        assert!(Record::decode_whole(&head).is_err(), "they are not there");
+        assert!(Record::decode_whole(&head).is_err(), "the large values are not inline");
         let Ok(back) = read.object.with(|value| match value {
             Held::BlobRef(apart) => Ok::<_, Infallible>(Held::Here(written[apart.offset as usize - 1].clone())),
             here => Ok(here),
@@ -244,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_small_or_no_record_is_left_as_it_is() {
+    fn small_or_malformed_record_is_not_separated() {
         let mut never = |_: &Bytes| -> Result<BlobRef, Infallible> { panic!("there is nothing to write") };
         for record in [record(&[99, 50]).encode(), Bytes::from(vec![1; 500]), Bytes::from(vec![7; 500]), Bytes::new()] {
             let Ok(left) = separate(&record, &[], 100, &mut never);

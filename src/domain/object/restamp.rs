@@ -6,19 +6,23 @@ use super::{Object, Sibling};
 use crate::domain::causality::{Actor, Dot, Hlc, NodeTag};
 
 impl<V: Value> Object<V> {
-    /// The highest stamp in a sibling or in the key's register: that of the last write, as long as nothing has replaced what it wrote.
+    /// The highest timestamp in the siblings and the key's register. It belongs to the last write, unless that write
+    /// has been replaced.
     pub fn newest(&self) -> Hlc {
         self.siblings.iter().map(Sibling::highest).fold(self.lifetime.0, Hlc::max)
     }
 
-    /// Whether taking in `other` would change this object.
+    /// Whether merging `other` would change this object.
     pub fn would_change(&self, other: &Object<V>) -> bool {
         self.clone().merge(other.clone(), crate::domain::policy::Conflict::Siblings) != *self
     }
 
-    /// What was written under the stamp `old` gets the stamp `new`, which must be above [`Object::highest`]. Gives the sibling's
-    /// dots, before and after; `None` if nothing here bears that stamp any more. A sibling that was added to keeps its dot, for
-    /// others may have added to it as well; what was added is stamped anew. `name`: whom the new dot names.
+    /// Moves the write with timestamp `old` to `new`, which must be above [`Object::highest`]. `name` maps the old
+    /// dot's actor to the new dot's. Returns the sibling's old and new dots, or `None` if no sibling has that timestamp
+    /// any more.
+    ///
+    /// For an increment, only the increment's timestamp changes. The sibling keeps its dot, because other nodes may
+    /// have incremented it too.
     pub fn restamp(&mut self, old: Hlc, new: Hlc, name: impl Fn(Actor) -> Actor) -> Option<(Dot, Dot)> {
         debug_assert!(new > self.highest());
         let at = self.siblings.iter().position(|sibling| sibling.highest() == old)?;
@@ -38,9 +42,9 @@ impl<V: Value> Object<V> {
         Some((before, after))
     }
 
-    /// The same for all that `node` has written in one edit, under stamps from `first` to `last`: it keeps its order, under stamps of
-    /// `next`, each above the one given. Gives whether any of it is still there; `None`: the clock may go no further, and the object is to be
-    /// thrown away.
+    /// Gives new timestamps to everything that `node` wrote in one edit, from `first` to `last`, preserving its order.
+    /// `next` must return a timestamp above its argument. Returns whether any of those writes still exist. Returns
+    /// `None` if the clock cannot advance, in which case the object must be discarded.
     pub fn restamp_all(
         &mut self,
         (first, last): (Hlc, Hlc),
@@ -98,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_stamped_anew_replaces_itself_and_nothing_else() {
+    fn restamped_value_replaces_only_its_original() {
         let mut object = Object::default();
         object.overwrite(sibling(1, 5));
         object.put(&Default::default(), sibling(2, 7), Conflict::Siblings);
@@ -111,13 +115,13 @@ mod tests {
         assert_eq!(
             before.merge(object.clone(), Conflict::Siblings),
             object,
-            "who has the first gets the second for it"
+            "merging replaces the original with the restamped value"
         );
         assert_eq!(object.restamp(Hlc(5), Hlc(10), |actor| actor), None, "overwritten meanwhile");
     }
 
     #[test]
-    fn what_was_added_to_others_may_have_added_to_as_well() {
+    fn restamping_an_increment_preserves_concurrent_increments() {
         let mut counter = sibling(1, 5);
         counter.increments.push((actor(1), Hlc(5), 3));
         let mut object = Object::default();

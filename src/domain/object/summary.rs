@@ -20,24 +20,24 @@ use serde::{Deserialize, Serialize};
 
 const ENTRY_BYTES: usize = 24;
 
-/// See the module.
+/// The causal summary of an object.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Summary {
     /// The object's digest.
     pub digest: Digest,
-    /// Its context, with the stamps of whatever was added to its siblings.
+    /// The context, extended with the timestamps of the siblings' increments.
     pub seen: Context,
     /// The newest expiry register of the key and its members.
     pub newest: Register,
 }
 
 impl Summary {
-    /// The summary of what is kept under a key.
+    /// Summarizes the object that is stored under `key`.
     pub fn of<V>(object: &Object<V>, key: &StorageKey) -> Summary {
         Summary { digest: object.digest(key), seen: object.seen(), newest: object.deadlines().newest() }
     }
 
-    /// Whether who has this knows all that the other one does.
+    /// Whether the copy with this summary has seen everything that the other copy has.
     pub fn includes(&self, other: &Summary) -> bool {
         self.digest == other.digest || (self.seen.descends(&other.seen) && self.newest >= other.newest)
     }
@@ -48,7 +48,7 @@ impl Summary {
         self.digest == other.digest || other.seen.entries().iter().all(has_seen)
     }
 
-    /// Appends it.
+    /// Appends the encoded summary.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.digest.0.to_le_bytes());
         put_u64(out, self.newest.0.0);
@@ -59,7 +59,7 @@ impl Summary {
         }
     }
 
-    /// Reads one.
+    /// Decodes a summary.
     pub fn read(reader: &mut Reader<'_>) -> Result<Summary, Damaged> {
         let digest = Digest(u128::from_le_bytes(reader.array()?));
         let (set, at) = (Hlc(reader.u64()?), reader.u64()?);
@@ -74,7 +74,7 @@ impl Summary {
 }
 
 impl<V> Object<V> {
-    /// Its context, with the stamps of whatever was added to its siblings.
+    /// The context, extended with the timestamps of the siblings' increments.
     pub(super) fn seen(&self) -> Context {
         let mut seen = self.context.clone();
         for (actor, hlc, _) in self.siblings.iter().flat_map(|sibling| &sibling.increments) {

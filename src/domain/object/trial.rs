@@ -7,13 +7,13 @@ use crate::domain::collection::{Change, Held, Kind, Member, Write};
 use crate::domain::policy::Conflict;
 use bytes::Bytes;
 
-/// A home.
+/// A simulated home node.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Home {
     pub(crate) object: Object,
     node: u64,
     actor_epoch: Hlc,
-    /// The last stamp it gave or heard.
+    /// The latest timestamp that it issued or observed.
     pub(crate) last: Hlc,
 }
 
@@ -33,7 +33,7 @@ impl Home {
         Home { object: Object::default(), node, actor_epoch: Hlc(node), last: Hlc(0) }
     }
 
-    /// What it wrote may be lost: it goes on under a new name.
+    /// Switches to a new actor, because a restart may have lost earlier writes.
     pub(crate) fn restart(&mut self, last: Hlc) {
         self.last = Hlc(last.0 + 1);
         self.actor_epoch = self.last;
@@ -71,7 +71,7 @@ impl Home {
         self.object.expire(now_ms, self.last, at);
     }
 
-    /// Takes in a copy.
+    /// Merges a copy from another replica.
     pub(crate) fn take(&mut self, copy: &Object, now_ms: u64) {
         self.object = self.object.clone().merge(copy.clone(), Conflict::Siblings);
         self.object.end_expired(now_ms);

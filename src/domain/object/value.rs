@@ -11,28 +11,28 @@ use bytes::Bytes;
 use std::convert::Infallible;
 use std::fmt::Debug;
 
-/// The bits of a sibling's flags that say what stands for its value; none of them: the bytes.
-pub(super) const KINDS: u8 = APART | LENGTH;
-const APART: u8 = 64;
+/// The sibling flags that select the value's representation. If none is set, the bytes are inline.
+pub(super) const KINDS: u8 = BLOB_REF | LENGTH;
+const BLOB_REF: u8 = 64;
 const LENGTH: u8 = 128;
 
 const BLOB_REF_BYTES: usize = 24;
 
-/// What may stand for a value.
+/// A representation of a sibling's value.
 pub trait Value: Clone + Debug + PartialEq + From<Bytes> {
-    /// The bits among a sibling's flags.
+    /// The sibling flags for this representation.
     fn kind(&self) -> u8;
-    /// Appends it.
+    /// Appends the encoded representation.
     fn put(&self, out: &mut Vec<u8>);
-    /// Reads one that has these bits.
+    /// Decodes the representation that the flags in `kind` select.
     fn read(reader: &mut Reader<'_>, kind: u8) -> Result<Self, Damaged>;
     /// How many bytes the value has.
     fn bytes(&self) -> usize;
-    /// How many it takes where it is encoded.
+    /// The size of this representation when encoded.
     fn encoded_bytes(&self) -> usize;
-    /// The value, if it is here.
+    /// Borrows the value's bytes, if they are in memory.
     fn at_hand(&self) -> Option<&[u8]>;
-    /// The same, to be kept.
+    /// Returns a shared handle to the value's bytes, if they are in memory.
     fn shared(&self) -> Option<Bytes>;
 }
 
@@ -66,25 +66,25 @@ impl Value for Bytes {
     }
 }
 
-/// Where a large value lies on this node's disk.
+/// The location of a large value in one of this node's blob files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct BlobRef {
     /// The number of the file.
     pub file: u64,
-    /// Where in it the value begins.
+    /// The value's offset in the file.
     pub offset: u64,
-    /// How many bytes it has.
+    /// The value's length.
     pub bytes: u32,
-    /// Their CRC32.
+    /// The value's CRC32.
     pub crc: u32,
 }
 
 /// A value as a node holds it.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Held {
-    /// Its bytes.
+    /// An inline value.
     Here(Bytes),
-    /// A large one, and where it lies. Boxed: there are few of them.
+    /// The location of a large value. It is boxed because such values are rare.
     BlobRef(Box<BlobRef>),
 }
 
@@ -96,7 +96,7 @@ impl From<Bytes> for Held {
 
 impl Value for Held {
     fn kind(&self) -> u8 {
-        if matches!(self, Held::BlobRef(_)) { APART } else { 0 }
+        if matches!(self, Held::BlobRef(_)) { BLOB_REF } else { 0 }
     }
 
     fn put(&self, out: &mut Vec<u8>) {
@@ -114,7 +114,7 @@ impl Value for Held {
     fn read(reader: &mut Reader<'_>, kind: u8) -> Result<Held, Damaged> {
         match kind {
             0 => reader.shared().map(Held::Here),
-            APART => {
+            BLOB_REF => {
                 let (file, offset) = (reader.u64()?, reader.u64()?);
                 Ok(Held::BlobRef(Box::new(BlobRef { file, offset, bytes: reader.u32()?, crc: reader.u32()? })))
             }
@@ -151,11 +151,11 @@ impl Value for Held {
     }
 }
 
-/// How many bytes a value has, and nothing else of it.
+/// A value that is represented only by its length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Length(pub u32);
 
-/// All that an object says but its values.
+/// An object whose values are replaced by their lengths.
 pub type Metadata = Object<Length>;
 
 impl From<Bytes> for Length {
@@ -195,7 +195,7 @@ impl Value for Length {
 }
 
 impl<V: Value> Sibling<V> {
-    /// The same sibling with something else for its value.
+    /// Converts the sibling's value to another representation.
     pub fn with<W, E>(self, value: impl FnOnce(V) -> Result<W, E>) -> Result<Sibling<W>, E> {
         let Sibling { dot, writer, value: own, name, expiry, increments, counter } = self;
         Ok(Sibling { dot, writer, value: own.map(value).transpose()?, name, expiry, increments, counter })
@@ -203,26 +203,26 @@ impl<V: Value> Sibling<V> {
 }
 
 impl<V: Value> Object<V> {
-    /// The same object with something else for each value.
+    /// Converts every value to another representation.
     pub fn with<W, E>(self, mut value: impl FnMut(V) -> Result<W, E>) -> Result<Object<W>, E> {
         let siblings = self.siblings.into_iter().map(|sibling| sibling.with(&mut value)).collect::<Result<_, E>>()?;
         Ok(Object { context: self.context, siblings, lifetime: self.lifetime })
     }
 
-    /// All but the values.
+    /// Replaces each value with its length.
     pub fn into_metadata(self) -> Metadata {
-        let Ok(head) = self.with(|value| Ok::<_, Infallible>(Length(value.bytes() as u32)));
-        head
+        let Ok(metadata) = self.with(|value| Ok::<_, Infallible>(Length(value.bytes() as u32)));
+        metadata
     }
 
-    /// How many bytes its values have, wherever they lie.
+    /// The total size of the values, wherever they are stored.
     pub fn value_bytes(&self) -> usize {
         self.siblings.iter().filter_map(|sibling| sibling.value.as_ref()).map(Value::bytes).sum()
     }
 }
 
 impl Object {
-    /// The same object as one that is held.
+    /// Wraps each value in [`Held::Here`].
     pub fn into_held(self) -> Object<Held> {
         let Ok(held) = self.with(|value| Ok::<_, Infallible>(Held::Here(value)));
         held
@@ -230,11 +230,11 @@ impl Object {
 }
 
 impl Object<Held> {
-    /// What a head says, with the values that are here. Of its siblings those are left out that were replaced here. `None`: the value of
-    /// another is not here.
-    pub fn with_values(&self, head: Metadata) -> Option<Object<Held>> {
-        let mut siblings = Vec::with_capacity(head.siblings.len());
-        for sibling in head.siblings {
+    /// Rebuilds an object from its metadata, using this object's values. Siblings that were overwritten here are
+    /// omitted. Returns `None` if any other value is missing.
+    pub fn with_values(&self, metadata: Metadata) -> Option<Object<Held>> {
+        let mut siblings = Vec::with_capacity(metadata.siblings.len());
+        for sibling in metadata.siblings {
             let own = self.sibling(&sibling.dot).and_then(|own| own.value.as_ref());
             match own {
                 None if sibling.value.is_some() && self.context.covers(&sibling.dot) => {}
@@ -247,10 +247,10 @@ impl Object<Held> {
                 }
             }
         }
-        Some(Object { context: head.context, siblings, lifetime: head.lifetime })
+        Some(Object { context: metadata.context, siblings, lifetime: metadata.lifetime })
     }
 
-    /// Where its large values lie.
+    /// The locations of the values that are stored in blob files.
     pub fn apart(&self) -> impl Iterator<Item = &BlobRef> {
         self.siblings.iter().filter_map(|sibling| match &sibling.value {
             Some(Held::BlobRef(apart)) => Some(&**apart),
@@ -267,9 +267,10 @@ mod tests {
     use proptest::prelude::*;
 
     proptest! {
-        /// Whoever has the values that a copy names makes the same of its head as of the whole; who has not says so.
+        /// A replica that has a copy's values gets the same result from its metadata as from the whole copy. Any other
+        /// replica reports that a value is missing.
         #[test]
-        fn a_head_is_as_good_as_the_whole_where_its_values_are(steps in steps()) {
+        fn metadata_with_local_values_merges_like_the_whole_object(steps in steps()) {
             let states: Vec<Object> = run(&steps, Conflict::Siblings).into_iter().flatten().map(|state| state.object).collect();
             for (a, b) in states.iter().zip(states.iter().rev()) {
                 let held = a.clone().into_held();
@@ -283,16 +284,18 @@ mod tests {
         }
 
         #[test]
-        fn a_head_says_all_but_the_values(steps in steps()) {
+        fn metadata_preserves_everything_except_values(steps in steps()) {
             for object in run(&steps, Conflict::Siblings).into_iter().flatten().map(|state| state.object) {
-                let head = object.clone().into_metadata();
+                let metadata = object.clone().into_metadata();
                 let mut bytes = Vec::new();
-                head.encode(&mut bytes);
+                metadata.encode(&mut bytes);
                 let bytes = Bytes::from(bytes);
-                prop_assert_eq!(&Metadata::decode(&bytes).unwrap(), &head);
+                prop_assert_eq!(&Metadata::decode(&bytes).unwrap(), &metadata);
                 prop_assert!(object.siblings.iter().all(|sibling| sibling.value.is_none()) || Object::<Bytes>::decode(&bytes).is_err());
                 let key = crate::domain::key::StorageKey::new(0, b"key").unwrap();
-                prop_assert_eq!((head.digest(&key), head.value_bytes()), (object.digest(&key), object.value_bytes()));
+                prop_assert_eq!(
+                    (metadata.digest(&key), metadata.value_bytes()), (object.digest(&key), object.value_bytes())
+                );
             }
         }
     }

@@ -16,7 +16,7 @@ use std::ops::Range;
 /// How many ranks of a preference list are balanced by replay; later ones follow a weighted hash.
 pub const RANKS: usize = 5;
 
-/// A position nobody holds; only inside a step.
+/// Marks an unoccupied position, which can exist only during a step.
 pub(super) const VACANT: u32 = u32::MAX;
 
 /// What the replay knows about a node.
@@ -44,38 +44,39 @@ pub(super) struct BalanceStage {
     pub(super) prefix: usize,
     /// The positions whose occupant may change, below `prefix`.
     pub(super) ranks: Range<usize>,
-    /// Whether only the occupant of the row's next position may come in (by swapping), or anyone outside the prefix.
+    /// If true, only the node just after the prefix may enter it, by swapping. Otherwise any node outside the prefix
+    /// may.
     pub(super) next_only: bool,
     /// Load minus share of each node, in [`UNIT`]s; kept up to date by [`Assignment::rank`].
     pub(super) excess: Vec<i64>,
-    /// The same for each shorter prefix that the moves touch: the entry for prefix n is at n − 1.
+    /// The excess loads for each shorter prefix that the moves affect. Prefix n is at index n − 1.
     inner: Vec<Vec<i64>>,
 }
 
 impl BalanceStage {
-    /// Whether `node` is above its share in every shorter prefix that `rank` counts for.
+    /// Whether `node` is above its share in every shorter prefix that includes `rank`.
     pub(super) fn is_overloaded(&self, node: u32, rank: usize) -> bool {
         self.inner.iter().skip(rank).all(|excess| excess[node as usize] > 0)
     }
 
-    /// Whether `node` is below its share in every prefix that `rank` counts for.
+    /// Whether `node` is below its share in every prefix that includes `rank`.
     pub(super) fn is_underloaded(&self, node: u32, rank: usize) -> bool {
         self.inner.iter().skip(rank).chain([&self.excess]).all(|excess| excess[node as usize] < 0)
     }
 
-    /// The sum of a node's excesses in the prefixes that `rank` counts for.
+    /// The sum of a node's excess loads in the prefixes that include `rank`.
     pub(super) fn excess_sum(&self, node: u32, rank: usize) -> i64 {
         self.inner.iter().skip(rank).chain([&self.excess]).map(|excess| excess[node as usize]).sum()
     }
 }
 
-/// A number drawn for a node and a partition: uniform, and the same on every machine.
+/// A uniform pseudorandom number for a node and a partition, which is the same on every machine.
 pub(super) fn draw(seed: u64, row: usize) -> u64 {
     xxhash_rust::xxh3::xxh3_64_with_seed(&(row as u64).to_le_bytes(), seed)
 }
 
 impl Assignment {
-    /// An empty plan; `history` says who may come.
+    /// Creates an empty assignment. `history` lists every node that may join.
     pub(super) fn new(history: &[&RingMember], row_count: usize) -> Assignment {
         let mut zones = BTreeMap::new();
         let mut node = |(number, member): (usize, &&RingMember)| {
@@ -110,7 +111,7 @@ impl Assignment {
         &self.present
     }
 
-    /// How many zones the present nodes lie in.
+    /// The number of distinct zones among the current nodes.
     pub(super) fn zone_count(&self) -> usize {
         self.zone_count
     }
@@ -125,12 +126,12 @@ impl Assignment {
         self.nodes[node as usize].weight
     }
 
-    /// What a node's lots are drawn with.
+    /// A node's seed for [`draw`].
     pub(super) fn seed(&self, node: u32) -> u64 {
         self.nodes[node as usize].seed
     }
 
-    /// Begins a step: a node joins. While rows are short it gets the last position of each.
+    /// Starts a join. If the rows are shorter than [`RANKS`], the node is appended to each.
     pub(super) fn add(&mut self, node: u32) {
         self.former.copy_from_slice(&self.rows);
         self.present.push(node);
@@ -142,7 +143,7 @@ impl Assignment {
         }
     }
 
-    /// Begins a step: a node leaves; its positions are vacant, or go when rows get shorter.
+    /// Starts a leave. The node's positions become vacant, or are removed if the rows must shrink.
     pub(super) fn remove(&mut self, node: u32) {
         self.former.copy_from_slice(&self.rows);
         self.present.retain(|&other| other != node);
@@ -189,8 +190,8 @@ impl Assignment {
         BalanceStage { prefix, ranks, next_only, excess: excess(prefix), inner }
     }
 
-    /// Whether `node` may take that position: it is not in the prefix yet, and its zone is in none of the other positions that
-    /// must be spread.
+    /// Whether `node` may take the given position. It must not be in the prefix already, or repeat a zone among the
+    /// positions that need distinct zones.
     pub(super) fn may_enter(&self, stage: &BalanceStage, row: usize, rank: usize, node: u32) -> bool {
         let prefix = &self.rows[row][..stage.prefix];
         if rank >= self.zone_count {
@@ -204,14 +205,14 @@ impl Assignment {
         !prefix.iter().enumerate().any(clashes)
     }
 
-    /// Whether replacing one node by another in a row's prefix moves no data beyond what this step moves already: the
-    /// one that leaves only came in this step, or the one that enters was there before it.
+    /// Whether replacing `leaves` with `enters` in a row's prefix is *free*, meaning that it moves no additional data.
+    /// That is so if `leaves` entered during this step, or `enters` was there before the step.
     pub(super) fn is_free(&self, stage: &BalanceStage, row: usize, leaves: u32, enters: u32) -> bool {
         let former = &self.former[row][..stage.prefix];
         !former.contains(&leaves) || former.contains(&enters)
     }
 
-    /// All that could replace a node in a row's prefix for free, and perhaps some that are gone.
+    /// The nodes that could replace `leaves` in a row's prefix for free. The result may include nodes that have left.
     pub(super) fn free_entrants(&self, stage: &BalanceStage, row: usize, leaves: u32) -> &[u32] {
         let former = &self.former[row][..stage.prefix];
         if former.contains(&leaves) { former } else { &self.present }
@@ -227,7 +228,7 @@ impl Assignment {
         self.former[row][..stage.prefix] != self.rows[row][..stage.prefix]
     }
 
-    /// Puts `node` in a position. Whoever held it takes the newcomer's former position in that row, if it had one.
+    /// Puts `node` in a position. If it was already in the row, it swaps places with the previous occupant.
     pub(super) fn rank(&mut self, stage: &mut BalanceStage, row: usize, rank: usize, node: u32) {
         let places = &mut self.rows[row][..self.width];
         let former = places[rank];

@@ -7,7 +7,7 @@
 
 use super::assignment::{Assignment, draw};
 
-/// Hands the preference list of partition `row` to `push`, every present node once.
+/// Calls `push` with each current node, in the preference order of partition `row`.
 pub(super) fn complete(assignment: &Assignment, row: usize, push: &mut impl FnMut(u32)) {
     let assigned = assignment.row(row);
     assigned.iter().for_each(|&node| push(node));
@@ -31,9 +31,9 @@ pub(super) fn complete(assignment: &Assignment, row: usize, push: &mut impl FnMu
     rest.iter().for_each(|&(_, node)| push(node));
 }
 
-/// A node's lot for a partition: the least comes first. About -log2(uniform) / weight, whose minimum falls on each node
-/// with a chance proportional to its weight; the logarithm is cut to whole bits and a straight line between them, so
-/// that it is integer arithmetic, the same on every machine.
+/// A node's score for a partition; the lowest comes first. The score is about -log2(uniform) / weight, so each node
+/// comes first with a probability proportional to its weight. The logarithm is interpolated linearly between powers of
+/// two in integer arithmetic, so that every machine gets the same result.
 fn rendezvous_score(assignment: &Assignment, node: u32, row: usize) -> u64 {
     let uniform = draw(assignment.seed(node), row);
     let bits = uniform.leading_zeros().min(62);

@@ -2,18 +2,18 @@
 
 use crate::domain::causality::NodeId;
 
-/// What the ring needs to know of one member, past or present.
+/// A current or former member of the ring.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RingMember {
-    /// The node's name for life; at most one entry may carry it.
+    /// The node's permanent id, which must be unique among the entries.
     pub id: NodeId,
-    /// What it shares with others that fail together: a rack, a data centre. Empty: a zone of its own.
+    /// The node's failure domain, such as a rack or data centre. If empty, the node forms its own zone.
     pub zone: String,
-    /// How much it carries compared with others; 0 counts as 1.
+    /// The node's relative share of the load. 0 is treated as 1.
     pub weight: u32,
-    /// Order of joining; ties are broken by id.
+    /// The sequence number of the node's join. Ties are broken by id.
     pub joined: u64,
-    /// Order of leaving, on the same scale; none while it is a member. A member that left before it joined never took
-    /// part.
+    /// The sequence number of the node's leave, or `None` for a current member. An entry that left before it joined is
+    /// ignored.
     pub left: Option<u64>,
 }

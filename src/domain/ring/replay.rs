@@ -8,13 +8,13 @@ use super::assignment::{Assignment, BalanceStage, VACANT, draw};
 use super::shares::UNIT;
 use std::ops::Range;
 
-/// How many ranks move as little as possible: the N of nearly every database.
+/// The number of ranks for which data movement is minimized. Nearly every database has this N.
 const ANCHOR: usize = 3;
 
-/// How often [`Assignment::reconcile`] tries.
+/// The maximum number of rounds in [`Assignment::reconcile`].
 const RECONCILE_ROUNDS: usize = 8;
 
-/// Which swaps are considered, pickiest first.
+/// Which swaps to consider, from most to least restrictive.
 #[derive(Clone, Copy)]
 enum Choice {
     Ranked,
@@ -22,7 +22,7 @@ enum Choice {
     Any,
 }
 
-/// What happened at one place in the order of joins and leaves; of several at one place in this order.
+/// An event in the membership history. Events with the same sequence number apply in the order of these variants.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Event {
     Join(u32),
@@ -30,8 +30,8 @@ enum Event {
     Split,
 }
 
-/// Plays `history` (sorted by order of joining) for `row_count` partitions in the beginning; at each place of `splits` they
-/// are doubled.
+/// Replays `history`, which must be sorted by join order. The partition count starts at `row_count`, and doubles at
+/// each sequence number in `splits`.
 pub(super) fn replay(history: &[&RingMember], row_count: usize, splits: &[u64]) -> Assignment {
     let mut steps = Vec::with_capacity(2 * history.len());
     for (number, member) in history.iter().enumerate() {
@@ -62,12 +62,12 @@ pub(super) fn replay(history: &[&RingMember], row_count: usize, splits: &[u64]) 
 impl Assignment {
     /// Restores the invariants and the balance after a change of members.
     fn rebalance(&mut self, joiner: Option<u32>) {
-        // With two zones the first two ranks decide which nodes may be doubled up in the third: they go first.
+        // With two zones, balance the first two ranks first, because they determine which nodes can take the third.
         let anchor = if self.zone_count() == 2 { 2 } else { ANCHOR }.min(self.width());
         if anchor == 0 {
             return;
         }
-        let turns = joiner.map(|node| (node, self.turns(node)));
+        let turns = joiner.map(|node| (node, self.row_order(node)));
         self.rebalance_outside(anchor, 0..anchor, turns.as_ref());
         if anchor < ANCHOR.min(self.width()) {
             self.rebalance_outside(ANCHOR, anchor..ANCHOR, turns.as_ref());
@@ -83,8 +83,9 @@ impl Assignment {
         }
     }
 
-    /// With two zones, third positions may not suffice to even out three ranks: who shares a row with whom matters then.
-    /// All three positions are evened out together, then the first two again, until both are even. A few rounds do.
+    /// With two zones, changing only the third rank may not balance three ranks, because it matters which nodes share a
+    /// row. This alternates between balancing all three ranks and the first two until both are even, which takes a few
+    /// rounds.
     fn reconcile(&mut self, anchor: usize) {
         for _ in 0..RECONCILE_ROUNDS {
             let mut whole = self.stage(ANCHOR, 0..ANCHOR, false);
@@ -110,19 +111,19 @@ impl Assignment {
         self.even_out(&mut stage);
     }
 
-    /// The order in which a joiner asks rows for a position: drawn by lot.
-    fn turns(&self, joiner: u32) -> Vec<u32> {
+    /// The pseudorandom order in which a joining node tries the rows.
+    fn row_order(&self, joiner: u32) -> Vec<u32> {
         let mut rows: Vec<(u64, u32)> =
             (0..self.row_count()).map(|row| (draw(self.seed(joiner), row), row as u32)).collect();
         rows.sort_unstable();
         rows.into_iter().map(|(_, row)| row).collect()
     }
 
-    /// Gives every vacant position, and every position whose occupant's zone is already in the row, to whoever has least.
+    /// Assigns each position that is vacant, or that repeats a zone in its row, to the least loaded eligible node.
     fn fill(&mut self, stage: &mut BalanceStage) {
         for row in 0..self.row_count() {
             for rank in stage.ranks.clone() {
-                if self.is_sound(stage, row, rank) {
+                if self.is_valid_position(stage, row, rank) {
                     continue;
                 }
                 let fit = self.present().iter().filter(|&&node| self.may_enter(stage, row, rank, node));
@@ -136,7 +137,7 @@ impl Assignment {
         }
     }
 
-    fn is_sound(&self, stage: &BalanceStage, row: usize, rank: usize) -> bool {
+    fn is_valid_position(&self, stage: &BalanceStage, row: usize, rank: usize) -> bool {
         let places = self.row(row);
         let before = places[..rank].iter().filter(|&&other| other != VACANT);
         places[rank] != VACANT
@@ -144,9 +145,9 @@ impl Assignment {
                 || before.map(|&other| self.zone(other)).all(|zone| zone != self.zone(places[rank])))
     }
 
-    /// The joiner takes positions until it has its share: first from nodes that have at least one too many, and there
-    /// first at ranks where it takes no more than its share and they are left with no less than theirs; then from
-    /// nodes above their share.
+    /// Gives the joining node positions until it has its share, in three passes. The first two take from nodes with at
+    /// least one position too many, and the first uses only ranks where the move also helps every shorter prefix. The
+    /// third takes from any node above its share.
     fn take_share(&mut self, stage: &mut BalanceStage, joiner: u32, turns: &[u32]) {
         for (least, enough, ranked) in [(UNIT, 0, true), (UNIT, 0, false), (1, 1 - UNIT, false)] {
             for &row in turns {
@@ -167,9 +168,9 @@ impl Assignment {
         }
     }
 
-    /// Swaps positions with the next one wherever that helps a node that is out of balance, until it no longer does: first
-    /// for the joiner, at ranks where it helps the shorter prefixes too; then where it brings no home that was not one
-    /// before; then anywhere.
+    /// Swaps nodes in the prefix with the node just after it, for as long as that improves the balance. It first tries
+    /// swaps that promote the joining node and also help the shorter prefixes, then swaps that move no additional data,
+    /// and then any swap.
     fn swap_inside(&mut self, stage: &mut BalanceStage, joiner: Option<u32>) {
         let mut choices = [Choice::Ranked, Choice::Free, Choice::Any].into_iter().peekable();
         for _ in 0..self.row_count() {
@@ -194,7 +195,7 @@ impl Assignment {
         }
     }
 
-    /// The position that it helps most to swap with the next one.
+    /// The rank that is best swapped with the position just after the prefix.
     fn best_swap(&self, stage: &BalanceStage, row: usize, choice: Choice) -> Option<usize> {
         let excess = |rank: usize| stage.excess[self.row(row)[rank] as usize];
         let (enters, incoming) = (self.row(row)[stage.prefix], excess(stage.prefix));

@@ -11,23 +11,24 @@
 
 use std::collections::BTreeMap;
 
-/// One partition, in the fixed-point numbers shares and loads are compared in.
+/// One partition in the fixed-point unit of shares and loads.
 pub(super) const UNIT: i64 = 1 << 32;
 
-/// A glass in the pour: a node or a zone starts to fill, or is full, once each unit of weight has Q / `divisor`.
+/// A level at which a node or zone starts to fill or reaches its cap. The level is Q / `divisor` per unit of weight.
 struct Edge {
     divisor: u128,
     starts: bool,
     weight: u128,
 }
 
-/// How high the water stands, in Q per unit of weight, as a fraction.
+/// The water level as a fraction of Q per unit of weight.
 struct Level {
-    over: u128,
-    under: u128,
+    numerator: u128,
+    denominator: u128,
 }
 
-/// Pours until `total` times Q is in the glasses. `full` of them count as full at the start, `weight` is filling.
+/// Raises the level until the total load is `total` × Q. Initially, `full` nodes or zones hold Q each, and those that
+/// are filling have a combined weight of `weight`.
 fn fill_to(total: u128, mut full: u128, mut weight: u128, mut edges: Vec<Edge>) -> Level {
     edges.sort_unstable_by_key(|edge| (std::cmp::Reverse(edge.divisor), !edge.starts));
     for edge in edges {
@@ -42,11 +43,11 @@ fn fill_to(total: u128, mut full: u128, mut weight: u128, mut edges: Vec<Edge>) 
             weight -= edge.weight;
         }
     }
-    Level { over: total - full, under: weight.max(1) }
+    Level { numerator: total - full, denominator: weight.max(1) }
 }
 
-/// The load each node, given as (zone, weight), should carry when every one of `rows` partitions has `prefix` homes;
-/// in [`UNIT`]s. Weights are at least 1.
+/// The target load of each node in [`UNIT`]s, when each of `rows` partitions has `prefix` home nodes. Nodes are given
+/// as (zone, weight), with weights of at least 1.
 pub(super) fn shares(prefix: usize, rows: usize, nodes: &[(u32, u64)]) -> Vec<i64> {
     let whole = (rows as u128) << 32;
     if prefix >= nodes.len() {
@@ -66,11 +67,11 @@ pub(super) fn shares(prefix: usize, rows: usize, nodes: &[(u32, u64)]) -> Vec<i6
     };
     let share = |&(zone, weight): &(u32, u64)| {
         let (weight, zone_weight) = (u128::from(weight), zones[&zone]);
-        let zone_is_full = level.over * zone_weight >= level.under;
+        let zone_is_full = level.numerator * zone_weight >= level.denominator;
         let share = match (spread, zone_is_full) {
             (true, true) | (false, false) => whole * weight / zone_weight,
-            (false, true) if level.over * weight >= level.under => whole,
-            _ => whole * level.over * weight / level.under,
+            (false, true) if level.numerator * weight >= level.denominator => whole,
+            _ => whole * level.numerator * weight / level.denominator,
         };
         share as i64
     };
@@ -86,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn weight_earns_its_part_until_a_node_is_full() {
+    fn share_is_proportional_to_weight_until_capped() {
         assert_eq!(whole_shares(1, 60, &[(0, 1), (1, 2), (2, 3)]), [10, 20, 30]);
         assert_eq!(whole_shares(2, 60, &[(0, 1), (1, 2), (2, 3)]), [20, 40, 60]);
         assert_eq!(whole_shares(2, 60, &[(0, 1), (1, 1), (2, 9)]), [30, 30, 60]);
@@ -94,16 +95,16 @@ mod tests {
     }
 
     #[test]
-    fn a_zone_holds_a_partition_once_while_there_are_others() {
-        // Zone 0 has three nodes and would earn 3/5 of two homes each; it can hold one.
+    fn zone_holds_each_partition_at_most_once_if_there_are_enough_zones() {
+        // By weight, zone 0 would get 3/5 of each partition's two replicas, but it is capped at one.
         assert_eq!(whole_shares(2, 60, &[(0, 1), (0, 1), (0, 1), (1, 1), (2, 1)]), [20, 20, 20, 30, 30]);
         assert_eq!(whole_shares(3, 60, &[(0, 1), (0, 1), (0, 1), (1, 1), (2, 1)]), [20, 20, 20, 60, 60]);
     }
 
     #[test]
-    fn past_the_zones_the_emptiest_fill_first() {
+    fn replicas_beyond_the_zone_count_go_to_the_least_loaded_nodes() {
         assert_eq!(whole_shares(3, 60, &[(0, 1), (0, 1), (0, 1), (1, 1)]), [40, 40, 40, 60]);
-        // Two zones of two and four: the third home goes to the four until they reach the two's 30.
+        // With zones of two and four nodes, the third replica goes to the larger zone until every node has 30.
         assert_eq!(whole_shares(3, 60, &[(0, 1), (0, 1), (1, 1), (1, 1), (1, 1), (1, 1)]), [30; 6]);
         assert_eq!(whole_shares(3, 60, &[(0, 1), (0, 1), (1, 1), (1, 1), (1, 1)]), [36; 5]);
     }

@@ -36,7 +36,7 @@ fn present(members: &[RingMember]) -> Vec<&RingMember> {
     present
 }
 
-/// Who fails together: the zone, or the node itself.
+/// Each node's failure domain: its zone, or its own id if it has none.
 fn zones_of(present: &[&RingMember]) -> Vec<String> {
     present.iter().map(|m| if m.zone.is_empty() { m.id.to_string() } else { m.zone.clone() }).collect()
 }
@@ -49,7 +49,7 @@ fn loads(ring: &Ring, n: usize) -> BTreeMap<NodeId, i64> {
     loads
 }
 
-/// The naive fairness: one level for all, in partitions per unit of weight, found by halving.
+/// A naive model of fair shares. It finds one common level, in partitions per unit of weight, by bisection.
 fn shares(present: &[&RingMember], n: usize, count: f64) -> Vec<f64> {
     let zones = zones_of(present);
     let mut zone_weights: BTreeMap<&str, f64> = BTreeMap::new();
@@ -94,7 +94,7 @@ fn check_lists_and_zones(ring: &Ring, members: &[RingMember]) {
     }
 }
 
-/// The laws that hold for every ring.
+/// Checks the properties that every ring must have.
 fn check(ring: &Ring, members: &[RingMember]) {
     check_lists_and_zones(ring, members);
     for (n, bound) in [(1, 1.0), (2, 2.0), (3, 1.0)] {
@@ -103,7 +103,7 @@ fn check(ring: &Ring, members: &[RingMember]) {
     }
 }
 
-/// Homes that were not homes before: how many the node `who` got, and how many all others.
+/// Counts the newly assigned replicas, separately for node `who` and for all other nodes.
 fn moved(before: &Ring, after: &Ring, n: usize, who: NodeId) -> (i64, i64) {
     let (mut own, mut others) = (0, 0);
     for partition in partitions(after) {
@@ -142,7 +142,8 @@ fn all_small_rings_with_zones_are_fair_and_spread() {
     small_rings(2..=5, 0..=6);
 }
 
-/// A history: each entry is a join (zone, weight) or, where there is someone to leave, a leave (of which node).
+/// Generates histories of `(is_leave, pick, weight)`. `pick` selects the zone for a join and the node for a leave. The
+/// last remaining node never leaves.
 fn histories() -> impl Strategy<Value = Vec<(bool, u64, u32)>> {
     (0u64..=5, 1u32..=5).prop_flat_map(|(zones, heaviest)| {
         proptest::collection::vec((proptest::bool::weighted(0.3), 0..=zones, 1..=heaviest), 1..24)
@@ -203,7 +204,7 @@ proptest! {
     }
 }
 
-/// Joins `size` nodes, then lets every third leave; sums what was due to move and what moved besides, for joins and for
+/// Joins `size` nodes, then removes every third. Returns the (necessary, additional) moves for the joins and for the
 /// leaves.
 fn total_movement(size: u64, zone_count: u64, n: usize) -> [(i64, i64); 2] {
     let zone = |number: u64| if zone_count == 0 { 0 } else { 1 + number % zone_count };
@@ -231,7 +232,7 @@ fn total_movement(size: u64, zone_count: u64, n: usize) -> [(i64, i64); 2] {
 }
 
 #[test]
-fn without_zones_three_or_more_homes_move_exactly_what_is_due() {
+fn movement_is_minimal_without_zones_for_three_or_more_replicas() {
     for n in [3, 4, 5] {
         let [joins, leaves] = total_movement(15, 0, n);
         assert!(joins.0 > 1500 && leaves.0 > 250, "{joins:?} {leaves:?}");
@@ -240,7 +241,7 @@ fn without_zones_three_or_more_homes_move_exactly_what_is_due() {
 }
 
 #[test]
-fn with_zones_or_fewer_homes_little_else_moves() {
+fn extra_movement_is_small_with_zones_or_fewer_replicas() {
     for (zone_count, n) in [(3, 3), (4, 3), (2, 3), (0, 2), (0, 1)] {
         let [joins, leaves] = total_movement(12, zone_count, n);
         assert!(joins.1 * 7 <= joins.0 && leaves.1 * 5 <= leaves.0, "{zone_count} {n} {joins:?} {leaves:?}");
@@ -254,7 +255,7 @@ fn a_ring_of_many_partitions_is_fair() {
 }
 
 #[test]
-fn extreme_weights_are_carried_as_far_as_zones_allow() {
+fn extreme_weights_are_honoured_as_far_as_zones_allow() {
     for zone_count in 1..=4 {
         let weights = [u32::MAX, 1, 1_000_000, 3, u32::MAX, 0, 77];
         let members: Vec<RingMember> =
@@ -263,7 +264,7 @@ fn extreme_weights_are_carried_as_far_as_zones_allow() {
     }
 }
 
-/// Nodes of two versions of this program must compute the same ring: if this test fails, data would be sought in vain.
+/// All releases must compute the same ring, or nodes would look for data in the wrong places.
 #[test]
 fn the_ring_of_given_members_never_changes() {
     let four: Vec<RingMember> = (0..4).map(|number| member(number, 0, 1)).collect();
@@ -283,7 +284,7 @@ fn the_ring_of_given_members_never_changes() {
 }
 
 #[test]
-fn nobody_and_nowhere_have_no_homes() {
+fn empty_ring_and_unknown_partition_have_no_home_nodes() {
     let empty = ring(&[], 4);
     assert!(empty.members().is_empty() && empty.homes(Partition(0), 3).is_empty());
     let one = ring(&[member(1, 0, 0)], 4);
@@ -291,7 +292,7 @@ fn nobody_and_nowhere_have_no_homes() {
 }
 
 #[test]
-fn who_left_before_joining_never_took_part() {
+fn member_that_left_before_joining_is_ignored() {
     let mut members: Vec<RingMember> = (0..6).map(|number| member(number, 0, 1)).collect();
     let without = ring(&members, 64);
     members.push(RingMember { joined: 3, left: Some(2), ..member(9, 0, 1) });
@@ -315,12 +316,12 @@ fn the_load_of_a_failed_node_spreads_over_all() {
 }
 
 #[test]
-fn heavier_nodes_draw_better_lots() {
+fn heavier_nodes_are_preferred_as_fallbacks() {
     let members: Vec<RingMember> = (0..30).map(|number| member(number, 0, 1 + 2 * u32::from(number >= 15))).collect();
     let ring = ring(&members, 1024);
     let is_heavy = |node: &&u16| members[15..].iter().any(|member| member.id == ring.members()[usize::from(**node)]);
     let sixth: Vec<u16> = partitions(&ring).map(|partition| ring.preference(partition)[5]).collect();
     let heavy = sixth.iter().filter(is_heavy).count();
-    // Three quarters of the weight is heavy, a little less of what five homes have left over.
+    // The heavy nodes have three quarters of the weight, and slightly less among the nodes after the first five ranks.
     assert!((620..820).contains(&heavy), "{heavy}");
 }

@@ -13,53 +13,53 @@ use crate::domain::causality::NodeId;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// A value and how new it is.
+/// A requested value and its generation.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct RequestedChange<T> {
-    /// Grows with each wish about the same thing.
+    /// Increases with each request for the same item.
     pub generation: u64,
-    /// How it is to be.
+    /// The requested value.
     pub wanted: T,
 }
 
-/// A member's place in the ring.
+/// The ring position that is requested for a node.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum RequestedPosition {
-    /// It has none: it was asked to leave, or its join was cancelled.
+    /// No position: the node was asked to leave, or its join was cancelled.
     None,
-    /// One with this zone and weight.
+    /// A position with this zone and weight.
     Own {
-        /// What it shares with others that fail together; empty: nothing.
+        /// The node's failure domain, or empty if it has none.
         zone: String,
         /// Its share of the partitions, relative to the others'.
         weight: u32,
     },
-    /// That of a dead member; one of its own with this zone and weight where somebody else has taken that.
+    /// A dead node's position. If another node has already taken it, a new position with this zone and weight.
     InsteadOf {
         /// The dead member.
         dead: NodeId,
-        /// What it shares with others that fail together; empty: nothing.
+        /// The node's failure domain, or empty if it has none.
         zone: String,
         /// Its share of the partitions, relative to the others'.
         weight: u32,
     },
-    /// It is dead for good.
+    /// The node is permanently dead.
     Dead,
 }
 
-/// All wishes. See the module.
+/// All changes that operators have requested.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DesiredState {
-    /// The members' places in the ring.
+    /// The requested ring position of each node.
     pub members: BTreeMap<NodeId, RequestedChange<RequestedPosition>>,
-    /// The quorums of databases.
+    /// The requested quorum sizes of each database.
     pub quorums: BTreeMap<u8, RequestedChange<Quorums>>,
-    /// How often the number of partitions is to have been doubled.
+    /// The requested total number of times that the partition count is doubled.
     pub splits: RequestedChange<u8>,
 }
 
 impl DesiredState {
-    /// Takes over whatever `other` knows better. Returns whether that is anything.
+    /// Merges `other` into this state, and returns whether it changed.
     pub fn join(&mut self, other: &DesiredState) -> bool {
         let mut changed = join(&mut self.members, &other.members) | join(&mut self.quorums, &other.quorums);
         if other.splits > self.splits {
@@ -69,22 +69,22 @@ impl DesiredState {
         changed
     }
 
-    /// Wishes for a member's place.
+    /// Requests a ring position for a node.
     pub fn place(&mut self, id: NodeId, wanted: RequestedPosition) {
         requested_change(&mut self.members, id, wanted);
     }
 
-    /// Wishes for a database's quorums.
+    /// Requests quorum sizes for a database.
     pub fn quorums(&mut self, index: u8, wanted: Quorums) {
         requested_change(&mut self.quorums, index, wanted);
     }
 
-    /// Wishes that the number of partitions had been doubled so often.
+    /// Requests that the partition count be doubled `wanted` times in total.
     pub fn splits(&mut self, wanted: u8) {
         self.splits = RequestedChange { generation: self.splits.generation + 1, wanted };
     }
 
-    /// Whether somebody has said that a member is dead.
+    /// Whether an operator has asked to declare the node dead or to replace it.
     pub fn is_dead(&self, id: &NodeId) -> bool {
         self.dead().any(|dead| dead == *id)
     }

@@ -11,14 +11,14 @@ use std::collections::BTreeMap;
 /// The difference between two rings, in partitions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
-    /// The partitions that go from one node to another, by their indexes in the rings' members.
+    /// The partitions that move between each (source, destination) pair of node indexes.
     pub moves: BTreeMap<(u16, u16), Vec<Partition>>,
-    /// Of how many partitions each node is a home before, and after.
+    /// For each node, the number of partitions that it holds before and after the change.
     pub homes: Vec<(u32, u32)>,
 }
 
 impl Plan {
-    /// Compares two rings over the same members, of as many partitions, with the number of copies that each keeps.
+    /// Compares two rings, each with its replication factor. They must have the same members and partition count.
     pub fn between((before, n_before): (&Ring, usize), (after, n_after): (&Ring, usize)) -> Plan {
         let mut plan = Plan { homes: vec![(0, 0); before.members().len()], ..Plan::default() };
         for partition in (0..before.partitions().count()).map(|number| Partition(number as u16)) {
@@ -35,7 +35,7 @@ impl Plan {
         plan
     }
 
-    /// How many partitions move, all together.
+    /// The total number of partition moves.
     pub fn moved(&self) -> usize {
         self.moves.values().map(Vec::len).sum()
     }

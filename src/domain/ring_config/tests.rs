@@ -5,7 +5,7 @@ use crate::domain::key::Partition;
 use proptest::prelude::*;
 
 fn id(n: u8) -> NodeId {
-    // Ids as they are in life: a ring of look-alikes says little.
+    // Use realistic ids, because nearly identical ones would make the ring unrepresentative.
     let mut bytes = [0; 20];
     bytes[..8].copy_from_slice(&(u64::from(n) + 1).wrapping_mul(0x9E37_79B9_7F4A_7C15).to_be_bytes());
     bytes[19] = n;
@@ -36,7 +36,7 @@ fn founded() -> Partitions {
     Partitions::new(256).unwrap()
 }
 
-/// How many homes differ between two lists, at N = 3 and the finer number of partitions.
+/// The number of replicas that move between two lists, with N = 3 and the larger partition count.
 fn moved(before: &MemberList, after: &MemberList) -> usize {
     let nodes: Vec<NodeId> = before.nodes().union(&after.nodes()).copied().collect();
     let finest = after.partitions(founded());
@@ -47,7 +47,7 @@ fn moved(before: &MemberList, after: &MemberList) -> usize {
 }
 
 #[test]
-fn what_is_wished_for_already_changes_nothing() {
+fn requesting_the_current_state_changes_nothing() {
     let list = list(0..4);
     let mut desired_state = DesiredState::default();
     (0..4).for_each(|n| desired_state.place(id(n), own(1)));
@@ -56,22 +56,22 @@ fn what_is_wished_for_already_changes_nothing() {
 }
 
 #[test]
-fn who_takes_a_dead_members_position_moves_nothing_else() {
+fn replacing_a_dead_node_moves_only_its_replicas() {
     let list = list(0..6);
     let mut desired_state = DesiredState::default();
     desired_state.place(id(9), RequestedPosition::InsteadOf { dead: id(2), zone: "elsewhere".to_owned(), weight: 7 });
     assert_eq!(list.with(&desired_state, &BTreeSet::new(), None), list, "not before it is declared dead");
     let replaced = list.with(&desired_state, &[id(2)].into(), None);
-    assert_eq!(moved(&list, &replaced), 128, "its 128 homes and no other");
+    assert_eq!(moved(&list, &replaced), 128, "only the dead node's replicas move");
     assert_eq!(replaced.position_of(&id(9)).map(|position| position.id), Some(id(2)));
-    // A second one comes too late for that position, and gets one of its own.
+    // A second replacement finds the position taken, and gets a new one.
     desired_state.place(id(8), RequestedPosition::InsteadOf { dead: id(2), zone: String::new(), weight: 1 });
     let both = replaced.with(&desired_state, &[id(2)].into(), None);
     assert_eq!(both.position_of(&id(8)).map(|position| position.id), Some(id(8)));
 }
 
 #[test]
-fn another_weight_is_a_position_left_and_a_position_taken() {
+fn weight_change_replaces_the_nodes_position() {
     let list = list(0..4);
     let mut desired_state = DesiredState::default();
     desired_state.place(id(1), own(2));
@@ -84,11 +84,11 @@ fn another_weight_is_a_position_left_and_a_position_taken() {
     let ring = heavier.ring(founded(), &nodes);
     let at = nodes.binary_search(&id(1)).unwrap() as u16;
     let load = (0..256).filter(|p| ring.homes(Partition(*p), 3).contains(&at)).count();
-    assert!((255..=256).contains(&load), "2 of 5 parts of three copies would be more than all: {load}");
+    assert!((255..=256).contains(&load), "the share is capped at one copy of each partition: {load}");
 }
 
 #[test]
-fn a_split_moves_nothing_and_later_joins_go_on_in_the_finer_ring() {
+fn split_moves_nothing_and_later_joins_use_the_new_partition_count() {
     let list = list(0..5);
     let mut desired_state = DesiredState::default();
     desired_state.splits(2);
@@ -101,7 +101,7 @@ fn a_split_moves_nothing_and_later_joins_go_on_in_the_finer_ring() {
 }
 
 #[test]
-fn cancelling_wishes_for_what_there_is() {
+fn cancel_resets_the_desired_state_to_the_current_ring() {
     let configuration = Configuration::first(list(0..4));
     let mut desired_state = DesiredState::default();
     desired_state.place(id(1), RequestedPosition::None);
@@ -134,14 +134,18 @@ fn any_desired_state() -> impl Strategy<Value = DesiredState> {
 
 proptest! {
     #[test]
-    fn a_target_is_reached_by_itself(desired_state in any_desired_state(), more in any_desired_state(), dead in 0u8..8) {
+    fn applying_the_desired_state_is_idempotent(
+        desired_state in any_desired_state(), more in any_desired_state(), dead in 0u8..8
+    ) {
         let (list, removed) = (list(0..5), BTreeSet::from([id(dead)]));
         let target = list.with(&desired_state, &removed, None);
         if target.taken().next().is_some() {
             prop_assert_eq!(target.check(), Ok(()));
         }
-        prop_assert_eq!(&list.with(&desired_state, &removed, Some(&target)), &target, "whoever knows the target computes the same");
-        prop_assert_eq!(&target.with(&desired_state, &removed, None), &target, "and once there, nothing is left to do");
+        prop_assert_eq!(
+            &list.with(&desired_state, &removed, Some(&target)), &target, "replanning gives the same target"
+        );
+        prop_assert_eq!(&target.with(&desired_state, &removed, None), &target, "the target needs no further change");
         prop_assert!(target.position_of(&id(dead)).is_none());
         let mut joined = desired_state.clone();
         joined.join(&more);

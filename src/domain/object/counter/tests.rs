@@ -11,11 +11,11 @@ fn actor(node: u64) -> Actor {
 
 fn holding(value: &'static str, node: u64, hlc: u64) -> Object {
     let mut object = Object::default();
-    beside(&mut object, value, node, hlc, None);
+    put_concurrent(&mut object, value, node, hlc, None);
     object
 }
 
-fn beside(object: &mut Object, value: &'static str, node: u64, hlc: u64, expiry: Option<u64>) {
+fn put_concurrent(object: &mut Object, value: &'static str, node: u64, hlc: u64, expiry: Option<u64>) {
     let dot = Dot { hlc: Hlc(hlc), actor: actor(node) };
     let sibling = Sibling::new(dot, NodeTag(node), Some(Bytes::from_static(value.as_bytes())), expiry);
     object.put(&Context::new(), sibling, Conflict::Siblings);
@@ -40,16 +40,16 @@ fn merged(a: &Object, b: &Object) -> Object {
 }
 
 #[test]
-fn a_counter_begins_at_nothing_and_makes_no_second_sibling() {
+fn counter_starts_at_zero_and_keeps_one_sibling() {
     let mut object = Object::default();
     assert_eq!(add(&mut object, 1, 5, 3), Some(3));
     assert_eq!(add(&mut object, 2, 6, -10), Some(-7));
     assert_eq!((object.siblings.len(), shown(&object).as_str()), (1, "-7"));
-    assert_eq!(object.context.entries().len(), 1, "an entry is no dot");
+    assert_eq!(object.context.entries().len(), 1, "an increment creates no dot");
 }
 
 #[test]
-fn counters_begun_at_the_same_time_add_up_and_are_one_value() {
+fn concurrently_created_counters_read_as_their_sum() {
     let (mut a, mut b) = (Object::default(), Object::default());
     add(&mut a, 1, 5, 3);
     add(&mut b, 2, 6, 4);
@@ -57,24 +57,24 @@ fn counters_begun_at_the_same_time_add_up_and_are_one_value() {
     assert_eq!((both.siblings.len(), shown(&both).as_str()), (2, "7"));
     assert_eq!(add(&mut both, 1, 9, 1), Some(8));
     assert_eq!(both.shown_values(NOW_MS).collect::<Vec<_>>(), ["8"]);
-    beside(&mut both, "other", 3, 10, None);
+    put_concurrent(&mut both, "other", 3, 10, None);
     assert_eq!(both.shown_values(NOW_MS).collect::<Vec<_>>(), ["8", "other"]);
     assert_eq!(shown(&both), "other");
 }
 
 #[test]
-fn a_number_that_was_set_is_added_to_with_its_expiry() {
+fn incrementing_a_string_keeps_its_expiry() {
     let mut object = Object::default();
-    beside(&mut object, "41", 1, 5, Some(NOW_MS + 1));
+    put_concurrent(&mut object, "41", 1, 5, Some(NOW_MS + 1));
     assert_eq!(add(&mut object, 2, 6, 1), Some(42));
     assert_eq!((shown(&object).as_str(), object.siblings[0].expiry), ("42", (Hlc(5), Some(NOW_MS + 1))));
     assert_eq!(object.shown_value(NOW_MS + 1), None);
 }
 
 #[test]
-fn what_has_expired_or_was_deleted_is_begun_anew_and_does_not_come_back() {
+fn increment_restarts_from_zero_after_expiry_or_deletion() {
     let mut object = Object::default();
-    beside(&mut object, "41", 1, 5, Some(NOW_MS));
+    put_concurrent(&mut object, "41", 1, 5, Some(NOW_MS));
     let tombstone = Sibling::new(Dot { hlc: Hlc(6), actor: actor(2) }, NodeTag(2), None, None);
     object.put(&Context::new(), tombstone, Conflict::Siblings);
     let old = object.clone();
@@ -83,7 +83,7 @@ fn what_has_expired_or_was_deleted_is_begun_anew_and_does_not_come_back() {
 }
 
 #[test]
-fn what_is_no_number_is_not_added_to() {
+fn increment_rejects_non_numeric_value() {
     for value in ["", "abc", "007", " 1", "1.0", "9223372036854775808"] {
         let mut object = holding(value, 1, 5);
         assert_eq!(try_add(&mut object, 2, 6, &[1]), Err(NotAdded::NotInteger), "{value:?}");
@@ -92,7 +92,7 @@ fn what_is_no_number_is_not_added_to() {
 }
 
 #[test]
-fn an_amount_that_does_not_fit_is_left_out_and_the_others_count() {
+fn overflowing_amount_is_skipped_and_the_others_are_applied() {
     let mut object = holding("9223372036854775806", 1, 5);
     let (numbers, _) = try_add(&mut object, 2, 6, &[1, 1, -2]).unwrap();
     assert_eq!(numbers.as_slice(), [Some(i64::MAX), None, Some(i64::MAX - 2)]);
@@ -102,7 +102,7 @@ fn an_amount_that_does_not_fit_is_left_out_and_the_others_count() {
 }
 
 #[test]
-fn several_actors_beyond_64_bits_lose_nothing_and_find_back() {
+fn merged_sum_can_exceed_64_bits_and_return_to_range() {
     let base = holding("9223372036854775806", 1, 5);
     let (mut a, mut b) = (base.clone(), base);
     add(&mut a, 1, 6, 1);
@@ -114,7 +114,7 @@ fn several_actors_beyond_64_bits_lose_nothing_and_find_back() {
 }
 
 #[test]
-fn an_actor_whose_own_sum_is_full_needs_another_name() {
+fn overflow_of_an_actors_sum_requires_a_new_actor() {
     let mut object = Object::default();
     add(&mut object, 1, 5, i64::MAX);
     add(&mut object, 2, 6, -i64::MAX);
@@ -123,18 +123,18 @@ fn an_actor_whose_own_sum_is_full_needs_another_name() {
     assert_eq!(add(&mut object, 3, 7, 1), Some(1));
 }
 
-/// facts: F's entry (F → 6, sum 3) handed off and forgotten; then (F → 9, sum 1).
+/// A fallback node F hands off its entry (F → 6, sum 3) and deletes its copy. It then writes (F → 9, sum 1).
 #[test]
-fn an_actor_that_outlived_what_it_added_would_lose_it() {
+fn reusing_an_actor_after_handoff_would_lose_increments() {
     let mut kept = Object::default();
     add(&mut kept, 1, 6, 3);
     let mut again = holding("0", 9, 1);
     again.siblings = kept.siblings.clone();
     again.context = kept.context.clone();
     again.siblings[0].increments.clear();
-    let mut under_the_old_name = again.clone();
-    add(&mut under_the_old_name, 1, 9, 1);
-    assert_eq!(shown(&merged(&kept, &under_the_old_name)), "1", "which is why names go with the record");
+    let mut with_old_actor = again.clone();
+    add(&mut with_old_actor, 1, 9, 1);
+    assert_eq!(shown(&merged(&kept, &with_old_actor)), "1", "reusing the actor loses its earlier sum");
     let increment = Increment {
         amounts: &[1],
         actor: Actor { node: NodeTag(1), actor_epoch: Hlc(9) },
@@ -147,18 +147,18 @@ fn an_actor_that_outlived_what_it_added_would_lose_it() {
 }
 
 #[test]
-fn a_doubtful_sibling_is_neither_added_to_nor_replaced() {
+fn possibly_collected_sibling_is_neither_incremented_nor_replaced() {
     let mut object = Object::default();
     add(&mut object, 1, 5, 3);
     let increment = Increment { amounts: &[1], actor: actor(2), writer: NodeTag(2), timestamp: Hlc(9), now_ms: NOW_MS };
     let (numbers, entry) = object.increment(&increment, Conflict::Siblings, |old| old.dot.hlc <= Hlc(7)).unwrap();
     assert_eq!((numbers.as_slice(), entry.sibling.hlc), ([Some(4)].as_slice(), Hlc(9)));
     object.siblings.remove(0);
-    assert_eq!(shown(&object), "1", "should the old one turn out forgotten, what was added since is still there");
+    assert_eq!(shown(&object), "1", "the increment survives the removal of the old sibling");
 }
 
 #[test]
-fn an_entry_is_there_until_its_sibling_is_replaced_and_then_counts_as_there() {
+fn increment_still_counts_as_applied_after_its_sibling_is_overwritten() {
     let mut object = Object::default();
     let (_, first) = try_add(&mut object, 1, 5, &[3]).unwrap();
     let before = object.clone();
@@ -171,7 +171,7 @@ fn an_entry_is_there_until_its_sibling_is_replaced_and_then_counts_as_there() {
 }
 
 #[test]
-fn of_the_number_only_what_is_live_is_shown() {
+fn sum_excludes_expired_siblings() {
     let (mut a, mut b) = (Object::default(), Object::default());
     add(&mut a, 1, 5, 3);
     a.expire(0, Hlc(6), Some(NOW_MS));

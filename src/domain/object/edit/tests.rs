@@ -8,18 +8,18 @@ use std::collections::BTreeMap;
 
 const HOMES: usize = 3;
 
-/// A step of a history on three homes of one hash.
+/// One step in the history of a hash with three home nodes.
 #[derive(Clone, Debug)]
 enum Step {
-    /// HSET at a home that has read another one.
+    /// Node `at` runs `HSET` after reading from node `read`.
     Set { at: usize, read: usize, name: u8 },
-    /// HDEL, the same.
+    /// Node `at` runs `HDEL` after reading from node `read`.
     Remove { at: usize, read: usize, name: u8 },
-    /// HINCRBY, the same.
+    /// Node `at` runs `HINCRBY` after reading from node `read`.
     Add { at: usize, read: usize, name: u8, by: i64 },
-    /// One home's state reaches another, now or late.
+    /// A node receives another node's current or earlier state.
     Send { from: usize, to: usize, age: usize },
-    /// A home falls back to an old state of its own; the name under which it wrote is void.
+    /// A node reverts to an earlier state, and continues with a new actor.
     Crash { at: usize, age: usize },
 }
 
@@ -35,16 +35,17 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     proptest::collection::vec(step, 1..50)
 }
 
-/// All that a home has heard of: each write with its name and base, each addition, and what was replaced. Nothing is ever forgotten.
+/// The full history that a node has received: every write with its name and base value, every increment, and the dots
+/// that were replaced. It is never pruned.
 #[derive(Clone, Debug, Default)]
-struct Heard {
+struct History {
     written: BTreeMap<Dot, (u8, i64)>,
     added: BTreeMap<Hlc, (Dot, i64)>,
     replaced: std::collections::BTreeSet<Dot>,
 }
 
-impl Heard {
-    fn hear(&mut self, other: &Heard) {
+impl History {
+    fn learn(&mut self, other: &History) {
         self.written.extend(other.written.clone());
         self.added.extend(other.added.clone());
         self.replaced.extend(&other.replaced);
@@ -63,11 +64,11 @@ impl Heard {
 #[derive(Clone, Default)]
 struct State {
     home: Home,
-    heard: Heard,
+    history: History,
 }
 
 fn run(steps: &[Step]) -> Vec<Vec<State>> {
-    let first = |node| State { home: Home::new(node as u64 + 1), heard: Heard::default() };
+    let first = |node| State { home: Home::new(node as u64 + 1), history: History::default() };
     let mut states: Vec<Vec<State>> = (0..HOMES).map(|node| vec![first(node)]).collect();
     for (now_ms, step) in (1..).zip(steps) {
         let latest = |home: usize| states[home].last().unwrap().clone();
@@ -75,11 +76,11 @@ fn run(steps: &[Step]) -> Vec<Vec<State>> {
             Step::Set { at, read, name } => (at, write(latest(at), &latest(read), name, now_ms, None)),
             Step::Remove { at, read, name } => {
                 let (mut state, read) = (latest(at), latest(read));
-                state.heard.hear(&read.heard);
+                state.history.learn(&read.history);
                 let is_changed = state.home.edit(&[&read.home.object], &remove(&name.to_string()), now_ms).is_changed;
-                let live = state.heard.live(name);
+                let live = state.history.live(name);
                 assert_eq!(is_changed, !live.is_empty());
-                state.heard.replaced.extend(live);
+                state.history.replaced.extend(live);
                 (at, state)
             }
             Step::Add { at, read, name, by } => (at, write(latest(at), &latest(read), name, now_ms, Some(by))),
@@ -87,7 +88,7 @@ fn run(steps: &[Step]) -> Vec<Vec<State>> {
                 let old = states[from].iter().rev().nth(age).unwrap_or(&states[from][0]).clone();
                 let mut state = latest(to);
                 state.home.take(&old.home.object, now_ms);
-                state.heard.hear(&old.heard);
+                state.history.learn(&old.history);
                 (to, state)
             }
             Step::Crash { at, age } => {
@@ -101,54 +102,54 @@ fn run(steps: &[Step]) -> Vec<Vec<State>> {
     states
 }
 
-/// HSET, or HINCRBY.
+/// Runs `HINCRBY` if `by` is given, and `HSET` otherwise.
 fn write(mut state: State, read: &State, name: u8, now_ms: u64, by: Option<i64>) -> State {
-    state.heard.hear(&read.heard);
-    let live = state.heard.live(name);
+    state.history.learn(&read.history);
+    let live = state.history.live(name);
     let key = name.to_string();
     let change = match by {
         Some(by) => Write::Change(Kind::Hash, vec![Change::Add(Bytes::from(key), by)]),
         None => put(&key, &now_ms.to_string()),
     };
-    // The others' clocks are as far as what was read.
+    // Reading from a node advances this node's clock to at least that node's.
     state.home.last = state.home.last.max(read.home.last);
     let edited = state.home.edit(&[&read.home.object], &change, now_ms);
     let last = state.home.last;
     let newest = state.home.object.siblings.last().map(|sibling| sibling.dot).unwrap();
     match (by, live.last()) {
         (None, _) => {
-            state.heard.replaced.extend(live);
-            state.heard.written.insert(newest, (name, now_ms as i64));
+            state.history.replaced.extend(live);
+            state.history.written.insert(newest, (name, now_ms as i64));
         }
         (Some(by), Some(to)) => {
             assert_eq!(edited.entry.unwrap().sibling, *to);
-            state.heard.added.insert(last, (*to, by));
+            state.history.added.insert(last, (*to, by));
         }
         (Some(by), None) => {
-            state.heard.written.insert(newest, (name, 0));
-            state.heard.added.insert(last, (newest, by));
+            state.history.written.insert(newest, (name, 0));
+            state.history.added.insert(last, (newest, by));
         }
     }
     state
 }
 
 proptest! {
-    /// Each home shows of each name what nobody has replaced, as far as it has heard, with everything that was added.
+    /// For each name, a node returns the writes that it has not seen replaced, including all their increments.
     #[test]
-    fn members_are_those_of_the_naive_model(steps in steps()) {
+    fn members_match_the_naive_model(steps in steps()) {
         for state in run(&steps).into_iter().flatten() {
             for name in 0..4u8 {
                 let object = &state.home.object;
                 let text = name.to_string();
                 let held: Vec<Dot> =
                     object.siblings.iter().filter(|sibling| sibling.is_named(Kind::Hash, text.as_bytes())).map(|sibling| sibling.dot).collect();
-                let live = state.heard.live(name);
+                let live = state.history.live(name);
                 prop_assert_eq!(&held, &live);
                 let Some(last) = live.last() else { continue };
                 let is_counter = |dot: &&Dot| object.siblings.iter().any(|sibling| sibling.dot == **dot && sibling.counter);
                 let number = match is_counter(&last) {
-                    true => live.iter().filter(is_counter).map(|dot| state.heard.sum(dot)).sum::<i64>(),
-                    false => state.heard.written[last].1 + state.heard.sum(last),
+                    true => live.iter().filter(is_counter).map(|dot| state.history.sum(dot)).sum::<i64>(),
+                    false => state.history.written[last].1 + state.history.sum(last),
                 };
                 let Held::Collection(collection) = object.held(0) else { panic!("it has members") };
                 prop_assert_eq!(collection.value(text.as_bytes()), Some(&Bytes::from(number.to_string())));
@@ -156,10 +157,10 @@ proptest! {
         }
     }
 
-    /// Merging is idempotent, commutative and associative, and an object comes back as it was encoded. Where of strings only the newest is
-    /// kept, the members are the same.
+    /// Merging is idempotent, commutative and associative, and the encoding round-trips. `Conflict::Newest` does not
+    /// affect members.
     #[test]
-    fn the_laws_hold_for_members(steps in steps()) {
+    fn merging_members_obeys_the_semilattice_laws(steps in steps()) {
         let conflict = Conflict::Siblings;
         let states = run(&steps);
         let [a, b, c] = [0, 1, 2].map(|home| states[home].last().unwrap().home.object.clone());
@@ -177,7 +178,7 @@ proptest! {
         prop_assert_eq!(Object::decode(&bytes.into()).unwrap(), a);
     }
 
-    /// A list is in the order in which a vector would be.
+    /// A list orders its elements as a vector would.
     #[test]
     fn a_list_keeps_its_order(places in proptest::collection::vec((0usize..100, any::<bool>()), 1..120)) {
         let (mut home, mut naive) = (Home::new(1), Vec::<Bytes>::new());
@@ -206,12 +207,12 @@ fn several_members_of_one_write_have_dots_of_their_own() {
         .map(|name| Change::Put(Member { name: Bytes::from_static(name.as_bytes()), value: Bytes::new() }));
     home.edit(&[], &Write::Change(Kind::Set, changes.to_vec()), 5);
     let dots: Vec<Dot> = home.object.siblings.iter().map(|sibling| sibling.dot).collect();
-    assert_eq!(dots.len(), 2, "of two values for one name the last counts");
+    assert_eq!(dots.len(), 2, "the last value for a name wins");
     assert!(dots[0] < dots[1] && dots[0].actor == dots[1].actor);
 }
 
 #[test]
-fn pushed_elements_stand_at_the_ends_in_the_order_they_came() {
+fn pushed_elements_are_ordered_by_arrival() {
     let mut home = Home::new(1);
     let push = |change: fn(Bytes) -> Change, values: &[&'static str]| {
         Write::Change(Kind::List, values.iter().map(|value| change(Bytes::from_static(value.as_bytes()))).collect())
@@ -223,7 +224,7 @@ fn pushed_elements_stand_at_the_ends_in_the_order_they_came() {
 }
 
 #[test]
-fn an_element_too_deep_between_others_is_refused() {
+fn too_deeply_nested_insert_is_refused() {
     let mut home = Home::new(1);
     let long = Bytes::from(vec![1; POSITION_BYTES_MAX]);
     let before = Bytes::from([&long[..], &[9; 16]].concat());

@@ -19,32 +19,33 @@ use crate::domain::object::value::Held;
 use crate::domain::object::{Object, Sibling};
 use xxhash_rust::xxh3::xxh3_64;
 
-/// So many members travel for each one that was removed or replaced, and for so many an outline has eight bytes.
+/// The average number of members in a bucket. A bucket adds eight bytes to an outline, and is sent in full if one of
+/// its members was removed or replaced.
 const BUCKET_MEMBERS: usize = 8;
 
-/// What a replica holds, without any member.
+/// A compact description of a replica's copy that contains no members.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Outline {
-    /// All of it, summed up.
+    /// The summary of the requester's copy.
     pub summary: Summary,
-    /// What it has seen.
+    /// The requester's causal context.
     pub context: Context,
-    /// One for each bucket; at least one.
+    /// The sum of digests for each bucket. There is at least one bucket.
     pub sums: Vec<u64>,
 }
 
-/// What a replica holds beside an [`Outline`].
+/// The part of a replica's copy that may differ from an [`Outline`].
 #[derive(Clone, Debug, PartialEq)]
 pub struct Difference {
-    /// All that it holds, summed up.
+    /// The summary of the responder's whole copy.
     pub summary: Summary,
     /// For each bucket, whether its sum differs.
     pub differs: Vec<bool>,
-    /// Its context and lifetime, and the siblings that travel.
+    /// The responder's context and lifetime, and the siblings that it sends.
     pub part: Object<Held>,
 }
 
-/// By the dot alone: a sibling stays in its bucket whatever is added to it.
+/// The bucket depends only on the dot, so incrementing a sibling does not move it.
 fn bucket(dot: &Dot, buckets: usize) -> usize {
     (xxh3_64(&dot.hlc.0.to_le_bytes()) % buckets as u64) as usize
 }
@@ -57,7 +58,7 @@ pub(super) fn add_to_bucket(sums: &mut [u64], context: &Context, dot: &Dot, dige
     }
 }
 
-/// Whether the sums fail to show that both replicas hold a member.
+/// Whether a member may differ between the replicas: the requester has not seen it, or its bucket's sums differ.
 pub(super) fn is_disputed(dot: &Dot, asked: &Outline, differs: &[bool]) -> bool {
     !asked.context.covers(dot) || differs[bucket(dot, differs.len())]
 }
@@ -70,13 +71,14 @@ impl Outline {
 }
 
 impl Indexed {
-    /// What to ask another replica with. Looks at every member; `None` if one could not be read.
+    /// Builds the outline to send to another replica. Visits every member, and returns `None` if one cannot be read.
     pub fn outline(&self, key: &StorageKey) -> Option<Outline> {
         let sums = self.sums(&self.context, self.len() / BUCKET_MEMBERS + 1)?;
         Some(Outline { summary: self.summary(key), context: self.context.clone(), sums })
     }
 
-    /// What to answer; `None` if one had expired when the other was given longer. Looks at every member.
+    /// Builds the response to an outline by visiting every member. Returns `None` if one copy had already expired when
+    /// the other's expiry was extended.
     pub fn difference(&self, key: &StorageKey, asked: &Outline) -> Option<Difference> {
         if !self.can_merge(asked.summary.newest) {
             return None;
@@ -99,7 +101,8 @@ impl Indexed {
         Difference { summary: self.summary(key), differs, part }
     }
 
-    /// Takes in the answer to an outline of this replica. Gives what that has changed here, or `None` as [`Indexed::apply`] does.
+    /// Merges the response to this replica's outline. Returns the local deltas, or `None` with the same meaning as in
+    /// [`Indexed::apply`].
     pub fn merge_difference(
         &mut self,
         key: &StorageKey,
@@ -109,7 +112,7 @@ impl Indexed {
         let Difference { summary, differs, mut part } = difference;
         let (own, context) = (self.summary(key), self.context.clone());
         let expires_alike = summary.newest <= self.newest.max(part.lifetime) && self.can_merge(summary.newest);
-        // A commit that failed may have taken back some of what was outlined.
+        // A failed commit may have rolled back part of the state that the outline describes.
         if !expires_alike || !own.includes(&asked.summary) || differs.len() != asked.sums.len() {
             return None;
         }
@@ -141,7 +144,7 @@ impl Indexed {
         Some(sums)
     }
 
-    /// The members of which the sums do not show that both hold them.
+    /// The members that may differ between the replicas.
     fn disputed(&self, asked: &Outline, differs: &[bool]) -> Option<Vec<Sibling<Held>>> {
         self.siblings_where(|dot| is_disputed(dot, asked, differs))
     }

@@ -40,7 +40,7 @@ pub struct Encoded<'a> {
 struct Place {
     number: u64,
     at: u32,
-    /// The position of the sibling that spells out this member's expiry register.
+    /// The offset of the sibling that stores this member's expiry register.
     register_at: u32,
     name_from: u32,
     name_to: u32,
@@ -72,7 +72,7 @@ impl<'a> Encoded<'a> {
     }
 
     /// The object with all its tombstones but only a few members: the oldest, the most recently changed, the one with the newest expiry register, and
-    /// the last of each writer. It has the same lowest and highest stamps, writers and expiry as the whole.
+    /// the last of each writer. It has the same lowest and highest HLCs, writers and expiry as the whole.
     pub fn sample(&self) -> &Object<Held> {
         &self.sample
     }
@@ -90,12 +90,12 @@ impl<'a> Encoded<'a> {
         }
     }
 
-    /// What other replicas compare.
+    /// The summary that replicas use to compare their copies.
     pub fn summary(&self, key: &StorageKey) -> Summary {
         self.header.summary(key)
     }
 
-    /// As [`Indexed::difference`].
+    /// Like [`Indexed::difference`], but reads the members from the encoding.
     pub fn difference(&self, key: &StorageKey, asked: &Outline) -> Option<Difference> {
         if !self.header.can_merge(asked.summary.newest) {
             return None;

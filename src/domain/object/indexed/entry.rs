@@ -26,7 +26,8 @@ use crate::util::codec::{Damaged, Reader, put_bytes, put_count, put_u8, put_u64}
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// Hashes of names are the cursors of HSCAN and its kin, and a client that keeps those in a double has so many bits.
+/// `HSCAN` and related commands use name hashes as cursors. These must fit in a double, which is how some clients store
+/// them.
 const HASH_BITS: u32 = f64::MANTISSA_DIGITS;
 
 const OWN_ACTOR: u8 = 1;
@@ -35,7 +36,7 @@ const OWN_REGISTER: u8 = 4;
 const ADDED: u8 = 8;
 const COUNTER: u8 = 16;
 
-/// Where a name stands, the same on every node: by the name itself in a list or stream, and by its hash elsewhere.
+/// A member's sort key, which is the same on every node. Lists and streams sort by name, and other types by its hash.
 pub(super) fn key(kind: Kind, name: &[u8]) -> Key<'_> {
     let number = match kind {
         Kind::List | Kind::Stream => {
@@ -46,7 +47,8 @@ pub(super) fn key(kind: Kind, name: &[u8]) -> Key<'_> {
     (number, name)
 }
 
-/// A name and its value in one piece. That is a copy, or lies in a page: a slice would keep all of the request, frame or block in memory that it came in.
+/// A name and its value in one buffer, which is either a copy or part of a page. A slice of the original request, frame
+/// or block would keep all of it in memory.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Pair {
     bytes: Bytes,
@@ -94,13 +96,13 @@ impl Entry for Pair {
     }
 }
 
-/// A sibling that has a name, with little room for what few have.
+/// A compact form of a member's sibling, with the rarely used fields boxed.
 #[derive(Clone, Debug)]
 pub(super) struct IndexEntry {
     pub(super) dot: Dot,
     pub(super) writer: NodeTag,
     pub(super) expiry: Register,
-    /// Its value without what was added to that.
+    /// The name and the value, excluding increments.
     pub(super) pair: Pair,
     added: Option<Box<Added>>,
 }
@@ -194,7 +196,7 @@ impl IndexEntry {
         bytes
     }
 
-    /// Whether nothing was added to it.
+    /// Whether the member has no increments and is not a counter.
     pub(super) fn is_plain(&self) -> bool {
         self.added.is_none()
     }
@@ -203,12 +205,12 @@ impl IndexEntry {
         self.added.as_ref().map_or(&[], |added| &added.increments)
     }
 
-    /// That of its sibling.
+    /// The digest of the equivalent sibling.
     pub(super) fn digest(&self) -> u128 {
         of_sibling(self.dot, self.expiry, self.increments())
     }
 
-    /// Those of its sibling.
+    /// The estimated encoded length of the equivalent sibling.
     pub(super) fn encoded_bytes(&self) -> usize {
         member_bytes(self.pair.bytes.len(), self.increments().len())
     }

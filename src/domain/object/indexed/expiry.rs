@@ -20,7 +20,7 @@ use crate::domain::object::lifetime::Deadlines;
 use crate::domain::object::value::Held;
 use crate::domain::object::{Object, Register, Sibling};
 
-/// So many members are sorted in a processor's cache.
+/// The number of members in each rewritten chunk, which is small enough to sort within the CPU cache.
 const REWRITTEN_AT_ONCE: usize = 1024;
 
 impl Indexed {
@@ -29,13 +29,13 @@ impl Indexed {
         self.newest.1
     }
 
-    /// Whether some member's own register may have passed, while a newer one holds for it.
+    /// Whether a member's own register may have expired while a newer register keeps the member alive.
     pub fn may_have_passed_register(&self, now_ms: u64) -> bool {
         self.expiry_bounds.earliest <= now_ms
     }
 
-    /// Sets the expiry or takes it away, under a dot above [`Indexed::highest`]. Gives what is to be stored, of which other replicas need the last alone; `None` if
-    /// it had expired by then, and nothing was changed.
+    /// Sets or clears the expiry, using a dot above [`Indexed::highest`]. Returns the deltas to store; other replicas
+    /// need only the last one. Returns `None` and changes nothing if the collection had already expired.
     pub fn expire(&mut self, dot: Dot, at: Option<u64>) -> Option<Vec<Delta>> {
         let mut deltas = Vec::new();
         self.set_lifetime((dot.hlc, at), &mut deltas)?;
@@ -43,47 +43,49 @@ impl Indexed {
         self.actor_epoch = Some(dot.actor.actor_epoch);
         self.context.add(dot);
         self.seen.add(dot);
-        // Whoever applies a change drops the tombstones that it does not name.
+        // A replica that applies a delta drops the tombstones that the delta omits, so include them.
         deltas.push(self.written(self.past().siblings));
         Some(deltas)
     }
 
-    /// Takes in a register that a command has set, here or elsewhere. Adds the members that it was written into to `deltas`. `None` as
-    /// [`Indexed::merge_lifetime`].
+    /// Applies a register that a command set on this or another node, and appends any rewritten members to `deltas`.
+    /// `None` has the same meaning as in [`Indexed::merge_lifetime`].
     pub(super) fn set_lifetime(&mut self, lifetime: Register, deltas: &mut Vec<Delta>) -> Option<()> {
         if lifetime > self.newest && self.can_merge(lifetime) && !is_broken(Mutation::ExpiryAlwaysLazy) {
-            let (is_any_over, latest) = (self.is_any_over(lifetime), end(self.newest).min(end(lifetime)));
-            if is_any_over || self.expiry_bounds.latest > latest {
-                let pieces = self.rewrite(lifetime, |own| is_any_over || end(own) > latest)?;
+            let (has_expired_member, latest) = (self.has_expired_member(lifetime), end(self.newest).min(end(lifetime)));
+            if has_expired_member || self.expiry_bounds.latest > latest {
+                let pieces = self.rewrite(lifetime, |own| has_expired_member || end(own) > latest)?;
                 deltas.extend(pieces.into_iter().map(|siblings| self.written(siblings)));
             }
         }
         self.merge_lifetime(lifetime)
     }
 
-    /// Takes in the register of another copy, and leaves the members as they are. `None` if the whole has to be merged, and nothing was changed.
+    /// Merges another copy's register without rewriting any member. Returns `None` and changes nothing if the whole
+    /// objects must be merged instead.
     pub(super) fn merge_lifetime(&mut self, lifetime: Register) -> Option<()> {
-        if lifetime != self.lifetime && (!self.can_merge(lifetime) || self.is_any_over(lifetime)) {
+        if lifetime != self.lifetime && (!self.can_merge(lifetime) || self.has_expired_member(lifetime)) {
             return None;
         }
         (self.lifetime, self.newest) = (self.lifetime.max(lifetime), self.newest.max(lifetime));
         Some(())
     }
 
-    /// Whether neither this register nor the newest had passed when the other was set, and the later one holds for all members.
+    /// Whether `other` can be merged with the newest register: the earlier of the two had not expired when the later
+    /// was set, and the later applies to all members.
     pub(super) fn can_merge(&self, other: Register) -> bool {
         let (own, its) = (Deadlines::by(self.newest), Deadlines::by(other));
         if other <= self.newest {
             return !its.had_passed(&own);
         }
-        let is_meant_for_all = other.0 > self.highest() || end(other) > self.highest().ms();
-        other.0 > self.newest.0 && is_meant_for_all && !own.had_passed(&its)
+        let applies_to_all = other.0 > self.highest() || end(other) > self.highest().ms();
+        other.0 > self.newest.0 && applies_to_all && !own.had_passed(&its)
     }
 
-    /// Whether some member's own register had passed when this one was set.
-    fn is_any_over(&mut self, (set, _): Register) -> bool {
+    /// Whether any member's own register had already expired when the given register was set.
+    fn has_expired_member(&mut self, (set, _): Register) -> bool {
         if self.expiry_bounds.earliest <= set.ms() {
-            // That member may be gone.
+            // The member that set this bound may have been removed since.
             self.find_expiry_bounds();
         }
         self.expiry_bounds.earliest <= set.ms()
@@ -96,7 +98,8 @@ impl Indexed {
         }
     }
 
-    /// Writes a register into the members whose own is due, where they lie. Gives those in pieces, each sorted by dot.
+    /// Writes `register` in place into each member whose own register satisfies `is_due`. Returns those members in
+    /// chunks, each sorted by dot.
     fn rewrite(&mut self, register: Register, is_due: impl Fn(Register) -> bool) -> Option<Vec<Vec<Sibling<Held>>>> {
         let (mut pieces, mut piece) = (Vec::new(), Vec::new());
         let mut finish = |mut piece: Vec<Sibling<Held>>| {

@@ -2,7 +2,7 @@
 
 use crate::domain::object::Register;
 
-/// No member's own register ends before the one or after the other, in Unix milliseconds.
+/// Lower and upper bounds on the deadlines in the members' own registers, in Unix milliseconds.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ExpiryBounds {
     pub(super) earliest: u64,
@@ -10,10 +10,10 @@ pub(super) struct ExpiryBounds {
 }
 
 impl ExpiryBounds {
-    /// Those of no member.
+    /// The bounds of an empty collection.
     pub(super) const NONE: ExpiryBounds = ExpiryBounds { earliest: u64::MAX, latest: 0 };
 
-    /// With one more.
+    /// Widens the bounds to include `register`.
     pub(super) fn with(self, register: Register) -> ExpiryBounds {
         ExpiryBounds { earliest: self.earliest.min(end(register)), latest: self.latest.max(end(register)) }
     }

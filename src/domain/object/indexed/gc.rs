@@ -12,11 +12,12 @@ use crate::domain::object::value::Held;
 use crate::domain::object::{Object, Sibling};
 use std::collections::BTreeSet;
 
-/// So many context entries are not worth reading all members to see which of them are needed.
+/// A context with at most this many entries is not pruned, because pruning has to read every member.
 const ENTRIES_KEPT: usize = 16;
 
 impl Indexed {
-    /// Below this GC watermark nothing of it is forgotten; `None` if it has no tombstone, and does not expire.
+    /// A lower bound on the GC watermark at which anything can be removed. Returns `None` if the collection has neither
+    /// a tombstone nor an expiry.
     pub fn collectable_from(&self) -> Option<Hlc> {
         let from = if self.tombstones.is_empty() { Hlc::from_ms(self.expiry()?) } else { Hlc(0) };
         Some(self.highest().max(from))
@@ -24,15 +25,16 @@ impl Indexed {
 
     /// Whether [`Object::drop_stable`] would take out any sibling. Returns `None` if a page could not be read.
     pub fn has_stable(&self, gc_watermark: Hlc, may: impl Fn(&Dot) -> bool) -> Option<bool> {
-        let goes = |sibling: &Sibling<Held>| sibling.highest() <= gc_watermark && may(&sibling.dot);
-        let mut is_any = self.rivals.iter().chain(&self.tombstones).any(goes);
+        let is_dropped = |sibling: &Sibling<Held>| sibling.highest() <= gc_watermark && may(&sibling.dot);
+        let mut is_any = self.rivals.iter().chain(&self.tombstones).any(is_dropped);
         if self.lowest <= gc_watermark {
-            self.members.for_each(|entry| is_any = is_any || goes(&entry.sibling(self.kind)))?;
+            self.members.for_each(|entry| is_any = is_any || is_dropped(&entry.sibling(self.kind)))?;
         }
         Some(is_any)
     }
 
-    /// Forgets what is settled, and gives the change. `None` if the whole has to be judged, and nothing was changed.
+    /// Removes causally stable garbage and returns the deltas. Returns `None` and changes nothing if the whole object
+    /// must be examined instead.
     pub fn collect_garbage(&mut self, below: &GcBounds<'_>) -> Option<Vec<Delta>> {
         if self.is_over(below.gc_watermark.ms()) {
             return None;
@@ -41,7 +43,7 @@ impl Indexed {
             return Some(Vec::new());
         }
         if self.context.entries().len() > ENTRIES_KEPT {
-            self.forget_actors(below)?;
+            self.prune_actors(below)?;
         }
         self.changes += 1;
         let removed = self.exchange(self.tombstones.iter().map(Removed::of).collect(), &[])?;
@@ -49,7 +51,7 @@ impl Indexed {
         Some(vec![Delta { actor_epoch: self.actor_epoch.unwrap_or_default(), removed, written }])
     }
 
-    fn forget_actors(&mut self, below: &GcBounds<'_>) -> Option<()> {
+    fn prune_actors(&mut self, below: &GcBounds<'_>) -> Option<()> {
         let (mut named, mut seen) = (BTreeSet::new(), Context::new());
         let mut note = |dot: Dot, increments: &[_]| {
             named.insert(dot.actor);

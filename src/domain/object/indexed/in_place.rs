@@ -15,21 +15,21 @@ use crate::domain::object::edit::{Editor, MIDDLE, NotEdited, step};
 use crate::domain::object::value::Held;
 use crate::domain::object::{Object, Sibling};
 
-/// What was changed in place, and is in no delta yet.
+/// In-place changes that have not yet been turned into a delta.
 #[derive(Debug, Default)]
 pub struct Unlogged {
-    /// The first stamp that was given. All that was there before lies below it.
+    /// The first timestamp of the batch. Every preexisting sibling is older.
     first: Option<Hlc>,
-    /// What is gone of that.
+    /// The preexisting siblings that were removed.
     removed: Vec<Removed>,
-    /// Members that were written, by rising dots.
+    /// The members that were written, in dot order.
     written: Vec<Sibling<Held>>,
-    /// The stamps of those among them that are gone again.
+    /// The timestamps of members that were written and then removed in this batch.
     undone: Vec<Hlc>,
 }
 
 impl Unlogged {
-    /// With room for so many changes.
+    /// Reserves capacity for the given number of changes.
     pub fn with_capacity(changes: usize) -> Unlogged {
         Unlogged {
             removed: Vec::with_capacity(changes + 1),
@@ -51,8 +51,9 @@ impl Unlogged {
 }
 
 impl Indexed {
-    /// Carries out a write that only puts and pushes, or only removes, names without rivals, and leaves some member as it is. Whether it was
-    /// such a one; else nothing was changed. After an error this index is to be thrown away if it has [changed](Indexed::changes).
+    /// Applies a simple write in place. It must consist only of puts and pushes or only of removals, name no member
+    /// with rivals, and leave at least one member untouched. For any other write, returns `false` and changes nothing.
+    /// After an error, discard the index if it has [changed](Indexed::changes).
     pub fn edit_in_place(
         &mut self,
         write: &Write,
@@ -96,7 +97,7 @@ impl Indexed {
         Ok(true)
     }
 
-    /// A new dot. With it the tombstones go.
+    /// Allocates a new dot and removes the tombstones, which it supersedes.
     fn begin_write(&mut self, editor: &mut Editor<'_, Held>, unlogged: &mut Unlogged) -> Result<Dot, NotEdited> {
         let dot = Dot { hlc: (editor.timestamp)(self.highest()).ok_or(NotEdited::ClockSpent)?, actor: editor.actor };
         unlogged.first.get_or_insert(dot.hlc);
@@ -113,18 +114,19 @@ impl Indexed {
         Ok(dot)
     }
 
-    /// Gives the entry that had this name.
+    /// Writes a member and returns the entry that it replaced.
     fn write_member(&mut self, name: &[u8], entry: IndexEntry, unlogged: &mut Unlogged) -> Option<IndexEntry> {
         unlogged.written.push(entry.sibling(self.kind));
         self.rescored(name, |index| index.put_entry(entry))
     }
 
-    /// All that was changed in place as one change; `None` if nothing was. It is to be taken before the index is changed in another way.
+    /// Combines all in-place changes into one delta, or returns `None` if there were none. Call this before changing
+    /// the index in any other way.
     pub fn delta_of(&self, Unlogged { first, removed, written: mut siblings, mut undone }: Unlogged) -> Option<Delta> {
         first?;
         undone.sort_unstable();
         siblings.retain(|sibling| undone.binary_search(&sibling.dot.hlc).is_err());
-        // If there is one, it is what was written last.
+        // A remaining tombstone is the latest write, so appending it preserves dot order.
         siblings.extend(self.tombstones.iter().cloned());
         let written = Object { context: self.context.clone(), siblings, lifetime: self.lifetime };
         Some(Delta { actor_epoch: self.actor_epoch.unwrap_or_default(), removed, written })

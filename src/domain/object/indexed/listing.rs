@@ -10,10 +10,11 @@ use bytes::Bytes;
 use std::ops::Range;
 use std::sync::Arc;
 
-/// The pages of a collection with no more bytes are read first: so they stay in memory, and one that is lost is missed before anything is told.
+/// Up to this collection size, the listed pages are loaded in advance. This keeps them in memory, and detects a lost
+/// page before the reply starts.
 const LOADED_BYTES_MAX: usize = 1 << 20;
 
-/// See the module.
+/// A snapshot of a range of members, which can be read in chunks.
 #[derive(Clone, Debug)]
 pub struct Listing {
     indexed: Arc<Indexed>,
@@ -22,12 +23,12 @@ pub struct Listing {
     is_reverse: bool,
     /// Whether the members must be sorted, because the pages hold them in the order of their hashes.
     is_integer_set: bool,
-    /// Is let go of with it.
+    /// A guard that is dropped with the listing.
     _kept: Bytes,
 }
 
 impl Indexed {
-    /// The ranks of the members that a reading command is told, if those are not few; whether they are ranks by score, and whether the last comes first.
+    /// Returns `(ranks, by_score, is_reverse)` for a read that returns enough members to need a listing.
     fn listed(&self, request: &Request) -> Option<(Range<usize>, bool, bool)> {
         let (length, is_scored) = (self.len(), self.kind == Kind::SortedSet);
         let (ranks, is_reverse) = match request.needs {
@@ -46,12 +47,12 @@ impl Indexed {
         (ranks.len() > SHOWN_MAX).then_some((ranks, is_scored, is_reverse))
     }
 
-    /// Whether a reading command is to be told its members by a [listing](Indexed::listing).
+    /// Whether a read should stream its members from a [listing](Indexed::listing).
     pub fn is_listed(&self, request: &Request) -> bool {
         self.listed(request).is_some()
     }
 
-    /// The members that a reading command is told, if those are not few.
+    /// Takes a snapshot of the members that a read returns, if there are enough to need a listing.
     pub fn listing(&self, request: &Request) -> Option<Listing> {
         let (ranks, by_score, is_reverse) = self.listed(request)?;
         if self.bytes <= LOADED_BYTES_MAX {
@@ -61,7 +62,7 @@ impl Indexed {
             }
         }
         let is_integer_set = self.is_integer_set();
-        self.sound(Listing {
+        self.unless_failed(Listing {
             indexed: Arc::new(self.snapshot()),
             ranks,
             by_score,
@@ -73,38 +74,38 @@ impl Indexed {
 }
 
 impl Listing {
-    /// What they are members of.
+    /// The type of the collection.
     pub fn kind(&self) -> Kind {
         self.indexed.kind
     }
 
-    /// How many there are.
+    /// The number of listed members.
     pub fn len(&self) -> usize {
         self.ranks.len()
     }
 
-    /// Whether there are none.
+    /// Whether the listing has no members.
     pub fn is_empty(&self) -> bool {
         self.ranks.is_empty()
     }
 
-    /// How many bytes it may keep in memory that nobody else needs any more, about.
+    /// An estimate of how much memory the listing may retain that could otherwise be freed.
     pub fn bytes(&self) -> usize {
         self.indexed.bytes
     }
 
-    /// The same, with something that is let go of when nobody needs the listing any more.
+    /// Attaches a guard that is dropped with the listing.
     pub fn keeping(self, kept: Bytes) -> Listing {
         Listing { _kept: kept, ..self }
     }
 
-    /// The members from a place on, so many at most; `None` if their page could not be read.
+    /// Returns up to `count` members, starting at offset `from`, or `None` if a page could not be read.
     pub fn members(&self, from: usize, count: usize) -> Option<Vec<Member>> {
         let (from, to) = (from.min(self.len()), from.saturating_add(count).min(self.len()));
         let Range { start, end } = self.ranks;
         let ranks = if self.is_reverse { end - to..end - from } else { start + from..start + to };
         if self.is_integer_set {
-            return self.indexed.sound(self.indexed.integers())?.get(ranks).map(<[Member]>::to_vec);
+            return self.indexed.unless_failed(self.indexed.integers())?.get(ranks).map(<[Member]>::to_vec);
         }
         let (indexed, mut members) = (&self.indexed, Vec::with_capacity(ranks.len()));
         match self.by_score {

@@ -34,23 +34,24 @@ use crate::util::codec::{self, Damaged, Reader, put_u8, put_u64};
 use bytes::Bytes;
 use std::sync::Arc;
 
-/// Where the rest of a long collection is, behind its record.
+/// Locates the pages and delta blocks that follow a large collection's record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Layout {
-    /// What its blocks and pages are named by: the hash of the last record that had all members.
+    /// The identifier in the keys of the blocks and pages. It is the hash of the last record that contained all
+    /// members.
     pub name: u64,
     /// The number of the first block of deltas.
     pub first_block: u64,
-    /// The hash that this block names as that of what is before it.
+    /// The predecessor hash that the first block must contain.
     pub before: u64,
-    /// No page has this number, or a higher one.
+    /// The next unused page number.
     pub next_page: u64,
     /// About how many bytes the collection has.
     pub bytes: usize,
 }
 
 impl Layout {
-    /// That of the record of a long collection.
+    /// Reads the layout from a large collection's record.
     pub fn of(record: &[u8]) -> Result<Layout, Damaged> {
         if is_root(record) {
             return Layout::read(&mut Reader::new(codec::unseal(record)?));
@@ -66,25 +67,25 @@ impl Layout {
     }
 }
 
-/// What is to be written so that no delta up to now is needed any more.
+/// The writes of a checkpoint, which makes all earlier deltas unnecessary.
 pub struct Shadow {
-    /// By rising numbers.
+    /// The new pages, in ascending order of page number.
     pub pages: Vec<Unwritten>,
-    /// It comes when all of those are there.
+    /// The new root record, which must be written after all the pages.
     pub root: Vec<u8>,
-    /// The pages that go with the record before it.
+    /// The pages to delete when the previous root record is replaced.
     pub freed: Vec<u64>,
 }
 
 impl Indexed {
-    /// Says where its pages are, or will be.
+    /// Sets the store that holds, or will hold, the index's pages.
     pub fn keep_in(&mut self, pages: Arc<dyn Pages>) {
         self.members.keep_in(pages.clone());
         self.scores.keep_in(pages.clone());
         self.pages = Some(pages);
     }
 
-    /// The collection as it is now, for as long as the answer is kept. It shares the members that do not change, and costs next to nothing.
+    /// Takes a snapshot that stays valid until it is dropped. This is cheap, because unchanged members are shared.
     pub fn snapshot(&self) -> Indexed {
         let pages = self.pages.as_ref().map(|pages| pages.pin());
         Indexed {
@@ -111,26 +112,26 @@ impl Indexed {
         size_of::<Indexed>() + rivals + self.members.memory_bytes() + self.scores.memory_bytes()
     }
 
-    /// What is in no page yet.
+    /// The size of the data that has not been written to pages yet.
     pub fn dirty(&self) -> Size {
         let mut size = self.members.dirty();
         size += self.scores.dirty();
         size
     }
 
-    /// How much of its memory is that of members which have a page.
+    /// The memory used by members that are already stored in pages.
     pub fn clean_bytes(&self) -> usize {
         self.members.clean_bytes() + self.scores.clean_bytes()
     }
 
-    /// Frees about so much memory, of members whose pages lie below `written`. Gives how much it was.
+    /// Frees about `bytes` of memory by evicting pages numbered below `written`. Returns the number of bytes freed.
     pub fn evict(&mut self, bytes: usize, written: u64) -> usize {
         let share = self.scores.clean_bytes() as f64 / self.clean_bytes().max(1) as f64;
         let freed = self.scores.evict((bytes as f64 * share) as usize, written);
         freed + self.members.evict(bytes.saturating_sub(freed), written)
     }
 
-    /// All pages that it has, or has not given up yet; `None` if it [has failed](Indexed::has_failed).
+    /// Every page that the index uses or has not yet freed, or `None` if it [has failed](Indexed::has_failed).
     pub fn pages(&self) -> Option<Vec<u64>> {
         let mut pages = Vec::new();
         self.members.list_pages(&mut pages)?;
@@ -138,7 +139,8 @@ impl Indexed {
         Some(pages)
     }
 
-    /// Gives pages to what has changed. `layout` says from which number on, and where later deltas will be; it becomes that of the new root.
+    /// Assigns pages to everything that has changed. `layout` supplies the next page number and the location of later
+    /// deltas, and is updated to match the new root.
     pub fn write_back(&mut self, layout: &mut Layout) -> Shadow {
         if is_broken(Mutation::CutForgetsContext) {
             self.context = Context::new();
@@ -151,8 +153,8 @@ impl Indexed {
         layout.bytes = self.bytes;
         let Layout { name, first_block, before, next_page, bytes } = *layout;
         let mut root = vec![ROOT];
-        let arguments = [name, first_block, before, next_page, bytes as u64, self.actor_epoch.unwrap_or_default().0];
-        arguments.into_iter().for_each(|word| put_u64(&mut root, word));
+        let words = [name, first_block, before, next_page, bytes as u64, self.actor_epoch.unwrap_or_default().0];
+        words.into_iter().for_each(|word| put_u64(&mut root, word));
         put_u8(&mut root, self.kind as u8);
         Summary { digest: Digest(self.digests), seen: self.seen.clone(), newest: self.newest }.encode(&mut root);
         let ExpiryBounds { earliest, latest } = self.expiry_bounds;
@@ -165,7 +167,7 @@ impl Indexed {
         Shadow { pages, root: codec::seal(root), freed }
     }
 
-    /// The index under a root record. No page is read for it.
+    /// Opens an index from its root record, without reading any page.
     pub fn read(root: &[u8], pages: Arc<dyn Pages>) -> Result<Indexed, Damaged> {
         let mut reader = Reader::new(codec::unseal(root)?);
         let (layout, actor_epoch) = (Layout::read(&mut reader)?, Hlc(reader.u64()?));
@@ -198,22 +200,22 @@ impl Indexed {
         })
     }
 
-    /// Makes a change again that was stored. `None` if it cannot be indexed any more.
+    /// Replays a stored delta. Returns `None` if the collection can no longer be indexed.
     pub fn redo(&mut self, Delta { actor_epoch, mut removed, written }: Delta) -> Option<()> {
         let Object { context, siblings, lifetime } = written;
         self.actor_epoch = (actor_epoch != Hlc::default()).then_some(actor_epoch);
         self.lifetime = lifetime;
-        // A register is written into the members before it is the key's.
+        // The deltas that write a register into the members precede the one that sets it on the key.
         let registers = siblings.iter().filter(|sibling| sibling.name.is_some()).map(|member| member.expiry);
         self.newest = registers.fold(self.newest.max(lifetime), Ord::max);
-        // What is written takes the place of what had its dot.
+        // A written sibling replaces any existing sibling with the same dot.
         removed.extend(siblings.iter().filter(|sibling| self.context.covers(&sibling.dot)).map(Removed::of));
         self.see(&context, &siblings);
         self.exchange(removed, &siblings).map(drop)
     }
 }
 
-/// Who has written the siblings in a root record, a page or a block of deltas, and when.
+/// The writer and timestamp of each sibling in a root record, page or delta block.
 pub fn writes_in(stored: &Bytes) -> Vec<(NodeTag, Hlc)> {
     let write = |sibling: &Sibling<Held>| (sibling.writer, sibling.dot.hlc);
     if delta::is_block(stored) {
@@ -227,7 +229,7 @@ pub fn writes_in(stored: &Bytes) -> Vec<(NodeTag, Hlc)> {
     entries_in::<IndexEntry>(stored).iter().map(|entry| (entry.writer, entry.dot.hlc)).collect()
 }
 
-/// For who reads a root record alone.
+/// An empty page store, for reading a root record on its own.
 #[derive(Debug)]
 struct NoPages;
 

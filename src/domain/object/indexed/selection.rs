@@ -13,13 +13,13 @@ use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-/// Whoever would be shown more members is told them one after the other, by a [listing](super::listing).
+/// The maximum number of members in a selected range. Larger results are streamed from a [listing](super::listing).
 pub(super) const SHOWN_MAX: usize = 4096;
 
-/// Whoever would search among more members reads all, by the way that watches how much memory answers take.
+/// A search over more members than this reads the whole collection instead, through the path that accounts for memory.
 const SEARCHED_MAX: usize = 64 * SHOWN_MAX;
 
-/// So many elements are compared before a search looks whether it has found enough.
+/// The number of elements that a search compares before it checks whether it has enough matches.
 const SEARCHED_AT_ONCE: usize = 256;
 
 impl Ordered for Indexed {
@@ -44,7 +44,7 @@ impl Indexed {
     /// Evaluates a command on the members that it needs. `None` if it needs all of them, or a page is missing.
     pub fn evaluate(&self, request: &Request, evaluator: Evaluator, now_ms: u64) -> Option<Evaluation> {
         if self.kind == Kind::Stream && matches!(request.needs, AccessPattern::Ordered) {
-            return self.sound((evaluator.evaluate_stream)(request, self, now_ms));
+            return self.unless_failed((evaluator.evaluate_stream)(request, self, now_ms));
         }
         Some((evaluator.evaluate)(request, &self.select(request)?, now_ms))
     }
@@ -54,7 +54,7 @@ impl Indexed {
         self.bytes() + self.len() * DECODED_MEMBER_BYTES
     }
 
-    /// What a command has to see. `None` if it has to see more.
+    /// Selects the members that a command needs. Returns `None` if it needs more than a selection can hold.
     pub fn select(&self, request: &Request) -> Option<Selection> {
         let (mut members, mut rest, mut arguments) = (Vec::new(), None, None);
         let is_scored = self.kind == Kind::SortedSet;
@@ -75,13 +75,14 @@ impl Indexed {
                 if ranks.len() > SHOWN_MAX {
                     return None;
                 }
-                // Who names one element is told so if there is no such one: differently, where there is a list.
+                // A command that takes one index distinguishes a missing element from a missing list. Give it a list of
+                // one element and an index that is out of range.
                 let (ranks, range) = match naming {
                     1 if ranks.is_empty() => (0..1, &["1"][..]),
                     _ => (ranks, &["0", "-1"][..usize::from(naming).min(2)]),
                 };
                 members = if is_scored { self.scored(ranks) } else { self.members(ranks).collect() };
-                arguments = Some(renamed(request, range));
+                arguments = Some(with_range(request, range));
             }
             AccessPattern::Outside { start, end } => {
                 let kept = between(start, end, length);
@@ -89,8 +90,8 @@ impl Indexed {
                     return None;
                 }
                 members.extend(self.members(0..kept.start).chain(self.members(kept.end..length)));
-                // All of them are outside of that.
-                arguments = Some(renamed(request, &["1", "0"]));
+                // Pass an empty range, so that every selected member is outside it.
+                arguments = Some(with_range(request, &["1", "0"]));
             }
             AccessPattern::Equal(count) => members = self.equal(request.arguments.last()?, count),
             AccessPattern::Pivot if self.kind == Kind::List => match self.equal(request.arguments.get(3)?, 1).first() {
@@ -98,7 +99,7 @@ impl Indexed {
                     let rank = self.members.rank(entry::key(self.kind, &pivot.name));
                     members.extend(self.members(rank.saturating_sub(1)..rank + 2));
                 }
-                // It is told that there is none, and no length.
+                // The reply says that the pivot is missing, so it must not be adjusted by the list's length.
                 None => (members, rest) = (self.members(0..1).collect(), Some(Rest::Count(0))),
             },
             AccessPattern::Repeated(count) if count <= SHOWN_MAX => {
@@ -123,7 +124,7 @@ impl Indexed {
             AccessPattern::Span { skipped, .. } if is_scored => {
                 let ranks = self.span(request).filter(|ranks| ranks.len() <= SHOWN_MAX)?;
                 members = self.scored(ranks);
-                // Of several the last one counts.
+                // If a command has several `LIMIT` options, the last one wins.
                 let no_limit = ["LIMIT", "0", "-1"].map(Bytes::from);
                 arguments = (skipped > 0).then(|| [&request.arguments[..], &no_limit].concat());
             }
@@ -137,13 +138,13 @@ impl Indexed {
                 rest = Some(Rest::Count(if is_reverse && member.is_some() { length - 1 - rank } else { rank }));
                 members.extend(member);
             }
-            // As in Redis, the first call of a scan returns all of it.
+            // As in Redis, the first call of a scan returns a whole integer set.
             AccessPattern::Page { from: 0, .. } if self.is_integer_set() => {
                 (members, rest) = (self.integers(), Some(Rest::Cursor(0)))
             }
             AccessPattern::Page { from, count } => {
                 let (mut entries, mut last) = (self.members.from((from, &[])).peekable(), None);
-                // Names of one hash are told together.
+                // Names with the same hash share a cursor, so they must be returned together.
                 while let Some((hash, entry)) =
                     entries.next_if(|(hash, _)| members.len() < count.clamp(1, SHOWN_MAX) || last == Some(*hash))
                 {
@@ -152,10 +153,10 @@ impl Indexed {
                 }
                 rest = Some(Rest::Cursor(entries.peek().map_or(0, |(hash, _)| *hash)));
             }
-            // It wants too much.
+            // The command needs too many members.
             AccessPattern::Drawn(_) | AccessPattern::Repeated(_) => return None,
             AccessPattern::Least(_) | AccessPattern::Greatest(_) if is_scored => return None,
-            // It is told that this is of another type.
+            // The command will fail with a type error, so it needs no members.
             AccessPattern::Least(_)
             | AccessPattern::Greatest(_)
             | AccessPattern::Span { .. }
@@ -163,10 +164,15 @@ impl Indexed {
             AccessPattern::Place { .. } | AccessPattern::Ranges(_) | AccessPattern::Pivot | AccessPattern::Ordered => {}
         }
         let rest = rest.unwrap_or(Rest::Count(length.saturating_sub(members.len())));
-        self.sound(Selection { held: Held::Collection(Collection { kind: self.kind, members }), rest, arguments })
+        self.unless_failed(Selection {
+            held: Held::Collection(Collection { kind: self.kind, members }),
+            rest,
+            arguments,
+        })
     }
 
-    /// The elements of a list that a command needs, as they lie here. `None` if they do not lie side by side, or many are to be told.
+    /// Borrows the list elements that a command needs. Returns `None` if they are not contiguous, or too many for one
+    /// reply.
     pub fn elements(&self, needs: AccessPattern) -> Option<Vec<&[u8]>> {
         let length = self.len();
         let ranks = match needs {
@@ -181,7 +187,7 @@ impl Indexed {
         }
         let mut elements = Vec::with_capacity(ranks.len());
         elements.extend(self.members.range(ranks).map(|(_, entry)| entry.pair.value()));
-        self.sound(elements)
+        self.unless_failed(elements)
     }
 
     /// Whether this is a set whose members are listed in [ascending order](sort_integer_set).
@@ -198,7 +204,7 @@ impl Indexed {
         members
     }
 
-    /// The members of these names, each once.
+    /// The members with the given names, without duplicates.
     fn named<'a>(&self, mut names: impl Iterator<Item = &'a Bytes>) -> Vec<Member> {
         let Some(first) = names.next() else { return Vec::new() };
         let Some(second) = names.next() else { return self.member(first).into_iter().collect() };
@@ -206,7 +212,8 @@ impl Indexed {
         names.into_iter().filter_map(|name| self.member(name)).collect()
     }
 
-    /// At least those of [`AccessPattern::Equal`], in their order. The search goes piece by piece from one end, until there are enough.
+    /// Finds at least the matches that [`AccessPattern::Equal`] needs, in list order. It searches in chunks from one
+    /// end until it has enough.
     fn equal(&self, value: &[u8], count: i64) -> Vec<Member> {
         let (length, mut found) = (self.len(), Vec::new());
         for from in (0..length).step_by(SEARCHED_AT_ONCE) {
@@ -225,7 +232,7 @@ impl Indexed {
         found
     }
 
-    /// The members of some ranks by score.
+    /// The members in a range of ranks, in score order.
     fn scored(&self, ranks: Range<usize>) -> Vec<Member> {
         self.scores.range(ranks).map(|(_, pair)| pair.member()).collect()
     }
@@ -254,7 +261,8 @@ impl Indexed {
         Some(if is_reverse { end - to..end - from } else { start + from..start + to })
     }
 
-    /// The ranks between two ends. `None` if those are names, and the scores differ: then the members do not lie in the order of their names.
+    /// The ranks between two bounds. Returns `None` for lexicographic bounds if the scores differ, because the members
+    /// are then not sorted by name.
     fn ranks(&self, ends: Ends, arguments: &[Bytes], is_reverse: bool) -> Option<Range<usize>> {
         let scores = &self.scores;
         let (start, end) = match ends {
@@ -262,10 +270,10 @@ impl Indexed {
             Ends::Names => {
                 let score_at = |rank: usize| scores.range(rank..rank + 1).next().map(|(score, _)| score);
                 let score = score_at(0).filter(|least| Some(*least) == score_at(scores.len() - 1))?;
-                // `behind`: how an end begins whose own name lies before the rank.
-                let rank = |word: &Bytes, behind: u8| match &word[..] {
+                // A bound that starts with `after_prefix` maps to the rank just after its name.
+                let rank = |word: &Bytes, after_prefix: u8| match &word[..] {
                     b"+" => scores.len(),
-                    [first, name @ ..] if *first == behind => scores.rank((score, &[name, &[0]].concat())),
+                    [first, name @ ..] if *first == after_prefix => scores.rank((score, &[name, &[0]].concat())),
                     [_, name @ ..] => scores.rank((score, name)),
                     [] => 0,
                 };
@@ -277,15 +285,15 @@ impl Indexed {
     }
 }
 
-/// The request's words, with others for those that name a range.
-fn renamed(request: &Request, range: &'static [&'static str]) -> Vec<Bytes> {
+/// Copies the request's arguments, replacing its range arguments with `range`.
+fn with_range(request: &Request, range: &'static [&'static str]) -> Vec<Bytes> {
     let mut arguments = request.arguments.clone();
     let range = range.iter().map(|index| Bytes::from_static(index.as_bytes()));
     arguments.iter_mut().skip(2).zip(range).for_each(|(word, index)| *word = index);
     arguments
 }
 
-/// The places from one rank to another, both included, among so many; negative ones count from the end.
+/// Converts an inclusive Redis index range to ranks within `length`. Negative indexes count from the end.
 pub(super) fn between(start: i64, end: i64, length: usize) -> Range<usize> {
     let length = length as i64;
     let place = |rank: i64| if rank < 0 { rank.saturating_add(length) } else { rank };
@@ -303,7 +311,7 @@ fn random(mut state: u64) -> impl FnMut(usize) -> usize {
     }
 }
 
-/// So many different ranks of `length`, by chance (Floyd's sampling).
+/// Picks up to `count` distinct random ranks below `length`, using Floyd's sampling algorithm.
 fn drawn(seed: u64, count: usize, length: usize) -> BTreeSet<usize> {
     let (mut random, mut drawn) = (random(seed), BTreeSet::new());
     for last in length.saturating_sub(count)..length {
@@ -320,13 +328,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn as_many_are_drawn_as_wanted_and_all_different() {
+    fn sampling_returns_the_requested_number_of_distinct_ranks() {
         for (count, length) in [(0, 5), (1, 5), (3, 5), (5, 5), (9, 5), (1, 0)] {
             let drawn = drawn(7, count, length);
             assert_eq!(drawn.len(), count.min(length));
             assert!(drawn.iter().all(|rank| *rank < length));
         }
         let hit: BTreeSet<usize> = (0..200).flat_map(|seed| drawn(seed, 1, 10)).collect();
-        assert_eq!(hit.len(), 10, "each has its chance");
+        assert_eq!(hit.len(), 10, "every rank can be drawn");
     }
 }

@@ -16,7 +16,7 @@ mod paged;
 
 const ACTOR: Actor = Actor { node: NodeTag(7), actor_epoch: Hlc(1) };
 
-/// Stamps come right above what the object holds, so a part that hides any stamp is found out.
+/// Uses timestamps just above the object's highest, which exposes a part that omits that timestamp.
 fn edit(object: &mut Object<Held>, write: &Write) -> bool {
     let mut timestamp = |above: Hlc| Some(Hlc(above.0 + 1));
     let mut editor =
@@ -48,7 +48,7 @@ fn bytes(byte: u8) -> Bytes {
     Bytes::from(vec![byte; 3])
 }
 
-/// What a step comes to for a collection that holds these names.
+/// Converts a step to a write on a collection whose members are `names`.
 fn write(kind: Kind, names: &[Bytes], step: &Step) -> Write {
     let is_list = kind == Kind::List;
     let changes = match step {
@@ -70,7 +70,7 @@ fn write(kind: Kind, names: &[Bytes], step: &Step) -> Write {
 
 proptest! {
     #[test]
-    fn whatever_is_changed_by_index_is_changed_as_in_the_whole(is_list: bool, first in 1u8..20, steps in steps()) {
+    fn indexed_edits_match_edits_of_the_whole_object(is_list: bool, first in 1u8..20, steps in steps()) {
         let kind = if is_list { Kind::List } else { Kind::Hash };
         let put = |at| if is_list { Change::PushTail(bytes(at)) } else { Change::Put(Member { name: bytes(at), value: bytes(at) }) };
         let mut whole = Record { actor_epoch: Some(ACTOR.actor_epoch), object: Object::default() };
@@ -122,7 +122,7 @@ fn only_collections_with_one_expiry_in_effect_are_indexed() {
     let mut before = expiring.clone();
     before.siblings[0].expiry = (Hlc::from_ms(7), Some(9));
     before.lifetime = (Hlc::from_ms(11), Some(1000));
-    assert!(index(&before).is_none(), "one had expired before the rest was given longer");
+    assert!(index(&before).is_none(), "one member expired before the key's expiry was extended");
     let mut mixed = object.clone();
     mixed.siblings[1].name = Some(Name { kind: Kind::Set, name: bytes(1) });
     assert!(index(&mixed).is_none(), "a hash and a set");
@@ -130,7 +130,7 @@ fn only_collections_with_one_expiry_in_effect_are_indexed() {
 }
 
 #[test]
-fn a_name_that_two_nodes_wrote_shows_the_newer_value_and_counts_once() {
+fn concurrently_written_member_has_the_newer_value_and_counts_once() {
     let field = |value| Write::Change(Kind::Hash, vec![Change::Put(Member { name: bytes(1), value: bytes(value) })]);
     let mut object = Object::default();
     edit(&mut object, &field(5));
@@ -150,16 +150,16 @@ fn a_name_that_two_nodes_wrote_shows_the_newer_value_and_counts_once() {
 /// What happens to three replicas of one collection.
 #[derive(Clone, Debug)]
 enum Event {
-    /// One of them changes members.
+    /// A replica changes members.
     Write { at: usize, step: Step, adds: bool },
-    /// What one of them has changed comes to another, in whatever order, perhaps more than once.
+    /// A replica receives a change, possibly out of order or more than once.
     Send { change: usize, to: usize },
-    /// One of them outlines what it holds.
+    /// A replica computes its outline.
     Outline { at: usize },
-    /// Another one answers its last outline, however old that is.
+    /// Replica `with` responds to the last outline of replica `at`, however old it is.
     Reconcile { at: usize, with: usize },
-    /// All have everything; one of them forgets its past.
-    Forget { at: usize },
+    /// A replica collects garbage, if all replicas have converged.
+    CollectGarbage { at: usize },
 }
 
 fn events() -> impl Strategy<Value = Vec<Event>> {
@@ -170,7 +170,7 @@ fn events() -> impl Strategy<Value = Vec<Event>> {
         5 => (any::<usize>(), 0usize..3).prop_map(|(change, to)| Event::Send { change, to }),
         1 => (0usize..3).prop_map(|at| Event::Outline { at }),
         2 => (0usize..3, 0usize..3).prop_map(|(at, with)| Event::Reconcile { at, with }),
-        1 => (0usize..3).prop_map(|at| Event::Forget { at }),
+        1 => (0usize..3).prop_map(|at| Event::CollectGarbage { at }),
     ];
     proptest::collection::vec(event, 1..60)
 }
@@ -179,7 +179,7 @@ proptest! {
     /// Applying a delta or a difference must give the same result as merging the whole object that it came from. A
     /// replica that cannot guarantee this must refuse it.
     #[test]
-    fn changes_that_travel_alone_come_to_the_same_as_the_whole_object(events in events()) {
+    fn applying_deltas_matches_merging_whole_objects(events in events()) {
         let key = StorageKey::new(0, b"key").unwrap();
         let put = |at| Change::Put(Member { name: bytes(at), value: Bytes::from_static(b"7") });
         let mut first = Object::default();
@@ -195,7 +195,9 @@ proptest! {
                     let (held, whole) = (nodes[at].record().unwrap(), nodes[with].record().unwrap().object);
                     let difference = nodes[with].difference(&key, &outlines[at]).unwrap();
                     let Some(deltas) = nodes[at].merge_difference(&key, &outlines[at], difference) else {
-                        prop_assert!(!nodes[at].summary(&key).includes(&outlines[at].summary), "it has forgotten some");
+                        prop_assert!(
+                            !nodes[at].summary(&key).includes(&outlines[at].summary), "only GC may cause a refusal"
+                        );
                         continue;
                     };
                     let base = held.encode();
@@ -239,10 +241,10 @@ proptest! {
                         (_, None) => of(merged, to).unwrap(),
                     };
                 }
-                Event::Forget { at } => {
+                Event::CollectGarbage { at } => {
                     let all: Vec<Record> = nodes.iter().flat_map(Indexed::record).collect();
                     if all.iter().all(|record| record.object.siblings == all[0].object.siblings) {
-                        // Copies of before are told by their stamps.
+                        // A real node would recognize older messages by their timestamps.
                         sent.clear();
                         let Record { actor_epoch, mut object } = all[at].clone();
                         let bounds = GcBounds { gc_watermark: Hlc(last), drift_ms_max: 0, is_member: &|_| true, ids_from: Hlc(0) };
@@ -259,7 +261,7 @@ proptest! {
 /// A replica must refuse a delta if it missed the previous one. Here one actor writes b and then p. If a replica
 /// applied only p, its context would cover b, and it would never accept b.
 #[test]
-fn who_has_missed_a_change_refuses_the_next_one() {
+fn replica_that_missed_a_delta_refuses_the_next() {
     let key = StorageKey::new(0, b"key").unwrap();
     let put = |name| Write::Change(Kind::Set, vec![Change::Put(Member { name: bytes(name), value: Bytes::new() })]);
     let mut object = Object::default();
@@ -281,7 +283,7 @@ fn who_has_missed_a_change_refuses_the_next_one() {
 }
 
 #[test]
-fn a_difference_has_what_is_new_and_a_few_members_for_each_that_is_gone() {
+fn difference_contains_new_members_and_only_a_few_per_removal() {
     let key = StorageKey::new(0, b"key").unwrap();
     let [mut ahead, mut behind] = [(); 2].map(|()| Indexed::of(filled(Kind::Hash, 250)).unwrap());
     let outline = behind.outline(&key).unwrap();
@@ -307,7 +309,7 @@ impl Tap for Indexed {
 }
 
 #[test]
-fn a_listing_shows_one_moment_whatever_is_changed_meanwhile() {
+fn listing_is_unaffected_by_later_changes() {
     let member = |number: usize| Member {
         name: format!("{number:05}").into(),
         value: collection::score_bytes(-(number as f64)),
@@ -318,7 +320,7 @@ fn a_listing_shows_one_moment_whatever_is_changed_meanwhile() {
     edit(&mut object, &put(0..5000));
     let mut indexed = Indexed::of(Record { actor_epoch: Some(ACTOR.actor_epoch), object }).unwrap();
     let ranks = |start, end, is_reverse| request(AccessPattern::Ranks { start, end, is_reverse, arguments: 2 });
-    assert!(indexed.listing(&ranks(0, 99, false)).is_none(), "few are told at once");
+    assert!(indexed.listing(&ranks(0, 99, false)).is_none(), "a short range needs no listing");
     let list = |request| indexed.listing(&request).unwrap();
     let (each, rising, falling) =
         (list(request(AccessPattern::Each)), list(ranks(0, -1, false)), list(ranks(1, -1, true)));
@@ -361,7 +363,7 @@ fn request(needs: AccessPattern) -> Request {
     Request::new(Vec::new(), needs)
 }
 
-/// A collection of so many members.
+/// Builds a collection with the given number of members.
 fn filled(kind: Kind, members: u8) -> Record {
     let put = |at| match kind {
         Kind::List => Change::PushTail(bytes(at)),
@@ -373,9 +375,9 @@ fn filled(kind: Kind, members: u8) -> Record {
 }
 
 proptest! {
-    /// Here, on the disk, and at another home that gets each batch twice.
+    /// Checks the writer's index, the stored deltas, and another replica that receives each batch twice.
     #[test]
-    fn a_batch_in_place_comes_to_the_same_as_its_writes_on_the_whole(
+    fn in_place_batch_matches_edits_of_the_whole_object(
         is_list: bool,
         expires: bool,
         members in 2u8..40,
@@ -398,7 +400,7 @@ proptest! {
                 let write = write(kind, &names(&writer), step);
                 match writer.edit_in_place(&write, &mut editor, &mut unlogged).unwrap() {
                     true => is_changed |= edit(&mut whole.object, &write),
-                    false => prop_assert!(writer.len() <= 3, "only the last members are left to the general way"),
+                    false => prop_assert!(writer.len() <= 3, "only tiny collections need the general path"),
                 }
             }
             let delta = writer.delta_of(unlogged);
@@ -418,21 +420,21 @@ proptest! {
 }
 
 #[test]
-fn a_client_that_keeps_cursors_in_a_double_is_told_each_member_once() {
+fn scan_returns_each_member_once_when_cursors_are_stored_as_doubles() {
     let indexed = Indexed::of(filled(Kind::Hash, 250)).unwrap();
-    let (mut from, mut told) = (0, Vec::new());
-    while from != 0 || told.is_empty() {
+    let (mut from, mut returned) = (0, Vec::new());
+    while from != 0 || returned.is_empty() {
         let selection = indexed.select(&request(AccessPattern::Page { from, count: 3 })).unwrap();
         let collection::Held::Collection(page) = selection.held else { panic!("a hash") };
-        told.extend(page.members.into_iter().map(|member| member.name));
+        returned.extend(page.members.into_iter().map(|member| member.name));
         let collection::Rest::Cursor(next) = selection.rest else { panic!("a page has a cursor") };
         from = next as f64 as u64;
     }
-    assert_eq!(told, names(&indexed));
+    assert_eq!(returned, names(&indexed));
 }
 
 #[test]
-fn a_member_does_not_keep_the_frame_in_memory_that_it_came_in() {
+fn member_does_not_retain_its_source_frame() {
     let mut indexed = Indexed::of(filled(Kind::Hash, 2)).unwrap();
     let frame = Bytes::from(vec![9; 1 << 16]);
     let member = Member { name: frame.slice(..4), value: frame.slice(4..8) };

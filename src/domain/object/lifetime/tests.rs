@@ -17,15 +17,15 @@ fn homes() -> [Home; 3] {
     [1, 2, 3].map(Home::new)
 }
 
-fn nobody() -> [String; 0] {
+fn no_fields() -> [String; 0] {
     []
 }
 
-/// Forgets what is settled up to this moment.
-fn retire(home: &mut Home, floor_ms: u64) -> bool {
+/// Collects garbage with the given GC watermark.
+fn run_gc(home: &mut Home, watermark_ms: u64) -> bool {
     let is_member = |actor: &crate::domain::causality::Actor| actor.node != NodeTag(0);
     home.object.collect_garbage(&GcBounds {
-        gc_watermark: Hlc::from_ms(floor_ms),
+        gc_watermark: Hlc::from_ms(watermark_ms),
         drift_ms_max: DRIFT_MS,
         is_member: &is_member,
         ids_from: Hlc(0),
@@ -36,33 +36,33 @@ fn digest(home: &Home) -> crate::domain::object::digest::Digest {
     home.object.digest(&StorageKey::new(0, b"k").unwrap())
 }
 
-/// HSET f is acknowledged by B and C; HDEL f at A, which has not got it yet.
+/// B and C acknowledge `HSET f`. A then runs `HDEL f` before it has received that write.
 #[test]
-fn a_removal_covers_what_it_has_read_elsewhere() {
+fn removal_covers_members_read_from_other_replicas() {
     let [mut a, mut b, mut c] = homes();
     b.edit(&[], &put("f", "1"), 10);
     c.take(&b.object, 11);
     assert!(!a.edit(&[], &remove("f"), 12).is_changed, "without reading it finds nothing");
     assert!(a.edit(&[&b.object], &remove("f"), 12).is_changed);
     c.take(&a.object, 13);
-    assert_eq!(c.fields(13), nobody());
+    assert_eq!(c.fields(13), no_fields());
 }
 
-/// f is everywhere. A removes it; everything up to f's own stamp is settled; C, which missed the removal, hands f back.
+/// A removes f, whose write is causally stable. C misses the removal and sends f back.
 #[test]
-fn a_removal_is_not_forgotten_with_what_it_removed() {
+fn tombstone_is_kept_until_its_own_timestamp_is_stable() {
     let [mut a, mut c, _] = homes();
     a.edit(&[], &put("f", "1"), 10);
     c.take(&a.object, 11);
     a.edit(&[], &remove("f"), 20);
-    assert!(!retire(&mut a, 15), "the removal has a stamp of its own, and that is not settled");
+    assert!(!run_gc(&mut a, 15), "the removal's own timestamp is not stable yet");
     a.take(&c.object, 21);
-    assert_eq!(a.fields(21), nobody());
+    assert_eq!(a.fields(21), no_fields());
 }
 
-/// B has seen f go, C still has it, A was wiped. A compares with B, then takes f from C.
+/// B has removed f, C still has it, and A was wiped. A compares with B, then receives f from C.
 #[test]
-fn a_removal_leaves_something_to_compare() {
+fn tombstone_makes_the_digest_differ_from_an_empty_replica() {
     let [mut a, mut b, mut c] = homes();
     b.edit(&[], &put("f", "1"), 10);
     c.take(&b.object, 11);
@@ -70,11 +70,11 @@ fn a_removal_leaves_something_to_compare() {
     assert_ne!(digest(&a), digest(&b), "or A would not take B's copy");
     a.take(&b.object, 21);
     a.take(&c.object, 22);
-    assert_eq!(a.fields(22), nobody());
+    assert_eq!(a.fields(22), no_fields());
 }
 
 #[test]
-fn the_next_write_takes_a_tombstone_away_and_a_settled_one_is_forgotten_beside_members() {
+fn collection_tombstone_is_removed_by_the_next_write_or_by_gc() {
     let [mut a, mut b, _] = homes();
     a.edit(&[], &put("f", "1"), 10);
     a.edit(&[], &put("g", "1"), 11);
@@ -82,18 +82,18 @@ fn the_next_write_takes_a_tombstone_away_and_a_settled_one_is_forgotten_beside_m
     b.take(&a.object, 13);
     let tombstones = |home: &Home| home.object.siblings.iter().filter(|sibling| sibling.value.is_none()).count();
     assert_eq!(tombstones(&a), 1);
-    assert!(retire(&mut a, 20));
+    assert!(run_gc(&mut a, 20));
     assert_eq!((tombstones(&a), a.fields(20)), (0, vec!["g".to_owned()]));
     let mut again = a.object.merged(b.object.clone(), Conflict::Siblings);
     again.drop_reaped(Hlc::from_ms(20), DRIFT_MS, &a.object);
-    assert_eq!(again.siblings, a.object.siblings, "and not taken in again");
+    assert_eq!(again.siblings, a.object.siblings, "a merge must not restore the tombstone");
     b.edit(&[], &put("h", "1"), 21);
     assert_eq!(tombstones(&b), 0);
 }
 
-/// HSET g at B, beside EXPIRE at A.
+/// B runs `HSET g` while A concurrently runs `EXPIRE`.
 #[test]
-fn the_newest_expiry_holds_for_members_it_has_not_seen() {
+fn newest_expiry_applies_to_concurrently_written_members() {
     let [mut a, mut b, _] = homes();
     a.edit(&[], &put("f", "1"), 10);
     a.expire(Some(50), 11);
@@ -101,13 +101,13 @@ fn the_newest_expiry_holds_for_members_it_has_not_seen() {
     b.edit(&[], &put("g", "1"), 20);
     a.expire(Some(90), 20);
     a.take(&b.object, 21);
-    assert_eq!(a.fields(60), ["f", "g"], "half of it would vanish at the old time");
-    assert_eq!(a.fields(90), nobody());
+    assert_eq!(a.fields(60), ["f", "g"], "no member may expire at the old deadline");
+    assert_eq!(a.fields(90), no_fields());
 }
 
-/// A session: g is written under the first expiry, which is put off until long after it would have passed. C hears none of that.
+/// As in a session store, g is written under an expiry that is then extended repeatedly. C misses the extensions.
 #[test]
-fn an_expiry_that_is_put_off_again_and_again_holds_for_all() {
+fn repeatedly_extended_expiry_applies_to_all_members() {
     let [mut a, mut c, _] = homes();
     a.edit(&[], &put("f", "1"), 10);
     a.expire(Some(50), 11);
@@ -117,14 +117,15 @@ fn an_expiry_that_is_put_off_again_and_again_holds_for_all() {
     a.expire(Some(110), 70);
     assert_eq!(a.fields(71), ["f", "g"]);
     a.take(&c.object, 72);
-    assert_eq!(a.fields(109), ["f", "g"], "whatever has expired in an old copy");
-    assert_eq!(a.fields(110), nobody());
+    assert_eq!(a.fields(109), ["f", "g"], "an expired stale copy must not remove members");
+    assert_eq!(a.fields(110), no_fields());
 }
 
 proptest! {
-    /// Each command is run at one home after reading another, and stored at two, while time passes: R + W > N.
+    /// Each command runs on one home node after reading another, and is stored on two, so R + W > N. Time passes
+    /// between commands.
     #[test]
-    fn commands_one_after_the_other_expire_as_in_redis(
+    fn sequential_commands_expire_as_in_redis(
         steps in proptest::collection::vec((0u8..8, 0u8..4, 1u64..30, 0usize..3, 1usize..3, 1usize..3), 1..60),
     ) {
         let (mut homes, mut now_ms) = (homes(), 0);
@@ -157,7 +158,7 @@ proptest! {
     }
 }
 
-/// What an expiry had ended before a later one was set stays ended.
+/// A member that expired before a later expiry was set stays expired.
 #[test]
 fn a_later_expiry_revives_nothing() {
     let [mut a, mut b, _] = homes();
@@ -169,9 +170,9 @@ fn a_later_expiry_revives_nothing() {
     assert_eq!(a.fields(61), ["g"]);
 }
 
-/// EXPIRE ends f without having seen it. The key begins anew without an expiry; C still has f.
+/// `EXPIRE` applies to f without having seen it. The key is then recreated without an expiry while C still has f.
 #[test]
-fn an_expiry_that_has_passed_is_written_into_what_it_ended() {
+fn past_expiry_is_written_into_the_expired_members() {
     let [mut a, mut c, mut late] = homes();
     a.edit(&[], &put("g", "1"), 10);
     c.edit(&[], &put("f", "1"), 12);
@@ -179,15 +180,15 @@ fn an_expiry_that_has_passed_is_written_into_what_it_ended() {
     c.take(&a.object, 60);
     late.take(&c.object, 61);
     assert_eq!(late.object.siblings.iter().map(|sibling| sibling.expiry.1).collect::<Vec<_>>(), [Some(50), Some(50)]);
-    let mut anew = Home::new(4);
-    anew.edit(&[&a.object], &put("h", "1"), 70);
-    anew.take(&late.object, 71);
-    assert_eq!(anew.fields(71), ["h"]);
+    let mut recreated = Home::new(4);
+    recreated.edit(&[&a.object], &put("h", "1"), 70);
+    recreated.take(&late.object, 71);
+    assert_eq!(recreated.fields(71), ["h"]);
 }
 
-/// An old copy of f would take on the expiry of the next life, and outbid the one that others know.
+/// Otherwise a stale copy of f would inherit the recreated key's expiry, overriding the one that other replicas have.
 #[test]
-fn an_expiry_that_has_not_passed_is_written_into_nothing() {
+fn merge_does_not_write_a_future_expiry_into_members() {
     let [mut a, mut c, _] = homes();
     a.edit(&[], &put("g", "1"), 10);
     c.edit(&[], &put("f", "1"), 12);
@@ -195,23 +196,23 @@ fn an_expiry_that_has_not_passed_is_written_into_nothing() {
     let before = c.object.siblings[0].expiry;
     c.take(&a.object, 30);
     assert_eq!(c.object.siblings.iter().find(|sibling| sibling.dot.actor.node == NodeTag(2)).unwrap().expiry, before);
-    assert_eq!(c.fields(50), nobody(), "it holds all the same");
+    assert_eq!(c.fields(50), no_fields(), "the expiry still applies");
 }
 
-/// B has not heard of the collection, which has expired, and writes f.
+/// B writes f without having seen the collection, which has already expired.
 #[test]
-fn an_expiry_that_had_passed_does_not_hold_for_what_is_written_later() {
+fn past_expiry_does_not_apply_to_later_writes() {
     let [mut a, mut b, _] = homes();
     a.edit(&[], &put("g", "1"), 10);
     a.expire(Some(50), 11);
     b.edit(&[], &put("f", "1"), 60);
     b.take(&a.object, 61);
-    assert_eq!(b.fields(61), ["f"], "or it would be dead on arrival");
+    assert_eq!(b.fields(61), ["f"], "the old expiry must not apply to f");
 }
 
-/// HSET f under an expiry reaches only C. The key expires, and is written anew without one; then f arrives.
+/// `HSET f` on an expiring key reaches only C. The key expires and is recreated without an expiry, and then f arrives.
 #[test]
-fn a_new_member_takes_over_the_expiry_of_the_others() {
+fn new_member_inherits_the_expiry() {
     let [mut a, mut b, mut c] = homes();
     a.edit(&[], &put("g", "1"), 10);
     a.expire(Some(50), 11);
@@ -219,12 +220,12 @@ fn a_new_member_takes_over_the_expiry_of_the_others() {
     b.take(&a.object, 21);
     b.edit(&[&a.object], &put("h", "1"), 60);
     b.take(&c.object, 61);
-    assert_eq!(b.fields(1_000), ["h"], "or f would stay for ever");
+    assert_eq!(b.fields(1_000), ["h"], "f must expire with the old contents");
 }
 
-/// DEL and HSET: an expiry of the old life, still in the record, does not end the new one.
+/// After `DEL` and `HSET`, the old expiry that remains in the record must not apply to the new contents.
 #[test]
-fn a_key_that_begins_anew_has_no_expiry() {
+fn recreated_key_has_no_expiry() {
     let [mut a, mut b, _] = homes();
     a.edit(&[], &put("f", "1"), 10);
     a.expire(Some(90), 11);
@@ -235,9 +236,9 @@ fn a_key_that_begins_anew_has_no_expiry() {
     assert_eq!((a.fields(100), b.fields(100)), (vec!["f".to_owned()], vec!["f".to_owned()]));
 }
 
-/// Two begin the key at once; the first has set an expiry since.
+/// Two nodes recreate the key concurrently, and the first then sets an expiry.
 #[test]
-fn who_begins_a_key_takes_no_expiry_away_that_was_set_since() {
+fn recreating_a_key_does_not_clear_a_concurrent_expiry() {
     let [mut a, mut b, _] = homes();
     a.edit(&[], &put("old", "1"), 10);
     a.edit(&[], &remove("old"), 11);
@@ -247,21 +248,22 @@ fn who_begins_a_key_takes_no_expiry_away_that_was_set_since() {
     b.edit(&[], &put("g", "1"), 30);
     b.take(&a.object, 31);
     assert_eq!(b.fields(89), ["f", "g"]);
-    assert_eq!(b.fields(90), nobody());
-    assert_eq!(Home::new(4).object.begin(5), Register::default(), "where nothing is known: never set");
+    assert_eq!(b.fields(90), no_fields());
+    assert_eq!(Home::new(4).object.begin(5), Register::default(), "a key without history has an unset register");
 }
 
-/// A key was deleted while it had an expiry to come. Whoever forgets that takes the next life for a part of the last.
+/// A key is deleted before it expires. A node that dropped the expiry too early would treat a recreated key as a
+/// continuation of the old one.
 #[test]
-fn an_expiry_is_forgotten_once_it_has_passed_and_never_taken_in_again() {
+fn expiry_is_collected_after_it_passes_and_is_not_restored_by_stale_copies() {
     let [mut a, mut c, _] = homes();
     a.edit(&[], &put("f", "1"), 10);
     a.expire(Some(90), 11);
     a.edit(&[], &Write::Replace(Held::Nothing), 20);
     c.take(&a.object, 21);
-    retire(&mut a, 50);
+    run_gc(&mut a, 50);
     assert!(!a.object.is_empty() && a.object.lifetime.1 == Some(90), "the expiry is still to come");
-    assert!(retire(&mut a, 100) && a.object.is_empty() && a.object.lifetime == Register::default());
+    assert!(run_gc(&mut a, 100) && a.object.is_empty() && a.object.lifetime == Register::default());
     let mut old = c.object.clone();
     assert!(old.has_forgotten(Hlc::from_ms(100), &a.object));
     old.drop_forgotten(Hlc::from_ms(100), &a.object);
@@ -269,23 +271,23 @@ fn an_expiry_is_forgotten_once_it_has_passed_and_never_taken_in_again() {
 }
 
 #[test]
-fn nothing_is_forgotten_before_all_of_it_is_settled() {
+fn gc_waits_until_the_whole_object_is_stable() {
     let [mut a, ..] = homes();
     a.edit(&[], &put("f", "1"), 10);
     a.edit(&[], &remove("f"), 11);
     a.edit(&[], &put("g", "1"), 12);
     a.expire(Some(40), 30);
     let before = a.object.clone();
-    assert!(!retire(&mut a, 29));
+    assert!(!run_gc(&mut a, 29));
     assert_eq!(a.object, before);
-    retire(&mut a, 60);
+    run_gc(&mut a, 60);
     assert!(a.object.is_empty(), "{:?}", a.object);
 }
 
-/// f = A:14 is removed by somebody who had not seen f = B:12. A copy that had kept only A:14 would meet one that has only B:12, and both
-/// would go.
+/// C removes f = A:14 without having seen f = B:12. If one copy kept only A:14 and another only B:12, merging them
+/// would lose both.
 #[test]
-fn the_newest_alone_is_not_kept_of_members() {
+fn newest_wins_policy_keeps_concurrent_members() {
     let [mut a, mut b, mut c] = homes();
     b.edit(&[], &put("f", "12"), 12);
     a.edit(&[], &put("f", "14"), 14);
@@ -293,5 +295,5 @@ fn the_newest_alone_is_not_kept_of_members() {
     assert_eq!(both.siblings.len(), 2);
     c.edit(&[&a.object], &remove("f"), 15);
     let left = both.merge(c.object.clone(), Conflict::Newest);
-    assert_eq!(left.live(16).count(), 1, "what the removal had not seen stays");
+    assert_eq!(left.live(16).count(), 1, "the write that the removal had not seen survives");
 }

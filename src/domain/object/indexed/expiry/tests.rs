@@ -45,7 +45,7 @@ fn index(object: &Object<Held>, now_ms: u64) -> Option<Indexed> {
     Indexed::of(Record { actor_epoch: None, object: object.clone() }).filter(|indexed| !indexed.is_over(now_ms))
 }
 
-/// Changes an object by its index, and sees that the deltas and the summary say the same.
+/// Changes an object through its index, and checks that the deltas and the summary agree with the result.
 fn by_index(
     object: &mut Object<Held>,
     now_ms: u64,
@@ -63,9 +63,10 @@ fn by_index(
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(1024))]
 
-    /// Each command is run at one home after reading another, and stored at two. Any copy of before may turn up at any time.
+    /// Each command runs on one home node after reading another, and is stored on two. Any earlier copy may arrive at
+    /// any time.
     #[test]
-    fn commands_one_after_the_other_expire_as_in_redis_whatever_old_copies_come(
+    fn sequential_commands_expire_as_in_redis_despite_stale_copies(
         steps in proptest::collection::vec((0u8..11, 0u64..4, 1u64..20, 0usize..3, 1usize..3, 1usize..3, 0usize..120), 1..60),
     ) {
         let (mut homes, mut old) = (<[Object<Held>; 3]>::default(), Vec::<Object<Held>>::new());
@@ -123,14 +124,14 @@ fn one_field() -> Indexed {
 }
 
 #[test]
-fn an_expiry_that_slides_is_written_into_the_members_once_in_each_time_to_live() {
+fn sliding_expiry_rewrites_members_once_per_ttl() {
     let mut indexed = one_field();
     let rewrites = |now_ms: &u64| indexed.expire(dot(0, *now_ms), Some(now_ms + 100)).unwrap().len() > 1;
     assert_eq!((10..400).filter(rewrites).collect::<Vec<_>>(), [10, 110, 210, 310]);
 }
 
 #[test]
-fn an_expiry_is_written_into_many_members_in_pieces_that_add_up() {
+fn rewriting_expiry_in_chunks_matches_the_whole_object() {
     let mut object = Object::default();
     let field = |number: usize| {
         collection::Change::Put(collection::Member { name: number.to_string().into(), value: "1".into() })
@@ -143,9 +144,10 @@ fn an_expiry_is_written_into_many_members_in_pieces_that_add_up() {
     assert_eq!((deltas.len(), object.siblings), (4, whole.siblings));
 }
 
-/// A node that stands in for the homes knows nothing of f, whose own register has passed, and puts the expiry off in time.
+/// A fallback node extends the key's expiry before it passes. That node has never seen field f, whose own register has
+/// already expired.
 #[test]
-fn a_later_expiry_holds_for_members_that_lived_by_the_keys_register_alone() {
+fn later_expiry_applies_to_members_kept_alive_by_the_key_register() {
     let (mut indexed, mut fallback) = (one_field(), Object::default());
     indexed.expire(dot(0, 10), Some(110)).and(indexed.expire(dot(0, 100), Some(200))).unwrap();
     edit(&mut fallback, &put("g", "1"), dot(1, 150));
@@ -159,7 +161,7 @@ fn a_later_expiry_holds_for_members_that_lived_by_the_keys_register_alone() {
 }
 
 #[test]
-fn who_has_caught_up_takes_the_changes_that_waited_meanwhile() {
+fn replica_that_caught_up_accepts_delayed_deltas() {
     let mut indexed = one_field();
     let before = indexed.summary(&key());
     let first = indexed.expire(dot(0, 10), Some(110)).unwrap().split_off(1);

@@ -8,7 +8,7 @@ use crate::util::btree::tests::MemoryPages;
 use std::sync::atomic::Ordering::Relaxed;
 
 /// A collection as a store would keep it.
-struct Kept {
+struct StoredIndex {
     indexed: Indexed,
     pages: Arc<MemoryPages>,
     layout: Layout,
@@ -16,12 +16,12 @@ struct Kept {
     block: Block,
 }
 
-impl Kept {
-    fn of(record: Record) -> Kept {
+impl StoredIndex {
+    fn of(record: Record) -> StoredIndex {
         let (layout, pages) = (Layout::of(&record.encode()).unwrap(), Arc::new(MemoryPages::default()));
         let mut indexed = Indexed::of(record).unwrap();
         indexed.keep_in(pages.clone());
-        let mut kept = Kept { indexed, pages, layout, root: Vec::new(), block: Block::behind(0) };
+        let mut kept = StoredIndex { indexed, pages, layout, root: Vec::new(), block: Block::behind(0) };
         kept.write_back();
         kept
     }
@@ -48,7 +48,7 @@ fn name(number: usize) -> Bytes {
     Bytes::from(format!("{number:0300}"))
 }
 
-/// So many members, of which a leaf holds some twenty.
+/// Builds a collection whose members are large enough that a leaf holds about twenty.
 fn long(kind: Kind, members: usize) -> Record {
     let put = |number: usize| match kind {
         Kind::List => Change::PushTail(name(number)),
@@ -66,7 +66,7 @@ fn bounds(gc_watermark: Hlc) -> GcBounds<'static> {
     GcBounds { gc_watermark, drift_ms_max: 0, is_member: &|_| true, ids_from: Hlc(0) }
 }
 
-/// Does one of all that changes an index, to the member of a rank.
+/// Applies the operation that `what` selects to the member at `rank`.
 fn change(indexed: &mut Indexed, (what, rank): (u8, usize), timestamp: Hlc) -> Vec<Delta> {
     let (kind, rank) = (indexed.kind(), rank % indexed.len());
     let member = indexed.members(rank..rank + 1).next().unwrap();
@@ -75,7 +75,7 @@ fn change(indexed: &mut Indexed, (what, rank): (u8, usize), timestamp: Hlc) -> V
         (0, _) => return indexed.expire(Dot { hlc: timestamp, actor: ACTOR }, Some(900_000 - rank as u64)).unwrap(),
         (1, _) => return indexed.collect_garbage(&bounds(timestamp)).unwrap(),
         (2 | 3, _) => {
-            // Somebody who has not seen it writes the same name.
+            // Another node writes the same name concurrently.
             let mut rival = indexed.siblings_of(&member.name).pop().unwrap();
             (rival.dot, rival.writer) = (Dot { hlc: timestamp, actor: other }, other.node);
             let context = [(other, timestamp)].into_iter().collect();
@@ -105,12 +105,12 @@ proptest! {
     /// Writing a collection to pages changes neither its members nor its context, regardless of when it happens and
     /// where the pages are split.
     #[test]
-    fn pages_and_deltas_say_what_the_index_said_that_wrote_them(
+    fn pages_and_deltas_reproduce_the_index(
         kind in prop_oneof![Just(Kind::Hash), Just(Kind::SortedSet), Just(Kind::List)],
         steps in proptest::collection::vec(((0u8..12, any::<usize>()), 0u8..10), 1..60),
     ) {
         let (key, record) = (StorageKey::new(0, b"key").unwrap(), long(kind, 300));
-        let (mut kept, mut plain) = (Kept::of(record.clone()), Indexed::of(record).unwrap());
+        let (mut kept, mut plain) = (StoredIndex::of(record.clone()), Indexed::of(record).unwrap());
         for (at, (step, upkeep)) in (0u64..).zip(steps) {
             let timestamp = Hlc(1000 + 10 * at);
             let deltas = change(&mut kept.indexed, step, timestamp);
@@ -164,12 +164,12 @@ proptest! {
 /// A removal survives a write-back. One replica removes members and writes its pages; another missed the removal and
 /// offers those members again.
 #[test]
-fn a_member_that_was_removed_before_a_cut_does_not_come_back() {
+fn member_removed_before_write_back_is_not_resurrected() {
     let (key, old) = (StorageKey::new(0, b"key").unwrap(), long(Kind::Hash, 300));
     let mut whole = old.clone();
     edit(&mut whole.object, &Write::Change(Kind::Hash, (10..300).map(name).map(Change::Remove).collect()));
     edit(&mut whole.object, &Write::Change(Kind::Hash, vec![Change::Add(name(0), 1)]));
-    let (mut cut, missed) = (Kept::of(whole.clone()), Kept::of(old));
+    let (mut cut, missed) = (StoredIndex::of(whole.clone()), StoredIndex::of(old));
     cut.reopen();
     let outline = cut.indexed.outline(&key).unwrap();
     let difference = missed.indexed.difference(&key, &outline).unwrap();
@@ -180,9 +180,9 @@ fn a_member_that_was_removed_before_a_cut_does_not_come_back() {
 /// A replica that has lost a page must not send its contents to other replicas. Its context covers the lost members, so
 /// the others would treat them as removed.
 #[test]
-fn an_index_that_has_lost_a_page_tells_no_other_home_what_it_holds() {
+fn index_with_a_lost_page_refuses_to_return_its_contents() {
     let (key, record) = (StorageKey::new(0, b"key").unwrap(), long(Kind::Hash, 300));
-    let mut kept = Kept::of(record.clone());
+    let mut kept = StoredIndex::of(record.clone());
     let lost = kept.indexed.members(0..1).next().unwrap().name;
     kept.pages.pages.lock().remove(&0);
     let mut outline = Indexed::of(record).unwrap().outline(&key).unwrap();
@@ -200,14 +200,14 @@ fn an_index_that_has_lost_a_page_tells_no_other_home_what_it_holds() {
     ];
     for (at, answers) in answers.into_iter().enumerate() {
         kept.reopen();
-        assert!(!answers(&kept.indexed), "way {at}");
+        assert!(!answers(&kept.indexed), "operation {at}");
     }
 }
 
 /// A sliding expiry is written to the pages only once per time-to-live period.
 #[test]
-fn an_expiry_that_is_put_off_writes_no_page_until_that_of_the_members_has_passed() {
-    let mut kept = Kept::of(long(Kind::Hash, 300));
+fn extending_expiry_writes_no_page_until_member_registers_expire() {
+    let mut kept = StoredIndex::of(long(Kind::Hash, 300));
     let all = kept.layout.next_page;
     let written = [10, 40, 70, 100, 130, 160].map(|now_ms| {
         let before = kept.layout.next_page;
@@ -220,10 +220,10 @@ fn an_expiry_that_is_put_off_writes_no_page_until_that_of_the_members_has_passed
 }
 
 #[test]
-fn a_settled_tombstone_is_forgotten_as_in_the_whole_and_no_page_is_read() {
+fn stable_tombstone_is_collected_without_reading_pages() {
     let mut whole = long(Kind::Set, 300);
     edit(&mut whole.object, &Write::Change(Kind::Set, vec![Change::Remove(name(7))]));
-    let (mut kept, highest) = (Kept::of(whole.clone()), whole.object.highest());
+    let (mut kept, highest) = (StoredIndex::of(whole.clone()), whole.object.highest());
     kept.reopen();
     assert_eq!(kept.indexed.collect_garbage(&bounds(Hlc(highest.0 - 1))), Some(Vec::new()));
     assert_eq!(kept.indexed.collect_garbage(&bounds(highest)).unwrap().len(), 1);
@@ -233,12 +233,12 @@ fn a_settled_tombstone_is_forgotten_as_in_the_whole_and_no_page_is_read() {
 }
 
 #[test]
-fn a_long_context_forgets_the_actors_of_which_no_member_is_left() {
+fn gc_prunes_actors_without_members_from_a_long_context() {
     let mut whole = long(Kind::Set, 300);
     (20..40)
         .for_each(|node| whole.object.context.add(Dot { hlc: Hlc(9), actor: Actor { node: NodeTag(node), ..ACTOR } }));
     edit(&mut whole.object, &Write::Change(Kind::Set, vec![Change::Remove(name(7))]));
-    let (mut kept, below) = (Kept::of(whole.clone()), bounds(whole.object.highest()));
+    let (mut kept, below) = (StoredIndex::of(whole.clone()), bounds(whole.object.highest()));
     kept.indexed.collect_garbage(&below).unwrap();
     assert!(whole.object.collect_garbage(&below) && whole.object.context.entries().len() == 1);
     assert_eq!(kept.indexed.record(), Some(whole));
@@ -246,7 +246,7 @@ fn a_long_context_forgets_the_actors_of_which_no_member_is_left() {
 
 #[test]
 fn every_write_is_found_in_the_pages_the_root_or_the_deltas() {
-    let mut kept = Kept::of(long(Kind::SortedSet, 300));
+    let mut kept = StoredIndex::of(long(Kind::SortedSet, 300));
     [(2, 5), (4, 9)]
         .into_iter()
         .zip(1000..)
