@@ -10,14 +10,14 @@
 
 use crate::config::value::EvictionPolicy;
 
-/// The share of the limit, in percent, at which a round starts, and the share that it leaves.
+/// The disk usage at which a round starts, and the usage that it aims for, as percentages of the limit.
 const START_PERCENT: u64 = 85;
 const TARGET_PERCENT: u64 = 60;
 
-/// Writers are slowed down while the usage rises from the first to the second percentage above the start of a round.
+/// Where the throttling of writers begins and peaks, in percent of the limit above the usage that starts a round.
 const SLOWDOWN_PERCENTS: [u64; 2] = [10, 35];
 
-/// The rates that writers get at those two points, in bytes per second.
+/// The write rates at the two [`SLOWDOWN_PERCENTS`], in bytes per second.
 const SLOWDOWN_RATES: [f64; 2] = [128e6, 128e3];
 
 /// What eviction knows of a live key.
@@ -37,7 +37,7 @@ pub struct Usage {
 pub type Rank = (u64, u64);
 
 impl Usage {
-    /// `None` if the policy never evicts it.
+    /// The key's eviction rank, or `None` if the policy never evicts it.
     pub fn rank(&self, policy: EvictionPolicy) -> Option<Rank> {
         use EvictionPolicy::*;
         let first = match policy {
@@ -51,7 +51,7 @@ impl Usage {
     }
 }
 
-/// The memory of one node's rounds.
+/// The state that a node keeps between eviction rounds.
 #[derive(Debug, Default)]
 pub struct Rounds {
     /// The mean size of the keys that the last round has left. A sample can miss a few huge ones.
@@ -65,7 +65,7 @@ fn percent(limit: u64, percent: u64) -> u64 {
 }
 
 impl Rounds {
-    /// Whether a round is to start.
+    /// Whether a round should start.
     pub fn is_due(&self, disk_bytes: u64, limit: u64) -> bool {
         // If nothing can be evicted, the store must grow by a quarter before it is compacted again.
         let after_fruitless =

@@ -13,41 +13,41 @@
 use crate::domain::key::StorageKey;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// How long a home remembers what another one should have told: longer than it takes to find out that that one is away.
+/// How long a home node remembers an expiry that another should publish. This exceeds the time to detect a failed node.
 pub const KEPT_MS: u64 = 10_000;
 
-/// So many expiries are remembered at most.
+/// The maximum number of expiries that are remembered.
 pub const NOTICED_MAX: usize = 1 << 18;
 
-/// A key whose time has passed.
+/// An expired key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Expiry {
     /// The key.
     pub key: StorageKey,
     /// When it expired, in Unix milliseconds.
     pub at_ms: u64,
-    /// Whether it has been written anew or forgotten since, as one that had expired. Otherwise its homes may know of a later
-    /// expiry that has not come here.
+    /// Whether the expired key has since been overwritten or garbage-collected. If not, other home nodes may have a
+    /// later expiry that has not arrived here.
     pub is_replaced: bool,
 }
 
-/// What one home has noticed, and what it has told. See the module.
+/// The expiries that one home node has noticed and published.
 #[derive(Debug)]
 pub struct ExpiryEvents {
-    /// Nothing earlier is told.
+    /// Expiries before this time are not published.
     from_ms: u64,
     noticed: BTreeMap<(u64, StorageKey), bool>,
     told: BTreeSet<(u64, StorageKey)>,
 }
 
 impl ExpiryEvents {
-    /// Begins to watch now.
+    /// Starts watching for expiries at `now_ms`.
     pub fn new(now_ms: u64) -> ExpiryEvents {
         ExpiryEvents { from_ms: now_ms, noticed: BTreeMap::new(), told: BTreeSet::new() }
     }
 
-    /// All that had expired by then was noticed: what is [`KEPT_MS`] older is left to the past. Gives the moment from which on expiries are
-    /// told.
+    /// Records that all expiries up to `at_ms` have been noticed, and drops those more than [`KEPT_MS`] older. Returns
+    /// the earliest expiry time that can still be published.
     pub fn looked(&mut self, at_ms: u64) -> u64 {
         self.from_ms = self.from_ms.max(at_ms.saturating_sub(KEPT_MS));
         let is_kept = |at_ms: u64| at_ms >= self.from_ms;
@@ -60,7 +60,7 @@ impl ExpiryEvents {
         self.from_ms
     }
 
-    /// A copy here has expired. It may be noticed any number of times.
+    /// Records that a local copy has expired. Repeated calls are harmless.
     pub fn notice(&mut self, Expiry { key, at_ms, is_replaced }: Expiry) {
         let place = (at_ms, key);
         if at_ms >= self.from_ms && !self.told.contains(&place) && self.noticed.len() < NOTICED_MAX {
@@ -68,7 +68,8 @@ impl ExpiryEvents {
         }
     }
 
-    /// What is to be told now by this node, which is to tell of these keys: it is the first of their homes that can be reached.
+    /// Takes the expiries that this node should publish now. `is_first` returns whether it is a key's first reachable
+    /// home node.
     pub fn due(&mut self, is_first: impl Fn(&StorageKey) -> bool) -> Vec<Expiry> {
         let mut due = Vec::new();
         self.noticed.retain(|(at_ms, key), is_replaced| {
@@ -81,7 +82,7 @@ impl ExpiryEvents {
         due
     }
 
-    /// One that was due has been told. Whatever else has become of it, it may be noticed again.
+    /// Records that an expiry was published. A due expiry that is not recorded here can be noticed again.
     pub fn told(&mut self, expiry: &Expiry) {
         if self.told.len() < NOTICED_MAX {
             self.told.insert((expiry.at_ms, expiry.key.clone()));
@@ -98,73 +99,73 @@ mod tests {
         Expiry { key: StorageKey::new(0, &[key]).unwrap(), at_ms, is_replaced: false }
     }
 
-    /// Tells all that is due, and gives how often each key was told.
-    fn tell(home: &mut ExpiryEvents, is_first: bool) -> usize {
+    /// Publishes all due expiries and returns their number.
+    fn publish(home: &mut ExpiryEvents, is_first: bool) -> usize {
         let due = home.due(|_| is_first);
         due.iter().for_each(|expiry| home.told(expiry));
         due.len()
     }
 
     #[test]
-    fn what_was_told_is_not_told_again_but_a_later_expiry_of_the_key_is() {
+    fn expiry_is_published_once_but_a_key_can_expire_again() {
         let mut home = ExpiryEvents::new(100);
         home.notice(expiry(1, 99));
-        assert_eq!(tell(&mut home, true), 0, "that was before");
+        assert_eq!(publish(&mut home, true), 0, "it expired before watching started");
         for _ in 0..2 {
             home.notice(expiry(1, 150));
         }
-        assert_eq!(tell(&mut home, true), 1);
+        assert_eq!(publish(&mut home, true), 1);
         home.looked(200);
         home.notice(expiry(1, 150));
-        assert_eq!(tell(&mut home, true), 0);
+        assert_eq!(publish(&mut home, true), 0);
         home.notice(expiry(1, 160));
-        assert_eq!(tell(&mut home, true), 1);
+        assert_eq!(publish(&mut home, true), 1);
     }
 
     #[test]
-    fn who_is_not_first_keeps_it_in_mind_for_a_while() {
+    fn other_home_nodes_remember_an_expiry_for_a_limited_time() {
         let mut home = ExpiryEvents::new(0);
         home.notice(expiry(1, 50));
         home.notice(Expiry { is_replaced: true, ..expiry(2, 5_000) });
-        assert_eq!(tell(&mut home, false), 0);
+        assert_eq!(publish(&mut home, false), 0);
         home.looked(50 + KEPT_MS + 1);
         assert_eq!(home.due(|_| true), [Expiry { is_replaced: true, ..expiry(2, 5_000) }]);
     }
 
     #[test]
-    fn it_is_bounded() {
+    fn pending_expiries_are_bounded() {
         let mut home = ExpiryEvents::new(0);
         for at_ms in 0..NOTICED_MAX as u64 + 9 {
             home.notice(expiry(1, at_ms));
         }
-        assert_eq!(tell(&mut home, true), NOTICED_MAX);
+        assert_eq!(publish(&mut home, true), NOTICED_MAX);
     }
 
-    /// What happens to three homes: a key expires; one looks; one dies, and the others find out before long.
+    /// An event among three home nodes: a key expires, a node polls, or a node dies and the others detect it.
     #[derive(Clone, Copy, Debug)]
     enum Event {
         Expires(u8),
-        Looks(usize),
+        Polls(usize),
         Dies(usize),
     }
 
     fn event() -> impl Strategy<Value = Event> {
         prop_oneof![
             4 => any::<u8>().prop_map(Event::Expires),
-            8 => (0..3usize).prop_map(Event::Looks),
+            8 => (0..3usize).prop_map(Event::Polls),
             1 => (0..3usize).prop_map(Event::Dies),
         ]
     }
 
     proptest! {
-        /// Once where nobody dies; where somebody does, at least once as long as one home is left, and no more often than there are homes.
+        /// Each expiry is published at least once, with at most one duplicate for each node that dies.
         #[test]
-        fn each_expiry_is_told_by_one_home(events in prop::collection::vec(event(), 1..80), may_die: bool) {
+        fn each_expiry_is_published_by_one_home_node(events in prop::collection::vec(event(), 1..80), may_die: bool) {
             let mut homes: Vec<ExpiryEvents> = (0..3).map(|_| ExpiryEvents::new(0)).collect();
             let (mut alive, mut expired) = ([true; 3], Vec::new());
             let mut told: BTreeMap<(u64, StorageKey), usize> = BTreeMap::new();
-            let mut look = |homes: &mut Vec<ExpiryEvents>, at: usize, alive: [bool; 3], expired: &[Expiry], now_ms: u64| {
-                // A home finds what has expired as often as it looks.
+            let mut poll = |homes: &mut [ExpiryEvents], at: usize, alive: [bool; 3], expired: &[Expiry], now_ms: u64| {
+                // A node finds the expired keys again on every poll.
                 expired.iter().for_each(|expiry| homes[at].notice(expiry.clone()));
                 let first = alive.iter().position(|is_alive| *is_alive);
                 for expiry in homes[at].due(|_| first == Some(at)) {
@@ -177,18 +178,18 @@ mod tests {
             for (now_ms, event) in (1..).zip(events) {
                 match event {
                     Event::Expires(key) => expired.push(expiry(key, now_ms)),
-                    Event::Looks(at) if alive[at] => look(&mut homes, at, alive, &expired, now_ms),
+                    Event::Polls(at) if alive[at] => poll(&mut homes, at, alive, &expired, now_ms),
                     Event::Dies(at) if may_die && alive.iter().filter(|is_alive| **is_alive).count() > 1 => alive[at] = false,
-                    Event::Looks(_) | Event::Dies(_) => {}
+                    Event::Polls(_) | Event::Dies(_) => {}
                 }
             }
             for at in (0..3).filter(|at| alive[*at]) {
-                look(&mut homes, at, alive, &expired, all + 1);
+                poll(&mut homes, at, alive, &expired, all + 1);
             }
             let deaths = alive.iter().filter(|is_alive| !**is_alive).count();
             for expiry in expired {
                 let times = told.get(&(expiry.at_ms, expiry.key)).copied().unwrap_or(0);
-                prop_assert!((1..=1 + deaths).contains(&times), "told {times} times after {deaths} deaths");
+                prop_assert!((1..=1 + deaths).contains(&times), "published {times} times after {deaths} deaths");
             }
         }
     }

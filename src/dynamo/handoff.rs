@@ -25,13 +25,13 @@ use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
-/// The tag under which a copy is kept that is meant for every home of its key. No node has it.
+/// The reserved tag for a hint that is addressed to every home node of its key.
 pub const ALL_HOMES: NodeTag = NodeTag(0);
 
 /// How hints are delivered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Settings {
-    /// Pages under way at once, over all homes.
+    /// The maximum number of pages in flight, across all home nodes.
     pub pages_max: usize,
     /// The pause after the first failure, and after a pass that left something behind.
     pub pause_min_ms: u64,
@@ -39,12 +39,12 @@ pub struct Settings {
     pub pause_max_ms: u64,
 }
 
-/// A page to be carried now.
+/// A page of hints to deliver now.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Page {
-    /// Whose hints.
+    /// The home node that the hints are for.
     pub home: NodeTag,
-    /// The name of the last hint of the page before; `None`: from the first on.
+    /// The name of the previous page's last hint, or `None` to start from the beginning.
     pub after: Option<Bytes>,
 }
 
@@ -53,12 +53,12 @@ pub struct Page {
 pub enum End {
     /// Every hint of the page was tried.
     Tried {
-        /// Some are still there: refused, damaged, or overtaken by another write.
+        /// Whether any hints remain because they were refused, damaged, or overtaken by another write.
         left: bool,
-        /// The name of the last one; `None` if there are no more after this page.
+        /// The name of the page's last hint, or `None` if this was the final page.
         last: Option<Bytes>,
     },
-    /// It broke off: the home, or this node's own store, did not answer.
+    /// Delivery was interrupted, because the home node or the local store did not respond.
     BrokeOff,
 }
 
@@ -69,13 +69,13 @@ struct Home {
     not_before_ms: u64,
     failures: u32,
     after: Option<Bytes>,
-    /// Something was left behind in this pass.
+    /// Whether the current pass has left hints undelivered.
     left: bool,
-    /// Passes in a row that left something behind.
-    passes_left: u32,
+    /// The number of consecutive passes that left hints undelivered.
+    incomplete_passes: u32,
 }
 
-/// The machine. See the module.
+/// The scheduler for hint delivery.
 #[derive(Clone, Debug)]
 pub struct Handoff {
     settings: Settings,
@@ -85,27 +85,27 @@ pub struct Handoff {
 }
 
 impl Handoff {
-    /// Nothing to carry yet.
+    /// Creates an idle scheduler.
     pub fn new(settings: Settings) -> Handoff {
         Handoff { settings, homes: BTreeMap::new(), last_served: ALL_HOMES, in_flight: 0 }
     }
 
-    /// Hints may be kept for these homes. A home that is known goes on where it is.
+    /// Records that these home nodes may have hints. A delivery that is in progress keeps its position.
     pub fn found(&mut self, homes: impl IntoIterator<Item = NodeTag>) {
         for home in homes {
             self.homes.entry(home).or_default();
         }
     }
 
-    /// What to carry now. `reachable` tells whether a home seems to answer; for a tag that is no member's, that it may be
-    /// tried.
+    /// Returns the pages to deliver now. `reachable` returns whether a home node appears to be up. For a tag that
+    /// belongs to no member, it returns whether delivery may be attempted.
     pub fn next(&mut self, now_ms: u64, reachable: impl Fn(NodeTag) -> bool) -> Vec<Page> {
         for (tag, home) in &mut self.homes {
-            let lit = reachable(*tag);
-            if lit && !home.reachable {
-                (home.not_before_ms, home.failures, home.passes_left) = (0, 0, 0);
+            let is_reachable = reachable(*tag);
+            if is_reachable && !home.reachable {
+                (home.not_before_ms, home.failures, home.incomplete_passes) = (0, 0, 0);
             }
-            home.reachable = lit;
+            home.reachable = is_reachable;
         }
         let mut pages = Vec::new();
         while self.in_flight < self.settings.pages_max {
@@ -119,14 +119,14 @@ impl Handoff {
         pages
     }
 
-    /// A page has come to its end.
+    /// Records the result of delivering a page.
     pub fn page_ended(&mut self, tag: NodeTag, end: End, now_ms: u64) {
         let Some(home) = self.homes.get_mut(&tag).filter(|home| home.in_flight) else { return };
         self.in_flight -= 1;
         home.in_flight = false;
         match end {
             End::BrokeOff => {
-                home.not_before_ms = now_ms.saturating_add(doubled(self.settings, home.failures));
+                home.not_before_ms = now_ms.saturating_add(backoff_ms(self.settings, home.failures));
                 home.failures = home.failures.saturating_add(1);
             }
             End::Tried { left, last: Some(last) } => {
@@ -141,18 +141,18 @@ impl Handoff {
                     return;
                 }
                 (home.after, home.left) = (None, false);
-                home.not_before_ms = now_ms.saturating_add(doubled(self.settings, home.passes_left));
-                home.passes_left = home.passes_left.saturating_add(1);
+                home.not_before_ms = now_ms.saturating_add(backoff_ms(self.settings, home.incomplete_passes));
+                home.incomplete_passes = home.incomplete_passes.saturating_add(1);
             }
         }
     }
 
-    /// Whether no hints are known of.
+    /// Whether there are no known hints to deliver.
     pub fn is_idle(&self) -> bool {
         self.homes.is_empty()
     }
 
-    /// The next home after `last`, round and round, that a page can be carried to.
+    /// The next home node after `last`, in round-robin order, that is ready for a page.
     fn ready_after(&self, last: NodeTag, now_ms: u64) -> Option<NodeTag> {
         let later = self.homes.range((Bound::Excluded(last), Bound::Unbounded));
         let round = later.chain(self.homes.range(..=last));
@@ -161,7 +161,7 @@ impl Handoff {
     }
 }
 
-/// The pause after so many failures before this one.
-fn doubled(settings: Settings, failures: u32) -> u64 {
+/// The delay before a retry, given the number of earlier failures.
+fn backoff_ms(settings: Settings, failures: u32) -> u64 {
     settings.pause_min_ms.saturating_mul(1 << failures.min(20)).min(settings.pause_max_ms)
 }

@@ -17,7 +17,7 @@ use foldhash::HashSet;
 use indexmap::IndexMap;
 use std::collections::BTreeMap;
 
-/// The ticks after which a subscription that is not renewed ends, and between two removals of unused topics.
+/// The number of ticks after which an unrenewed subscription ends. Unused topics are also removed at this interval.
 const TICKS_MAX: u64 = 10;
 
 /// The most keys in one report. Even the longest keys then fit into a frame.
@@ -28,7 +28,7 @@ const REPORT_KEYS_MAX: usize = 256;
 pub struct Changes {
     /// The keys, in the order of their writes.
     pub keys: Vec<StorageKey>,
-    /// Those of them whose change may become visible only later.
+    /// The subset of `keys` whose change may become visible only later.
     pub unsettled: Vec<StorageKey>,
     /// Whether keys are missing, because no node was interested when their writes began.
     pub is_incomplete: bool,
@@ -250,7 +250,7 @@ impl Subscriptions {
         self.0.values().any(|subscription| subscription.topics.contains(&topic))
     }
 
-    /// Whether there are none.
+    /// Whether there are no subscriptions.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

@@ -32,17 +32,17 @@ mod tests;
 
 use bytes::Bytes;
 
-/// A place in the order of storage keys: everything that sorts before it has been told.
+/// A position in storage key order. The scan has returned every key before it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Position(Bytes);
 
 impl Position {
-    /// Before the first key of a token.
+    /// The position before the first key of a token.
     pub fn token(token: u64) -> Position {
         Position(Bytes::copy_from_slice(&token.to_be_bytes()))
     }
 
-    /// Before these bytes, the first of a storage key.
+    /// The position just before a storage key or key prefix.
     pub fn before(bytes: Bytes) -> Position {
         Position(bytes)
     }
@@ -52,7 +52,7 @@ impl Position {
         &self.0
     }
 
-    /// The token before whose first key this is; `None` if it lies among the keys of one token.
+    /// The token that starts at this position, or `None` if the position is between two keys of one token.
     pub fn as_token(&self) -> Option<u64> {
         self.0.as_ref().try_into().ok().map(u64::from_be_bytes)
     }

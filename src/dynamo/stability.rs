@@ -43,39 +43,42 @@ use crate::domain::causality::{Hlc, NodeTag};
 use crate::dynamo::message::stability::{Report, Stage};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What the driver sees when it lets the machine take a step.
+/// The driver's observations for one step.
 #[derive(Clone, Debug, Default)]
 pub struct Inputs {
-    /// Names who is a member, in which incarnations, and how many copies each database keeps.
+    /// A fingerprint of the members, their incarnations and the replication factors.
     pub tag: u64,
     /// The other members.
     pub others: BTreeSet<NodeTag>,
-    /// No connection with an older incarnation of any member is left.
+    /// Whether all connections to older incarnations of members are closed.
     pub closed: bool,
-    /// Everything has ended that was under way at the last [`StabilityTracker::clock_read`]. Look at this before gathering `missed`.
+    /// Whether all requests that were running at the last [`StabilityTracker::clock_read`] have finished. Check this
+    /// before collecting `missed`.
     pub drained: bool,
-    /// The members that missed a write coordinated here, noted since the last step.
+    /// The nodes that have missed a write from this coordinator since the last step.
     pub missed: BTreeSet<NodeTag>,
-    /// Copies are kept here for others.
+    /// Whether this node holds copies for other nodes.
     pub keeps_copies: bool,
-    /// The time has come for another cycle.
+    /// Whether it is time for another cycle.
     pub due: bool,
 }
 
-/// What the state machine waits for; ask after each step. Doing it twice is harmless.
+/// The action that the state machine is waiting for. The driver checks it after each step, and may safely repeat it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Time, or others.
+    /// The machine is waiting for time to pass or for other nodes.
     Nothing,
-    /// Read the clock, so that every later stamp is above, *then* begin to watch what is under way: [`StabilityTracker::clock_read`].
+    /// Read the clock so that all later timestamps are higher, and only *then* start tracking the running requests.
+    /// Report with [`StabilityTracker::clock_read`].
     ReadClock,
-    /// Compare with these from beginning to end, beginning from now on: [`StabilityTracker::compared`].
+    /// Start a new, full comparison with each of these nodes. Report with [`StabilityTracker::compared`].
     Compare(u64, BTreeSet<NodeTag>),
-    /// Have these (this node itself among them) fsync all they have taken in by now: [`StabilityTracker::synced`].
+    /// Ask these nodes, including this one, to fsync everything that they have received. Report with
+    /// [`StabilityTracker::synced`].
     Sync(u64, BTreeSet<NodeTag>),
 }
 
-/// How far a clock goes on before it is read.
+/// How far to advance the clock before reading it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClockGoal {
     /// To the present.
@@ -84,30 +87,30 @@ pub enum ClockGoal {
     Watermark(Hlc),
 }
 
-/// Which of two members begins: so that each of many begins with about half of the others.
+/// Whether `own` starts the comparison with `other`. Each node starts about half of its comparisons.
 pub fn begins(own: NodeTag, other: NodeTag) -> bool {
     (own < other) == ((own.0 ^ other.0) & 1 == 0)
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum State {
-    /// Waits for its turn, or, in a round, for connections to be closed.
+    /// Waiting for the next cycle or, in a round, for old connections to close.
     Resting,
-    /// The clock is to be read.
+    /// Waiting for the driver to read the clock.
     ReadingClock,
-    /// Requests with stamps up to the reading are under way.
+    /// Waiting for the requests with timestamps up to the clock reading to finish.
     Draining,
-    /// Round only: waits until all are.
+    /// In a round, waiting for all nodes to close their old connections and drain.
     Closed,
-    /// Homes are being compared with.
+    /// Comparing with these nodes.
     Comparing(BTreeSet<NodeTag>),
-    /// Members are fsyncing.
+    /// Waiting for these nodes to fsync.
     Syncing(BTreeSet<NodeTag>),
-    /// Round only: waits until all have.
+    /// In a round, waiting for all nodes to finish comparing.
     Compared,
 }
 
-/// The machine. See the module.
+/// The state machine that computes one node's watermark and the cluster watermark.
 #[derive(Clone, Debug)]
 pub struct StabilityTracker {
     me: NodeTag,
@@ -116,7 +119,7 @@ pub struct StabilityTracker {
     /// Whether this is a round, not a cycle.
     round: bool,
     state: State,
-    /// Counts clock readings and what is wanted for them.
+    /// Increases with each clock reading and action, so that stale results are ignored.
     generation: u64,
     upto: Hlc,
     missed: BTreeSet<NodeTag>,
@@ -125,7 +128,7 @@ pub struct StabilityTracker {
 }
 
 impl StabilityTracker {
-    /// A member that has said nothing in this incarnation yet.
+    /// Creates the tracker for a new incarnation, with a watermark of zero.
     pub fn new(me: NodeTag) -> StabilityTracker {
         StabilityTracker {
             me,
@@ -141,7 +144,7 @@ impl StabilityTracker {
         }
     }
 
-    /// Another member has reported. Its watermark is remembered for ever, its stage until the next report.
+    /// Records another node's report. Its watermarks never decrease, while its stage is replaced by each report.
     pub fn heard(&mut self, from: NodeTag, report: Report) {
         let watermark = self.reports.get(&from).map_or(Hlc(0), |known| known.watermark);
         let gc_watermark = self.reports.get(&from).map_or(Hlc(0), |known| known.gc_watermark);
@@ -155,7 +158,7 @@ impl StabilityTracker {
         );
     }
 
-    /// Takes a step, as far as the facts allow. Call it again after anything has happened, and now and then.
+    /// Advances the machine if the inputs allow it. Call this after every event, and periodically.
     pub fn step(&mut self, inputs: Inputs) {
         if inputs.tag != self.tag || inputs.others != self.others {
             (self.tag, self.others) = (inputs.tag, inputs.others);
@@ -197,7 +200,7 @@ impl StabilityTracker {
         self.generation += 1;
         self.state = State::ReadingClock;
         if self.round {
-            // Everything that has ended by now lies with some home, and in a round every two homes compare.
+            // Every finished write is on some home node, and a round compares every pair of home nodes anyway.
             self.missed.clear();
         }
     }
@@ -219,7 +222,7 @@ impl StabilityTracker {
         self.state = State::Resting;
     }
 
-    /// What is to be done now.
+    /// The action that the driver should perform now.
     pub fn wanted(&self) -> Action {
         match &self.state {
             State::ReadingClock => Action::ReadClock,
@@ -229,7 +232,8 @@ impl StabilityTracker {
         }
     }
 
-    /// How far the clock is to go on before it is read. `waits`: something is here that can be forgotten once time has passed.
+    /// How far to advance the clock before reading it. `waits` is true if this node has garbage that only needs time to
+    /// pass.
     pub fn clock_goal(&self, waits: bool) -> ClockGoal {
         if waits && !self.round {
             return ClockGoal::Present;
@@ -237,14 +241,14 @@ impl StabilityTracker {
         ClockGoal::Watermark(self.watermarks().max().unwrap_or_default())
     }
 
-    /// The clock has been read: every later stamp of this node is above `upto`.
+    /// Records the clock reading. All later timestamps of this node must be above `upto`.
     pub fn clock_read(&mut self, upto: Hlc) {
         if self.state == State::ReadingClock {
             (self.upto, self.state) = (upto, State::Draining);
         }
     }
 
-    /// A comparison that was wanted under this generation, and began afterwards, has come to its end.
+    /// Records a completed comparison, which must have started after it was requested with this generation.
     pub fn compared(&mut self, generation: u64, node: NodeTag) {
         if let State::Comparing(left) = &mut self.state
             && generation == self.generation
@@ -253,7 +257,8 @@ impl StabilityTracker {
         }
     }
 
-    /// A member has fsynced everything it had taken in when it was asked under this generation, and no request of then runs there.
+    /// Records that a node has fsynced all data and finished all requests that it had when it was asked with this
+    /// generation.
     pub fn synced(&mut self, generation: u64, node: NodeTag) {
         if let State::Syncing(left) = &mut self.state
             && generation == self.generation
@@ -262,7 +267,7 @@ impl StabilityTracker {
         }
     }
 
-    /// What to tell the others; `gc_watermark` is this node's.
+    /// The report to send to other nodes, given this node's GC watermark.
     pub fn report(&self, gc_watermark: Hlc) -> Report {
         Report { tag: self.tag, stage: self.stage(), watermark: self.watermark, gc_watermark }
     }
@@ -287,19 +292,20 @@ impl StabilityTracker {
         if node == self.me { self.watermark } else { self.reports.get(&node).map_or(Hlc(0), |report| report.watermark) }
     }
 
-    /// Whether a round is under way: watermarks stand still.
+    /// Whether a round is in progress, during which watermarks do not advance.
     pub fn in_round(&self) -> bool {
         self.round
     }
 
-    /// The greatest GC watermark of the other members, once all of them count this node in (they have reported under its tag).
+    /// The highest GC watermark of the other nodes, or `None` until all of them have reported with this node's current
+    /// tag.
     pub fn gc_watermark_of_all(&self) -> Option<Hlc> {
         let counted = self.tag != 0 && self.all_at_least(Stage::Draining);
         counted.then(|| self.gc_watermarks().max().unwrap_or_default())
     }
 
-    /// Above what a newcomer stamps, once all of the other members count it in: what they have settled, and what any of them is
-    /// about to settle by what was said before it came.
+    /// The timestamp that a new node's writes must exceed, once all other nodes know of it. It covers what they
+    /// consider stable, and what they may yet consider stable based on reports from before the join.
     pub fn stable_of_all(&self) -> Option<Hlc> {
         self.gc_watermark_of_all().map(|gc_watermark| self.watermarks().fold(gc_watermark, Hlc::max))
     }
@@ -312,13 +318,14 @@ impl StabilityTracker {
         self.others.iter().filter_map(|node| self.reports.get(node)).map(|report| report.gc_watermark)
     }
 
-    /// No member has computed a higher cluster watermark, heard of or not: this one's own watermark holds all of them down. Only after a
-    /// restart one may have, for as long as watermarks of the incarnation before are under way.
+    /// An upper bound on the cluster watermark that any node has computed, because this node's watermark limits them
+    /// all. The bound can be too low after a restart, while the previous incarnation's watermarks are still in flight.
     pub fn cluster_watermark_max(&self) -> Hlc {
         self.watermark.max(self.cluster_watermark().0)
     }
 
-    /// The cluster watermark, no lower than what others have computed; and whose watermark is the least.
+    /// Returns the cluster watermark, raised to the highest reported GC watermark, and the node with the lowest
+    /// watermark.
     pub fn cluster_watermark(&self) -> (Hlc, NodeTag) {
         let watermarks = self.others.iter().chain([&self.me]).map(|node| (self.watermark_of(*node), *node));
         let (least, holder) = watermarks.min().unwrap_or((self.watermark, self.me));

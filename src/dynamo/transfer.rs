@@ -30,37 +30,37 @@ use smallvec::SmallVec;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Some members, each once.
+/// A list of distinct nodes.
 pub type Nodes = SmallVec<[NodeTag; 4]>;
 
 /// A ring and the policies that go with it.
 #[derive(Clone, Copy)]
 pub struct Placement<'a> {
-    /// Who keeps what.
+    /// The assignment of partitions to nodes.
     pub ring: &'a Ring,
     /// The policy of each database, capped by the number of the ring's members.
     pub policies: &'a [Policy; DATABASES as usize],
 }
 
-/// What a node has to copy of a partition, for databases of which it takes it from the same homes.
+/// A unit of copying: one partition of the databases that have the same sources.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Share {
     /// The partition.
     pub partition: Partition,
     /// The databases: bit 0 is database 0.
     pub databases: u16,
-    /// The living old homes, this node left out.
+    /// The old home nodes, excluding dead nodes and this one.
     pub sources: Nodes,
-    /// With how many of them it is to be compared.
+    /// The number of sources to compare with.
     pub needed: usize,
-    /// Whether this node was no home of it before.
+    /// Whether this node is a new home node of the partition.
     pub is_new: bool,
 }
 
-/// What `me`, an index in both rings' lists, has to copy before `next` may be read instead of `old`. `tag` names a living member
-/// by its index; `None` if it is dead.
+/// The shares that node `me` must copy before reads can switch from `old` to `next`. Both rings must use the same node
+/// indexes. `tag` maps an index to its node's tag, or to `None` if the node is dead.
 pub fn shares(me: u16, old: Placement<'_>, next: Placement<'_>, tag: impl Fn(u16) -> Option<NodeTag>) -> Vec<Share> {
-    // Databases whose quorums are the same before and after have the same shares.
+    // Databases with the same old and new quorum sizes can be copied together.
     let mut alike: BTreeMap<[u8; 4], u16> = BTreeMap::new();
     for database in 0..DATABASES {
         let (old, next) = (old.policies[usize::from(database)], next.policies[usize::from(database)]);
@@ -76,7 +76,7 @@ pub fn shares(me: u16, old: Placement<'_>, next: Placement<'_>, tag: impl Fn(u16
             let is_new = !homes.contains(&me);
             let lacks = is_new || usize::from(*r) + usize::from(*old_w) <= homes.len();
             let sources: Nodes = homes.iter().filter(|home| **home != me).filter_map(|home| tag(*home)).collect();
-            // Of the N−W+1 a home that stays is one itself.
+            // A node that was already a home node counts as one of the N−W+1.
             let needed = homes.len().saturating_sub(usize::from(*old_w)) + usize::from(is_new);
             if lacks && needed > 0 && !sources.is_empty() {
                 let needed = needed.min(sources.len());
@@ -87,69 +87,69 @@ pub fn shares(me: u16, old: Placement<'_>, next: Placement<'_>, tag: impl Fn(u16
     shares
 }
 
-/// How a node copies.
+/// The limits on a transfer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Settings {
-    /// Streams that run at once.
+    /// The maximum number of concurrent streams.
     pub streams_max: usize,
-    /// How long a source that failed is left alone.
+    /// How long to wait before retrying a source that failed.
     pub pause_ms: u64,
 }
 
-/// What is to be done now.
+/// An action for the driver.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// Take all that a source holds of a share: [`Transfer::streamed`], or [`Transfer::broke_off`].
+    /// Stream a share from a source. Report with [`Transfer::streamed`] or [`Transfer::broke_off`].
     Stream {
-        /// The number of the share.
+        /// The index of the share.
         share: usize,
-        /// From whom.
+        /// The node to stream from.
         source: NodeTag,
-        /// Only what lies behind this key.
+        /// The key to resume after.
         after: Option<StorageKey>,
     },
-    /// Compare these shares with a source, and take what is missing here: [`Transfer::compared`], or
+    /// Compare these shares with a source, and fetch what is missing. Report with [`Transfer::compared`] or
     /// [`Transfer::not_compared`].
     Compare {
-        /// The numbers of the shares, ascending.
+        /// The indexes of the shares, in ascending order.
         shares: Vec<usize>,
-        /// With whom.
+        /// The node to compare with.
         source: NodeTag,
     },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum State {
-    /// To be streamed from behind this key on.
+    /// Waiting to be streamed, starting after this key.
     Waiting(Option<StorageKey>),
     Streaming(NodeTag),
-    /// To be compared with more sources than these.
+    /// Already compared with these sources, but more are needed.
     Comparing(Nodes),
     Done,
 }
 
-/// A node's copying under one version of the configuration. See the module.
+/// One node's transfer for one version of the configuration.
 #[derive(Clone, Debug)]
 pub struct Transfer {
     settings: Settings,
     shares: Arc<[Share]>,
     states: Vec<State>,
-    /// The source that is being compared with.
+    /// The source of the comparison in progress.
     comparing: Option<NodeTag>,
-    /// Sources that failed, and until when they are left alone.
-    resting: BTreeMap<NodeTag, u64>,
+    /// The sources that failed, and when each may be retried.
+    retry_at: BTreeMap<NodeTag, u64>,
     done: usize,
 }
 
 impl Transfer {
-    /// Nothing is copied yet.
+    /// Starts a transfer of `shares`.
     pub fn new(settings: Settings, shares: Arc<[Share]>) -> Transfer {
         let state = |share: &Share| if share.is_new { State::Waiting(None) } else { State::Comparing(Nodes::new()) };
         let states = shares.iter().map(state).collect();
-        Transfer { settings, shares, states, comparing: None, resting: BTreeMap::new(), done: 0 }
+        Transfer { settings, shares, states, comparing: None, retry_at: BTreeMap::new(), done: 0 }
     }
 
-    /// The shares, by their numbers.
+    /// The shares that the indexes in effects refer to.
     pub fn shares(&self) -> &Arc<[Share]> {
         &self.shares
     }
@@ -159,21 +159,21 @@ impl Transfer {
         self.done
     }
 
-    /// How many shares need no stream any more.
+    /// The number of shares that need no more streaming.
     pub fn streams_done(&self) -> usize {
         self.states.iter().filter(|state| matches!(state, State::Comparing(_) | State::Done)).count()
     }
 
-    /// Whether all is copied.
+    /// Whether every share has been copied.
     pub fn is_complete(&self) -> bool {
         self.done == self.shares.len()
     }
 
-    /// What to begin now. `reachable` tells whether a member seems to answer.
+    /// Returns the effects to start now. `reachable` returns whether a node appears to be up.
     pub fn next(&mut self, now_ms: u64, reachable: impl Fn(NodeTag) -> bool) -> Vec<Effect> {
-        self.resting.retain(|_, until_ms| *until_ms > now_ms);
-        let resting = self.resting.clone();
-        let serves = |node: &NodeTag| !resting.contains_key(node) && reachable(*node);
+        self.retry_at.retain(|_, until_ms| *until_ms > now_ms);
+        let retry_at = self.retry_at.clone();
+        let serves = |node: &NodeTag| !retry_at.contains_key(node) && reachable(*node);
         let mut effects = Vec::new();
         let mut load: BTreeMap<NodeTag, usize> = BTreeMap::new();
         for state in &self.states {
@@ -188,7 +188,7 @@ impl Transfer {
             }
             let State::Waiting(after) = &self.states[at] else { continue };
             let sources = self.shares[at].sources.iter().copied().filter(serves);
-            // Of several the least busy; among equals another one for each partition.
+            // Pick the least busy source, and break ties differently for each partition.
             let partition = u64::from(self.shares[at].partition.0);
             let busy =
                 |node: &NodeTag| (load.get(node).copied().unwrap_or_default(), node.0.rotate_left(7) ^ partition);
@@ -202,7 +202,8 @@ impl Transfer {
         effects
     }
 
-    /// With whom to compare what is streamed: whoever most of it still lacks. All at once, since most of a comparison is waiting.
+    /// Once streaming has finished, picks the source that the most shares still need. All those shares are compared
+    /// together, because a comparison spends most of its time waiting.
     fn next_comparison(&mut self, serves: impl Fn(&NodeTag) -> bool) -> Option<Effect> {
         let streams = |state: &State| matches!(state, State::Waiting(_) | State::Streaming(_));
         if self.comparing.is_some() || self.states.iter().any(streams) {
@@ -219,22 +220,23 @@ impl Transfer {
         Some(Effect::Compare { shares, source })
     }
 
-    /// A share was streamed to its end.
+    /// Records that a share was streamed completely.
     pub fn streamed(&mut self, share: usize) {
         if matches!(self.states[share], State::Streaming(_)) {
             self.states[share] = State::Comparing(Nodes::new());
         }
     }
 
-    /// A stream ended before its end, behind this key.
+    /// Records that a stream was interrupted after the given key.
     pub fn broke_off(&mut self, share: usize, after: Option<StorageKey>, now_ms: u64) {
         if let State::Streaming(source) = self.states[share] {
             self.states[share] = State::Waiting(after);
-            self.resting.insert(source, now_ms + self.settings.pause_ms);
+            self.retry_at.insert(source, now_ms + self.settings.pause_ms);
         }
     }
 
-    /// A comparison has come to its end: this node holds all that the source held of these shares when it began.
+    /// Records a completed comparison: this node now has everything that the source held in these shares when it
+    /// started.
     pub fn compared(&mut self, shares: &[usize]) {
         let Some(source) = self.comparing.take() else { return };
         for at in shares {
@@ -249,10 +251,10 @@ impl Transfer {
         }
     }
 
-    /// A comparison broke off.
+    /// Records that the comparison was interrupted.
     pub fn not_compared(&mut self, now_ms: u64) {
         if let Some(source) = self.comparing.take() {
-            self.resting.insert(source, now_ms + self.settings.pause_ms);
+            self.retry_at.insert(source, now_ms + self.settings.pause_ms);
         }
     }
 }

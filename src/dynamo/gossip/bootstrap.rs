@@ -11,44 +11,44 @@
 
 use crate::dynamo::message::control::Refusal;
 
-/// Wait after the first fruitless round, in milliseconds; doubled after each up to [`WAIT_MS_MAX`].
+/// The delay after the first unsuccessful round, in milliseconds. It doubles each round, up to [`WAIT_MS_MAX`].
 pub const WAIT_MS_MIN: u64 = 50;
 
 /// The longest wait between rounds, in milliseconds.
 pub const WAIT_MS_MAX: u64 = 3000;
 
-/// What became of asking one seed.
+/// The result of contacting one seed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SeedResponse {
-    /// It let us in: the encoded cluster state.
+    /// The seed admitted this node, and sent the encoded cluster state.
     Admitted(Vec<u8>),
-    /// It is in no cluster either.
+    /// The seed has no cluster either.
     NoClusterYet,
-    /// No node responds there, or one that cannot tell yet whether it has a cluster.
+    /// The seed did not respond, or does not know yet whether it has a cluster.
     Unreachable,
-    /// It is this very node.
+    /// The seed is this node.
     Myself,
-    /// It said no.
+    /// The seed refused to admit this node.
     Refused(Refusal),
-    /// Someone answers there who is no node of our cluster: another name, another secret, another program.
+    /// The peer has a different cluster name or secret, or is not a Dynamis node.
     Stranger,
 }
 
 /// What the driver has to do.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// Wait this long, then ask every seed. Milliseconds.
+    /// Wait, then contact every seed.
     Ask {
-        /// 0 in the first round.
+        /// The delay in milliseconds, which is 0 in the first round.
         after_ms: u64,
     },
-    /// Found a cluster of one. Final.
+    /// Create a single-node cluster. This ends the bootstrap.
     Found,
-    /// Take over this encoded cluster state. Final.
+    /// Adopt this encoded cluster state. This ends the bootstrap.
     Join(Vec<u8>),
 }
 
-/// The search of one node that belongs to no cluster.
+/// The bootstrap state of a node that has no cluster.
 #[derive(Clone, Debug)]
 pub struct Bootstrap {
     seeds: usize,
@@ -58,18 +58,18 @@ pub struct Bootstrap {
 }
 
 impl Bootstrap {
-    /// `seeds`: the `seeds` setting; `own_address`: this node's host:cluster-port as it tells others.
+    /// Takes the `seeds` setting and the `host:cluster-port` address that this node advertises.
     pub fn new(seeds: &[String], own_address: &str) -> Bootstrap {
         let first_is_me = seeds.first().is_some_and(|first| first == own_address);
         Bootstrap { seeds: seeds.len(), first_is_me, answers: Vec::new(), wait_ms: WAIT_MS_MIN }
     }
 
-    /// The first effect: found at once without seeds, else ask them.
+    /// Returns the first effect: create a cluster if there are no seeds, and otherwise contact them.
     pub fn start(&self) -> Effect {
         if self.seeds == 0 { Effect::Found } else { Effect::Ask { after_ms: 0 } }
     }
 
-    /// The next seed of this round has answered. Something comes out when the round is over.
+    /// Records the next seed's response. Returns an effect when the round ends.
     pub fn answered(&mut self, answer: SeedResponse) -> Option<Effect> {
         if let SeedResponse::Admitted(state) = answer {
             return Some(Effect::Join(state));
@@ -80,7 +80,7 @@ impl Bootstrap {
     }
 
     fn end_round(&mut self) -> Effect {
-        // The own entry counts as nobody, whatever was found under that address.
+        // Skip this node's own entry, whatever responded at that address.
         let mut others = self.answers.iter().skip(usize::from(self.first_is_me));
         if self.first_is_me && others.all(|answer| matches!(answer, SeedResponse::NoClusterYet | SeedResponse::Myself))
         {
@@ -113,13 +113,13 @@ mod tests {
     }
 
     #[test]
-    fn the_first_seed_founds_when_no_other_knows_a_cluster() {
+    fn first_seed_creates_a_cluster_when_no_other_seed_has_one() {
         let list = seeds(&["a:1", "b:1", "c:1"]);
         let mut by_name = Bootstrap::new(&list, "a:1");
         assert_eq!(by_name.start(), Effect::Ask { after_ms: 0 });
         assert_eq!(round(&mut by_name, &[Unreachable, NoClusterYet, NoClusterYet]), Some(Effect::Found));
-        let mut by_greeting = Bootstrap::new(&list, "10.0.0.1:1");
-        assert_eq!(round(&mut by_greeting, &[Myself, NoClusterYet, NoClusterYet]), Some(Effect::Found));
+        let mut by_handshake = Bootstrap::new(&list, "10.0.0.1:1");
+        assert_eq!(round(&mut by_handshake, &[Myself, NoClusterYet, NoClusterYet]), Some(Effect::Found));
     }
 
     #[test]
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_seed_does_not_found_while_another_seed_may_have_a_cluster() {
+    fn first_seed_waits_while_another_seed_may_have_a_cluster() {
         for answer in [Refused(Refusal::HoldsData), Stranger, Unreachable] {
             let mut bootstrap = Bootstrap::new(&seeds(&["a:1", "b:1"]), "a:1");
             assert_eq!(round(&mut bootstrap, &[Myself, answer]), Some(Effect::Ask { after_ms: WAIT_MS_MIN }));
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn others_ask_again_and_again_ever_more_slowly() {
+    fn other_seeds_retry_with_exponential_backoff() {
         let mut bootstrap = Bootstrap::new(&seeds(&["a:1", "b:1"]), "b:1");
         let mut waits = Vec::new();
         for _ in 0..8 {
@@ -163,7 +163,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn nobody_founds_unless_first_and_alone(
+        fn only_the_first_seed_creates_a_cluster_and_only_if_none_exists(
             rounds in proptest::collection::vec((any_answer(), any_answer(), any_answer()), 1..5),
             own in prop_oneof![Just("a:1"), Just("b:1")],
         ) {

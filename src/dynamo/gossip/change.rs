@@ -37,20 +37,20 @@ use std::collections::{BTreeMap, BTreeSet};
 #[cfg(test)]
 mod tests;
 
-/// What a node knows when it looks whether there is something to propose.
+/// The inputs from which a node decides whether to propose a configuration.
 #[derive(Clone, Copy, Debug)]
 pub struct Facts<'a> {
     /// The latest configuration.
     pub configuration: &'a Configuration,
     /// What operators have asked for.
     pub desired_state: &'a DesiredState,
-    /// All members but those that are gone: whoever has a place, wants one, or still holds something.
+    /// The current members: every node that has a position, has requested one, or still holds data.
     pub members: &'a BTreeSet<NodeId>,
-    /// What each of them said last, this node too.
+    /// The latest report from each member, including this node.
     pub reports: &'a BTreeMap<NodeId, ChangeReport>,
     /// How many partitions the cluster was founded with.
     pub founded: Partitions,
-    /// Dead members of which an operator has said that nobody is to be waited for, whatever is lost with them.
+    /// Dead nodes whose removal an operator has forced, without waiting for other nodes and despite any data loss.
     pub forced: &'a BTreeSet<NodeId>,
 }
 
@@ -59,27 +59,27 @@ pub struct Facts<'a> {
 pub enum Waiting {
     /// There is nothing to do.
     Nothing,
-    /// These have not said yet that they know the present configuration.
+    /// These nodes have not yet acknowledged the current configuration.
     ToKnow(BTreeSet<NodeId>),
-    /// These have not copied all that they are to keep.
+    /// These nodes have not finished copying their new partitions.
     ToCopy(BTreeSet<NodeId>),
-    /// These have no place any more, and still hold copies.
+    /// These nodes no longer have a position, but still hold data.
     ToHandOver(BTreeSet<NodeId>),
-    /// A member can be declared dead only when these know of the last one that was.
+    /// A node cannot be declared dead until all others have learned of the previous death.
     ForTheLastDeath {
-        /// Who is to be declared dead.
+        /// The node to declare dead.
         dead: NodeId,
-        /// Who does not know yet.
+        /// The nodes that have not learned of the previous death.
         behind: BTreeSet<NodeId>,
     },
-    /// A member cannot be declared dead: too few homes of some keys would be left.
+    /// A node cannot be declared dead, because some keys would have too few home nodes left.
     TooFewHomes {
-        /// Who is to be declared dead.
+        /// The node to declare dead.
         dead: NodeId,
     },
 }
 
-/// The configuration that is to be proposed, or what is waited for.
+/// Returns the configuration to propose next, or the reason to wait.
 pub fn next(facts: Facts) -> Result<Configuration, Waiting> {
     let present = facts.configuration;
     let (death, refused) = match facts.death() {
@@ -94,30 +94,31 @@ pub fn next(facts: Facts) -> Result<Configuration, Waiting> {
     if present.phase != Phase::Switched {
         let planned = present.other.as_ref();
         let target = present.ring.with(facts.desired_state, &following.removed, planned);
-        // Whoever is last stays, whatever was wished for on two sides of a cut; and nobody could read a list beyond its bounds.
+        // Never propose an invalid list. Requests from two sides of a network partition could together remove every
+        // node, and no node could decode a list that exceeds the limits.
         let is_change = target != present.ring && target.check().is_ok();
         (following.phase, following.other) =
             if is_change { (Phase::Transfer, Some(target)) } else { (Phase::Stable, None) };
     }
-    let is_news = (following.phase, &following.other) != (present.phase, &present.other);
-    if death.is_some() || is_news {
-        // Until now the members were known from the list that grew while the cluster formed; from here on they are voted about.
+    let has_changed = (following.phase, &following.other) != (present.phase, &present.other);
+    if death.is_some() || has_changed {
+        // The first configuration was derived from the member list without a vote, so all nodes must confirm it first.
         let gone = &following.removed | facts.forced;
-        let unsure = if present.version == 0 { facts.not_yet(&gone, |_| true) } else { BTreeSet::new() };
+        let unsure = if present.version == 0 { facts.unconfirmed(&gone, |_| true) } else { BTreeSet::new() };
         return if unsure.is_empty() { Ok(following) } else { Err(Waiting::ToKnow(unsure)) };
     }
     let stepped = match present.phase {
-        Phase::Stable => facts.let_go(following),
+        Phase::Stable => facts.remove_drained_nodes(following),
         Phase::Transfer => facts.switch(following),
         Phase::Switched => facts.finish(following),
     };
-    // A death that cannot be declared is what an operator has to hear of first.
+    // A blocked death declaration matters most to the operator, so report it first.
     stepped.map_err(|waiting| refused.unwrap_or(waiting))
 }
 
 impl Facts<'_> {
-    /// Which members, of those not in `gone`, have not said this of the present configuration.
-    fn not_yet(&self, gone: &BTreeSet<NodeId>, said: impl Fn(&ChangeReport) -> bool) -> BTreeSet<NodeId> {
+    /// The members outside `gone` that have not sent a report for the current configuration that satisfies `said`.
+    fn unconfirmed(&self, gone: &BTreeSet<NodeId>, said: impl Fn(&ChangeReport) -> bool) -> BTreeSet<NodeId> {
         let digest = self.configuration.digest();
         let has_said = |id: &&NodeId| {
             let report = self.reports.get(id).filter(|report| report.digest == digest);
@@ -126,7 +127,7 @@ impl Facts<'_> {
         self.members.iter().filter(|id| !gone.contains(id) && !has_said(id)).copied().collect()
     }
 
-    /// The member that can be declared dead now, if one is to be.
+    /// The node to declare dead now, if any, or the reason why that must wait.
     fn death(&self) -> Result<Option<NodeId>, Waiting> {
         let configuration = self.configuration;
         let Some(dead) = self.desired_state.death(configuration) else { return Ok(None) };
@@ -150,8 +151,8 @@ impl Facts<'_> {
         }
     }
 
-    /// From stable: who has no place and holds nothing is let go.
-    fn let_go(&self, mut following: Configuration) -> Result<Configuration, Waiting> {
+    /// In the stable phase, removes the leaving nodes that have neither a position nor any data.
+    fn remove_drained_nodes(&self, mut following: Configuration) -> Result<Configuration, Waiting> {
         let in_ring = following.ring.nodes();
         let wants_none = |id: &&NodeId| {
             let requested_change = self.desired_state.members.get(id).map(|requested_change| &requested_change.wanted);
@@ -160,7 +161,7 @@ impl Facts<'_> {
                 && requested_change == Some(&RequestedPosition::None)
         };
         let going: BTreeSet<NodeId> = self.members.iter().filter(wants_none).copied().collect();
-        let holding = self.not_yet(&BTreeSet::new(), |report| report.progress.knows && report.progress.empty);
+        let holding = self.unconfirmed(&BTreeSet::new(), |report| report.progress.knows && report.progress.empty);
         let empty: Vec<NodeId> = going.difference(&holding).copied().collect();
         if !empty.is_empty() {
             following.removed.extend(empty);
@@ -169,10 +170,10 @@ impl Facts<'_> {
         Err(if going.is_empty() { Waiting::Nothing } else { Waiting::ToHandOver(going) })
     }
 
-    /// From transfer: reads move once all know and new homes are complete.
+    /// Switches reads to the new ring, once all nodes have acknowledged the transfer phase and finished copying.
     fn switch(&self, mut following: Configuration) -> Result<Configuration, Waiting> {
         self.all_know()?;
-        let copying = self.not_yet(&following.removed, |report| report.progress.complete);
+        let copying = self.unconfirmed(&following.removed, |report| report.progress.complete);
         if !copying.is_empty() {
             return Err(Waiting::ToCopy(copying));
         }
@@ -183,19 +184,19 @@ impl Facts<'_> {
         Ok(following)
     }
 
-    /// From switched: writes to the old ring end once all know.
+    /// Stops writes to the old ring, once all nodes have acknowledged the switch.
     fn finish(&self, following: Configuration) -> Result<Configuration, Waiting> {
         self.all_know()?;
         Ok(Configuration { phase: Phase::Stable, other: None, ..following })
     }
 
     fn all_know(&self) -> Result<(), Waiting> {
-        let unaware = self.not_yet(&self.configuration.removed, |report| report.progress.knows);
+        let unaware = self.unconfirmed(&self.configuration.removed, |report| report.progress.knows);
         if unaware.is_empty() { Ok(()) } else { Err(Waiting::ToKnow(unaware)) }
     }
 }
 
-/// Whether N − W + 1 homes of every partition are left that a configuration reads by, without one more.
+/// Whether every partition of the read ring keeps at least N − W + 1 home nodes if `dead` is also removed.
 fn leaves_enough(configuration: &Configuration, dead: NodeId, founded: Partitions) -> bool {
     let list: &MemberList = &configuration.ring;
     let nodes: Vec<NodeId> = list.nodes().into_iter().collect();

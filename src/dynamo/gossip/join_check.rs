@@ -26,27 +26,27 @@ use crate::dynamo::message::control::{JoinRequest, PlaceRequest, Refusal};
 /// A request that was granted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Admitted {
-    /// The asker is a member from now on.
+    /// The node became a member.
     New,
-    /// The asker was a member, and its line has been rewritten.
+    /// The node was already a member, and its entry was updated.
     Updated,
-    /// The asker was a member, and its line says so already.
+    /// The node was already a member, and its entry was up to date.
     Unchanged,
 }
 
 impl ClusterState {
-    /// Whether the request comes from someone who must be asked about data: not a member yet.
+    /// Whether the requesting node is not yet a member. If so, the caller must find out whether the cluster holds data.
     pub fn is_stranger(&self, request: &JoinRequest) -> bool {
         !self.members.contains_key(&request.id)
     }
 
-    /// Lets the asker in, or takes note that it is back. `holds_data`: whether any member holds data.
+    /// Admits a new node, or records that a member has returned. `holds_data` is true if any member holds data.
     pub fn admit(&mut self, request: &JoinRequest, holds_data: bool) -> Result<Admitted, Refusal> {
-        // Where places are voted about, nobody gets one by coming in.
+        // Once votes assign ring positions, a node cannot get one just by joining.
         self.enter(request, holds_data || self.configuration.is_some())
     }
 
-    fn enter(&mut self, request: &JoinRequest, keeps_strangers_out: bool) -> Result<Admitted, Refusal> {
+    fn enter(&mut self, request: &JoinRequest, rejects_new_nodes: bool) -> Result<Admitted, Refusal> {
         if request.cluster_name != self.cluster_name {
             let (ours, theirs) = (self.cluster_name.clone(), request.cluster_name.clone());
             return Err(Refusal::OtherName { ours, theirs });
@@ -55,10 +55,10 @@ impl ClusterState {
             return Err(Refusal::OtherCluster { ours: self.cluster_id, theirs });
         }
         self.check_unique(request)?;
-        let line = self.line(request);
-        line.check().map_err(|what| Refusal::Malformed(what.to_owned()))?;
+        let entry = self.entry(request);
+        entry.check().map_err(|what| Refusal::Malformed(what.to_owned()))?;
         let admitted = match self.members.get(&request.id) {
-            None if keeps_strangers_out => return Err(Refusal::HoldsData),
+            None if rejects_new_nodes => return Err(Refusal::HoldsData),
             None if self.members.len() >= MEMBERS_MAX => {
                 return Err(Refusal::Malformed(format!("a cluster can have at most {MEMBERS_MAX} nodes")));
             }
@@ -67,17 +67,17 @@ impl ClusterState {
             Some(known) if known.start_number > request.start_number => {
                 return Err(Refusal::OlderIncarnation { asked: request.start_number, known: known.start_number });
             }
-            Some(known) if Member { generation: known.generation, ..line.clone() } == *known => {
+            Some(known) if Member { generation: known.generation, ..entry.clone() } == *known => {
                 return Ok(Admitted::Unchanged);
             }
             Some(_) => Admitted::Updated,
         };
-        self.members.insert(line.id, line);
+        self.members.insert(entry.id, entry);
         self.place_latecomers();
         Ok(admitted)
     }
 
-    /// Lets the asker in where there may be data: it gets a place in the ring by a vote, and what it is to keep is moved first.
+    /// Admits a node to a cluster that may hold data. It gets its ring position by a vote, and copies its data first.
     pub fn admit_for_place(&mut self, request: &PlaceRequest) -> Result<Admitted, Refusal> {
         let JoinRequest { id, zone, weight, .. } = &request.joiner;
         if let Some(dead) = request.instead_of {
@@ -121,7 +121,7 @@ impl ClusterState {
         if self.is_stranger(request) { self.check_address(request) } else { Ok(()) }
     }
 
-    /// Refuses an address at which another present member is known to be.
+    /// Refuses an address that another current member uses.
     pub fn check_address(&self, request: &JoinRequest) -> Result<(), Refusal> {
         let is_there = |other: &&Member| {
             let same_place = other.host == request.host && other.cluster_port == request.cluster_port;
@@ -133,8 +133,8 @@ impl ClusterState {
         }
     }
 
-    /// The line the asker would get.
-    fn line(&self, request: &JoinRequest) -> Member {
+    /// The member entry that the requesting node would get.
+    fn entry(&self, request: &JoinRequest) -> Member {
         let known = self.members.get(&request.id);
         Member {
             generation: known.map_or(0, |known| known.generation) + 1,
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newcomer_gets_the_next_place_and_asking_again_changes_nothing() {
+    fn join_takes_the_next_sequence_number_and_is_idempotent() {
         let mut state = state_of(&[1, 2]);
         assert_eq!(state.admit(&request(3), false), Ok(Admitted::New));
         assert_eq!(state.members[&NodeId([3; 20])].joined, 3);
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_returns_is_updated_also_when_there_is_data() {
+    fn returning_member_is_updated_even_if_the_cluster_holds_data() {
         let mut state = state_of(&[1, 2]);
         let announced = Announced { port: 8000, hostname: "two.example".into() };
         let moved = JoinRequest {
@@ -206,15 +206,15 @@ mod tests {
         };
         let epoch = state.epoch();
         assert_eq!(state.admit(&moved, true), Ok(Admitted::Updated));
-        let line = &state.members[&NodeId([2; 20])];
-        assert_eq!((line.host.as_str(), line.start_number, line.generation, line.joined), ("elsewhere", 2, 2, 2));
-        assert_eq!(line.announced, announced);
-        assert_eq!(line.weight, 1, "the ring stays as it is");
+        let entry = &state.members[&NodeId([2; 20])];
+        assert_eq!((entry.host.as_str(), entry.start_number, entry.generation, entry.joined), ("elsewhere", 2, 2, 2));
+        assert_eq!(entry.announced, announced);
+        assert_eq!(entry.weight, 1, "the ring stays as it is");
         assert_eq!(state.epoch(), epoch + 1);
     }
 
     #[test]
-    fn strangers_are_refused_once_there_is_data() {
+    fn new_nodes_are_refused_once_the_cluster_holds_data() {
         assert_eq!(refused(&request(3), true), Refusal::HoldsData);
     }
 
@@ -227,22 +227,22 @@ mod tests {
     }
 
     #[test]
-    fn names_and_addresses_are_given_once() {
+    fn duplicate_tags_and_addresses_are_refused() {
         let mut twin = request(3);
         twin.id.0[..8].copy_from_slice(&[1; 8]);
         assert_eq!(refused(&twin, false), Refusal::TagTaken(NodeId([1; 20])));
         let squatter = JoinRequest { host: "node-1".into(), ..request(3) };
         assert!(matches!(refused(&squatter, false), Refusal::AddressTaken { .. }));
         let mut state = state_of(&[1, 2]);
-        let line = state.members.get_mut(&NodeId([1; 20])).unwrap();
-        (line.state, line.left) = (MemberState::Left, Some(3));
+        let entry = state.members.get_mut(&NodeId([1; 20])).unwrap();
+        (entry.state, entry.left) = (MemberState::Left, Some(3));
         assert_eq!(state.admit(&request(1), false), Err(Refusal::WasToldToLeave(NodeId([1; 20]))));
-        assert_eq!(state.admit(&squatter, false), Ok(Admitted::New), "who left keeps no address");
+        assert_eq!(state.admit(&squatter, false), Ok(Admitted::New), "a former member's address can be reused");
     }
 
-    /// As when all machines were started anew, and got their addresses by turns.
+    /// This can happen when all machines restart and are assigned addresses in a different order.
     #[test]
-    fn members_may_have_changed_places() {
+    fn restarted_members_may_swap_addresses() {
         let mut state = state_of(&[1, 2]);
         let back = |n: u8, host: &str| JoinRequest { host: host.into(), start_number: 2, ..request(n) };
         assert_eq!(state.admit(&back(1, "node-2"), true), Ok(Admitted::Updated));
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn old_copies_and_nonsense_are_refused() {
+    fn stale_incarnations_and_malformed_requests_are_refused() {
         let old = JoinRequest { start_number: 0, ..request(2) };
         assert_eq!(refused(&old, false), Refusal::OlderIncarnation { asked: 0, known: 1 });
         assert!(matches!(refused(&JoinRequest { weight: 0, ..request(3) }, false), Refusal::Malformed(_)));

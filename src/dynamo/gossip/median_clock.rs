@@ -19,52 +19,52 @@
 use crate::domain::causality::NodeId;
 use std::collections::BTreeMap;
 
-/// Fewer members than this have no median.
+/// The minimum number of nodes for which a median is computed.
 pub const MEMBERS_LEAST: usize = 3;
 
 /// The other members' clocks.
 #[derive(Debug, Default)]
 pub struct Clocks {
-    /// Offset in milliseconds; `None`: not told yet.
+    /// Each node's offset in milliseconds, or `None` if it is not known yet.
     others: BTreeMap<NodeId, Option<i64>>,
 }
 
-/// Between which offsets the cluster's time lies, in milliseconds.
+/// The range of offsets that contains the cluster's time, in milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MedianRange {
     /// The lower of the two medians.
     pub low: i64,
-    /// The higher.
+    /// The higher of the two medians.
     pub high: i64,
 }
 
 impl MedianRange {
-    /// How far an offset lies outside, in milliseconds: negative below, positive above.
+    /// How far an offset is outside the range, in milliseconds. It is negative below the range and positive above.
     pub fn distance(&self, offset: i64) -> i64 {
         offset.saturating_sub(offset.clamp(self.low, self.high))
     }
 }
 
 impl Clocks {
-    /// The other members are these; what was told of those that stay is kept.
+    /// Replaces the set of other members, keeping the offsets of those that remain.
     pub fn follow(&mut self, others: impl IntoIterator<Item = NodeId>) {
         let mut old = std::mem::take(&mut self.others);
         self.others = others.into_iter().map(|member| (member, old.remove(&member).flatten())).collect();
     }
 
-    /// A member's clock was read. One that is no member is not listened to.
+    /// Records a member's offset. Nodes that are not members are ignored.
     pub fn told(&mut self, member: NodeId, offset: i64) {
         if let Some(known) = self.others.get_mut(&member) {
             *known = Some(offset);
         }
     }
 
-    /// The offsets that are known, this node's own apart.
+    /// The known offsets of the other nodes.
     pub fn known(&self) -> impl Iterator<Item = (NodeId, i64)> {
         self.others.iter().filter_map(|(member, offset)| offset.map(|offset| (*member, offset)))
     }
 
-    /// Where the cluster's time lies, given this node's own offset; none while that cannot be told.
+    /// The median of all offsets including this node's own, or `None` if too few are known.
     pub fn median(&self, own: i64) -> Option<MedianRange> {
         let members = self.others.len() + 1;
         let mut offsets: Vec<i64> = self.known().map(|(_, offset)| offset).chain([own]).collect();
@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn one_wrong_clock_of_three_is_corrected_and_moves_nobody() {
+    fn median_ignores_one_wrong_clock_of_three() {
         let right = Some(MedianRange { low: 0, high: 0 });
         assert_eq!(clocks(&[Some(0), Some(0)]).median(HOUR), right);
         assert_eq!(clocks(&[Some(0), Some(HOUR)]).median(0), right);
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_said_of_two_that_differ() {
+    fn two_disagreeing_clocks_are_inconclusive() {
         assert_eq!(clocks(&[Some(HOUR)]).median(0), None, "two members");
         assert_eq!(clocks(&[]).median(0), None, "one alone");
         let half = clocks(&[Some(HOUR), None]).median(0).unwrap();
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_went_is_forgotten_and_a_stranger_not_heard() {
+    fn former_members_and_unknown_nodes_are_ignored() {
         let mut clocks = clocks(&[Some(0), Some(0), Some(HOUR), Some(HOUR)]);
         clocks.follow((0..2).map(|at| NodeId([at; 20])));
         clocks.told(NodeId([9; 20]), HOUR);
@@ -127,7 +127,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_minority_however_wrong_moves_nobody_out_of_the_majoritys_bounds(
+        fn minority_cannot_move_the_median_outside_the_majority_range(
             right in proptest::collection::vec(-200i64..200, 2..6),
             wrong in proptest::collection::vec(any::<i64>(), 0..5),
         ) {

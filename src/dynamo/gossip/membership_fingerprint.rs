@@ -5,8 +5,8 @@ use crate::dynamo::gossip::state::{ClusterState, MemberState};
 use xxhash_rust::xxh3::Xxh3;
 
 impl ClusterState {
-    /// Differs whenever a member comes, leaves or begins another incarnation, a database's policy is set, or the configuration
-    /// changes; not zero.
+    /// A nonzero hash that changes when a node joins, leaves or restarts, a policy is set, or the configuration
+    /// changes.
     pub fn membership_fingerprint(&self) -> u64 {
         let mut hash = Xxh3::new();
         for (id, member) in &self.members {
@@ -33,7 +33,7 @@ mod tests {
     use crate::dynamo::gossip::state::tests::state_of;
 
     #[test]
-    fn lives_members_and_policies_count_and_addresses_do_not() {
+    fn fingerprint_covers_incarnations_members_and_policies_but_not_addresses() {
         let state = state_of(&[1, 2]);
         let tag = state.membership_fingerprint();
         let mut moved = state.clone();
@@ -50,7 +50,7 @@ mod tests {
         assert_ne!(
             there_and_back.membership_fingerprint(),
             tag,
-            "what was said before the change says nothing after it"
+            "reverting a policy must not restore the old fingerprint"
         );
     }
 }

@@ -18,7 +18,7 @@ use crate::domain::causality::NodeTag;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// The most bytes that all registers may take, encoded, cleared ones included.
+/// The maximum encoded size of all registers, including cleared ones.
 pub const BYTES_MAX: usize = 3 << 20;
 
 /// The longest name.
@@ -29,7 +29,7 @@ const FORMAT: u8 = 1;
 /// One register.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 struct Register {
-    /// Each change is above the one it replaces; a wall clock in its upper 48 bits.
+    /// Increases with each change. The upper 48 bits are wall-clock milliseconds.
     version: u64,
     by: NodeTag,
     /// `None`: cleared.
@@ -40,19 +40,19 @@ struct Register {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Registers(BTreeMap<String, Register>);
 
-/// Why registers are not taken in. Nothing changed.
+/// Why registers were rejected. Nothing was changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RegistersError {
-    /// Not this format version.
+    /// The format version is not supported.
     #[error(
         "the shared registers have format {0:?}, but this release reads format {FORMAT}; nothing changed; use the \
          release that wrote them"
     )]
     Format(Option<u8>),
-    /// They cannot be read.
+    /// The bytes cannot be decoded.
     #[error("shared registers are damaged; nothing changed")]
     Damaged,
-    /// There would be too many.
+    /// The registers would exceed a size limit.
     #[error("the data shared by all nodes would exceed {BYTES_MAX} bytes, including deleted names; nothing changed")]
     TooLong,
 }
@@ -68,7 +68,7 @@ impl Registers {
         self.0.contains_key(name)
     }
 
-    /// Those with a text whose names begin so, without that beginning, in order.
+    /// The registers whose names start with `prefix`, in order and with the prefix removed. Cleared ones are skipped.
     pub fn with_prefix<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = (&'a str, &'a str)> {
         let from = self.0.range(prefix.to_owned()..).take_while(move |(name, _)| name.starts_with(prefix));
         from.filter_map(move |(name, register)| Some((&name[prefix.len()..], register.text.as_deref()?)))
@@ -80,12 +80,12 @@ impl Registers {
         self.0.insert(name.to_owned(), Register { version: above.max(now_ms << 16), by, text });
     }
 
-    /// Writes a register that nobody has written yet. Whatever is [set](Registers::set) anywhere wins over it.
+    /// Initializes a register that has never been written. A [set](Registers::set) on any node overrides this value.
     pub fn found(&mut self, name: &str, text: String, by: NodeTag) {
         self.0.entry(name.to_owned()).or_insert(Register { version: 1, by, text: Some(text) });
     }
 
-    /// Takes over whatever `other` knows better. Returns whether anything changed.
+    /// Merges `other` into these registers, and returns whether anything changed.
     pub fn merge(&mut self, other: &Registers) -> bool {
         let mut changed = false;
         for (name, register) in &other.0 {
@@ -123,7 +123,7 @@ impl Registers {
         if fits { Ok(registers) } else { Err(RegistersError::Damaged) }
     }
 
-    /// An error if they have grown too long.
+    /// Checks the size limits.
     pub fn check(&self) -> Result<(), RegistersError> {
         if self.0.keys().any(|name| name.len() > NAME_BYTES_MAX) || self.encode().len() > BYTES_MAX {
             return Err(RegistersError::TooLong);
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn who_writes_last_wins_and_a_founder_never_does() {
+    fn last_write_wins_and_always_overrides_an_initial_value() {
         let (a, b) = (NodeTag(1), NodeTag(2));
         let mut here = Registers::default();
         here.found("user:x", "first".into(), b);
@@ -158,15 +158,15 @@ mod tests {
         here.merge(&there);
         assert_eq!((here.get("user:x"), here.is_known("user:x")), (None, true));
         here.found("user:x", "again".into(), b);
-        assert_eq!(here.get("user:x"), None, "what was cleared is known");
-        // By a clock that is behind.
+        assert_eq!(here.get("user:x"), None, "a cleared register is not initialized again");
+        // A later write wins even if its node's clock is behind.
         here.set("user:x", Some("new".into()), 3, b);
         there.merge(&here);
         assert_eq!(there.get("user:x"), Some("new"));
     }
 
     #[test]
-    fn names_are_found_by_how_they_begin() {
+    fn registers_are_listed_by_prefix() {
         let mut registers = Registers::default();
         for (name, text) in [("a:1", Some("x")), ("a:2", None), ("a:3", Some("y")), ("b:1", Some("z"))] {
             registers.set(name, text.map(str::to_owned), 1, NodeTag(1));
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn too_much_is_refused() {
+    fn oversized_or_malformed_registers_are_rejected() {
         let mut registers = Registers::default();
         registers.set("a", Some("x".repeat(BYTES_MAX)), 1, NodeTag(1));
         assert_eq!(registers.check(), Err(RegistersError::TooLong));
@@ -191,12 +191,12 @@ mod tests {
         }
 
         #[test]
-        fn what_is_written_can_be_read(registers in any_registers()) {
+        fn registers_round_trip(registers in any_registers()) {
             prop_assert_eq!(Registers::decode(&registers.encode()), Ok(registers));
         }
 
         #[test]
-        fn any_bytes_are_read_or_refused(bytes in proptest::collection::vec(any::<u8>(), 0..100)) {
+        fn decoding_arbitrary_bytes_does_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..100)) {
             let _ = Registers::decode(&bytes);
         }
     }

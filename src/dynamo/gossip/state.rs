@@ -44,7 +44,7 @@ use crate::dynamo::message::control::{Announced, Summary};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The most members a cluster may have, those that left included: everyone knows everyone (§6.6).
+/// The maximum number of current and former members. Every node stores the full list (Dynamo paper §6.6).
 pub const MEMBERS_MAX: usize = 1000;
 
 /// The longest host or zone name in bytes.
@@ -53,58 +53,59 @@ pub const NAME_BYTES_MAX: usize = 255;
 /// The greatest weight of a member.
 pub const WEIGHT_MAX: u32 = 1000;
 
-/// Without flush vectors, and the only one that older releases read.
+/// The base format, without flush vectors. The oldest releases read only this one.
 const FORMAT: u8 = 1;
 
-/// With flush vectors.
+/// Adds flush vectors.
 const FLUSHED_FORMAT: u8 = 2;
 
-/// With flush vectors, and with what members announce.
+/// Adds the details that members announce.
 const ANNOUNCED_FORMAT: u8 = 3;
 
-/// With all of that, and with swaps of databases.
+/// Adds database swaps.
 const SWAPPED_FORMAT: u8 = 4;
 
-/// With all of that, and with a configuration and wishes.
+/// Adds the ring configuration and the desired state.
 const CONFIGURED_FORMAT: u8 = 5;
 
 /// Everything all members of a cluster agree on.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterState {
-    /// `cluster-name`, fixed at the founding.
+    /// The `cluster-name`, fixed when the cluster is created.
     pub cluster_name: String,
-    /// Drawn at random at the founding; tells two clusters of one name apart.
+    /// A random id that is chosen at creation. It distinguishes clusters with the same name.
     pub cluster_id: u64,
-    /// Q, fixed at the founding.
+    /// The partition count Q at the cluster's creation.
     pub partitions: u32,
-    /// All members there ever were, by id.
+    /// All current and former members, by id.
     pub members: BTreeMap<NodeId, Member>,
     /// The policy of each database that has one.
     pub policies: BTreeMap<u8, PolicyEntry>,
-    /// What was flushed in each database; written behind the rest.
+    /// The flush vector of each database. Encoded separately.
     #[serde(skip)]
     pub flushes: FlushVectors,
-    /// Which database each index means; written behind the rest.
+    /// The swaps that map indexes to stored databases. Encoded separately.
     #[serde(skip)]
     pub swaps: Swaps,
-    /// Who has which place in the ring, as voted; `None` while that follows from `members`. Written behind the rest.
+    /// The ring configuration that the nodes voted for, or `None` while it is derived from `members`. Encoded
+    /// separately.
     #[serde(skip)]
     pub configuration: Option<Configuration>,
-    /// What is to change about it; nothing while there is none. Written behind the rest.
+    /// The requested changes to the configuration, which are empty until one exists. Encoded separately.
     #[serde(skip)]
     pub desired_state: DesiredState,
 }
 
-/// One member's line. Compared field by field, generation first, when two lines meet.
+/// One entry of the member list. A merge keeps the greater entry, comparing field by field from the generation on.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Member {
-    /// Grows each time the line is rewritten.
+    /// Increases each time the entry is rewritten.
     pub generation: u64,
-    /// Whether it belongs to the cluster; having left wins.
+    /// Whether the node belongs to the cluster. `Left` wins if the generations are equal.
     pub state: MemberState,
-    /// How often the node had been started when it wrote this line.
+    /// How many times the node had started when it wrote this entry.
     pub start_number: u64,
-    /// Whose line this is.
+    /// The node's id.
     pub id: NodeId,
     /// The host name or address under which the others reach it.
     pub host: String,
@@ -112,20 +113,20 @@ pub struct Member {
     pub port: u16,
     /// The port for nodes.
     pub cluster_port: u16,
-    /// Its zone; empty: none.
+    /// The node's zone, or empty if it has none.
     pub zone: String,
     /// Its share of the partitions, relative to the others'.
     pub weight: u32,
-    /// Its place in the order of all joins and leaves, from 1.
+    /// The sequence number of its join among all joins and leaves, starting at 1.
     pub joined: u64,
-    /// Its place in that order when it left.
+    /// The sequence number of its leave.
     pub left: Option<u64>,
-    /// What cluster clients are told of it; written behind the rest.
+    /// The details that are announced to cluster clients. Encoded separately.
     #[serde(skip)]
     pub announced: Announced,
 }
 
-/// Whether a member belongs to the cluster. Being unreachable is no member state.
+/// Whether a node belongs to the cluster. This is independent of whether it is reachable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum MemberState {
     /// It belongs to the cluster.
@@ -134,7 +135,7 @@ pub enum MemberState {
     Left,
 }
 
-/// One database's policy and how new it is.
+/// One database's policy and its version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PolicyEntry {
     /// The policy.
@@ -148,18 +149,18 @@ pub struct PolicyEntry {
 /// A state that cannot be merged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NotMerged {
-    /// It is another cluster's.
+    /// The state belongs to another cluster.
     #[error(
         "received the state of cluster {theirs:016x}, but this is cluster {ours:016x}; two clusters do not merge; \
          nothing changed"
     )]
     OtherCluster {
-        /// The cluster here.
+        /// This cluster's id.
         ours: u64,
-        /// The other's cluster.
+        /// The other cluster's id.
         theirs: u64,
     },
-    /// Two clusters have grown from one: each has voted for a configuration of its own.
+    /// The cluster has split in two, and each part has voted for its own configuration.
     #[error("the cluster has split into two since configuration {version}; they do not merge; nothing changed")]
     Forked {
         /// The first configuration that differs, or a later one.
@@ -167,19 +168,19 @@ pub enum NotMerged {
     },
 }
 
-/// Bytes that are no cluster state.
+/// Why a cluster state could not be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StateError {
-    /// Not this format version.
+    /// The format version is not supported.
     #[error(
         "the cluster state has format {0:?}, but this release reads formats {FORMAT} to {CONFIGURED_FORMAT}; nothing \
          changed; use the release that wrote it"
     )]
     Format(Option<u8>),
-    /// Cannot be read.
+    /// The bytes are malformed.
     #[error("the cluster state is damaged; nothing changed")]
     Damaged,
-    /// Can be read, but breaks an invariant.
+    /// The decoded state violates an invariant.
     #[error("the cluster state is inconsistent ({0}); nothing changed")]
     Contradiction(&'static str),
 }
@@ -201,7 +202,7 @@ impl ClusterState {
         }
     }
 
-    /// Takes over whatever `other` knows better. Returns whether anything changed.
+    /// Merges `other` into this state, and returns whether anything changed.
     pub fn merge(&mut self, other: &ClusterState) -> Result<bool, NotMerged> {
         if self.cluster_id != other.cluster_id {
             return Err(NotMerged::OtherCluster { ours: self.cluster_id, theirs: other.cluster_id });
@@ -210,18 +211,19 @@ impl ClusterState {
             self.merge_configuration(other.configuration.as_ref())? | self.desired_state.join(&other.desired_state);
         changed |= keep_greater(&mut self.members, &other.members, Member::clone);
         changed |= keep_greater(&mut self.policies, &other.policies, PolicyEntry::order);
-        for (database, line) in &other.flushes {
-            changed |= self.flushes.entry(*database).or_default().join(line);
+        for (database, vector) in &other.flushes {
+            changed |= self.flushes.entry(*database).or_default().join(vector);
         }
         changed |= self.swaps.join(&other.swaps);
         Ok(changed)
     }
 
-    /// Takes over a later configuration. Returns whether it is one.
+    /// Adopts `other` if it is a later configuration, and returns whether it did.
     fn merge_configuration(&mut self, other: Option<&Configuration>) -> Result<bool, NotMerged> {
         let Some(theirs) = other else { return Ok(false) };
         let order = |configuration: &Configuration| {
-            // Of the first there may be several, from when members that are let in by two others were not known to all.
+            // There can be several first configurations, if different nodes admitted members that not all nodes knew
+            // yet.
             (configuration.version, configuration.ring.positions.len(), configuration.digest())
         };
         let is_later = match &self.configuration {
@@ -237,7 +239,7 @@ impl ClusterState {
         Ok(is_later)
     }
 
-    /// Wishes for a place for whoever was let in while the cluster formed, and was unknown to whoever fixed its first
+    /// Requests a position for each node that joined while the cluster was forming but is missing from its first
     /// configuration.
     pub fn place_latecomers(&mut self) {
         let Some(configuration) = &self.configuration else { return };
@@ -264,12 +266,12 @@ impl ClusterState {
         member.is_up() && !self.configuration.as_ref().is_some_and(is_removed)
     }
 
-    /// Who has which place in the ring: as voted, or as it follows from the members while the cluster forms.
+    /// The voted ring configuration, or the one derived from the member list while the cluster is forming.
     pub fn configuration(&self) -> Configuration {
         self.configuration.clone().unwrap_or_else(|| Configuration::first(self.founding_list()))
     }
 
-    /// From now on places in the ring are voted about: nobody gets one by being in the map.
+    /// Freezes the initial configuration. From then on, only a vote can assign a ring position.
     pub fn fix_configuration(&mut self) {
         if self.configuration.is_none() {
             self.configuration = Some(self.configuration());
@@ -296,13 +298,13 @@ impl ClusterState {
         Partitions::new(self.partitions)
     }
 
-    /// The next free place in the order of joins and leaves.
+    /// The sequence number for the next join or leave.
     pub fn next_place(&self) -> u64 {
         self.members.values().map(|m| m.joined.max(m.left.unwrap_or(0))).max().unwrap_or(0) + 1
     }
 
-    /// Sets a database's policy; its version is above the one it replaces. `index` must be below 16 and the policy
-    /// free of contradictions (the caller has checked); anything else changes nothing.
+    /// Sets a database's policy, with a version above the previous one. Does nothing unless `index` is below 16 and the
+    /// policy is valid, which the caller should have checked.
     pub fn set_policy(&mut self, index: u8, policy: Policy, now_ms: u64, by: NodeTag) {
         if index < DATABASES && policy.check().is_ok() {
             let above = self.policies.get(&index).map_or(0, |entry| entry.version.saturating_add(1));
@@ -322,24 +324,23 @@ impl ClusterState {
         self.policies.get(&index).map_or_else(Policy::default, |entry| entry.policy)
     }
 
-    /// Strikes out, in each database named, what each node minted there up to an HLC. Nodes that never were members and
-    /// databases there are not change nothing.
-    pub fn flush(&mut self, struck_out: impl IntoIterator<Item = (u8, NodeTag, Hlc)>) {
+    /// Raises the flush vectors by the given (database, writer, HLC) entries. Ignores unknown nodes and databases.
+    pub fn flush(&mut self, entries: impl IntoIterator<Item = (u8, NodeTag, Hlc)>) {
         let known: BTreeSet<NodeTag> = self.members.keys().map(NodeId::tag).collect();
-        for (database, writer, up_to) in struck_out {
+        for (database, writer, up_to) in entries {
             if database < DATABASES && known.contains(&writer) && up_to > Hlc(0) {
                 self.flushes.entry(database).or_default().raise(writer, up_to);
             }
         }
     }
 
-    /// Swaps what two indexes below 16 mean; see [`Swaps::swap`].
+    /// Swaps the databases of two indexes below 16; see [`Swaps::swap`].
     pub fn swap(&mut self, pair: (u8, u8), now_ms: u64, by: NodeTag) -> Result<(), Full> {
         let present: Vec<NodeTag> = self.present().map(Member::tag).collect();
         self.swaps.swap(pair, now_ms, by, present.into_iter())
     }
 
-    /// What `me` does about the swaps it knows of; see [`Swaps::compact`].
+    /// Compacts the swap log on behalf of `me`; see [`Swaps::compact`].
     pub fn compact_swaps(&mut self, me: NodeTag) {
         let present: Vec<NodeTag> = self.present().map(Member::tag).collect();
         self.swaps.compact(me, present.into_iter(), PROMISE_EVERY);
@@ -356,7 +357,7 @@ impl ClusterState {
         xxhash_rust::xxh3::xxh3_64(&self.encode())
     }
 
-    /// The state in three numbers.
+    /// The cluster id, epoch and digest.
     pub fn summary(&self) -> Summary {
         Summary { cluster_id: self.cluster_id, epoch: self.epoch(), digest: self.digest() }
     }
@@ -444,8 +445,8 @@ impl ClusterState {
         if self.policies.iter().any(|(index, entry)| *index >= DATABASES || entry.policy.check().is_err()) {
             return wrong("a policy is invalid");
         }
-        let possible = |(database, line): (&u8, &FlushVector)| {
-            *database < DATABASES && !line.is_empty() && line.len() <= MEMBERS_MAX
+        let possible = |(database, vector): (&u8, &FlushVector)| {
+            *database < DATABASES && !vector.is_empty() && vector.len() <= MEMBERS_MAX
         };
         if !self.flushes.iter().all(possible) {
             return wrong("a flush vector is invalid");
@@ -473,7 +474,7 @@ impl ClusterState {
 }
 
 impl Member {
-    /// Whether the values a node gives of itself are in range; else what is not.
+    /// Checks that the values that a node reports about itself are in range.
     pub fn check(&self) -> Result<(), &'static str> {
         if self.host.is_empty() || self.host.len() > NAME_BYTES_MAX || self.zone.len() > NAME_BYTES_MAX {
             return Err("a host or zone name is empty or too long");
@@ -490,7 +491,7 @@ impl Member {
         Ok(())
     }
 
-    /// Whether it has not left while the cluster formed.
+    /// Whether the entry is `Up`. This ignores removals by vote, which the configuration records.
     fn is_up(&self) -> bool {
         self.state == MemberState::Up
     }
@@ -500,7 +501,7 @@ impl Member {
         self.id.tag()
     }
 
-    /// Where its node port is: host:cluster_port.
+    /// The node's `host:cluster_port` address.
     pub fn address(&self) -> String {
         address(&self.host, self.cluster_port)
     }
@@ -601,7 +602,7 @@ pub(crate) mod tests {
         }
 
         #[test]
-        fn what_is_written_can_be_read(a in any_state(), cut in 0usize..200) {
+        fn state_round_trips_and_truncation_is_detected(a in any_state(), cut in 0usize..200) {
             let bytes = a.encode();
             prop_assert_eq!(ClusterState::decode(&bytes), Ok(a));
             prop_assert!(cut >= bytes.len() || ClusterState::decode(&bytes[..cut]).is_err());
@@ -640,12 +641,12 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn before_the_first_flush_it_is_written_as_older_releases_read_it() {
+    fn state_uses_the_oldest_format_until_the_first_flush() {
         let mut state = state_of(&[1, 2]);
         assert_eq!(state.encode()[0], FORMAT);
         let known = member(2).id.tag();
         state.flush([(3, NodeTag(77), Hlc(9)), (16, known, Hlc(9)), (3, known, Hlc(0))]);
-        assert_eq!(state, state_of(&[1, 2]), "a stranger, no database, nothing");
+        assert_eq!(state, state_of(&[1, 2]), "invalid flush entries are ignored");
         state.flush([(3, known, Hlc(9)), (3, known, Hlc(8))]);
         assert_eq!(state.flushes[&3].of(known), Hlc(9));
         assert_eq!(state.encode()[0], FLUSHED_FORMAT);
@@ -653,7 +654,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn what_older_releases_wrote_announces_nothing_and_what_is_announced_comes_back() {
+    fn announced_details_default_to_empty_and_round_trip() {
         let mut state = state_of(&[1, 2]);
         let old = ClusterState::decode(&state.encode()).unwrap();
         assert_eq!(old.members[&NodeId([1; 20])].announced, Announced::default());
@@ -661,16 +662,16 @@ pub(crate) mod tests {
         state.members.get_mut(&NodeId([1; 20])).unwrap().announced = announced;
         let bytes = state.encode();
         assert_eq!((bytes[0], ClusterState::decode(&bytes)), (ANNOUNCED_FORMAT, Ok(state.clone())));
-        let mut of_a_stranger = state_of(&[2]).encode();
-        of_a_stranger[0] = ANNOUNCED_FORMAT;
-        of_a_stranger.extend(postcard::to_allocvec(&FlushVectors::new()).unwrap());
-        let line = BTreeMap::from([(NodeId([9; 20]), Announced { port: 1, hostname: String::new() })]);
-        of_a_stranger.extend(postcard::to_allocvec(&line).unwrap());
-        assert!(matches!(ClusterState::decode(&of_a_stranger), Err(StateError::Contradiction(_))));
+        let mut with_unknown_node = state_of(&[2]).encode();
+        with_unknown_node[0] = ANNOUNCED_FORMAT;
+        with_unknown_node.extend(postcard::to_allocvec(&FlushVectors::new()).unwrap());
+        let announcements = BTreeMap::from([(NodeId([9; 20]), Announced { port: 1, hostname: String::new() })]);
+        with_unknown_node.extend(postcard::to_allocvec(&announcements).unwrap());
+        assert!(matches!(ClusterState::decode(&with_unknown_node), Err(StateError::Contradiction(_))));
     }
 
     #[test]
-    fn only_a_swap_makes_it_what_older_releases_cannot_read() {
+    fn only_an_effective_swap_raises_the_format_version() {
         let mut state = state_of(&[1, 2]);
         state.compact_swaps(NodeTag(1));
         state.swap((4, 4), 1, NodeTag(1)).unwrap();
@@ -679,9 +680,9 @@ pub(crate) mod tests {
         let bytes = state.encode();
         assert_eq!((bytes[0], ClusterState::decode(&bytes)), (SWAPPED_FORMAT, Ok(state.clone())));
         assert_eq!(state.swaps.places().of(4).stored, 5);
-        let mut of_many = bytes.clone();
-        of_many.push(0);
-        assert_eq!(ClusterState::decode(&of_many), Err(StateError::Damaged));
+        let mut with_trailing_byte = bytes.clone();
+        with_trailing_byte.push(0);
+        assert_eq!(ClusterState::decode(&with_trailing_byte), Err(StateError::Damaged));
     }
 
     #[test]

@@ -34,29 +34,29 @@ use crate::domain::key::databases::Databases;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// How many swaps may wait for members that have not promised to come with none before them.
+/// The maximum number of swaps that may wait in the log for other nodes' promises.
 pub const SWAPS_MAX: usize = 1000;
 
-/// After how many swaps that it has seen a member promises again: each promise travels to all.
+/// The number of swaps after which a node renews its promise. Each promise is gossiped to all nodes.
 pub const PROMISE_EVERY: usize = 64;
 
-/// The highest stamp: there is always room above it.
+/// The highest allowed timestamp. It leaves room to increment without overflow.
 const HLC_MAX: Hlc = Hlc(u64::MAX / 2);
 
 /// When a swap was made, and by whom.
 type Timestamp = (Hlc, NodeTag);
 
-/// What an index means, and how often it was named in a swap. A client that finds the same place twice has looked at one
-/// database all the time.
+/// An index's stored database and swap count. If a client sees the same value twice, the index referred to one database
+/// the whole time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Place {
     /// The stored database.
     pub stored: u8,
-    /// How many swaps have named the index.
+    /// The number of swaps that have involved the index.
     pub named: u32,
 }
 
-/// What all indexes mean.
+/// The [`Place`] of every index.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Places {
     databases: Databases,
@@ -66,29 +66,29 @@ pub struct Places {
 /// The swaps of a cluster, as one node knows them. See the module.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Swaps {
-    /// All swaps up to here are in the base, whoever made them.
+    /// The base includes every node's swaps up to this timestamp.
     folded: Hlc,
     base: Places,
-    /// The swaps above.
+    /// The swaps after `folded`.
     since: BTreeMap<Timestamp, (u8, u8)>,
-    /// Every later swap of that node's is above.
+    /// For each node, a timestamp that all its future swaps will exceed.
     promises: BTreeMap<NodeTag, Hlc>,
 }
 
-/// So many swaps wait for members that have not been heard of that no more are taken. Nothing changed.
+/// The swap was refused, because the log is full of swaps that wait for unresponsive nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Full {
-    /// The members that are waited for.
+    /// The nodes whose promises are needed.
     pub behind: Vec<NodeTag>,
 }
 
 impl Places {
-    /// Which stored database each index means.
+    /// The mapping from indexes to stored databases.
     pub fn databases(&self) -> Databases {
         self.databases
     }
 
-    /// What an index below [`DATABASES`] means.
+    /// The place of an index below [`DATABASES`].
     pub fn of(&self, index: u8) -> Place {
         Place { stored: self.databases.stored(index), named: self.named[usize::from(index % DATABASES)] }
     }
@@ -103,14 +103,14 @@ impl Places {
 }
 
 impl Swaps {
-    /// What the indexes mean, with every swap known here in effect.
+    /// Returns the base with all known swaps applied.
     pub fn places(&self) -> Places {
         let mut places = self.base;
         self.since.values().for_each(|swapped| places.swap(*swapped));
         places
     }
 
-    /// Takes over whatever `other` knows beyond this. Whether that is anything.
+    /// Merges `other` into this log, and returns whether it changed.
     pub fn join(&mut self, other: &Swaps) -> bool {
         let mut joined = self.clone();
         (joined.folded, joined.base) = (self.folded, self.base).max((other.folded, other.base));
@@ -128,7 +128,7 @@ impl Swaps {
         changed
     }
 
-    /// Swaps what two indexes below [`DATABASES`] mean, in the name of a node. Two that are one change nothing.
+    /// Records that node `by` swaps two indexes below [`DATABASES`]. Swapping an index with itself does nothing.
     pub fn swap(
         &mut self,
         (first, second): (u8, u8),
@@ -147,15 +147,15 @@ impl Swaps {
         Ok(())
     }
 
-    /// Promises in the name of `me`, if `often` swaps have come since it last did, and puts into the base what all `members`
-    /// have promised to come with nothing before.
-    pub fn compact(&mut self, me: NodeTag, members: impl Iterator<Item = NodeTag>, often: usize) {
+    /// Renews the promise of `me` if at least `promise_every` swaps have arrived since its last one. Then folds the
+    /// swaps up to the lowest promise of all `members` into the base.
+    pub fn compact(&mut self, me: NodeTag, members: impl Iterator<Item = NodeTag>, promise_every: usize) {
         if self.since.is_empty() {
             return;
         }
         let mut promised = self.promised();
         let own = promised.get(&me).copied().unwrap_or_default();
-        if self.since.keys().filter(|(hlc, _)| *hlc > own).count() >= often {
+        if self.since.keys().filter(|(hlc, _)| *hlc > own).count() >= promise_every {
             let newest = self.newest();
             self.promises.insert(me, newest);
             promised.insert(me, newest);
@@ -169,7 +169,7 @@ impl Swaps {
         *self == Swaps::default()
     }
 
-    /// What no node that keeps the rules could have written, if anything.
+    /// Checks that a correct node could have produced this log.
     pub fn check(&self) -> Result<(), &'static str> {
         let indexes = |(first, second): &(u8, u8)| first.max(second) < &DATABASES && first != second;
         let timestamps = self.since.keys().map(|(hlc, _)| *hlc);
@@ -182,7 +182,7 @@ impl Swaps {
         Ok(())
     }
 
-    /// The members of which the least is known.
+    /// The members with the oldest promise.
     fn behind(&self, members: impl Iterator<Item = NodeTag>) -> Vec<NodeTag> {
         let promised = self.promised();
         let known: Vec<(Hlc, NodeTag)> =
@@ -191,7 +191,7 @@ impl Swaps {
         known.into_iter().filter(|(promise, _)| Some(*promise) == least).map(|(_, member)| member).collect()
     }
 
-    /// Above what every later swap of each node is.
+    /// Each node's effective promise, including the one that its own swaps imply.
     fn promised(&self) -> BTreeMap<NodeTag, Hlc> {
         let mut promised = self.promises.clone();
         for (hlc, by) in self.since.keys() {
@@ -201,7 +201,7 @@ impl Swaps {
         promised
     }
 
-    /// The highest HLC that anything here is about.
+    /// The highest HLC in the base, the swaps and the promises.
     fn newest(&self) -> Hlc {
         let last = self.since.keys().next_back().map_or(self.folded, |(hlc, _)| *hlc);
         self.promises.values().copied().fold(last.max(self.folded), Hlc::max)

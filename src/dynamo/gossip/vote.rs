@@ -21,18 +21,18 @@ use std::collections::BTreeSet;
 #[cfg(test)]
 mod tests;
 
-/// What a voter must not forget about the version after its own.
+/// A voter's durable state for the next configuration version.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Acceptor {
-    /// The version that this is about.
+    /// The version that is being voted on.
     version: u64,
     /// Its votes on that version.
     votes: paxos::Acceptor<Proposal>,
 }
 
 impl Acceptor {
-    /// Answers a question. `known`: the latest configuration that is decided as far as this node knows. Where the acceptor has
-    /// changed it is to be saved before the answer leaves.
+    /// Responds to a request. `known` is the latest decided configuration that this node knows. If the acceptor
+    /// changes, it must be saved before the response is sent.
     pub fn answer(&mut self, request: &VoteRequest, known: &Configuration) -> VoteResponse {
         if request.version <= known.version {
             return VoteResponse::Decided;
@@ -48,12 +48,12 @@ impl Acceptor {
         }
     }
 
-    /// Whether something was accepted for the version after `known`: it may be decided.
+    /// Whether this voter has accepted a proposal for the version after `known`. That proposal may already be decided.
     pub fn is_undecided(&self, known: &Configuration) -> bool {
         self.version == known.version + 1 && self.votes.accepted.is_some()
     }
 
-    /// A number above all that were promised for the version after `known`.
+    /// A ballot above `outbid` and above any that this voter has promised for the version after `known`.
     pub fn next_ballot(&self, known: &Configuration, outbid: Ballot, by: NodeTag) -> Ballot {
         let promised = if self.version == known.version + 1 { self.votes.promised } else { Ballot::default() };
         Ballot { round: promised.max(outbid).round + 1, by }
@@ -66,31 +66,32 @@ impl Acceptor {
     }
 }
 
-/// What has come of an answer.
+/// The result of counting a response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Counted {
-    /// Others are needed.
+    /// More responses are needed.
     Pending,
-    /// All voters are to be asked this now.
+    /// Send this request to all voters.
     Ask(VoteRequest),
-    /// This follows; not always what was proposed here.
+    /// This proposal was decided. It may differ from the one that this node proposed.
     Decided(Proposal),
-    /// Nothing comes of it: another proposal has this number, or the version is decided.
+    /// The attempt failed, because another proposal has this ballot or the version is already decided.
     Outbid(Ballot),
 }
 
-/// One try to have something decided.
+/// One attempt to get a proposal decided.
 #[derive(Clone, Debug)]
 pub struct Proposer {
     voters: BTreeSet<NodeId>,
     request: VoteRequest,
     choice: Choice<Proposal>,
-    /// Who has answered the present question.
+    /// The voters that have agreed to the current request.
     agreed: BTreeSet<NodeId>,
 }
 
 impl Proposer {
-    /// Begins; the question goes to all `voters`. `before`: the configuration that the proposal follows.
+    /// Starts an attempt, and returns the request to send to all `voters`. `before` is the configuration that the
+    /// proposal follows.
     pub fn start(
         voters: BTreeSet<NodeId>,
         before: &Configuration,
@@ -103,7 +104,7 @@ impl Proposer {
         (proposer, request)
     }
 
-    /// A voter has answered.
+    /// Counts a voter's response.
     pub fn answered(&mut self, from: NodeId, answer: VoteResponse) -> Counted {
         let is_accepting = self.request.proposal.is_some();
         match answer {
@@ -123,7 +124,7 @@ impl Proposer {
         }
     }
 
-    /// Counts a voter; whether that makes more than half.
+    /// Counts a voter, and returns whether its vote makes a majority.
     fn agrees(&mut self, from: NodeId) -> bool {
         self.voters.contains(&from) && self.agreed.insert(from) && 2 * self.agreed.len() > self.voters.len()
     }

@@ -28,54 +28,54 @@
 use crate::domain::causality::NodeTag;
 use std::collections::BTreeMap;
 
-/// The least and the longest time between two looks for old hints, in milliseconds.
-const LOOKS_MS: (u64, u64) = (250, 600_000);
+/// The minimum and maximum interval between checks for old hints, in milliseconds.
+const CHECK_INTERVAL_MS: (u64, u64) = (250, 600_000);
 
-/// How long a task that failed, or was of no use, rests, in milliseconds.
+/// The delay before a failed or ineffective rescan is retried, in milliseconds.
 const PAUSE_MS: u64 = 2000;
 
-/// How much may be hinted for one home.
+/// The limits on the hints for one home node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HintLimits {
     /// How old a hint may become, in milliseconds.
     pub ttl_ms: u64,
-    /// Bytes of copies kept for one home.
+    /// The maximum total size of the hinted copies.
     pub bytes_max: u64,
 }
 
 impl HintLimits {
-    /// What is left of a home's hints that were trimmed for its bytes.
+    /// The size to which a home node's hints are trimmed when they exceed the byte limit.
     pub fn bytes_trimmed(&self) -> u64 {
         self.bytes_max - self.bytes_max / 8
     }
 
-    /// Whether so little lies there that orphaned copies may be added.
+    /// Whether `bytes` of hints leave enough capacity to add hints for orphans.
     pub fn has_room(&self, bytes: u64) -> bool {
         bytes <= self.bytes_max / 2
     }
 }
 
-/// What is hinted for one home.
+/// The state of the hints for one home node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HomeHints {
-    /// The home.
+    /// The home node.
     pub home: NodeTag,
-    /// Bytes of copies, about.
+    /// The approximate total size of the hinted copies.
     pub bytes: u64,
-    /// Nothing more is noted for it.
+    /// Whether new hints for this node are no longer recorded.
     pub full: bool,
     /// Some copies for it may have no hint.
     pub has_orphans: bool,
-    /// Whether it seems to answer.
+    /// Whether the node appears to be up.
     pub reachable: bool,
 }
 
-/// Something to be done.
+/// A maintenance task for one home node's hints.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HintTask {
-    /// Count what lies there for this home; mark it and drop hints if that is too much, or too old.
+    /// Measure the node's hints. If they are too large or too old, persist the orphan mark and drop the excess.
     Trim(NodeTag),
-    /// Hint every orphaned copy for this home anew, then take its mark away.
+    /// Recreate the hints for all of the node's orphans, then clear the mark.
     Rescan(NodeTag),
 }
 
@@ -86,7 +86,7 @@ struct Tried {
     rescan_ms: Option<u64>,
 }
 
-/// The machine. See the module.
+/// Schedules the trimming of hints and the rescans for orphans.
 #[derive(Clone, Debug, Default)]
 pub struct HintScheduler {
     tried: BTreeMap<NodeTag, Tried>,
@@ -94,7 +94,7 @@ pub struct HintScheduler {
 }
 
 impl HintScheduler {
-    /// What to do now.
+    /// Returns the task to run now, if any.
     pub fn next(&mut self, now_ms: u64, bounds: HintLimits, all_hints: &[HomeHints]) -> Option<HintTask> {
         if self.in_flight {
             return None;
@@ -110,28 +110,29 @@ impl HintScheduler {
         Some(task)
     }
 
-    /// The tasks has ended, well or not.
+    /// Records that the current task has ended, whether or not it succeeded.
     pub fn ended(&mut self) {
         self.in_flight = false;
     }
 
-    /// What a home's hints need now, and since when it was not tried.
+    /// The task that is due for a home node, and when it was last attempted.
     fn due(&self, now_ms: u64, bounds: HintLimits, home_hints: &HomeHints) -> Option<(Option<u64>, HintTask)> {
         let tried = self.tried.get(&home_hints.home).copied().unwrap_or_default();
-        let rested = |last: Option<u64>, pause_ms: u64| last.is_none_or(|last| now_ms >= last.saturating_add(pause_ms));
+        let has_elapsed =
+            |last: Option<u64>, pause_ms: u64| last.is_none_or(|last| now_ms >= last.saturating_add(pause_ms));
         let over = home_hints.bytes > bounds.bytes_max && !home_hints.full;
-        let look_ms = (bounds.ttl_ms / 8).clamp(LOOKS_MS.0, LOOKS_MS.1);
-        if over && rested(tried.trim_ms, LOOKS_MS.0) {
+        let interval_ms = (bounds.ttl_ms / 8).clamp(CHECK_INTERVAL_MS.0, CHECK_INTERVAL_MS.1);
+        if over && has_elapsed(tried.trim_ms, CHECK_INTERVAL_MS.0) {
             return Some((tried.trim_ms, HintTask::Trim(home_hints.home)));
         }
         if home_hints.has_orphans
             && home_hints.reachable
             && bounds.has_room(home_hints.bytes)
-            && rested(tried.rescan_ms, PAUSE_MS)
+            && has_elapsed(tried.rescan_ms, PAUSE_MS)
         {
             return Some((tried.rescan_ms, HintTask::Rescan(home_hints.home)));
         }
-        let old = home_hints.bytes > 0 && !home_hints.reachable && rested(tried.trim_ms, look_ms);
+        let old = home_hints.bytes > 0 && !home_hints.reachable && has_elapsed(tried.trim_ms, interval_ms);
         old.then_some((tried.trim_ms, HintTask::Trim(home_hints.home)))
     }
 }
@@ -145,47 +146,52 @@ mod tests {
     const A: NodeTag = NodeTag(1);
     const B: NodeTag = NodeTag(2);
 
-    fn away(home: NodeTag, bytes: u64) -> HomeHints {
+    fn down(home: NodeTag, bytes: u64) -> HomeHints {
         HomeHints { home, bytes, full: false, has_orphans: false, reachable: false }
     }
 
     #[test]
-    fn too_much_is_trimmed_at_once_and_what_is_old_eight_times_in_its_life() {
+    fn excess_hints_are_trimmed_at_once_and_age_is_checked_periodically() {
         let mut scheduler = HintScheduler::default();
-        assert_eq!(scheduler.next(0, BOUNDS, &[away(A, 0)]), None);
-        assert_eq!(scheduler.next(0, BOUNDS, &[away(A, 10)]), Some(HintTask::Trim(A)));
-        assert_eq!(scheduler.next(0, BOUNDS, &[away(A, 10)]), None, "one at a time");
+        assert_eq!(scheduler.next(0, BOUNDS, &[down(A, 0)]), None);
+        assert_eq!(scheduler.next(0, BOUNDS, &[down(A, 10)]), Some(HintTask::Trim(A)));
+        assert_eq!(scheduler.next(0, BOUNDS, &[down(A, 10)]), None, "one at a time");
         scheduler.ended();
-        assert_eq!(scheduler.next(9999, BOUNDS, &[away(A, 10)]), None);
-        assert_eq!(scheduler.next(9999, BOUNDS, &[away(A, 1001)]), Some(HintTask::Trim(A)));
+        assert_eq!(scheduler.next(9999, BOUNDS, &[down(A, 10)]), None);
+        assert_eq!(scheduler.next(9999, BOUNDS, &[down(A, 1001)]), Some(HintTask::Trim(A)));
         scheduler.ended();
-        let full = HomeHints { full: true, has_orphans: true, ..away(A, 1001) };
+        let full = HomeHints { full: true, has_orphans: true, ..down(A, 1001) };
         assert_eq!(scheduler.next(10_300, BOUNDS, &[full]), None, "it is known to be full");
-        assert_eq!(scheduler.next(20_000, BOUNDS, &[full]), Some(HintTask::Trim(A)), "for its age");
+        assert_eq!(scheduler.next(20_000, BOUNDS, &[full]), Some(HintTask::Trim(A)), "the age check is due");
         scheduler.ended();
-        let back = HomeHints { reachable: true, ..away(A, 900) };
-        assert_eq!(scheduler.next(90_000, BOUNDS, &[back]), None, "what is about to be delivered does not age");
+        let back = HomeHints { reachable: true, ..down(A, 900) };
+        assert_eq!(scheduler.next(90_000, BOUNDS, &[back]), None, "hints for a reachable node do not expire");
     }
 
     #[test]
-    fn strays_are_sought_when_their_home_is_back_and_has_taken_most_of_the_rest() {
+    fn orphans_are_rescanned_once_the_home_node_has_received_most_hints() {
         let mut scheduler = HintScheduler::default();
-        let has_orphans = |bytes, reachable| HomeHints { full: true, has_orphans: true, reachable, ..away(A, bytes) };
+        let has_orphans = |bytes, reachable| HomeHints { full: true, has_orphans: true, reachable, ..down(A, bytes) };
         assert_eq!(scheduler.next(0, BOUNDS, &[has_orphans(0, false)]), None);
         assert_eq!(scheduler.next(0, BOUNDS, &[has_orphans(501, true)]), None);
         assert_eq!(scheduler.next(0, BOUNDS, &[has_orphans(500, true)]), Some(HintTask::Rescan(A)));
         scheduler.ended();
-        assert_eq!(scheduler.next(1999, BOUNDS, &[has_orphans(0, true)]), None, "a search that found no end rests");
+        assert_eq!(
+            scheduler.next(1999, BOUNDS, &[has_orphans(0, true)]),
+            None,
+            "an unfinished rescan is retried after a pause"
+        );
         assert_eq!(scheduler.next(2000, BOUNDS, &[has_orphans(0, true)]), Some(HintTask::Rescan(A)));
     }
 
     proptest! {
         #[test]
-        fn nobody_waits_for_ever(bytes in proptest::collection::vec(0u64..2000, 2..20), back in any::<bool>()) {
+        fn no_home_node_is_starved(bytes in proptest::collection::vec(0u64..2000, 2..20), back in any::<bool>()) {
             let mut scheduler = HintScheduler::default();
             let mut seen = std::collections::BTreeSet::new();
             for (at, bytes) in bytes.iter().cycle().take(40).enumerate() {
-                let all_hints = [away(B, *bytes), HomeHints { has_orphans: true, full: true, reachable: back, ..away(A, 100) }];
+                let all_hints =
+                    [down(B, *bytes), HomeHints { has_orphans: true, full: true, reachable: back, ..down(A, 100) }];
                 if let Some(task) = scheduler.next(at as u64 * 10_000, BOUNDS, &all_hints) {
                     seen.insert(format!("{task:?}"));
                     prop_assert_ne!(task, if back { HintTask::Trim(A) } else { HintTask::Rescan(A) });

@@ -27,14 +27,14 @@ fn all(_: NodeTag) -> bool {
 }
 
 #[test]
-fn pages_follow_each_other_until_a_pass_has_left_nothing() {
+fn delivery_repeats_until_a_pass_leaves_no_hints() {
     let mut handoff = handoff();
     assert!(handoff.next(0, all).is_empty());
     handoff.found([A]);
     assert_eq!(handoff.next(0, all), [page(A, None)]);
     assert!(handoff.next(0, all).is_empty(), "one page at a time");
     handoff.found([A]);
-    assert!(handoff.next(0, all).is_empty(), "found again, it is still under way");
+    assert!(handoff.next(0, all).is_empty(), "the first page is still in flight");
     handoff.page_ended(A, tried(false, Some("k")), 1);
     assert_eq!(handoff.next(1, all), [page(A, Some("k"))]);
     handoff.page_ended(A, tried(true, None), 2);
@@ -45,7 +45,7 @@ fn pages_follow_each_other_until_a_pass_has_left_nothing() {
 }
 
 #[test]
-fn what_an_early_page_left_is_not_forgotten_by_a_good_last_one() {
+fn hints_left_by_an_early_page_cause_another_pass() {
     let mut handoff = handoff();
     handoff.found([A]);
     handoff.next(0, all);
@@ -57,26 +57,26 @@ fn what_an_early_page_left_is_not_forgotten_by_a_good_last_one() {
 }
 
 #[test]
-fn a_page_that_broke_off_is_carried_again_after_a_pause_that_doubles() {
+fn interrupted_page_is_retried_with_exponential_backoff() {
     let mut handoff = handoff();
     handoff.found([A]);
     handoff.next(0, all);
     handoff.page_ended(A, tried(false, Some("k")), 0);
     let mut now = 0;
     for pause in [100, 200, 400, 450, 450] {
-        assert_eq!(handoff.next(now, all), [page(A, Some("k"))], "from where it was");
+        assert_eq!(handoff.next(now, all), [page(A, Some("k"))], "the retry starts at the same hint");
         handoff.page_ended(A, End::BrokeOff, now);
         assert!(handoff.next(now + pause - 1, all).is_empty(), "a pause of {pause} ms");
         now += pause;
     }
-    assert!(handoff.next(now - 1, |_| false).is_empty(), "the home is away");
-    assert_eq!(handoff.next(now - 1, all), [page(A, Some("k"))], "and on: at once");
+    assert!(handoff.next(now - 1, |_| false).is_empty(), "the home node is unreachable");
+    assert_eq!(handoff.next(now - 1, all), [page(A, Some("k"))], "a node that returns is retried immediately");
     handoff.page_ended(A, End::BrokeOff, now);
-    assert_eq!(handoff.next(now + 100, all).len(), 1, "and the pauses are short again");
+    assert_eq!(handoff.next(now + 100, all).len(), 1, "the backoff is reset");
 }
 
 #[test]
-fn homes_take_turns_and_one_that_is_away_holds_up_nobody() {
+fn home_nodes_take_turns_and_an_unreachable_one_is_skipped() {
     let mut handoff = Handoff::new(Settings { pages_max: 1, ..SETTINGS });
     handoff.found([ALL_HOMES, A, B]);
     let mut order = Vec::new();
@@ -89,7 +89,7 @@ fn homes_take_turns_and_one_that_is_away_holds_up_nobody() {
     assert_eq!(order, [B, ALL_HOMES, B, ALL_HOMES, B, ALL_HOMES]);
 }
 
-/// A step of the random walk: milliseconds that pass, whether A and B answer, and what becomes of the pages under way.
+/// A random step: the elapsed milliseconds, whether A and B are reachable, and the results of the pages in flight.
 type Step = (u64, bool, bool, Vec<u8>);
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
@@ -107,9 +107,9 @@ fn end(kind: u8) -> End {
 }
 
 proptest! {
-    /// Never two pages for one home, never more than allowed, never to a home that is away.
+    /// Each home node has at most one page in flight, the total limit holds, and no page goes to an unreachable node.
     #[test]
-    fn no_step_breaks_a_rule(steps in steps()) {
+    fn pages_respect_concurrency_limits_and_reachability(steps in steps()) {
         let mut handoff = handoff();
         let mut now = 0;
         let mut in_flight: BTreeSet<NodeTag> = BTreeSet::new();
@@ -129,9 +129,9 @@ proptest! {
         }
     }
 
-    /// Whatever happened before: when all answer and nothing is left any more, it comes to its end.
+    /// After any history, handoff finishes once all nodes are reachable and accept their hints.
     #[test]
-    fn it_comes_to_its_end(steps in steps()) {
+    fn handoff_eventually_finishes(steps in steps()) {
         let mut handoff = handoff();
         let (mut now, mut in_flight) = (0, Vec::new());
         for (passed, a, b, ends) in steps {

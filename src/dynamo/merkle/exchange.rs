@@ -21,7 +21,7 @@ use crate::domain::key::StorageKey;
 use crate::domain::object::digest::Digest;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// The most sums asked for at once.
+/// The maximum number of sums in one request.
 pub const SUMS_MAX: usize = 4096;
 
 /// The most leaves whose keys are listed at once.
@@ -30,8 +30,8 @@ pub const LEAVES_MAX: usize = 512;
 /// The most keys in one listing.
 pub const LISTED_KEYS_MAX: usize = 2048;
 
-/// From so many leaves on that differ they are looked at again before more are looked for.
-const DOUBTED_MAX: usize = 1024;
+/// Once this many leaves differ, they are rechecked before the traversal continues.
+const SUSPECTS_MAX: usize = 1024;
 
 /// How many bits one step down the tree adds.
 const STEP_BITS: u8 = 4;
@@ -39,7 +39,7 @@ const STEP_BITS: u8 = 4;
 /// The most keys repaired at once.
 const REPAIR_KEYS_MAX: usize = 256;
 
-/// Bytes of objects after which no more keys are repaired at once.
+/// A repair batch ends once its objects total this many bytes.
 const REPAIR_BYTES_MAX: u64 = 1 << 20;
 
 /// One key of a listing.
@@ -49,11 +49,11 @@ pub struct Entry {
     pub key: StorageKey,
     /// The digest of its object.
     pub digest: Digest,
-    /// About how many bytes that has.
+    /// The approximate size of the object.
     pub bytes: u32,
 }
 
-/// The keys of some leaves, in order, from one place on.
+/// One page of the keys in a set of leaves, in key order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Listing {
     /// The keys.
@@ -62,55 +62,55 @@ pub struct Listing {
     pub more: bool,
 }
 
-/// What is to be done next.
+/// The next action for the driver.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// Get the sums of these runs, here and there; at most [`SUMS_MAX`].
+    /// Fetch the sums of these runs from both nodes. There are at most [`SUMS_MAX`].
     Compare {
-        /// The runs' bits.
+        /// The prefix length of the runs, in bits.
         bits: u8,
         /// Their indexes, ascending.
         indexes: Vec<u32>,
     },
-    /// Let writes that are on their way arrive.
+    /// Wait for writes in flight to arrive.
     Wait,
-    /// List the keys of these leaves, here and there; at most [`LEAVES_MAX`] leaves and [`LISTED_KEYS_MAX`] keys.
+    /// List the keys of these leaves on both nodes: at most [`LEAVES_MAX`] leaves and [`LISTED_KEYS_MAX`] keys.
     List {
         /// The leaves, ascending.
         leaves: Vec<u32>,
         /// Only keys after this one.
         after: Option<StorageKey>,
     },
-    /// Look at these keys again, here and there, and merge both ways where they still differ.
+    /// Compare these keys again, and merge in both directions those that still differ.
     Repair(Vec<StorageKey>),
-    /// These leaves' sums may not be those of their keys: count them anew.
+    /// Recompute the sums of these leaves, which may not match their keys.
     Recount(Vec<u32>),
-    /// That was all.
+    /// The exchange is finished.
     Done,
 }
 
-/// What came of an effect.
+/// The result of an effect.
 #[derive(Clone, Debug)]
 pub enum Event {
     /// The sums, in the order asked.
     Compared {
-        /// Here.
+        /// The local sums.
         mine: Vec<Sum>,
-        /// There.
+        /// The peer's sums.
         theirs: Vec<Sum>,
     },
     /// The keys.
     Listed {
-        /// Here.
+        /// The local listing.
         mine: Listing,
-        /// There.
+        /// The peer's listing.
         theirs: Listing,
     },
-    /// [`Effect::Wait`], [`Effect::Repair`] and [`Effect::Recount`]: it is done.
+    /// An [`Effect::Wait`], [`Effect::Repair`] or [`Effect::Recount`] has completed.
     Passed,
 }
 
-/// What was asked for last.
+/// The outstanding request.
 enum Asked {
     Sums { bits: u8, indexes: Vec<u32> },
     SumsAgain(Vec<u32>),
@@ -119,38 +119,39 @@ enum Asked {
 }
 
 /// Leaves whose keys are being listed.
-struct Group {
+struct LeafGroup {
     leaves: Vec<u32>,
     after: Option<StorageKey>,
-    /// Those in which some key differed.
+    /// The leaves in which a differing key was found.
     explained: BTreeSet<u32>,
 }
 
-/// One conversation. See the module.
+/// The state of one anti-entropy exchange.
 pub struct Exchange {
     database: u8,
-    /// Runs to compare, each chunk of at most [`SUMS_MAX`]; the last is next.
+    /// A stack of runs to compare, in chunks of at most [`SUMS_MAX`].
     descents: Vec<(u8, Vec<u32>)>,
-    /// Leaves that differed at first sight.
-    doubted: Vec<u32>,
-    /// Those of them that are looked at again after the wait.
+    /// Leaves that differed in the first comparison.
+    suspects: Vec<u32>,
+    /// The leaves to compare again after the current wait.
     again: Option<Vec<u32>>,
-    /// Leaves that differed at second sight, and about how many keys they hold.
+    /// Leaves that also differed in the second comparison, with their approximate key counts.
     confirmed: VecDeque<(u32, u64)>,
-    group: Option<Group>,
+    group: Option<LeafGroup>,
     repairs: VecDeque<Vec<StorageKey>>,
     recounts: Vec<u32>,
     asked: Asked,
 }
 
 impl Exchange {
-    /// A conversation about the runs `indexes` (ascending) of `bits` bits: the partitions that both are homes of.
+    /// Creates an exchange over the partitions that both nodes replicate. They are given as the ascending `indexes` of
+    /// runs with a prefix length of `bits`.
     pub fn new(database: u8, bits: u8, indexes: &[u32]) -> Exchange {
         let descents = indexes.chunks(SUMS_MAX).rev().map(|chunk| (bits, chunk.to_vec())).collect();
         Exchange {
             database,
             descents,
-            doubted: Vec::new(),
+            suspects: Vec::new(),
             again: None,
             confirmed: VecDeque::new(),
             group: None,
@@ -165,7 +166,7 @@ impl Exchange {
         self.next()
     }
 
-    /// Takes in what came of the last effect; gives the next.
+    /// Handles the result of the last effect, and returns the next effect.
     pub fn handle(&mut self, event: Event) -> Effect {
         match (std::mem::replace(&mut self.asked, Asked::Nothing), event) {
             (Asked::Sums { bits, indexes }, Event::Compared { mine, theirs }) => {
@@ -201,10 +202,10 @@ impl Exchange {
             self.asked = Asked::SumsAgain(leaves.clone());
             return Effect::Compare { bits: LEAF_BITS, indexes: leaves };
         }
-        let enough = self.doubted.len() >= DOUBTED_MAX || self.descents.is_empty();
-        if enough && !self.doubted.is_empty() {
-            let rest = self.doubted.split_off(self.doubted.len().min(SUMS_MAX));
-            self.again = Some(std::mem::replace(&mut self.doubted, rest));
+        let enough = self.suspects.len() >= SUSPECTS_MAX || self.descents.is_empty();
+        if enough && !self.suspects.is_empty() {
+            let rest = self.suspects.split_off(self.suspects.len().min(SUMS_MAX));
+            self.again = Some(std::mem::replace(&mut self.suspects, rest));
             return Effect::Wait;
         }
         match self.descents.pop() {
@@ -216,18 +217,18 @@ impl Exchange {
         }
     }
 
-    /// These runs differ: their parts are next, or, when they are leaves, a second look.
+    /// Queues the children of runs that differ. Leaves are queued for a second comparison instead.
     fn descend(&mut self, bits: u8, differing: Vec<u32>) {
         if bits == LEAF_BITS {
-            return self.doubted.extend(differing);
+            return self.suspects.extend(differing);
         }
         let step = STEP_BITS.min(LEAF_BITS - bits);
         let parts: Vec<u32> = differing.iter().flat_map(|index| (index << step)..((index + 1) << step)).collect();
         self.descents.extend(parts.chunks(SUMS_MAX).rev().map(|chunk| (bits + step, chunk.to_vec())));
     }
 
-    /// As many leaves as have their keys in one listing; at least one.
-    fn next_group(&mut self) -> Option<Group> {
+    /// Takes as many leaves as fit in one listing, but at least one.
+    fn next_group(&mut self) -> Option<LeafGroup> {
         let (mut leaves, mut keys) = (Vec::new(), 0u64);
         while let Some((leaf, count)) = self.confirmed.front() {
             keys = keys.saturating_add(*count);
@@ -237,13 +238,13 @@ impl Exchange {
             leaves.push(*leaf);
             self.confirmed.pop_front();
         }
-        (!leaves.is_empty()).then(|| Group { leaves, after: None, explained: BTreeSet::new() })
+        (!leaves.is_empty()).then(|| LeafGroup { leaves, after: None, explained: BTreeSet::new() })
     }
 
     fn listed(&mut self, mine: Listing, theirs: Listing) {
         let Some(mut group) = self.group.take() else { return };
         let ends = [&mine, &theirs].map(|listing| listing.entries.last().filter(|_| listing.more));
-        // A listing that has more covers the keys up to its last one, and no further.
+        // A truncated listing covers only the keys up to its last entry.
         let end = ends.into_iter().flatten().map(|entry| entry.key.clone()).min();
         let mut keys: BTreeMap<StorageKey, [(Digest, u32); 2]> = BTreeMap::new();
         for (side, listing) in [mine, theirs].into_iter().enumerate() {
@@ -257,9 +258,9 @@ impl Exchange {
         }
         keys.retain(|_, [mine, theirs]| mine.0 != theirs.0);
         group.explained.extend(keys.keys().map(|key| Run::leaf_of(key.token())));
-        self.plan(keys);
+        self.queue_repairs(keys);
         match end.filter(|end| group.after.as_ref().is_none_or(|after| after < end)) {
-            Some(end) => self.group = Some(Group { after: Some(end), ..group }),
+            Some(end) => self.group = Some(LeafGroup { after: Some(end), ..group }),
             None => {
                 let unexplained = group.leaves.into_iter().filter(|leaf| !group.explained.contains(leaf));
                 self.recounts.extend(unexplained);
@@ -267,8 +268,8 @@ impl Exchange {
         }
     }
 
-    /// Portions of the keys that differ.
-    fn plan(&mut self, keys: BTreeMap<StorageKey, [(Digest, u32); 2]>) {
+    /// Splits the differing keys into repair batches.
+    fn queue_repairs(&mut self, keys: BTreeMap<StorageKey, [(Digest, u32); 2]>) {
         let (mut portion, mut bytes) = (Vec::new(), 0);
         for (key, [mine, theirs]) in keys {
             bytes += u64::from(mine.1.max(theirs.1));
@@ -284,7 +285,7 @@ impl Exchange {
     }
 }
 
-/// The runs whose sums differ, and the larger of both counts; none when the answers do not fit the question.
+/// The runs whose sums differ, each with the larger key count. Returns `None` if a response has the wrong length.
 fn differing(indexes: &[u32], mine: &[Sum], theirs: &[Sum]) -> Option<Vec<(u32, u64)>> {
     if mine.len() != indexes.len() || theirs.len() != indexes.len() {
         return None;

@@ -7,28 +7,28 @@ use crate::util::codec::{Damaged, Reader, put_u64};
 /// The bytes of an encoded sum.
 pub const SUM_BYTES: usize = 24;
 
-/// The wrapping sum of the digests of some objects, and how many there are. An object's digest covers its key, so it is
-/// the hash of (key, object). Kept as three words: 24 bytes in a leaf instead of 32.
+/// The wrapping sum of the digests of a set of objects, and their count. Each digest also covers the object's key. The
+/// hash is split into two `u64`s, so that a leaf takes 24 bytes instead of 32.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Sum {
     high: u64,
     low: u64,
-    /// How many objects.
+    /// The number of objects.
     pub count: u64,
 }
 
 impl Sum {
-    /// The sum of one object; of none for the digest zero, which stands for an absent one.
+    /// The sum of one object. A zero digest means that the object is absent, and gives the empty sum.
     pub fn of(digest: Digest) -> Sum {
         Sum { high: (digest.0 >> 64) as u64, low: digest.0 as u64, count: u64::from(digest != Digest(0)) }
     }
 
-    /// Adds what another sum holds.
+    /// Adds another sum.
     pub fn add(&mut self, other: Sum) {
         *self = Sum::from_hash(self.hash().wrapping_add(other.hash()), self.count.wrapping_add(other.count));
     }
 
-    /// Takes away what another sum holds.
+    /// Subtracts another sum.
     pub fn take_away(&mut self, other: Sum) {
         *self = Sum::from_hash(self.hash().wrapping_sub(other.hash()), self.count.wrapping_sub(other.count));
     }
@@ -38,7 +38,7 @@ impl Sum {
         [self.high, self.low, self.count].into_iter().for_each(|word| put_u64(out, word));
     }
 
-    /// Takes a sum.
+    /// Decodes a sum.
     pub fn read(reader: &mut Reader<'_>) -> Result<Sum, Damaged> {
         Ok(Sum { high: reader.u64()?, low: reader.u64()?, count: reader.u64()? })
     }

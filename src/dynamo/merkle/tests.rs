@@ -9,9 +9,9 @@ use crate::util::codec::Reader;
 use proptest::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A node: keys with versions, and the tree beside them. Merging keeps the greater version.
+/// A node's versioned keys and its Merkle tree. Merging keeps the greater version.
 #[derive(Default)]
-struct House {
+struct Replica {
     held: BTreeMap<StorageKey, u64>,
     tree: Tree,
 }
@@ -24,7 +24,7 @@ fn digest(key: &StorageKey, version: u64) -> Digest {
     Digest(xxhash_rust::xxh3::xxh3_128(&[key.as_bytes(), &version.to_le_bytes()].concat()))
 }
 
-impl House {
+impl Replica {
     fn put(&mut self, key: &StorageKey, version: u64) {
         let before = self.held.insert(key.clone(), version).map_or(Digest(0), |old| digest(key, old));
         self.tree.change(key.token(), before, digest(key, version));
@@ -44,7 +44,7 @@ impl House {
     }
 }
 
-/// What a conversation cost.
+/// The cost of an exchange.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Cost {
     bytes: usize,
@@ -54,8 +54,13 @@ struct Cost {
     recounted: Vec<u32>,
 }
 
-/// Runs a conversation about everything to its end; `meanwhile` happens at each wait.
-fn run(here: &mut House, there: &mut House, most: usize, mut meanwhile: impl FnMut(&mut House, &mut House)) -> Cost {
+/// Runs an exchange over all partitions to completion, calling `meanwhile` at each wait.
+fn run(
+    here: &mut Replica,
+    there: &mut Replica,
+    most: usize,
+    mut meanwhile: impl FnMut(&mut Replica, &mut Replica),
+) -> Cost {
     let mut cost = Cost::default();
     let mut exchange = Exchange::new(0, 8, &(0..256).collect::<Vec<_>>());
     let mut effect = exchange.start();
@@ -73,14 +78,14 @@ fn run(here: &mut House, there: &mut House, most: usize, mut meanwhile: impl FnM
             }
             Effect::List { leaves, after } => {
                 assert!(leaves.len() <= LEAVES_MAX && leaves.is_sorted());
-                let [mine, theirs] = [&*here, &*there].map(|house| house.list(&leaves, after.as_ref(), most));
+                let [mine, theirs] = [&*here, &*there].map(|replica| replica.list(&leaves, after.as_ref(), most));
                 cost.listed += theirs.entries.len();
                 cost.bytes += theirs.entries.len() * 40 + leaves.len() * 4;
                 Event::Listed { mine, theirs }
             }
             Effect::Repair(keys) => {
                 for key in &keys {
-                    let versions = [&*here, &*there].map(|house| house.held.get(key).copied());
+                    let versions = [&*here, &*there].map(|replica| replica.held.get(key).copied());
                     assert_ne!(versions[0], versions[1], "only what differs is repaired");
                     let newest = versions.into_iter().flatten().max().unwrap();
                     here.put(key, newest);
@@ -98,28 +103,28 @@ fn run(here: &mut House, there: &mut House, most: usize, mut meanwhile: impl FnM
         };
         effect = exchange.handle(event);
     }
-    panic!("the conversation has no end");
+    panic!("the exchange did not terminate");
 }
 
-/// Two homes that hold the same keys.
-fn twins(keys: u32) -> (House, House) {
-    let mut houses = (House::default(), House::default());
+/// Two replicas that hold the same keys.
+fn twins(keys: u32) -> (Replica, Replica) {
+    let mut replicas = (Replica::default(), Replica::default());
     for number in 0..keys {
-        houses.0.put(&key(number), 1);
-        houses.1.put(&key(number), 1);
+        replicas.0.put(&key(number), 1);
+        replicas.1.put(&key(number), 1);
     }
-    houses
+    replicas
 }
 
 #[test]
-fn equal_homes_say_their_roots_and_no_more() {
+fn equal_replicas_exchange_only_partition_sums() {
     let (mut here, mut there) = twins(5000);
     let cost = run(&mut here, &mut there, LISTED_KEYS_MAX, |_, _| panic!("nothing to wait for"));
     assert_eq!(cost, Cost { bytes: 256 * (4 + SUM_BYTES), asks: 1, ..Cost::default() });
 }
 
 #[test]
-fn what_travels_grows_with_the_difference_not_with_the_data() {
+fn traffic_grows_with_the_difference_not_with_the_data() {
     for (keys, changed) in [(1000, 10), (20_000, 10), (20_000, 100)] {
         let (mut here, mut there) = twins(keys);
         (0..changed).for_each(|number| there.put(&key(number * 7), 2));
@@ -133,7 +138,7 @@ fn what_travels_grows_with_the_difference_not_with_the_data() {
 }
 
 #[test]
-fn a_write_on_its_way_costs_no_listing() {
+fn write_in_flight_causes_no_listing() {
     let (mut here, mut there) = twins(100);
     here.put(&key(3), 2);
     let cost = run(&mut here, &mut there, LISTED_KEYS_MAX, |_, there| there.put(&key(3), 2));
@@ -141,7 +146,7 @@ fn a_write_on_its_way_costs_no_listing() {
 }
 
 #[test]
-fn a_leaf_that_is_wrong_about_its_keys_is_counted_anew() {
+fn leaf_with_a_wrong_sum_is_recounted() {
     let (mut here, mut there) = twins(100);
     here.tree.change(key(3).token(), Digest(0), Digest(77));
     let leaf = Run::leaf_of(key(3).token());
@@ -157,7 +162,7 @@ fn a_leaf_that_is_wrong_about_its_keys_is_counted_anew() {
 }
 
 #[test]
-fn answers_that_do_not_fit_the_question_end_it() {
+fn mismatched_response_ends_the_exchange() {
     let ask = || {
         let mut exchange = Exchange::new(0, 8, &[1, 2]);
         exchange.start();
@@ -186,11 +191,11 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
     #[test]
-    fn two_homes_become_equal(
+    fn two_replicas_converge(
         writes in proptest::collection::vec((0u32..400, 1u64..4, 0u8..3), 0..300),
         most in 1usize..50,
     ) {
-        let (mut here, mut there) = (House::default(), House::default());
+        let (mut here, mut there) = (Replica::default(), Replica::default());
         for (number, version, side) in writes {
             if side != 1 { here.put(&key(number), version) }
             if side != 0 { there.put(&key(number), version) }
@@ -206,7 +211,7 @@ proptest! {
     }
 
     #[test]
-    fn a_tree_is_what_its_keys_add_up_to_and_survives_a_stop(
+    fn tree_matches_the_sum_of_its_keys_and_round_trips(
         changes in proptest::collection::vec((0u32..60, 0u64..4), 0..200), bits in 0u8..=LEAF_BITS,
     ) {
         let (tree, mut naive) = (Tree::default(), BTreeMap::new());

@@ -15,10 +15,10 @@ use crate::util::prefetch::prefetch;
 use parking_lot::Mutex;
 use std::mem::offset_of;
 
-/// How many of a token's first bits name its leaf.
+/// The number of leading token bits that select a leaf.
 pub const LEAF_BITS: u8 = 18;
 
-/// How many of a token's first bits name its slot.
+/// The number of leading token bits that select a slot.
 const SLOT_BITS: u8 = 14;
 
 /// Leaves in a slot.
@@ -27,14 +27,14 @@ const SLOT_LEAVES: usize = 1 << (LEAF_BITS - SLOT_BITS);
 /// A node of the tree: the tokens whose first `bits` bits are `index`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Run {
-    /// How many bits, at most [`LEAF_BITS`].
+    /// The prefix length, at most [`LEAF_BITS`].
     pub bits: u8,
-    /// Their value, below 2^bits.
+    /// The prefix, which is below 2^bits.
     pub index: u32,
 }
 
 impl Run {
-    /// A run; none for more bits than a leaf has, or an index beyond them.
+    /// Returns `None` if `bits` exceeds [`LEAF_BITS`], or `index` does not fit in `bits` bits.
     pub fn new(bits: u8, index: u32) -> Option<Run> {
         (bits <= LEAF_BITS && index < 1 << bits).then_some(Run { bits, index })
     }
@@ -44,8 +44,7 @@ impl Run {
         (token.0 >> (64 - u32::from(LEAF_BITS))) as u32
     }
 
-    /// The storage keys of `count` neighbouring leaves: from the first (included) to the second (excluded; `None`: to the
-    /// end).
+    /// The half-open range of storage keys in `count` adjacent leaves. An upper bound of `None` means unbounded.
     pub fn range_of_leaves(first: u32, count: u32) -> ([u8; 8], Option<[u8; 8]>) {
         let edge = |leaf: u32| (u64::from(leaf) << (64 - u32::from(LEAF_BITS))).to_be_bytes();
         let next = first + count;
@@ -53,17 +52,17 @@ impl Run {
     }
 }
 
-/// In this order: what every change touches lies beside the lock.
+/// The fields that every change touches come first, so that they are next to the lock in memory.
 #[derive(Clone, Default)]
 #[repr(C)]
 struct Slot {
-    /// How often anything changed here; wraps.
+    /// A wrapping count of the changes to this slot.
     changes: u32,
     total: Sum,
     leaves: [Sum; SLOT_LEAVES],
 }
 
-/// One database's tree; 7 MiB, whatever it holds.
+/// One database's tree. It takes 7 MiB regardless of the number of keys.
 pub struct Tree {
     slots: Box<[Mutex<Slot>]>,
 }
@@ -75,7 +74,7 @@ impl Default for Tree {
 }
 
 impl Tree {
-    /// A key's object changes from one digest to another; the digest zero stands for an absent one.
+    /// Records that an object's digest has changed. A zero digest means that the object is absent.
     pub fn change(&self, token: Token, before: Digest, after: Digest) {
         if before == after {
             return;
@@ -89,7 +88,7 @@ impl Tree {
         slot.changes = slot.changes.wrapping_add(1);
     }
 
-    /// A key's object is about to change.
+    /// Prefetches the memory that a change at `token` will touch.
     pub fn prefetch(&self, token: Token) {
         let slot = &self.slots[usize::from(token.slot())];
         let leaves = slot.data_ptr().wrapping_byte_add(offset_of!(Slot, leaves)).cast::<Sum>();
@@ -113,12 +112,13 @@ impl Tree {
         sum
     }
 
-    /// How often the neighbourhood of a leaf has changed: for [`Tree::correct`].
+    /// The change count of a leaf's slot, to pass to [`Tree::correct`].
     pub fn changes(&self, leaf: u32) -> u32 {
         self.slots[leaf as usize / SLOT_LEAVES].lock().changes
     }
 
-    /// Sets a leaf to what was counted, unless its neighbourhood has changed since [`Tree::changes`]. Whether it was set.
+    /// Replaces a leaf with a recomputed sum, unless its slot has changed since [`Tree::changes`]. Returns whether it
+    /// did.
     pub fn correct(&self, leaf: u32, changes: u32, counted: Sum) -> bool {
         let mut slot = self.slots[leaf as usize / SLOT_LEAVES].lock();
         if slot.changes != changes {
@@ -130,7 +130,7 @@ impl Tree {
         true
     }
 
-    /// The leaves that hold something, ascending.
+    /// The nonempty leaves, in ascending order.
     pub fn leaves_held(&self) -> Vec<u32> {
         let held = |(number, slot): (usize, &Mutex<Slot>)| {
             let leaves = slot.lock().leaves;
@@ -140,12 +140,12 @@ impl Tree {
         self.slots.iter().enumerate().flat_map(held).collect()
     }
 
-    /// Forgets everything.
+    /// Empties the tree.
     pub fn clear(&self) {
         self.slots.iter().for_each(|slot| *slot.lock() = Slot::default());
     }
 
-    /// Appends the slots that hold something: how many u32, then for each its number u16 and its leaves' sums.
+    /// Appends the number of nonempty slots (u32), then each one's slot number (u16) and leaf sums.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let held: Vec<(u16, Slot)> = (0..SLOTS)
             .map(|number| (number, self.slots[usize::from(number)].lock().clone()))
@@ -158,7 +158,7 @@ impl Tree {
         }
     }
 
-    /// Takes a tree.
+    /// Decodes a tree.
     pub fn read(reader: &mut Reader<'_>) -> Result<Tree, Damaged> {
         let mut tree = Tree::default();
         for _ in 0..reader.count(2 + SLOT_LEAVES * SUM_BYTES)? {

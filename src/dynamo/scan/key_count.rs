@@ -3,10 +3,10 @@
 //!
 //! The ranges to scan hold at most [`SCANNED_MAX`] keys in total, according to the highest counts reported.
 
-/// How many keys one count looks at because nodes disagree.
+/// The maximum number of keys that one count scans to resolve disagreements between nodes.
 pub const SCANNED_MAX: u64 = 50_000;
 
-/// What the nodes that were asked about one range keep count of.
+/// The lowest and highest key counts that nodes have reported for one range.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct KeyCount {
     least: Option<u64>,
@@ -14,7 +14,7 @@ pub struct KeyCount {
 }
 
 impl KeyCount {
-    /// One more node has named its number.
+    /// Records one node's count.
     pub fn add(&mut self, count: u64) {
         self.least = Some(self.least.map_or(count, |least| least.min(count)));
         self.greatest = self.greatest.max(count);
@@ -25,12 +25,12 @@ impl KeyCount {
     }
 }
 
-/// What all counts come to.
+/// The result of adding up the counts of all ranges.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Sum {
-    /// Keys of the ranges that are not scanned.
+    /// The number of keys in the ranges that will not be scanned.
     pub known: u64,
-    /// The ranges to be scanned, by their places among the counts.
+    /// The indexes of the ranges to scan.
     pub to_scan: Vec<usize>,
 }
 
@@ -59,14 +59,14 @@ mod tests {
     }
 
     #[test]
-    fn what_all_agree_on_is_known_and_the_rest_is_walked_through() {
+    fn only_ranges_with_differing_counts_are_scanned() {
         let sum = add_up(&[key_count(&[3, 3]), key_count(&[4, 5]), key_count(&[0, 0]), key_count(&[6, 2, 6])]);
         assert_eq!(sum, Sum { known: 3, to_scan: vec![1, 3] });
         assert_eq!(add_up(&[key_count(&[9])]), Sum { known: 9, to_scan: vec![] }, "one answer agrees with itself");
     }
 
     #[test]
-    fn no_more_is_walked_through_than_may_be_and_then_the_greatest_number_counts() {
+    fn highest_count_is_used_beyond_the_scan_limit() {
         let half = SCANNED_MAX / 2;
         let sum =
             add_up(&[key_count(&[half, 0]), key_count(&[1, half + 1]), key_count(&[half, 7]), key_count(&[1, 0])]);

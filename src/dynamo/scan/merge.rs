@@ -14,53 +14,53 @@ use crate::domain::key::StorageKey;
 use crate::domain::object::digest::Digest;
 use crate::dynamo::message::keys::{KeysPage, Listed, State};
 
-/// A page, and who gave it.
+/// One node's page of keys.
 #[derive(Clone, Debug)]
 pub struct NodePage {
     /// The page.
     pub page: KeysPage,
-    /// Whether it comes from a fallback: its copies may be older than something all homes have forgotten.
+    /// Whether the page comes from a fallback node, whose copies may predate a garbage-collected delete.
     pub from_fallback: bool,
 }
 
-/// What a key turned out to be.
+/// The status of a key after the pages are merged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Found {
-    /// It shows a value, and its copies have this digest.
+    /// The key has a value, and all its copies have this digest.
     Live(Digest),
-    /// That is to be found out by reading it.
+    /// The key must be read to find out whether it is live.
     Unsure,
 }
 
-/// What several pages say together.
+/// The result of merging several pages.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Merged {
-    /// How far; `None`: to the end of what was asked.
+    /// Where the merged range ends, or `None` if it covers the whole requested range.
     pub until: Option<Position>,
     /// The keys that are or may be live, in order, each once.
     pub keys: Vec<(StorageKey, Found)>,
-    /// How many keys were looked at, dead ones included.
+    /// The number of keys examined, including deleted and expired ones.
     pub looked: usize,
 }
 
 /// A copy of a key in one of the pages.
 struct Copy {
     listed: Listed,
-    /// Whether it counts by itself.
-    sure: bool,
+    /// Whether this copy can be trusted without confirmation from another node.
+    is_trusted: bool,
 }
 
-/// Merges pages that were asked for the same places, each place at R nodes. `flush_digest`: the digest of the line that holds
-/// here.
+/// Merges pages that cover the same ranges, each from R nodes. `flush_digest` is the digest of this node's flush
+/// vector.
 pub fn merge(pages: Vec<NodePage>, flush_digest: u64, now_ms: u64) -> Merged {
     let until = pages.iter().filter_map(|given| given.page.until.clone()).min();
     let mut copies = Vec::with_capacity(pages.iter().map(|given| given.page.keys.len()).sum());
     for NodePage { page, from_fallback } in pages {
-        let sure = !from_fallback && page.flush_digest == flush_digest;
+        let is_trusted = !from_fallback && page.flush_digest == flush_digest;
         let ends_before = |listed: &Listed| until.as_ref().is_none_or(|until| listed.key.as_bytes() < &until[..]);
-        copies.extend(page.keys.into_iter().take_while(ends_before).map(|listed| Copy { listed, sure }));
+        copies.extend(page.keys.into_iter().take_while(ends_before).map(|listed| Copy { listed, is_trusted }));
     }
-    // Stable: it finds the pages, which are in order, and merges them.
+    // The stable sort detects the already sorted pages and merges them.
     copies.sort_by(|a, b| a.listed.key.cmp(&b.listed.key));
     let (mut keys, mut looked) = (Vec::with_capacity(copies.len()), 0);
     for copies in copies.chunk_by(|a, b| a.listed.key == b.listed.key) {
@@ -70,7 +70,7 @@ pub fn merge(pages: Vec<NodePage>, flush_digest: u64, now_ms: u64) -> Merged {
     Merged { until: until.map(Position::before), keys, looked }
 }
 
-/// What the copies of one key say; `None` if it is dead.
+/// Determines a key's status from its copies. Returns `None` if it is deleted or expired.
 fn evaluate(copies: &[Copy], now_ms: u64) -> Option<Found> {
     let Some(states) = copies.iter().map(|copy| copy.listed.state).collect::<Option<Vec<State>>>() else {
         return Some(Found::Unsure);
@@ -80,6 +80,6 @@ fn evaluate(copies: &[Copy], now_ms: u64) -> Option<Found> {
     }
     let agree = states.iter().all(|state| state.digest == states[0].digest);
     let found =
-        if agree && copies.iter().any(|copy| copy.sure) { Found::Live(states[0].digest) } else { Found::Unsure };
+        if agree && copies.iter().any(|copy| copy.is_trusted) { Found::Live(states[0].digest) } else { Found::Unsure };
     Some(found)
 }

@@ -9,19 +9,20 @@ use crate::domain::key::StorageKey;
 use crate::dynamo::message::keys::Listed;
 use bytes::Bytes;
 
-/// The most keys a page is asked for.
+/// The maximum number of keys that can be requested for a page.
 pub const PAGE_KEYS: u32 = 4096;
 
-/// Bytes of keys after which a page ends.
+/// A page ends at the next token boundary once its keys total this many bytes.
 pub const PAGE_BYTES: usize = 512 << 10;
 
-/// Bytes of keys after which a page ends among the keys of one token.
+/// A page ends even within a token once its keys total this many bytes.
 pub const TOKEN_BYTES: usize = 4 << 20;
 
-/// Bytes of records after which a page ends, whatever was found: other databases' records lie between the keys.
+/// A page ends after examining this many bytes, however few keys it has, because other databases' records are
+/// interleaved with its keys.
 pub const LOOKED_BYTES: usize = 16 << 20;
 
-/// What a record costs beside its bytes.
+/// The fixed cost of examining a record, in bytes.
 const RECORD_BYTES: usize = 256;
 
 /// A page being filled, in the order of storage.
@@ -35,13 +36,14 @@ pub struct PageBuilder {
 }
 
 impl PageBuilder {
-    /// An empty page for so many keys.
+    /// Creates an empty page for `keys_max` keys.
     pub fn new(keys_max: u32) -> PageBuilder {
         let keys_max = keys_max.clamp(1, PAGE_KEYS) as usize;
         PageBuilder { keys_max, keys: Vec::new(), bytes: 0, looked: 0, last: None }
     }
 
-    /// Looks at the next record, of whatever database; `record` is its length. Where the page ends, if it does before it.
+    /// Examines the next record, which may belong to any database and is `record` bytes long. Returns the end position
+    /// if the page ends before that record.
     pub fn ends_before(&mut self, key: &[u8], record: usize) -> Option<Position> {
         let token: [u8; 8] = key.first_chunk().copied().unwrap_or_default();
         let same_token = self.last.is_none_or(|last| last == token);
@@ -57,7 +59,7 @@ impl PageBuilder {
         None
     }
 
-    /// Adds the record that was looked at.
+    /// Adds the record that was just examined.
     pub fn add(&mut self, listed: Listed) {
         self.bytes += listed.bytes();
         self.keys.push(listed);

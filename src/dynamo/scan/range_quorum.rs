@@ -12,29 +12,29 @@ use crate::dynamo::quorum::Verdict;
 use crate::dynamo::quorum::get::{Asks, Get};
 use std::collections::BTreeMap;
 
-/// What one node is to be asked.
+/// A request to one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RangeRequest {
     /// The node.
     pub node: u16,
     /// Whether it is asked as a fallback.
     pub from_fallback: bool,
-    /// About which of the ranges, in order.
+    /// The indexes of the requested ranges, in order.
     pub partition_ranges: Vec<usize>,
-    /// Whether another node could be asked about one of them, should this one fail.
+    /// Whether another node could serve any of these ranges if this one fails.
     pub has_spare: bool,
 }
 
-/// A range quorum under way.
+/// The state of a quorum read over several ranges.
 #[derive(Debug, Default)]
 pub struct RangeQuorum {
     gets: Vec<Get>,
-    /// By node, and whether it is asked as a fallback.
+    /// The ranges that have yet to be requested, by node and by whether it acts as a fallback.
     open: BTreeMap<(u16, bool), Vec<usize>>,
 }
 
 impl RangeQuorum {
-    /// Adds the next range, with its read as it started.
+    /// Adds the next range, given the result of [`Get::start`].
     pub fn add(&mut self, (mut get, asks): (Get, Asks)) {
         get.require_home();
         self.gets.push(get);
@@ -48,7 +48,7 @@ impl RangeQuorum {
         }
     }
 
-    /// Takes the questions to be asked now.
+    /// Takes the requests to send now.
     pub fn requests(&mut self) -> Vec<RangeRequest> {
         let gets = &self.gets;
         let request = |((node, from_fallback), partition_ranges): (_, Vec<usize>)| {
@@ -58,12 +58,12 @@ impl RangeQuorum {
         std::mem::take(&mut self.open).into_iter().map(request).collect()
     }
 
-    /// A question was answered.
+    /// Records a successful response.
     pub fn answered(&mut self, request: &RangeRequest) {
         request.partition_ranges.iter().for_each(|at| self.gets[*at].counted(request.node));
     }
 
-    /// A question was refused, or will not be answered.
+    /// Records that a request was refused or will get no response.
     pub fn failed(&mut self, request: &RangeRequest) {
         for at in &request.partition_ranges {
             let asks = self.gets[*at].failed(request.node);
@@ -71,7 +71,7 @@ impl RangeQuorum {
         }
     }
 
-    /// Of a range about which too few have answered: how many have, and how many are needed. `None`: all have had enough.
+    /// The (received, needed) response counts of the first range without a quorum, or `None` if every range has one.
     pub fn missed(&self) -> Option<(u8, u8)> {
         let missed = self.gets.iter().find(|get| get.verdict() != Verdict::Won);
         missed.map(|get| (get.valid_answers(), get.needed()))
@@ -86,7 +86,7 @@ mod tests {
     use crate::dynamo::quorum::Candidate;
     use crate::dynamo::quorum::get::Wanted;
 
-    /// A read of R=2, N=2, coordinated by node 0; its homes in order, then its fallbacks.
+    /// Starts a read with N = R = 2, coordinated by node 0.
     fn get(homes: [u16; 2], fallbacks: &[u16]) -> (Get, Asks) {
         let home = homes.map(|node| Candidate { node, home: true, other_home: false, reachable: true });
         let fallback =
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn one_question_to_each_node_for_all_its_stretches() {
+    fn each_node_gets_one_request_for_all_its_ranges() {
         let mut survey = RangeQuorum::default();
         [[0, 1], [1, 2], [0, 2]].into_iter().for_each(|homes| survey.add(get(homes, &[])));
         let asked = survey.requests();
@@ -109,13 +109,13 @@ mod tests {
         assert!(survey.requests().is_empty(), "nobody is asked twice");
         assert_eq!(survey.missed(), Some((0, 2)));
         asked[1..].iter().for_each(|asked| survey.answered(asked));
-        assert_eq!(survey.missed(), Some((1, 2)), "of the first and the last stretch node 0 has said nothing");
+        assert_eq!(survey.missed(), Some((1, 2)), "the first and last ranges still need node 0");
         survey.answered(&asked[0]);
         assert_eq!(survey.missed(), None);
     }
 
     #[test]
-    fn who_fails_is_replaced_for_each_stretch_and_fallback_copies_are_asked_for_apart() {
+    fn failed_node_is_replaced_per_range_with_separate_fallback_requests() {
         let mut survey = RangeQuorum::default();
         survey.add(get([1, 2], &[3]));
         survey.add(get([1, 3], &[4]));

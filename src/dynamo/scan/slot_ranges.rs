@@ -25,7 +25,7 @@ impl SlotRanges {
         SlotRanges(vec![Slots::ALL])
     }
 
-    /// These slots, in any order; they may overlap.
+    /// Builds the union of `runs`, which may be unsorted and may overlap.
     pub fn of(runs: impl IntoIterator<Item = Slots>) -> SlotRanges {
         let mut sorted: Vec<Slots> = runs.into_iter().collect();
         sorted.sort_unstable();
@@ -39,7 +39,7 @@ impl SlotRanges {
         SlotRanges(cover)
     }
 
-    /// The runs.
+    /// The sorted, disjoint slot ranges.
     pub fn runs(&self) -> &[Slots] {
         &self.0
     }
@@ -49,7 +49,7 @@ impl SlotRanges {
         self.0.iter().map(|run| u32::from(run.last - run.first) + 1).sum()
     }
 
-    /// The slot at this place among the covered ones.
+    /// The covered slot at index `place`.
     pub fn nth(&self, place: u32) -> Option<u16> {
         let mut left = place;
         for run in &self.0 {
@@ -62,7 +62,7 @@ impl SlotRanges {
         None
     }
 
-    /// The ranges from a position on, one after the other; the first may begin before it, in its slot.
+    /// The remaining partition ranges in order, starting at the beginning of the slot that contains `from`.
     pub fn ahead(&self, from: &Position, partitions: Partitions) -> impl Iterator<Item = PartitionRange> + '_ {
         let slot = from.slot();
         let runs = self.0.iter().filter(move |run| run.last >= slot);
@@ -77,7 +77,7 @@ impl SlotRanges {
         })
     }
 
-    /// As many sets of ranges of about the same number of slots, which together are this one.
+    /// Splits the slots into at most `parts` sets of roughly equal size.
     pub fn split(&self, parts: u32) -> Vec<SlotRanges> {
         let all = self.count();
         let edge = |part: u32| (u64::from(all) * u64::from(part) / u64::from(parts.max(1))) as u32;
@@ -85,7 +85,7 @@ impl SlotRanges {
         covers.filter(|cover| !cover.0.is_empty()).collect()
     }
 
-    /// The covered slots from one place among them up to another.
+    /// The covered slots with indexes in `from..to`.
     fn part(&self, from: u32, to: u32) -> SlotRanges {
         let mut before = 0;
         let mut part = Vec::new();
@@ -102,7 +102,7 @@ impl SlotRanges {
     }
 }
 
-/// Draws neighbouring runs as one; they are in order and do not overlap.
+/// Merges adjacent runs. The result is sorted and disjoint.
 pub fn joined(runs: impl Iterator<Item = Slots>) -> Vec<Slots> {
     SlotRanges::of(runs).0
 }

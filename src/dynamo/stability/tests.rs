@@ -3,7 +3,7 @@
 use super::*;
 use proptest::prelude::*;
 
-/// A begins to compare with B.
+/// These tags make A start the comparison with B.
 const A: NodeTag = NodeTag(1);
 const B: NodeTag = NodeTag(3);
 
@@ -26,7 +26,7 @@ fn only(nodes: &[NodeTag]) -> BTreeSet<NodeTag> {
     nodes.iter().copied().collect()
 }
 
-/// Takes a lone pair through its first round; the clock was read at 10.
+/// Returns A's tracker after its first round with B, with a watermark of 10.
 fn settled_tracker() -> StabilityTracker {
     let mut a = StabilityTracker::new(A);
     a.step(inputs(7, &[B]));
@@ -70,23 +70,23 @@ fn finish_cycle(a: &mut StabilityTracker, inputs: &Inputs) {
 }
 
 #[test]
-fn who_has_nothing_to_forget_goes_as_far_as_others_and_no_further() {
+fn node_without_garbage_advances_only_to_the_highest_peer_watermark() {
     let mut a = settled_tracker();
     a.heard(B, report(7, Stage::Compared, 40));
     assert_eq!((a.clock_goal(true), a.clock_goal(false)), (ClockGoal::Present, ClockGoal::Watermark(Hlc(40))));
     a.step(inputs(8, &[B]));
-    assert_eq!(a.clock_goal(true), ClockGoal::Watermark(Hlc(40)), "in a round time is not settled");
+    assert_eq!(a.clock_goal(true), ClockGoal::Watermark(Hlc(40)), "a round does not advance to the present");
 }
 
 #[test]
-fn of_each_two_members_one_begins() {
+fn exactly_one_node_of_each_pair_starts_the_comparison() {
     for (a, b) in (1..40).flat_map(|a| (1..40).map(move |b| (a * 7919, b * 7919))).filter(|(a, b)| a != b) {
         assert_ne!(begins(NodeTag(a), NodeTag(b)), begins(NodeTag(b), NodeTag(a)));
     }
 }
 
 #[test]
-fn the_mark_is_the_least_word_and_a_member_that_never_spoke_holds_it_at_zero() {
+fn cluster_watermark_is_the_minimum_over_all_nodes() {
     let mut a = settled_tracker();
     assert_eq!(a.cluster_watermark(), (Hlc(0), B));
     a.heard(B, report(7, Stage::Compared, 4));
@@ -94,18 +94,18 @@ fn the_mark_is_the_least_word_and_a_member_that_never_spoke_holds_it_at_zero() {
     a.heard(B, report(7, Stage::Compared, 20));
     assert_eq!(a.cluster_watermark(), (Hlc(10), A));
     a.heard(B, report(7, Stage::Compared, 3));
-    assert_eq!(a.cluster_watermark(), (Hlc(10), A), "a watermark never sinks");
+    assert_eq!(a.cluster_watermark(), (Hlc(10), A), "a watermark never decreases");
 }
 
 #[test]
-fn what_others_have_written_down_is_a_mark() {
+fn peer_gc_watermark_raises_the_cluster_watermark() {
     let mut a = settled_tracker();
     a.heard(B, Report { gc_watermark: Hlc(6), ..report(7, Stage::Compared, 4) });
     assert_eq!(a.cluster_watermark(), (Hlc(6), B));
 }
 
 #[test]
-fn a_cycle_waits_for_requests_under_way_for_copies_kept_and_for_who_missed_a_write() {
+fn cycle_waits_for_running_requests_hinted_copies_and_missed_writes() {
     let mut a = settled_tracker();
     let all = inputs(7, &[B]);
     a.step(all.clone());
@@ -127,7 +127,7 @@ fn a_cycle_waits_for_requests_under_way_for_copies_kept_and_for_who_missed_a_wri
 }
 
 #[test]
-fn a_miss_after_the_reading_is_the_next_cycles() {
+fn write_missed_after_draining_is_handled_in_the_next_cycle() {
     let mut a = settled_tracker();
     let all = inputs(7, &[B]);
     a.step(all.clone());
@@ -143,7 +143,7 @@ fn a_miss_after_the_reading_is_the_next_cycles() {
 }
 
 #[test]
-fn a_new_life_stops_all_words_until_a_round_and_old_tickets_count_for_nothing() {
+fn restart_freezes_watermarks_until_a_round_and_discards_stale_results() {
     let mut a = settled_tracker();
     let all = inputs(7, &[B]);
     a.step(all.clone());
@@ -160,7 +160,7 @@ fn a_new_life_stops_all_words_until_a_round_and_old_tickets_count_for_nothing() 
     a.step(again.clone());
     a.heard(B, report(7, Stage::Compared, 0));
     a.step(again.clone());
-    assert_eq!(a.wanted(), Action::Nothing, "the other speaks of the lives before");
+    assert_eq!(a.wanted(), Action::Nothing, "the peer's report has the old tag");
     a.heard(B, report(8, Stage::Closed, 0));
     a.step(again.clone());
     a.synced(old, B);
@@ -173,7 +173,7 @@ fn a_new_life_stops_all_words_until_a_round_and_old_tickets_count_for_nothing() 
 }
 
 #[test]
-fn a_node_that_is_alone_earns_words_by_itself() {
+fn single_node_advances_its_watermark_alone() {
     let mut a = StabilityTracker::new(A);
     let alone = inputs(3, &[]);
     a.step(alone.clone());
@@ -187,63 +187,63 @@ fn a_node_that_is_alone_earns_words_by_itself() {
 }
 
 #[test]
-fn a_newcomer_knows_all_floors_once_all_count_it() {
+fn new_node_learns_the_gc_watermark_once_all_peers_know_it() {
     let mut a = StabilityTracker::new(A);
     a.heard(B, Report { gc_watermark: Hlc(9), ..report(6, Stage::Compared, 12) });
     a.step(inputs(7, &[B]));
-    assert_eq!(a.gc_watermark_of_all(), None, "the other does not count it yet");
+    assert_eq!(a.gc_watermark_of_all(), None, "the peer does not know this node yet");
     a.heard(B, Report { gc_watermark: Hlc(9), ..report(7, Stage::Draining, 12) });
     assert_eq!(a.gc_watermark_of_all(), Some(Hlc(9)));
 }
 
-/// Three machines with reports that get lost, repeated and reordered, where writes are applied at once here
-/// and later or never there. After every step, whatever the cluster watermark covers must be fsynced at every home.
+/// An event among three nodes. Reports can be lost, repeated and reordered, and a replica can miss a write. After every
+/// event, each write that the cluster watermark covers must be fsynced on every home node.
 #[derive(Clone, Debug)]
-enum Happens {
+enum Event {
     Write { by: usize, misses: Option<usize> },
     Step(usize),
-    Tell { from: usize, to: usize, old: bool },
+    Gossip { from: usize, to: usize, old: bool },
     Compare(usize),
     Sync(usize),
     Crash(usize),
 }
 
-fn happens() -> impl Strategy<Value = Happens> {
+fn events() -> impl Strategy<Value = Event> {
     let node = 0usize..3;
     prop_oneof![
-        3 => (node.clone(), proptest::option::of(node.clone())).prop_map(|(by, misses)| Happens::Write { by, misses }),
-        6 => node.clone().prop_map(Happens::Step),
-        4 => (node.clone(), node.clone(), any::<bool>()).prop_map(|(from, to, old)| Happens::Tell { from, to, old }),
-        4 => node.clone().prop_map(Happens::Compare),
-        4 => node.clone().prop_map(Happens::Sync),
-        1 => node.prop_map(Happens::Crash),
+        3 => (node.clone(), proptest::option::of(node.clone())).prop_map(|(by, misses)| Event::Write { by, misses }),
+        6 => node.clone().prop_map(Event::Step),
+        4 => (node.clone(), node.clone(), any::<bool>()).prop_map(|(from, to, old)| Event::Gossip { from, to, old }),
+        4 => node.clone().prop_map(Event::Compare),
+        4 => node.clone().prop_map(Event::Sync),
+        1 => node.prop_map(Event::Crash),
     ]
 }
 
-struct Village {
+struct Cluster {
     machines: Vec<StabilityTracker>,
     incarnations: [u64; 3],
     clocks: [u64; 3],
-    /// For each home: the writes it has, and those of them it has fsynced.
+    /// The writes that each node has received. `fsynced` is the durable subset.
     has: [BTreeSet<u64>; 3],
     fsynced: [BTreeSet<u64>; 3],
     missed: [BTreeSet<NodeTag>; 3],
-    told: Vec<(usize, Report)>,
+    sent: Vec<(usize, Report)>,
     written: BTreeSet<u64>,
 }
 
 const TAGS: [NodeTag; 3] = [NodeTag(1), NodeTag(2), NodeTag(3)];
 
-impl Village {
-    fn new() -> Village {
-        Village {
+impl Cluster {
+    fn new() -> Cluster {
+        Cluster {
             machines: TAGS.iter().map(|tag| StabilityTracker::new(*tag)).collect(),
             incarnations: [1; 3],
             clocks: [0; 3],
             has: Default::default(),
             fsynced: Default::default(),
             missed: Default::default(),
-            told: Vec::new(),
+            sent: Vec::new(),
             written: BTreeSet::new(),
         }
     }
@@ -272,10 +272,10 @@ impl Village {
         }
     }
 
-    fn happen(&mut self, happens: Happens) {
-        match happens {
-            Happens::Write { by, misses } => {
-                // Stamps of different nodes never meet: the last digit is the node's.
+    fn apply(&mut self, event: Event) {
+        match event {
+            Event::Write { by, misses } => {
+                // The last digit identifies the node, so timestamps never collide.
                 self.clocks[by] += 10;
                 let timestamp = self.clocks[by] + by as u64;
                 self.written.insert(timestamp);
@@ -284,17 +284,17 @@ impl Village {
                 }
                 self.missed[by].extend(misses.filter(|missing| *missing != by).map(|missing| TAGS[missing]));
             }
-            Happens::Step(at) => self.step(at),
-            Happens::Tell { from, to, old } if from != to => {
+            Event::Step(at) => self.step(at),
+            Event::Gossip { from, to, old } if from != to => {
                 let report = self.machines[from].report(Hlc(0));
-                self.told.push((from, report));
-                let again = self.told.len() / 2;
-                let (from, report) = if old { self.told[again] } else { (from, report) };
+                self.sent.push((from, report));
+                let again = self.sent.len() / 2;
+                let (from, report) = if old { self.sent[again] } else { (from, report) };
                 if from != to {
                     self.machines[to].heard(TAGS[from], report);
                 }
             }
-            Happens::Compare(at) => {
+            Event::Compare(at) => {
                 if let Action::Compare(generation, nodes) = self.machines[at].wanted() {
                     for node in nodes {
                         let other = TAGS.iter().position(|tag| *tag == node).unwrap();
@@ -304,7 +304,7 @@ impl Village {
                     }
                 }
             }
-            Happens::Sync(at) => {
+            Event::Sync(at) => {
                 if let Action::Sync(generation, nodes) = self.machines[at].wanted() {
                     for node in nodes {
                         let other = TAGS.iter().position(|tag| *tag == node).unwrap();
@@ -313,15 +313,15 @@ impl Village {
                     }
                 }
             }
-            Happens::Crash(at) => {
-                // What two others have not got either is gone for good; the cluster watermark may not have covered it.
+            Event::Crash(at) => {
+                // An unsynced write that no other node has is lost, so the cluster watermark must not have covered it.
                 self.has[at] = self.fsynced[at].clone();
                 self.incarnations[at] += 1;
                 self.clocks[at] += 1000;
                 self.machines[at] = StabilityTracker::new(TAGS[at]);
                 self.missed[at].clear();
             }
-            Happens::Tell { .. } => {}
+            Event::Gossip { .. } => {}
         }
     }
 
@@ -331,11 +331,11 @@ impl Village {
             for other in (0..3).filter(|other| self.incarnations[*other] == 1) {
                 assert!(
                     cluster_watermark <= self.machines[other].cluster_watermark_max(),
-                    "{at} is ahead of what {other} takes for possible"
+                    "the cluster watermark of {at} exceeds the upper bound of {other}"
                 );
             }
             for timestamp in self.written.iter().filter(|timestamp| Hlc(**timestamp / 10 * 10) <= cluster_watermark) {
-                // Lost by all who had it before it was fsynced anywhere: then nobody has it.
+                // A write is exempt if every copy was lost before it was fsynced.
                 let somewhere = self.has.iter().any(|has| has.contains(timestamp));
                 for home in 0..3 {
                     assert!(
@@ -351,33 +351,35 @@ impl Village {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
     #[test]
-    fn whatever_the_mark_covers_is_fsynced_by_every_home(history in proptest::collection::vec(happens(), 1..160)) {
-        let mut village = Village::new();
+    fn writes_below_the_cluster_watermark_are_fsynced_on_every_home_node(
+        history in proptest::collection::vec(events(), 1..160)
+    ) {
+        let mut cluster = Cluster::new();
         for event in history {
-            village.happen(event);
-            village.check();
+            cluster.apply(event);
+            cluster.check();
         }
     }
 
     #[test]
-    fn marks_rise_once_everybody_is_heard(history in proptest::collection::vec(happens(), 0..60)) {
-        let mut village = Village::new();
+    fn watermarks_advance_once_all_reports_arrive(history in proptest::collection::vec(events(), 0..60)) {
+        let mut cluster = Cluster::new();
         for event in history {
-            village.happen(event);
+            cluster.apply(event);
         }
-        let before = village.clocks.iter().copied().min().unwrap();
+        let before = cluster.clocks.iter().copied().min().unwrap();
         for _ in 0..16 {
             for at in 0..3 {
-                village.step(at);
-                village.happen(Happens::Compare(at));
-                village.happen(Happens::Sync(at));
+                cluster.step(at);
+                cluster.apply(Event::Compare(at));
+                cluster.apply(Event::Sync(at));
                 for to in 0..3 {
-                    village.happen(Happens::Tell { from: at, to, old: false });
-                    village.check();
+                    cluster.apply(Event::Gossip { from: at, to, old: false });
+                    cluster.check();
                 }
             }
         }
-        for machine in &village.machines {
+        for machine in &cluster.machines {
             prop_assert!(machine.cluster_watermark().0 > Hlc(before));
         }
     }

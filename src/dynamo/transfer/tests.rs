@@ -36,12 +36,13 @@ fn planned(me: u16, (old, before): (&Ring, [Policy; 16]), (next, after): (&Ring,
     shares(me, old, next, |node| Some(tag(node)))
 }
 
-/// Old homes a b c, R=W=2. A put lies on a and c; who copied from b alone would not have it.
+/// The old home nodes are a, b and c, with R = W = 2. A node that copied only from b would miss a write stored on a and
+/// c.
 #[test]
-fn rule_9_a_new_home_takes_what_n_minus_w_plus_1_old_homes_hold() {
+fn rule_9_new_home_node_compares_with_n_minus_w_plus_1_sources() {
     let (old, next, same) = (ring(3, None), ring(4, None), policies(3, 2, 2));
     let copied = planned(3, (&old, same), (&next, same));
-    assert_eq!(copied.len(), 12, "a quarter of all homes");
+    assert_eq!(copied.len(), 12, "a quarter of all replicas");
     assert!(copied.iter().all(|share| share.is_new && share.needed == 2 && share.databases == u16::MAX));
     let mut transfer = Transfer::new(SETTINGS, copied.into());
     let mut sources = BTreeSet::new();
@@ -50,19 +51,19 @@ fn rule_9_a_new_home_takes_what_n_minus_w_plus_1_old_homes_hold() {
             match effect {
                 Effect::Stream { share, .. } => transfer.streamed(share),
                 Effect::Compare { shares, source } => {
-                    assert!(sources.insert(source), "nobody is compared with twice");
+                    assert!(sources.insert(source), "each source is compared only once");
                     transfer.compared(&shares);
                 }
             }
         }
     }
     assert_eq!(sources.len(), 2);
-    assert!(planned(0, (&old, same), (&next, same)).is_empty(), "who stays lacks nothing");
+    assert!(planned(0, (&old, same), (&next, same)).is_empty(), "an existing home node has nothing to copy");
 }
 
-/// N=3: R=W=2 becomes R=1, W=3. A put lies on b and c; soon a is read alone.
+/// With N = 3, R = W = 2 changes to R = 1 and W = 3. A read from a alone would miss a write stored on b and c.
 #[test]
-fn rule_12_homes_that_stay_compare_where_the_new_quorum_does_not_meet_the_old_one() {
+fn rule_12_existing_home_nodes_compare_if_old_and_new_quorums_do_not_overlap() {
     let ring = ring(3, None);
     let stays = |r, w| planned(0, (&ring, policies(3, 2, 2)), (&ring, policies(3, r, w)));
     assert!(stays(2, 2).is_empty() && stays(2, 3).is_empty());
@@ -72,7 +73,7 @@ fn rule_12_homes_that_stay_compare_where_the_new_quorum_does_not_meet_the_old_on
 }
 
 #[test]
-fn the_dead_give_nothing_and_where_few_are_left_all_of_them_do() {
+fn dead_nodes_are_excluded_and_required_sources_are_capped() {
     let (old, next, same) = (ring(4, None), ring(4, Some(1)), policies(3, 2, 2));
     let living = |node: u16| (node != 1).then(|| tag(node));
     let (old, next) = (Placement { ring: &old, policies: &same }, Placement { ring: &next, policies: &same });
@@ -85,7 +86,7 @@ fn the_dead_give_nothing_and_where_few_are_left_all_of_them_do() {
 }
 
 #[test]
-fn a_stream_goes_on_behind_its_last_key_at_another_source() {
+fn interrupted_stream_resumes_after_its_last_key_from_another_source() {
     let same = policies(3, 2, 2);
     let mut transfer = Transfer::new(SETTINGS, planned(3, (&ring(3, None), same), (&ring(4, None), same)).into());
     let begun = transfer.next(0, |_| true);
@@ -101,7 +102,7 @@ fn a_stream_goes_on_behind_its_last_key_at_another_source() {
 }
 
 proptest! {
-    /// However members fail: in the end each new home has every write that was acknowledged by W old ones.
+    /// Despite any failures, each new home node ends up with every write that W old home nodes acknowledged.
     #[test]
     fn nothing_acknowledged_is_missing_at_the_end(
         members in 3u8..6,
@@ -121,7 +122,7 @@ proptest! {
         let (before, after) = (policies(3, old_r, old_w), policies(3, r, w));
         let before = before.map(|policy| policy.capped(old.width()));
         let after = after.map(|policy| policy.capped(next.width()));
-        // Each write lies on W of the old homes.
+        // Each write is stored on W of the old home nodes.
         let mut held: BTreeMap<NodeTag, BTreeSet<usize>> = BTreeMap::new();
         for (number, (partition, random)) in writes.iter().enumerate() {
             let homes = old.homes(Partition(*partition), usize::from(before[0].n));
@@ -139,7 +140,7 @@ proptest! {
             while !transfer.is_complete() {
                 now_ms += 60;
                 let effects = transfer.next(now_ms, |_| true);
-                prop_assert!(now_ms < 1_000_000, "it does not go on");
+                prop_assert!(now_ms < 1_000_000, "the transfer has stalled");
                 for effect in effects {
                     let fails = failures.next() == Some(0);
                     match effect {

@@ -28,7 +28,7 @@ fn own(weight: u32) -> RequestedPosition {
     RequestedPosition::Own { zone: String::new(), weight }
 }
 
-/// One node's knowledge, with all that it takes to go on.
+/// The state from which one node computes the next configuration.
 #[derive(Clone)]
 struct Table {
     configuration: Configuration,
@@ -69,8 +69,8 @@ impl Table {
         }
     }
 
-    /// Takes the step that is due.
-    fn go(&mut self) -> Phase {
+    /// Advances to the next configuration.
+    fn advance(&mut self) -> Phase {
         self.configuration = self.next().unwrap();
         self.members.retain(|id| !self.configuration.removed.contains(id));
         self.configuration.phase
@@ -88,9 +88,9 @@ fn a_join_takes_three_steps_and_each_waits_for_what_it_needs() {
     let mut table = Table::new(&[1, 2, 3]);
     assert_eq!(table.next(), Err(Waiting::Nothing));
     table.join(4);
-    assert_eq!(table.go(), Phase::Transfer);
+    assert_eq!(table.advance(), Phase::Transfer);
     assert_eq!(table.configuration.ring, first(&[1, 2, 3]).ring, "reads stay where they were");
-    // Rule 8: what was said of the version before says nothing.
+    // Rule 8: reports about the previous version do not count.
     assert_eq!(table.next(), Err(Waiting::ToKnow((1..=4).map(id).collect())));
     table.all_say(true, false);
     table.says(3, false, true, false);
@@ -99,95 +99,96 @@ fn a_join_takes_three_steps_and_each_waits_for_what_it_needs() {
     table.says(4, true, false, false);
     assert_eq!(table.next(), Err(Waiting::ToCopy([id(4)].into())));
     table.says(4, true, true, false);
-    assert_eq!(table.go(), Phase::Switched);
+    assert_eq!(table.advance(), Phase::Switched);
     assert!(table.configuration.ring.position_of(&id(4)).is_some());
-    // Rule 14: one that still reads by the old ring would miss what is written without it.
+    // Rule 14: a node that still reads from the old ring would miss writes that go only to the new one.
     table.all_say(true, false);
     table.says(2, false, false, false);
     assert_eq!(table.next(), Err(Waiting::ToKnow([id(2)].into())));
     table.says(2, true, false, false);
-    assert_eq!(table.go(), Phase::Stable);
+    assert_eq!(table.advance(), Phase::Stable);
     assert_eq!((table.configuration.version, table.next()), (3, Err(Waiting::Nothing)));
 }
 
-/// Rule 2: wishes of several nodes become one change, also while one is under way; after the switch they wait.
+/// Rule 2: requests merge into one change, even while it is in progress. After the switch they wait for the next
+/// change.
 #[test]
-fn wishes_are_merged_until_the_switch() {
+fn requested_changes_are_merged_until_the_switch() {
     let mut table = Table::new(&[1, 2, 3]);
     table.join(4);
-    table.go();
+    table.advance();
     let target = table.configuration.other.clone().unwrap();
     table.join(5);
-    assert_eq!(table.go(), Phase::Transfer);
+    assert_eq!(table.advance(), Phase::Transfer);
     let wider = table.configuration.other.clone().unwrap();
-    assert_eq!(wider.positions[..4], target.positions[..], "who copies already copies the same");
+    assert_eq!(wider.positions[..4], target.positions[..], "positions already planned are unchanged");
     assert_eq!(wider.nodes().len(), 5);
     table.all_say(true, true);
-    assert_eq!(table.go(), Phase::Switched);
+    assert_eq!(table.advance(), Phase::Switched);
     table.join(6);
     table.all_say(true, false);
-    assert_eq!(table.go(), Phase::Stable);
+    assert_eq!(table.advance(), Phase::Stable);
     assert!(table.configuration.ring.position_of(&id(6)).is_none());
     table.all_say(true, false);
-    assert_eq!(table.go(), Phase::Transfer);
+    assert_eq!(table.advance(), Phase::Transfer);
     assert!(table.configuration.target().position_of(&id(6)).is_some());
 }
 
-/// Rule 3: a change is taken back from transfer, and only from there.
+/// Rule 3: a change can be cancelled only in the transfer phase.
 #[test]
 fn a_change_is_cancelled_before_the_switch_and_not_after() {
     let mut table = Table::new(&[1, 2, 3]);
     table.join(4);
     table.desired_state.place(id(1), RequestedPosition::None);
-    table.go();
+    table.advance();
     let mut cancelled = table.clone();
     cancelled.desired_state.cancel(&table.configuration);
-    assert_eq!(cancelled.go(), Phase::Stable);
+    assert_eq!(cancelled.advance(), Phase::Stable);
     assert_eq!(cancelled.configuration.ring, first(&[1, 2, 3]).ring);
-    // Who was to join may keep copies already: it goes once it has none.
+    // The joining node may already hold data, so it is removed only once it is empty.
     cancelled.says(4, true, false, false);
     assert_eq!(cancelled.next(), Err(Waiting::ToHandOver([id(4)].into())));
     cancelled.says(4, true, false, true);
-    assert_eq!(cancelled.go(), Phase::Stable);
+    assert_eq!(cancelled.advance(), Phase::Stable);
     assert!(cancelled.configuration.removed.contains(&id(4)));
     table.all_say(true, true);
-    table.go();
+    table.advance();
     table.desired_state.cancel(&table.configuration.clone());
     table.all_say(true, false);
-    table.go();
+    table.advance();
     assert!(table.configuration.ring.position_of(&id(4)).is_some(), "the change went through");
 }
 
-/// Rule 17: a leaver that was empty before it knew that it has no place may have accepted one more write.
+/// Rule 17: a leaving node that was empty before it learned that it has no position may have accepted another write.
 #[test]
-fn a_leaver_goes_when_it_is_empty_by_the_version_that_has_no_place_for_it() {
+fn leaving_node_is_removed_once_it_reports_empty_after_losing_its_position() {
     let mut table = Table::new(&[1, 2, 3, 4]);
     table.desired_state.place(id(4), RequestedPosition::None);
-    table.go();
+    table.advance();
     table.all_say(true, true);
-    table.go();
+    table.advance();
     table.all_say(true, false);
     table.says(4, true, false, true);
-    table.go();
+    table.advance();
     assert_eq!(table.next(), Err(Waiting::ToHandOver([id(4)].into())));
     table.says(4, false, false, true);
     assert_eq!(table.next(), Err(Waiting::ToHandOver([id(4)].into())));
     table.says(4, true, false, true);
-    table.go();
+    table.advance();
     assert_eq!(table.configuration.removed, [id(4)].into());
     assert_eq!(table.next(), Err(Waiting::Nothing));
 }
 
-/// Rules 18 and 19: a death is declared in any phase, one after the other, and never so that too few homes are left.
+/// Rules 18 and 19: nodes can be declared dead in any phase, but one at a time and only if enough home nodes remain.
 #[test]
 fn deaths_are_declared_one_at_a_time_and_never_too_many() {
     let mut table = Table::new(&[1, 2, 3, 4, 5]);
     table.join(6);
-    table.go();
+    table.advance();
     table.all_say(true, true);
-    table.go();
+    table.advance();
     table.desired_state.place(id(2), RequestedPosition::Dead);
-    assert_eq!(table.go(), Phase::Switched, "the change goes on without it");
+    assert_eq!(table.advance(), Phase::Switched, "the change goes on without it");
     assert!(table.configuration.removed.contains(&id(2)) && !table.configuration.voters().contains(&id(2)));
     table.desired_state.place(id(3), RequestedPosition::Dead);
     let waiting =
@@ -195,38 +196,38 @@ fn deaths_are_declared_one_at_a_time_and_never_too_many() {
     assert_eq!(table.next(), waiting(&[1, 4, 5, 6]));
     table.all_say(true, false);
     table.reports.remove(&id(3));
-    assert_eq!(table.next(), Err(Waiting::TooFewHomes { dead: id(3) }), "of some keys 2 and 3 are two of three homes");
+    assert_eq!(table.next(), Err(Waiting::TooFewHomes { dead: id(3) }), "nodes 2 and 3 share some partitions");
     let mut forced = table.clone();
     forced.forced.insert(id(3));
-    assert!(forced.next().unwrap().removed.contains(&id(3)), "whatever is lost with it");
-    // First the place of the dead one has to be filled again.
+    assert!(forced.next().unwrap().removed.contains(&id(3)), "a forced removal accepts data loss");
+    // The first dead node's replicas must be restored before the next death.
     table.says(3, true, false, false);
     for phase in [Phase::Stable, Phase::Transfer, Phase::Switched] {
-        assert_eq!(table.go(), phase);
+        assert_eq!(table.advance(), phase);
         assert!(!table.configuration.removed.contains(&id(3)));
         table.all_say(true, true);
     }
-    assert_eq!(table.go(), Phase::Switched);
+    assert_eq!(table.advance(), Phase::Switched);
     assert!(table.configuration.removed.contains(&id(3)));
 }
 
 #[test]
-fn what_nobody_could_read_back_is_never_proposed() {
+fn invalid_configuration_is_never_proposed() {
     let mut table = Table::new(&[1, 2, 3]);
     table.desired_state.splits(15);
     assert_eq!(table.next(), Err(Waiting::Nothing));
     table.desired_state.splits(14);
-    assert_eq!(table.go(), Phase::Transfer);
+    assert_eq!(table.advance(), Phase::Transfer);
     assert_eq!(table.configuration.check(), Ok(()));
 }
 
 #[test]
-fn who_replaces_a_dead_member_takes_its_position() {
+fn replacement_takes_the_dead_nodes_position() {
     let mut table = Table::new(&[1, 2, 3, 4]);
     table.members.insert(id(9));
     table.says(9, true, false, true);
     table.desired_state.place(id(9), RequestedPosition::InsteadOf { dead: id(2), zone: String::new(), weight: 5 });
-    table.go();
+    table.advance();
     assert!(table.configuration.removed.contains(&id(2)));
     let target = table.configuration.target();
     let moved = target.positions.iter().zip(&table.configuration.ring.positions).filter(|(new, old)| new != old);
@@ -234,7 +235,7 @@ fn who_replaces_a_dead_member_takes_its_position() {
     assert_eq!(positions, [(id(2), 1, id(9), id(2))]);
 }
 
-/// The list that grew while the cluster formed is taken for what all agree on only once all say the same.
+/// The initial member list counts as agreed only when all nodes report the same one.
 #[test]
 fn the_first_vote_waits_until_all_know_the_same_members() {
     let mut table = Table::new(&[1, 2, 3]);
@@ -243,12 +244,12 @@ fn the_first_vote_waits_until_all_know_the_same_members() {
     assert_eq!(table.next(), Err(Waiting::ToKnow([id(3)].into())));
     table.reports.insert(id(3), ChangeReport { digest: 7, progress: Progress::default() });
     assert_eq!(table.next(), Err(Waiting::ToKnow([id(3)].into())));
-    // Unless that one is dead.
+    // A node that is being declared dead does not have to confirm it.
     table.desired_state.place(id(3), RequestedPosition::Dead);
-    assert_eq!(table.go(), Phase::Transfer);
+    assert_eq!(table.advance(), Phase::Transfer);
 }
 
-/// A node of the model: which version it acts by, and the earliest by which a request of its still runs.
+/// A node of the model. `acts_by` is its current version, and `runs` is the oldest version that a running request uses.
 #[derive(Clone, Debug)]
 struct Actor {
     acts_by: usize,
@@ -259,7 +260,7 @@ struct Actor {
     complete: Option<usize>,
 }
 
-/// Nodes 0 to 7, of which the first four have a place in the beginning; a vote is one step.
+/// Nodes 0 to 7, of which the first four start with a position. Votes are atomic.
 struct Model {
     decided: Vec<Configuration>,
     actors: Vec<Actor>,
@@ -298,7 +299,7 @@ impl Model {
         ChangeReport { digest: configuration.digest(), progress }
     }
 
-    /// What reads go by, and what writes go to, under a version.
+    /// The ring that reads use in a version.
     fn reads(&self, version: usize) -> &MemberList {
         &self.decided[version].ring
     }
@@ -308,7 +309,8 @@ impl Model {
         [Some(&configuration.ring), configuration.other.as_ref()]
     }
 
-    /// A node looks whether something is due, and has it voted about if more than half of the voters know what it follows.
+    /// A node proposes the next configuration, if there is one. It is decided if a majority of the voters know its
+    /// predecessor.
     fn propose(&mut self, by: usize) {
         let actor = &self.actors[by];
         let configuration = &self.decided[actor.acts_by];
@@ -341,17 +343,19 @@ impl Model {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
 
-    /// Whatever anybody still reads by, everybody writes to; and when reads move, everybody has written to the new ring since before
-    /// its homes began to copy. Dead members do not count: nobody listens to them.
+    /// Every node writes to each ring that any node still reads from. By the time reads switch, every node has been
+    /// writing to the new ring since before copying began. Dead nodes are exempt, because the others ignore them.
     #[test]
-    fn what_is_read_by_is_written_to_by_all(steps in proptest::collection::vec((0u8..14, 0usize..8, 0usize..8), 0..600)) {
+    fn every_node_writes_to_each_ring_that_is_still_read(
+        steps in proptest::collection::vec((0u8..14, 0usize..8, 0usize..8), 0..600)
+    ) {
         let mut model = Model::new();
         for (step, node, other) in steps {
             let living = model.living();
             let (node, other) = (living[node % living.len()], living[other % living.len()]);
             match step {
                 0 => {
-                    // Somebody new asks to join.
+                    // A new node asks to join.
                     let new = (0..8).find(|n| !model.asked.contains(&id(*n)));
                     if let Some(new) = new {
                         model.asked.insert(id(new));
@@ -373,7 +377,7 @@ proptest! {
                 7 => model.learn(node),
                 8 | 9 => model.actors[node].runs = model.actors[node].acts_by,
                 10 => {
-                    // It copies, if it has heard that all write to it.
+                    // The node copies once it knows that all nodes write to it.
                     let digest = model.decided[model.actors[node].acts_by].digest();
                     let own = &model.actors[node];
                     let knows = |of: &usize| {
@@ -381,7 +385,7 @@ proptest! {
                     };
                     if living.iter().all(knows) {
                         let acts_by = model.actors[node].acts_by;
-                        // What is complete by an older version counts for nothing.
+                        // A copy that was completed for an older version does not count.
                         let is_latest = acts_by + 1 == model.decided.len();
                         for other in living.iter().filter(|_| is_latest) {
                             let target = model.decided[acts_by].target();
@@ -398,14 +402,17 @@ proptest! {
             }
             let living = model.living();
             for reader in &living {
-                // Who has no place runs no requests.
+                // A node without a position runs no requests.
                 let version = model.actors[*reader].runs;
                 if !model.decided[version].in_ring().contains(&id(*reader as u8)) {
                     continue;
                 }
                 for writer in &living {
                     let written = model.writes(model.actors[*writer].runs);
-                    prop_assert!(written.contains(&Some(model.reads(version))), "{} reads by what {} does not write to", reader, writer);
+                    prop_assert!(
+                        written.contains(&Some(model.reads(version))),
+                        "{} reads from a ring that {} does not write to", reader, writer
+                    );
                 }
             }
         }

@@ -5,30 +5,30 @@ use crate::domain::causality::lattice;
 use proptest::prelude::*;
 use std::collections::BTreeSet;
 
-/// More nodes than this never are.
+/// The maximum number of nodes in a history.
 const NODES_MAX: usize = 5;
 
-/// Every swap anyone ever made, nothing folded: what the machine is held against.
+/// The reference model: every swap that was ever made, without compaction.
 type Log = BTreeMap<Timestamp, (u8, u8)>;
 
 #[derive(Clone, Debug)]
 struct Node {
     swaps: Swaps,
     members: BTreeSet<NodeTag>,
-    /// The swaps that word of has come here.
+    /// The swaps that this node has received.
     heard: BTreeSet<Timestamp>,
 }
 
 impl Node {
-    fn compact(&mut self, me: usize, often: usize) {
-        self.swaps.compact(tag(me), self.members.iter().copied(), often);
+    fn compact(&mut self, me: usize, promise_every: usize) {
+        self.swaps.compact(tag(me), self.members.iter().copied(), promise_every);
     }
 }
 
 #[derive(Clone, Debug)]
 enum Step {
     Swap { at: usize, pair: (u8, u8), now_ms: u64 },
-    Tell { from: usize, to: usize },
+    Gossip { from: usize, to: usize },
     Admit { by: usize },
 }
 
@@ -37,7 +37,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     let swap = (node(), (0u8..4, 0u8..4), 0u64..4);
     let step = prop_oneof![
         4 => swap.prop_map(|(at, pair, now_ms)| Step::Swap { at, pair, now_ms }),
-        6 => (node(), node()).prop_map(|(from, to)| Step::Tell { from, to }),
+        6 => (node(), node()).prop_map(|(from, to)| Step::Gossip { from, to }),
         1 => node().prop_map(|by| Step::Admit { by }),
     ];
     proptest::collection::vec(step, 0..60)
@@ -53,18 +53,18 @@ fn in_order(log: &Log, heard: &BTreeSet<Timestamp>) -> Places {
     places
 }
 
-fn tell(nodes: &mut [Node], from: usize, to: usize, often: usize) {
-    let told = nodes[from].clone();
+fn gossip(nodes: &mut [Node], from: usize, to: usize, promise_every: usize) {
+    let sender = nodes[from].clone();
     let Node { swaps, members, heard } = &mut nodes[to];
-    swaps.join(&told.swaps);
-    members.extend(told.members);
-    heard.extend(told.heard);
-    nodes[to].compact(to, often);
+    swaps.join(&sender.swaps);
+    members.extend(sender.members);
+    heard.extend(sender.heard);
+    nodes[to].compact(to, promise_every);
 }
 
-/// Runs a history in which clocks go as they like and word comes late, or never. After each step, a node has in effect
-/// exactly what it has heard of, in order.
-fn run(steps: &[Step], often: usize) -> (Vec<Node>, Log) {
+/// Runs a history with arbitrary clocks and delayed or lost gossip. After each step, checks that the node has applied
+/// exactly the swaps that it received, in order.
+fn run(steps: &[Step], promise_every: usize) -> (Vec<Node>, Log) {
     let members = BTreeSet::from([tag(0), tag(1)]);
     let mut nodes = vec![Node { swaps: Swaps::default(), members, heard: BTreeSet::new() }; 2];
     let mut log = Log::new();
@@ -79,23 +79,23 @@ fn run(steps: &[Step], often: usize) -> (Vec<Node>, Log) {
                 assert_eq!(new.is_some(), pair.0 != pair.1);
                 if let Some(timestamp) = new {
                     assert!(node.heard.iter().all(|heard| heard.0 < timestamp.0), "above every swap it has seen");
-                    assert!(log.insert(timestamp, pair).is_none(), "no stamp twice");
+                    assert!(log.insert(timestamp, pair).is_none(), "timestamps are unique");
                     node.heard.insert(timestamp);
                 }
-                node.compact(at, often);
+                node.compact(at, promise_every);
                 at
             }
-            Step::Tell { from, to } => {
+            Step::Gossip { from, to } => {
                 let (from, to) = (from % nodes.len(), to % nodes.len());
-                tell(&mut nodes, from, to, often);
+                gossip(&mut nodes, from, to, promise_every);
                 to
             }
             Step::Admit { by } if nodes.len() < NODES_MAX => {
                 let (by, new) = (by % nodes.len(), nodes.len());
                 nodes[by].members.insert(tag(new));
-                nodes[by].compact(by, often);
+                nodes[by].compact(by, promise_every);
                 let mut joined = nodes[by].clone();
-                joined.compact(new, often);
+                joined.compact(new, promise_every);
                 nodes.push(joined);
                 new
             }
@@ -128,26 +128,26 @@ proptest! {
         prop_assert_eq!(lattice::check(&a, &b, &c, Swaps::join).check(), Ok(()));
     }
 
-    /// Whatever is folded when, nothing is lost, nothing is done twice, and in the end all have the same.
+    /// Whenever compaction runs, no swap is lost or applied twice, and all nodes converge.
     #[test]
-    fn every_swap_takes_effect_once_in_one_order(steps in steps(), often in 1usize..4) {
-        let (mut nodes, log) = run(&steps, often);
+    fn every_swap_takes_effect_once_in_one_order(steps in steps(), promise_every in 1usize..4) {
+        let (mut nodes, log) = run(&steps, promise_every);
         for _ in 0..3 {
             for (from, to) in (0..nodes.len()).flat_map(|from| (0..nodes.len()).map(move |to| (from, to))).collect::<Vec<_>>() {
-                tell(&mut nodes, from, to, often);
+                gossip(&mut nodes, from, to, promise_every);
             }
         }
         let all = in_order(&log, &log.keys().copied().collect());
         for node in &nodes {
             prop_assert_eq!(node.swaps.places(), all);
             prop_assert_eq!(&node.swaps, &nodes[0].swaps);
-            prop_assert!(node.swaps.since.len() < often, "the rest is folded: {:?}", node.swaps);
+            prop_assert!(node.swaps.since.len() < promise_every, "the rest is folded: {:?}", node.swaps);
         }
     }
 }
 
 #[test]
-fn two_at_once_are_both_in_effect() {
+fn concurrent_swaps_both_take_effect() {
     let members = || [tag(0), tag(1)].into_iter();
     let (mut here, mut there) = (Swaps::default(), Swaps::default());
     here.swap((0, 1), 10, tag(0), members()).unwrap();
@@ -157,11 +157,11 @@ fn two_at_once_are_both_in_effect() {
     assert_eq!([0, 1, 2, 3].map(|index| both.of(index).named), [1, 2, 1, 0]);
     let mut back = lattice::join(&here, &there, Swaps::join);
     back.swap((1, 1), 30, tag(0), members()).unwrap();
-    assert_eq!(back, lattice::join(&here, &there, Swaps::join), "with itself: nothing changes");
+    assert_eq!(back, lattice::join(&here, &there, Swaps::join), "swapping an index with itself does nothing");
 }
 
 #[test]
-fn a_node_alone_keeps_no_row() {
+fn single_node_compacts_every_swap_immediately() {
     let mut swaps = Swaps::default();
     for turn in 0u8..=255 {
         swaps.swap((0, 1), 10, tag(0), [tag(0)].into_iter()).unwrap();
@@ -171,7 +171,7 @@ fn a_node_alone_keeps_no_row() {
 }
 
 #[test]
-fn a_member_that_is_silent_too_long_is_named_and_nothing_changes() {
+fn full_log_refuses_swaps_and_names_the_silent_node() {
     let members = || (0..3).map(tag);
     let (mut here, mut there) = (Swaps::default(), Swaps::default());
     for turn in 0..SWAPS_MAX {
@@ -194,11 +194,11 @@ fn a_member_that_is_silent_too_long_is_named_and_nothing_changes() {
 }
 
 #[test]
-fn what_nobody_could_have_written_is_told() {
+fn check_rejects_invalid_swaps() {
     let with = |timestamp: u64, pair| Swaps { since: [((Hlc(timestamp), tag(0)), pair)].into(), ..Swaps::default() };
     assert_eq!(with(1, (0, 1)).check(), Ok(()));
     assert!(with(1, (0, 16)).check().is_err());
     assert!(with(1, (3, 3)).check().is_err());
     assert!(with(0, (0, 1)).check().is_err(), "not above the base");
-    assert!(with(u64::MAX, (0, 1)).check().is_err(), "nothing could be stamped above it");
+    assert!(with(u64::MAX, (0, 1)).check().is_err(), "no later timestamp would be possible");
 }

@@ -17,27 +17,27 @@ fn known(nodes: u8) -> Configuration {
     Configuration::first(MemberList { positions: (1..=nodes).map(position).collect(), splits: Vec::new(), quorums })
 }
 
-/// A proposal that can be told from the others.
+/// A proposal that is unique to node `by`.
 fn proposal(before: &Configuration, by: u8) -> Proposal {
     let mut configuration = before.successor();
     configuration.removed.insert(id(100 + by));
     Proposal { configuration, desired_state: DesiredState::default() }
 }
 
-/// A message under way.
+/// A message in flight.
 #[derive(Clone, Debug)]
-enum Mail {
-    Question { to: u8, of: (u8, u64), request: Box<VoteRequest> },
-    Answer { from: u8, of: (u8, u64), answer: VoteResponse },
+enum Message {
+    Request { to: u8, of: (u8, u64), request: Box<VoteRequest> },
+    Response { from: u8, of: (u8, u64), answer: VoteResponse },
 }
 
-/// All voters, their proposers, and the mail.
+/// All voters, their proposers, and the messages in flight.
 struct World {
     before: Configuration,
     acceptors: Vec<Acceptor>,
-    /// Each voter's present proposer, and how many it has had.
+    /// Each voter's attempt number and current proposer.
     proposers: Vec<(u64, Option<Proposer>)>,
-    mail: Vec<Mail>,
+    mail: Vec<Message>,
     decided: Vec<Proposal>,
 }
 
@@ -49,12 +49,12 @@ impl World {
     }
 
     fn ask(&mut self, by: u8, request: &VoteRequest) {
-        // Its own voter first, and on disk: else a number could be used twice.
+        // The proposer's own acceptor must persist the ballot first, or the ballot could be reused.
         let own = self.acceptors[usize::from(by)].answer(request, &self.before);
         let of = (by, self.proposers[usize::from(by)].0);
-        self.mail.push(Mail::Answer { from: by, of, answer: own });
+        self.mail.push(Message::Response { from: by, of, answer: own });
         let others = (0..self.acceptors.len() as u8).filter(|to| *to != by);
-        self.mail.extend(others.map(|to| Mail::Question { to, of, request: Box::new(request.clone()) }));
+        self.mail.extend(others.map(|to| Message::Request { to, of, request: Box::new(request.clone()) }));
     }
 
     fn propose(&mut self, by: u8) {
@@ -66,13 +66,13 @@ impl World {
         self.ask(by, &request);
     }
 
-    fn deliver(&mut self, mail: Mail) {
+    fn deliver(&mut self, mail: Message) {
         match mail {
-            Mail::Question { to, of, request } => {
+            Message::Request { to, of, request } => {
                 let answer = self.acceptors[usize::from(to)].answer(&request, &self.before);
-                self.mail.push(Mail::Answer { from: to, of, answer });
+                self.mail.push(Message::Response { from: to, of, answer });
             }
-            Mail::Answer { from, of: (by, number), answer } => {
+            Message::Response { from, of: (by, number), answer } => {
                 let (now, Some(proposer)) = &mut self.proposers[usize::from(by)] else { return };
                 if *now != number {
                     return;
@@ -89,7 +89,7 @@ impl World {
 }
 
 proptest! {
-    /// Steps: somebody proposes, a message arrives (perhaps to arrive again), is lost, or a proposer crashes.
+    /// In each step a node proposes, a proposer crashes, or a message is delivered, duplicated or lost.
     #[test]
     fn at_most_one_proposal_is_decided(nodes in 1u8..6, steps in proptest::collection::vec((0u8..12, any::<u16>()), 0..400)) {
         let mut world = World::new(nodes);
@@ -111,7 +111,7 @@ proptest! {
             }
             prop_assert!(world.decided.windows(2).all(|pair| pair[0] == pair[1]));
         }
-        // Once nobody interferes and every message arrives, it is decided, and still the same.
+        // With one proposer and no message loss, a decision is reached, and it matches any earlier one.
         let before = world.decided.first().cloned();
         world.mail.clear();
         for _ in 0..100 {
@@ -123,13 +123,13 @@ proptest! {
                 world.acceptors[0].votes.promised = outbid;
             }
         }
-        let last = world.decided.last().expect("a lone proposer that all hear gets it decided");
+        let last = world.decided.last().expect("an uncontested proposer reaches a decision");
         prop_assert!(before.is_none_or(|before| before == *last));
     }
 }
 
 #[test]
-fn what_one_voter_of_three_has_accepted_is_taken_up_by_whoever_hears_of_it() {
+fn later_proposer_adopts_an_accepted_proposal() {
     let before = known(3);
     let mut acceptors = [Acceptor::default(), Acceptor::default(), Acceptor::default()];
     let first = proposal(&before, 1);
@@ -146,12 +146,12 @@ fn what_one_voter_of_three_has_accepted_is_taken_up_by_whoever_hears_of_it() {
     three.answered(id(3), acceptors[2].answer(&prepare, &before));
     let counted = three.answered(id(2), acceptors[1].answer(&prepare, &before));
     assert!(matches!(counted, Counted::Ask(VoteRequest { proposal: Some(taken), .. }) if taken == first));
-    // The first one comes too late now.
+    // The first proposer has now been outbid.
     assert_eq!(acceptors[1].answer(&accept, &before), VoteResponse::Outbid(ballot));
 }
 
 #[test]
-fn nobody_votes_on_what_does_not_follow_from_what_it_knows() {
+fn acceptor_votes_only_on_the_successor_of_its_configuration() {
     let before = known(3);
     let mut acceptor = Acceptor::default();
     let question = |version, before| VoteRequest { version, before, ballot: Ballot::default(), proposal: None };
