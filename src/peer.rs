@@ -24,6 +24,7 @@
 //! The transport does not interpret message bodies, and never sends a call twice. Without TLS, traffic is not
 //! encrypted.
 
+mod stats;
 pub mod frame;
 pub mod chunks;
 pub mod inbound_connections;

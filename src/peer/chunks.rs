@@ -7,15 +7,13 @@
 //! ```
 //!
 //! # Contract
-//! - [`Chunker`] and [`Reassembly`] are pure functions of bytes. The reassembled body equals the body that was split.
+//! - [`Chunker`] does no I/O. [`FrameReader`](super::frame::FrameReader) reassembles exactly the body that was split.
 //! - A connection splits one frame at a time. Other frames may be sent between its chunks.
-//! - Memory is reserved for the bytes that have arrived, plus at most [`AHEAD_BYTES`] or [`AHEAD_SHARE`] times those
-//!   bytes.
 
-use super::frame::{Frame, FrameError, Kind, head_of_parts};
+use super::frame::{Kind, head_of_parts};
 use crate::util::codec::body::Body;
 use crate::util::simulated::is_simulated;
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 use std::collections::VecDeque;
 
 /// The maximum size of a chunk. Other frames wait for at most one chunk.
@@ -26,13 +24,6 @@ pub fn chunk_bytes() -> usize {
 
 /// The maximum number of unacknowledged chunks. Chunks in the kernel's buffers also delay every later frame.
 pub const CHUNKS_UNACKED_MAX: usize = 4;
-
-/// The buffer space that may always be reserved beyond the bytes that have arrived.
-pub const AHEAD_BYTES: usize = 1024 * 1024;
-
-/// A buffer may also grow by this multiple of the bytes that have arrived, so a large body is reallocated only once or
-/// twice.
-pub const AHEAD_SHARE: usize = 16;
 
 /// Splits an outgoing frame into chunks.
 pub struct Chunker {
@@ -65,54 +56,6 @@ impl Chunker {
         header.extend_from_slice(&head_of_parts(Kind::Chunk, self.id, [&left[..], &chunk]));
         header.extend_from_slice(&left);
         (header, chunk, false)
-    }
-}
-
-/// The chunks of an incoming frame that have arrived so far.
-#[derive(Debug, Default)]
-pub struct Reassembly {
-    id: u64,
-    bytes: BytesMut,
-    whole_bytes: usize,
-}
-
-impl Reassembly {
-    /// Appends a chunk to the body and returns the chunk. An acknowledgement is returned without any effect.
-    pub fn take_in(&mut self, chunk: Frame, bytes_max: usize) -> Result<Frame, FrameError> {
-        if chunk.is_ack() {
-            return Ok(chunk);
-        }
-        let mut rest = chunk.payload.clone();
-        if rest.len() <= 4 || !(self.bytes.is_empty() || self.id == chunk.id) {
-            return Err(FrameError::Kind);
-        }
-        let remaining = rest.get_u32_le() as usize + rest.len();
-        if self.bytes.len() + remaining > bytes_max {
-            return Err(FrameError::TooLong { bytes: self.bytes.len() + remaining, bytes_max });
-        }
-        self.id = chunk.id;
-        self.whole_bytes = self.bytes.len() + remaining;
-        if self.bytes.capacity() - self.bytes.len() < rest.len() {
-            let ahead = AHEAD_BYTES.max(self.bytes.len() * AHEAD_SHARE);
-            self.bytes.reserve(remaining.min(ahead).max(rest.len()));
-        }
-        self.bytes.extend_from_slice(&rest);
-        Ok(chunk)
-    }
-
-    /// The announced body size of the frame whose chunk arrived last.
-    pub fn whole_bytes(&self) -> usize {
-        self.whole_bytes
-    }
-
-    /// Returns the reassembled frame if `frame` is its last chunk. Any other frame is returned unchanged.
-    pub fn complete(&mut self, frame: Frame) -> Frame {
-        if self.bytes.is_empty() || self.id != frame.id {
-            return frame;
-        }
-        let mut whole = std::mem::take(&mut self.bytes);
-        whole.extend_from_slice(&frame.payload);
-        Frame { payload: whole.freeze(), ..frame }
     }
 }
 
@@ -161,20 +104,5 @@ mod tests {
             prop_assert!((long.kind, long.id) == (Kind::Call, 7) && long.payload == whole);
             prop_assert!(reader.next(&mut stream).unwrap().is_none() && stream.is_empty());
         }
-    }
-
-    #[test]
-    fn announced_length_is_limited_and_not_preallocated() {
-        let chunk = |left: u32, bytes: usize| {
-            let payload = [&left.to_le_bytes()[..], &vec![0; bytes]].concat().into();
-            Frame { kind: Kind::Chunk, id: 1, payload }
-        };
-        let mut joined = Reassembly::default();
-        joined.take_in(chunk(1 << 30, 10), 1 << 31).unwrap();
-        assert!(joined.bytes.capacity() <= 2 * AHEAD_BYTES);
-        let refused = joined.take_in(chunk(90, 10), 100);
-        assert_eq!(refused, Err(FrameError::TooLong { bytes: 110, bytes_max: 100 }));
-        assert_eq!(joined.take_in(Frame { id: 2, ..chunk(1, 1) }, 100), Err(FrameError::Kind));
-        assert_eq!(joined.take_in(chunk(1, 0), 100), Err(FrameError::Kind));
     }
 }

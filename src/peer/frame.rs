@@ -16,6 +16,7 @@
 //! - A payload is a slice of the read buffer, not a copy. It keeps that buffer alive, so copy any data that you keep
 //!   for long.
 
+mod reassembly;
 mod reader;
 
 use crate::util::codec::body::Body;

@@ -16,7 +16,7 @@
 
 use super::chunks::{CHUNKS_UNACKED_MAX, Chunker};
 use super::frame::{HEAD_BYTES, Kind, head};
-use super::settings::PeerStats;
+use super::stats::PeerStats;
 use super::stream::Writer;
 use crate::runtime::env::yield_to_ready;
 use crate::runtime::memory_budget::policy::Lane;

@@ -1,7 +1,5 @@
 //! The state that all links of a node share: the node's identity, limits and counters.
 
-mod stats;
-
 use super::inbound_connections::InboundConnections;
 use super::own_address::OwnAddress;
 use crate::domain::causality::NodeId;
@@ -18,7 +16,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-pub use stats::PeerStats;
+pub use super::stats::PeerStats;
 
 /// The identity that this node presents. Its cluster name and host must fit well within a 4 KiB handshake frame.
 pub struct Identity {

@@ -1,6 +1,6 @@
 //! Splits the byte stream of a connection into frames, verifies them, and reassembles chunked frames.
 
-use crate::peer::chunks::{AHEAD_BYTES, AHEAD_SHARE, Reassembly};
+use super::reassembly::{AHEAD_BYTES, AHEAD_SHARE, Reassembly};
 use crate::peer::frame::{Frame, FrameError, HEAD_BYTES, Kind, OUTER_BYTES, PARITY_BIT, ROOM_BYTES, ROOM_BYTES_MIN};
 use bytes::{Buf, BytesMut};
 
@@ -49,8 +49,8 @@ impl FrameReader {
         Ok(Some(Frame { kind, id: frame.get_u64_le(), payload: frame }))
     }
 
-    /// Reserves space in `buffer` for the rest of the current frame, within the bounds that [`AHEAD_BYTES`] and
-    /// [`AHEAD_SHARE`] set.
+    /// Reserves space in `buffer` for the rest of the current frame, within the bounds that `AHEAD_BYTES` and
+    /// `AHEAD_SHARE` set.
     pub fn make_room(&self, buffer: &mut BytesMut) {
         let spare = buffer.capacity() - buffer.len();
         let missing = match self.length(buffer) {
