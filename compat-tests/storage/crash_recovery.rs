@@ -19,11 +19,11 @@ use std::time::{Duration, Instant};
 const SERVES_WITHIN: Duration = Duration::from_secs(5);
 /// Acknowledged writes each kill test waits for before and after the kill.
 const WRITES_PER_PHASE: usize = 400;
-/// How often a node is stopped under load, for what goes wrong only now and then.
+/// The number of times that a node is stopped under load, to catch intermittent failures.
 const STOPS: usize = 5;
 
-/// One of three nodes is killed under load: every acknowledged write is readable from the other two at once, and from all
-/// three after it came back. Clients of the other two see no error at all; at R=W=2 reads and writes go on.
+/// Kills one of three nodes under load. Every acknowledged write is readable from the other two immediately, and from
+/// all three after the restart. With R=W=2, clients of the other two see no errors.
 #[test]
 fn a_killed_node_takes_no_acknowledged_write_with_it() {
     let mut cluster = Cluster::start(3, &[]);
@@ -31,21 +31,21 @@ fn a_killed_node_takes_no_acknowledged_write_with_it() {
     load.wait_for(WRITES_PER_PHASE);
     cluster.nodes[2].kill9();
     load.wait_for(WRITES_PER_PHASE);
-    let told = load.stop();
-    assert_eq!(told.errors_of(&[0, 1]), [""; 0], "clients of the living saw errors");
-    assert!(told.acknowledged.len() >= 2 * WRITES_PER_PHASE);
+    let results = load.stop();
+    assert_eq!(results.errors_of(&[0, 1]), [""; 0], "clients of the surviving nodes saw errors");
+    assert!(results.acknowledged.len() >= 2 * WRITES_PER_PHASE);
     for at in [0, 1] {
-        assert_eq!(told.missing_at(&cluster, at), [""; 0], "node {at}, with one of three dead");
+        assert_eq!(results.missing_at(&cluster, at), [""; 0], "node {at}, with one of three dead");
     }
     cluster.nodes[2].restart();
     (0..3).for_each(|at| cluster.wait_until_reachable(at, &[0, 1, 2]));
     for at in 0..3 {
-        assert_eq!(told.missing_at(&cluster, at), [""; 0], "node {at}, all three up again");
+        assert_eq!(results.missing_at(&cluster, at), [""; 0], "node {at}, all three up again");
     }
 }
 
-/// All three nodes are killed at once under load and started again, without a word from an operator: they are the same
-/// cluster, and every acknowledged write is there.
+/// Kills all three nodes under load and restarts them. They form the same cluster without an operator's help, and keep
+/// every acknowledged write.
 #[test]
 fn a_killed_cluster_comes_back_with_all_it_acknowledged() {
     let mut cluster = Cluster::start(3, &[]);
@@ -53,20 +53,20 @@ fn a_killed_cluster_comes_back_with_all_it_acknowledged() {
     let load = Load::start(&cluster);
     load.wait_for(WRITES_PER_PHASE);
     cluster.nodes.iter_mut().for_each(|node| node.kill9());
-    let told = load.stop();
+    let results = load.stop();
     cluster.start_all();
     for at in 0..3 {
-        assert_eq!(told.missing_at(&cluster, at), [""; 0], "node {at}");
+        assert_eq!(results.missing_at(&cluster, at), [""; 0], "node {at}");
     }
     let policy = cluster.connect(1).run("DYN.DATABASE 3");
     assert_eq!((policy.field("n").integer(), policy.field("w").integer()), (2, 1), "policies survive, too");
     assert_eq!(cluster.connect(0).run("SET goes-on v").to_string(), "+OK");
 }
 
-/// Right after kill -9 nothing is known of how many keys there are: whoever asks is told the right number all the same, while the
-/// node counts and clients write on, and one more crash meanwhile changes nothing.
+/// After kill -9, a node must recount its keys. Clients still get the correct count while the recount runs and writes
+/// continue, even if the node crashes again.
 #[test]
-fn a_killed_node_counts_its_keys_behind_its_clients_backs() {
+fn a_killed_node_recounts_its_keys_in_the_background() {
     const KEYS: i64 = 20_000;
     let mut cluster = Cluster::single(&[("background-bytes-per-s-max", "64kb")]);
     let write = |cluster: &Cluster, from: i64, to: i64| {
@@ -82,13 +82,16 @@ fn a_killed_node_counts_its_keys_behind_its_clients_backs() {
         cluster.nodes[0].restart();
         let mut connection = cluster.connect(0);
         assert!(connection.run("RANDOMKEY").text().starts_with("key:"));
-        assert_eq!(cluster.info(0, "backfill_running"), 1, "it takes its time, in the background");
+        assert_eq!(cluster.info(0, "backfill_running"), 1, "the recount is still running");
         write(&cluster, KEYS + round * 100, KEYS + (round + 1) * 100);
     }
     let keys = KEYS + 300;
     let mut connection = cluster.connect(0);
     let info = connection.run("INFO").text();
-    assert!(!info.contains("# Keyspace") || info.contains(&format!("db0:keys={keys},")), "no number, or the right one");
+    assert!(
+        !info.contains("# Keyspace") || info.contains(&format!("db0:keys={keys},")),
+        "INFO shows a wrong key count"
+    );
     assert_eq!(connection.run("DBSIZE").integer(), keys);
     assert_eq!((cluster.info(0, "backfill_running"), cluster.info(0, "backfill_percent")), (0, 100));
     for section in ["INFO keyspace", "INFO"] {
@@ -96,10 +99,10 @@ fn a_killed_node_counts_its_keys_behind_its_clients_backs() {
     }
 }
 
-/// One node after the other is killed and started again while clients write on: at any time two of three are up, so
-/// whatever was acknowledged is on at least one of any two, and stays readable.
+/// Kills and restarts the nodes in turn under load. Two of three are always up, and any two include a copy of every
+/// acknowledged write, so those writes stay readable.
 #[test]
-fn nodes_killed_in_turn_take_nothing_with_them() {
+fn killing_nodes_in_turn_loses_no_acknowledged_write() {
     let mut cluster = Cluster::start(3, &[]);
     let load = Load::start(&cluster);
     for round in 0..6 {
@@ -109,13 +112,12 @@ fn nodes_killed_in_turn_take_nothing_with_them() {
         cluster.nodes[round % 3].restart();
         (0..3).for_each(|at| cluster.wait_until_reachable(at, &[0, 1, 2]));
     }
-    let told = load.stop();
+    let results = load.stop();
     for at in 0..3 {
-        assert_eq!(told.missing_at(&cluster, at), [""; 0], "node {at}");
+        assert_eq!(results.missing_at(&cluster, at), [""; 0], "node {at}");
     }
 }
 
-/// A node alone, killed under load, has all it acknowledged.
 #[test]
 fn a_killed_single_node_keeps_what_it_acknowledged() {
     for appendfsync in ["always", "everysec", "no"] {
@@ -126,27 +128,27 @@ fn a_killed_single_node_keeps_what_it_acknowledged() {
             cluster.nodes[0].kill9();
             cluster.nodes[0].restart();
         }
-        let told = load.stop();
-        assert_eq!(told.missing_at(&cluster, 0), [""; 0], "appendfsync {appendfsync}");
+        let results = load.stop();
+        assert_eq!(results.missing_at(&cluster, 0), [""; 0], "appendfsync {appendfsync}");
     }
 }
 
-/// Five nodes, N=3: requests reach a coordinator by being forwarded; a kill under load loses nothing acknowledged.
+/// With five nodes and N=3, some requests are forwarded to their coordinator.
 #[test]
-fn a_killed_coordinator_of_forwarded_requests_takes_nothing_with_it() {
+fn killing_the_coordinator_of_forwarded_requests_loses_no_acknowledged_write() {
     let mut cluster = Cluster::start(5, &[]);
     let load = Load::start(&cluster);
     load.wait_for(WRITES_PER_PHASE);
     cluster.nodes[4].kill9();
     load.wait_for(WRITES_PER_PHASE);
-    let told = load.stop();
+    let results = load.stop();
     for at in [0, 3] {
-        assert_eq!(told.missing_at(&cluster, at), [""; 0], "node {at}");
+        assert_eq!(results.missing_at(&cluster, at), [""; 0], "node {at}");
     }
 }
 
-/// kill -9 and SIGTERM, with each `appendfsync`: values, siblings with their context, expiries and databases are all there
-/// after the restart, and the node serves at once.
+/// After kill -9 or SIGTERM, in every `appendfsync` mode, a node serves at once and still has its values, siblings,
+/// contexts, expiries and databases.
 #[test]
 fn a_restart_keeps_everything() {
     for appendfsync in ["always", "everysec", "no"] {
@@ -161,7 +163,7 @@ fn a_restart_keeps_everything() {
             cluster.nodes[0].restart();
             let took = begun.elapsed();
             assert!(took < SERVES_WITHIN, "{appendfsync}, killed {killed}: serves after {took:?}");
-            hold(&cluster, if killed { "killed" } else { "stopped" }, &context, appendfsync);
+            assert_recovered(&cluster, if killed { "killed" } else { "stopped" }, &context, appendfsync);
         }
     }
 }
@@ -184,7 +186,7 @@ fn fill(cluster: &Cluster, name: &str) -> String {
     context
 }
 
-fn hold(cluster: &Cluster, name: &str, context: &str, mode: &str) {
+fn assert_recovered(cluster: &Cluster, name: &str, context: &str, mode: &str) {
     let mut connection = cluster.connect(0);
     for at in 0..300 {
         let value = connection.run(&format!("GET {name}:{at}"));
@@ -202,7 +204,7 @@ fn hold(cluster: &Cluster, name: &str, context: &str, mode: &str) {
     assert_eq!(connection.run(&format!("GET {name}:in-seven")).text(), "v");
 }
 
-/// After a kill -9 with clients connected and in the middle of requests, the same ports are bound again at once.
+/// The node is killed while clients are connected.
 #[test]
 fn a_killed_node_binds_its_ports_again_at_once() {
     let _alone = alone();
@@ -218,7 +220,7 @@ fn a_killed_node_binds_its_ports_again_at_once() {
     }
 }
 
-/// SIGTERM under load: requests that were acknowledged are kept, the process ends by itself and with 0.
+/// After SIGTERM under load, the process exits with status 0 and keeps every acknowledged write.
 #[test]
 fn a_clean_stop_under_load_loses_nothing() {
     let mut cluster = Cluster::start(3, &[]);
@@ -226,18 +228,18 @@ fn a_clean_stop_under_load_loses_nothing() {
     load.wait_for(WRITES_PER_PHASE);
     assert_eq!(cluster.nodes[1].sigterm().code(), Some(0));
     load.wait_for(WRITES_PER_PHASE);
-    let told = load.stop();
+    let results = load.stop();
     cluster.nodes[1].restart();
     cluster.wait_until_reachable(1, &[0, 1, 2]);
     for at in 0..3 {
-        assert_eq!(told.missing_at(&cluster, at), [""; 0], "node {at}");
+        assert_eq!(results.missing_at(&cluster, at), [""; 0], "node {at}");
     }
 }
 
-/// SIGTERM under load, four nodes and three copies: what the others have forwarded to the one that stops is answered, and no
-/// client of theirs is told of an error.
+/// Sends SIGTERM to one of four nodes (N=3) under load. It answers the requests that were forwarded to it, so clients
+/// of the other nodes see no errors.
 #[test]
-fn a_clean_stop_fails_no_request_of_other_nodes_clients() {
+fn a_clean_stop_causes_no_errors_for_clients_of_other_nodes() {
     let _alone = alone();
     let mut cluster = Cluster::start(4, &[]);
     for _ in 0..STOPS {
@@ -260,7 +262,7 @@ fn a_clean_stop_fails_no_request_of_other_nodes_clients() {
     }
 }
 
-/// Writes and reads many keys at a time; gives the errors.
+/// Writes and reads keys in pipelines until `stop` is set. Returns the error replies.
 fn ask_until(stop: &AtomicBool, connection: &mut Connection, client: usize) -> Vec<String> {
     const KEYS: usize = 32;
     let mut errors = Vec::new();

@@ -18,30 +18,30 @@ use std::time::{Duration, Instant};
 const BAD: usize = 2;
 /// Acknowledged writes each test waits for before, while and after the disk is bad.
 const WRITES_PER_PHASE: usize = 400;
-/// How soon a node must notice what its disk does.
+/// How soon a node must notice a disk problem.
 const NOTICED_SECONDS: u64 = 10;
-/// How soon a node whose disk is well again must take writes, and have all it missed.
-const WHOLE_SECONDS: u64 = 20;
+/// How soon a node must accept writes and catch up after its disk recovers.
+const RECOVERY_SECONDS: u64 = 20;
 /// The size of the small disk.
 const DISK_MEBIBYTES: u64 = 96;
 
 fn wait_until_writable(cluster: &Cluster, writable: bool) {
     let what = format!("the node with the bad disk takes writes: {writable}");
-    // One that is alone has it.
+    // In a single-node cluster, the only node has the bad disk.
     let bad = BAD.min(cluster.nodes.len() - 1);
-    wait::until(&what, if writable { WHOLE_SECONDS } else { NOTICED_SECONDS }, || {
+    wait::until(&what, if writable { RECOVERY_SECONDS } else { NOTICED_SECONDS }, || {
         info(cluster, bad, "disk_writable") == i64::from(writable)
     });
 }
 
-/// Of these keys, those whose value is not on the node's own disk, at most ten.
+/// Returns up to ten of the keys that are missing from the bad node's own store.
 fn not_on_own_disk(cluster: &Cluster, keys: &[String]) -> Vec<String> {
     let mut connection = cluster.connect(BAD);
     let mut missing = Vec::new();
     for keys in keys.chunks(200) {
-        keys.iter().for_each(|key| connection.send(&["DYN.GET", key, "LOCAL"]).expect("it takes requests"));
+        keys.iter().for_each(|key| connection.send(&["DYN.GET", key, "LOCAL"]).expect("the request is sent"));
         for key in keys {
-            let reply = connection.receive().expect("it answers");
+            let reply = connection.receive().expect("the node replies");
             let held = reply.items().get(1).is_some_and(|held| held.items() == [Value::Bulk(key.clone().into_bytes())]);
             if !held && missing.len() < 10 {
                 missing.push(format!("{key}: {reply}"));
@@ -51,19 +51,19 @@ fn not_on_own_disk(cluster: &Cluster, keys: &[String]) -> Vec<String> {
     missing
 }
 
-/// Nobody saw an error, every acknowledged write is read through every node, and the node with the bad disk gets them all
-/// on its own disk.
-fn assert_whole(cluster: &Cluster, told: &Told) {
-    assert_eq!(told.errors_of(&[0, 1, 2]), [""; 0], "clients saw errors");
-    wait::until("the node has all that was acknowledged on its own disk", WHOLE_SECONDS, || {
-        not_on_own_disk(cluster, &told.acknowledged).is_empty()
+/// Asserts that no client saw an error, and that every acknowledged write is readable through every node and eventually
+/// reaches the bad node's own store.
+fn assert_no_writes_lost(cluster: &Cluster, results: &Told) {
+    assert_eq!(results.errors_of(&[0, 1, 2]), [""; 0], "clients saw errors");
+    wait::until("the node has all that was acknowledged on its own disk", RECOVERY_SECONDS, || {
+        not_on_own_disk(cluster, &results.acknowledged).is_empty()
     });
     for at in 0..3 {
-        assert_eq!(told.missing_at(cluster, at), [""; 0], "node {at}");
+        assert_eq!(results.missing_at(cluster, at), [""; 0], "node {at}");
     }
 }
 
-/// Three nodes of which one lives on a small disk; none where there is no such disk.
+/// Starts three nodes, one of them on a small disk. Returns `None` if the disk cannot be mounted.
 fn on_a_small_disk(floor: &str) -> Option<(Cluster, SmallDisk)> {
     let mut cluster = Cluster::prepared(3, &[], None);
     let disk = SmallDisk::mount(&cluster.nodes[BAD].dir, DISK_MEBIBYTES)?;
@@ -72,17 +72,17 @@ fn on_a_small_disk(floor: &str) -> Option<(Cluster, SmallDisk)> {
     Some((cluster, disk))
 }
 
-/// The disk of one of three nodes falls below the floor: clients of all three nodes write on without one error, reads
-/// through that node go on; when there is space again it takes writes by itself and gets all it missed.
+/// One of three nodes falls below its minimum free space. Clients of all three keep reading and writing without errors.
+/// Once space is available, the node accepts writes again and catches up.
 #[test]
-fn below_the_floor_others_take_the_writes_until_there_is_space() {
+fn other_nodes_take_the_writes_while_one_is_low_on_disk_space() {
     let Some((cluster, disk)) = on_a_small_disk("24mb") else { return };
     assert!(info(&cluster, BAD, "disk_free_bytes") <= (DISK_MEBIBYTES as i64) << 20);
     let load = Load::start(&cluster);
     load.wait_for(WRITES_PER_PHASE);
     disk.fill_up_to(20 << 20);
     wait_until_writable(&cluster, false);
-    // What was on its way to its disk by then is stored yet.
+    // Let the writes that were already in flight reach the disk.
     load.wait_for(WRITES_PER_PHASE);
     let keys = cluster.connect(BAD).done("INFO keyspace").text();
     load.wait_for(WRITES_PER_PHASE);
@@ -96,14 +96,14 @@ fn below_the_floor_others_take_the_writes_until_there_is_space() {
     disk.clear();
     wait_until_writable(&cluster, true);
     load.wait_for(WRITES_PER_PHASE);
-    let told = load.stop();
-    assert_whole(&cluster, &told);
-    assert_eq!(info(&cluster, BAD, "disk_recoveries"), 0, "it never came to an error");
+    let results = load.stop();
+    assert_no_writes_lost(&cluster, &results);
+    assert_eq!(info(&cluster, BAD, "disk_recoveries"), 0, "the engine never failed");
 }
 
-/// A single node below the floor says so, in words an operator can act on, and nothing is changed; reads go on.
+/// The error tells the operator what is wrong. The write changes nothing, and reads continue.
 #[test]
-fn a_single_full_node_says_so() {
+fn a_single_node_reports_a_full_disk() {
     let mut cluster = Cluster::prepared(1, &[], None);
     let Some(disk) = SmallDisk::mount(&cluster.nodes[0].dir, DISK_MEBIBYTES) else { return };
     cluster.nodes[0].set("free-space-min-bytes", "24mb");
@@ -118,13 +118,13 @@ fn a_single_full_node_says_so() {
     assert_eq!(connection.run("GET k").text(), "before");
     assert!(cluster.connect(0).done("INFO persistence").text().contains("aof_last_write_status:err"));
     assert_eq!(connection.run("CONFIG SET free-space-min-bytes 0").to_string(), "+OK");
-    wait::until("the floor is gone", NOTICED_SECONDS, || connection.run("SET k after").to_string() == "+OK");
+    wait::until("writes are accepted again", NOTICED_SECONDS, || connection.run("SET k after").to_string() == "+OK");
 }
 
-/// The disk fills up to the last byte at once, so that the engine fails in the middle of a commit: no client sees it, reads
-/// go on, and when there is space again the engine is opened again in the same process, with all it had acknowledged.
+/// The disk suddenly fills up completely, so the engine fails during a commit. Clients see no errors. Once space is
+/// available, the same process reopens the engine and still has every acknowledged write.
 #[test]
-fn a_disk_full_to_the_last_byte_is_recovered_from() {
+fn a_node_recovers_from_a_completely_full_disk() {
     let Some((cluster, disk)) = on_a_small_disk("0") else { return };
     let pid = cluster.nodes[BAD].pid();
     let load = Load::start(&cluster);
@@ -137,24 +137,24 @@ fn a_disk_full_to_the_last_byte_is_recovered_from() {
     disk.clear();
     wait_until_writable(&cluster, true);
     load.wait_for(WRITES_PER_PHASE);
-    let told = load.stop();
-    assert_whole(&cluster, &told);
+    let results = load.stop();
+    assert_no_writes_lost(&cluster, &results);
     assert!(info(&cluster, BAD, "disk_recoveries") >= 1);
     assert_eq!(cluster.nodes[BAD].pid(), pid);
     let log = std::fs::read_to_string(&cluster.nodes[BAD].log).expect("a log");
     assert!(!log.contains("engine lost writes") && !log.contains("panicked"), "{log}");
 }
 
-/// A node alone, on a disk that is not bad yet.
-fn alone_on(disk: &BadDisk, appendfsync: &str) -> Cluster {
-    // With so little memory tables are written out soon.
+/// Starts a single node on a disk that can be made to fail later.
+fn single_node_on(disk: &BadDisk, appendfsync: &str) -> Cluster {
+    // The small cache causes early memtable flushes.
     let mut cluster = Cluster::prepared(1, &[("appendfsync", appendfsync), ("cache-bytes", "64mb")], None);
     cluster.nodes[0].environment = disk.environment();
     cluster.start_all();
     cluster
 }
 
-/// Ends a node, takes from its disk what a real one would not have, and starts it again. Gives how many bytes that were.
+/// Kills a node, discards the data that a real disk would have lost, and restarts it. Returns the bytes discarded.
 fn crash(cluster: &mut Cluster, at: usize, disk: &BadDisk, gone: Gone) -> u64 {
     cluster.nodes[at].kill9();
     let lost = disk.lose(&cluster.nodes[at].dir, gone);
@@ -165,7 +165,7 @@ fn crash(cluster: &mut Cluster, at: usize, disk: &BadDisk, gone: Gone) -> u64 {
 #[test]
 fn a_write_survives_a_power_failure_after_waitaof() {
     let Some(disk) = BadDisk::new() else { return };
-    let mut cluster = alone_on(&disk, "no");
+    let mut cluster = single_node_on(&disk, "no");
     let mut connection = cluster.connect(0);
     connection.done("SET key kept");
     assert_eq!(connection.done("WAITAOF 1 0 0").to_string(), "[:1, :0]");
@@ -173,13 +173,13 @@ fn a_write_survives_a_power_failure_after_waitaof() {
     assert_eq!(cluster.connect(0).run("GET key").text(), "kept");
 }
 
-/// What a failed fsync was to bring to disk is never there, however often the next ones succeed. Once the node takes writes
-/// again it has written all that anew: neither a crash nor a power cut finds anything missing that it called durable.
+/// Later fsyncs do not persist the data of a failed one. The node must rewrite that data before it accepts writes
+/// again, so that neither a crash nor a power failure loses a write that it reported as durable.
 #[test]
-fn what_a_failed_fsync_forgot_is_written_anew() {
+fn data_dropped_by_a_failed_fsync_is_rewritten() {
     for appendfsync in ["everysec", "always"] {
         let Some(disk) = BadDisk::new() else { return };
-        let mut cluster = alone_on(&disk, appendfsync);
+        let mut cluster = single_node_on(&disk, appendfsync);
         let load = Load::start(&cluster);
         load.wait_for(WRITES_PER_PHASE);
         cluster.connect(0).ask(&["SET", "large", &"x".repeat(3 << 20)]);
@@ -188,31 +188,30 @@ fn what_a_failed_fsync_forgot_is_written_anew() {
         disk.mend();
         wait_until_writable(&cluster, true);
         load.wait_for(WRITES_PER_PHASE);
-        let told = load.stop();
-        wait::until("all is called durable", NOTICED_SECONDS, || {
+        let results = load.stop();
+        wait::until("all writes are reported as durable", NOTICED_SECONDS, || {
             cluster.connect(0).done("INFO persistence").text().contains("aof_pending_bio_fsync:0")
         });
         for gone in [Gone::Forgotten, Gone::Unsynced] {
             crash(&mut cluster, 0, &disk, gone);
-            assert_eq!(told.missing_at(&cluster, 0), [""; 0], "{appendfsync}, {gone:?}");
+            assert_eq!(results.missing_at(&cluster, 0), [""; 0], "{appendfsync}, {gone:?}");
             assert_eq!(cluster.connect(0).run("STRLEN large").integer(), 3 << 20, "{appendfsync}, {gone:?}");
             assert_eq!(info(&cluster, 0, "disk_losses"), 0, "{appendfsync}, {gone:?}");
         }
     }
 }
 
-/// The disk fails while tables in memory are written out.
 #[test]
-fn what_was_to_be_written_out_when_the_disk_failed_is_kept() {
+fn a_disk_failure_during_a_flush_loses_no_data() {
     let Some(disk) = BadDisk::new() else { return };
-    let mut cluster = alone_on(&disk, "no");
+    let mut cluster = single_node_on(&disk, "no");
     let mut connection = cluster.connect(0);
     let value = "x".repeat(500 << 10);
     let mut set = |at: usize| connection.ask(&["SET", &format!("bulk:{at}"), &value]).to_string() == "+OK";
-    assert!((0..10).all(&mut set), "nothing forces them to disk");
+    assert!((0..10).all(&mut set), "writes succeed before the disk fails");
     disk.fail();
     let taken = (10..2000).take_while(|at| set(*at)).count() + 10;
-    assert!(taken < 1000, "nothing is written out");
+    assert!(taken < 1000, "no flush was attempted");
     disk.mend();
     wait_until_writable(&cluster, true);
     crash(&mut cluster, 0, &disk, Gone::Forgotten);
@@ -222,38 +221,38 @@ fn what_was_to_be_written_out_when_the_disk_failed_is_kept() {
     assert_eq!(info(&cluster, 0, "disk_losses"), 0);
 }
 
-/// A node that ends before its disk answers again cannot have it all: the next life says so, and goes on.
+/// A node that dies before its disk recovers may lose writes. After the restart it reports the loss and continues.
 #[test]
-fn a_node_killed_while_fsyncs_fail_says_what_became_of_its_writes() {
+fn a_node_killed_while_fsyncs_fail_reports_its_lost_writes() {
     for appendfsync in ["everysec", "always"] {
         let Some(disk) = BadDisk::new() else { return };
-        let mut cluster = alone_on(&disk, appendfsync);
+        let mut cluster = single_node_on(&disk, appendfsync);
         let load = Load::start(&cluster);
         load.wait_for(WRITES_PER_PHASE);
         disk.fail();
         wait_until_writable(&cluster, false);
-        let told = load.stop();
+        let results = load.stop();
         disk.mend();
         assert!(crash(&mut cluster, 0, &disk, Gone::Forgotten) > 0);
-        // Until then it answers no reads.
-        wait::until("the loss is accepted", WHOLE_SECONDS, || {
+        // The node refuses reads until the loss is accepted.
+        wait::until("the loss is accepted", RECOVERY_SECONDS, || {
             cluster.connect(0).done("DYN.ACCEPTLOSS");
             info(&cluster, 0, "rebuilding") == 0
         });
-        let missing = told.missing_at(&cluster, 0);
-        assert!(missing.is_empty() || appendfsync == "everysec", "acknowledged once on disk: {missing:?}");
-        assert!(missing.is_empty() || info(&cluster, 0, "disk_losses") == 1, "not a word of {missing:?}");
-        // What came after that is not put behind the gap.
+        let missing = results.missing_at(&cluster, 0);
+        assert!(missing.is_empty() || appendfsync == "everysec", "durable writes were lost: {missing:?}");
+        assert!(missing.is_empty() || info(&cluster, 0, "disk_losses") == 1, "unreported loss of {missing:?}");
+        // New writes must not follow the gap in the log, where the next replay would miss them.
         assert_eq!(cluster.connect(0).run("SET after v").to_string(), "+OK");
         crash(&mut cluster, 0, &disk, Gone::Forgotten);
         assert_eq!(cluster.connect(0).run("GET after").text(), "v");
-        assert_eq!(info(&cluster, 0, "disk_losses"), 0, "it is told once");
+        assert_eq!(info(&cluster, 0, "disk_losses"), 0, "the loss is reported only once");
     }
 }
 
-/// Fsyncs of one node fail for a while: as with a full disk. Killed after that, it still has what it had.
+/// A node recovers from temporary fsync failures as it does from a full disk. A later kill loses no data.
 #[test]
-fn failing_fsyncs_are_recovered_from() {
+fn a_node_recovers_from_failed_fsyncs() {
     let Some(disk) = BadDisk::new() else { return };
     let mut cluster = Cluster::prepared(3, &[], None);
     cluster.nodes[BAD].environment = disk.environment();
@@ -266,8 +265,8 @@ fn failing_fsyncs_are_recovered_from() {
     disk.mend();
     wait_until_writable(&cluster, true);
     load.wait_for(WRITES_PER_PHASE);
-    let told = load.stop();
-    assert_whole(&cluster, &told);
+    let results = load.stop();
+    assert_no_writes_lost(&cluster, &results);
     assert!(info(&cluster, BAD, "disk_recoveries") >= 1);
     disk.fail();
     cluster.connect(BAD).done("SET noticed v");
@@ -275,7 +274,7 @@ fn failing_fsyncs_are_recovered_from() {
     disk.mend();
     crash(&mut cluster, BAD, &disk, Gone::Forgotten);
     (0..3).for_each(|at| cluster.wait_until_reachable(at, &[0, 1, 2]));
-    assert_whole(&cluster, &told);
+    assert_no_writes_lost(&cluster, &results);
 }
 
 /// Each fsync of one node takes a second: clients of all three nodes, that one included, hardly notice.
@@ -311,10 +310,10 @@ fn slow_fsyncs_of_one_node_delay_nobody() {
     assert_eq!(slow.count(), 0, "a write and a read, 99th percentile and slowest, by node: {slowest:?}");
 }
 
-/// The disk of one node takes no write at all: clients of that node write and read on, long before it goes on. Who insists on a
-/// copy there is told, long before that, too, that there is none.
+/// One node's disk blocks all writes. Its clients keep reading and writing, and a write that requires this replica
+/// (W=3) fails long before the disk resumes.
 #[test]
-fn a_disk_that_stands_still_holds_up_no_client() {
+fn a_frozen_disk_blocks_no_client() {
     let mut cluster = Cluster::prepared(3, &[], None);
     let Some(disk) = StillDisk::mount(&cluster.nodes[BAD].dir, 1024) else { return };
     cluster.start_all();
@@ -327,13 +326,13 @@ fn a_disk_that_stands_still_holds_up_no_client() {
         assert_eq!(connections[at % 2].ask(&["SET", &key, &key]).to_string(), "+OK");
         assert_eq!(connections[(at + 1) % 2].ask(&["GET", &key]).text(), key);
     }
-    let over = frozen.try_wait().expect("it can be asked");
-    assert!(over.is_none(), "clients waited until the disk went on");
-    let told = insisted.join().expect("it is told something");
-    assert!(told.contains("NOQUORUM 2 of 3"), "{told}");
-    assert!(frozen.try_wait().expect("it can be asked").is_none(), "it waited until the disk went on");
+    let over = frozen.try_wait().expect("the child's status can be read");
+    assert!(over.is_none(), "clients waited until the disk resumed");
+    let results = insisted.join().expect("the W=3 write gets a reply");
+    assert!(results.contains("NOQUORUM 2 of 3"), "{results}");
+    assert!(frozen.try_wait().expect("the child's status can be read").is_none(), "the W=3 write waited for the disk");
     frozen.wait().expect("it ends by itself");
-    wait::until("the node has everything on its own disk", WHOLE_SECONDS, || {
+    wait::until("the node has everything on its own disk", RECOVERY_SECONDS, || {
         let keys: Vec<String> = (0..200).map(|at| format!("still:{at}")).collect();
         not_on_own_disk(&cluster, &keys).is_empty()
     });

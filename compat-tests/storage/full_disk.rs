@@ -6,7 +6,7 @@ use crate::harness::info::number as info;
 use crate::harness::wait;
 
 #[test]
-fn what_makes_room_is_taken_where_there_is_none() {
+fn a_full_disk_accepts_writes_that_free_space() {
     let cluster = Cluster::single(&[]);
     let mut client = cluster.connect(0);
     for key in 0..40 {

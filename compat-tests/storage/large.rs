@@ -12,18 +12,17 @@ use std::time::Duration;
 
 const MIB: u64 = 1 << 20;
 
-/// The room of what is gone is back by then.
-const SOON_SECONDS: u64 = 60;
+/// The deadline for reclaiming the space of removed values.
+const RECLAIM_SECONDS: u64 = 60;
 
-/// A value of so many bytes that tells which it is.
+/// Returns a value of `bytes` bytes that is unique to the number `of`.
 fn value(of: u64, bytes: u64) -> Vec<u8> {
     let mut value = vec![of as u8; bytes as usize];
     value[..8].copy_from_slice(&of.to_be_bytes());
     value
 }
 
-/// How many bytes a node has read from files, and how many it has written, since it was started. What comes through sockets is not
-/// among the first.
+/// Returns the bytes that a node has read from files (excluding sockets) and written since it started.
 fn read_and_written(node: &Node) -> [u64; 2] {
     let io = std::fs::read_to_string(format!("/proc/{}/io", node.pid())).expect("/proc is there");
     let number = |name: &str| io.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok());
@@ -42,15 +41,15 @@ fn blobs(folder: &Path) -> Vec<PathBuf> {
     found
 }
 
-/// What those take up, holes left out.
-fn room(node: &Node) -> u64 {
+/// Returns the disk space that a node's blob files use, excluding holes.
+fn blob_bytes(node: &Node) -> u64 {
     blobs(&node.dir).iter().filter_map(|path| path.metadata().ok()).map(|file| file.blocks() * 512).sum()
 }
 
-/// Three nodes hold values of 8 MiB, and have just been started, so that nothing is in memory. Whoever asks for keys, or sets when they
-/// expire, makes none of them read a value, to send it or for any other reason, or write it again.
+/// Three nodes hold values of 8 MiB and have just restarted, so nothing is cached. Listing keys or changing their
+/// expiry must not make any node read or rewrite a value.
 #[test]
-fn nobody_reads_a_value_to_tell_of_its_key() {
+fn key_and_expiry_commands_do_not_read_large_values() {
     const KEYS: u64 = 6;
     let mut cluster = Cluster::start(3, &[]);
     let mut writer = cluster.connect(0);
@@ -96,24 +95,24 @@ fn nobody_reads_a_value_to_tell_of_its_key() {
     }
 }
 
-/// The room comes back while nobody asks for anything; with FLUSHALL SYNC before it answers.
+/// Space is reclaimed even on an idle node. FLUSHALL SYNC reclaims it before replying.
 #[test]
-fn what_is_gone_gives_its_room_back() {
+fn the_space_of_removed_values_is_reclaimed() {
     let cluster = Cluster::single(&[]);
     let mut client = cluster.connect(0);
     let mut write = |keys: std::ops::Range<u64>, bytes| {
         keys.for_each(|key| drop(client.ask(&[&b"SET"[..], format!("{key}").as_bytes(), &value(key, bytes)])));
     };
-    // In files of their own, and several in one.
+    // The first values get a file each, and the smaller ones share a file.
     write(0..6, 10 * MIB);
     write(10..90, 100_000);
     let node = &cluster.nodes[0];
-    assert!(room(node) >= 67 * MIB);
+    assert!(blob_bytes(node) >= 67 * MIB);
     write(0..2, 100);
     let mut client = cluster.connect(0);
     (2..5).chain(10..89).for_each(|key| assert_eq!(client.done(&format!("DEL {key}")).integer(), 1));
     drop(client);
-    wait::until("the room of what was replaced and deleted is back", SOON_SECONDS, || room(node) < 11 * MIB);
+    wait::until("the space of removed values is reclaimed", RECLAIM_SECONDS, || blob_bytes(node) < 11 * MIB);
     let mut client = cluster.connect(0);
     for (key, bytes) in [(5, 10 * MIB), (89, 100_000), (1, 100)] {
         assert!(client.ask(&["GET", &format!("{key}")]) == Value::Bulk(value(key, bytes)), "{key}");
@@ -122,10 +121,10 @@ fn what_is_gone_gives_its_room_back() {
     assert!(blobs(&node.dir).is_empty());
 }
 
-/// A node is killed again and again while values of all sizes are written, replaced, expired and deleted. Nothing acknowledged is lost or
-/// comes back, and nothing is left over on its disk.
+/// A node is killed again and again while values of all sizes are written, replaced, expired and deleted. Nothing
+/// acknowledged is lost or comes back, and nothing is left over on its disk.
 #[test]
-fn killed_at_any_moment_it_has_every_value_and_no_other() {
+fn random_kills_neither_lose_nor_leak_large_values() {
     const KEYS: usize = 8;
     let mut cluster = Cluster::single(&[]);
     let mut random = Random::new(7);
@@ -188,18 +187,18 @@ fn killed_at_any_moment_it_has_every_value_and_no_other() {
     }
     let wanted: u64 = held.iter().flatten().map(|(_, bytes, _)| *bytes).filter(|bytes| *bytes > 65_536).sum();
     let node = &cluster.nodes[0];
-    wait::until("nothing is left over", SOON_SECONDS, || room(node) < wanted + MIB);
+    wait::until("nothing is left over", RECLAIM_SECONDS, || blob_bytes(node) < wanted + MIB);
     cluster.connect(0).done("FLUSHALL SYNC");
     assert!(blobs(&node.dir).is_empty());
 }
 
-/// A request has `request-timeout-ms`, and a large value the time besides that a slow network takes for it.
+/// A request's deadline is `request-timeout-ms` plus the time that a slow network needs for its large values.
 #[test]
 fn large_values_have_time_to_arrive() {
     let cluster = Cluster::start(3, &[("request-timeout-ms", "50")]);
     let (mut writer, written) = (cluster.connect(0), value(1, 96 * MIB));
     assert_eq!(writer.ask(&[&b"SET"[..], b"key", &written]), Value::Simple("OK".into()));
-    // The others may have no copy yet, and then do not know how long it will take.
+    // The other nodes may have no copy yet, in which case they cannot tell how much time to allow.
     let read = writer.run("GET key");
     assert!(!read.is_error(), "{read}");
     assert!(read == Value::Bulk(written));

@@ -11,18 +11,17 @@ use std::time::Duration;
 
 const MIB: usize = 1 << 20;
 
-/// A node asks at most a few times as much for large values as `cache-bytes` says, whatever its clients want.
+/// A node uses at most a few times `cache-bytes` for large values, whatever its clients request.
 const SETTINGS: &[(&str, &str)] = &[("cache-bytes", "16mb"), ("request-timeout-ms", "60000")];
 
-/// Commands of one node so far, and how often it wrote to a socket.
+/// Returns the number of socket writes that the node has made.
 fn writes(connection: &mut Connection) -> i64 {
     let stats = connection.run("INFO stats").text();
     let line = stats.lines().find_map(|line| line.strip_prefix("total_writes_processed:")).expect("INFO counts writes");
     line.trim().parse().expect("a number")
 }
 
-/// Once there was a large value on a node, pipelines of small ones go on in large batches, also after it was read, and after a
-/// restart.
+/// Pipelines of small values keep running in large batches after a large value is stored or read, and after a restart.
 #[test]
 fn a_large_value_does_not_make_pipelines_of_small_ones_slow() {
     let mut cluster = Cluster::single(&[]);
@@ -32,7 +31,7 @@ fn a_large_value_does_not_make_pipelines_of_small_ones_slow() {
     connection.ask(&["SET", "small", "v"]);
     for restarted in [false, true] {
         if restarted {
-            // Time enough to write down whatever is to outlast it.
+            // Give the node time to persist any state that survives a restart.
             std::thread::sleep(Duration::from_secs(2));
             cluster.nodes[0].sigterm();
             cluster.nodes[0].restart();
@@ -41,8 +40,8 @@ fn a_large_value_does_not_make_pipelines_of_small_ones_slow() {
         let requests = "GET small\r\n".repeat(1000);
         let mut pass = || {
             let before = writes(&mut connection);
-            connection.write(requests.as_bytes()).expect("it is taken");
-            (0..1000).for_each(|_| assert_eq!(connection.receive().expect("it answers").text(), "v"));
+            connection.write(requests.as_bytes()).expect("the request is sent");
+            (0..1000).for_each(|_| assert_eq!(connection.receive().expect("the node replies").text(), "v"));
             writes(&mut connection) - before
         };
         // Batches grow as long as answers are small.
@@ -52,21 +51,21 @@ fn a_large_value_does_not_make_pipelines_of_small_ones_slow() {
     }
 }
 
-/// Asks, and passes over an answer of so many bytes.
+/// Sends the requests and discards `bytes` bytes of replies.
 fn pass(connection: &mut Connection, requests: &str, bytes: usize) {
-    connection.write(requests.as_bytes()).expect("it is taken");
+    connection.write(requests.as_bytes()).expect("the request is sent");
     let mut socket = connection.socket().take(bytes as u64);
-    let passed = std::io::copy(&mut socket, &mut std::io::sink()).expect("it answers");
+    let passed = std::io::copy(&mut socket, &mut std::io::sink()).expect("the node replies");
     assert_eq!(passed, bytes as u64, "{requests}");
 }
 
-/// Many clients that write and read values of 64 MiB at once, by themselves, in pipelines and several with one command, and a
-/// bitmap of that size that is changed bit by bit: no node has the memory that they want together, and none needs it.
+/// Many clients write and read values of 64 MiB at once, with single commands, pipelines and MGET. One also sets bits
+/// in a bitmap of that size. All succeed, although no node has enough memory to serve them simultaneously.
 #[test]
 fn clients_that_want_more_memory_than_there_is_wait_for_each_other() {
     const VALUE: usize = 64 * MIB;
     let _alone = alone();
-    // Each of three nodes has copies for the others in hand, too.
+    // In a cluster, each node also buffers the copies that it sends to the others.
     for (nodes, clients, more_mib) in [(1, 12, 1300), (3, 6, 2200)] {
         let cluster = Cluster::start(nodes, SETTINGS);
         cluster.nodes.iter().for_each(|node| node.confine((more_mib * MIB) as u64));
@@ -87,7 +86,7 @@ fn clients_that_want_more_memory_than_there_is_wait_for_each_other() {
                                 .send(&["SETBIT", "bits", &(VALUE * 8 - 1 - at).to_string(), "1"])
                                 .expect("taken");
                         }
-                        (0..4).for_each(|_| assert!(!connection.receive().expect("it answers").is_error()));
+                        (0..4).for_each(|_| assert!(!connection.receive().expect("the node replies").is_error()));
                     }
                     pass(&mut connection, &format!("GET {key}\r\n").repeat(2), 2 * bulk);
                     pass(&mut connection, &format!("PING\r\nMGET {key} {key}\r\n"), 11 + 2 * bulk);
@@ -95,23 +94,23 @@ fn clients_that_want_more_memory_than_there_is_wait_for_each_other() {
             }
         });
         for at in 0..nodes {
-            assert!(info(&cluster, at, "large_values_waited") > 0, "node {at} had room for all");
+            assert!(info(&cluster, at, "large_values_waited") > 0, "no request waited for memory on node {at}");
             assert_eq!(info(&cluster, at, "large_values_refused"), 0, "node {at}");
         }
     }
 }
 
-/// A client that announces a large value and never sends it is shown out when others wait for the memory that it has.
+/// A client that announces a large value but never sends it is disconnected when others need the reserved memory.
 #[test]
-fn who_holds_what_others_wait_for_and_does_nothing_is_shown_out() {
+fn an_idle_client_is_disconnected_when_others_need_its_memory() {
     let cluster = Cluster::single(SETTINGS);
     let announce = |name: &str| {
         let mut connection = cluster.connect(0);
         let head = format!("*3\r\n$3\r\nSET\r\n$1\r\n{name}\r\n${}\r\n", 100 * MIB);
-        connection.write(head.as_bytes()).expect("it is taken");
+        connection.write(head.as_bytes()).expect("the request is sent");
         connection
     };
-    // It has more than there is, and who comes next waits for it.
+    // This client reserves more than the whole budget, so the next one has to wait.
     let mut idle = announce("a");
     std::thread::sleep(Duration::from_millis(300));
     let mut other = cluster.connect(0);
@@ -119,10 +118,11 @@ fn who_holds_what_others_wait_for_and_does_nothing_is_shown_out() {
     other.socket().set_write_timeout(Some(Duration::from_secs(40))).expect("a timeout can be set");
     assert_eq!(other.ask(&["SET", "b", &"v".repeat(100 * MIB)]).to_string(), "+OK");
     let told = idle.receive().expect_err("it has sent no request");
-    assert!(![ErrorKind::WouldBlock, ErrorKind::TimedOut].contains(&told.kind()), "it is still there: {told}");
+    assert!(![ErrorKind::WouldBlock, ErrorKind::TimedOut].contains(&told.kind()), "still connected: {told}");
 }
 
-/// Stores values that together exceed what a request keeps at first, so that reading them all takes the overdraft. Returns that request.
+/// Stores values that together exceed what a request keeps at first, so that reading them all takes the overdraft.
+/// Returns that request.
 fn overdrawing_read(connection: &mut Connection) -> String {
     let keys: Vec<String> = (0..9).map(|key| format!("large:{key}")).collect();
     keys.iter().for_each(|key| assert!(!connection.ask(&["SET", key, &"v".repeat(MIB)]).is_error()));
@@ -153,14 +153,14 @@ fn a_client_that_waits_forever_is_closed_when_others_need_its_memory() {
     let cluster = Cluster::single(SETTINGS);
     let (mut waiting, mut other) = (cluster.connect(0), cluster.connect(0));
     let read = overdrawing_read(&mut other);
-    waiting.write(format!("{read}\r\nWAIT 5 0\r\n").as_bytes()).expect("it is taken");
+    waiting.write(format!("{read}\r\nWAIT 5 0\r\n").as_bytes()).expect("the request is sent");
     wait::until("it has the overdraft", 10, || info(&cluster, 0, "large_values_bytes") >= 64 << 20);
     other.socket().set_read_timeout(Some(Duration::from_secs(30))).expect("a timeout can be set");
     assert_all_found(&other.done(&read));
     assert_eq!(info(&cluster, 0, "large_values_refused"), 0);
 }
 
-/// Adds so many members of 64 bytes to a set.
+/// Adds `members` members of 64 bytes each to a set.
 fn fill_set(connection: &mut Connection, key: &str, members: usize) {
     for first in (0..members).step_by(2000) {
         let names: String = (first..first + 2000).map(|member| format!(" {member:064}")).collect();
@@ -172,7 +172,7 @@ fn fill_set(connection: &mut Connection, key: &str, members: usize) {
 #[test]
 fn a_first_copy_of_a_collection_takes_at_most_five_times_its_size() {
     const MEMBERS: usize = 160_000;
-    /// A member is stored with about 22 bytes beside its own.
+    /// Each member has about 22 bytes of storage overhead.
     const STORED_KIB: u64 = MEMBERS as u64 * (64 + 22) / 1024;
     let mut cluster = Cluster::single(SETTINGS);
     let empty_kib = cluster.nodes[0].peak_kib();
@@ -232,8 +232,9 @@ fn a_node_stays_below_a_limit_of_256_mib() {
     (0..16).for_each(|set| fill_set(&mut connection, &format!("set:{set}"), 10_000));
     let value = "v".repeat(4000);
     for batch in 0..200 {
-        (0..200).for_each(|key| connection.send(&["SET", &format!("{batch}:{key}"), &value]).expect("it is taken"));
-        (0..200).for_each(|_| assert!(!connection.receive().expect("it answers").is_error()));
+        (0..200)
+            .for_each(|key| connection.send(&["SET", &format!("{batch}:{key}"), &value]).expect("the request is sent"));
+        (0..200).for_each(|_| assert!(!connection.receive().expect("the node replies").is_error()));
     }
     let too_large = connection.ask(&["SET", "large", &"v".repeat(100 * MIB)]);
     assert_eq!(connection.ask(&["SET", "large", &"v".repeat(8 * MIB)]).to_string(), "+OK");

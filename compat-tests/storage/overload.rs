@@ -12,8 +12,8 @@ use std::time::Duration;
 
 const MIB: usize = 1 << 20;
 
-/// A client that asks for large values without end and never reads an answer: the node stops reading from it, so that in
-/// the end it can send no more, and holds a few of its answers and not all; other clients are served as before.
+/// A client keeps requesting large values and never reads a reply. The node buffers only a few replies and stops
+/// reading from that client, whose writes eventually block. Other clients are not affected.
 #[test]
 fn a_client_that_does_not_read_is_stopped() {
     let cluster = Cluster::single(&[]);
@@ -29,7 +29,7 @@ fn a_client_that_does_not_read_is_stopped() {
             Ok(bytes) => sent += bytes,
             Err(error) => break error,
         }
-        assert!(sent < 64 * MIB, "the node reads on and on");
+        assert!(sent < 64 * MIB, "the node never stops reading");
     };
     assert!([ErrorKind::WouldBlock, ErrorKind::TimedOut].contains(&stopped.kind()), "{stopped}");
     let grown_mib = cluster.nodes[0].resident_kib().saturating_sub(before_kib) / 1024;
@@ -37,11 +37,10 @@ fn a_client_that_does_not_read_is_stopped() {
     assert_eq!(cluster.connect(0).ask(&["GET", "large"]).text(), value);
 }
 
-/// A client whose pipeline of small values turns into one of large ones: the node has a bounded number of them in memory, also
-/// right after a start, when it has not seen any yet. There are more of them than its cache holds, so that each answer is memory of
-/// its own.
+/// When a pipeline switches from small to large values, the node holds only a bounded number of them in memory, even
+/// right after a start. The values exceed the cache, so each reply needs its own allocation.
 #[test]
-fn a_pipeline_that_turns_to_large_values_is_held_a_few_at_a_time() {
+fn memory_stays_bounded_when_a_pipeline_switches_to_large_values() {
     const VALUES: usize = 128;
     let mut cluster = Cluster::single(&[("cache-bytes", "16mb")]);
     let value = "v".repeat(4 * MIB);
@@ -51,7 +50,7 @@ fn a_pipeline_that_turns_to_large_values_is_held_a_few_at_a_time() {
     cluster.connect(0).ask(&["SET", "small", "v"]);
     for killed in [false, true] {
         if killed {
-            // What is remembered of a value's size is a second old at most.
+            // The node's saved knowledge of value sizes lags by at most a second.
             std::thread::sleep(Duration::from_secs(2));
             cluster.nodes[0].kill9();
             cluster.nodes[0].restart();
@@ -60,15 +59,15 @@ fn a_pipeline_that_turns_to_large_values_is_held_a_few_at_a_time() {
         let mut stream = TcpStream::connect(cluster.nodes[0].address).expect("the node takes connections");
         let mut read = BufReader::new(stream.try_clone().expect("a socket can be shared"));
         let mut pass = |bytes: usize| {
-            std::io::copy(&mut (&mut read).take(bytes as u64), &mut std::io::sink()).expect("it answers")
+            std::io::copy(&mut (&mut read).take(bytes as u64), &mut std::io::sink()).expect("the node replies")
         };
-        // Until batches are as large as they get.
+        // Let the batches grow to their maximum size.
         for _ in 0..8 {
-            stream.write_all("GET small\r\n".repeat(1024).as_bytes()).expect("it is taken");
+            stream.write_all("GET small\r\n".repeat(1024).as_bytes()).expect("the request is sent");
             pass(1024 * "$1\r\nv\r\n".len());
         }
         let requests: String = (0..600).map(|at| format!("GET large:{}\r\n", at % VALUES)).collect();
-        stream.write_all(requests.as_bytes()).expect("it is taken");
+        stream.write_all(requests.as_bytes()).expect("the request is sent");
         pass(MIB);
         let grown_mib = cluster.nodes[0].resident_kib().saturating_sub(before_kib) / 1024;
         assert!(grown_mib < 300, "{grown_mib} MiB for 600 reads of 4 MiB (after a crash: {killed})");
@@ -76,25 +75,27 @@ fn a_pipeline_that_turns_to_large_values_is_held_a_few_at_a_time() {
 }
 
 /// One client's pipeline: a few hundred writes at a time.
-fn press(connection: &mut Connection, name: &str, turn: usize) {
+fn write_pipeline(connection: &mut Connection, name: &str, turn: usize) {
     for at in 0..300 {
-        connection.send(&["SET", &format!("{name}:{}", (turn * 300 + at) % 5_000), "some value"]).expect("it is taken");
+        connection
+            .send(&["SET", &format!("{name}:{}", (turn * 300 + at) % 5_000), "some value"])
+            .expect("the request is sent");
     }
     for _ in 0..300 {
-        let reply = connection.receive().expect("it is answered");
+        let reply = connection.receive().expect("the node replies");
         assert_eq!(reply.to_string(), "+OK");
     }
 }
 
-/// While clients keep nodes so busy that their requests take longer than they should, handing back yields: the budget sinks
-/// to its floor, though never to nothing. When they leave it rises again, and the rest is handed back.
+/// While client latency is above its target, the budget for hinted handoff falls to a nonzero minimum. When the clients
+/// leave, the budget rises again and the remaining hints are delivered.
 #[test]
-fn work_in_the_background_yields_to_clients_and_goes_on_after() {
+fn background_work_yields_to_clients_and_then_resumes() {
     const MOST: i64 = 4 << 20;
     let settings = [
         ("background-latency-target-ms", "1"),
         ("background-bytes-per-s-max", "4mb"),
-        // How fast this machine is, is not the question.
+        // The test must not depend on the speed of the machine.
         ("request-timeout-ms", "15000"),
     ];
     let mut cluster = Cluster::start(4, &settings);
@@ -116,7 +117,7 @@ fn work_in_the_background_yields_to_clients_and_goes_on_after() {
             scope.spawn(move || {
                 let mut connection = Connection::open(address).expect("the node takes connections");
                 for turn in 0.. {
-                    press(&mut connection, &format!("busy:{client}"), turn);
+                    write_pipeline(&mut connection, &format!("busy:{client}"), turn);
                     if stop.load(Ordering::Relaxed) {
                         break;
                     }
@@ -124,22 +125,22 @@ fn work_in_the_background_yields_to_clients_and_goes_on_after() {
             });
         }
         let at_floor = |cluster: &Cluster| (0..3).all(|at| info(cluster, at, "background_budget") == MOST / 32);
-        wait::until("the budgets sink to the floor", 30, || at_floor(&cluster));
+        wait::until("the budgets fall to their minimum", 30, || at_floor(&cluster));
         cluster.nodes[3].restart();
-        wait::until("handing back waits for its budget, and goes on", 30, || {
+        wait::until("hinted handoff is throttled but progresses", 30, || {
             sum(&cluster, "background_waiting") > 0 && sum(&cluster, "hints_delivered") > 0
         });
         let left = sum(&cluster, "hints_pending");
         stop.store(true, Ordering::Relaxed);
         left
     });
-    assert!(left > 0, "it was handed back at once");
+    assert!(left > 0, "hinted handoff was not throttled");
     wait::until("the budgets rise again", 60, || (0..3).all(|at| info(&cluster, at, "background_budget") == MOST));
-    wait::until("all is handed back", 60, || sum(&cluster, "hints_pending") == 0);
+    wait::until("all hints are delivered", 60, || sum(&cluster, "hints_pending") == 0);
 }
 
-/// Many clients at once, each with a pipeline of megabytes: together far more than can be done within a request's time. They
-/// take turns; none is told that a quorum was missed.
+/// Many clients send pipelines of several megabytes, far more work than fits into one request timeout. They take turns,
+/// and none gets a quorum error.
 #[test]
 fn many_large_pipelines_at_once_are_slowed_down_and_not_failed() {
     const CLIENTS: usize = 32;
@@ -152,10 +153,10 @@ fn many_large_pipelines_at_once_are_slowed_down_and_not_failed() {
             scope.spawn(move || {
                 let mut connection = cluster.connect(client % 3);
                 for at in 0..VALUES {
-                    connection.send(&["SET", &format!("large:{client}:{at}"), value]).expect("it is taken");
+                    connection.send(&["SET", &format!("large:{client}:{at}"), value]).expect("the request is sent");
                 }
                 for at in 0..VALUES {
-                    let reply = connection.receive().expect("it is answered");
+                    let reply = connection.receive().expect("the node replies");
                     assert_eq!(reply.to_string(), "+OK", "client {client}, value {at}");
                 }
             });

@@ -16,10 +16,10 @@ use std::sync::{Arc, OnceLock};
 
 use super::data_dir::checksummed_file::FileError;
 
-/// Saves what is derived from the records up to the one with this number, or more.
+/// Saves the derived state, covering at least the log records up to the given sequence number.
 pub type Save = Box<dyn Fn(u64) -> Result<(), FileError> + Send + Sync>;
 
-/// See the module. Clones are one.
+/// A hook that saves derived state before each memtable flush. Clones share the same hook.
 #[derive(Clone, Default)]
 pub struct Checkpoint(Arc<Inner>);
 
@@ -30,7 +30,7 @@ struct Inner {
 }
 
 impl Checkpoint {
-    /// Up to which record of the log the tables went when the engine was opened.
+    /// Returns the last log record that the SSTables covered when the engine was opened.
     pub fn flushed(&self) -> u64 {
         self.0.flushed.load(Ordering::Acquire)
     }
@@ -39,13 +39,13 @@ impl Checkpoint {
         self.0.flushed.store(flushed, Ordering::Release);
     }
 
-    /// From now on `save` is called. Only the first call counts.
+    /// Sets the callback. Only the first call has an effect.
     pub fn begin(&self, save: Save) {
-        // An error gives back what a second call brought.
+        // This fails only if a callback is already set.
         let _ = self.0.save.set(save);
     }
 
-    /// Saves; `None` if nobody has begun to.
+    /// Runs the callback. Returns `None` if none is set yet.
     pub(super) fn save(&self, upto: u64) -> Option<Result<(), FileError>> {
         self.0.save.get().map(|save| save(upto))
     }

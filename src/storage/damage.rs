@@ -33,8 +33,8 @@ pub(super) fn slot_of(key: &[u8]) -> u16 {
     Token(u64::from_be_bytes(token)).slot()
 }
 
-/// The key in the metadata keyspace that says that hints were lost. It stays until the replica has scheduled a search for
-/// the copies that those hints named.
+/// The key in the metadata keyspace that says that hints were lost. It stays until the replica has scheduled a search
+/// for the copies that those hints named.
 pub const HINTS_LOST_KEY: Bytes = Bytes::from_static(b"hints-lost");
 
 /// Compares a table file with the checksum of its whole content, one chunk at a time.

@@ -66,8 +66,8 @@ pub struct DataDir {
 }
 
 impl DataDir {
-    /// Opens the directory for a node of `cluster`, or makes it, with `node_id` for the new node (`None`: a random one).
-    /// Changes nothing in one that is already there.
+    /// Opens or creates the directory for a node of `cluster`. A new node gets `node_id`, or a random id. An existing
+    /// directory is not changed.
     pub fn open(dir: &Path, cluster: &str, node_id: Option<NodeId>) -> Result<DataDir, OpenError> {
         fs::create_dir_all(dir).at(dir)?;
         let lock = lock(dir)?;
@@ -147,12 +147,12 @@ impl DataDir {
         self.start_number
     }
 
-    /// The lease as it was found; zero if new.
+    /// Returns the clock lease found at startup, which is zero in a new directory.
     pub fn lease_found(&self) -> Hlc {
         self.lease_found
     }
 
-    /// The commit id as it was found; `None`: missing or damaged.
+    /// Returns the commit id found at startup, or `None` if it was missing or damaged.
     pub fn commit_id_found(&self) -> Option<CommitId> {
         self.commit_id_found
     }
@@ -163,7 +163,7 @@ impl DataDir {
         Ok(body.and_then(|body| body.try_into().ok()).map(u64::from_be_bytes))
     }
 
-    /// Begins this incarnation, durably: notes the start number and takes the clean note away. Once, when the engine is open.
+    /// Durably records the start number and removes the clean-stop marker. Call it once, after the engine is open.
     pub fn begin(&self) -> Result<(), FileError> {
         let identity =
             Identity { node_id: self.node_id, start_number: self.start_number, cluster: self.cluster.clone() };
@@ -176,10 +176,11 @@ impl DataDir {
         }
     }
 
-    /// Persists a lease ahead of use. Blocks for two fsyncs. After an error assume nothing: the old or the new one holds.
+    /// Persists a lease before it is used. Blocks for two fsyncs. After an error, either lease may be on disk.
     pub fn write_lease(&self, lease: Hlc) -> Result<(), FileError> {
         let mut slots = self.lease.lock();
-        // Both slots get it. If one is damaged later, an older lease in the other would let the clock repeat timestamps.
+        // Both slots get it. If one is damaged later, an older lease in the other would let the clock repeat
+        // timestamps.
         for _ in 0..2 {
             slots.write(lease.0.to_be_bytes())?;
             slots.sync()?;
@@ -204,27 +205,27 @@ impl DataDir {
         checksummed_file::write(&self.dir, CLEAN, &number.to_be_bytes())
     }
 
-    /// Whether copies were lost that are not made good yet.
+    /// Whether this node has lost data that is not rebuilt yet.
     pub(super) fn loss_found(&self) -> Result<bool, FileError> {
         Ok(checksummed_file::read(&self.dir, LOST)?.is_some())
     }
 
-    /// Notes, durably, that copies were lost.
+    /// Durably records that data was lost.
     pub(super) fn note_loss(&self) -> Result<(), FileError> {
         checksummed_file::write(&self.dir, LOST, &[])
     }
 
-    /// The loss has been made good.
+    /// Records that the lost data has been rebuilt.
     pub(super) fn forget_loss(&self) -> Result<(), FileError> {
         checksummed_file::remove(&self.dir, LOST)
     }
 
-    /// Whether `protected-mode` is yes here by default. Not so in a directory that was made before there was such a setting.
+    /// Whether `protected-mode` defaults to yes. It does not in a directory that predates the setting.
     pub fn is_protected(&self) -> Result<bool, FileError> {
         Ok(checksummed_file::read(&self.dir, PROTECTED)?.is_some())
     }
 
-    /// From now on it is, durably.
+    /// Durably makes `protected-mode` default to yes.
     pub fn note_protected(&self) -> Result<(), FileError> {
         let _one_at_a_time = self.writing.lock();
         checksummed_file::write(&self.dir, PROTECTED, &[])
@@ -243,7 +244,7 @@ impl DataDir {
         checksummed_file::write(&self.dir, name, body)
     }
 
-    /// Removes a checksummed file, durably; one that is not there is removed already.
+    /// Durably removes a checksummed file. A missing file is not an error.
     pub fn remove_checksummed(&self, name: &str) -> Result<(), FileError> {
         check_name(name)?;
         let _one_at_a_time = self.writing.lock();
@@ -294,7 +295,7 @@ impl Identity {
     }
 }
 
-/// Three tries: a process that was just killed may hold its lock for a moment.
+/// Locks the directory. Tries three times, because a killed process may hold its lock for a moment.
 fn lock(dir: &Path) -> Result<File, OpenError> {
     let path = dir.join(LOCK);
     let file = File::options().create(true).truncate(false).write(true).open(&path).at(&path)?;
@@ -314,7 +315,7 @@ fn read_identity(dir: &Path) -> Result<Option<Identity>, OpenError> {
     Ok(Some(identity))
 }
 
-/// Data without an identity is somebody's; a new node must not take it for its own.
+/// Refuses a directory that has data but no identity, so that a new node does not adopt another node's data.
 fn refuse_orphans(dir: &Path) -> Result<(), OpenError> {
     let engine = dir.join(ENGINE);
     if !engine.try_exists().at(&engine)? {
@@ -332,7 +333,7 @@ fn open_lease(dir: &Path) -> Result<(DoubleBufferedFile<8>, Hlc), OpenError> {
     Ok((lease, Hlc(u64::from_be_bytes(body))))
 }
 
-/// A missing or damaged commit id stays so until there is a new one to write: whoever opens next must notice as well.
+/// A missing or damaged file is left alone until there is a new id to write, so that the next start detects it too.
 fn open_commit_id(dir: &Path) -> Result<(Option<DoubleBufferedFile<12>>, Option<CommitId>), OpenError> {
     match DoubleBufferedFile::open(dir, COMMIT_ID) {
         Ok(Some((commit_id, body))) => Ok((Some(commit_id), CommitId::decode(&body))),
@@ -383,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_mark_is_noticed_until_there_is_a_new_one_and_a_lost_lease_refused() {
+    fn a_damaged_commit_id_is_detected_and_a_missing_lease_is_refused() {
         let dir = tempfile::tempdir().unwrap();
         drop(DataDir::open(dir.path(), "north", None).unwrap());
         fs::write(dir.path().join(COMMIT_ID), b"rubbish").unwrap();
@@ -400,7 +401,7 @@ mod tests {
     }
 
     #[test]
-    fn sealed_files_are_kept_apart_from_the_homes_own() {
+    fn checksummed_files_reject_reserved_and_invalid_names() {
         let dir = tempfile::tempdir().unwrap();
         let data_dir = DataDir::open(dir.path(), "north", None).unwrap();
         assert_eq!(data_dir.read_checksummed("members").unwrap(), None);

@@ -33,12 +33,12 @@ pub enum Keyspace {
     Objects,
     /// Home node ‖ storage key → nothing.
     Hints,
-    /// The node's own notes. The key [`COMMIT_ID_KEY`](super::data_dir::commit_id::COMMIT_ID_KEY) is the store's.
+    /// The node's metadata. The store reserves [`COMMIT_ID_KEY`](super::data_dir::commit_id::COMMIT_ID_KEY).
     Meta,
 }
 
 impl Keyspace {
-    /// All of them, in the order of [`Keyspace::index`].
+    /// All keyspaces, in the order of [`Keyspace::index`].
     pub const ALL: [Keyspace; 3] = [Keyspace::Objects, Keyspace::Hints, Keyspace::Meta];
 
     /// The keyspace's place in [`Keyspace::ALL`].
@@ -59,14 +59,14 @@ impl Keyspace {
 /// One change to one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Write {
-    /// Which keyspace.
+    /// The keyspace of the key.
     pub space: Keyspace,
     /// The key and its new value, or the key that is removed.
     pub keyed: KeyValue,
 }
 
 impl Write {
-    /// A copy of a key and its new value.
+    /// Sets a key, copying the key and the value.
     pub fn put(space: Keyspace, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Write {
         Write { space, keyed: KeyValue::copied(key, value) }
     }
@@ -76,7 +76,7 @@ impl Write {
         Write { space, keyed: KeyValue::removed(key) }
     }
 
-    /// One of both.
+    /// Sets a key, or removes it if `value` is `None`.
     pub fn new(space: Keyspace, key: impl AsRef<[u8]>, value: Option<impl AsRef<[u8]>>) -> Write {
         match value {
             Some(value) => Write::put(space, key, value),
@@ -95,22 +95,22 @@ impl Write {
     }
 }
 
-/// Who looks at a scan's keys and values, and says when it has seen enough.
+/// A callback that receives each key and value of a scan, and can stop the scan.
 pub type Visit<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
 
-/// Who looks through an engine that was opened again, before anybody else; an error refuses it.
+/// A callback that checks a reopened engine before it is used. An error rejects the engine.
 pub type Admit<'a> = dyn FnMut(&dyn Engine) -> Result<(), StorageError> + 'a;
 
-/// What an engine does beside what it is asked for.
+/// Statistics about an engine's background work and memory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Background {
-    /// Merges of sorted runs that ended well.
+    /// The number of successful compactions.
     pub compactions: u64,
     /// Merges that failed, and were or will be tried again.
     pub compaction_failures: u64,
     /// Bytes of keys and values that merges have written.
     pub compaction_bytes: u64,
-    /// Bytes of keys and values written out of memory into their first run.
+    /// Bytes of keys and values flushed from memtables.
     pub flushed_bytes: u64,
     /// The most sorted runs that a read may have to look through.
     pub runs_most: u64,
@@ -118,13 +118,13 @@ pub struct Background {
     pub compaction_backlog_bytes: u64,
     /// Whether the work that [`Engine::compact_all`] has started is still going on.
     pub is_compacting_all: bool,
-    /// Memory of records read or written lately, written out or not.
+    /// The memory used by memtables and cached records.
     pub record_bytes: u64,
     /// Memory of the tables' Bloom filters.
     pub filter_bytes: u64,
 }
 
-/// Ends, by an error, when what was begun has ended in one way or another.
+/// Resolves when a read-ahead ends, whether or not it succeeded. The result is always an error and can be ignored.
 pub type Pending = tokio::sync::oneshot::Receiver<()>;
 
 /// A storage engine. See the module for its contract.
@@ -132,39 +132,37 @@ pub trait Engine: Send + Sync + 'static {
     /// The value of a key, as of the last commit.
     fn get(&self, space: Keyspace, key: &[u8]) -> Result<Option<Bytes>, StorageError>;
 
-    /// Shows all records of [`Keyspace::Objects`] that a [`Checkpoint`](super::checkpoint::Checkpoint) may not cover, in any order; an
-    /// engine that keeps none shows all there are.
+    /// Visits, in any order, the objects that a [`Checkpoint`](super::checkpoint::Checkpoint) may not cover. An engine
+    /// without checkpoints visits all objects.
     fn scan_logged(&self, visit: &mut Visit<'_>) -> Result<(), StorageError> {
         self.scan(Keyspace::Objects, &[], None, visit)
     }
 
-    /// Some keys in [`Keyspace::Objects`] are about to be asked for, one by one. Changes nothing but how long that takes. Where they have to
-    /// come from a slow disk they are read side by side, behind the caller's back, until what is given ends; `None`: there is nothing to
-    /// wait for.
+    /// Prefetches objects that are about to be read, which affects only timing. On a slow disk they are read in
+    /// parallel in the background, and the returned future resolves when that ends. `None` means that there is no need
+    /// to wait.
     fn fetch_ahead(&self, _keys: &[&[u8]]) -> Option<Pending> {
         None
     }
 
-    /// A large record is about to be committed: writes it down as far as that would hold up the commit. With `sync` that commit is
-    /// to be durable. Commits go on meanwhile. What fails here will fail, or not, in the commit.
+    /// Writes a record's large values ahead of its commit, without blocking other commits. `sync` says whether that
+    /// commit will be durable. If this fails, the commit retries the write.
     fn write_blobs_ahead(&self, _record: &KeyValue, _sync: bool) {}
 
-    /// Makes all changes at once; with `sync`, durably.
+    /// Applies the writes atomically. With `sync`, also fsyncs them.
     fn commit(&self, writes: &[Write], sync: bool) -> Result<(), StorageError>;
 
-    /// Whether a small commit without `sync` would take microseconds now, as far as the engine knows: it has to wait for
-    /// nothing and to put nothing away.
+    /// Whether a small commit without `sync` should take only microseconds now, with no waiting or memtable rotation.
     fn can_commit_inline(&self) -> bool {
         true
     }
 
-    /// Whether a commit would have to wait for the disk to make room in memory.
+    /// Whether a commit would have to wait for a memtable flush.
     fn is_full(&self) -> bool {
         false
     }
 
-    /// Has merges of sorted runs wait, but for those that writes would soon have to wait for; and allows the others so many bytes a
-    /// second, 0: any number.
+    /// Pauses compaction or limits its rate (0 means unlimited). Merges that prevent a write stall are exempt.
     fn steer_compaction(&self, _is_paused: bool, _bytes_per_s: u64) {}
 
     /// Starts to merge all runs of every partition, which frees the space of all replaced records.
@@ -178,43 +176,41 @@ pub trait Engine: Send + Sync + 'static {
     /// Makes everything committed so far durable. Commits go on meanwhile, as far as the engine can.
     fn sync(&self) -> Result<(), StorageError>;
 
-    /// After a commit or a sync that failed: makes durable what was committed before. What a failed sync was to force to disk may
-    /// be gone from there for good, though it can still be read and the next sync succeeds: it is written anew. Nothing is
-    /// committed meanwhile.
+    /// Makes earlier commits durable after a failed commit or fsync. The data of a failed fsync may never reach the
+    /// disk, even if it is readable and later fsyncs succeed, so it is rewritten. No commit runs meanwhile.
     fn secure(&self) -> Result<(), StorageError> {
         self.sync()
     }
 
-    /// Whether something that can be read may not be on disk, though syncs succeed. It takes no commits before it is opened again.
+    /// Whether readable data may be missing from the disk even if fsyncs succeed. If so, commits fail until a reopen.
     fn is_in_doubt(&self) -> bool {
         false
     }
 
-    /// Whether it was opened without something that had been committed, as far as it can tell by itself.
+    /// Whether the engine detected missing commits when it was opened.
     fn lacks_commits(&self) -> bool {
         false
     }
 
-    /// Shows keys and values from `from` (included) to `to` (excluded; `None`: to the end) in key order until the visitor
-    /// breaks off.
+    /// Visits the entries in `from..to` (unbounded if `to` is `None`) in key order, until the visitor stops.
     fn scan(&self, space: Keyspace, from: &[u8], to: Option<&[u8]>, visit: &mut Visit<'_>) -> Result<(), StorageError>;
 
-    /// A value that the engine has put apart from its record ([`Record`](crate::domain::object::record::Record)). `None` if it is gone, since the
-    /// record was replaced, or it is damaged.
+    /// Reads a blob that a [`Record`](crate::domain::object::record::Record) refers to. Returns `None` if it is
+    /// damaged, or deleted because the record was replaced.
     fn value(&self, _apart: &BlobRef) -> Result<Option<Bytes>, StorageError> {
         Ok(None)
     }
 
-    /// A record that has values apart is about to be replaced by another, or removed. Who forgets to say so keeps them on disk until the
-    /// next start.
+    /// Announces that a record with blobs will be replaced or removed. Without this call, they stay until the next
+    /// start.
     fn replaced(&self, _key: &[u8], _old: &Bytes, _new: Option<&Bytes>) {}
 
-    /// Called now and then, also when nothing is committed: gives back the room of what was replaced.
+    /// Reclaims the space of replaced values. Called periodically, even when the store is idle.
     fn tidy(&self) -> Result<(), StorageError> {
         Ok(())
     }
 
-    /// Gives back, before it returns, the room of all large values that were replaced or removed until now.
+    /// Blocks until the space of all replaced or removed large values is reclaimed.
     fn give_back(&self) -> Result<(), StorageError> {
         Ok(())
     }
@@ -247,7 +243,8 @@ pub trait Engine: Send + Sync + 'static {
     /// Schedules the repair of a table that failed its check.
     fn mark_table_damaged(&self, _id: u64) {}
 
-    /// Checks the log, the hints and the metadata, and schedules their repair if necessary. Returns the number of bytes read.
+    /// Checks the log, the hints and the metadata, and schedules their repair if necessary. Returns the number of bytes
+    /// read.
     fn check_log_and_metadata(&self) -> Result<u64, StorageError> {
         Ok(0)
     }
@@ -257,7 +254,7 @@ pub trait Engine: Send + Sync + 'static {
         Ok(self.value(apart)?.is_some())
     }
 
-    /// Roughly how many bytes the engine takes up where it keeps things. May wait for a running commit.
+    /// Returns the approximate size of the stored data. May wait for a running commit.
     fn disk_bytes(&self) -> u64;
 
     /// Whether [`Engine::reopen`] can help after a commit that failed.
@@ -265,14 +262,14 @@ pub trait Engine: Send + Sync + 'static {
         false
     }
 
-    /// [Secures](Engine::secure), closes and opens again an engine of which a commit failed. May take seconds; reads fail once it
-    /// is secure, until it is open.
+    /// [Secures](Engine::secure), closes and reopens the engine after a failed commit. This may take seconds, and reads
+    /// fail while it is closed.
     fn reopen(&self, _admit: &mut Admit<'_>) -> Result<(), StorageError> {
         Err(StorageError::Poisoned)
     }
 }
 
-/// Whether a key has a length every engine takes.
+/// Checks that a key's length is valid for every engine.
 pub fn check_key(key: &[u8]) -> Result<(), StorageError> {
     match key.len() {
         1..=KEY_BYTES_MAX => Ok(()),

@@ -4,13 +4,13 @@ use std::path::{Path, PathBuf};
 
 use super::data_dir::checksummed_file::{CHECK_THE_DISK, FileError};
 
-/// A read or a write that failed. Each sentence says what became of the data.
+/// A failed read or write. Each message says what happened to the data.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StorageError {
     /// Reading failed; nothing was changed.
     #[error("reading from the storage engine failed: {why}; nothing was changed")]
     Read {
-        /// The engine's words.
+        /// The engine's error message.
         why: String,
     },
     /// The disk returned bytes that are not the ones that were written; nothing was changed.
@@ -22,10 +22,10 @@ pub enum StorageError {
     /// A group of writes failed; it may or may not be there after a restart.
     #[error("writing to the storage engine failed: {why}; the write may still appear after a restart")]
     Write {
-        /// The engine's words.
+        /// The engine's error message.
         why: String,
     },
-    /// The engine takes no more writes until it was opened again.
+    /// The engine refuses writes until it is reopened.
     #[error(
         "the storage engine refuses writes after a disk error; nothing was changed, and reads continue; check the \
          disk and its free space: the engine reopens once the disk responds and has space"
@@ -37,28 +37,28 @@ pub enum StorageError {
     /// The engine could not be opened again after a disk error.
     #[error("the storage engine could not be reopened after a disk error: {why}; nothing was changed")]
     Reopen {
-        /// The engine's words.
+        /// The engine's error message.
         why: String,
     },
-    /// A group was lost while this batch was being made, so what the batch was built on may be gone.
+    /// A group failed while this batch was being built, so the batch may depend on data that was rolled back.
     #[error(
         "an earlier write to the storage engine failed while this one was being prepared; this write may or may \
         not be stored"
     )]
     Overtaken,
-    /// Less space is free than the floor allows.
+    /// The free disk space is below the configured minimum.
     #[error("the disk is full: less than {free_bytes_min} bytes are free; nothing was changed; free some space")]
     DiskFull {
-        /// The floor.
+        /// The minimum free space.
         free_bytes_min: u64,
     },
-    /// Commits wait for the disk, and have waited too long.
+    /// Commits have waited too long for memtables to be flushed.
     #[error(
         "the disk cannot keep up: writes have waited for {waited_ms} ms; nothing was changed; retry later, or reduce \
          the write rate"
     )]
     Stalled {
-        /// For how long.
+        /// The length of the wait.
         waited_ms: u64,
     },
     /// The key is empty or longer than an engine holds.
@@ -73,7 +73,7 @@ pub enum StorageError {
 }
 
 impl StorageError {
-    /// Whether the write it speaks of may be stored all the same.
+    /// Whether the failed write may have been stored anyway.
     pub fn is_in_doubt(&self) -> bool {
         matches!(self, StorageError::Write { .. } | StorageError::Overtaken)
     }
@@ -82,7 +82,7 @@ impl StorageError {
 /// A data directory that cannot be used as it is. Nothing in it was changed.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// Another process, or another node of this process, runs on it.
+    /// Another node, in this process or another, is using the directory.
     #[error("{} is in use by another running node; stop that one, or give this one a directory of its own", dir.display())]
     Locked {
         /// The directory.
@@ -96,9 +96,9 @@ pub enum OpenError {
     OtherCluster {
         /// The directory.
         dir: PathBuf,
-        /// The name in it.
+        /// The cluster name stored in the directory.
         found: String,
-        /// The name that was asked for.
+        /// The configured cluster name.
         wanted: String,
     },
     /// A file was written by a later version of this program.
@@ -131,8 +131,8 @@ pub enum OpenError {
         /// The reason.
         why: String,
     },
-    /// A file of the engine is provably not what was written: a checksum fails, the file is cut short, or it is missing although
-    /// another file refers to it. Only this error justifies setting the engine's directory aside.
+    /// A file of the engine is provably not what was written: a checksum fails, the file is cut short, or it is missing
+    /// although another file refers to it. Only this error justifies setting the engine's directory aside.
     #[error(
         "{} is corrupted: {why}; keep this directory, and see \"When a node does not start\" in docs/durability.md",
         path.display()

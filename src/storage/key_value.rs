@@ -15,9 +15,9 @@ pub struct KeyValue {
 }
 
 impl KeyValue {
-    /// Takes a piece whose first `key_bytes` are the key. Panics if it has fewer, or 4 GiB of them.
+    /// Wraps a buffer whose first `key_bytes` are the key. Panics if the buffer is shorter, or the key reaches 4 GiB.
     pub fn new(whole: Bytes, key_bytes: usize) -> KeyValue {
-        assert!(key_bytes <= whole.len() && key_bytes <= u32::MAX as usize, "a value behind a key");
+        assert!(key_bytes <= whole.len() && key_bytes <= u32::MAX as usize, "the key length is out of range");
         KeyValue { whole, key_bytes: key_bytes as u32, has_value: true }
     }
 
@@ -26,7 +26,7 @@ impl KeyValue {
         KeyValue::new(share([key.as_ref(), value.as_ref()].concat()), key.as_ref().len())
     }
 
-    /// A copy of a key that is removed.
+    /// Creates a tombstone with a copy of the key.
     pub fn removed(key: impl AsRef<[u8]>) -> KeyValue {
         KeyValue { has_value: false, ..KeyValue::copied(key, []) }
     }
@@ -41,27 +41,27 @@ impl KeyValue {
         self.has_value.then(|| &self.whole[self.key_bytes as usize..])
     }
 
-    /// The key, to be kept.
+    /// Returns the key as a shared slice.
     pub fn shared_key(&self) -> Bytes {
         self.whole.slice(..self.key_bytes as usize)
     }
 
-    /// The value, to be kept.
+    /// Returns the value as a shared slice.
     pub fn shared_value(&self) -> Option<Bytes> {
         self.has_value.then(|| self.whole.slice(self.key_bytes as usize..))
     }
 
-    /// Whether nobody else has it.
+    /// Whether this is the only reference to the buffer.
     pub(super) fn is_unshared(&self) -> bool {
         self.whole.is_unique()
     }
 
-    /// Whether two are one piece of memory, and not only alike.
+    /// Whether both refer to the same memory, as opposed to having equal contents.
     pub(super) fn is_same_piece(&self, other: &KeyValue) -> bool {
         self.whole.as_ptr() == other.whole.as_ptr() && self.whole.len() == other.whole.len()
     }
 
-    /// Bytes of both.
+    /// Returns the combined length of the key and the value.
     pub fn bytes(&self) -> usize {
         self.whole.len()
     }

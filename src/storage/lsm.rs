@@ -23,7 +23,7 @@
 //!   to [`LOG_SHARE`](settings::LOG_SHARE) times that amount, and also to `FULL_TABLES_MAX + 1` times
 //!   [`LOG_BYTES_MAX`](settings::LOG_BYTES_MAX). One commit may exceed each bound. [`write_delay`] slows commits down
 //!   before the limit is reached.
-//! - The space of replaced or removed large values is reclaimed within seconds ([`GIVEN_BACK_AFTER`]).
+//! - The space of replaced or removed large values is reclaimed within seconds ([`RECLAIM_AFTER`]).
 //! - After a failed write or flush, nothing more is written until the engine is reopened; reads continue. Data that may
 //!   not have reached the disk is [rewritten](wal_rewrite) first, because retrying a failed fsync does not make it
 //!   durable.
@@ -83,23 +83,23 @@ use wal::{Unsynced, Wal};
 use wal_replay::Found;
 use wal_salvage::Salvager;
 
-/// So long a value that no record names waits for a table to be written out; then one is, full or not.
-const GIVEN_BACK_AFTER: Duration = Duration::from_secs(10);
+/// How long an unreferenced blob waits for a flush before the memtable is flushed early.
+const RECLAIM_AFTER: Duration = Duration::from_secs(10);
 
-/// So many bytes of values that an older release left in its tables are moved at a time.
+/// The bytes of large values to move per call from an older release's tables to blob files.
 const MOVED_BYTES: u64 = 64 * MIB;
 
-/// So often at most values that no record names any more are looked for in a row.
+/// The maximum number of consecutive rounds of blob garbage collection.
 const TIDY_ROUNDS: usize = 10;
 
-/// See the module.
+/// The on-disk LSM engine.
 pub struct DiskEngine {
-    /// Ends first: it uses the state.
+    /// Dropped first, because it uses the state.
     _flusher: Flusher,
     _readers: Readers,
     state: Arc<EngineState>,
     log: Mutex<Wal>,
-    /// It was opened without some commits of an earlier incarnation.
+    /// Whether commits of an earlier incarnation were missing at open.
     lacks_commits: bool,
     log_damage: LogDamage,
     /// The log has a damaged record whose effect is in memory. A flush makes that part of the log unnecessary.
@@ -112,8 +112,8 @@ impl DiskEngine {
         DiskEngine::open_after(folder, settings, None)
     }
 
-    /// As [`DiskEngine::open`], given the last commit that is known to be fsynced. That lets the engine work around damage in its
-    /// log and its metadata; see [`Engine::log_damage`].
+    /// As [`DiskEngine::open`], given the last commit that is known to be fsynced. That lets the engine work around
+    /// damage in its log and its metadata; see [`Engine::log_damage`].
     pub fn open_after(
         folder: &Path,
         settings: &DiskSettings,
@@ -146,7 +146,7 @@ impl DiskEngine {
             "the storage engine was opened"
         );
         state.values.tidy().at(&log_folder)?;
-        state.preallocated.go_on_after(log.number());
+        state.preallocated.continue_after(log.number());
         state.begin_segment(log.number());
         let lacks_commits = state.doubt.found(log.next_sequence() - 1)? || salvager.has_cut_log;
         state.is_replayed.store(true, Ordering::Relaxed);
@@ -162,10 +162,10 @@ impl DiskEngine {
         })
     }
 
-    /// Forces segments to disk.
+    /// Fsyncs log segments.
     fn force(&self, segments: &[Unsynced]) -> Result<(), StorageError> {
         self.state.check()?;
-        // Values first: a record on disk has them there.
+        // Fsync the blobs first, so that a durable record never refers to a missing value.
         let synced = self.state.doubt.force(|| self.state.blobs.sync().and_then(|()| wal::sync(segments)));
         synced.map_err(|error| self.state.fail(&error))
     }
@@ -190,13 +190,14 @@ impl DiskEngine {
         Ok(bytes + blob_bytes)
     }
 
-    /// Has a table written out if something has waited so long for that, and moves values that an older release left in its tables.
+    /// Forces a flush if a blob has awaited deletion for `pause`. Also moves large values from an older release's
+    /// tables to blob files.
     fn tidy_after(&self, pause: Duration) -> Result<(), StorageError> {
         if self.state.check().is_err() {
             return Ok(());
         }
         let is_due = self.state.blobs.waits_since().is_some_and(|since| since.elapsed() >= pause);
-        // Where tables wait to be written out, that goes on anyway.
+        // If full memtables are waiting, a flush is coming anyway.
         if is_due && self.state.full_tables() == 0 {
             self.rotate(&mut self.log.lock())?;
         }
@@ -209,13 +210,14 @@ impl DiskEngine {
         Ok(())
     }
 
-    /// Writes a record anew that has large values, unless it is changed meanwhile: then those are apart anyway. Gives its length.
+    /// Rewrites a record to move its large values to blob files, unless a concurrent write does so first. Returns its
+    /// size.
     fn put_blob(&self, key: &Bytes) -> Result<u64, StorageError> {
         let Some(record) = self.state.get(Keyspace::Objects, key)?.filter(|record| is_misplaced(record)) else {
             return Ok(0);
         };
         let keyed = KeyValue::copied(key, &record);
-        // Many small values may make a long record: that stays as it is.
+        // A large record may consist only of small values, and then it stays as it is.
         if !self.state.blobs.prepare(&keyed, false).map_err(|error| self.state.fail(&error))? {
             return Ok(0);
         }
@@ -254,7 +256,7 @@ impl DiskEngine {
         Ok(())
     }
 
-    /// Puts the full table away and begins another; waits while too many wait.
+    /// Queues the active memtable for flushing and starts a new one. Blocks while the flush queue is full.
     fn rotate(&self, log: &mut Wal) -> Result<(), StorageError> {
         self.state.wait_for_room()?;
         let last = log.next_sequence() - 1;
@@ -267,12 +269,12 @@ impl DiskEngine {
     }
 }
 
-/// Reading the log back into memory.
+/// The state of a log replay.
 struct Reading<'a> {
     state: &'a EngineState,
     /// The last record read.
     last: u64,
-    /// Bytes of the segments with something of the table that is being filled.
+    /// The size of the segments that belong to the active memtable.
     bytes: u64,
     unsynced: Vec<Unsynced>,
 }
@@ -283,7 +285,7 @@ impl Reading<'_> {
             Found::Segment(segment) => segment,
             Found::Commit(writes) => {
                 self.last += 1;
-                // An older release has left large values in its log.
+                // The log of an older release may contain large values.
                 let apart = self.state.blobs.put_blob(&writes).at(self.state.blobs.folder())?;
                 self.state.apply(apart.as_ref().map_or(&writes, |(writes, _)| writes));
                 return Ok(());
@@ -342,7 +344,7 @@ impl Engine for DiskEngine {
     }
 
     fn is_full(&self) -> bool {
-        // Who has the log commits, and has found room.
+        // A thread that holds the log's lock is committing, so it has already found capacity.
         self.log.try_lock().is_some_and(|log| self.state.is_full(log.bytes())) && !self.state.has_room()
     }
 
@@ -370,7 +372,7 @@ impl Engine for DiskEngine {
         if self.state.check().is_ok() {
             return Ok(());
         }
-        // Where no sync has failed, the files are to be believed as soon as one succeeds.
+        // If no fsync has failed, one successful fsync is enough to trust the files.
         if self.state.doubt.force(|| self.state.blobs.sync().and_then(|()| wal::sync(&log.unsynced()))).is_err() {
             wal_rewrite::rewrite(&mut log, &self.state).map_err(|error| self.state.fail(&error))?;
             self.state.doubt.settle().map_err(|error| self.state.fail(&error))?;
@@ -416,11 +418,11 @@ impl Engine for DiskEngine {
     fn tidy(&self) -> Result<(), StorageError> {
         let mut rounds = 0..TIDY_ROUNDS;
         while rounds.next().is_some() && self.state.tidy_blobs() {}
-        self.tidy_after(GIVEN_BACK_AFTER)
+        self.tidy_after(RECLAIM_AFTER)
     }
 
     fn give_back(&self) -> Result<(), StorageError> {
-        // What was replaced while a table was written out needs another.
+        // A value that is replaced during a flush needs another flush.
         for _ in 0..3 {
             self.rotate(&mut self.log.lock())?;
             self.state.wait_until_written()?;
@@ -493,7 +495,7 @@ fn read_failed(error: impl std::fmt::Display) -> StorageError {
     StorageError::Read { why: error.to_string() }
 }
 
-/// The folder of the log, of an engine in `folder`.
+/// Returns the log directory of the engine in `folder`.
 pub(super) fn log_folder(folder: &Path) -> std::path::PathBuf {
     folder.join("log")
 }

@@ -17,7 +17,7 @@ use parking_lot::RwLock;
 use super::engine::{Engine, Keyspace, Visit, Write, check_key};
 use super::error::StorageError;
 
-/// The engine in memory. See the module.
+/// A storage engine that keeps its data in memory.
 #[derive(Default)]
 pub struct MemoryEngine {
     state: RwLock<State>,
@@ -29,7 +29,7 @@ struct State {
     bytes: u64,
     undo: Option<VecDeque<Vec<Write>>>,
     refusing: bool,
-    /// A sync failed: the commits since the one before are not on disk, whatever is synced later.
+    /// Whether a sync failed. Later syncs then make no commit durable until `secure` is called.
     forgotten: bool,
 }
 
@@ -45,7 +45,7 @@ impl MemoryEngine {
         MemoryEngine { state: RwLock::new(state) }
     }
 
-    /// Loses the commits that are not synced, but for the first `kept` of them. Returns how many were lost.
+    /// Discards all but the first `kept` unsynced commits. Returns the number discarded.
     pub fn crash(&self, kept: usize) -> usize {
         let mut state = self.state.write();
         let mut lost = 0;
@@ -60,14 +60,14 @@ impl MemoryEngine {
         lost
     }
 
-    /// From now on every write and sync fails, as on a broken disk; or no more.
+    /// Sets whether every write and sync fails, as on a broken disk.
     pub fn refuse_writes(&self, refusing: bool) {
         self.state.write().refusing = refusing;
     }
 }
 
 impl State {
-    /// Makes one change and returns what undoes it.
+    /// Applies a write and returns its inverse.
     fn apply(&mut self, write: &Write) -> Write {
         let space = &mut self.spaces[write.space.index()];
         let old = match write.value() {
@@ -97,7 +97,7 @@ impl State {
         Ok(())
     }
 
-    /// All there is survives a crash.
+    /// Makes the current contents survive a crash.
     fn settle(&mut self) {
         self.forgotten = false;
         self.undo.iter_mut().for_each(VecDeque::clear);

@@ -34,12 +34,12 @@ pub enum EngineChoice {
     Disk(DiskSettings),
     /// In memory: every start is fresh, no stop is clean.
     Memory,
-    /// One that outlives the store, treated as a disk: for simulation.
+    /// An engine that outlives the store and is treated as a disk. Used in simulation.
     Given(Arc<dyn Engine>),
 }
 
 impl EngineChoice {
-    /// What is saved before a part of the engine's log goes; of one that keeps none, a new one that nobody will ask.
+    /// Returns the engine's checkpoint, or an unused one if the engine has none.
     pub fn checkpoint(&self) -> Checkpoint {
         match self {
             EngineChoice::Disk(settings) => settings.checkpoint.clone().unwrap_or_default(),
@@ -51,7 +51,7 @@ impl EngineChoice {
 /// What is needed to open a node's storage.
 #[derive(Clone)]
 pub struct Settings {
-    /// The data directory; made if need be.
+    /// The data directory, which is created if necessary.
     pub dir: PathBuf,
     /// The cluster the node belongs to.
     pub cluster: String,
@@ -63,31 +63,31 @@ pub struct Settings {
     pub store: StoreSettings,
 }
 
-/// A node's storage, ready to work, and how it was found.
+/// A node's open storage, and the condition in which it was found.
 pub struct Opened {
     /// The store.
     pub store: Arc<Store>,
     /// The data directory.
     pub data_dir: Arc<DataDir>,
-    /// The node's name for life.
+    /// The node's permanent id.
     pub node_id: NodeId,
-    /// Which life this is; the first has 1.
+    /// The number of this incarnation, starting at 1.
     pub start_number: u64,
-    /// The lease of the incarnation before: stamp nothing below it. Zero if new.
+    /// The previous incarnation's clock lease. No new timestamp may be lower. Zero for a new node.
     pub lease: Hlc,
-    /// The life before stopped cleanly, and the engine is exactly as it left it.
+    /// Whether the previous incarnation stopped cleanly and the engine is unchanged since then.
     pub clean: bool,
-    /// The engine lacks something that had been fsynced (or nobody can tell).
+    /// Whether the engine lacks fsynced data, or that cannot be ruled out.
     pub truncated: bool,
     /// The engine is empty.
     pub fresh: bool,
-    /// Copies were lost: the engine lacks something, or is empty in an incarnation after the first, or [`Opened::refilled`] has not
-    /// been called since that was so.
+    /// Whether data was lost: the engine is incomplete, or empty after a restart. This stays true on later starts until
+    /// [`Opened::refilled`] is called.
     pub lost: bool,
 }
 
 impl Opened {
-    /// What was lost has been made good, durably.
+    /// Durably records that the lost data has been rebuilt.
     pub fn refilled(data_dir: &DataDir) -> Result<(), FileError> {
         data_dir.forget_loss()
     }
@@ -102,7 +102,8 @@ pub fn open(settings: Settings) -> Result<Opened, OpenError> {
             let folder = data_dir.engine_folder();
             let disk = disk.staggered(data_dir.node_id().0[0]);
             let engine = open_disk(&folder, &disk, data_dir.commit_id_found())?;
-            // Without a commit id the engine works around no damage, so the check after reopening notices what is missing.
+            // Without a commit id the engine works around no damage, so the check after reopening notices what is
+            // missing.
             let again = move || open_disk(&folder, &disk, None).map_err(|error| error.to_string());
             (Arc::new(Reopenable::new(engine, Box::new(again))), true)
         }
@@ -119,22 +120,23 @@ pub fn open(settings: Settings) -> Result<Opened, OpenError> {
     let lost =
         truncated || (fresh && data_dir.start_number() > 1) || engine.lacks_commits() || data_dir.loss_found()?;
     if lost {
-        // Before the signs of it go: a crash while the loss is made good must not make it forgotten.
+        // Record the loss before its evidence disappears, so that a crash during the rebuild does not hide it.
         data_dir.note_loss()?;
     }
     if engine.is_in_doubt() {
         engine.reopen(&mut |_| Ok(())).map_err(failed)?;
     }
-    // A number is never given twice, even when the engine forgot that it was.
+    // Never reuse a commit number, even if the engine has lost that commit.
     let marked = data_dir.commit_id_found().filter(|_| lasting).unwrap_or_default();
     let onwards = if marked.number > last.number { marked } else { last };
     let record_commit_id = || engine.commit(&[onwards.write()], true).map_err(failed);
-    // Before the start is counted: if a first start failed between the two, the next would take the empty engine for a loss.
+    // Write the id before counting the start. Otherwise, a crash in between would make the empty engine look like a
+    // loss.
     if lasting && fresh && !lost {
         record_commit_id()?;
     }
     data_dir.begin()?;
-    // After the note of a clean stop is gone: it must not come to match an engine that lacks something.
+    // Write the id after the clean-stop marker is removed, so that the marker never matches an incomplete engine.
     if lasting && lost && (fresh || truncated) {
         record_commit_id()?;
     }

@@ -3,10 +3,10 @@
 
 use crate::runtime::env::open_files::limit;
 
-/// What a node needs beside its clients, as long as there is room for it: tables kept open, and a third as much for the rest.
+/// The descriptors that a node reserves if the limit allows: three quarters for tables and the rest for other uses.
 const OWN_FILES: u64 = 1_200;
 
-/// How many files are kept for the node itself where so many may be open. Where that is few, clients get half.
+/// Returns the number of descriptors reserved for the node. Clients always get at least half of `limit`.
 pub fn own(limit: u64) -> u64 {
     OWN_FILES.min(limit / 2)
 }
@@ -16,7 +16,7 @@ pub fn tables() -> usize {
     (own(limit()) / 4 * 3) as usize
 }
 
-/// How many of hints and metadata are.
+/// How many tables of hints and metadata are kept open.
 pub fn small_tables() -> usize {
     (own(limit()) / 16) as usize
 }
@@ -26,7 +26,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_keeps_what_it_needs_and_leaves_half_to_clients() {
+    fn a_node_reserves_at_most_half_of_the_file_limit() {
         assert_eq!([own(u64::MAX), own(2400), own(1024), own(0)], [1200, 1200, 512, 0]);
         assert!(tables() <= 900 && small_tables() <= 75);
     }

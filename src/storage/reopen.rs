@@ -24,20 +24,20 @@ use super::engine::{Admit, Background, Engine, Keyspace, Pending, Visit, Write};
 use super::error::StorageError;
 use super::key_value::KeyValue;
 
-/// How long a scan may hold up the closing.
+/// How long closing waits for calls in progress, such as scans.
 const REOPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Opens the engine; the error is its words.
+/// Opens the engine, or returns its error message.
 pub type Opener = Box<dyn Fn() -> Result<Box<dyn Engine>, String> + Send + Sync>;
 
-/// See the module.
+/// An engine that can be reopened in place.
 pub struct Reopenable {
     current: ArcSwapOption<Box<dyn Engine>>,
     open: Opener,
 }
 
 impl Reopenable {
-    /// Goes on with an engine that is open; `open` opens it again.
+    /// Wraps an open engine. `open` is used to reopen it.
     pub fn new(engine: Box<dyn Engine>, open: Opener) -> Reopenable {
         Reopenable { current: ArcSwapOption::from_pointee(engine), open }
     }
@@ -49,7 +49,7 @@ impl Reopenable {
         }
     }
 
-    /// Closes the engine when the last who uses it has left it.
+    /// Closes the engine once no thread is using it.
     fn close(&self) -> Result<(), StorageError> {
         let Some(mut engine) = self.current.swap(None) else { return Ok(()) };
         let until = Instant::now() + REOPEN_TIMEOUT;
@@ -76,12 +76,12 @@ impl Engine for Reopenable {
     }
 
     fn fetch_ahead(&self, keys: &[&[u8]]) -> Option<Pending> {
-        // Whoever reads them will hear what is wrong.
+        // If the engine is closed, the read itself reports the error.
         self.with(|engine| Ok(engine.fetch_ahead(keys))).unwrap_or_default()
     }
 
     fn write_blobs_ahead(&self, record: &KeyValue, sync: bool) {
-        // Whoever commits it will hear what is wrong.
+        // If the engine is closed, the commit reports the error.
         let _ = self.with(|engine| {
             engine.write_blobs_ahead(record, sync);
             Ok(())
@@ -101,7 +101,7 @@ impl Engine for Reopenable {
     }
 
     fn steer_compaction(&self, is_paused: bool, bytes_per_s: u64) {
-        // One that is closed is told again when it is open: whoever steers goes on doing so.
+        // The caller repeats this call, so a closed engine gets the setting after it reopens.
         let _ = self.with(|engine| {
             engine.steer_compaction(is_paused, bytes_per_s);
             Ok(())
@@ -109,7 +109,7 @@ impl Engine for Reopenable {
     }
 
     fn compact_all(&self) {
-        // One that is closed has nothing to merge.
+        // A closed engine has nothing to merge.
         let _ = self.with(|engine| {
             engine.compact_all();
             Ok(())
@@ -149,7 +149,7 @@ impl Engine for Reopenable {
     }
 
     fn replaced(&self, key: &[u8], old: &Bytes, new: Option<&Bytes>) {
-        // One that is closed finds out when it is opened.
+        // A closed engine finds the unreferenced blobs when it reopens.
         let _ = self.with(|engine| {
             engine.replaced(key, old, new);
             Ok(())
@@ -210,7 +210,7 @@ impl Engine for Reopenable {
 
     fn reopen(&self, admit: &mut Admit<'_>) -> Result<(), StorageError> {
         match self.secure() {
-            // One that could not be opened again was secure when it was closed.
+            // If an earlier reopen failed, the engine was already secured before it was closed.
             Ok(()) | Err(StorageError::Closed) => self.close()?,
             Err(error) => return Err(error),
         }
@@ -221,7 +221,7 @@ impl Engine for Reopenable {
     }
 }
 
-/// How many hints an engine holds: some microseconds for each.
+/// Counts an engine's hints, which takes a few microseconds for each.
 pub(super) fn count_hints(engine: &dyn Engine) -> Result<u64, StorageError> {
     let mut count = 0;
     engine.scan(Keyspace::Hints, &[], None, &mut |_, _| {

@@ -7,18 +7,18 @@ use parking_lot::Mutex;
 
 use super::engine::Background;
 
-/// What a store has done and is doing.
+/// A snapshot of the store's statistics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StoreStats {
     /// Bytes submitted and not yet committed.
     pub queued_bytes: u64,
     /// Keys changed and not yet committed.
     pub uncommitted_keys: u64,
-    /// Batches handed in.
+    /// Batches submitted.
     pub submissions: u64,
     /// Engine commits.
     pub commits: u64,
-    /// Keys written by them.
+    /// Keys written by all commits.
     pub writes: u64,
     /// Keys in the last commit.
     pub commit_keys_last: u64,
@@ -28,39 +28,39 @@ pub struct StoreStats {
     pub failures: u64,
     /// Fsyncs.
     pub syncs: u64,
-    /// Fsyncs of every second that failed.
+    /// Periodic fsyncs that failed.
     pub sync_failures: u64,
-    /// How long the last one took, the write before it included, in microseconds.
+    /// The duration of the last fsync, including the preceding write, in microseconds.
     pub sync_last_us: u64,
     /// The number of the last engine batch.
     pub number: u64,
-    /// The number of the last one that is fsynced.
+    /// The number of the last fsynced batch.
     pub durable_number: u64,
-    /// What the engine took up on disk when last looked at.
+    /// The engine's size on disk at the last check.
     pub disk_bytes: u64,
     /// Hints the engine holds; `None` if they are still being counted.
     pub hints: Option<u64>,
-    /// Free bytes on the disk when last looked at; `u64::MAX`: nobody can tell.
+    /// The free disk space at the last check, or `u64::MAX` if it is unknown.
     pub free_bytes: u64,
-    /// Edits are refused for want of space.
+    /// Whether edits are refused because the disk is full.
     pub disk_full: bool,
-    /// Edits are refused since the engine failed.
+    /// Whether edits are refused because the engine failed.
     pub broken: bool,
-    /// Commits that had to wait for room in memory.
+    /// Commits that had to wait for a memtable flush.
     pub stalls: u64,
-    /// For how long, together, in microseconds.
+    /// The total duration of write stalls, in microseconds.
     pub stalled_us: u64,
     /// What the engine does in the background.
     pub background: Background,
     /// Times the engine was opened again after a disk error.
     pub recoveries: u64,
-    /// The memory of the indexes of long collections.
+    /// The memory used by the indexes of large collections.
     pub index_bytes: u64,
-    /// How many of them had to go for want of more.
+    /// Indexes evicted to stay within the memory budget.
     pub indexes_evicted: u64,
-    /// Pages of long collections that were read.
+    /// Pages of large collections that were read.
     pub pages_read: u64,
-    /// And written.
+    /// Pages of large collections that were written.
     pub pages_written: u64,
 }
 
@@ -68,7 +68,7 @@ pub struct StoreStats {
 pub(super) struct Counters {
     pub queued_bytes: AtomicU64,
     pub submissions: AtomicU64,
-    /// Groups that failed, counted before their versions come off the pending writes.
+    /// Groups that failed, counted before their pending writes are removed.
     pub losses: AtomicU64,
     pub failures: AtomicU64,
     pub sync_failures: AtomicU64,
@@ -79,11 +79,11 @@ pub(super) struct Counters {
     commit_keys_most: AtomicU64,
     syncs: AtomicU64,
     sync_last_us: AtomicU64,
-    /// The longest since somebody took it.
+    /// The duration of the longest fsync since this value was last taken.
     pub sync_most_us: AtomicU64,
     number: AtomicU64,
     disk_bytes: AtomicU64,
-    /// Those that came, less those that went, since the store was opened; and those found then, once they are counted.
+    /// The net change in hints since the store was opened, plus the initial count once it is known.
     hints: AtomicU64,
     hints_found: Mutex<bool>,
     recoveries: AtomicU64,
@@ -99,7 +99,7 @@ impl Counters {
         }
     }
 
-    /// All but what lies outside the counters.
+    /// Reads the counters. The other fields of the result keep their defaults.
     pub(super) fn read(&self) -> StoreStats {
         let read = |counter: &AtomicU64| counter.load(Ordering::Acquire);
         StoreStats {
@@ -126,19 +126,19 @@ impl Counters {
         self.disk_bytes.store(bytes, Ordering::Release);
     }
 
-    /// Hints came and went; both at once, so that a reader sees no number in between.
+    /// Updates the hint count in one step, so that readers see no intermediate value.
     pub(super) fn hints_changed(&self, added: u64, removed: u64) {
         self.hints.fetch_add(added.wrapping_sub(removed), Ordering::AcqRel);
     }
 
-    /// The engine was opened again and holds so many hints.
+    /// Replaces the hint count after a full count.
     pub(super) fn hints_are(&self, hints: u64) {
         let mut found = self.hints_found.lock();
         self.hints.store(hints, Ordering::Release);
         *found = true;
     }
 
-    /// The engine held so many hints when it was opened.
+    /// Adds the number of hints found at open, unless a full count has already been made.
     pub(super) fn hints_found(&self, hints: u64) {
         let mut found = self.hints_found.lock();
         if !std::mem::replace(&mut *found, true) {

@@ -1,5 +1,5 @@
-//! Reads a file from the disk itself. A check through the page cache would miss damage on the disk, and it would evict the
-//! pages that clients need.
+//! Reads a file from the disk itself. A check through the page cache would miss damage on the disk, and it would evict
+//! the pages that clients need.
 
 use std::fs::File;
 use std::io;

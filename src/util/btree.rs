@@ -26,17 +26,17 @@ pub use page::{Unwritten, entries_in};
 pub use pager::{Pages, Size};
 
 use crate::util::codec::{Damaged, Reader, put_u64};
-use node::{Around, Child, Node};
+use node::{Bounds, Child, Node};
 use pager::Pager;
 use std::ops::Range;
 use std::sync::Arc;
 
-/// See the module.
+/// A sorted map that also supports lookup by rank.
 #[derive(Clone, Debug)]
 pub struct RankedMap<T> {
     root: Child<T>,
     pager: Pager,
-    /// The rank at which eviction goes on.
+    /// The rank at which eviction resumes.
     hand: usize,
 }
 
@@ -47,17 +47,17 @@ impl<T: Entry> Default for RankedMap<T> {
 }
 
 impl<T: Entry> RankedMap<T> {
-    /// How many entries it has.
+    /// Returns the number of entries.
     pub fn len(&self) -> usize {
         self.root.length
     }
 
-    /// Whether it has none.
+    /// Whether the map has no entries.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// The entries of these ranks with their numbers, as far as there are so many. Their pages stay in memory.
+    /// Iterates over the numbers and entries in `ranks`, clamped to the map's length. Their pages stay in memory.
     pub fn range(&self, ranks: Range<usize>) -> impl Iterator<Item = (u64, &T)> {
         let mut leaf = None;
         (ranks.start..ranks.end.min(self.len())).map_while(move |rank| {
@@ -69,22 +69,22 @@ impl<T: Entry> RankedMap<T> {
         })
     }
 
-    /// Shows the same entries, and keeps no page in memory that was not there. `None` if one could not be read.
+    /// Visits the entries in `ranks` without caching their pages. Returns `None` if a page could not be read.
     pub fn visit(&self, ranks: Range<usize>, mut see: impl FnMut(u64, &T)) -> Option<()> {
         self.root.visit(ranks, &self.pager, &mut see)
     }
 
-    /// [Shows](RankedMap::visit) all entries, by rising keys.
+    /// [Visits](RankedMap::visit) all entries in key order.
     pub fn for_each(&self, mut see: impl FnMut(&T)) -> Option<()> {
         self.visit(0..self.len(), |_, entry| see(entry))
     }
 
-    /// Changes the entries that are due, in all but their names and lengths.
+    /// Applies `change` to each entry that satisfies `is_due`. It must not change the entry's name or size.
     pub fn change_each(&mut self, is_due: impl Fn(&T) -> bool, mut change: impl FnMut(&mut T)) -> Option<()> {
         self.root.change_each(&mut self.pager, &is_due, &mut change)
     }
 
-    /// The entries from a key on, which may be there or not.
+    /// Iterates over the entries at or after `key`, which need not exist.
     pub fn from(&self, key: Key<'_>) -> impl Iterator<Item = (u64, &T)> {
         self.range(self.rank(key)..self.len())
     }
@@ -95,7 +95,7 @@ impl<T: Entry> RankedMap<T> {
         Some(leaf.at(found.ok()?).1)
     }
 
-    /// How many keys are less than this one, which may be there or not.
+    /// Returns the number of keys less than `key`, which need not exist.
     pub fn rank(&self, key: Key<'_>) -> usize {
         let mut before = 0;
         let passed = |children: &[Child<T>]| before += children.iter().map(|child| child.length).sum::<usize>();
@@ -103,30 +103,30 @@ impl<T: Entry> RankedMap<T> {
         before + found.map_or(0, |(_, found)| found.unwrap_or_else(|at| at))
     }
 
-    /// Puts an entry in; gives the one that had its key.
+    /// Inserts an entry and returns the one that it replaces.
     pub fn insert(&mut self, number: u64, entry: T) -> Option<T> {
-        let (replaced, split) = self.root.insert(number, entry, Around::ROOT, &mut self.pager)?;
+        let (replaced, split) = self.root.insert(number, entry, Bounds::ROOT, &mut self.pager)?;
         if let Some(upper) = split {
             self.root.grow(upper, &mut self.pager);
         }
         replaced
     }
 
-    /// Takes the entry of a key out, if it is such a one.
+    /// Removes and returns a key's entry if it satisfies `is_meant`.
     pub fn remove_if(&mut self, key: Key<'_>, is_meant: impl FnOnce(&T) -> bool) -> Option<T> {
-        // No node loses its page for nothing.
+        // Check first, so that no node becomes dirty unnecessarily.
         self.get(key).filter(|entry| is_meant(entry))?;
-        let removed = self.root.remove(key, Around::ROOT, &mut self.pager);
+        let removed = self.root.remove(key, Bounds::ROOT, &mut self.pager);
         self.root.shrink(&mut self.pager);
         removed
     }
 
-    /// Takes the entry of a key out.
+    /// Removes and returns a key's entry.
     pub fn remove(&mut self, key: Key<'_>) -> Option<T> {
         self.remove_if(key, |_| true)
     }
 
-    /// Says where its pages are, or will be.
+    /// Sets the store from which the map reads its pages.
     pub fn keep_in(&mut self, pages: Arc<dyn Pages>) {
         self.pager.pages = Some(pages);
     }
@@ -148,7 +148,7 @@ impl<T: Entry> RankedMap<T> {
         }
     }
 
-    /// A clone whose pages are kept for it elsewhere.
+    /// Returns a clone that reads from `pages`, which are usually pinned.
     pub fn snapshot(&self, pages: Option<Arc<dyn Pages>>) -> RankedMap<T> {
         RankedMap { root: self.root.clone(), pager: self.pager.for_snapshot(pages), hand: 0 }
     }
@@ -158,23 +158,23 @@ impl<T: Entry> RankedMap<T> {
         self.pager.has_failed()
     }
 
-    /// About how much memory it takes.
+    /// Returns the approximate memory use.
     pub fn memory_bytes(&self) -> usize {
         self.pager.memory_bytes()
     }
 
-    /// What is in no page yet.
+    /// Returns the size of the nodes that have no page yet.
     pub fn dirty(&self) -> Size {
         self.pager.dirty
     }
 
-    /// How much of its memory is that of leaves which have a page.
+    /// Returns the memory used by leaves that have a page.
     pub fn clean_bytes(&self) -> usize {
         self.pager.clean_bytes()
     }
 
-    /// Gives each node that has no page one from `next` on, and appends by what the map is [found again](RankedMap::read) once those are written. Gives
-    /// the pages that it does not need any more from then on.
+    /// Assigns page numbers, starting at `next`, to the dirty nodes, and appends a root reference for
+    /// [`RankedMap::read`] to `out`. Returns the pages that become obsolete once the new ones are written.
     pub fn write_back(&mut self, next: &mut u64, unwritten: &mut Vec<Unwritten>, out: &mut Vec<u8>) -> Vec<u64> {
         if !self.is_empty() {
             self.root.assign_pages(next, unwritten);
@@ -185,7 +185,7 @@ impl<T: Entry> RankedMap<T> {
         std::mem::take(&mut self.pager.freed)
     }
 
-    /// The map that was [written back](RankedMap::write_back). No page is read for it.
+    /// Opens a map that was [written back](RankedMap::write_back), without reading any page.
     pub fn read(reader: &mut Reader<'_>, pages: Arc<dyn Pages>) -> Result<RankedMap<T>, Damaged> {
         let (mut map, length, page) = (RankedMap::default(), reader.u64()? as usize, reader.u64()?);
         if length > 0 {
@@ -195,13 +195,13 @@ impl<T: Entry> RankedMap<T> {
         Ok(map)
     }
 
-    /// Adds all pages that it has, or has not given up yet. No leaf is read for it but a root.
+    /// Appends all the map's page numbers, including those waiting to be freed. Reads no leaf unless it is the root.
     pub fn list_pages(&self, pages: &mut Vec<u64>) -> Option<()> {
         pages.extend(&self.pager.freed);
         self.root.list_pages(&self.pager, pages)
     }
 
-    /// Frees about so much memory, of leaves whose pages lie below `written`. Gives how much it was.
+    /// Evicts about `bytes` of leaves whose page numbers are below `written`. Returns the amount freed.
     pub fn evict(&mut self, bytes: usize, written: u64) -> usize {
         eviction::evict(&mut self.root, &mut self.hand, (bytes, written), &mut self.pager)
     }

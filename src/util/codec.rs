@@ -24,26 +24,26 @@ pub mod patch;
 
 use bytes::Bytes;
 
-/// Bytes that are not what their writer wrote. Nothing was changed; the bytes must not be acted on.
+/// An error from decoding corrupted bytes. Nothing was changed, and the bytes must not be used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Damaged {
     /// The bytes end before the layout does.
     #[error("the data is truncated: expected {wanted} more bytes but found {left}; it was not used")]
     Truncated {
-        /// How many bytes the next item needs (items counted by a list: at least).
+        /// The bytes that the next item needs. For a list, this is a lower bound.
         wanted: usize,
-        /// How many there are.
+        /// The bytes that remain.
         left: usize,
     },
-    /// The bytes are all there, but mean nothing; the text says which item.
+    /// An item has an invalid value. The text names the item.
     #[error("the data is malformed ({0}); it was not used")]
     Malformed(&'static str),
-    /// The seal is broken: the bytes changed after they were sealed.
+    /// The checksum does not match.
     #[error("checksum mismatch: expected {sealed:08x} but found {found:08x}; the data is corrupted and was not used")]
     Checksum {
-        /// The CRC32 that was sealed in.
+        /// The stored CRC32.
         sealed: u32,
-        /// The CRC32 of the bytes as they are.
+        /// The computed CRC32.
         found: u32,
     },
 }
@@ -51,7 +51,7 @@ pub enum Damaged {
 /// A cursor over bytes that takes items from the front.
 #[derive(Clone, Debug)]
 pub struct Reader<'a> {
-    /// What is still unread; with an owner, always a part of it.
+    /// The unread bytes. If there is an owner, they are a slice of it.
     rest: &'a [u8],
     /// The buffer that shared slices keep alive.
     owner: Option<&'a Bytes>,
@@ -81,8 +81,8 @@ impl<'a> Reader<'a> {
         Reader { rest: bytes, owner: Some(bytes) }
     }
 
-    /// Reads a part of a shared buffer, as [`unseal`] gives it. [`Reader::shared`] then copies nothing. Panics there if it is
-    /// none.
+    /// Reads a slice of a shared buffer, such as the result of [`unseal`]. [`Reader::shared`] then copies nothing, but
+    /// panics if `part` is not inside `owner`.
     #[inline]
     pub fn within(part: &'a [u8], owner: &'a Bytes) -> Reader<'a> {
         Reader { rest: part, owner: Some(owner) }
@@ -139,8 +139,8 @@ impl<'a> Reader<'a> {
         Ok(self.share(part))
     }
 
-    /// Takes a list's `u32` count, knowing that each item takes at least `least` bytes (0 counts as 1). A count the rest
-    /// cannot hold is refused, so it is safe to reserve room for it.
+    /// Takes a list's `u32` count, given that each item needs at least `least` bytes (minimum 1). Rejects a count that
+    /// the remaining input cannot hold, so it is safe to allocate for the result.
     #[inline]
     pub fn count(&mut self, least: usize) -> Result<usize, Damaged> {
         let mut ahead = self.clone();
@@ -165,7 +165,7 @@ impl<'a> Reader<'a> {
         std::mem::take(&mut self.rest)
     }
 
-    /// Ends the reading: nothing may be left over.
+    /// Checks that all input has been read.
     #[inline]
     pub fn finish(self) -> Result<(), Damaged> {
         if self.rest.is_empty() { Ok(()) } else { Err(Damaged::Malformed("trailing bytes")) }
@@ -207,7 +207,7 @@ pub fn put_flag(out: &mut Vec<u8>, value: bool) {
 /// Appends a piece: its `u32` length, then its bytes.
 ///
 /// # Panics
-/// On 4 GiB and more, which no limit of the system lets in.
+/// If the piece has 4 GiB or more, which the size limits rule out.
 #[inline]
 pub fn put_bytes(out: &mut Vec<u8>, piece: &[u8]) {
     put_count(out, piece.len());
@@ -217,7 +217,7 @@ pub fn put_bytes(out: &mut Vec<u8>, piece: &[u8]) {
 /// Appends the `u32` count that opens a list.
 ///
 /// # Panics
-/// On 2^32 items and more, which no limit of the system lets in.
+/// If the count is 2^32 or more, which the size limits rule out.
 #[inline]
 pub fn put_count(out: &mut Vec<u8>, count: usize) {
     put_u32(out, u32::try_from(count).expect("a length within the system's limits"));
@@ -230,14 +230,14 @@ pub fn seal(mut body: Vec<u8>) -> Vec<u8> {
     body
 }
 
-/// Seals the body that begins behind so many bytes.
+/// Appends the CRC32 of the bytes after the first `head_bytes`.
 #[inline]
 pub fn seal_behind(out: &mut Vec<u8>, head_bytes: usize) {
     let checksum = crc32fast::hash(&out[head_bytes..]);
     put_u32(out, checksum);
 }
 
-/// Opens a sealed body: its bytes without the seal, or how they were damaged.
+/// Verifies a sealed body and returns it without the checksum.
 #[inline]
 pub fn unseal(sealed: &[u8]) -> Result<&[u8], Damaged> {
     let Some((body, seal)) = sealed.split_last_chunk() else {
@@ -282,7 +282,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_packed_is_unpacked_and_every_shorter_or_longer_parcel_is_refused(
+        fn values_round_trip_and_truncated_or_trailing_bytes_are_rejected(
             small in any::<(u8, u16, bool)>(), large in any::<(u32, u64, i64)>(), piece: Vec<u8>, list: Vec<u16>,
         ) {
             let whole = parcel(small, large, &piece, &list);
@@ -303,7 +303,7 @@ mod tests {
         }
 
         #[test]
-        fn one_changed_byte_breaks_the_seal(body: Vec<u8>, at: usize, change in 1u8..) {
+        fn one_changed_byte_fails_the_checksum(body: Vec<u8>, at: usize, change in 1u8..) {
             let mut sealed = seal(body.clone());
             assert_eq!(unseal(&sealed), Ok(&body[..]));
             let at = at % sealed.len();
@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_read_takes_nothing() {
+    fn a_failed_read_consumes_nothing() {
         let mut out = vec![];
         put_u32(&mut out, u32::MAX);
         put_u8(&mut out, 2);

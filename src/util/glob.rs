@@ -48,7 +48,7 @@ fn one(pattern: &[u8], byte: u8, fold: bool) -> Option<usize> {
     }
 }
 
-/// The same for a pattern that starts with `[`.
+/// Like [`one`], for a character class that starts with `[`.
 fn class(pattern: &[u8], byte: u8, fold: bool) -> Option<usize> {
     let lower = |byte: u8| if fold { byte.to_ascii_lowercase() } else { byte };
     let negated = pattern.get(1) == Some(&b'^');
@@ -56,7 +56,7 @@ fn class(pattern: &[u8], byte: u8, fold: bool) -> Option<usize> {
     let mut found = false;
     while at < pattern.len() && pattern[at] != b']' {
         if pattern[at] == b'\\' && at + 1 < pattern.len() {
-            // Also in Redis the case of these is never folded.
+            // As in Redis, an escaped character in a class is always case-sensitive.
             found |= pattern[at + 1] == byte;
             at += 2;
         } else if at + 2 < pattern.len() && pattern[at + 1] == b'-' {
@@ -78,7 +78,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn patterns_are_redis_s() {
+    fn patterns_match_as_in_redis() {
         for (pattern, text, expected) in [
             ("", "", true),
             ("*", "", false),
@@ -119,7 +119,7 @@ mod tests {
         ));
     }
 
-    /// Redis 7.0.15's `stringmatchlen_impl`, line by line; what it reads behind the pattern's end is a zero.
+    /// A line-by-line port of `stringmatchlen_impl` from Redis 7.0.15. Reading past the pattern's end yields zero.
     fn redis(mut pattern: &[u8], mut text: &[u8], fold: bool, skip: &mut bool) -> bool {
         let lower = |byte: u8| if fold { byte.to_ascii_lowercase() } else { byte };
         let next = |pattern: &[u8]| pattern.get(1).copied().unwrap_or(0);
@@ -177,7 +177,7 @@ mod tests {
                     }
                     text = &text[1..];
                     if !closed {
-                        // One back there, one forward below.
+                        // Redis steps back one byte here and forward again below, which ends the pattern.
                         return text.is_empty();
                     }
                 }
@@ -205,7 +205,7 @@ mod tests {
         pattern.is_empty() && text.is_empty()
     }
 
-    /// Bytes that mean something, letters of both cases, and one that is negative as a signed character.
+    /// Generates metacharacters, letters of both cases, and a byte that is negative as a signed character.
     fn bytes(most: usize) -> impl Strategy<Value = Vec<u8>> {
         proptest::collection::vec(proptest::sample::select(b"*?[]^-\\abcB\xe0".to_vec()), 0..most)
     }
@@ -214,13 +214,13 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(3000))]
 
         #[test]
-        fn it_answers_what_redis_answers(pattern in bytes(10), text in bytes(8), fold in any::<bool>()) {
+        fn matching_agrees_with_redis(pattern in bytes(10), text in bytes(8), fold in any::<bool>()) {
             let (pattern, text) = (&pattern[..], &text[..]);
             prop_assert_eq!(matches(pattern, text, fold), redis(pattern, text, fold, &mut false));
         }
 
         #[test]
-        fn any_bytes_are_taken(pattern in proptest::collection::vec(any::<u8>(), 0..20), text in proptest::collection::vec(any::<u8>(), 1..20)) {
+        fn arbitrary_bytes_are_accepted(pattern in proptest::collection::vec(any::<u8>(), 0..20), text in proptest::collection::vec(any::<u8>(), 1..20)) {
             matches(&pattern, &text, true);
             let mut wide = pattern.clone();
             wide.insert(0, b'*');

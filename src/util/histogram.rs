@@ -15,7 +15,7 @@ pub const fn bucket(value: u64, bits: u32) -> usize {
     ((doubling as usize) << bits) + (value >> doubling) as usize
 }
 
-/// The least value of a bucket.
+/// The smallest value of a bucket.
 pub const fn least(bucket: usize, bits: u32) -> u64 {
     match bucket >> bits {
         0 => bucket as u64,
@@ -28,7 +28,7 @@ pub const fn greatest(bucket: usize, bits: u32) -> u64 {
     least(bucket + 1, bits) - 1
 }
 
-/// The lowest bucket that, with those below it, holds so many percent of all that was counted. `None` if nothing was.
+/// Returns the bucket that contains the given percentile, or `None` if all counts are zero.
 pub fn percentile(counts: impl Iterator<Item = u64> + Clone, percent: f64) -> Option<usize> {
     let total: u64 = counts.clone().sum();
     let wanted = ((total as f64 * percent / 100.0).ceil() as u64).max(1);

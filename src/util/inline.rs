@@ -9,7 +9,7 @@
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-/// Cuts one line, given without its line end, into its words; none for a blank line.
+/// Splits a line, without its line ending, into arguments. A blank line has none.
 ///
 /// Returns `None` when a quote is never closed, or is closed in the middle of a word.
 pub fn split(line: &Bytes) -> Option<SmallVec<[Bytes; 4]>> {
@@ -35,7 +35,7 @@ pub fn split(line: &Bytes) -> Option<SmallVec<[Bytes; 4]>> {
     }
 }
 
-/// Reads a word whose first quote stands at `plain`: the word, and how many bytes of `text` it took.
+/// Reads an argument whose opening quote is at index `plain`. Returns it and the number of bytes consumed.
 fn quoted(text: &[u8], plain: usize) -> Option<(Bytes, usize)> {
     let mut argument = Vec::with_capacity(text.len().min(256));
     argument.extend_from_slice(&text[..plain]);
@@ -53,7 +53,7 @@ fn quoted(text: &[u8], plain: usize) -> Option<(Bytes, usize)> {
     }
 }
 
-/// One byte of a `"` word, and how many bytes of `text` spell it. A last, lone `\` stands for itself.
+/// Decodes one byte inside double quotes. Returns it and the number of bytes consumed. A trailing `\` is literal.
 fn double_quoted(text: &[u8]) -> (u8, usize) {
     match *text {
         [b'\\', b'x', high, low, ..] if high.is_ascii_hexdigit() && low.is_ascii_hexdigit() => {
@@ -70,7 +70,7 @@ fn double_quoted(text: &[u8]) -> (u8, usize) {
     }
 }
 
-/// One byte of a `'` word, and how many bytes of `text` spell it.
+/// Decodes one byte inside single quotes. Returns it and the number of bytes consumed.
 fn single_quoted(text: &[u8]) -> (u8, usize) {
     match *text {
         [b'\\', b'\'', ..] => (b'\'', 2),
@@ -88,12 +88,12 @@ fn hex_digit(digit: u8) -> u8 {
     }
 }
 
-/// C's `isspace`: what may stand between words.
+/// Whether a byte is skipped between arguments. Matches C's `isspace`.
 fn is_blank(byte: u8) -> bool {
     matches!(byte, b' ' | b'\t' | b'\n' | 0x0b | 0x0c | b'\r')
 }
 
-/// What ends a word. Redis, too, skips vertical tabs and form feeds between words yet keeps them inside one.
+/// Whether a byte ends an argument. As in Redis, vertical tabs and form feeds are kept inside an argument.
 fn ends_word(byte: u8) -> bool {
     matches!(byte, b' ' | b'\t' | b'\n' | b'\r')
 }
@@ -142,7 +142,7 @@ mod tests {
         assert_eq!(arguments(b"set \"\"\"test-key\"\"\" test-value"), None);
     }
 
-    /// Writes a word so that it must come back, by one of the three ways there are.
+    /// Encodes an argument without quotes, in single quotes or in double quotes.
     fn spell(argument: &[u8], way: u8) -> Vec<u8> {
         let plain = !argument.is_empty() && argument.iter().all(|byte| !is_blank(*byte) && !is_quote(*byte));
         match way % 3 {
@@ -161,7 +161,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_spelled_comes_back(
+        fn quoted_arguments_round_trip(
             list in prop::collection::vec((prop::collection::vec(any::<u8>(), 0..12), any::<u8>()), 0..6),
         ) {
             let spelled: Vec<Vec<u8>> = list.iter().map(|(argument, way)| spell(argument, *way)).collect();

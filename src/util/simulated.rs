@@ -1,8 +1,8 @@
 //! Says whether this process runs the deterministic simulation.
 //!
-//! The `simulation` feature only makes the simulation possible. The choice is made at run time, so that the black box tests
-//! and the simulation share one build of the library. Without the feature, [`is_simulated`] is the constant `false`, and the
-//! compiler removes the code that depends on it.
+//! The `simulation` feature only makes the simulation possible. The choice is made at run time, so that the black box
+//! tests and the simulation share one build of the library. Without the feature, [`is_simulated`] is the constant
+//! `false`, and the compiler removes the code that depends on it.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 

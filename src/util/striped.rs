@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 /// How many stripes there are.
 pub const STRIPES: usize = 4;
 
-/// The number of the next thread that asks.
+/// Numbers the threads in the order in which they first use a stripe.
 static THREADS: AtomicUsize = AtomicUsize::new(0);
 
 thread_local! {
@@ -49,17 +49,17 @@ impl<T> Striped<T> {
 pub struct StripedCounter(Striped<AtomicU64>);
 
 impl StripedCounter {
-    /// Adds.
+    /// Adds `amount` to this thread's stripe.
     pub fn add(&self, amount: u64) {
         self.0.local().fetch_add(amount, Ordering::Relaxed);
     }
 
-    /// What was added since the start, or the last [`StripedCounter::clear`].
+    /// Returns the total added since creation or the last [`StripedCounter::clear`].
     pub fn sum(&self) -> u64 {
         self.0.iter().map(|count| count.load(Ordering::Relaxed)).sum()
     }
 
-    /// Begins anew.
+    /// Resets the counter to zero.
     pub fn clear(&self) {
         self.0.iter().for_each(|count| count.store(0, Ordering::Relaxed));
     }
@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_any_thread_adds_counts_once() {
+    fn the_sum_includes_every_thread() {
         let count = StripedCounter::default();
         std::thread::scope(|scope| {
             (1..=2 * STRIPES as u64).for_each(|amount| {

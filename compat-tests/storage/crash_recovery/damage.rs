@@ -17,7 +17,7 @@ fn engine(dir: &Path) -> PathBuf {
     dir.join("objects")
 }
 
-/// The engine's log: the largest file whose name ends so.
+/// Returns the engine's largest `.log` file.
 fn journal(dir: &Path) -> PathBuf {
     let mut found: Vec<(u64, PathBuf)> = Vec::new();
     let mut folders = vec![engine(dir)];
@@ -34,18 +34,18 @@ fn journal(dir: &Path) -> PathBuf {
     found.into_iter().max().expect("the engine has a log").1
 }
 
-/// Where the log's written part ends: its file may be longer, and zero from there on.
+/// Returns the length of the log without any trailing zeros.
 fn written(journal: &Path) -> u64 {
     let bytes = std::fs::read(journal).expect("the log can be read");
     bytes.iter().rposition(|byte| *byte != 0).map_or(0, |at| at as u64 + 1)
 }
 
-/// Three nodes that all hold all keys, and have synced them; the third is killed, its disk damaged, and started again.
+/// Starts three nodes and writes all keys durably to each. Then kills the third, damages its files and restarts it.
 fn damaged(damage: impl Fn(&Path)) -> Cluster {
     damaged_with("always", damage)
 }
 
-/// As [`damaged`]; with another `appendfsync` the writes ask for durable acknowledgements themselves.
+/// Like [`damaged`], with the given `appendfsync`. `DW 3` makes the writes durable in every mode.
 fn damaged_with(appendfsync: &str, damage: impl Fn(&Path)) -> Cluster {
     let mut cluster = Cluster::start(3, &[("appendfsync", appendfsync)]);
     cluster.set_policy(0, 0, "N 3 R 2 W 3 DW 3");
@@ -59,20 +59,20 @@ fn damaged_with(appendfsync: &str, damage: impl Fn(&Path)) -> Cluster {
     cluster
 }
 
-/// Asked alone, the node shows the value or an error, and never says there is none; in the end it holds all.
-fn hold(cluster: &Cluster) {
+/// Checks that the damaged node never reports a key as absent at R=1, and that it eventually holds every key.
+fn assert_recovered(cluster: &Cluster) {
     let mut alone = cluster.connect(2);
     alone.done("DYN.QUORUM R 1");
     for at in 0..KEYS {
         let reply = alone.run(&format!("GET damaged:{at}"));
-        let well = reply.is_error() || reply == Value::Bulk(format!("value-{at}").into_bytes());
-        assert!(well, "damaged:{at} at R=1: {reply}");
+        let is_acceptable = reply.is_error() || reply == Value::Bulk(format!("value-{at}").into_bytes());
+        assert!(is_acceptable, "damaged:{at} at R=1: {reply}");
     }
     (0..3).for_each(|at| cluster.wait_until_reachable(at, &[0, 1, 2]));
     for at in 0..KEYS {
         assert_eq!(cluster.connect(at % 3).run(&format!("GET damaged:{at}")).to_string(), format!("\"value-{at}\""));
     }
-    wait::until("the node has filled up from the others", 30, || {
+    wait::until("the node is rebuilt from the others", 30, || {
         (0..KEYS).all(|at| {
             let local = cluster.connect(2).run(&format!("DYN.GET damaged:{at} LOCAL"));
             !local.is_error() && local.items()[1].to_string() == format!("[\"value-{at}\"]")
@@ -82,15 +82,15 @@ fn hold(cluster: &Cluster) {
 
 /// The engine's files are gone.
 #[test]
-fn a_wiped_store_fills_up() {
-    hold(&damaged(|dir| std::fs::remove_dir_all(engine(dir)).expect("the engine's folder can be removed")));
+fn a_wiped_store_is_rebuilt() {
+    assert_recovered(&damaged(|dir| std::fs::remove_dir_all(engine(dir)).expect("the engine's folder can be removed")));
 }
 
-/// The log's second half is gone, as after a power cut on a disk that lied.
+/// Removes the second half of the log, like a power failure on a disk that ignores fsync.
 #[test]
 fn a_truncated_log_is_noticed() {
     for appendfsync in ["always", "everysec", "no"] {
-        hold(&damaged_with(appendfsync, |dir| {
+        assert_recovered(&damaged_with(appendfsync, |dir| {
             let journal = journal(dir);
             let file = OpenOptions::new().write(true).open(&journal).expect("the log can be opened");
             file.set_len(written(&journal) / 2).expect("the log can be cut");
@@ -101,7 +101,7 @@ fn a_truncated_log_is_noticed() {
 /// A page of zeros in the middle of the log.
 #[test]
 fn a_zeroed_page_is_noticed() {
-    hold(&damaged(|dir| {
+    assert_recovered(&damaged(|dir| {
         let journal = journal(dir);
         let file = OpenOptions::new().write(true).open(&journal).expect("the log can be opened");
         file.write_all_at(&[0; 4096], written(&journal) / 2).expect("the log can be overwritten");
@@ -111,7 +111,7 @@ fn a_zeroed_page_is_noticed() {
 /// A flipped bit in the middle of the log.
 #[test]
 fn a_flipped_bit_is_noticed() {
-    hold(&damaged(|dir| {
+    assert_recovered(&damaged(|dir| {
         let journal = journal(dir);
         let file = OpenOptions::new().read(true).write(true).open(&journal).expect("the log can be opened");
         let (mut byte, at) = ([0], written(&journal) / 2);
@@ -120,9 +120,9 @@ fn a_flipped_bit_is_noticed() {
     }));
 }
 
-/// A node that forgot its own writes never covers them with a new one: a fresh version beside them is a sibling.
+/// A node that lost its own writes must not supersede them with a new write. The new version becomes a sibling.
 #[test]
-fn a_forgotten_write_is_not_covered_by_the_next() {
+fn a_new_write_does_not_supersede_writes_that_its_node_lost() {
     let mut cluster = Cluster::start(3, &[]);
     for at in 0..5 {
         cluster.connect(2).done(&format!("SET k kept-{at}"));
@@ -131,22 +131,22 @@ fn a_forgotten_write_is_not_covered_by_the_next() {
     cluster.nodes[2].kill9();
     std::fs::remove_dir_all(engine(&cluster.nodes[2].dir)).unwrap();
     cluster.nodes[2].restart();
-    wait::until("a write that has seen nothing is taken", 20, || !cluster.connect(2).run("DYN.SET k fresh").is_error());
+    wait::until("a write without a context succeeds", 20, || !cluster.connect(2).run("DYN.SET k fresh").is_error());
     (0..3).for_each(|at| cluster.wait_until_reachable(at, &[0, 1, 2]));
-    let reply = wait::found("the node has filled up and reads again", 30, || {
+    let reply = wait::found("the node is rebuilt and serves reads", 30, || {
         let reply = cluster.connect(0).run("DYN.GET k R 3");
         (!reply.is_error()).then_some(reply)
     });
     let mut values: Vec<String> = reply.items()[1].items().iter().map(Value::text).collect();
     values.sort();
-    // Asked again after an error, the write may stand there twice: each DYN.SET that has seen nothing is one more sibling.
+    // A retried write may appear twice, because each DYN.SET without a context adds a sibling.
     values.dedup();
     assert_eq!(values, ["fresh", "kept-4", "sibling"]);
 }
 
-/// A disk that forgets deletes which all others have had on theirs, and have forgotten since, brings nothing back to life.
+/// One node loses its deletes after all nodes have garbage-collected the tombstones. The keys must stay deleted.
 #[test]
-fn a_disk_that_forgot_settled_deletes_revives_nothing() {
+fn losing_garbage_collected_deletes_does_not_resurrect_keys() {
     const KEYS: usize = 200;
     let mut cluster = Cluster::start(3, &[("appendfsync", "always")]);
     let value = "v".repeat(200);
@@ -156,13 +156,13 @@ fn a_disk_that_forgot_settled_deletes_revives_nothing() {
     let local = |cluster: &Cluster, node: usize, key: usize| {
         cluster.connect(node).run(&format!("DYN.GET mortal:{key} LOCAL")).items()[1].items().len()
     };
-    wait::until("all have them", 20, || (0..KEYS).all(|key| local(&cluster, 2, key) == 1));
+    wait::until("node 2 has all keys", 20, || (0..KEYS).all(|key| local(&cluster, 2, key) == 1));
     let journal = journal(&cluster.nodes[2].dir);
     let kept = written(&journal);
     for key in 0..KEYS / 2 {
         cluster.connect(0).done(&format!("DEL mortal:{key}"));
     }
-    wait::until("the deletes are settled and forgotten", 30, || {
+    wait::until("the tombstones are garbage-collected", 30, || {
         (0..3).all(|node| info::number(&cluster, node, "tombstones_reaped") >= KEYS as i64 / 2)
     });
     cluster.nodes[2].kill9();
@@ -170,9 +170,11 @@ fn a_disk_that_forgot_settled_deletes_revives_nothing() {
     file.set_len(kept).expect("the log can be cut");
     cluster.nodes[2].restart();
     (0..3).for_each(|at| cluster.wait_until_reachable(at, &[0, 1, 2]));
-    wait::until("it has filled up", 30, || info::number(&cluster, 2, "filling") == 0);
+    wait::until("the node is rebuilt", 30, || info::number(&cluster, 2, "filling") == 0);
     assert!(info::number(&cluster, 2, "resurrections_refused") > 0, "the cut log held deleted values");
-    wait::until("words rise again", 30, || (0..3).all(|node| info::number(&cluster, node, "settling_round") == 0));
+    wait::until("garbage collection resumes", 30, || {
+        (0..3).all(|node| info::number(&cluster, node, "settling_round") == 0)
+    });
     for node in 0..3 {
         let held: Vec<usize> = (0..KEYS).filter(|key| local(&cluster, node, *key) == 1).collect();
         assert_eq!(held, (KEYS / 2..KEYS).collect::<Vec<_>>(), "node {node}");

@@ -19,10 +19,10 @@ const RECONNECT_AFTER: Duration = Duration::from_millis(20);
 struct Shared {
     stop: AtomicBool,
     count: AtomicUsize,
-    told: Mutex<Told>,
+    results: Mutex<Told>,
 }
 
-/// What the writers were told.
+/// The results that the writers received.
 #[derive(Default)]
 pub struct Told {
     /// Keys whose write was acknowledged; the value is the key.
@@ -54,7 +54,7 @@ impl Load {
         Load { shared, writers }
     }
 
-    /// Waits until so many more writes were acknowledged.
+    /// Waits until `writes` more writes are acknowledged.
     pub fn wait_for(&self, writes: usize) {
         let goal = self.shared.count.load(Ordering::Relaxed) + writes;
         wait::until(&format!("{writes} more writes are acknowledged"), 60, || {
@@ -62,16 +62,15 @@ impl Load {
         });
     }
 
-    /// Stops and tells.
+    /// Stops the writers and returns their results.
     pub fn stop(self) -> Told {
         self.shared.stop.store(true, Ordering::Relaxed);
         self.writers.into_iter().for_each(|writer| writer.join().expect("a writer does not panic"));
-        std::mem::take(&mut self.shared.told.lock().expect("no writer panicked"))
+        std::mem::take(&mut self.shared.results.lock().expect("no writer panicked"))
     }
 }
 
-/// Writes through one node until told to stop: ever new keys, and one key of its own over and over. A broken connection is
-/// told and opened again.
+/// Writes through one node until it is stopped. Records each error, and reconnects if the connection breaks.
 fn write(shared: &Shared, node: usize, address: SocketAddr, prefix: &str) {
     let mut connection = None;
     for at in 0.. {
@@ -79,12 +78,12 @@ fn write(shared: &Shared, node: usize, address: SocketAddr, prefix: &str) {
             return;
         }
         if let Err(error) = write_once(shared, &mut connection, address, prefix, at) {
-            shared.told.lock().expect("no writer panicked").errors.push((node, error));
+            shared.results.lock().expect("no writer panicked").errors.push((node, error));
         }
     }
 }
 
-/// One new key, and the writer's own key set to the number of the turn; the error is what the client saw.
+/// Writes a new key, and sets the writer's own key to `turn`. Returns any error that the client saw.
 fn write_once(
     shared: &Shared,
     connection: &mut Option<Connection>,
@@ -105,12 +104,12 @@ fn write_once(
     let first = open.receive().map_err(|e| e.to_string())?;
     let acknowledged = |reply: &Value| matches!(reply, Value::Simple(_));
     if acknowledged(&first) {
-        shared.told.lock().expect("no writer panicked").acknowledged.push(key);
+        shared.results.lock().expect("no writer panicked").acknowledged.push(key);
         shared.count.fetch_add(1, Ordering::Relaxed);
     }
     let second = open.receive().map_err(|e| e.to_string())?;
     if acknowledged(&second) {
-        shared.told.lock().expect("no writer panicked").registers.insert(register, turn);
+        shared.results.lock().expect("no writer panicked").registers.insert(register, turn);
     }
     *connection = Some(open);
     let refused = [first, second].into_iter().find(|reply| !acknowledged(reply));
@@ -123,8 +122,8 @@ impl Told {
         self.errors.iter().filter(|(node, _)| nodes.contains(node)).map(|(_, error)| error.as_str()).collect()
     }
 
-    /// Acknowledged writes that a node does not read back, with what it said; at most ten. A key written over and over must
-    /// show the last acknowledged value or one written after it.
+    /// Returns up to ten acknowledged writes that a node fails to read back, with its replies. An overwritten key must
+    /// have the last acknowledged value or a later one.
     pub fn missing_at(&self, cluster: &Cluster, at: usize) -> Vec<String> {
         let mut connection = cluster.connect(at);
         let mut missing = Vec::new();

@@ -1,5 +1,5 @@
-//! Data that no complete replica can restore is never reported as absent. Requests for it fail until an operator accepts the
-//! loss with `DYN.ACCEPTLOSS`.
+//! Data that no complete replica can restore is never reported as absent. Requests for it fail until an operator
+//! accepts the loss with `DYN.ACCEPTLOSS`.
 
 use crate::harness::cluster::Cluster;
 use crate::harness::resp::{Connection, Value};
@@ -127,7 +127,8 @@ fn accepting_a_loss_keeps_whatever_any_node_still_has() {
     }
 }
 
-/// One wiped node of three: the database with three copies heals by itself, and so do the other nodes' slots of the one with one copy.
+/// Wipes one of three nodes. The database with N=3 recovers by itself. In the database with N=1, the slots of the other
+/// nodes stay readable.
 #[test]
 fn only_the_slots_without_another_copy_are_refused() {
     let mut cluster = Cluster::start(3, &[FEW_PARTITIONS]);
@@ -157,7 +158,8 @@ fn only_the_slots_without_another_copy_are_refused() {
     assert_eq!(single_copy(&cluster, 1).run("DBSIZE").integer(), elsewhere as i64);
 }
 
-/// The home node can neither rebuild nor report the loss while its peer is down. A fallback node must not answer for it.
+/// The home node can neither rebuild nor report the loss while its peer is down. A fallback node must not answer for
+/// it.
 #[test]
 fn fallback_nodes_do_not_answer_for_a_home_node_that_lost_its_store() {
     let mut cluster = Cluster::start(3, &[FEW_PARTITIONS]);

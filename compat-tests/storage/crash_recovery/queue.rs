@@ -8,9 +8,9 @@ use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-/// What one client was told.
+/// The results that one client received.
 #[derive(Default)]
-struct Told {
+struct ClientResults {
     pushed: Vec<String>,
     popped: Vec<String>,
     /// Pops that were sent and not answered: each may have taken an element.
@@ -18,8 +18,8 @@ struct Told {
 }
 
 /// Pushes two elements and pops one, over and over, until told to stop.
-fn work(address: SocketAddr, client: usize, stop: &AtomicBool, count: &AtomicUsize) -> Told {
-    let (mut told, mut connection) = (Told::default(), None::<Connection>);
+fn work(address: SocketAddr, client: usize, stop: &AtomicBool, count: &AtomicUsize) -> ClientResults {
+    let (mut results, mut connection) = (ClientResults::default(), None::<Connection>);
     for turn in 0.. {
         if stop.load(Ordering::Relaxed) {
             break;
@@ -32,26 +32,26 @@ fn work(address: SocketAddr, client: usize, stop: &AtomicBool, count: &AtomicUsi
         let pushed = open.send(&["RPUSH", "queue", &elements[0], &elements[1]]).and_then(|()| open.receive());
         let Ok(pushed) = pushed else { continue };
         if let Value::Integer(_) = pushed {
-            told.pushed.extend(elements);
+            results.pushed.extend(elements);
             count.fetch_add(1, Ordering::Relaxed);
         }
         match open.send(&["LPOP", "queue"]).and_then(|()| open.receive()) {
-            Ok(Value::Bulk(element)) => told.popped.push(String::from_utf8(element).expect("elements are text")),
+            Ok(Value::Bulk(element)) => results.popped.push(String::from_utf8(element).expect("elements are text")),
             Ok(Value::Nil) => {}
-            // An error says that nothing is known, too: a pop may have reached one home and not the others.
-            Ok(_) | Err(_) => told.unanswered_pops += 1,
+            // After an error reply the outcome is unknown too, because the pop may have reached some home nodes.
+            Ok(_) | Err(_) => results.unanswered_pops += 1,
         }
         connection = Some(open);
     }
-    told
+    results
 }
 
-/// Kills one node after the other under load; then compares what is left with what clients were told.
+/// Kills the nodes in turn under load, then compares the remaining elements with the clients' results.
 fn check(nodes: usize, kills: usize) {
     let mut cluster = if nodes == 1 { Cluster::single(&[]) } else { Cluster::start(nodes, &[]) };
     let (stop, count) = (AtomicBool::new(false), AtomicUsize::new(0));
     let addresses: Vec<SocketAddr> = cluster.nodes.iter().map(|node| node.address).collect();
-    let told: Vec<Told> = std::thread::scope(|scope| {
+    let results: Vec<ClientResults> = std::thread::scope(|scope| {
         let work = |client: usize| work(addresses[client % addresses.len()], client, &stop, &count);
         let clients: Vec<_> = (0..4).map(|client| scope.spawn(move || work(client))).collect();
         for kill in 0..kills {
@@ -65,14 +65,14 @@ fn check(nodes: usize, kills: usize) {
         clients.into_iter().map(|client| client.join().expect("a client does not panic")).collect()
     });
     let left: BTreeSet<String> = cluster.connect(0).run("LRANGE queue 0 -1").items().iter().map(Value::text).collect();
-    let popped: BTreeSet<&String> = told.iter().flat_map(|told| &told.popped).collect();
+    let popped: BTreeSet<&String> = results.iter().flat_map(|results| &results.popped).collect();
     let is_missing = |element: &&String| !popped.contains(*element) && !left.contains(*element);
-    let missing: Vec<&String> = told.iter().flat_map(|told| &told.pushed).filter(is_missing).collect();
-    let unanswered: usize = told.iter().map(|told| told.unanswered_pops).sum();
-    assert!(missing.len() <= unanswered, "{unanswered} pops were not answered, and gone are {missing:?}");
+    let missing: Vec<&String> = results.iter().flat_map(|results| &results.pushed).filter(is_missing).collect();
+    let unanswered: usize = results.iter().map(|results| results.unanswered_pops).sum();
+    assert!(missing.len() <= unanswered, "{unanswered} pops were not answered; missing: {missing:?}");
     if nodes == 1 {
         let back: Vec<&&String> = popped.iter().filter(|element| left.contains(**element)).collect();
-        assert!(back.is_empty(), "popped, and there again: {back:?}");
+        assert!(back.is_empty(), "popped elements reappeared: {back:?}");
     }
 }
 
@@ -82,6 +82,6 @@ fn a_killed_node_keeps_its_queue() {
 }
 
 #[test]
-fn nodes_killed_in_turn_lose_nothing_of_a_queue() {
+fn killing_nodes_in_turn_loses_no_queue_element() {
     check(3, 6);
 }

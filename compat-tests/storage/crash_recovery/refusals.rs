@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 /// How long a refusal may take.
 const REFUSED_WITHIN: Duration = Duration::from_secs(10);
 
-/// Starts a node that must refuse; gives what it said, without its log.
+/// Starts a node that must refuse to run. Returns its error message without the log lines.
 fn refusal(dir: &Path, arguments: &[&str]) -> String {
     let mut command = command(None);
     let (port, bus) = (free_port().to_string(), free_port().to_string());
@@ -27,7 +27,7 @@ fn refusal(dir: &Path, arguments: &[&str]) -> String {
     let process = command.args(arguments).stdout(Stdio::piped()).stderr(Stdio::piped()).stdin(Stdio::null());
     let mut process = process.spawn().expect("the process starts");
     let begun = Instant::now();
-    while process.try_wait().expect("a child can be looked at").is_none() {
+    while process.try_wait().expect("the child's status can be read").is_none() {
         if begun.elapsed() > REFUSED_WITHIN {
             process.kill().expect("our own child can be killed");
             let output = process.wait_with_output().expect("it ended");
@@ -37,23 +37,22 @@ fn refusal(dir: &Path, arguments: &[&str]) -> String {
     }
     let output = process.wait_with_output().expect("it ended");
     assert!(!output.status.success(), "{arguments:?} must end with an error");
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert!(!said.contains("panicked") && !said.contains("Error {"), "{said}");
-    let refusal: Vec<&str> = said.lines().skip_while(|line| !line.starts_with("dynamis-server: ")).collect();
+    let message = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert!(!message.contains("panicked") && !message.contains("Error {"), "{message}");
+    let refusal: Vec<&str> = message.lines().skip_while(|line| !line.starts_with("dynamis-server: ")).collect();
     refusal.join("\n")
 }
 
-/// One sentence on one line.
-fn says(said: &str, parts: &[&str]) {
-    assert!(said.lines().count() == 1, "one sentence: {said:?}");
+/// Asserts that the message is a single line that contains all `parts`.
+fn assert_mentions(message: &str, parts: &[&str]) {
+    assert!(message.lines().count() == 1, "one sentence: {message:?}");
     for part in parts {
-        assert!(said.contains(part), "the refusal does not name {part:?}: {said:?}");
+        assert!(message.contains(part), "the refusal does not name {part:?}: {message:?}");
     }
 }
 
-/// Settings that contradict each other or are none.
 #[test]
-fn settings_that_cannot_be() {
+fn invalid_or_contradictory_settings_are_refused() {
     let home = tempfile::tempdir().unwrap();
     let dir = home.path().join("data");
     for (arguments, parts) in [
@@ -69,14 +68,14 @@ fn settings_that_cannot_be() {
         (&["/no/such/file.toml"], &["/no/such/file.toml", "cannot be read"]),
         (&["--cluster-port", "7777", "--port", "7777"], &["cluster-port (7777)", "port (7777)"]),
     ] {
-        says(&refusal(&dir, arguments), parts);
+        assert_mentions(&refusal(&dir, arguments), parts);
         assert!(!dir.exists(), "{arguments:?}: a refused start makes no directory");
     }
 }
 
-/// A file with an unknown key, and one that is no TOML.
+/// Covers an unknown key, invalid TOML and a contradictory database policy.
 #[test]
-fn files_that_cannot_be_read() {
+fn invalid_configuration_files_are_refused() {
     let home = tempfile::tempdir().unwrap();
     let file = home.path().join("my.toml");
     let path = file.to_string_lossy().into_owned();
@@ -86,22 +85,22 @@ fn files_that_cannot_be_read() {
         ("[[database]]\nindex = 1\nn = 1\n", &["my.toml", "[[database]] 1"]),
     ] {
         std::fs::write(&file, text).unwrap();
-        let said = refusal(&home.path().join("data"), &[&path]);
-        // A contradiction is found when file and flags lie over each other, so it names no file.
-        let parts = if said.contains("[[database]]") { &parts[1..] } else { parts };
-        says(&said, parts);
+        let message = refusal(&home.path().join("data"), &[&path]);
+        // Contradictions are detected after the file and the flags are merged, so the message names no file.
+        let parts = if message.contains("[[database]]") { &parts[1..] } else { parts };
+        assert_mentions(&message, parts);
     }
 }
 
-/// A client port and a bus port that somebody has.
+/// Covers both the client port and the cluster bus port.
 #[test]
 fn ports_in_use() {
     let home = tempfile::tempdir().unwrap();
     for flag in ["--port", "--cluster-port"] {
         let port = free_port();
         let taken = TcpListener::bind(("127.0.0.1", port)).unwrap();
-        let said = refusal(&home.path().join("data"), &[flag, &port.to_string()]);
-        says(&said, &[&port.to_string(), "in use"]);
+        let message = refusal(&home.path().join("data"), &[flag, &port.to_string()]);
+        assert_mentions(&message, &[&port.to_string(), "in use"]);
         drop(taken);
     }
 }
@@ -111,29 +110,27 @@ fn ports_in_use() {
 fn a_directory_in_use() {
     let cluster = Cluster::single(&[]);
     let dir = cluster.nodes[0].dir.to_string_lossy().into_owned();
-    says(&refusal(&cluster.nodes[0].dir, &[]), &[&dir, "in use by another running node"]);
+    assert_mentions(&refusal(&cluster.nodes[0].dir, &[]), &[&dir, "in use by another running node"]);
     cluster.connect(0).done("SET k v");
 }
 
-/// A directory of a node of another cluster.
 #[test]
-fn a_directory_of_another_cluster() {
+fn a_directory_of_another_cluster_is_refused() {
     let mut cluster = Cluster::single(&[("cluster-name", "shop")]);
     cluster.connect(0).done("SET k v");
     cluster.nodes[0].sigterm();
-    let said = refusal(&cluster.nodes[0].dir, &["--cluster-name", "bank"]);
-    says(&said, &["shop", "bank"]);
+    let message = refusal(&cluster.nodes[0].dir, &["--cluster-name", "bank"]);
+    assert_mentions(&message, &["shop", "bank"]);
     cluster.nodes[0].restart();
     assert_eq!(cluster.connect(0).run("GET k").text(), "v", "the refused start changed nothing");
 }
 
-/// A path that is no directory.
 #[test]
-fn a_directory_that_is_none() {
+fn a_data_path_that_is_not_a_directory_is_refused() {
     let home = tempfile::tempdir().unwrap();
     let file = home.path().join("file");
     std::fs::write(&file, "not a directory").unwrap();
-    says(&refusal(&file, &[]), &[&file.to_string_lossy()]);
+    assert_mentions(&refusal(&file, &[]), &[&file.to_string_lossy()]);
     assert_eq!(std::fs::read_to_string(&file).unwrap(), "not a directory");
 }
 
@@ -150,7 +147,7 @@ fn a_directory_of_a_newer_format() {
         copy[8..10].copy_from_slice(&[0x7f, 0xff]);
     }
     std::fs::write(&identity, newer).unwrap();
-    says(&refusal(&cluster.nodes[0].dir, &[]), &["identity", "format 32767", "newer than this release"]);
+    assert_mentions(&refusal(&cluster.nodes[0].dir, &[]), &["identity", "format 32767", "newer than this release"]);
     std::fs::write(&identity, written).unwrap();
     cluster.nodes[0].restart();
 }

@@ -68,7 +68,8 @@ fn new_directories_are_fsynced_into_their_parents_before_the_first_write() {
     assert_eq!(made.into_iter().filter(|dir| !is_synced(dir)).collect::<Vec<_>>(), Vec::<&Path>::new());
 }
 
-/// Only a cluster member ever sets its store aside. Its peers stay down, so that it cannot get back from them what it lost.
+/// Only a cluster member ever sets its store aside. Its peers stay down, so that it cannot get back from them what it
+/// lost.
 fn member_keeps_its_data(stop: impl Fn(&mut Node)) {
     let Some(interceptor) = Interceptor::new() else { return };
     let saved = tempfile::tempdir().unwrap();
@@ -91,8 +92,8 @@ fn member_keeps_its_data(stop: impl Fn(&mut Node)) {
     }
 }
 
-/// Writes while node 3 is down, until node 0 has keys, large values and hints, both in tables and in its log. Returns the keys
-/// of which node 0 is a home node, with their values, and how many hints it holds.
+/// Writes while node 3 is down, until node 0 has keys, large values and hints, both in tables and in its log. Returns
+/// the keys of which node 0 is a home node, with their values, and how many hints it holds.
 fn fill(cluster: &mut Cluster) -> (Vec<(String, String)>, usize) {
     let keys = (0..120).map(|number| format!("key:{number}"));
     let keys: Vec<(bool, String)> = keys.map(|key| (cluster.homes(0, 0, &key).contains(&0), key)).collect();
@@ -136,8 +137,8 @@ fn assert_holds(connection: &mut Connection, held: &[(String, String)]) {
     }
 }
 
-/// For each file operation of a start on a copy of `saved` (`None`: on no directory at all): makes it fail, starts the node
-/// again normally, and calls `check`. Returns the operations of a start without errors.
+/// For each file operation of a start on a copy of `saved` (`None`: on no directory at all): makes it fail, starts the
+/// node again normally, and calls `check`. Returns the operations of a start without errors.
 fn fail_each_operation(
     interceptor: &Interceptor,
     saved: Option<&Path>,
@@ -223,7 +224,8 @@ impl Bench<'_> {
         self.node().start();
     }
 
-    /// Runs a start in which one operation fails, and ends the node if it serves anyway. Returns whether it refused to start.
+    /// Runs a start in which one operation fails, and ends the node if it serves anyway. Returns whether it refused to
+    /// start.
     fn start_with_error(&mut self, (number, errno): (usize, Errno)) -> bool {
         self.start(Some((number, errno)));
         let status = wait_until_serving_or_ended(self.node());

@@ -17,15 +17,15 @@ use crate::storage::key_value::KeyValue;
 /// What an edit does to a record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Edit {
-    /// Leaves it as it is. The batch still completes only after the value that was seen is committed.
+    /// Leaves the record unchanged. The batch still waits until the value that it read is committed.
     Keep,
-    /// Replaces it: its key, and the new one.
+    /// Replaces the record.
     Put(KeyValue),
-    /// Removes it.
+    /// Removes the record.
     Remove,
 }
 
-/// Changes that belong together. See the module.
+/// Changes that are submitted and committed together.
 #[derive(Default)]
 pub struct Batch {
     pub(super) committer: Option<Arc<Committer>>,
@@ -33,19 +33,19 @@ pub struct Batch {
 }
 
 impl Batch {
-    /// An empty one.
+    /// Creates an empty batch.
     pub fn new() -> Batch {
         Batch::default()
     }
 
-    /// An empty one for removals, which go on below the floor of free space: they are what makes room.
+    /// Creates an empty batch for removals. They free space, so they are allowed below the minimum free space.
     pub fn freeing_space() -> Batch {
         let mut batch = Batch::default();
         batch.parts.frees_space = true;
         batch
     }
 
-    /// Whether the edits that follow only remove: the floor of free space does not hold for them either.
+    /// Sets whether the following edits only remove data, which exempts them from the minimum free space.
     pub fn removing(&mut self, only_removes: bool) {
         self.parts.frees_space = only_removes;
     }

@@ -7,7 +7,7 @@
 //! | the commit thread | for all other work, and always if that task is not running | it is allowed to block on the disk |
 //!
 //! # Contract
-//! - Only [`Committer::who`] and [`Committer::may_commit_inline`] make this choice.
+//! - Only [`Committer::choose_committer`] and [`Committer::may_commit_inline`] make this choice.
 //! - A thread or task holds the group commit lock while it takes submissions from the queue, commits all of them and
 //!   queues their outcomes. Commits and outcomes therefore stay in submission order.
 
@@ -27,11 +27,11 @@ use super::shared::Shared;
 use crate::storage::data_dir::commit_id::CommitId;
 use crate::storage::error::StorageError;
 
-/// No group is larger than this and one submission, so that one commit does not fill a memtable.
+/// A group exceeds this size by at most one submission, so that one commit does not fill a memtable.
 const GROUP_BYTES_MAX: u64 = 8 << 20;
 
-/// Who commits a submission.
-enum Who {
+/// The thread or task that commits a submission.
+enum CommitBy {
     Submitter,
     Task,
     Thread,
@@ -40,11 +40,11 @@ enum Who {
 /// Whether the inline committer runs, and what wakes it.
 #[derive(Default)]
 pub(super) struct InlineState {
-    pub is_there: AtomicBool,
+    pub is_running: AtomicBool,
     pub wake: Notify,
 }
 
-/// See the module.
+/// Queues submitted batches and arranges for them to be committed.
 pub(super) struct Committer {
     pub shared: Arc<Shared>,
     pub queue: Queue,
@@ -55,8 +55,9 @@ pub(super) struct Committer {
 }
 
 impl Committer {
-    /// Goes on after batch `last`, which may be `dirty`, that is, not synced. With `has_threads` somebody must call [`Committer::run`], and
-    /// [`io_worker::THREADS`] others [`Committer::run_io`].
+    /// Creates a committer that continues after batch `last`. `dirty` means that this batch may not be fsynced. With
+    /// `has_threads`, one thread must call [`Committer::run`] and [`io_worker::THREADS`] others must call
+    /// [`Committer::run_io`].
     pub(super) fn new(shared: Arc<Shared>, last: CommitId, dirty: bool, has_threads: bool) -> Committer {
         let io_worker = Arc::new(IoWorker::new(has_threads));
         Committer {
@@ -69,26 +70,26 @@ impl Committer {
         }
     }
 
-    /// Who commits a submission.
-    fn who(&self, submission: &Submission) -> Who {
+    /// Chooses the thread or task that commits a submission.
+    fn choose_committer(&self, submission: &Submission) -> CommitBy {
         if self.shared.settings.inline {
-            Who::Submitter
+            CommitBy::Submitter
         } else if submission.is_light() && self.has_inline() {
-            Who::Task
+            CommitBy::Task
         } else {
-            Who::Thread
+            CommitBy::Thread
         }
     }
 
-    /// Whether the task may commit light work now: the engine has to wait for nothing as far as it knows, nothing is being forced to disk, and
-    /// where the commit takes a sync somebody can be sent to do that.
+    /// Whether the inline committer may commit now: the engine expects not to block, no fsync is running, and an I/O
+    /// thread is available if the commit needs an fsync.
     pub(super) fn may_commit_inline(&self, group_commit: &GroupCommit, fsync: Fsync) -> bool {
         group_commit.is_undisturbed()
             && self.shared.engine.can_commit_inline()
             && (fsync != Fsync::Always || group_commit.can_begin())
     }
 
-    /// Takes a batch in; `done` is told what became of it.
+    /// Accepts a batch. `done` is called with its outcome.
     pub(super) fn submit(&self, parts: Parts, sync: bool, done: Done) {
         self.shared.counters.queued_bytes.fetch_add(parts.bytes, Ordering::AcqRel);
         let submission = Submission { parts, sync, done: Completion::new(done) };
@@ -100,19 +101,19 @@ impl Committer {
     }
 
     fn enqueue(&self, submission: Submission) {
-        let refused = match self.who(&submission) {
-            Who::Submitter => self.commit_here(submission),
-            Who::Task => {
+        let refused = match self.choose_committer(&submission) {
+            CommitBy::Submitter => self.commit_here(submission),
+            CommitBy::Task => {
                 let refused = self.queue.push_light(submission);
                 self.wake_inline();
                 refused
             }
-            Who::Thread => self.queue.push(submission),
+            CommitBy::Thread => self.queue.push(submission),
         };
         if let Some(refused) = refused {
             self.shared.counters.queued_bytes.fetch_sub(refused.parts.bytes, Ordering::AcqRel);
             self.shared.meta.end(&refused.parts.meta);
-            refused.done.tell(Err(StorageError::Stopped));
+            refused.done.deliver(Err(StorageError::Stopped));
         }
     }
 
@@ -123,26 +124,26 @@ impl Committer {
         let mut group_commit = self.group_commit.lock();
         group_commit.commit(&self.shared, &mut vec![submission]);
         drop(group_commit);
-        self.shared.outcomes.tell();
+        self.shared.outcomes.deliver();
         self.group_commit.lock().write_commit_id(&self.shared);
         None
     }
 
     /// Whether the inline committer runs.
     pub(super) fn has_inline(&self) -> bool {
-        self.inline.is_there.load(Ordering::Acquire)
+        self.inline.is_running.load(Ordering::Acquire)
     }
 
-    /// Has the inline committer look round, or the thread.
+    /// Wakes the inline committer, or the commit thread if the inline committer is not running.
     pub(super) fn wake_inline(&self) {
         self.inline.wake.notify_one();
-        // Who left before there was something to see may have told the thread before that, too.
+        // An exiting inline committer wakes the thread too, but it may have done so before this work arrived.
         if !self.has_inline() {
             self.queue.wake();
         }
     }
 
-    /// The commit thread's life.
+    /// Runs the commit thread.
     pub(super) fn run(&self) {
         if catch_unwind(AssertUnwindSafe(|| self.run_committer())).is_err() {
             self.give_up();
@@ -150,8 +151,8 @@ impl Committer {
         self.io_worker.close();
     }
 
-    /// The commit thread ends by a panic. Nobody waits for it any more: what it had in hand has been told, what waits is told
-    /// now, and whatever comes is refused.
+    /// Cleans up after a panic on the commit thread, so that no caller waits forever. The batches that it was
+    /// committing have already failed. This fails the queued ones and refuses new ones.
     fn give_up(&self) {
         tracing::error!(
             "a commit panicked; this node cannot write until it is restarted; restart it and report this bug"
@@ -159,12 +160,12 @@ impl Committer {
         self.shared.broken.store(true, Ordering::Release);
         self.io_worker.refuse_blobs();
         self.queue.close();
-        // A group may be waiting for its sync. Should this panic as well, its submitters are told all the same.
+        // A group may be waiting for its fsync. Its submitters are notified even if this panics too.
         let _ = catch_unwind(AssertUnwindSafe(|| self.group_commit.lock().end_held(&self.shared)));
         let mut waiting = Vec::new();
         self.queue.take(&mut waiting);
-        waiting.into_iter().for_each(|submission| submission.done.tell(Err(StorageError::Poisoned)));
-        self.shared.outcomes.tell();
+        waiting.into_iter().for_each(|submission| submission.done.deliver(Err(StorageError::Poisoned)));
+        self.shared.outcomes.deliver();
         self.shared.room.notify_waiters();
     }
 
@@ -182,18 +183,18 @@ impl Committer {
             }
             self.commit_all(&mut group_commit, &mut taken, &mut group);
             drop(group_commit);
-            shared.outcomes.tell();
+            shared.outcomes.deliver();
             let mut group_commit = self.group_commit.lock();
             group_commit.end_held(shared);
             group_commit.upkeep(shared);
             drop(group_commit);
-            shared.outcomes.tell();
+            shared.outcomes.deliver();
         }
         self.group_commit.lock().end_io_task(shared);
         self.finish();
     }
 
-    /// The life of a thread of the background I/O worker.
+    /// Runs one thread of the background I/O worker.
     pub(super) fn run_io(&self) {
         while let Some(next) = self.io_worker.next() {
             match next {
@@ -209,7 +210,8 @@ impl Committer {
                     }
                 }
                 Next::Blobs(submission) => {
-                    // What panics here will do so in the commit, where somebody is told; or it is whoever hears that he came too late.
+                    // Panics can be ignored here. One in the blob write recurs in the commit, which reports it. One in
+                    // `enqueue` comes from the callback of a refused submission.
                     let _ = catch_unwind(AssertUnwindSafe(|| io_worker::write_blobs_ahead(&self.shared, &submission)));
                     let _ = catch_unwind(AssertUnwindSafe(|| self.enqueue(submission)));
                     if self.io_worker.blobs_written() {
@@ -220,10 +222,10 @@ impl Committer {
         }
     }
 
-    /// The commit thread's life in a simulation: a task. Dropped at any moment, it leaves what a killed process leaves.
+    /// Replaces the commit thread in a simulation. Dropping this task has the same effect as killing the process.
     pub(super) async fn run_as_task(self: Arc<Self>) {
         const PAUSE_MS_MAX: u64 = 4;
-        /// What waits holds those who submitted it, and they the store: a process that dies does not mind.
+        /// Drops the queued submissions without notifying them. Their callbacks would otherwise keep the store alive.
         struct Killed<'a>(&'a Committer);
         impl Drop for Killed<'_> {
             fn drop(&mut self) {
@@ -240,17 +242,17 @@ impl Committer {
         }
     }
 
-    /// Commits what waits, on the caller's thread.
+    /// Commits the queued submissions on the caller's thread.
     pub(super) fn commit_waiting(&self) {
         let mut taken = Vec::new();
         let mut group_commit = self.group_commit.lock();
         self.queue.take(&mut taken);
         self.commit_all(&mut group_commit, &mut taken, &mut Vec::new());
         drop(group_commit);
-        self.shared.outcomes.tell();
+        self.shared.outcomes.deliver();
     }
 
-    /// Commits what was taken, in groups of bounded size; empties both.
+    /// Commits `taken` in groups of bounded size. Leaves both vectors empty.
     fn commit_all(&self, group_commit: &mut GroupCommit, taken: &mut Vec<Submission>, group: &mut Vec<Submission>) {
         let mut bytes = 0;
         for submission in taken.drain(..) {
@@ -259,7 +261,7 @@ impl Committer {
             if bytes > GROUP_BYTES_MAX {
                 group_commit.commit(&self.shared, group);
                 // A group's submitters do not wait for the next one.
-                self.shared.outcomes.tell();
+                self.shared.outcomes.deliver();
                 bytes = 0;
             }
         }
@@ -268,17 +270,17 @@ impl Committer {
         }
     }
 
-    /// Lets nothing in any more; what is here is committed.
+    /// Refuses new submissions. Those already accepted are still committed.
     pub(super) fn close(&self) {
         if self.io_worker.refuse_blobs() {
             self.queue.close();
         }
     }
 
-    /// The end, once.
+    /// Runs the final fsync if the store was asked to stop. Only the first call has an effect.
     pub(super) fn finish(&self) {
         if !self.finished.swap(true, Ordering::AcqRel) && self.shared.is_stopping() {
-            // What is still pending was seen, perhaps sent to other nodes, and will never be committed.
+            // Pending writes will never be committed, although they may have been read or sent to other nodes.
             let failures = self.shared.counters.failures.load(Ordering::Acquire);
             let clean = failures == 0 && self.shared.pending_writes.len() == 0;
             self.group_commit.lock().finish(&self.shared, clean);

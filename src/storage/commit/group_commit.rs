@@ -33,13 +33,13 @@ use crate::storage::error::StorageError;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// With a sync every second: commits wait for one that takes longer than this, so that no more is at stake (as in Redis).
+/// With `everysec`, commits wait for an fsync that takes longer than this. As in Redis, this bounds the data at risk.
 const SYNC_PATIENCE: Duration = Duration::from_secs(2);
 
-/// The log tells of a disk that takes longer than this for a sync.
+/// An fsync that takes this long causes a warning about a slow disk.
 const SLOW_SYNC: Duration = Duration::from_secs(1);
 
-/// A group that is written, and told as soon as it is synced.
+/// A group that has been written and is waiting for its fsync.
 struct Held {
     group: Vec<Submission>,
     next: CommitId,
@@ -54,14 +54,14 @@ pub(super) struct GroupCommit {
     dirty: bool,
     synced_at: Instant,
     sync_failed: bool,
-    /// For how long the group in hand has waited for a sync.
+    /// How long the current group has waited for an fsync.
     waited: Duration,
-    /// The log has called the disk slow.
+    /// Whether the warning about a slow disk has been logged.
     is_slow: bool,
-    /// What has been synced since the commit id was written.
+    /// The id of an fsynced commit that is not yet in the commit id file.
     unsaved: Option<CommitId>,
     held: Option<Held>,
-    /// What is under way, and when the last one was begun.
+    /// The running I/O task. `io_task_at` is the start time of the latest one.
     io_task: Option<IoTask>,
     io_task_at: Option<Instant>,
     writes: Vec<Write>,
@@ -72,7 +72,7 @@ pub(super) struct GroupCommit {
 }
 
 impl GroupCommit {
-    /// Goes on after batch `last`; it may be `dirty`, that is, not synced.
+    /// Continues after batch `last`. `dirty` means that this batch may not be fsynced.
     pub(super) fn new(last: CommitId, dirty: bool, io_worker: Arc<IoWorker>) -> GroupCommit {
         let now = Instant::now();
         GroupCommit {
@@ -95,7 +95,8 @@ impl GroupCommit {
         }
     }
 
-    /// Commits a group as one engine batch, empties it, and puts its outcomes among those to be told ([`Outcomes::tell`](super::outcomes::Outcomes::tell) must follow).
+    /// Commits `group` as one engine batch, empties it and queues its outcomes. The caller must then call
+    /// [`Outcomes::deliver`](super::outcomes::Outcomes::deliver).
     pub(super) fn commit(&mut self, shared: &Shared, group: &mut Vec<Submission>) {
         self.end_held(shared);
         self.gather(shared, group);
@@ -105,8 +106,8 @@ impl GroupCommit {
         self.end(shared, group, failures, &result);
     }
 
-    /// As [`GroupCommit::commit`] of light work with a sync, but somebody else is sent to do that. Nothing is told, and nothing else
-    /// may be begun, before [`GroupCommit::end_held`].
+    /// Writes a group of light submissions and hands its fsync to the I/O worker. Until [`GroupCommit::end_held`] is
+    /// called, no outcome is reported and no other group may start.
     pub(super) fn begin(&mut self, shared: &Shared, group: &mut Vec<Submission>) {
         self.gather(shared, group);
         let failures = shared.counters.failures.load(Ordering::Acquire);
@@ -121,9 +122,9 @@ impl GroupCommit {
         self.io_worker.submit(shared, io_task);
     }
 
-    /// Who is told when the engine was opened again. Only the first call counts.
-    pub(super) fn on_reopened(&mut self, told: OnReopened) {
-        self.recovery.on_reopened(told);
+    /// Sets the callback that runs when the engine is reopened. Only the first call has an effect.
+    pub(super) fn on_reopened(&mut self, callback: OnReopened) {
+        self.recovery.on_reopened(callback);
     }
 
     /// Whether a group waits for its sync.
@@ -131,7 +132,7 @@ impl GroupCommit {
         self.held.is_some()
     }
 
-    /// Ends the group that waits for its sync, if there is one; waits for that.
+    /// Waits for the fsync of the held group, if there is one, and completes that group.
     pub(super) fn end_held(&mut self, shared: &Shared) {
         let Some(Held { mut group, next, failures, io_task }) = self.held.take() else { return };
         let result = self.io_worker.wait().synced;
@@ -142,14 +143,14 @@ impl GroupCommit {
         self.end(shared, &mut group, failures, &result);
     }
 
-    /// The group's writes are in the engine, or not: takes them off the pending writes, and says what to tell.
+    /// Completes a successful or failed group: removes its pending writes and queues its outcomes.
     fn end(&mut self, shared: &Shared, group: &mut Vec<Submission>, failures: u64, result: &Result<(), StorageError>) {
         if result.is_err() && !self.writes.is_empty() {
-            // Before the entries are off: who no longer finds one there must find this.
+            // Count the loss before removing the entries, so that a reader that misses an entry sees the new count.
             shared.counters.losses.fetch_add(1, Ordering::Release);
         }
         self.versions.drain(..).for_each(|version| shared.pending_writes.remove(version));
-        // After the entries are off: a batch begun before this line may have seen them, a later one cannot.
+        // Count the failure after removing the entries. Only a batch that started before this point can have seen them.
         if let Err(error) = result
             && !self.writes.is_empty()
             && shared.counters.failures.fetch_add(1, Ordering::Release) == 0
@@ -183,7 +184,7 @@ impl GroupCommit {
         self.group += 1;
         let mut gone = Vec::new();
         let mut atomic_batches = shared.atomic_batches.lock();
-        // A refused batch's objects are on the pending writes and must come off it like any others.
+        // The objects of a refused batch are pending writes too, and must be removed like any others.
         for entry_id in group.iter().flat_map(|submission| &submission.parts.touched) {
             self.take(shared, *entry_id, &mut gone);
         }
@@ -200,7 +201,8 @@ impl GroupCommit {
             });
         }
         drop(atomic_batches);
-        // After all objects: whatever was to be written there is in what they go with.
+        // Obsolete keys go last, so that their removal overrides any write to them. The record that made them obsolete
+        // already contains that data.
         for key in gone {
             self.versions.extend(shared.pending_writes.version_of(&key));
             self.writes.push(Write::remove(Keyspace::Objects, &key));
@@ -240,7 +242,7 @@ impl GroupCommit {
         let next = self.last.next(&self.writes);
         let (added, removed) = self.hints_changed(shared);
         let begun = Instant::now();
-        // The commit id beside the engine only ever names a synced batch, so only those carry theirs.
+        // The commit id file only refers to fsynced batches, so other batches need not store their id.
         if sync {
             self.writes.push(next.write());
         }
@@ -259,7 +261,7 @@ impl GroupCommit {
         shared.engine.commit(&self.writes, sync).inspect_err(|error| self.recovery.broke(shared, &self.writes, error))
     }
 
-    /// The writes are committed, as batch `next`; with `sync` its commit id is among them, and all are synced.
+    /// Records that the writes were committed as batch `next`. With `sync`, they include its commit id and are fsynced.
     fn entered(&mut self, shared: &Shared, next: CommitId, begun: Instant, sync: bool) {
         self.recovery.committed(self.writes.last());
         self.last = next;
@@ -285,7 +287,7 @@ impl GroupCommit {
         })
     }
 
-    /// Makes everything committed durable, if there is anything that is not.
+    /// Makes all commits durable, unless they already are.
     pub(super) fn sync(&mut self, shared: &Shared) -> Result<(), StorageError> {
         if !self.dirty {
             return Ok(());
@@ -294,7 +296,7 @@ impl GroupCommit {
             return Err(StorageError::Poisoned);
         }
         let begun = Instant::now();
-        // A failed attempt counts as well: once a second is often enough to try.
+        // Record the time even if the attempt fails, so that it is retried only once a second.
         self.synced_at = begun;
         self.sync_failed = true;
         let commit_id = [self.last.write()];
@@ -305,7 +307,7 @@ impl GroupCommit {
         Ok(())
     }
 
-    /// Everything up to `commit_id` is synced. Gives how long that took.
+    /// Records that all commits up to `commit_id` are fsynced. Returns the duration of the fsync.
     fn synced(&mut self, shared: &Shared, commit_id: CommitId, begun: Instant) -> Duration {
         if commit_id == self.last {
             self.dirty = false;
@@ -317,14 +319,14 @@ impl GroupCommit {
         if took < SLOW_SYNC && std::mem::take(&mut self.is_slow) {
             tracing::info!("the disk is no longer slow");
         }
-        self.tell_of_slow_sync(took);
+        self.warn_if_slow(took);
         shared.counters.synced(commit_id.number, took);
         shared.synced.notify_waiters();
         took
     }
 
-    /// Tells of the first of several.
-    fn tell_of_slow_sync(&mut self, took: Duration) {
+    /// Logs a warning for the first of a series of slow fsyncs.
+    fn warn_if_slow(&mut self, took: Duration) {
         if took >= SLOW_SYNC && !std::mem::replace(&mut self.is_slow, true) {
             tracing::warn!(
                 took_ms = took.as_millis() as u64,
@@ -334,12 +336,12 @@ impl GroupCommit {
         }
     }
 
-    /// What is due beside committing: the sync of every second, the commit id, a look at the disk. Cheap when nothing is.
+    /// Does the periodic work: the `everysec` fsync, saving the commit id and checking the disk. Cheap if none is due.
     pub(super) fn upkeep(&mut self, shared: &Shared) {
         let now = Instant::now();
         self.take_io_done(shared);
         if let Some(IoTask { sync: Some(_), begun, .. }) = self.io_task {
-            self.tell_of_slow_sync(now - begun);
+            self.warn_if_slow(now - begun);
         }
         if self.io_task.is_some_and(|io_task| io_task.sync.is_some() && now - io_task.begun >= SYNC_PATIENCE) {
             self.end_io_task(shared);
@@ -372,7 +374,7 @@ impl GroupCommit {
         self.io_worker.submit(shared, io_task);
     }
 
-    /// Hears how the task went, if it has ended.
+    /// Handles the result of the I/O task, if it has finished.
     fn take_io_done(&mut self, shared: &Shared) {
         if let Some(done) = self.io_worker.done() {
             self.io_task_ended(shared, done);
@@ -403,7 +405,7 @@ impl GroupCommit {
         }
     }
 
-    /// Opens a broken engine again when that is due, and proves by a sync that it takes writes.
+    /// Reopens a failed engine when a retry is due, and confirms with an fsync that it accepts writes.
     fn recover(&mut self, shared: &Shared, now: Instant) {
         let Some(found) = self.recovery.try_again(shared, self.last, now) else { return };
         self.last = found;
@@ -417,12 +419,12 @@ impl GroupCommit {
         }
     }
 
-    /// The last sync and the last commit id, before the end; `clean` notes that it was a clean stop.
+    /// Runs the final fsync and saves the commit id. With `clean`, it also records a clean stop.
     pub(super) fn finish(&mut self, shared: &Shared, clean: bool) {
         if let Err(error) = self.sync(shared) {
             tracing::error!(%error, "the final fsync failed, so this does not count as a clean stop; check this \
                 node's disk");
-            // The last chance of what only memory holds.
+            // This is the last chance to save data that exists only in memory.
             if let Err(error) = shared.engine.secure() {
                 tracing::error!(%error, "writes committed before the disk failed may be missing from it; only their \
                     replicas on other nodes are safe; check this node's disk");
@@ -430,7 +432,8 @@ impl GroupCommit {
             return;
         }
         let Some(data_dir) = &shared.data_dir else { return };
-        // Only what this incarnation has synced is marked: a commit id found ahead of the engine must be found again.
+        // Save only an id that this incarnation fsynced. If the file was ahead of the engine, the next start must
+        // detect that too.
         let marked = self.unsaved.take().map_or(Ok(()), |commit_id| data_dir.write_commit_id(commit_id));
         let synced = marked.and_then(|()| data_dir.sync_commit_id());
         // After a loss the next start must void the actors too, which it does only after an unclean stop.
@@ -442,7 +445,7 @@ impl GroupCommit {
         }
     }
 
-    /// The commit id follows a sync at once; a task makes it durable. A commit id that lags is safe.
+    /// Writes the commit id file right after an fsync. An I/O task makes it durable later; it is safe for it to lag.
     pub(super) fn write_commit_id(&mut self, shared: &Shared) {
         let Some(data_dir) = &shared.data_dir else { return };
         if let Some(commit_id) = self.unsaved.take()
@@ -462,17 +465,18 @@ impl GroupCommit {
         }
     }
 
-    /// Nothing is under way that a commit might have to wait for: pages that are being forced to disk, for instance.
+    /// Whether no background fsync is running that could block a commit.
     pub(super) fn is_undisturbed(&self) -> bool {
         self.io_task.is_none_or(|io_task| io_task.sync.is_none())
     }
 
-    /// Whether somebody can be sent to sync a group now.
+    /// Whether an I/O thread is available to fsync a group.
     pub(super) fn can_begin(&self) -> bool {
         self.io_task.is_none() && self.io_worker.has_threads()
     }
 
-    /// When [`GroupCommit::upkeep`] must be called at the latest; `None`: not before the next commit, or the end of the task.
+    /// Returns when [`GroupCommit::upkeep`] is next due, or `None` if it can wait for a commit or the end of the I/O
+    /// task.
     pub(super) fn wake_at(&self, shared: &Shared) -> Option<Instant> {
         if self.io_task.is_some() {
             return None;

@@ -18,7 +18,7 @@ use super::shared::Shared;
 use crate::storage::engine::Keyspace;
 use crate::storage::error::StorageError;
 
-/// So long a start waits for the whole count: a few hints are there from the beginning.
+/// How long startup waits for the count, so that a small count is available immediately.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The thread that counts.
@@ -28,15 +28,16 @@ pub(super) struct HintCount {
 }
 
 impl HintCount {
-    /// Begins to count the hints of a store that nobody has written to yet.
+    /// Starts counting the hints. Call it before the first write to the store.
     pub(super) fn start(shared: Arc<Shared>) -> io::Result<HintCount> {
         let ended = Arc::new(AtomicBool::new(false));
-        let (told, hear) = sync_channel(2);
+        let (progress, receiver) = sync_channel(2);
         let stop = ended.clone();
-        let thread = std::thread::Builder::new().name("hint-count".into()).spawn(move || run(&shared, &stop, &told))?;
-        // The first word: it sees the engine as it is now. The second: it is done.
-        if matches!(hear.recv(), Ok(Progress::Begun)) {
-            let _ = hear.recv_timeout(RESPONSE_TIMEOUT);
+        let thread =
+            std::thread::Builder::new().name("hint-count".into()).spawn(move || run(&shared, &stop, &progress))?;
+        // The first message means that the scan has taken its snapshot, and the second that it has finished.
+        if matches!(receiver.recv(), Ok(Progress::Begun)) {
+            let _ = receiver.recv_timeout(RESPONSE_TIMEOUT);
         }
         Ok(HintCount { ended, thread: Some(thread) })
     }
@@ -56,8 +57,8 @@ enum Progress {
     Done,
 }
 
-fn run(shared: &Shared, ended: &AtomicBool, told: &SyncSender<Progress>) {
-    match count(shared, ended, told) {
+fn run(shared: &Shared, ended: &AtomicBool, progress: &SyncSender<Progress>) {
+    match count(shared, ended, progress) {
         Ok(Some(hints)) => shared.counters.hints_found(hints),
         Ok(None) => {}
         Err(error) => {
@@ -65,16 +66,16 @@ fn run(shared: &Shared, ended: &AtomicBool, told: &SyncSender<Progress>) {
                 the next start; check this node's disk, then restart the node")
         }
     }
-    // Who started this may have stopped waiting.
-    let _ = told.try_send(Progress::Done);
+    // The caller of `start` may have stopped waiting.
+    let _ = progress.try_send(Progress::Done);
 }
 
-/// `None` if it was broken off.
-fn count(shared: &Shared, ended: &AtomicBool, told: &SyncSender<Progress>) -> Result<Option<u64>, StorageError> {
+/// Counts the hints. Returns `None` if the count was cancelled.
+fn count(shared: &Shared, ended: &AtomicBool, progress: &SyncSender<Progress>) -> Result<Option<u64>, StorageError> {
     let mut hints = 0;
     shared.engine.scan(Keyspace::Hints, &[], None, &mut |_, _| {
         if hints == 0 {
-            let _ = told.try_send(Progress::Begun);
+            let _ = progress.try_send(Progress::Begun);
         }
         hints += 1;
         if ended.load(Ordering::Relaxed) { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }

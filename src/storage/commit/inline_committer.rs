@@ -28,26 +28,26 @@ use super::settings::Fsync;
 /// Longer than a commit takes, even on a busy machine.
 const SLOW: Duration = Duration::from_millis(20);
 
-/// How long the inline committer stays away after a slow commit.
+/// How long the inline committer pauses after a slow commit.
 const REST: Duration = Duration::from_secs(1);
 
-/// How often those who are ready go first, at most, before what they have brought is committed.
+/// The maximum number of times that the task yields to ready tasks before it commits their batches.
 const PASSES_MAX: usize = 4;
 
-/// While it lives, the inline committer is there.
+/// Marks the inline committer as running until this guard is dropped.
 struct Running<'a>(&'a Committer);
 
 impl Running<'_> {
     fn begin(committer: &Committer) -> Running<'_> {
-        committer.inline.is_there.store(true, Ordering::Release);
+        committer.inline.is_running.store(true, Ordering::Release);
         Running(committer)
     }
 }
 
 impl Drop for Running<'_> {
-    /// What was brought up to here is the thread's.
+    /// Hands the queued submissions to the commit thread.
     fn drop(&mut self) {
-        self.0.inline.is_there.store(false, Ordering::Release);
+        self.0.inline.is_running.store(false, Ordering::Release);
         if std::thread::panicking() {
             tracing::error!(
                 "a commit panicked; this node cannot write until it is restarted; restart it and report this bug"
@@ -59,7 +59,7 @@ impl Drop for Running<'_> {
 }
 
 impl Committer {
-    /// The inline committer's life; it ends when it is dropped.
+    /// Runs the inline committer until the future is dropped.
     pub(super) async fn run_inline(self: Arc<Self>) {
         loop {
             self.run_until_slow().await;
@@ -68,7 +68,7 @@ impl Committer {
     }
 
     async fn run_until_slow(&self) {
-        let _there = Running::begin(self);
+        let _running = Running::begin(self);
         let mut group = Vec::new();
         let mut took = Duration::ZERO;
         while took < SLOW {
@@ -82,13 +82,13 @@ impl Committer {
                 self.queue.wake();
             }
             took = begun.elapsed();
-            self.shared.outcomes.tell();
+            self.shared.outcomes.deliver();
         }
     }
 
-    /// Ends the group that has been synced, if there is one. Returns false when it is not synced yet.
+    /// Completes the held group, if there is one. Returns false if its fsync is still running.
     fn end_synced(&self) -> bool {
-        // Who else has the book ends it himself.
+        // If another thread holds the lock, that thread completes the group.
         let Some(mut group_commit) = self.group_commit.try_lock().filter(|group_commit| group_commit.holds_group())
         else {
             return true;
@@ -99,11 +99,11 @@ impl Committer {
         group_commit.end_held(&self.shared);
         group_commit.write_commit_id(&self.shared);
         drop(group_commit);
-        self.shared.outcomes.tell();
+        self.shared.outcomes.deliver();
         true
     }
 
-    /// Lets tasks that are ready go first, as long as they bring more.
+    /// Yields to ready tasks for as long as they submit more batches.
     async fn gather(&self) {
         let mut waiting = 0;
         for _ in 0..PASSES_MAX {
@@ -115,7 +115,7 @@ impl Committer {
         }
     }
 
-    /// Commits what waits, if that is light work now. Returns false when there is something for the thread to see to.
+    /// Commits the queued submissions if they are light. Returns false if the commit thread must be woken.
     fn commit_light(&self, group: &mut Vec<Submission>) -> bool {
         let Some(mut group_commit) = self.group_commit.try_lock() else { return false };
         let fsync = self.shared.fsync();
@@ -131,7 +131,7 @@ impl Committer {
         }
         let due = group_commit.wake_at(&self.shared);
         group_commit.commit(&self.shared, group);
-        // The thread sleeps until what was due before.
+        // The commit thread is sleeping until the old deadline, so it must be woken if that changed.
         group_commit.wake_at(&self.shared) == due
     }
 }

@@ -27,24 +27,23 @@ use crate::storage::error::StorageError;
 /// How many threads there are: one for each kind of work.
 pub(super) const THREADS: usize = 2;
 
-/// What is to be done, beside a look at the disk.
+/// A request to fsync the log, to do the periodic disk work, or both.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct IoTask {
-    /// The last batch, whose commit id is the last thing in the engine; `None` if nothing is to be synced.
+    /// The batch to fsync, whose commit id is the engine's latest write. `None` if no fsync is needed.
     pub sync: Option<CommitId>,
     pub begun: Instant,
-    /// A group waits for nothing but the sync.
+    /// Whether a group is waiting for this fsync. If so, the task skips the periodic work.
     pub awaited: bool,
 }
 
-/// How a sync went.
+/// The result of an [`IoTask`].
 pub(super) struct IoDone {
     pub io_task: IoTask,
     pub synced: Result<(), StorageError>,
 }
 
 impl IoTask {
-    /// Does it.
     pub(super) fn run(self, shared: &Shared) -> IoDone {
         let synced = self.sync.map_or(Ok(()), |_| shared.engine.sync());
         if self.awaited {
@@ -65,12 +64,12 @@ impl IoTask {
     }
 }
 
-/// What is due each second beside a sync: the room of replaced values, and a look at the free space.
+/// Reclaims the space of replaced values and checks the free space. Runs once a second.
 pub(super) fn upkeep(shared: &Shared) {
     if let Err(error) = shared.engine.tidy() {
         tracing::warn!(%error, "could not reclaim the space of replaced values; will retry; check this node's disk");
     }
-    shared.look_at_disk();
+    shared.check_disk();
 }
 
 /// Writes the large values of a submission to blob files.
@@ -83,23 +82,22 @@ pub(super) fn write_blobs_ahead(shared: &Shared, submission: &Submission) {
         .for_each(|record| shared.engine.write_blobs_ahead(&record, sync));
 }
 
-/// What a thread is to do next.
+/// The next job of an I/O thread.
 pub(super) enum Next {
-    /// A task.
     Io(IoTask),
-    /// To write a submission's large values, and to queue it then.
+    /// Write a submission's large values, then queue it.
     Blobs(Submission),
 }
 
-/// See the module.
+/// The work queue of the I/O threads.
 pub(super) struct IoWorker {
     has_threads: bool,
-    /// How many submissions are here. Whoever submits looks at this first.
+    /// The number of submissions that the worker holds. Submitters check it before they take the lock.
     waiting: AtomicUsize,
     state: Mutex<State>,
-    /// There is something to do.
-    came: Condvar,
-    /// A task has ended.
+    /// Signalled when work arrives.
+    work_arrived: Condvar,
+    /// Signalled when a task finishes.
     ended: Condvar,
 }
 
@@ -108,42 +106,42 @@ struct State {
     wanted: Option<IoTask>,
     done: Option<IoDone>,
     blobs: VecDeque<Submission>,
-    /// A thread writes some.
+    /// Whether a thread is writing blobs.
     writes_blobs: bool,
-    /// No more submissions are let in.
+    /// Whether new submissions are refused.
     refuses_blobs: bool,
     closed: bool,
 }
 
 impl State {
-    /// No submission is here, nor will one come.
+    /// Whether the worker holds no submissions and accepts no more.
     fn is_drained(&self) -> bool {
         self.refuses_blobs && self.blobs.is_empty() && !self.writes_blobs
     }
 }
 
 impl IoWorker {
-    /// A worker. With `has_threads` [`THREADS`] threads must do what [`IoWorker::next`] says, until it says no more.
+    /// Creates a worker. With `has_threads`, [`THREADS`] threads must run jobs until [`IoWorker::next`] returns `None`.
     pub(super) fn new(has_threads: bool) -> IoWorker {
         IoWorker {
             has_threads,
             waiting: AtomicUsize::new(0),
             state: Mutex::default(),
-            came: Condvar::new(),
+            work_arrived: Condvar::new(),
             ended: Condvar::new(),
         }
     }
 
-    /// Whether a task is done by somebody else than who hands it out.
+    /// Whether tasks run on background threads instead of the caller's.
     pub(super) fn has_threads(&self) -> bool {
         self.has_threads
     }
 
-    /// Hands a task out. The one before must have been heard of.
+    /// Submits a task. The previous task's result must have been received.
     pub(super) fn submit(&self, shared: &Shared, io_task: IoTask) {
         if self.has_threads {
             self.state.lock().wanted = Some(io_task);
-            self.came.notify_one();
+            self.work_arrived.notify_one();
         } else {
             let done = io_task.run(shared);
             if !io_task.awaited {
@@ -153,17 +151,17 @@ impl IoWorker {
         }
     }
 
-    /// Whether [`IoWorker::wait`] would not wait.
+    /// Whether [`IoWorker::wait`] would return immediately.
     pub(super) fn is_done(&self) -> bool {
         self.state.lock().done.is_some()
     }
 
-    /// How the task went, when it has ended; once.
+    /// Takes the task's result, if it has finished.
     pub(super) fn done(&self) -> Option<IoDone> {
         self.state.lock().done.take()
     }
 
-    /// Waits for the task that was handed out last.
+    /// Waits for the result of the last submitted task.
     pub(super) fn wait(&self) -> IoDone {
         let mut state = self.state.lock();
         loop {
@@ -174,7 +172,7 @@ impl IoWorker {
         }
     }
 
-    /// Keeps a submission whose large values are to be written first, or that has to stay behind such a one; else gives it back.
+    /// Takes a submission that has large values or must stay behind one that does. Returns any other to the caller.
     pub(super) fn keep(&self, submission: Submission) -> Option<Submission> {
         let has_to_wait = submission.is_large() || self.waiting.load(Ordering::Acquire) > 0;
         if !self.has_threads || !has_to_wait {
@@ -187,18 +185,19 @@ impl IoWorker {
         self.waiting.fetch_add(1, Ordering::AcqRel);
         state.blobs.push_back(submission);
         drop(state);
-        self.came.notify_one();
+        self.work_arrived.notify_one();
         None
     }
 
-    /// Lets no more submissions in. Whether none is here; otherwise [`IoWorker::blobs_written`] says when the last has gone.
+    /// Refuses new submissions, and returns whether none is left. If some are, [`IoWorker::blobs_written`] reports the
+    /// last.
     pub(super) fn refuse_blobs(&self) -> bool {
         let mut state = self.state.lock();
         state.refuses_blobs = true;
         state.is_drained()
     }
 
-    /// What a thread is to do next; waits for it. `None`: the thread is to end.
+    /// Waits for the next job. Returns `None` when the thread should exit.
     pub(super) fn next(&self) -> Option<Next> {
         let mut state = self.state.lock();
         loop {
@@ -214,17 +213,17 @@ impl IoWorker {
             if state.closed {
                 return None;
             }
-            self.came.wait(&mut state);
+            self.work_arrived.wait(&mut state);
         }
     }
 
-    /// A thread has done a task.
+    /// Publishes the result of a task.
     pub(super) fn finish(&self, done: IoDone) {
         self.state.lock().done = Some(done);
         self.ended.notify_all();
     }
 
-    /// A thread has written a submission's large values, and queued it. Whether that was the last there will ever be.
+    /// Records that a submission's blobs are written and that it is queued. Returns whether the worker is now drained.
     pub(super) fn blobs_written(&self) -> bool {
         self.waiting.fetch_sub(1, Ordering::AcqRel);
         let mut state = self.state.lock();
@@ -232,9 +231,9 @@ impl IoWorker {
         state.is_drained()
     }
 
-    /// The threads end when they have done what is here.
+    /// Makes the threads exit after the remaining work.
     pub(super) fn close(&self) {
         self.state.lock().closed = true;
-        self.came.notify_all();
+        self.work_arrived.notify_all();
     }
 }

@@ -13,16 +13,17 @@ use crate::storage::error::StorageError;
 use bytes::Bytes;
 use std::ops::ControlFlow;
 
-/// A scan reads a collection of up to this size whole. Indexing each one would fill the index cache with unused entries.
+/// A scan reads a collection of up to this size whole. Indexing each one would fill the index cache with unused
+/// entries.
 fn read_whole_bytes_max() -> usize {
     2 * paged_bytes_min()
 }
 
-/// As [`Visit`](crate::storage::engine::Visit), where some values are not shown.
+/// Like [`Visit`](crate::storage::engine::Visit), but a skipped value is passed as `None`.
 type VisitSome<'a> = dyn FnMut(&[u8], Option<&[u8]>) -> ControlFlow<()> + 'a;
 
 impl Store {
-    /// As [`Store::scan`], of objects. Where no value is shown the visitor may call the store, and ask the index.
+    /// Scans objects like [`Store::scan`]. For a skipped value, the visitor may call the store to read the index.
     pub fn scan_objects(
         &self,
         from: &[u8],
@@ -60,7 +61,7 @@ impl Store {
         }
     }
 
-    /// Whether a scan shows no value of a long collection. `layout`: that of its record, unless that takes long to read.
+    /// Whether a scan skips the value of a large collection. `layout` is `None` if it would be slow to read.
     fn skips(&self, skip: Skip, key: &[u8], layout: Option<Layout>) -> Result<bool, StorageError> {
         let shared = &*self.shared;
         if skip == Skip::Nothing || skip == Skip::All || shared.indexes.is_open(key) {
@@ -78,7 +79,7 @@ impl Store {
         Ok(shared.indexes.is_open(key))
     }
 
-    /// Whether the blocks behind a record have more bytes than these.
+    /// Whether a record's delta blocks exceed `bytes_max` in total.
     fn has_longer_chain(&self, key: &[u8], layout: &Layout, bytes_max: usize) -> Result<bool, StorageError> {
         let (mut number, mut bytes) = (layout.first_block, 0);
         while bytes <= bytes_max

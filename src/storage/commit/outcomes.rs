@@ -11,38 +11,38 @@ use super::queue::Completion;
 use super::settings::Committed;
 use crate::storage::error::StorageError;
 
-/// What to tell a submitter, once all locks are released.
+/// A submitter's callback and its result, to be delivered after all locks are released.
 pub(super) type Outcome = (Completion, Result<Committed, StorageError>);
 
-/// See the module.
+/// The queue of undelivered outcomes.
 #[derive(Default)]
 pub(super) struct Outcomes {
     waiting: Mutex<VecDeque<Outcome>>,
-    /// Held by who tells; empty otherwise.
-    telling: Mutex<VecDeque<Outcome>>,
+    /// The outcomes being delivered, locked by the delivering thread. Empty at other times.
+    delivering: Mutex<VecDeque<Outcome>>,
 }
 
 impl Outcomes {
-    /// Adds those of a group. [`Outcomes::tell`] must follow.
+    /// Queues the outcomes of a group. The caller must then call [`Outcomes::deliver`].
     pub(super) fn add(&self, outcomes: impl Iterator<Item = Outcome>) {
         self.waiting.lock().extend(outcomes);
     }
 
-    /// Tells everyone whose group is committed, in the order of submission. Whoever comes while somebody tells leaves it to
-    /// that one, who looks once more before he goes.
-    pub(super) fn tell(&self) {
-        while let Some(mut telling) = self.telling.try_lock() {
-            std::mem::swap(&mut *telling, &mut *self.waiting.lock());
-            for (done, outcome) in telling.drain(..) {
-                // One caller's mistake must not end the thread that everyone depends on.
-                if catch_unwind(AssertUnwindSafe(|| done.tell(outcome))).is_err() {
+    /// Delivers the queued outcomes in submission order. If another thread is already delivering, this returns at once,
+    /// because that thread checks the queue again before it stops.
+    pub(super) fn deliver(&self) {
+        while let Some(mut delivering) = self.delivering.try_lock() {
+            std::mem::swap(&mut *delivering, &mut *self.waiting.lock());
+            for (done, outcome) in delivering.drain(..) {
+                // A panic in one callback must not stop the thread that all commits depend on.
+                if catch_unwind(AssertUnwindSafe(|| done.deliver(outcome))).is_err() {
                     tracing::error!(
                         "a completion callback panicked after a commit; the commit is not affected; \
                         please report this bug"
                     );
                 }
             }
-            drop(telling);
+            drop(delivering);
             if self.waiting.lock().is_empty() {
                 return;
             }

@@ -6,26 +6,26 @@ use super::pending_writes::EntryId;
 use crate::storage::engine::{Write, check_key};
 use crate::storage::error::StorageError;
 
-/// What a batch is made of.
+/// The contents of a batch.
 #[derive(Default)]
 pub(super) struct Parts {
-    /// Objects that were changed, or seen uncommitted.
+    /// The objects that the batch changed, or read while they were uncommitted.
     pub touched: SmallVec<[EntryId; 2]>,
     /// Changes to the other keyspaces.
     pub meta: Vec<Write>,
-    /// The size of all this, for back-pressure.
+    /// The total size, for backpressure.
     pub bytes: u64,
-    /// The largest object.
+    /// The size of the largest object.
     pub largest_bytes: usize,
     /// The store's count of failed groups before the first edit.
     pub failures_seen: Option<u64>,
-    /// It makes room: the floor of free space does not hold for it.
+    /// Whether the batch frees space, which exempts it from the minimum free space.
     pub frees_space: bool,
-    /// A change that cannot be made: the whole batch is refused.
+    /// The error of an invalid change, which fails the whole batch.
     pub refused: Option<StorageError>,
 }
 
-/// What a change costs beside its key and value.
+/// The overhead of a change, in addition to its key and value.
 const OVERHEAD_BYTES: u64 = 96;
 
 impl Parts {
@@ -33,20 +33,20 @@ impl Parts {
         self.touched.is_empty() && self.meta.is_empty() && self.refused.is_none()
     }
 
-    /// Adds an object whose key and value have so many bytes.
+    /// Adds an object. `bytes` is the size of its key and value.
     pub(super) fn touch(&mut self, entry_id: EntryId, bytes: usize) {
         self.bytes += OVERHEAD_BYTES + bytes as u64;
         self.largest_bytes = self.largest_bytes.max(bytes);
         self.touched.push(entry_id);
     }
 
-    /// Has the batch complete only after an object of somebody else, of so many bytes, is committed.
+    /// Makes the batch wait until another batch's object, of size `bytes`, is committed.
     pub(super) fn wait_for(&mut self, entry_id: EntryId, bytes: usize) {
         self.bytes += bytes as u64;
         self.touched.push(entry_id);
     }
 
-    /// Gives whether the change can be made.
+    /// Adds a write of a hint or metadata. Returns false if its key is invalid.
     pub(super) fn put_meta(&mut self, write: Write) -> bool {
         if let Err(error) = check_key(write.key()) {
             self.refused = Some(error);

@@ -9,20 +9,20 @@ use parking_lot::Mutex;
 
 use crate::storage::engine::{Keyspace, Write};
 
-/// The keys under way, and by how many batches. Bounded as the queue is: by those who submit.
+/// The keys with pending writes. As with the commit queue, the submitters keep it bounded.
 #[derive(Default)]
 pub(super) struct PendingMeta(Mutex<HashMap<(Keyspace, Bytes), Pending>>);
 
-/// What is on its way to one key.
+/// The pending changes to one key.
 #[derive(Default)]
 struct Pending {
     batches: u32,
-    /// Whether the last of them writes; else it takes away.
+    /// Whether the latest change is a write rather than a removal.
     writes: bool,
 }
 
 impl PendingMeta {
-    /// A batch takes a change up: it writes, or takes away.
+    /// Records that a batch writes or removes a key.
     pub(super) fn begin(&self, space: Keyspace, key: Bytes, writes: bool) {
         let mut keys = self.0.lock();
         let under_way = keys.entry((space, key)).or_default();
@@ -30,7 +30,7 @@ impl PendingMeta {
         under_way.writes = writes;
     }
 
-    /// A batch is committed, or never will be.
+    /// Records that a batch was committed or has failed.
     pub(super) fn end(&self, writes: &[Write]) {
         if writes.is_empty() {
             return;
@@ -47,7 +47,7 @@ impl PendingMeta {
         }
     }
 
-    /// Whether the last batch under way that changes this key writes it; `None`: no batch changes it.
+    /// Whether the key's latest pending change is a write. Returns `None` if no change is pending.
     pub(super) fn writes(&self, space: Keyspace, key: &Bytes) -> Option<bool> {
         self.0.lock().get(&(space, key.clone())).map(|under_way| under_way.writes)
     }
@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_is_under_way_until_the_last_batch_with_it_has_arrived() {
+    fn a_key_is_pending_until_its_last_batch_completes() {
         let others = PendingMeta::default();
         let key = Bytes::from_static(b"k");
         let write = Write::remove(Keyspace::Hints, &key);

@@ -16,13 +16,13 @@ use parking_lot::{Mutex, MutexGuard};
 
 use crate::storage::key_value::KeyValue;
 
-/// Enough that a handful of threads rarely meet, and so few that they stay in a processor's cache.
+/// Enough stripes that a few threads rarely contend, but few enough to stay in the CPU cache.
 const STRIPES: usize = 64;
 
-/// A key's lock may be held while the disk is read, so there are more of those: so many in each stripe.
+/// The number of key locks per stripe. There are several because one may be held during a disk read.
 const KEY_LOCKS: usize = 8;
 
-/// All entries.
+/// The uncommitted writes of objects, by key.
 pub(super) struct PendingWrites {
     stripes: Box<[Stripe]>,
 }
@@ -47,21 +47,21 @@ struct Entry {
     first: u64,
     version: u64,
     taken: Place,
-    /// Keys that go with it; nearly always none.
+    /// Obsolete keys to remove in the same commit. Usually empty.
     gone: Vec<Bytes>,
 }
 
-/// Where an entry is pinned, for as long as it is: a later one of the same key has another pin.
+/// Identifies an entry while it is pending. A later entry for the same key has a different id.
 #[derive(Clone, Copy)]
 pub(super) struct EntryId {
     hash: u64,
     first: u64,
 }
 
-/// Where the committer put an entry: which group, and which place in its list of writes.
+/// An entry's position in a commit group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Place {
-    /// The group's number; zero: in none.
+    /// The group's number, or zero if no group has taken the entry.
     pub group: u64,
     /// The index in the group's writes.
     pub index: usize,
@@ -69,24 +69,24 @@ pub(super) struct Place {
 
 /// An entry as the committer takes it.
 pub(super) struct Taken {
-    /// The place in the group's writes: the offered one, or the one the key already has there.
+    /// The index in the group's writes: the offered one, unless the group already contains the key.
     pub index: usize,
     /// For [`PendingWrites::remove`].
     pub version: Version,
     /// What to write.
     pub keyed: KeyValue,
-    /// The keys that go with it.
+    /// Obsolete keys to remove in the same commit.
     pub gone: Vec<Bytes>,
 }
 
-/// Which version of which entry.
+/// Identifies one version of an entry.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct Version {
     hash: u64,
     version: u64,
 }
 
-/// The right to change a key.
+/// A guard that grants exclusive write access to a key.
 pub(super) struct KeyLock<'a> {
     stripe: &'a Stripe,
     hash: u64,
@@ -94,20 +94,20 @@ pub(super) struct KeyLock<'a> {
 }
 
 impl KeyLock<'_> {
-    /// As [`PendingWrites::look`], with the entry's pin.
+    /// Like [`PendingWrites::look`], but also returns the entry's id.
     pub(super) fn look(&self, key: &[u8]) -> Option<(Option<Bytes>, EntryId)> {
         let entries = self.stripe.entries.lock();
         let entry = entries.find(self.hash, key)?;
         Some((entry.keyed.shared_value(), EntryId { hash: self.hash, first: entry.first }))
     }
 
-    /// Pins a new value; says where.
+    /// Stores a pending value and returns its entry's id.
     #[cfg(test)]
     pub(super) fn put(self, keyed: KeyValue) -> EntryId {
         self.put_with(keyed, Vec::new())
     }
 
-    /// Pins a new value; says where. These keys are removed with the commit of this value.
+    /// Stores a pending value and returns its entry's id. The `gone` keys are removed in the same commit.
     pub(super) fn put_with(&self, keyed: KeyValue, gone: Vec<Bytes>) -> EntryId {
         self.stripe.entries.lock().put(self.hash, keyed, gone)
     }
@@ -146,12 +146,12 @@ impl PendingWrites {
         PendingWrites { stripes: (0..STRIPES).map(|_| Stripe::default()).collect() }
     }
 
-    /// The table in a stripe goes by the lowest and the highest bits.
+    /// Uses the middle bits of the hash, because the stripe's hash table uses the lowest and the highest.
     fn stripe(&self, hash: u64) -> &Stripe {
         &self.stripes[(hash >> 32) as usize % STRIPES]
     }
 
-    /// Waits for the right to change a key.
+    /// Locks a key for writing.
     pub(super) fn lock(&self, key: &[u8]) -> KeyLock<'_> {
         let hash = hash(key);
         let stripe = self.stripe(hash);
@@ -164,7 +164,7 @@ impl PendingWrites {
         self.stripe(hash).entries.lock().find(hash, key).map(|entry| entry.keyed.shared_value())
     }
 
-    /// Pins a new value of a key that is changed only by who holds the lock of another, and has it now.
+    /// Stores a pending block or page. The caller must hold the lock of its record's key.
     pub(super) fn put_behind(&self, keyed: KeyValue) -> EntryId {
         let hash = hash(keyed.key());
         self.stripe(hash).entries.lock().put(hash, keyed, Vec::new())
@@ -183,14 +183,14 @@ impl PendingWrites {
         self.stripe(hash).entries.lock().find(hash, key).map(|entry| Version { hash, version: entry.version })
     }
 
-    /// What an entry would have written now. `None` if it has been written.
+    /// Returns an entry's current value, or `None` if it has been written.
     pub(super) fn peek(&self, entry_id: EntryId) -> Option<KeyValue> {
         let entries = self.stripe(entry_id.hash).entries.lock();
         entries.entries.find(entry_id.hash, |entry| entry.first == entry_id.first).map(|entry| entry.keyed.clone())
     }
 
-    /// Takes an entry for writing, without removing it; `offered` is its place unless this group has the key already. `None` if it
-    /// has been written.
+    /// Assigns an entry to a group at `offered`, unless the group already contains it. The entry stays pending. Returns
+    /// `None` if it has been written.
     pub(super) fn take(&self, entry_id: EntryId, offered: Place) -> Option<Taken> {
         let mut entries = self.stripe(entry_id.hash).entries.lock();
         let entry = entries.entries.find_mut(entry_id.hash, |entry| entry.first == entry_id.first)?;
@@ -208,25 +208,25 @@ impl PendingWrites {
         entries.entries.find(entry_id.hash, |entry| entry.first == entry_id.first).map(|entry| entry.taken.group)
     }
 
-    /// Removes an entry if nothing newer has replaced it. No two of a stripe ever have one version.
+    /// Removes an entry unless it has a newer version. Versions are unique within a stripe.
     pub(super) fn remove(&self, version: Version) {
         let mut entries = self.stripe(version.hash).entries.lock();
         let removed = match entries.entries.find_entry(version.hash, |entry| entry.version == version.version) {
             Ok(entry) => Some(entry.remove().0),
             Err(_) => None,
         };
-        // Let go of without the lock.
+        // Free the entry outside the lock.
         drop(entries);
         drop(removed);
     }
 
-    /// The keys of all entries. Looks at every stripe; whoever changes a key afterwards does so after this look.
+    /// Returns the keys of all entries. Locks each stripe in turn, so it misses only later changes.
     pub(super) fn keys(&self) -> Vec<Bytes> {
         self.stripes.iter().flat_map(|stripe| stripe.entries.lock().keys()).collect()
     }
 
-    /// The keys of the entries from `from` (included) to `to` (excluded; `None`: to the end). Whoever is changing a key now is waited
-    /// for; whoever does so afterwards begins after this look.
+    /// Returns the pending keys in `from..to` (unbounded if `to` is `None`). Waits for edits in progress, so it misses
+    /// only edits that start later.
     pub(super) fn keys_between(&self, from: &[u8], to: Option<&[u8]>) -> Vec<Bytes> {
         let is_inside = |key: &[u8]| key >= from && to.is_none_or(|to| key < to);
         let of_stripe = |stripe: &Stripe| {
@@ -270,7 +270,7 @@ mod tests {
         put("later");
         assert!(
             pending_writes.take(entry_id, Place { group: 3, index: 0 }).is_none(),
-            "what that pin held has been written"
+            "the entry with that id has been written"
         );
     }
 }

@@ -18,21 +18,20 @@ use super::settings::{Committed, Done};
 use crate::storage::error::StorageError;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-/// More than this, together, is no light work: it takes two milliseconds.
+/// The maximum total size of light work. Committing this much takes two milliseconds.
 const LIGHT_BYTES_MAX: u64 = 1 << 20;
 
 /// A larger record takes milliseconds to write, so the I/O worker writes it before the commit.
 pub(super) const INLINE_RECORD_BYTES_MAX: usize = 1 << 20;
 
-/// A batch on its way.
+/// A submitted batch.
 pub(super) struct Submission {
     pub parts: Parts,
     pub sync: bool,
     pub done: Completion,
 }
 
-/// Who is to be told what became of a batch. Should a thread end by a panic that has it in hand, they are told so: nobody else
-/// would wake them.
+/// The callback for a batch's outcome. If a panic drops it, it reports an error so that the submitter does not hang.
 pub(super) struct Completion(Option<Done>);
 
 impl Completion {
@@ -40,13 +39,13 @@ impl Completion {
         Completion(Some(done))
     }
 
-    pub(super) fn tell(mut self, outcome: Result<Committed, StorageError>) {
+    pub(super) fn deliver(mut self, outcome: Result<Committed, StorageError>) {
         if let Some(done) = self.0.take() {
             done(outcome);
         }
     }
 
-    /// Nobody is there any more to be told.
+    /// Drops the callback without calling it.
     pub(super) fn forget(mut self) {
         drop(self.0.take());
     }
@@ -56,27 +55,26 @@ impl Drop for Completion {
     fn drop(&mut self) {
         if let Some(done) = self.0.take() {
             let why = "the thread that was committing it panicked".to_owned();
-            // Perhaps that thread is just ending: a second panic must not leave here.
+            // The thread may already be unwinding, so a second panic must not escape.
             let _ = catch_unwind(AssertUnwindSafe(|| done(Err(StorageError::Write { why }))));
         }
     }
 }
 
 impl Submission {
-    /// To commit it takes microseconds, as far as it depends on the submission: nothing is forced to disk, and nothing looked
-    /// up in the engine, as for a hint. One without changes is not: its submitter may block until it is told.
+    /// Whether the submission can be committed in microseconds: it is small and needs neither an fsync nor an engine
+    /// lookup, as a hint does. An empty submission is not light, because its submitter may be blocking on it.
     pub(super) fn is_light(&self) -> bool {
         let Parts { touched, meta, bytes, .. } = &self.parts;
         !self.sync && !touched.is_empty() && meta.is_empty() && *bytes <= LIGHT_BYTES_MAX
     }
 
-    /// One of its records takes the disk long.
+    /// Whether one of the records is large enough to be slow to write.
     pub(super) fn is_large(&self) -> bool {
         self.parts.largest_bytes > INLINE_RECORD_BYTES_MAX
     }
 }
 
-/// The queue.
 #[derive(Default)]
 pub(super) struct Queue {
     state: Mutex<State>,
@@ -87,7 +85,7 @@ pub(super) struct Queue {
 struct State {
     waiting: Vec<Submission>,
     waiting_bytes: u64,
-    /// Something that waits is for the thread.
+    /// Whether a queued submission needs the commit thread.
     heavy: bool,
     asleep: bool,
     nudged: bool,
@@ -111,40 +109,39 @@ impl State {
 }
 
 impl Queue {
-    /// Puts a submission in for the commit thread; gives it back when the queue is closed.
+    /// Queues a submission and wakes the commit thread. Returns the submission if the queue is closed.
     pub(super) fn push(&self, submission: Submission) -> Option<Submission> {
         let mut state = self.state.lock();
         let refused = state.put(submission);
         state.heavy = true;
-        self.rouse(state);
+        self.wake_if_asleep(state);
         refused
     }
 
-    /// As [`Queue::push`], but nobody is told.
+    /// Like [`Queue::push`], but does not wake the commit thread.
     pub(super) fn push_light(&self, submission: Submission) -> Option<Submission> {
         self.state.lock().put(submission)
     }
 
-    /// Makes the commit thread look round.
+    /// Wakes the commit thread.
     pub(super) fn wake(&self) {
         let mut state = self.state.lock();
         state.nudged = true;
-        self.rouse(state);
+        self.wake_if_asleep(state);
     }
 
-    /// Lets nothing in any more.
+    /// Refuses further submissions.
     pub(super) fn close(&self) {
         let mut state = self.state.lock();
         state.closed = true;
-        self.rouse(state);
+        self.wake_if_asleep(state);
     }
 
-    /// Whether nothing is let in any more.
     pub(super) fn is_closed(&self) -> bool {
         self.state.lock().closed
     }
 
-    /// Sleeps until there is something for the thread to see to, at the longest `until`.
+    /// Blocks until the commit thread has work or the deadline passes.
     pub(super) fn wait(&self, until: Option<Instant>) {
         let mut state = self.state.lock();
         if !state.heavy && !state.nudged && !state.closed {
@@ -163,14 +160,14 @@ impl Queue {
         self.state.lock().waiting.len()
     }
 
-    /// Takes everything into the empty `taken`. Returns false when nothing will ever come again.
+    /// Moves all submissions into the empty `taken`. Returns false if the queue is closed and was empty.
     pub(super) fn take(&self, taken: &mut Vec<Submission>) -> bool {
         let mut state = self.state.lock();
         state.take(taken);
         !(state.closed && taken.is_empty())
     }
 
-    /// Takes everything into the empty `taken`, if all of it together is light. Returns false when it is not.
+    /// Moves all submissions into the empty `taken` if together they are light. Otherwise returns false.
     pub(super) fn take_light(&self, taken: &mut Vec<Submission>) -> bool {
         let mut state = self.state.lock();
         if state.heavy || state.waiting_bytes > LIGHT_BYTES_MAX {
@@ -180,7 +177,7 @@ impl Queue {
         true
     }
 
-    fn rouse(&self, mut state: parking_lot::MutexGuard<'_, State>) {
+    fn wake_if_asleep(&self, mut state: parking_lot::MutexGuard<'_, State>) {
         let asleep = std::mem::take(&mut state.asleep);
         drop(state);
         if asleep {
@@ -198,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn light_work_is_taken_as_such_only_together_and_alone() {
+    fn take_light_succeeds_only_if_the_whole_queue_is_light() {
         let (queue, mut taken) = (Queue::default(), Vec::new());
         let sizes = |taken: &mut Vec<Submission>| taken.drain(..).map(|one| one.parts.bytes).collect::<Vec<_>>();
         queue.push_light(bytes(1));

@@ -22,29 +22,29 @@ use crate::storage::engine::{Engine, Keyspace, Write};
 use crate::storage::error::StorageError;
 use crate::storage::reopen::count_hints;
 
-/// The engine is not opened again before so much is free, whatever the floor: replaying writes tables.
+/// Reopening requires this much free space, whatever the configured minimum, because replaying the log writes tables.
 const FREE_BYTES_MIN: u64 = 8 << 20;
 
 /// The first and the longest pause before the next try.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(10));
 
-/// An engine was opened again after a disk error; nobody reads from it yet.
+/// Reports that the engine was reopened after a disk error, before it serves any read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Reopened {
-    /// It lacks something that was acknowledged.
+    /// Whether acknowledged writes were lost.
     pub lost: bool,
 }
 
-/// Who is told, on the commit thread; must not call the store.
+/// A callback that runs on the commit thread when the engine is reopened. It must not call the store.
 pub type OnReopened = Box<dyn Fn(Reopened) + Send + Sync>;
 
-/// What is known of the engine's content, and when it is opened again.
+/// Tracks what the engine must contain after a reopen, and when to try the next one.
 pub(super) struct Recovery {
     /// The last batch that was synced.
     synced: CommitId,
     /// The last write of the last group that was committed.
     last_write: Option<Write>,
-    /// The group that failed: it may be there all the same.
+    /// The writes of the failed group, which may have been stored anyway.
     failed: Vec<Write>,
     due: Option<Instant>,
     pause: Duration,
@@ -52,30 +52,30 @@ pub(super) struct Recovery {
 }
 
 impl Recovery {
-    /// The engine ended with this batch, synced.
+    /// `synced` is the engine's last fsynced batch.
     pub(super) fn new(synced: CommitId) -> Recovery {
         Recovery { synced, last_write: None, failed: Vec::new(), due: None, pause: PAUSES.0, on_reopened: None }
     }
 
-    /// Who is told. Only the first call counts.
-    pub(super) fn on_reopened(&mut self, told: OnReopened) {
-        self.on_reopened.get_or_insert(told);
+    /// Sets the callback. Only the first call has an effect.
+    pub(super) fn on_reopened(&mut self, callback: OnReopened) {
+        self.on_reopened.get_or_insert(callback);
     }
 
-    /// A group was committed.
+    /// Records the last write of a committed group.
     pub(super) fn committed(&mut self, last_write: Option<&Write>) {
         self.last_write = last_write.cloned();
     }
 
-    /// Everything up to this batch was synced.
+    /// Records that all batches up to this one are fsynced.
     pub(super) fn synced(&mut self, commit_id: CommitId) {
-        // A sync that was overtaken by another says less.
+        // Fsyncs can finish out of order.
         if commit_id.number >= self.synced.number {
             self.synced = commit_id;
         }
     }
 
-    /// A commit of these writes failed: nothing more is written until the engine was opened again.
+    /// Records a failed commit. Writes are refused until the engine is reopened.
     pub(super) fn broke(&mut self, shared: &Shared, writes: &[Write], error: &StorageError) {
         if !shared.engine.can_reopen() || shared.broken.swap(true, Ordering::AcqRel) {
             return;
@@ -92,19 +92,19 @@ impl Recovery {
         self.due
     }
 
-    /// Opens the engine again if that is due and there is room: the batch it goes on after.
+    /// Reopens the engine if a retry is due and the disk has space. Returns the batch to continue after.
     pub(super) fn try_again(&mut self, shared: &Shared, last: CommitId, now: Instant) -> Option<CommitId> {
         if self.due.is_none_or(|due| now < due) {
             return None;
         }
-        shared.look_at_disk();
+        shared.check_disk();
         if !shared.has_room(FREE_BYTES_MIN) {
             self.due = Some(now + PAUSES.0);
             return None;
         }
         let mut found = last;
         let reopened = shared.engine.reopen(&mut |engine| {
-            let seen = self.look_through(shared, engine)?;
+            let seen = self.check_reopened(shared, engine)?;
             found = if seen.number > last.number { seen } else { last };
             Ok(())
         });
@@ -117,7 +117,7 @@ impl Recovery {
         }
     }
 
-    /// It was opened, but takes no writes; or it could not be opened.
+    /// Schedules another attempt after the engine failed to reopen or to accept a write.
     pub(super) fn failed_again(&mut self, error: &StorageError) {
         self.pause = (self.pause * 2).min(PAUSES.1);
         self.due = Some(Instant::now() + self.pause);
@@ -125,7 +125,7 @@ impl Recovery {
             retry; check this node's disk");
     }
 
-    /// It takes writes again.
+    /// Marks the engine as writable again.
     pub(super) fn ended(&mut self, shared: &Shared) {
         self.due = None;
         self.failed.clear();
@@ -134,8 +134,8 @@ impl Recovery {
         tracing::warn!("the storage engine was reopened and accepts writes again");
     }
 
-    /// Whether all is there; gives the last batch found. Nobody reads from the engine yet.
-    fn look_through(&self, shared: &Shared, engine: &dyn Engine) -> Result<CommitId, StorageError> {
+    /// Checks the reopened engine for lost writes before it serves reads. Returns its last commit id.
+    fn check_reopened(&self, shared: &Shared, engine: &dyn Engine) -> Result<CommitId, StorageError> {
         let commit_id = engine.get(Keyspace::Meta, &COMMIT_ID_KEY)?;
         let commit_id = commit_id.map_or(Some(CommitId::default()), |bytes| CommitId::decode(&bytes));
         let lost =
@@ -147,8 +147,8 @@ impl Recovery {
             }
         }
         shared.counters.hints_are(count_hints(engine)?);
-        if let Some(told) = &self.on_reopened {
-            told(Reopened { lost });
+        if let Some(callback) = &self.on_reopened {
+            callback(Reopened { lost });
         }
         Ok(commit_id.unwrap_or_default())
     }

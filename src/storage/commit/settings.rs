@@ -7,29 +7,30 @@ use crate::storage::error::StorageError;
 /// When commits are fsynced: Redis's `appendfsync`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fsync {
-    /// Before anyone is told.
+    /// Before each commit is acknowledged.
     Always,
     /// Once a second.
     EverySec,
-    /// When the operating system likes.
+    /// When the operating system decides.
     No,
 }
 
-/// How a store works.
+/// The settings of a store.
 #[derive(Clone, Debug)]
 pub struct StoreSettings {
     /// When commits are fsynced.
     pub fsync: Fsync,
-    /// No thread: every submission is committed by its caller, and nothing happens by itself; whoever wants a sync every
-    /// second calls [`Store::sync`](super::store::Store::sync), and the disk floor is looked at only at the start. For simulation.
+    /// Runs without threads, for simulation. Each caller commits its own submissions and there is no periodic work: the
+    /// caller must call [`Store::sync`](super::store::Store::sync), and free space is checked only at startup.
     pub inline: bool,
-    /// Beyond this many bytes on the way, [`Store::wait_for_capacity`](super::store::Store::wait_for_capacity) waits.
+    /// [`Store::wait_for_capacity`](super::store::Store::wait_for_capacity) waits while more bytes than this are
+    /// queued.
     pub queued_bytes_max: u64,
-    /// Below this much free disk space edits are refused; zero: never.
+    /// Edits are refused below this much free disk space. Zero disables the check.
     pub free_bytes_min: u64,
-    /// How long a commit waits for an engine that has no room in memory; then it fails.
+    /// How long a commit waits for full memtables to be flushed before it fails.
     pub stall_max: Duration,
-    /// The memory for the indexes of long collections.
+    /// The memory budget for the indexes of large collections.
     pub index_bytes: u64,
 }
 
@@ -46,16 +47,17 @@ impl Default for StoreSettings {
     }
 }
 
-/// A batch is in the engine.
+/// The result of a successful commit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Committed {
-    /// It has been fsynced, too.
+    /// Whether the batch has also been fsynced.
     pub durable: bool,
-    /// The number of the engine batch it went in with, or of the last one; see [`Store::durable`](super::store::Store::durable).
+    /// The number of the engine batch that contained the changes, or of the latest one if there were none; see
+    /// [`Store::durable`](super::store::Store::durable).
     pub number: u64,
-    /// For how long its group waited for the log to be forced to the disk, in microseconds.
+    /// How long the group waited for an fsync of the log, in microseconds.
     pub fsync_us: u64,
 }
 
-/// What is told when a batch is committed, or not.
+/// A callback that receives the outcome of a batch.
 pub type Done = Box<dyn FnOnce(Result<Committed, StorageError>) + Send>;

@@ -19,10 +19,10 @@ use crate::storage::engine::{Engine, Keyspace};
 use crate::storage::error::StorageError;
 use crate::storage::stats::Counters;
 
-/// A disk with less free space is nearly full, however low the floor is.
+/// A disk with less free space than this is nearly full, however low the configured minimum is.
 const ROOM_BYTES_MIN: u64 = 64 << 20;
 
-/// See the module.
+/// The state shared by the store and its committer.
 pub(super) struct Shared {
     pub engine: Arc<dyn Engine>,
     pub data_dir: Option<Arc<DataDir>>,
@@ -35,9 +35,9 @@ pub(super) struct Shared {
     pub meta: PendingMeta,
     pub counters: Counters,
     pub outcomes: Outcomes,
-    /// Something was fsynced.
+    /// Notified after each fsync.
     pub synced: Notify,
-    /// Fewer bytes are on their way.
+    /// Notified when the number of queued bytes falls.
     pub room: Notify,
     pub disk_full: AtomicBool,
     /// The engine failed and has not been opened again.
@@ -51,7 +51,7 @@ pub(super) struct Shared {
 }
 
 impl Shared {
-    /// Of an engine whose last batch had this number. `dirty`: what was read back from the disk may never have come there.
+    /// `last` is the number of the engine's last batch. `dirty` means that the replayed data may not be durable.
     pub(super) fn new(
         engine: Arc<dyn Engine>,
         settings: StoreSettings,
@@ -81,7 +81,7 @@ impl Shared {
             settings,
             clean_stop: AtomicBool::new(false),
         };
-        shared.look_at_disk();
+        shared.check_disk();
         shared
     }
 
@@ -108,22 +108,22 @@ impl Shared {
         }
     }
 
-    /// From now on edits are refused, and the end, when it comes, counts as a clean one.
+    /// Refuses further edits, and marks the coming shutdown as intentional.
     pub(super) fn announce_stop(&self) {
         self.clean_stop.store(true, Ordering::Release);
     }
 
-    /// Whether the end was announced. Dropped without a stop: the process may as well have been killed, and in a simulation it was.
+    /// Whether a stop was announced. Dropping the store without one counts as a crash, as the simulation requires.
     pub(super) fn is_stopping(&self) -> bool {
         self.clean_stop.load(Ordering::Acquire)
     }
 
-    /// Sets the floor of free space; it holds once somebody has looked.
+    /// Sets the minimum free space. It takes effect at the next disk check.
     pub(super) fn set_free_bytes_min(&self, bytes: u64) {
         self.free_bytes_min.store(bytes, Ordering::Relaxed);
     }
 
-    /// Refuses edits where they could not be committed.
+    /// Returns an error if an edit could not be committed now.
     pub(super) fn check_open(&self, frees_space: bool) -> Result<(), StorageError> {
         if self.broken.load(Ordering::Relaxed) {
             return Err(StorageError::Poisoned);
@@ -136,7 +136,7 @@ impl Shared {
     }
 
     /// Notes the engine's size and whether the disk still has room.
-    pub(super) fn look_at_disk(&self) {
+    pub(super) fn check_disk(&self) {
         self.counters.note_disk_bytes(self.engine.disk_bytes());
         let Some(free) = self.data_dir.as_ref().and_then(|data_dir| data_dir.free_bytes()) else { return };
         self.free_bytes.store(free, Ordering::Relaxed);
@@ -156,13 +156,13 @@ impl Shared {
         }
     }
 
-    /// Whether the disk is close to the floor of free space: less than twice as much is free, or than [`ROOM_BYTES_MIN`].
+    /// Whether the free space is below twice the configured minimum, or below [`ROOM_BYTES_MIN`].
     pub(super) fn is_short_of_room(&self) -> bool {
         let floor = self.free_bytes_min.load(Ordering::Relaxed);
         self.free_bytes.load(Ordering::Relaxed) < floor.saturating_mul(2).max(ROOM_BYTES_MIN)
     }
 
-    /// Whether the disk has room above the floor, and at least so much; as it was when last looked at.
+    /// Whether the last check found at least `bytes`, and at least the configured minimum, of free space.
     pub(super) fn has_room(&self, bytes: u64) -> bool {
         self.free_bytes.load(Ordering::Relaxed) >= self.free_bytes_min.load(Ordering::Relaxed).max(bytes)
     }

@@ -13,14 +13,14 @@ use crate::runtime::env::Instant;
 use crate::storage::engine::Engine;
 use crate::storage::error::StorageError;
 
-/// How often is looked whether there is room.
-const LOOK: Duration = Duration::from_millis(1);
+/// How often a stalled commit checks whether the engine has capacity.
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// See the module.
+/// The time limit and the counters of write stalls.
 pub(super) struct WriteStall {
     limit_ms: AtomicU64,
-    /// The last commit waited in vain.
-    is_over: AtomicBool,
+    /// Whether the last commit timed out while waiting.
+    timed_out: AtomicBool,
     stalls: AtomicU64,
     stalled_us: AtomicU64,
 }
@@ -29,47 +29,47 @@ impl WriteStall {
     pub(super) fn new(limit: Duration) -> WriteStall {
         let limit_ms = AtomicU64::new(limit.as_millis() as u64);
         let (stalls, stalled_us) = (AtomicU64::new(0), AtomicU64::new(0));
-        WriteStall { limit_ms, is_over: AtomicBool::new(false), stalls, stalled_us }
+        WriteStall { limit_ms, timed_out: AtomicBool::new(false), stalls, stalled_us }
     }
 
-    /// The longest wait.
+    /// Sets how long a commit may wait.
     pub(super) fn set_limit(&self, limit: Duration) {
         self.limit_ms.store(limit.as_millis() as u64, Ordering::Relaxed);
     }
 
-    /// Waits until the engine has room for a commit. Cheap when it has.
+    /// Waits until the engine has capacity for a commit. Cheap if it already has.
     pub(super) fn wait(&self, engine: &dyn Engine) -> Result<(), StorageError> {
         if !engine.is_full() {
-            self.is_over.store(false, Ordering::Relaxed);
+            self.timed_out.store(false, Ordering::Relaxed);
             return Ok(());
         }
         self.check(engine)?;
         self.stalls.fetch_add(1, Ordering::Relaxed);
         let begun = Instant::now();
         while engine.is_full() && begun.elapsed().as_millis() < u128::from(self.limit_ms.load(Ordering::Relaxed)) {
-            std::thread::sleep(LOOK);
+            std::thread::sleep(POLL_INTERVAL);
         }
         self.stalled_us.fetch_add(begun.elapsed().as_micros() as u64, Ordering::Relaxed);
-        let is_over = engine.is_full();
-        if is_over {
+        let timed_out = engine.is_full();
+        if timed_out {
             tracing::warn!(
                 "the disk cannot keep up with writes: they are refused until it has caught up; use a faster disk, \
                  add nodes or reduce the write rate"
             );
         }
-        self.is_over.store(is_over, Ordering::Relaxed);
+        self.timed_out.store(timed_out, Ordering::Relaxed);
         self.check(engine)
     }
 
-    /// Refuses where a commit has waited in vain, and would again.
+    /// Fails if the last commit timed out and the engine is still full.
     pub(super) fn check(&self, engine: &dyn Engine) -> Result<(), StorageError> {
-        match self.is_over.load(Ordering::Relaxed) && engine.is_full() {
+        match self.timed_out.load(Ordering::Relaxed) && engine.is_full() {
             true => Err(StorageError::Stalled { waited_ms: self.limit_ms.load(Ordering::Relaxed) }),
             false => Ok(()),
         }
     }
 
-    /// How many commits have waited, and for how long together, in microseconds.
+    /// Returns the number of stalled commits and their total wait in microseconds.
     pub(super) fn stats(&self) -> (u64, u64) {
         (self.stalls.load(Ordering::Relaxed), self.stalled_us.load(Ordering::Relaxed))
     }
@@ -81,7 +81,7 @@ mod tests {
     use crate::storage::engine::{Keyspace, Visit, Write};
     use bytes::Bytes;
 
-    /// An engine that has room or not.
+    /// An engine that a test can mark as full.
     #[derive(Default)]
     struct Full(AtomicBool);
 
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn who_waits_in_vain_hears_so_and_later_ones_at_once() {
+    fn after_a_stall_times_out_later_commits_fail_immediately() {
         let (engine, stall) = (Full::default(), WriteStall::new(Duration::from_millis(20)));
         assert_eq!((stall.wait(&engine), stall.stats()), (Ok(()), (0, 0)));
         engine.0.store(true, Ordering::Relaxed);

@@ -51,13 +51,13 @@ use crate::storage::key_value::KeyValue;
 use crate::storage::reopen::count_hints;
 use crate::storage::stats::StoreStats;
 
-/// The threads of a store: all end with the first.
+/// The store's threads. Joining the commit thread also joins the others.
 struct Threads {
     commit: JoinHandle<()>,
     ids: Vec<ThreadId>,
 }
 
-/// The store. See the module.
+/// A node's local records, with atomic edits per key and group commit.
 pub struct Store {
     pub(super) shared: Arc<Shared>,
     pub(super) committer: Arc<Committer>,
@@ -66,8 +66,8 @@ pub struct Store {
 }
 
 impl Store {
-    /// A store on an engine that ended with batch `last`. With a home it keeps the commit id there. Counts the hints, in
-    /// the background where there are many. Fails when a thread cannot be started.
+    /// Creates a store on an engine whose last batch is `last`. The commit id is saved in `data_dir`, if given. Counts
+    /// the hints, in the background if there are many. Fails if a thread cannot be started.
     pub fn new(
         engine: Arc<dyn Engine>,
         settings: StoreSettings,
@@ -75,7 +75,7 @@ impl Store {
         last: CommitId,
     ) -> std::io::Result<Store> {
         let inline = settings.inline;
-        // What was read back from a disk may never have come there.
+        // Replayed data may have come from the page cache without ever reaching the disk.
         let dirty = engine.can_reopen();
         let shared = Arc::new(Shared::new(engine, settings, data_dir, last.number, dirty));
         catalog::read(&*shared.engine, &shared.indexes);
@@ -103,35 +103,36 @@ impl Store {
         }
     }
 
-    /// As [`Store::get`], but of a long collection not what lies behind its record.
+    /// Like [`Store::get`], but does not read the pages and deltas of a large collection.
     pub fn get_without_deltas(&self, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         self.shared.newest(key)
     }
 
-    /// A value that lies apart from the record that [`Store::get`] gave. `None` if it is gone, since that record was replaced, or damaged.
+    /// Reads a blob that a record refers to. Returns `None` if it is damaged, or deleted because the record was
+    /// replaced.
     pub fn value(&self, apart: &BlobRef) -> Result<Option<Bytes>, StorageError> {
         self.shared.engine.value(apart)
     }
 
-    /// Blocks until nothing is left on disk of the large values that were replaced or removed before.
+    /// Blocks until the disk space of all replaced or removed large values is reclaimed.
     pub fn give_back(&self) -> Result<(), StorageError> {
         self.commit_barrier()?;
         self.shared.engine.give_back()
     }
 
-    /// Some keys are about to be read or changed, one by one: that takes less time once what is given has ended. `None`: there is nothing to
-    /// wait for.
+    /// Prefetches keys that are about to be used. Returns a future to await first, or `None` if there is no need to
+    /// wait.
     pub fn fetch_ahead(&self, keys: &[&[u8]]) -> Option<Pending> {
         self.shared.engine.fetch_ahead(keys)
     }
 
-    /// What is committed under a key of another space.
+    /// Returns the committed value of a hint or metadata key.
     pub fn get_other(&self, space: Keyspace, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         self.shared.engine.get(space, key)
     }
 
-    /// Changes a record: `change` gets the newest one and returns an answer for the caller and the new record; none
-    /// leaves it as it is. As [`Store::edit`], for those who never remove.
+    /// Like [`Store::edit`], but cannot remove. `change` receives the newest record, and returns a result and the new
+    /// record, or `None` to keep the old one.
     pub fn update<T>(
         &self,
         batch: &mut Batch,
@@ -144,8 +145,8 @@ impl Store {
         })
     }
 
-    /// Changes a record, atomically among all who change that key. The new record is visible at once and goes to disk
-    /// with the batch. On an error nothing was changed.
+    /// Changes a record atomically. The new record is visible at once and is committed with the batch. After an error,
+    /// nothing has changed.
     pub fn edit<T>(
         &self,
         batch: &mut Batch,
@@ -169,7 +170,7 @@ impl Store {
             None => (old, Vec::new()),
         };
         let stored = stored.flatten();
-        // Only of large ones: they are few, and small.
+        // Keep the old record only if it refers to blobs. Such records are rare and small.
         let head = old.as_ref().filter(|old| !record::is_whole(old)).cloned();
         let (answer, edit) = change(old);
         let keyed = match edit {
@@ -215,7 +216,7 @@ impl Store {
         self.shared.pages.read.load(Ordering::Relaxed)
     }
 
-    /// A batch is about to change something.
+    /// Checks that edits are allowed, and attaches the batch to this store.
     pub(super) fn begin_edit(&self, batch: &mut Batch) -> Result<(), StorageError> {
         let shared = &*self.shared;
         shared.check_open(batch.parts.frees_space)?;
@@ -224,14 +225,14 @@ impl Store {
         Ok(())
     }
 
-    /// The life of the inline committer, who commits on the caller's runtime what takes no time; see `inline_committer`. It ends when it is
-    /// dropped, and another may follow. One at a time.
+    /// Runs the inline committer, which commits light batches on the caller's runtime, until the future is dropped.
+    /// Only one may run at a time, but another can be started afterwards.
     pub fn run_inline(&self) -> impl Future<Output = ()> + Send + use<> {
         self.committer.clone().run_inline()
     }
 
-    /// How many groups could not be committed in this incarnation, plus how often damaged blocks were dropped. Whoever reads a record that such a group would have changed
-    /// finds the group counted here afterwards, though its writers may not have been told yet.
+    /// Returns the number of failed groups in this incarnation, plus the number of times that damaged blocks were
+    /// dropped. A reader that sees a rolled-back record also sees the new count, even before the writers are notified.
     pub fn losses(&self) -> u64 {
         self.shared.counters.losses.load(Ordering::Acquire)
     }
@@ -241,8 +242,8 @@ impl Store {
         self.shared.counters.failures.load(Ordering::Acquire)
     }
 
-    /// Adds a change in another space than [`Keyspace::Objects`]; visible once committed. Within one key, batches apply in
-    /// the order of submission. A key no engine holds makes the whole batch fail when it is submitted.
+    /// Adds a change to a hint or metadata key, which becomes visible when it is committed. Changes to one key apply in
+    /// submission order. An invalid key makes the whole batch fail when it is submitted.
     pub fn put_meta(&self, batch: &mut Batch, space: Keyspace, key: Bytes, value: Option<Bytes>) {
         debug_assert_ne!(space, Keyspace::Objects, "objects are changed by edit, under their key's lock");
         batch.committer.get_or_insert_with(|| self.committer.clone());
@@ -252,24 +253,24 @@ impl Store {
         }
     }
 
-    /// Whether another space than [`Keyspace::Objects`] holds something under a key, or will when all batches are committed;
-    /// `None` if it does until one is. Only a caller who keeps others from adding to their batches meanwhile may build on it.
+    /// Whether a hint or metadata key exists, counting pending writes. Returns `None` if its removal is pending. The
+    /// result stays valid only while the caller prevents other changes to that key.
     pub fn has_meta(&self, space: Keyspace, key: &Bytes) -> Result<Option<bool>, StorageError> {
-        // In this order: what is under way now may be committed a moment later.
+        // Check the pending writes first, because they may be committed at any moment.
         match self.shared.meta.writes(space, key) {
             Some(writes) => Ok(writes.then_some(true)),
             None => Ok(Some(self.shared.engine.get(space, key)?.is_some())),
         }
     }
 
-    /// Hands a batch in; `done` is told when it is committed. With `sync` its group is fsynced before that, whatever
-    /// [`Fsync`] says.
+    /// Submits a batch, and calls `done` with the outcome. With `sync`, its group is fsynced first, regardless of
+    /// [`Fsync`].
     pub fn submit(&self, mut batch: Batch, sync: bool, done: Done) {
         self.committer.submit(std::mem::take(&mut batch.parts), sync, done);
     }
 
-    /// Back-pressure: waits while more bytes are on their way than [`StoreSettings::queued_bytes_max`]. Not where nothing is
-    /// written any more: there one is refused at once.
+    /// Applies backpressure: waits while more than [`StoreSettings::queued_bytes_max`] bytes are queued. Returns at
+    /// once if the engine has failed, because writes are then refused anyway.
     pub fn wait_for_capacity(&self) -> impl Future<Output = ()> + Send + '_ {
         let shared = &*self.shared;
         wait_until(&shared.room, move || {
@@ -278,14 +279,16 @@ impl Store {
         })
     }
 
-    /// Waits until engine batch `number` is fsynced; for ever, if [`Fsync::No`] and nobody asks for a sync.
+    /// Waits until engine batch `number` is fsynced. With [`Fsync::No`], that happens only if a caller requests an
+    /// fsync.
     pub fn durable(&self, number: u64) -> impl Future<Output = ()> + Send + '_ {
         let shared = &*self.shared;
         wait_until(&shared.synced, move || shared.counters.durable_number.load(Ordering::Acquire) >= number)
     }
 
-    /// Shows what is *committed*, in key order (hints and notes from one moment, objects as [`Engine::scan`] says); call [`Store::commit_barrier`] before to see everything
-    /// submitted. Of a long collection it shows the newest. The visitor must not call the store. Reads the disk.
+    /// Visits *committed* entries in key order, with the guarantees of [`Engine::scan`]. Call [`Store::commit_barrier`]
+    /// first to see all submitted changes. A large collection is visited in its newest state. The visitor must not call
+    /// the store. Reads the disk.
     pub fn scan(
         &self,
         space: Keyspace,
@@ -301,19 +304,20 @@ impl Store {
         }
     }
 
-    /// As [`Engine::scan_logged`]. The pages and blocks of a long collection are [shown](crate::domain::object::indexed::root::writes_in) one by one, under its key.
+    /// Like [`Engine::scan_logged`]. Each page and block of a large collection is
+    /// [visited](crate::domain::object::indexed::root::writes_in) separately, under the collection's key.
     pub fn scan_logged(&self, visit: &mut Visit<'_>) -> Result<(), StorageError> {
         self.shared.engine.scan_logged(&mut |key, value| visit(delta_chain::record_of(key).unwrap_or(key), value))
     }
 
-    /// The keys of all records that are changed and not committed, submitted or not. What is changed before this call is
-    /// either among them or shown by a later [`Store::scan`].
+    /// Returns the keys of all uncommitted records, submitted or not. Any earlier change is either included or visible
+    /// to a later [`Store::scan`].
     pub fn uncommitted_keys(&self) -> Vec<Bytes> {
         delta_chain::records_of(self.shared.pending_writes.keys())
     }
 
-    /// The keys from `from` (included) to `to` (excluded; `None`: to the end) that are changed and not committed. Waits for changes that
-    /// have begun: whatever an [`Store::edit`] was given before this call is among them, or shown by a later [`Store::scan`].
+    /// Returns the uncommitted keys in `from..to` (unbounded if `to` is `None`). Waits for edits in progress, so any
+    /// [`Store::edit`] that started earlier is either included or visible to a later [`Store::scan`].
     pub fn changed_keys(&self, from: &[u8], to: Option<&[u8]>) -> Vec<Bytes> {
         delta_chain::records_of(self.shared.pending_writes.keys_between(from, to))
     }
@@ -329,13 +333,13 @@ impl Store {
     }
 
     fn wait(&self, sync: bool) -> Result<(), StorageError> {
-        let (told, hear) = mpsc::sync_channel(1);
+        let (told, receiver) = mpsc::sync_channel(1);
         let done = move |result: Result<Committed, StorageError>| drop(told.send(result.map(drop)));
         self.committer.submit(Parts::default(), sync, Box::new(done));
         if is_simulated() {
             self.committer.commit_waiting();
         }
-        hear.recv().unwrap_or(Err(StorageError::Stopped))
+        receiver.recv().unwrap_or(Err(StorageError::Stopped))
     }
 
     /// Changes when commits are fsynced, from the next group on.
@@ -344,7 +348,7 @@ impl Store {
         self.committer.queue.wake();
     }
 
-    /// Sets [`StoreSettings::free_bytes_min`]. A store without a thread goes by it from the next look on.
+    /// Sets [`StoreSettings::free_bytes_min`]. It takes effect at the next disk check.
     pub fn set_free_bytes_min(&self, bytes: u64) {
         self.shared.set_free_bytes_min(bytes);
         self.committer.queue.wake();
@@ -355,22 +359,22 @@ impl Store {
         self.shared.stall.set_limit(limit);
     }
 
-    /// Whether edits are taken: there is room, and the engine has not failed. Cheap.
+    /// Whether edits are accepted: the disk has space and the engine has not failed. Cheap.
     pub fn is_writable(&self) -> bool {
         !self.shared.broken.load(Ordering::Relaxed) && !self.shared.disk_full.load(Ordering::Relaxed)
     }
 
-    /// Whether edits of a batch that only [removes](Batch::removing) are taken. Cheap.
+    /// Whether a batch that only [removes](Batch::removing) data is accepted. Cheap.
     pub fn takes_removals(&self) -> bool {
         !self.shared.broken.load(Ordering::Relaxed)
     }
 
-    /// Who is told when the engine was opened again after a disk error. Only the first call counts.
+    /// Sets the callback that runs when the engine is reopened after a disk error. Only the first call has an effect.
     pub fn on_reopened(&self, told: OnReopened) {
         self.committer.group_commit.lock().on_reopened(told);
     }
 
-    /// How long the longest fsync took since this was last asked, in microseconds.
+    /// Returns the duration of the longest fsync since the last call, in microseconds.
     pub fn take_sync_most_us(&self) -> u64 {
         self.shared.counters.sync_most_us.swap(0, Ordering::Relaxed)
     }
@@ -390,12 +394,12 @@ impl Store {
         self.shared.engine.disk_bytes()
     }
 
-    /// Whether the disk has so little room left that whatever makes some must go on.
+    /// Whether the disk is so full that work which frees space must keep running.
     pub fn is_short_of_room(&self) -> bool {
         self.shared.is_short_of_room()
     }
 
-    /// What the store has done and is doing.
+    /// Returns the store's statistics.
     pub fn stats(&self) -> StoreStats {
         let (index_bytes, indexes_evicted) = self.shared.indexes.stats();
         StoreStats {
@@ -414,8 +418,8 @@ impl Store {
         }
     }
 
-    /// Commits what was submitted, syncs, notes in the home that this was a clean stop (unless a write failed in this
-    /// life), and ends the thread. Later submissions are refused. Blocks; never call it in a `done`.
+    /// Commits and fsyncs all submissions, records a clean stop unless a write has failed since the start, and stops
+    /// the threads. Later submissions are refused. Blocks, so never call it in a `done` callback.
     pub fn stop(&self) {
         self.shared.announce_stop();
         if is_simulated() {
@@ -428,7 +432,7 @@ impl Store {
         drop(self.hint_count.lock().take());
         self.committer.close();
         match self.threads.lock().take() {
-            // The last owner may be a `done` on one of them; they end by themselves then.
+            // A `done` callback on one of these threads may drop the store. They then exit without being joined.
             Some(threads) if threads.ids.contains(&std::thread::current().id()) => (),
             Some(threads) => drop(threads.commit.join()),
             None => self.committer.finish(),
@@ -437,7 +441,7 @@ impl Store {
 }
 
 impl Drop for Store {
-    /// Commits what was submitted, but neither syncs it nor calls it a clean stop: to the next incarnation it is a crash.
+    /// Commits all submissions without an fsync or a clean stop, so the next start treats this as a crash.
     fn drop(&mut self) {
         self.end();
     }
@@ -463,11 +467,11 @@ fn start_committing(committer: &Arc<Committer>) -> std::io::Result<Threads> {
     start().inspect_err(|_| committer.io_worker.close())
 }
 
-/// Waits until `ready`, which is looked at again after every notification.
+/// Waits until `ready` returns true, checking it after every notification.
 async fn wait_until(notify: &Notify, ready: impl Fn() -> bool + Send) {
     while !ready() {
         let notified = notify.notified();
-        // It may have become so just before.
+        // The condition may have become true just before `notified` was created.
         if !ready() {
             notified.await;
         }

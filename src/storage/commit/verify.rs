@@ -1,4 +1,5 @@
-//! The store's part in finding and removing damaged data: the engine's checks and repairs, and the pages of large collections.
+//! The store's part in finding and removing damaged data: the engine's checks and repairs, and the pages of large
+//! collections.
 
 use std::ops::ControlFlow;
 use std::sync::atomic::Ordering;
@@ -24,7 +25,8 @@ impl Store {
         &*self.shared.engine
     }
 
-    /// Runs [`Engine::repair`], and then invalidates the indexes in memory, which may hold entries that the engine dropped.
+    /// Runs [`Engine::repair`], and then invalidates the indexes in memory, which may hold entries that the engine
+    /// dropped.
     pub fn repair(&self, report: &mut ReportLoss<'_>) -> Result<(), StorageError> {
         self.shared.engine.repair(&mut |slots, discard| {
             report(slots, &mut || {
@@ -42,8 +44,8 @@ impl Store {
         Ok(())
     }
 
-    /// Reads the pages of a paged collection one at a time and returns their total size, or `None` if one is missing. Any other
-    /// key has no pages.
+    /// Reads the pages of a paged collection one at a time and returns their total size, or `None` if one is missing.
+    /// Any other key has no pages.
     pub fn verify_pages(&self, key: &[u8]) -> Result<Option<u64>, StorageError> {
         let shared = &*self.shared;
         let unchanged = shared.pending_writes.lock(key);

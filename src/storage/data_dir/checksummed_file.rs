@@ -36,17 +36,17 @@ pub const BODY_BYTES_MAX: usize = 64 << 20;
 /// A file that could not be read or written. After a failed write the old content is still there.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FileError {
-    /// The operating system refused.
+    /// An I/O operation failed.
     #[error("{}: {why}; {remedy}", path.display())]
     Failed {
         /// The file.
         path: PathBuf,
-        /// The system's words.
+        /// The operating system's error message.
         why: String,
         /// What an operator can do about it.
         remedy: &'static str,
     },
-    /// The seal is broken.
+    /// The checksum or the layout is wrong.
     #[error("{} is damaged: its checksum or layout is wrong", path.display())]
     Damaged {
         /// The file.
@@ -60,7 +60,8 @@ pub enum FileError {
         /// The format it claims.
         found: u16,
     },
-    /// Names are 1 to 40 of `a-z`, `0-9` and `-`, and not one of the home's own.
+    /// The name is invalid. It must be 1 to 40 characters from `a-z`, `0-9` and `-`, and not reserved by the data
+    /// directory.
     #[error("{name:?} is not a valid name for a checksummed file")]
     Name {
         /// The name.
@@ -144,7 +145,8 @@ fn overwrite(path: &Path, read: &File, bytes: &[u8], offset: u64) -> io::Result<
     file.sync_data()
 }
 
-/// Reads every checksummed file in `dir` from the disk, which repairs those that have an intact copy, and counts the others.
+/// Reads every checksummed file in `dir` from the disk, which repairs those that have an intact copy, and counts the
+/// others.
 pub fn check_all(dir: &Path) -> Result<(), FileError> {
     for entry in fs::read_dir(dir).at(dir)? {
         let (path, mut start) = (entry.at(dir)?.path(), [0; MAGIC.len()]);
@@ -165,7 +167,7 @@ pub fn check_all(dir: &Path) -> Result<(), FileError> {
     Ok(())
 }
 
-/// The bytes of a file. Only sums that can be recounted reach 4 MiB, and a second copy of those is not worth its space.
+/// Encodes a file. Only data that can be recomputed reaches 4 MiB, so such files are not worth a second copy.
 fn content(name: &str, body: &[u8]) -> Vec<u8> {
     seal(name, body).repeat(if body.len() < 4 << 20 { 2 } else { 1 })
 }
@@ -179,14 +181,14 @@ pub fn write(dir: &Path, name: &str, body: &[u8]) -> Result<(), FileError> {
     replace(dir, name, &content(name, body)).map_err(|error| FileError::failed(&path, error))
 }
 
-/// As [`write`](fn@write), but without waiting for the disk: it survives the process, not the machine.
-pub(in crate::storage) fn jot(dir: &Path, name: &str, body: &[u8]) -> Result<(), FileError> {
+/// Like [`write`](fn@write), but without an fsync. The file survives a process crash but not a power failure.
+pub(in crate::storage) fn write_unsynced(dir: &Path, name: &str, body: &[u8]) -> Result<(), FileError> {
     let (path, temporary) = (dir.join(name), temporary(dir, name));
     let jotted = fs::write(&temporary, content(name, body)).and_then(|()| fs::rename(&temporary, &path));
     jotted.map_err(|error| FileError::failed(&path, error))
 }
 
-/// Removes the file `name`, durably; one that is not there is removed already.
+/// Durably removes the file `name`. A missing file is not an error.
 pub fn remove(dir: &Path, name: &str) -> Result<(), FileError> {
     let path = dir.join(name);
     let removed = match std::fs::remove_file(&path) {
@@ -196,7 +198,7 @@ pub fn remove(dir: &Path, name: &str) -> Result<(), FileError> {
     removed.and_then(|()| File::open(dir)?.sync_all()).map_err(|error| FileError::failed(&path, error))
 }
 
-/// Puts bytes in place of the file `name`, atomically and durably.
+/// Replaces the contents of the file `name`, atomically and durably.
 pub(super) fn replace(dir: &Path, name: &str, bytes: &[u8]) -> std::io::Result<()> {
     let temporary = temporary(dir, name);
     let mut file = File::create(&temporary)?;
@@ -206,7 +208,7 @@ pub(super) fn replace(dir: &Path, name: &str, bytes: &[u8]) -> std::io::Result<(
     sync_dir(dir)
 }
 
-/// Where the file `name` is made.
+/// Returns the temporary path to which the file `name` is written first.
 fn temporary(dir: &Path, name: &str) -> PathBuf {
     dir.join(format!(".{name}.tmp"))
 }
@@ -216,7 +218,7 @@ pub(in crate::storage) fn sync_dir(dir: &Path) -> std::io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
-/// Tells, whenever it is asked, how many bytes are free where `path` lies; `None` if the system does not say.
+/// Returns a function that reports the free bytes on the file system of `path`, or `None` if they are unknown.
 pub(in crate::storage) fn free_bytes_of(path: &Path) -> impl Fn() -> Option<u64> + Send + use<> {
     let path = path.to_path_buf();
     move || {
@@ -248,7 +250,7 @@ fn unseal(path: &Path, name: &str, mut bytes: Vec<u8>) -> Result<Vec<u8>, FileEr
     if bytes.len() < HEADER_BYTES + 4 || !bytes.starts_with(MAGIC) {
         return Err(damaged());
     }
-    // Before the checksum: a later format may keep it elsewhere.
+    // Check the format first, because a later one may store the checksum elsewhere.
     let found = u16::from_be_bytes([bytes[8], bytes[9]]);
     if found > FORMAT {
         return Err(FileError::Newer { path: path.to_path_buf(), found });
@@ -269,7 +271,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn what_was_written_is_read_and_what_is_missing_is_none() {
+    fn files_round_trip_and_a_missing_file_reads_as_none() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(read(dir.path(), "a").unwrap(), None);
         write(dir.path(), "a", b"one").unwrap();
@@ -305,7 +307,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_flipped_bit_and_no_cut_goes_unnoticed(body in proptest::collection::vec(any::<u8>(), 0..60), at in any::<prop::sample::Index>(), bit in 0u8..8) {
+        fn every_bit_flip_and_truncation_is_detected(body in proptest::collection::vec(any::<u8>(), 0..60), at in any::<prop::sample::Index>(), bit in 0u8..8) {
             let sealed = seal("name", &body);
             prop_assert_eq!(unseal(Path::new("name"), "name", sealed.clone()), Ok(body));
             let mut flipped = sealed.clone();

@@ -3,13 +3,13 @@
 use crate::storage::engine::{Keyspace, Write};
 use bytes::Bytes;
 
-/// So much of a value is its end.
+/// The checksum covers this many bytes at the end of a value.
 const END_BYTES: usize = 64;
 
 /// The key in [`Keyspace::Meta`] under which every synced commit leaves its number and checksum.
 pub const COMMIT_ID_KEY: Bytes = Bytes::from_static(b"batch");
 
-/// Whether an engine that ends with one batch lacks something that the other says was synced, or nobody can tell.
+/// Whether the engine lacks a batch that `commit_id` says was fsynced. Also true if either id is unknown.
 pub(in crate::storage) fn is_truncated(engine: Option<CommitId>, commit_id: Option<CommitId>) -> bool {
     match (engine, commit_id) {
         (Some(engine), Some(commit_id)) => {
@@ -24,13 +24,13 @@ pub(in crate::storage) fn is_truncated(engine: Option<CommitId>, commit_id: Opti
 pub struct CommitId {
     /// The batch's number; the first has 1.
     pub number: u64,
-    /// A running CRC32: of all numbers, and of each batch's last write.
+    /// A running CRC32 of each batch's number and last write.
     pub checksum: u32,
 }
 
 impl CommitId {
-    /// The commit id of the batch that follows. Of its writes the last one speaks for all, and by its end: no two histories have that in
-    /// common, for a record names the write event that made it, and ends in a checksum.
+    /// Returns the id of the next batch. The end of its last write is enough to distinguish histories, because a record
+    /// identifies the write that created it and ends in a checksum.
     pub fn next(&self, writes: &[Write]) -> CommitId {
         let number = self.number + 1;
         let mut hasher = crc32fast::Hasher::new_with_initial(self.checksum);
@@ -44,7 +44,7 @@ impl CommitId {
         CommitId { number, checksum: hasher.finalize() }
     }
 
-    /// The engine's own copy of it.
+    /// Returns the write that stores this id in the engine.
     pub fn write(&self) -> Write {
         Write::put(Keyspace::Meta, COMMIT_ID_KEY, self.encode())
     }
@@ -57,7 +57,7 @@ impl CommitId {
         bytes
     }
 
-    /// The reverse; none for any other length.
+    /// Decodes an id. Returns `None` if the length is wrong.
     pub fn decode(bytes: &[u8]) -> Option<CommitId> {
         let (number, checksum) = bytes.split_first_chunk::<8>()?;
         Some(CommitId { number: u64::from_be_bytes(*number), checksum: u32::from_be_bytes(checksum.try_into().ok()?) })
@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_batch_mark_depends_on_everything_before() {
+    fn a_commit_id_depends_on_all_earlier_batches() {
         let write = |value: &str| Write::put(Keyspace::Objects, "k", value);
         let (one, other) = (CommitId::default().next(&[write("a")]), CommitId::default().next(&[write("b")]));
         assert_eq!((one.number, other.number), (1, 1));

@@ -7,15 +7,16 @@ use std::path::Path;
 
 use super::checksummed_file::{At, FileError, sync_dir};
 
-/// Creates `dir` inside a durable parent. The parent is fsynced even if `dir` exists, because an earlier start may have failed
-/// between the two steps.
+/// Creates `dir` inside a durable parent. The parent is fsynced even if `dir` exists, because an earlier start may have
+/// failed between the two steps.
 pub(in crate::storage) fn create(dir: &Path) -> Result<(), FileError> {
     fs::create_dir_all(dir).at(dir)?;
     let parent = dir.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
     sync_dir(parent).at(parent)
 }
 
-/// Fsyncs every directory above `dir` on its file system, since this process or an operator may have just created any of them.
+/// Fsyncs every directory above `dir` on its file system, since this process or an operator may have just created any
+/// of them.
 pub(super) fn sync_ancestors(dir: &Path) -> Result<(), FileError> {
     let dir = fs::canonicalize(dir).at(dir)?;
     let device = fs::metadata(&dir).at(&dir)?.dev();

@@ -33,12 +33,12 @@ pub(super) struct DoubleBufferedFile<const N: usize> {
     counter: u64,
     body: [u8; N],
     unsynced: bool,
-    /// A sync failed. The system takes the page for clean since then, and another sync would write nothing.
+    /// Whether an fsync failed. The kernel then treats the page as clean, so another fsync would write nothing.
     forgotten: bool,
 }
 
 impl<const N: usize> DoubleBufferedFile<N> {
-    /// Makes the file, durably, in place of any other.
+    /// Durably creates the file, replacing any existing one.
     pub(super) fn create(dir: &Path, name: &'static str, body: [u8; N]) -> Result<DoubleBufferedFile<N>, FileError> {
         let path = dir.join(name);
         let mut bytes = vec![0; 2 * SLOT_BYTES];
@@ -79,7 +79,7 @@ impl<const N: usize> DoubleBufferedFile<N> {
         Ok(Some((DoubleBufferedFile { file, path, name, counter, body, unsynced: false, forgotten: false }, body)))
     }
 
-    /// Writes a new body over the older slot. It survives the process; for the machine see [`DoubleBufferedFile::sync`].
+    /// Overwrites the older slot. The new body survives a power failure only after [`DoubleBufferedFile::sync`].
     pub(super) fn write(&mut self, body: [u8; N]) -> Result<(), FileError> {
         let counter = self.counter + 1;
         let at = (counter % 2) * SLOT_BYTES as u64;
@@ -156,10 +156,10 @@ mod tests {
     }
 
     #[test]
-    fn after_a_sync_that_failed_the_body_is_written_anew() {
+    fn the_body_is_rewritten_after_a_failed_fsync() {
         let dir = tempfile::tempdir().unwrap();
         let mut slots = DoubleBufferedFile::create(dir.path(), "score", [0, 0]).unwrap();
-        // It takes everything, keeps nothing, and cannot be synced.
+        // `/dev/null` discards writes and fails every fsync.
         let file = std::mem::replace(&mut slots.file, open_file(Path::new("/dev/null")).unwrap());
         slots.write([7, 7]).unwrap();
         slots.sync().unwrap_err();
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_body_counts_and_a_torn_write_leaves_the_one_before() {
+    fn a_torn_write_falls_back_to_the_previous_body() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(reopened(dir.path()), Ok(None));
         let mut slots = DoubleBufferedFile::create(dir.path(), "score", [0, 0]).unwrap();

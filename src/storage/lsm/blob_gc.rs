@@ -1,9 +1,9 @@
 //! Garbage collection of blobs: the rules, free of I/O, for when the value of a replaced record may be deleted.
 //!
 //! # Contract
-//! - A blob becomes a *candidate* (the code also says *doubted*) when a record that refers to it is replaced. It is
-//!   deleted once neither the key's newest record nor its record in the SSTables refers to it, and every log segment
-//!   that could refer to it is gone. A crash therefore never leaves a record without its value.
+//! - A blob becomes a *candidate* when a record that refers to it is replaced. It is deleted once neither the key's
+//!   newest record nor its record in the SSTables refers to it, and every log segment that could refer to it is gone. A
+//!   crash therefore never leaves a record without its value.
 //! - A file is deleted with its last blob, as soon as it is closed to new blobs.
 //! - Candidates can be lost, in a crash or by being checked too early. The next incarnation finds them, because it
 //!   makes every unreferenced blob a candidate.
@@ -14,14 +14,14 @@ use bytes::Bytes;
 
 use crate::domain::object::value::BlobRef;
 
-/// A blob, by its place.
+/// The location of a blob.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct Blob {
     /// The number of the file.
     pub(super) file: u64,
-    /// Where in it the value begins.
+    /// The offset of the value in the file.
     pub(super) offset: u64,
-    /// How many bytes it has.
+    /// The length of the value.
     pub(super) bytes: u32,
 }
 
@@ -31,22 +31,22 @@ impl From<&BlobRef> for Blob {
     }
 }
 
-/// A doubt may come before the record that replaces the old one is committed: so often the old one may be found in its place, each time
-/// after a table was written out.
-const LOOKS_MAX: u8 = 50;
+/// A blob can become a candidate before its replacement is committed. If the newest record still refers to it, it is
+/// checked again after each flush, up to this many times.
+const CHECKS_MAX: u8 = 50;
 
-/// By what a blob is named.
+/// Says which record refers to a blob.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Named {
-    /// By the newest record of its key.
+    /// The newest record of the key refers to it.
     ByNewest,
-    /// By the record that the tables on disk have, though there is a newer one.
+    /// Only an older record in the SSTables refers to it.
     ByTables,
-    /// By nothing but the log, perhaps.
+    /// No record refers to it, except perhaps in the log.
     Nowhere,
 }
 
-/// What goes.
+/// Data that can be deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Gone {
     /// One blob of a file that stays.
@@ -55,13 +55,13 @@ pub(super) enum Gone {
     File(u64),
 }
 
-/// See the module.
+/// Tracks the number of blobs in each file, and the candidates for deletion.
 #[derive(Debug, Default)]
 pub(super) struct BlobGc {
     files: HashMap<u64, Blobs>,
-    /// By the newest segment of the log that may name them.
-    doubts: BTreeMap<(u64, Blob), Candidate>,
-    /// The segment under which each is found there.
+    /// The candidates, ordered by the newest log segment that may refer to them.
+    by_segment: BTreeMap<(u64, Blob), Candidate>,
+    /// The segment under which each candidate is listed in `by_segment`.
     candidates: HashMap<Blob, u64>,
 }
 
@@ -74,71 +74,71 @@ struct Blobs {
 #[derive(Debug)]
 struct Candidate {
     key: Bytes,
-    looks_left: u8,
+    checks_left: u8,
 }
 
 impl BlobGc {
-    /// A file has one blob more.
+    /// Counts a new blob in a file.
     pub(super) fn added(&mut self, file: u64) {
         self.files.entry(file).or_default().left += 1;
     }
 
-    /// Nothing is added to a file any more. What goes.
+    /// Closes a file to new blobs. Returns the file if it can be deleted.
     pub(super) fn closed(&mut self, file: u64) -> Option<Gone> {
         self.files.entry(file).or_default().is_closed = true;
         self.ended(file)
     }
 
-    /// A record that named a blob is replaced, or will be, while this was the newest segment of the log.
+    /// Records that a blob's record was or will be replaced. `segment` is the newest log segment.
     pub(super) fn add_candidate(&mut self, key: Bytes, blob: Blob, segment: u64) {
-        self.file_under(segment, blob, Candidate { key, looks_left: LOOKS_MAX });
+        self.file_under(segment, blob, Candidate { key, checks_left: CHECKS_MAX });
     }
 
-    fn file_under(&mut self, segment: u64, blob: Blob, doubt: Candidate) {
+    fn file_under(&mut self, segment: u64, blob: Blob, candidate: Candidate) {
         let before = self.candidates.get(&blob).copied();
-        before.into_iter().for_each(|before| drop(self.doubts.remove(&(before, blob))));
+        before.into_iter().for_each(|before| drop(self.by_segment.remove(&(before, blob))));
         let segment = segment.max(before.unwrap_or_default());
         self.candidates.insert(blob, segment);
-        self.doubts.insert((segment, blob), doubt);
+        self.by_segment.insert((segment, blob), candidate);
     }
 
-    /// Whether any blob waits for a table to be written out.
-    pub(super) fn has_doubts(&self) -> bool {
-        !self.doubts.is_empty()
+    /// Whether any candidate is waiting for a flush.
+    pub(super) fn has_candidates(&self) -> bool {
+        !self.by_segment.is_empty()
     }
 
-    /// Up to `most` doubts that can be settled now that the log is needed from this segment on.
+    /// Returns up to `most` candidates that can be checked now that the segments before `needed_from` are obsolete.
     pub(super) fn collectable(&self, needed_from: u64, most: usize) -> Vec<(Bytes, Blob)> {
-        let collectable = self.doubts.iter().take_while(|((segment, _), _)| *segment < needed_from).take(most);
-        collectable.map(|((_, blob), doubt)| (doubt.key.clone(), *blob)).collect()
+        let collectable = self.by_segment.iter().take_while(|((segment, _), _)| *segment < needed_from).take(most);
+        collectable.map(|((_, blob), candidate)| (candidate.key.clone(), *blob)).collect()
     }
 
-    /// By what a doubted blob was found to be named. What goes.
+    /// Applies the result of checking a candidate. Returns the data that can be deleted.
     pub(super) fn settle(&mut self, needed_from: u64, blob: Blob, named: Named) -> Option<Gone> {
         let segment = self.candidates.get(&blob).copied().filter(|segment| *segment < needed_from)?;
         self.candidates.remove(&blob);
-        let mut doubt = self.doubts.remove(&(segment, blob))?;
+        let mut candidate = self.by_segment.remove(&(segment, blob))?;
         if named == Named::Nowhere {
             return self.gone(blob);
         }
         if named == Named::ByNewest {
-            doubt.looks_left -= 1;
+            candidate.checks_left -= 1;
         }
-        if doubt.looks_left > 0 {
-            self.file_under(needed_from, blob, doubt);
+        if candidate.checks_left > 0 {
+            self.file_under(needed_from, blob, candidate);
         }
         None
     }
 
-    /// A blob that no record names goes.
+    /// Removes an unreferenced blob from its file's count.
     fn gone(&mut self, blob: Blob) -> Option<Gone> {
         let blobs = self.files.entry(blob.file).or_default();
-        // In a damaged file not all are counted; nor does it ever go.
+        // The count of a damaged file is too low, but such a file is never deleted.
         blobs.left = blobs.left.saturating_sub(1);
         Some(self.ended(blob.file).unwrap_or(Gone::Blob(blob)))
     }
 
-    /// No record will ever name what is in a file.
+    /// Stops tracking a file that no record will ever refer to.
     pub(super) fn abandoned(&mut self, file: u64) {
         self.files.remove(&file);
     }
@@ -162,10 +162,10 @@ mod tests {
         Blob { file, offset, bytes: 1 }
     }
 
-    /// A store of a few keys, obvious and slow: it remembers every record that is anywhere.
+    /// A simple reference store that remembers every record in the log and the tables.
     #[derive(Default)]
     struct Model {
-        /// Each record that the log has: segment, key, the blob it names.
+        /// The segment, key and blob of each log record.
         log: Vec<(u64, u8, Option<Blob>)>,
         tables: BTreeMap<u8, Option<Blob>>,
         segment: u64,
@@ -189,7 +189,7 @@ mod tests {
             }
         }
 
-        /// What a crash at this moment must find.
+        /// Returns the blobs that recovery would need after a crash now.
         fn needed(&self) -> BTreeSet<Blob> {
             let logged = self.log.iter().filter_map(|(_, _, blob)| *blob);
             logged.chain(self.tables.values().copied().flatten()).collect()
@@ -206,11 +206,11 @@ mod tests {
 
     #[derive(Clone, Debug)]
     enum Step {
-        /// A new record; with a blob of its own, with the one it had, or with none.
+        /// Writes a record with a new blob (`true`), its previous blob (`false`) or none.
         Write(u8, Option<bool>),
-        /// The log goes on in another segment, the values in another file.
+        /// Starts a new log segment and a new blob file.
         Rotate,
-        /// All full tables are written out: the records of older segments, the newest of each key, unless the log has a newer one.
+        /// Flushes each key's newest record from the older segments, unless the current segment has a newer one.
         Flush,
         Settle,
         Crash,
@@ -234,9 +234,9 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever happens, no crash misses a value; and once all is quiet nothing is left but what records name.
+        /// No crash finds a value missing, and only referenced blobs remain once the store is idle.
         #[test]
-        fn no_blob_goes_too_early_and_none_stays_for_ever(steps in proptest::collection::vec(step(), 0..200)) {
+        fn blobs_are_neither_deleted_early_nor_leaked(steps in proptest::collection::vec(step(), 0..200)) {
             let (mut blob_gc, mut model) = (BlobGc::default(), Model { segment: 1, needed_from: 1, file: 1, ..Model::default() });
             for step in steps.into_iter().chain([Step::Rotate, Step::Flush, Step::Settle, Step::Rotate, Step::Flush, Step::Settle]) {
                 match step {
@@ -277,7 +277,7 @@ mod tests {
                     }
                     Step::Settle => settle(&mut blob_gc, &mut model),
                     Step::Crash => {
-                        // The next life looks at what lies there, and goes on in new files.
+                        // The next incarnation scans the existing files and writes to new ones.
                         blob_gc = BlobGc::default();
                         model.segment += 1;
                         let found: Vec<Blob> = model.blobs.iter().copied().collect();
@@ -285,7 +285,7 @@ mod tests {
                             blob_gc.added(blob.file);
                             let owner = (0..4).find(|key| model.newest(*key) == Some(*blob));
                             if owner.is_none() {
-                                // Its file says whose it is; here any key that names it in the tables will do.
+                                // A real file stores the blob's key. Here, any key that refers to it will do.
                                 let key = (0..4).find(|key| model.named(*key, *blob) != Named::Nowhere).unwrap_or(0);
                                 blob_gc.add_candidate(Bytes::from(vec![key]), *blob, model.segment);
                             }
@@ -300,12 +300,12 @@ mod tests {
                 prop_assert!(model.needed().is_subset(&model.blobs), "a crash now would miss a value");
             }
             prop_assert_eq!(model.needed(), model.blobs);
-            prop_assert!(!blob_gc.has_doubts() && blob_gc.files.values().all(|blobs| blobs.left > 0));
+            prop_assert!(!blob_gc.has_candidates() && blob_gc.files.values().all(|blobs| blobs.left > 0));
         }
     }
 
     #[test]
-    fn a_record_that_is_committed_late_does_not_save_the_blob_it_replaces() {
+    fn a_blob_is_collected_even_if_its_replacement_commits_late() {
         let mut blob_gc = BlobGc::default();
         blob_gc.added(1);
         assert_eq!(blob_gc.closed(1), None);

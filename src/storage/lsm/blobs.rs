@@ -48,19 +48,19 @@ use crate::storage::engine::{Keyspace, Write};
 use crate::storage::key_value::KeyValue;
 use crate::storage::uncached_file::UncachedFile;
 
-/// A value of at least so many bytes lies apart from its record. Smaller ones are read sooner with it than a file is opened.
+/// The minimum size of a value in a blob file. Reading a smaller one with its record is faster than opening a file.
 pub(super) const BLOB_BYTES_MIN: usize = 64 << 10;
 
 const MAGIC: [u8; 8] = *b"DYNBLOB\x01";
 const HEAD_BYTES: usize = 10;
 
-/// So much of a value is still near when it has been summed up, and is written.
+/// Values are checksummed and written in chunks that fit into the CPU cache.
 const CHUNK_BYTES: usize = 128 << 10;
 
-/// As many of the values that nobody names go at a time.
+/// The maximum number of candidates checked in one round of garbage collection.
 const GONE_PER_ROUND: usize = 64;
 
-/// As many blobs of earlier lives are looked at in one go.
+/// The maximum number of blobs from earlier incarnations scanned in one round.
 const FOUND_PER_ROUND: usize = 1024;
 
 /// A file to which blobs are added.
@@ -77,7 +77,7 @@ struct Ready {
     file: u64,
 }
 
-/// A file of an earlier life that is being looked through.
+/// The scan of a file from an earlier incarnation.
 struct Found {
     number: u64,
     file: File,
@@ -94,32 +94,32 @@ impl Weighter<BlobRef, Bytes> for Weight {
     }
 }
 
-/// The files. See the module.
+/// The blob files of an engine.
 pub(super) struct Blobs {
     folder: PathBuf,
     next: AtomicU64,
     active: Mutex<Option<ActiveFile>>,
     ready: Mutex<Vec<Ready>>,
-    /// Files that may have something, or a name, that is not on disk. They are opened anew for that: there may be many.
+    /// Files whose contents or names may not be durable. There can be many, so they are reopened for the fsync.
     unsynced: Mutex<BTreeSet<u64>>,
-    /// Held while they are synced: who finds none must not go on before.
+    /// Held during an fsync, so that a second caller that finds `unsynced` empty still waits for it.
     syncing: Mutex<()>,
     blob_gc: Mutex<BlobGc>,
-    /// Since when something waits for a table to be written out.
+    /// When garbage collection started waiting for a flush.
     waits_since: Mutex<Option<Instant>>,
-    /// Of earlier lives, not looked through yet.
+    /// Files from earlier incarnations that have not been scanned yet.
     found: Mutex<Vec<u64>>,
-    looking: Mutex<Option<Found>>,
-    /// Values written or read lately.
-    near: Cache<BlobRef, Bytes, Weight>,
+    scanning: Mutex<Option<Found>>,
+    /// Recently written or read values.
+    cache: Cache<BlobRef, Bytes, Weight>,
     bytes: AtomicU64,
     /// When `bytes` is next counted afresh.
     recount_at: Mutex<Instant>,
 }
 
 impl Blobs {
-    /// Opens or creates the files in `folder`. `near_bytes`: memory for values written or read lately.
-    pub(super) fn open(folder: PathBuf, near_bytes: u64) -> Result<Blobs, FileError> {
+    /// Opens or creates the files in `folder`. `cache_bytes` is the size of the value cache.
+    pub(super) fn open(folder: PathBuf, cache_bytes: u64) -> Result<Blobs, FileError> {
         directories::create(&folder)?;
         let (mut found, mut bytes) = (Vec::new(), 0);
         for entry in std::fs::read_dir(&folder).at(&folder)? {
@@ -142,8 +142,8 @@ impl Blobs {
             blob_gc: Mutex::default(),
             waits_since: Mutex::default(),
             found: Mutex::new(found),
-            looking: Mutex::default(),
-            near: Cache::with_weighter(32, near_bytes, Weight),
+            scanning: Mutex::default(),
+            cache: Cache::with_weighter(32, cache_bytes, Weight),
             bytes: AtomicU64::new(bytes),
             recount_at: Mutex::new(Instant::now()),
         })
@@ -154,12 +154,13 @@ impl Blobs {
         &self.folder
     }
 
-    /// What all take up on disk.
+    /// Returns the disk space that the files use.
     pub(super) fn bytes(&self) -> u64 {
         self.bytes.load(Ordering::Relaxed)
     }
 
-    /// Writes the large values of a record that is about to be committed; with `sync`, forces them to disk. Whether it has any.
+    /// Writes a record's large values ahead of its commit, and fsyncs them if `sync` is set. Returns whether it has
+    /// any.
     pub(super) fn prepare(&self, record: &KeyValue, sync: bool) -> io::Result<bool> {
         self.forget_unwanted();
         let mut own = None;
@@ -176,20 +177,20 @@ impl Blobs {
         Ok(true)
     }
 
-    /// Files of which the record was replaced before it was committed.
+    /// Deletes the files of prepared records that were replaced before their commit.
     fn forget_unwanted(&self) {
         let unwanted: Vec<Ready> = self.ready.lock().extract_if(.., |ready| ready.record.is_unshared()).collect();
         unwanted.iter().for_each(|ready| self.abandon(ready.file));
     }
 
-    /// Deletes a file that no record has named. What cannot be deleted now is by the next life.
+    /// Deletes a file that no record has referred to. If that fails, the next incarnation deletes it.
     fn abandon(&self, file: u64) {
         self.blob_gc.lock().abandoned(file);
-        self.go(Gone::File(file));
+        self.reclaim(Gone::File(file));
     }
 
-    /// The same writes, with heads in the place of records that have large values; those are in files now. Gives how many bytes they
-    /// have. `None` if there are none. One caller at a time.
+    /// Moves large values to blob files. Returns the writes with references in their place, and the bytes moved, or
+    /// `None` if no write is large. Must not be called concurrently.
     pub(super) fn put_blob(&self, writes: &[Write]) -> io::Result<Option<(Vec<Write>, u64)>> {
         let is_large = |write: &Write| write.space == Keyspace::Objects && write.keyed.bytes() >= BLOB_BYTES_MIN;
         if !writes.iter().any(is_large) {
@@ -213,30 +214,31 @@ impl Blobs {
         let Some(Ready { record, head, file }) = ready else {
             return self.separate(keyed, &mut self.active.lock(), true);
         };
-        self.keep_near(&record, &head);
-        // Nothing is added to it; a blob is left, so it stays.
+        self.cache_values(&record, &head);
+        // The file still holds a blob, so closing it deletes nothing.
         let _stays = self.blob_gc.lock().closed(file);
         Ok(Some(head))
     }
 
-    /// Keeps the values of a record that has just been committed.
-    fn keep_near(&self, record: &KeyValue, head: &KeyValue) {
+    /// Caches the values of a record that has just been committed.
+    fn cache_values(&self, record: &KeyValue, head: &KeyValue) {
         let read = |keyed: &KeyValue| keyed.shared_value().and_then(|record| Record::decode(&record).ok());
         let (Some(whole), Some(head)) = (read(record), read(head)) else { return };
         for (here, apart) in whole.object.siblings.into_iter().zip(head.object.siblings) {
             if let (Some(Held::Here(value)), Some(Held::BlobRef(apart))) = (here.value, apart.value) {
-                self.near.insert(*apart, value);
+                self.cache.insert(*apart, value);
             }
         }
     }
 
-    /// The key with the head of its record, the large values written to the file that is being filled; `None` if it has no such.
+    /// Writes a record's large values to `active`. Returns the record with references to them, or `None` if it has
+    /// none.
     fn separate(&self, keyed: &KeyValue, active: &mut Option<ActiveFile>, keep: bool) -> io::Result<Option<KeyValue>> {
         let (Some(value), key) = (keyed.shared_value(), keyed.key()) else { return Ok(None) };
         let head = record::separate(&value, key, BLOB_BYTES_MIN, &mut |value| {
             let apart = self.write(active, key, value)?;
             if keep {
-                self.near.insert(apart, value.clone());
+                self.cache.insert(apart, value.clone());
             }
             Ok::<_, io::Error>(apart)
         })?;
@@ -275,21 +277,21 @@ impl Blobs {
         Ok(ActiveFile { number, file, end: MAGIC.len() as u64 })
     }
 
-    /// From now on values go to another file: the log has begun another segment.
+    /// Closes the active file. Called when the log starts a new segment.
     pub(super) fn begin_file(&self) {
         let filled = self.active.lock().take();
         let gone = filled.and_then(|filled| self.blob_gc.lock().closed(filled.number));
-        gone.into_iter().for_each(|gone| self.go(gone));
+        gone.into_iter().for_each(|gone| self.reclaim(gone));
     }
 
-    /// What was written until now may never come to disk, whatever a sync says: all that is needed of it is to be [written
-    /// anew](Blobs::write_again).
+    /// Stops trusting the existing files after a failed fsync. The values still needed must be
+    /// [rewritten](Blobs::write_again).
     pub(super) fn restart(&self) {
         self.begin_file();
         self.unsynced.lock().clear();
     }
 
-    /// The same record, its large values written once more, to another file.
+    /// Copies a record's blobs to a new file, and returns the updated record.
     pub(super) fn write_again(&self, keyed: KeyValue) -> io::Result<KeyValue> {
         let record = keyed.shared_value().filter(|record| !record::is_whole(record));
         let Some(Ok(Record { actor_epoch, object })) = record.map(|record| Record::decode(&record)) else {
@@ -307,7 +309,7 @@ impl Blobs {
         Ok(self.separate(&whole, &mut self.active.lock(), false)?.unwrap_or(whole))
     }
 
-    /// Forces all that was written until now to disk.
+    /// Fsyncs all blobs written so far.
     pub(super) fn sync(&self) -> io::Result<()> {
         let _alone = self.syncing.lock();
         let files = std::mem::take(&mut *self.unsynced.lock());
@@ -315,18 +317,18 @@ impl Blobs {
             return Ok(());
         }
         let sync = |number: &u64| match File::options().write(true).open(path(&self.folder, *number)) {
-            // It had nothing any more that somebody needs.
+            // The file has been garbage-collected.
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             file => file?.sync_data(),
         };
         let synced = files.iter().try_for_each(sync);
-        // Their names, too.
+        // Make the directory entries durable too.
         let synced = synced.and_then(|()| File::open(&self.folder)?.sync_all());
         synced.inspect_err(|_| self.unsynced.lock().extend(files))
     }
 
-    /// Whether all values that a record names are there, as far as it is a head. What names them in the log is to be synced with
-    /// them: who has written both may not have come to that. `sound`: those that were found whole before.
+    /// Whether all blobs of a replayed record are intact. Also marks their files for the next fsync, because the writer
+    /// may have crashed before its own. `sound` holds the blobs that are already verified.
     pub(super) fn has_all_of(&self, write: &Write, sound: &mut HashSet<BlobRef>) -> Result<bool, FileError> {
         let record =
             write.keyed.shared_value().filter(|record| write.space == Keyspace::Objects && !record::is_whole(record));
@@ -368,9 +370,9 @@ impl Blobs {
         Ok(crc.finalize() == blob.crc)
     }
 
-    /// Reads a value. `None` if it is gone, or not what was written.
+    /// Reads a value. Returns `None` if it is deleted or corrupted.
     pub(super) fn read(&self, blob: &BlobRef) -> io::Result<Option<Bytes>> {
-        if let Some(value) = self.near.get(blob) {
+        if let Some(value) = self.cache.get(blob) {
             return Ok(Some(value));
         }
         let mut file = match File::open(path(&self.folder, blob.file)) {
@@ -384,11 +386,12 @@ impl Blobs {
             return Ok(None);
         }
         let value = Bytes::from(value);
-        self.near.insert(*blob, value.clone());
+        self.cache.insert(*blob, value.clone());
         Ok(Some(value))
     }
 
-    /// A record of a key was replaced by another, or will be; `None`: by nothing. `segment`: the newest of the log.
+    /// Makes the blobs of `old` that `new` does not refer to candidates for deletion. `segment` is the newest log
+    /// segment.
     pub(super) fn replaced(&self, key: &[u8], old: &Bytes, new: Option<&Bytes>, segment: u64) {
         if record::is_whole(old) {
             return;
@@ -397,44 +400,45 @@ impl Blobs {
         let (Some(old), new) = (read(old), new.filter(|new| !record::is_whole(new)).and_then(read)) else { return };
         let is_kept = |blob: &BlobRef| new.as_ref().is_some_and(|new| new.object.apart().any(|other| other == blob));
         for blob in old.object.apart().filter(|blob| !is_kept(blob)) {
-            self.near.remove(blob);
+            self.cache.remove(blob);
             self.blob_gc.lock().add_candidate(Bytes::copy_from_slice(key), blob.into(), segment);
             self.waits_since.lock().get_or_insert_with(Instant::now);
         }
     }
 
-    /// Since when something waits for a table to be written out, so that it can go.
+    /// Returns when garbage collection started waiting for a flush.
     pub(super) fn waits_since(&self) -> Option<Instant> {
         *self.waits_since.lock()
     }
 
-    /// Lets go of what nobody names any more, and looks through files of earlier lives; a little each time. Gives whether there is more
-    /// to do now. `needed_from`: the oldest segment of the log that is needed, `newest` the newest.
+    /// Runs one round of scanning old files and deleting unreferenced blobs. Returns whether more work is ready.
+    /// `needed_from` and `newest` are the oldest needed and the newest log segment.
     pub(super) fn tidy(
         &self,
         (needed_from, newest): (u64, u64),
         named: &dyn Fn(&[u8], &Blob) -> Named,
     ) -> io::Result<bool> {
         self.forget_unwanted();
-        // Before nothing goes: what a file has must be counted first.
-        if self.look_through(newest, named)? {
+        // The blobs of every file must be counted before any is deleted.
+        if self.scan_old_files(newest, named)? {
             return Ok(true);
         }
         let collectable = self.blob_gc.lock().collectable(needed_from, GONE_PER_ROUND);
         for (key, blob) in &collectable {
             let named = named(key, blob);
             let gone = self.blob_gc.lock().settle(needed_from, *blob, named);
-            gone.into_iter().for_each(|gone| self.go(gone));
+            gone.into_iter().for_each(|gone| self.reclaim(gone));
         }
         if !collectable.is_empty() {
-            let has_doubts = self.blob_gc.lock().has_doubts();
-            *self.waits_since.lock() = has_doubts.then(Instant::now);
+            let has_candidates = self.blob_gc.lock().has_candidates();
+            *self.waits_since.lock() = has_candidates.then(Instant::now);
             self.recount();
         }
         Ok(collectable.len() == GONE_PER_ROUND)
     }
 
-    /// Corrects `bytes`, using at most a hundredth of the time. It drifts, because a file's size on disk is inexact during writeback.
+    /// Corrects `bytes`, using at most a hundredth of the time. It drifts, because a file's size on disk is inexact
+    /// during writeback.
     fn recount(&self) {
         let (mut due, started) = (self.recount_at.lock(), Instant::now());
         if started >= *due
@@ -446,22 +450,22 @@ impl Blobs {
         }
     }
 
-    /// Looks at some blobs of earlier lives. Whether there are more.
-    fn look_through(&self, newest: u64, named: &dyn Fn(&[u8], &Blob) -> Named) -> io::Result<bool> {
-        let mut looking = self.looking.lock();
+    /// Scans some blobs from earlier incarnations. Returns whether more remain.
+    fn scan_old_files(&self, newest: u64, named: &dyn Fn(&[u8], &Blob) -> Named) -> io::Result<bool> {
+        let mut scanning = self.scanning.lock();
         for _ in 0..FOUND_PER_ROUND {
-            let found = match &mut *looking {
+            let found = match &mut *scanning {
                 Some(found) => found,
                 None => {
                     let Some(number) = self.found.lock().pop() else { return Ok(false) };
-                    looking.insert(Found::open(&self.folder, number)?)
+                    scanning.insert(Found::open(&self.folder, number)?)
                 }
             };
             let next = match found.next() {
                 Ok(next) => next,
                 Err(error) => {
-                    // It is tried again by the next life.
-                    *looking = None;
+                    // The next incarnation retries this file.
+                    *scanning = None;
                     return Err(error);
                 }
             };
@@ -475,22 +479,22 @@ impl Blobs {
                 }
                 Next::End => {
                     let gone = self.blob_gc.lock().closed(found.number);
-                    gone.into_iter().for_each(|gone| self.go(gone));
-                    *looking = None;
+                    gone.into_iter().for_each(|gone| self.reclaim(gone));
+                    *scanning = None;
                 }
                 Next::Damage => {
                     // Records locate their values without these headers, and each value has a checksum of its own.
                     let outcome = "a blob header is unreadable, so the space of this file is not fully reclaimed";
                     damage_log::record(&path(&self.folder, found.number), outcome);
-                    *looking = None;
+                    *scanning = None;
                 }
             }
         }
         Ok(true)
     }
 
-    /// Gives back the room of what is gone. What cannot be now is by the next life.
-    fn go(&self, gone: Gone) {
+    /// Reclaims the space of a blob or file. If that fails, the next incarnation reclaims it.
+    fn reclaim(&self, gone: Gone) {
         let freed = match gone {
             Gone::File(number) => {
                 let path = path(&self.folder, number);
@@ -511,11 +515,11 @@ impl Blobs {
 
 /// What comes next in a file.
 enum Next {
-    /// A blob, and the storage key whose record named it.
+    /// A blob and the storage key of its record.
     Blob(Bytes, Blob),
-    /// Nothing, or what a killed process had begun to write.
+    /// The end of the file, or a partial write by a killed process.
     End,
-    /// Something that is none.
+    /// A corrupted header.
     Damage,
 }
 
@@ -565,7 +569,7 @@ impl Found {
     }
 }
 
-/// The CRC32 of what lies in a value's place.
+/// Computes the CRC32 of the bytes at a blob's location.
 fn sum(file: &File, blob: &BlobRef) -> io::Result<u32> {
     let (mut crc, mut chunk) = (crc32fast::Hasher::new(), vec![0; CHUNK_BYTES]);
     let (mut at, end) = (blob.offset, blob.offset + u64::from(blob.bytes));
@@ -582,13 +586,13 @@ fn path(folder: &Path, number: u64) -> PathBuf {
     folder.join(format!("{number:020}.blob"))
 }
 
-/// What a file takes up; less than its length where it has holes.
+/// Returns the disk space that a file uses, excluding holes.
 fn allocated(metadata: &std::fs::Metadata) -> u64 {
     use std::os::unix::fs::MetadataExt;
     metadata.blocks() * 512
 }
 
-/// Makes a hole in a blob's place. Gives how much room that has freed.
+/// Punches a hole at a blob's location. Returns the bytes freed.
 #[cfg(target_os = "linux")]
 fn punch(path: &Path, blob: &Blob) -> io::Result<u64> {
     use rustix::fs::{FallocateFlags, fallocate};
@@ -598,7 +602,7 @@ fn punch(path: &Path, blob: &Blob) -> io::Result<u64> {
     Ok(before.saturating_sub(allocated(&file.metadata()?)))
 }
 
-/// Elsewhere the room comes back with the whole file.
+/// On other systems, space is reclaimed only when the whole file is deleted.
 #[cfg(not(target_os = "linux"))]
 fn punch(_path: &Path, _blob: &Blob) -> io::Result<u64> {
     Err(io::ErrorKind::Unsupported.into())

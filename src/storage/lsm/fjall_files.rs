@@ -1,7 +1,7 @@
 //! Opens fjall's database, and finds out why it does not open.
 //!
-//! fjall's errors name no file, and it panics on some damage, so this module examines fjall's files itself. It relies on their
-//! layout, which is one reason why Cargo.toml pins fjall:
+//! fjall's errors name no file, and it panics on some damage, so this module examines fjall's files itself. It relies
+//! on their layout, which is one reason why Cargo.toml pins fjall:
 //!
 //! | file | content |
 //! |---|---|

@@ -12,7 +12,7 @@
 //!
 //! # Contract
 //! When several threads fsync the log at once, the kernel may report an error to only one of them. The others learn of
-//! it from [`FsyncFailure::force`] and [`FsyncFailure::heard`].
+//! it from [`FsyncFailure::force`] and [`FsyncFailure::confirm`].
 
 use std::io;
 use std::path::PathBuf;
@@ -24,10 +24,10 @@ use crate::storage::data_dir::checksummed_file::{self, FileError};
 
 const NAME: &str = "doubt";
 
-/// See the module.
+/// Tracks whether the log is in doubt.
 pub(super) struct FsyncFailure {
     folder: PathBuf,
-    /// Held while the log is forced to disk.
+    /// Held during an fsync of the log.
     forcing: Mutex<()>,
     raised: AtomicBool,
     /// The last record that was committed.
@@ -35,12 +35,11 @@ pub(super) struct FsyncFailure {
 }
 
 impl FsyncFailure {
-    /// None yet.
     pub(super) fn new(folder: PathBuf) -> FsyncFailure {
         FsyncFailure { folder, forcing: Mutex::new(()), raised: AtomicBool::new(false), committed: AtomicU64::new(0) }
     }
 
-    /// Records up to this one are committed.
+    /// Records the sequence number of the last committed record.
     pub(super) fn committed(&self, last: u64) {
         self.committed.store(last, Ordering::Relaxed);
     }
@@ -50,16 +49,16 @@ impl FsyncFailure {
         self.raised.load(Ordering::Acquire)
     }
 
-    /// Forces files of the log to disk, one caller at a time; fails when that has failed for anybody before.
+    /// Runs an fsync of the log, one caller at a time. Fails if any earlier fsync has failed.
     pub(super) fn force(&self, sync: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
         let _alone = self.forcing.lock();
         self.check()?;
         sync().inspect_err(|_| self.raise())
     }
 
-    /// Files of the log were forced to disk beside [`FsyncFailure::force`]: whether that can be believed.
-    pub(super) fn heard(&self, synced: io::Result<()>) -> io::Result<()> {
-        // Who is at it now may be told of an error in our place.
+    /// Checks that the result of an fsync made outside [`FsyncFailure::force`] can be trusted.
+    pub(super) fn confirm(&self, synced: io::Result<()>) -> io::Result<()> {
+        // Wait for any concurrent fsync, because the kernel may report this one's error to it instead.
         let _alone = self.forcing.lock();
         synced.inspect_err(|_| self.raise())?;
         self.check()
@@ -69,19 +68,20 @@ impl FsyncFailure {
         if self.is_raised() { Err(io::Error::other("an earlier fsync of the log failed")) } else { Ok(()) }
     }
 
-    /// The log is in doubt from now on.
+    /// Marks the log as in doubt.
     pub(super) fn raise(&self) {
         if self.raised.swap(true, Ordering::AcqRel) {
             return;
         }
         let last = self.committed.load(Ordering::Relaxed);
-        if let Err(error) = checksummed_file::jot(&self.folder, NAME, &last.to_be_bytes()) {
+        if let Err(error) = checksummed_file::write_unsynced(&self.folder, NAME, &last.to_be_bytes()) {
             tracing::warn!(%error, "could not record a failed fsync; if this process is killed before the disk \
                 recovers, the next start will not know of the failure; check this node's disk");
         }
     }
 
-    /// The log was read back up to record `last`. Whether some are missing that a life which left it in doubt had committed.
+    /// Checks for a failure left by an earlier incarnation, after replaying up to `last`. Returns whether commits are
+    /// missing.
     pub(super) fn found(&self, last: u64) -> Result<bool, FileError> {
         self.committed(last);
         let committed = match checksummed_file::read(&self.folder, NAME) {
@@ -95,7 +95,7 @@ impl FsyncFailure {
         Ok(committed.is_none_or(|committed| committed > last))
     }
 
-    /// All that the log is needed for has been written anew.
+    /// Clears the failure after the log has been rewritten.
     pub(super) fn settle(&self) -> Result<(), FileError> {
         checksummed_file::remove(&self.folder, NAME)?;
         self.raised.store(false, Ordering::Release);

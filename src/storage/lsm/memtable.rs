@@ -25,50 +25,50 @@ use super::memtable_shard::{Buckets, CLEAN, MemtableEntry, Place, SHARD_BITS, he
 use crate::storage::key_value::KeyValue;
 use crate::util::prefetch::prefetch;
 
-/// As many entries are put in order at a time.
+/// The number of entries that are sorted at a time.
 const PAGE_ENTRIES: usize = 256;
 
-/// Who brings entries looks through so many buckets at most to make room: more than enough for one entry.
+/// The maximum number of buckets that one insertion scans for eviction. This is more than enough for one entry.
 const BUCKETS_PER_CALL: usize = 8;
 
-/// For so many keys memory is waited for at once.
+/// The number of keys that are prefetched together.
 const KEYS_AHEAD: usize = 16;
 
-/// So much of a record is prefetched; the processor goes on by itself.
+/// The bytes of a record to prefetch. The hardware prefetcher loads the rest.
 const RECORD_BYTES_AHEAD: usize = 1536;
 
-/// The reference count of [short bytes](crate::util::codec::small_bytes) lies within so many bytes before them.
+/// The reference count of a [small buffer](crate::util::codec::small_bytes) is at most this far before its data.
 const COUNT_BYTES: usize = 16;
 
-/// See the module.
+/// The unflushed and cached records of objects.
 pub(super) struct Memtable {
     shards: Box<[Shard]>,
     /// The number of the table that is being filled.
     active: AtomicU32,
-    /// Bytes of the entries that belong to it.
+    /// The size of the active table's entries.
     active_bytes: AtomicU64,
-    /// Bytes of all entries, and how many there may be as long as some of them are clean.
+    /// The size of all entries. Clean entries are evicted while it exceeds `bytes_max`.
     bytes: AtomicU64,
     bytes_max: u64,
-    /// For so many there is room when a table has been written out: the next one grows meanwhile.
+    /// The headroom to free after a flush, so that the next table can grow.
     spare_bytes: u64,
-    /// The shard in which there is room to be made next.
+    /// The next shard to evict from.
     hand: AtomicUsize,
 }
 
 #[repr(align(64))]
 struct Shard(Mutex<Buckets>);
 
-/// Entries that are not clean, in key order.
+/// Unflushed entries in key order.
 pub(super) struct Page {
-    /// Keys with their records, or removed.
+    /// Records and tombstones.
     pub(super) entries: Vec<KeyValue>,
-    /// The least key that may come after them; `None` if there is no more.
+    /// The key at which the next page starts, or `None` after the last page.
     pub(super) next: Option<Bytes>,
 }
 
 impl Memtable {
-    /// No entries. Clean ones are kept while all have `bytes_max` at most; a table is full with about `table_bytes`.
+    /// Creates an empty memtable that evicts clean entries above `bytes_max`. A table is full at about `table_bytes`.
     pub(super) fn new(bytes_max: u64, table_bytes: u64) -> Memtable {
         Memtable {
             shards: (0..1 << SHARD_BITS).map(|_| Shard(Mutex::new(Buckets::new()))).collect(),
@@ -85,7 +85,7 @@ impl Memtable {
         &self.shards[(head >> (64 - SHARD_BITS)) as usize].0
     }
 
-    /// A key's newest record (`None` if it is removed); or, without an entry, a sign for [`Memtable::remember`].
+    /// Returns a key's newest record (`None` if it is removed). On a miss, returns a token for [`Memtable::remember`].
     pub(super) fn look(&self, key: &[u8]) -> Result<Option<Bytes>, u64> {
         let head = head(key);
         let mut buckets = self.shard(head).lock();
@@ -94,23 +94,22 @@ impl Memtable {
         Ok(entry.record())
     }
 
-    /// Whether a key has an entry. Does not count as asking for it.
+    /// Whether a key has an entry. Does not mark it as recently used.
     pub(super) fn has(&self, key: &[u8]) -> bool {
         let head = head(key);
         self.shard(head).lock().find(head, key).is_some()
     }
 
-    /// Prefetches some entries and their records. Looking at one key waits for memory four times; here the processor waits for that of many
-    /// keys at once.
+    /// Prefetches entries and their records. Each lookup has four cache misses, and this overlaps those of many keys.
     pub(super) fn fetch_ahead(&self, keys: &[&[u8]]) {
         keys.chunks(KEYS_AHEAD).for_each(|keys| self.prefetch(keys.iter().copied(), RECORD_BYTES_AHEAD));
     }
 
-    /// For at most [`KEYS_AHEAD`] keys. The processor does not read on past the taking of a lock, so all locks are taken first.
+    /// Prefetches up to [`KEYS_AHEAD`] keys. The CPU does not read ahead across a lock, so all locks are taken first.
     fn prefetch<'a>(&self, keys: impl Iterator<Item = &'a [u8]> + Clone, record_bytes: usize) {
         keys.clone().for_each(|key| prefetch(self.shard(head(key)), 1));
         let mut shards = SmallVec::<[_; KEYS_AHEAD]>::new();
-        // Who has a lock must not wait for another.
+        // Waiting for a lock while holding another could deadlock.
         shards.extend(keys.map(head).filter_map(|head| Some((head, self.shard(head).try_lock()?))));
         for entry in shards.iter().filter_map(|(head, buckets)| buckets.glance(*head)) {
             let bytes = entry.whole.len().min(entry.key().len() + record_bytes);
@@ -118,36 +117,36 @@ impl Memtable {
         }
     }
 
-    /// Makes changes, which belong to the table that is being filled. One caller at a time. `replaced` is told of records whose values
-    /// lie apart, with what has replaced them.
+    /// Applies writes to the active table. Must not be called concurrently. `replaced` receives the new and the old
+    /// record whenever the old one refers to blobs.
     pub(super) fn apply<'a>(
         &self,
         mut writes: impl Iterator<Item = &'a KeyValue> + Clone,
         replaced: &mut dyn FnMut(&'a KeyValue, &Bytes),
     ) {
         let table = self.active.load(Ordering::Relaxed);
-        let (mut come, mut left, mut left_active) = (0, 0, 0);
+        let (mut added, mut removed_bytes, mut removed_active) = (0, 0, 0);
         for number in 0.. {
             let Some(keyed) = writes.next() else { break };
             if number % KEYS_AHEAD == 0 {
                 self.prefetch(writes.clone().take(KEYS_AHEAD).map(KeyValue::key), 0);
             }
             let entry = MemtableEntry::new(keyed.clone(), table, true);
-            come += entry.bytes();
+            added += entry.bytes();
             let before = self.shard(entry.head).lock().put(entry);
-            // Let go of without the lock.
+            // Free the old entry outside the lock.
             if let Some(old) = before {
                 if !old.is_whole() {
                     old.record().iter().for_each(|record| replaced(keyed, record));
                 }
-                left += old.bytes();
-                left_active += if old.table == table { old.bytes() } else { 0 };
+                removed_bytes += old.bytes();
+                removed_active += if old.table == table { old.bytes() } else { 0 };
             }
         }
-        // Only who applies changes it.
-        self.active_bytes.store(self.active_bytes() + come - left_active, Ordering::Relaxed);
-        self.bytes.fetch_add(come, Ordering::Relaxed);
-        self.bytes.fetch_sub(left, Ordering::Relaxed);
+        // No other thread changes this counter.
+        self.active_bytes.store(self.active_bytes() + added - removed_active, Ordering::Relaxed);
+        self.bytes.fetch_add(added, Ordering::Relaxed);
+        self.bytes.fetch_sub(removed_bytes, Ordering::Relaxed);
         self.make_room(self.bytes_max, BUCKETS_PER_CALL);
     }
 
@@ -161,14 +160,14 @@ impl Memtable {
         self.bytes.load(Ordering::Relaxed)
     }
 
-    /// Begins another table; gives the number of the one that is full. Nobody applies changes meanwhile.
+    /// Starts a new table and returns the number of the full one. Must not run concurrently with `apply`.
     pub(super) fn begin_table(&self) -> u32 {
         self.active_bytes.store(0, Ordering::Relaxed);
         self.active.fetch_add(1, Ordering::Relaxed)
     }
 
     /// Caches a record that was read from the tables on disk, or the fact that they do not hold the key.
-    pub(super) fn remember(&self, key: &[u8], record: Option<&[u8]>, sign: u64) {
+    pub(super) fn remember(&self, key: &[u8], record: Option<&[u8]>, change_token: u64) {
         if self.bytes_max == 0 {
             return;
         }
@@ -176,19 +175,18 @@ impl Memtable {
         let entry = MemtableEntry::new(keyed, CLEAN, false);
         let bytes = entry.bytes();
         let mut buckets = self.shard(entry.head).lock();
-        // Who else has read it may have been quicker.
-        if buckets.changes != sign {
+        // Another reader or a writer may have added an entry since the lookup.
+        if buckets.changes != change_token {
             return;
         }
         buckets.put(entry);
-        // Under the lock: who replaces it counts it out.
+        // Count the entry under the lock, before a writer can replace it and subtract its size.
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
         drop(buckets);
         self.make_room(self.bytes_max, BUCKETS_PER_CALL);
     }
 
-    /// The next entries from `from` (included) to `to` (excluded; `None`: to the end) that are not clean, and belong to table `last`
-    /// or an older one.
+    /// Returns the next unflushed entries in `from..to` (unbounded if `to` is `None`) from tables up to `last`.
     pub(super) fn page(&self, from: &[u8], to: Option<&[u8]>, last: u32) -> Page {
         let mut found: Vec<(u64, KeyValue)> = Vec::new();
         let (first, end) = (Place::of(from), to.map(Place::of));
@@ -218,7 +216,7 @@ impl Memtable {
         Page { entries: found.into_iter().map(|(_, entry)| entry).collect(), next: next.map(least_key) }
     }
 
-    /// All entries that belong to a table, or to an older one, in key order; but for those whose key is changed meanwhile.
+    /// Iterates over the entries of `table` and older tables in key order. Keys that change meanwhile may be omitted.
     pub(super) fn of_table(&self, table: u32) -> impl Iterator<Item = KeyValue> {
         let mut from = Some(Bytes::new());
         let pages = std::iter::from_fn(move || {
@@ -229,7 +227,7 @@ impl Memtable {
         pages.flatten()
     }
 
-    /// A table, and all older ones, have been written out.
+    /// Marks the entries of `table` and all older tables as clean.
     pub(super) fn mark_flushed(&self, table: u32) {
         let mut buckets_most = 0;
         for Shard(buckets) in &self.shards {
@@ -243,7 +241,7 @@ impl Memtable {
                         return true;
                     }
                     entry.table = CLEAN;
-                    // Of a key that is removed nothing is left.
+                    // Flushed tombstones are dropped.
                     gone_bytes += if entry.has_record() { 0 } else { entry.bytes() };
                     entry.has_record()
                 });
@@ -253,7 +251,7 @@ impl Memtable {
             buckets.entries -= gone as u32;
             self.bytes.fetch_sub(gone_bytes, Ordering::Relaxed);
         }
-        // Twice through all of them.
+        // Allow two passes over all buckets.
         self.make_room(self.bytes_max - self.spare_bytes, 2 * buckets_most * self.shards.len());
     }
 
@@ -268,8 +266,8 @@ impl Memtable {
         }
     }
 
-    /// Throws clean entries away until all have `bytes_max` at most, or so many buckets were looked through. Those that were wanted
-    /// go the second time.
+    /// Evicts clean entries until the total fits `bytes_max` or `buckets_max` buckets have been scanned. A recently
+    /// used entry survives one pass.
     fn make_room(&self, bytes_max: u64, buckets_max: usize) {
         for _ in 0..buckets_max {
             if self.bytes.load(Ordering::Relaxed) <= bytes_max {
@@ -283,7 +281,7 @@ impl Memtable {
     }
 }
 
-/// The least key that begins so: a shorter one would have zeros in place of its end.
+/// Returns the smallest key with this head. Heads are padded with zeros, so trailing zeros are removed.
 fn least_key(head: u64) -> Bytes {
     let bytes = head.to_be_bytes();
     let length = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
@@ -306,13 +304,13 @@ mod tests {
     }
 
     #[test]
-    fn that_a_key_is_absent_is_remembered_until_it_is_written_and_never_flushed() {
+    fn a_cached_miss_is_replaced_by_a_write_and_never_flushed() {
         let entries = Memtable::new(1 << 20, 1 << 10);
-        let sign = entries.look(b"key").unwrap_err();
-        entries.remember(b"key", None, sign);
+        let change_token = entries.look(b"key").unwrap_err();
+        entries.remember(b"key", None, change_token);
         assert_eq!((entries.look(b"key"), entries.of_table(u32::MAX).count()), (Ok(None), 0));
         apply(&entries, b"key", Some(b"record"));
-        entries.remember(b"key", None, sign);
+        entries.remember(b"key", None, change_token);
         assert_eq!(entries.look(b"key"), Ok(Some(Bytes::from_static(b"record"))));
         assert_eq!(entries.bytes(), held(&entries, |_| true));
     }
@@ -336,14 +334,14 @@ mod tests {
         let (mut all, mut next) = (Vec::new(), Some(Bytes::copy_from_slice(from)));
         while let Some(from) = next {
             let page = entries.page(&from, to, u32::MAX);
-            assert!(page.next.as_ref().is_none_or(|next| *next > from), "it goes on");
+            assert!(page.next.as_ref().is_none_or(|next| *next > from), "each page makes progress");
             all.extend(page.entries.iter().map(pair));
             next = page.next;
         }
         all
     }
 
-    /// Short keys, and many that begin alike.
+    /// Generates short keys, and many with a common prefix.
     fn keys() -> impl Strategy<Value = Vec<u8>> {
         let byte = prop_oneof![Just(0u8), Just(1), Just(0x40), Just(255)];
         let long = (0u16..900).prop_map(|tail| [&[7; 6], &tail.to_be_bytes()[..], &tail.to_le_bytes()].concat());
@@ -354,7 +352,7 @@ mod tests {
     enum Step {
         Put(Vec<u8>, Option<u8>),
         BeginTable,
-        /// The oldest table that is not written out is.
+        /// Flushes the full tables.
         File,
         Read(Vec<u8>),
     }
@@ -369,9 +367,9 @@ mod tests {
     }
 
     proptest! {
-        /// Entries in front of tables say at any time what a plain map does, and give each table what it has to have.
+        /// The memtable and the tables always agree with a plain map, and each flush receives the right entries.
         #[test]
-        fn with_the_tables_behind_them_they_are_a_sorted_map(
+        fn the_memtable_and_tables_behave_like_a_sorted_map(
             steps in proptest::collection::vec(step(), 1..700),
             (from, to) in (keys(), proptest::option::of(keys())),
             bytes_max in prop_oneof![Just(0u64), Just(20_000), Just(1 << 20)],
@@ -409,12 +407,12 @@ mod tests {
                         prop_assert!(held <= bytes_max || held == self::held(&entries, |entry| entry.table != CLEAN));
                     }
                     Step::Read(key) => {
-                        // Also with keys of one shard, and twice the same.
+                        // Also covers duplicate keys, which share a shard.
                         entries.fetch_ahead(&[&key, b"other", &key]);
                         let wanted = model.get(&key[..]).cloned().flatten();
-                        let found = entries.look(&key).unwrap_or_else(|sign| {
+                        let found = entries.look(&key).unwrap_or_else(|change_token| {
                             let found = tables.get(&key[..]).cloned();
-                            found.iter().for_each(|record| entries.remember(&key, Some(record), sign));
+                            found.iter().for_each(|record| entries.remember(&key, Some(record), change_token));
                             found
                         });
                         prop_assert_eq!(found, wanted);
@@ -428,23 +426,23 @@ mod tests {
     }
 
     #[test]
-    fn what_was_read_before_a_change_is_not_remembered_after_it() {
+    fn a_stale_read_is_not_cached() {
         let entries = Memtable::new(1 << 20, 0);
-        let sign = entries.look(b"key").unwrap_err();
+        let change_token = entries.look(b"key").unwrap_err();
         apply(&entries, b"key", Some(b"new"));
         let full = entries.begin_table();
         entries.mark_flushed(full);
-        entries.remember(b"key", Some(b"old"), sign);
+        entries.remember(b"key", Some(b"old"), change_token);
         assert_eq!(entries.look(b"key"), Ok(Some(Bytes::from_static(b"new"))));
         apply(&entries, b"key", None);
         let full = entries.begin_table();
         entries.mark_flushed(full);
-        entries.remember(b"key", Some(b"old"), sign);
-        assert!(entries.look(b"key").is_err(), "nothing is kept of what is removed");
+        entries.remember(b"key", Some(b"old"), change_token);
+        assert!(entries.look(b"key").is_err(), "a flushed tombstone leaves no entry");
     }
 
     #[test]
-    fn buckets_stay_small_where_keys_differ_and_few_where_they_do_not() {
+    fn buckets_split_by_prefix_and_their_number_is_bounded() {
         let entries = Memtable::new(0, 0);
         for number in 0..20_000u64 {
             let token = (3 << 50) | (number.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 14);
@@ -467,8 +465,8 @@ mod tests {
         let entries = Memtable::new(20_000 * (ENTRY_BYTES + 9), 0);
         for number in 0..400_000u64 {
             let key = number.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes();
-            let sign = entries.look(&key).unwrap_err();
-            entries.remember(&key, Some(b"v"), sign);
+            let change_token = entries.look(&key).unwrap_err();
+            entries.remember(&key, Some(b"v"), change_token);
         }
         let buckets = || entries.shards.iter().map(|Shard(buckets)| buckets.lock());
         let count: u32 = buckets().map(|buckets| buckets.entries).sum();
@@ -479,7 +477,7 @@ mod tests {
     }
 
     #[test]
-    fn clean_entries_give_way_to_changes_before_those_are_written_out() {
+    fn writes_evict_clean_entries_without_waiting_for_a_flush() {
         let entries = Memtable::new(20_000 * (ENTRY_BYTES + 9), 0);
         let change =
             |number: u64| apply(&entries, &number.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes(), Some(b"v"));
@@ -491,17 +489,17 @@ mod tests {
     }
 
     #[test]
-    fn those_that_are_wanted_stay_longest() {
+    fn recently_used_entries_survive_eviction() {
         let entries = Memtable::new(300 * (ENTRY_BYTES + 11), 0);
         let key = |number: u32| [&(number.wrapping_mul(0x9e37_79b9)).to_be_bytes()[..], b"tail"].concat();
         for number in 0..3_000 {
             (0..30).for_each(|wanted| {
-                if let Err(sign) = entries.look(&key(wanted)) {
-                    entries.remember(&key(wanted), Some(b"old"), sign);
+                if let Err(change_token) = entries.look(&key(wanted)) {
+                    entries.remember(&key(wanted), Some(b"old"), change_token);
                 }
             });
-            let sign = entries.look(&key(number + 100)).unwrap_err();
-            entries.remember(&key(number + 100), Some(b"new"), sign);
+            let change_token = entries.look(&key(number + 100)).unwrap_err();
+            entries.remember(&key(number + 100), Some(b"new"), change_token);
         }
         let kept = (0..30).filter(|wanted| entries.look(&key(*wanted)).is_ok()).count();
         assert!(kept >= 25, "{kept}");

@@ -9,50 +9,51 @@ use crate::domain::key::StorageKey;
 use crate::domain::object::record::is_whole;
 use crate::storage::key_value::KeyValue;
 
-/// As many bits of a key say which shard.
+/// The number of leading key bits that select the shard.
 pub(super) const SHARD_BITS: u32 = 10;
 
-/// A bucket of more entries is parted, if that is likely to help. So many fit into a hash table with room for 256.
+/// A larger bucket is split, if that is likely to help. This is the capacity of a hash table with 256 slots.
 pub(super) const BUCKET_ENTRIES_MAX: usize = 224;
 
-/// There are no more buckets than that for each entry: else entries that cannot be parted would make ever more of them.
+/// Limits splitting, because entries with the same prefix would otherwise double the buckets forever.
 pub(super) const BUCKETS_PER_ENTRY_MAX: usize = 8;
 
-/// What an entry costs beside its key and record.
+/// The memory overhead of an entry, in addition to its key and record.
 pub(super) const ENTRY_BYTES: u64 = 112;
 
-/// The most memory that a bucket takes for each entry, records apart. One that is three quarters full takes half as much.
+/// The maximum memory of a bucket per entry, excluding records. A bucket that is three quarters full uses half of this.
 pub(super) const BUCKET_BYTES_PER_ENTRY_MAX: usize = 3 * size_of::<MemtableEntry>();
 
 /// The table number of cached entries, whose records are already in the tables on disk.
 pub(super) const CLEAN: u32 = 0;
 
-/// Laid out so that a shard with one bucket is found in one piece.
+/// The contents of a shard. A single bucket is stored inline, which saves an indirection.
 pub(super) struct Buckets {
     pub(super) buckets: SmallVec<[HashTable<MemtableEntry>; 1]>,
     /// Counts every change.
     pub(super) changes: u64,
     pub(super) entries: u32,
     hand: u32,
-    /// As many bits of a key, after those of the shard, say which bucket.
+    /// The number of key bits, after the shard's, that select the bucket.
     pub(super) bits: u8,
 }
 
-/// There are millions: a [`KeyValue`] taken apart, so that nothing is lost to alignment.
+/// An entry. There are millions, so the fields of [`KeyValue`] are inlined to avoid padding.
 pub(super) struct MemtableEntry {
     /// The first eight bytes of the key.
     pub(super) head: u64,
-    /// The key, and behind it the record.
+    /// The key, followed by the record.
     pub(super) whole: Bytes,
     /// The table that it belongs to, or [`CLEAN`].
     pub(super) table: u32,
     key_bytes: u16,
     kind: Kind,
-    /// Somebody asked for it since the last look.
+    /// Whether the entry was used since the last eviction pass.
     pub(super) wanted: bool,
 }
 
-/// What an entry holds, and whether its key [lies behind](lies_behind) another: then it is looked at for the hash.
+/// Whether an entry is a record or a tombstone, and whether it is a [block or page](lies_behind), which hashes
+/// differently.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Kind {
     Removal,
@@ -61,7 +62,7 @@ enum Kind {
     RecordBehind,
 }
 
-/// A key, compared by its head first: most comparisons need no more, and that lies in the entry itself.
+/// A key that compares by its first eight bytes first. They are stored inline and decide most comparisons.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Place<'a> {
     pub(super) head: u64,
@@ -75,10 +76,10 @@ impl Place<'_> {
 }
 
 impl MemtableEntry {
-    /// An entry for a key that an engine takes.
+    /// Creates an entry. The key must have a valid length.
     pub(super) fn new(keyed: KeyValue, table: u32, wanted: bool) -> MemtableEntry {
         let head = head(keyed.key());
-        let kind = match (keyed.has_value, lies_behind(keyed.key())) {
+        let kind = match (keyed.has_value, is_block_or_page(keyed.key())) {
             (false, false) => Kind::Removal,
             (true, false) => Kind::Record,
             (false, true) => Kind::RemovalBehind,
@@ -94,7 +95,7 @@ impl MemtableEntry {
         }
     }
 
-    /// Else the key is removed.
+    /// Returns false for a tombstone.
     pub(super) fn has_record(&self) -> bool {
         matches!(self.kind, Kind::Record | Kind::RecordBehind)
     }
@@ -107,7 +108,7 @@ impl MemtableEntry {
         self.has_record().then(|| self.whole.slice(usize::from(self.key_bytes)..))
     }
 
-    /// Whether none of its values lies apart.
+    /// Whether the record refers to no blobs.
     pub(super) fn is_whole(&self) -> bool {
         is_whole(&self.whole[usize::from(self.key_bytes)..])
     }
@@ -131,26 +132,27 @@ pub(super) fn head(key: &[u8]) -> u64 {
     u64::from_be_bytes(key.first_chunk().copied().unwrap_or_else(padded))
 }
 
-/// What a table goes by. Heads of one shard begin alike, and other keys than storage keys may end alike.
+/// Mixes the bits of a head. Heads in one shard share a prefix, and keys other than storage keys may share a suffix.
 fn hash(head: u64) -> u64 {
     let mixed = head.wrapping_mul(0x9e37_79b9_7f4a_7c15);
     mixed ^ (mixed >> 32)
 }
 
-/// Whether a key names something that lies behind a record. There may be thousands behind one, all with its head: they go by their ends as well.
-fn lies_behind(key: &[u8]) -> bool {
+/// Whether a key belongs to a block or page. Thousands of these can share one head, so their suffix is hashed too.
+fn is_block_or_page(key: &[u8]) -> bool {
     StorageKey::bytes_behind(key).is_some_and(|bytes| bytes > 0)
 }
 
 fn hash_of_key(head: u64, key: &[u8]) -> u64 {
     match key.last_chunk() {
-        // They differ in their last bytes, and a product carries differences only upwards.
-        Some(end) if lies_behind(key) => hash(head ^ u64::from_be_bytes(*end)),
+        // The keys differ in their last bytes. Those must be the low bits, because multiplication only spreads bits
+        // upwards.
+        Some(end) if is_block_or_page(key) => hash(head ^ u64::from_be_bytes(*end)),
         _ => hash(head),
     }
 }
 
-/// Makes a bucket smaller from which entries were taken. Where entries come and go it doubles now and then, and would stay so.
+/// Shrinks a bucket after removals. Churn sometimes doubles a hash table, which never shrinks by itself.
 pub(super) fn tidy(bucket: &mut HashTable<MemtableEntry>) {
     if bucket.allocation_size() > BUCKET_BYTES_PER_ENTRY_MAX * bucket.len() {
         bucket.shrink_to(bucket.len() * 3 / 2, MemtableEntry::hash);
@@ -163,7 +165,7 @@ impl Buckets {
     }
 
     pub(super) fn bucket_of(&self, head: u64) -> usize {
-        // In two steps: by 64 at once is no shift.
+        // Shift in two steps, because a shift by 64 would overflow.
         ((head << SHARD_BITS) >> 1 >> (63 - u32::from(self.bits))) as usize
     }
 
@@ -172,12 +174,12 @@ impl Buckets {
         self.buckets[bucket].find_mut(hash_of_key(head, key), |entry| entry.head == head && entry.key() == key)
     }
 
-    /// An entry that may be the one of this head.
+    /// Finds an entry by its head alone, without comparing keys.
     pub(super) fn glance(&self, head: u64) -> Option<&MemtableEntry> {
         self.buckets[self.bucket_of(head)].find(hash(head), |entry| entry.head == head)
     }
 
-    /// Puts an entry in; gives the one it replaces.
+    /// Inserts an entry and returns the one that it replaces.
     pub(super) fn put(&mut self, entry: MemtableEntry) -> Option<MemtableEntry> {
         self.changes += 1;
         let (head, bucket) = (entry.head, self.bucket_of(entry.head));
@@ -195,7 +197,7 @@ impl Buckets {
         None
     }
 
-    /// Makes twice as many buckets.
+    /// Doubles the number of buckets.
     fn part(&mut self) {
         self.bits += 1;
         let more = (0..self.buckets.len() * 2).map(|_| HashTable::new()).collect();
@@ -205,7 +207,7 @@ impl Buckets {
         }
     }
 
-    /// Throws away the clean entries of one bucket that nobody wants; gives their bytes.
+    /// Evicts the clean, unused entries of one bucket. Returns the bytes freed.
     pub(super) fn make_room(&mut self) -> u64 {
         self.hand = (self.hand + 1) % self.buckets.len() as u32;
         let (mut freed, bucket) = (0, &mut self.buckets[self.hand as usize]);
@@ -227,13 +229,13 @@ mod tests {
     use std::collections::HashSet;
 
     #[test]
-    fn what_lies_behind_one_record_is_spread_over_its_table() {
+    fn the_blocks_of_one_record_hash_to_different_slots() {
         let record = StorageKey::new(0, b"a long hash").unwrap();
         let entry = |number: u32| {
             let key = [record.as_bytes(), &7u64.to_be_bytes(), &number.to_be_bytes()].concat();
             MemtableEntry::new(KeyValue::copied(&key, b"a block"), CLEAN, false)
         };
-        // A table takes the lowest bits for the place.
+        // A hash table chooses the slot by the lowest bits.
         let places: HashSet<u64> = (0..5000).map(|number| entry(number).hash() % 8192).collect();
         assert!(places.len() > 3000, "{}", places.len());
         let whole = MemtableEntry::new(KeyValue::copied(record.as_bytes(), b"the record"), CLEAN, false);

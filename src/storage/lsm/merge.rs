@@ -6,17 +6,16 @@ use std::ops::ControlFlow;
 use crate::storage::engine::Visit;
 use crate::storage::error::StorageError;
 
-/// A memtable, from some key on.
+/// An iterator over a memtable's entries.
 pub(super) type Layer<'a> = Peekable<Box<dyn Iterator<Item = (&'a [u8], Option<&'a [u8]>)> + 'a>>;
 
-/// Entries in key order as a layer.
+/// Wraps sorted entries as a layer.
 pub(super) fn layer<'a>(entries: impl Iterator<Item = (&'a [u8], Option<&'a [u8]>)> + 'a) -> Layer<'a> {
     let entries: Box<dyn Iterator<Item = _>> = Box::new(entries);
     entries.peekable()
 }
 
-/// Shows what the layers (newest first) and, under them, the oldest table have; removed keys are not shown. Breaks when the
-/// visitor does.
+/// Visits the merged entries of `layers` (newest first) and `oldest`, skipping removed keys, until the visitor stops.
 pub(super) fn visit<K: AsRef<[u8]>, V: AsRef<[u8]>>(
     mut layers: Vec<Layer<'_>>,
     oldest: impl Iterator<Item = Result<(K, V), StorageError>>,
@@ -44,7 +43,7 @@ pub(super) fn visit<K: AsRef<[u8]>, V: AsRef<[u8]>>(
     Ok(ControlFlow::Continue(()))
 }
 
-/// Takes the least key of all layers, if it is not above `limit`, with what the newest of them says.
+/// Takes the smallest key of all layers with its newest value, unless the key is above `limit`.
 fn next<'a>(layers: &mut [Layer<'a>], limit: Option<&[u8]>) -> Option<(&'a [u8], Option<&'a [u8]>)> {
     let least = layers.iter_mut().filter_map(|layer| layer.peek().map(|(key, _)| *key)).min()?;
     if limit.is_some_and(|limit| least > limit) {
@@ -68,7 +67,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_newest_word_on_each_key_is_shown_in_order(
+        fn the_newest_value_of_each_key_is_visited_in_order(
             layers in proptest::collection::vec(
                 proptest::collection::btree_map(0u8..20, proptest::option::of(0u8..9), 0..12), 0..4),
             oldest in proptest::collection::btree_map(0u8..20, 0u8..9, 0..12),

@@ -14,10 +14,10 @@ use bytes::Bytes;
 
 use crate::storage::engine::{Keyspace, Write};
 
-/// One for each first byte of a key.
+/// There is one shard for each value of a key's first byte.
 const SHARDS: usize = 256;
 
-/// A key, and its first eight bytes as a number: most comparisons need no more, and those lie in the tree itself.
+/// A key with its first eight bytes as a number. They are stored inline and decide most comparisons.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Key {
     head: u64,
@@ -39,7 +39,7 @@ impl Key {
 
 type MetaShard = BTreeMap<Key, Option<Bytes>>;
 
-/// See the module.
+/// The unflushed hints and metadata.
 pub(super) struct MetaMemtable {
     spaces: [Vec<Arc<MetaShard>>; 3],
 }
@@ -51,19 +51,18 @@ impl Default for MetaMemtable {
 }
 
 impl MetaMemtable {
-    /// Makes a change.
     pub(super) fn apply(&mut self, write: &Write) {
         let key = Key::new(write.keyed.shared_key());
         let shard = &mut self.spaces[write.space.index()][key.shard()];
         Arc::make_mut(shard).insert(key, write.keyed.shared_value());
     }
 
-    /// What a key has here; `Some(None)`: it is removed.
+    /// Looks up a key. Returns `Some(None)` for a tombstone.
     pub(super) fn get(&self, space: Keyspace, key: &Key) -> Option<Option<Bytes>> {
         self.spaces[space.index()][key.shard()].get(key).cloned()
     }
 
-    /// What is there now from `from` (included) to `to` (excluded; `None`: to the end).
+    /// Returns a snapshot of `from..to` (unbounded if `to` is `None`).
     pub(super) fn part(&self, space: Keyspace, from: &[u8], to: Option<&[u8]>) -> MemtableRange {
         let from = Key::new(Bytes::copy_from_slice(from));
         let to = to.map(|to| Key::new(Bytes::copy_from_slice(to)));
@@ -74,7 +73,7 @@ impl MetaMemtable {
     }
 }
 
-/// A range of a table as it was at one moment.
+/// A snapshot of a key range.
 pub(super) struct MemtableRange {
     shards: Vec<Arc<MetaShard>>,
     from: Key,
@@ -82,7 +81,7 @@ pub(super) struct MemtableRange {
 }
 
 impl MemtableRange {
-    /// Keys and what they have, in key order.
+    /// Iterates over the entries in key order.
     pub(super) fn entries(&self) -> impl Iterator<Item = (&[u8], Option<&[u8]>)> {
         let upper = self.to.as_ref().map_or(Bound::Unbounded, Bound::Excluded);
         let entries = self.shards.iter().flat_map(move |shard| shard.range((Bound::Included(&self.from), upper)));
@@ -97,7 +96,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_is_a_sorted_map_and_a_part_stays_as_it_was(
+        fn ranges_are_sorted_snapshots(
             writes in proptest::collection::vec(
                 (proptest::collection::vec(prop_oneof![Just(0u8), Just(1), Just(255)], 1..12), proptest::option::of(0u8..9)), 0..60),
             cloned_at in 0usize..60,

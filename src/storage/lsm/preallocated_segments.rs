@@ -14,33 +14,32 @@ use parking_lot::Mutex;
 use super::settings::FULL_TABLES_MAX;
 use super::wal::PreallocatedSegment;
 
-/// So many are made ahead: no more tables can be filled while one is written out.
+/// The number of spare segments. No more memtables than this can fill up during one flush.
 const AHEAD: usize = FULL_TABLES_MAX;
 
 /// The segments that are ready.
 pub(super) struct PreallocatedSegments {
     folder: PathBuf,
     ready: Mutex<VecDeque<PreallocatedSegment>>,
-    /// The highest number there is. Held while segments are made.
+    /// The highest segment number. Locked while segments are created.
     newest: Mutex<u64>,
 }
 
 impl PreallocatedSegments {
-    /// None are ready.
     pub(super) fn new(folder: PathBuf) -> PreallocatedSegments {
         PreallocatedSegments { folder, ready: Mutex::default(), newest: Mutex::new(0) }
     }
 
-    /// The number of the newest segment, before any is made here.
-    pub(super) fn go_on_after(&self, newest: u64) {
+    /// Sets the number of the newest existing segment. Call it before any segment is created.
+    pub(super) fn continue_after(&self, newest: u64) {
         *self.newest.lock() = newest;
     }
 
-    /// Makes those that are missing.
+    /// Creates segments until [`AHEAD`] are ready.
     pub(super) fn fill(&self) {
         let mut newest = self.newest.lock();
         let missing = AHEAD.saturating_sub(self.ready.lock().len());
-        // Who finds none makes its own, and tells why it cannot.
+        // An error can be ignored, because `take` then creates a segment itself and reports any failure.
         if let Ok(made) = PreallocatedSegment::make(&self.folder, *newest + 1, missing) {
             *newest = made.last().map_or(*newest, PreallocatedSegment::number);
             self.ready.lock().extend(made);
@@ -53,7 +52,7 @@ impl PreallocatedSegments {
             return Ok(spare);
         }
         let mut newest = self.newest.lock();
-        // Somebody may just have made some.
+        // Another thread may have created segments while this one waited for the lock.
         if let Some(spare) = self.ready.lock().pop_front() {
             return Ok(spare);
         }
@@ -68,10 +67,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_rise_whoever_makes_them() {
+    fn segment_numbers_increase_with_or_without_preallocation() {
         let folder = tempfile::tempdir().unwrap();
         let preallocated = PreallocatedSegments::new(folder.path().to_owned());
-        preallocated.go_on_after(7);
+        preallocated.continue_after(7);
         let take = |count: usize| (0..count).map(|_| preallocated.take().unwrap().number()).collect::<Vec<_>>();
         assert_eq!(take(2), [8, 9]);
         preallocated.fill();

@@ -25,7 +25,7 @@ use crate::storage::engine::Pending;
 pub(super) const READERS: usize = 8;
 
 /// The number of keys that a reader takes at a time.
-pub(super) const KEYS_A_TURN: usize = 4;
+pub(super) const KEYS_PER_TURN: usize = 4;
 
 /// A read of the tables that took longer came from the disk, or waited for a CPU core.
 const SLOW: Duration = Duration::from_micros(50);
@@ -34,7 +34,7 @@ const SLOW: Duration = Duration::from_micros(50);
 const SLOW_SHARE: u32 = 25;
 const REMEMBERED: u32 = 64;
 
-/// All reads, as [`ReadAhead::slow`] counts them.
+/// The value of [`ReadAhead::slow`] that means 100%.
 const ALL: u32 = 1 << 20;
 
 /// A thread asks the kernel about one in this many of its slow reads.
@@ -42,10 +42,12 @@ const CHECK_EVERY: u32 = 8;
 
 /// Whether a read of the tables that took this long waited for the disk.
 ///
-/// Time alone does not tell: the readers themselves compete for the cores, which would keep reads slow and read-ahead on.
+/// Time alone does not tell: the readers themselves compete for the cores, which would keep reads slow and read-ahead
+/// on.
 pub(super) fn was_from_disk(took: Duration) -> bool {
     thread_local! {
-        /// The thread's slow reads, the bytes that it had read from disks at the last check, and whether those had grown.
+        /// The thread's slow reads, the bytes that it had read from disks at the last check, and whether those had
+        /// grown.
         static CHECKED: Cell<(u32, u64, bool)> = const { Cell::new((0, 0, false)) };
     }
     if took <= SLOW {
@@ -80,12 +82,12 @@ struct Queue {
     is_closed: bool,
 }
 
-/// See the module.
+/// The queue of keys to read ahead, and an estimate of how often reads reach the disk.
 #[derive(Default)]
 pub(super) struct ReadAhead {
     queue: Mutex<Queue>,
-    came: Condvar,
-    /// The share of slow reads among those of late, of [`ALL`].
+    work_arrived: Condvar,
+    /// The recent share of slow reads, as a fraction of [`ALL`].
     slow: AtomicU32,
 }
 
@@ -106,19 +108,19 @@ impl ReadAhead {
     /// Queues keys for the readers.
     pub(super) fn begin(&self, keys: Vec<Bytes>) -> Pending {
         let (done, pending) = oneshot::channel();
-        let readers = keys.len().div_ceil(KEYS_A_TURN);
+        let readers = keys.len().div_ceil(KEYS_PER_TURN);
         let mut queue = self.queue.lock();
         if !queue.is_closed {
             queue.batches.push_back((Arc::new(Batch { keys, _done: done }), 0));
         }
         drop(queue);
         for _ in 0..readers.min(READERS) {
-            self.came.notify_one();
+            self.work_arrived.notify_one();
         }
         pending
     }
 
-    /// The next keys; waits for them. `None`: the engine is being closed.
+    /// Waits for the next keys to read. Returns `None` when the engine closes.
     pub(super) fn next(&self) -> Option<(Arc<Batch>, usize)> {
         let mut queue = self.queue.lock();
         loop {
@@ -126,12 +128,12 @@ impl ReadAhead {
                 return None;
             }
             if let Some((batch, from)) = queue.batches.pop_front() {
-                if from + KEYS_A_TURN < batch.keys.len() {
-                    queue.batches.push_front((batch.clone(), from + KEYS_A_TURN));
+                if from + KEYS_PER_TURN < batch.keys.len() {
+                    queue.batches.push_front((batch.clone(), from + KEYS_PER_TURN));
                 }
                 return Some((batch, from));
             }
-            self.came.wait(&mut queue);
+            self.work_arrived.wait(&mut queue);
         }
     }
 
@@ -141,7 +143,7 @@ impl ReadAhead {
         queue.is_closed = true;
         queue.batches.clear();
         drop(queue);
-        self.came.notify_all();
+        self.work_arrived.notify_all();
     }
 }
 
@@ -150,7 +152,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_are_slow_when_some_of_the_last_ones_were() {
+    fn read_ahead_follows_the_share_of_recent_disk_reads() {
         let read_ahead = ReadAhead::default();
         let note = |count: usize, was_from_disk: bool| (0..count).for_each(|_| read_ahead.note(was_from_disk));
         note(100, false);
@@ -163,19 +165,19 @@ mod tests {
     }
 
     #[test]
-    fn a_thread_that_reads_nothing_from_a_disk_is_only_short_of_cpu_time() {
+    fn a_slow_read_without_disk_io_does_not_count_as_a_disk_read() {
         let verdicts = (0..3 * CHECK_EVERY).map(|_| was_from_disk(2 * SLOW));
         assert_eq!(verdicts.collect::<Vec<_>>().pop(), Some(disk_bytes_read().is_none()));
     }
 
     #[test]
-    fn who_waits_hears_when_all_is_read_and_when_it_never_will_be() {
+    fn a_batch_completes_when_it_is_read_or_the_engine_closes() {
         let read_ahead = ReadAhead::default();
         let keys = |count: usize| vec![Bytes::from_static(b"key"); count];
-        let mut first = read_ahead.begin(keys(KEYS_A_TURN + 1));
+        let mut first = read_ahead.begin(keys(KEYS_PER_TURN + 1));
         let mut second = read_ahead.begin(keys(1));
         let turns: Vec<_> = (0..3).map(|_| read_ahead.next().unwrap()).collect();
-        assert_eq!(turns.iter().map(|(_, from)| *from).collect::<Vec<_>>(), [0, KEYS_A_TURN, 0]);
+        assert_eq!(turns.iter().map(|(_, from)| *from).collect::<Vec<_>>(), [0, KEYS_PER_TURN, 0]);
         let is_over = |pending: &mut Pending| pending.try_recv() == Err(oneshot::error::TryRecvError::Closed);
         assert!(!is_over(&mut first) && !is_over(&mut second));
         drop(turns);
@@ -184,7 +186,7 @@ mod tests {
         assert!(!is_over(&mut unread));
         read_ahead.close();
         assert!(is_over(&mut unread));
-        assert!(is_over(&mut read_ahead.begin(keys(1))), "nobody reads any more");
+        assert!(is_over(&mut read_ahead.begin(keys(1))), "the queue is closed");
         assert!(read_ahead.next().is_none());
     }
 }

@@ -4,7 +4,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
-use super::read_ahead::{KEYS_A_TURN, READERS};
+use super::read_ahead::{KEYS_PER_TURN, READERS};
 use super::state::EngineState;
 
 /// The threads that read, for as long as the engine is open.
@@ -36,8 +36,8 @@ impl Drop for Readers {
 
 fn run(state: &EngineState) {
     while let Some((batch, from)) = state.read_ahead.next() {
-        for key in batch.keys[from..].iter().take(KEYS_A_TURN) {
-            // Whoever asks for it will hear what is wrong.
+        for key in batch.keys[from..].iter().take(KEYS_PER_TURN) {
+            // An error is reported when the command reads the key itself.
             let _ = catch_unwind(AssertUnwindSafe(|| drop(state.get_object(key, true))));
         }
     }

@@ -6,26 +6,26 @@ use crate::storage::open_files::tables;
 
 pub(super) const MIB: u64 = 1 << 20;
 
-/// How many full tables may wait to be written out.
+/// The maximum number of full memtables that wait for a flush.
 pub(super) const FULL_TABLES_MAX: usize = 3;
 
-/// A table is full when the log since it was begun has so many times its bytes, though most of that has been replaced.
+/// A memtable also counts as full when its log reaches this multiple of the memtable size, as with many overwrites.
 pub(super) const LOG_SHARE: u64 = 6;
 
-/// Or so many bytes: after a crash all of it is read before anybody is served.
+/// The maximum log size per memtable. After a crash, the node replays the whole log before it serves clients.
 pub(super) const LOG_BYTES_MAX: u64 = 256 * MIB;
 
-/// The smallest and the largest table. A larger one would take too long to write out.
+/// The minimum and maximum size of a memtable. A larger one would take too long to flush.
 pub(super) const MEMTABLE_BYTES: (u64, u64) = (24 * MIB, 128 * MIB);
 
-/// Of so many parts of the room for records a table takes one. Larger ones are written out and merged less often, but all there
-/// may be must leave room for what is cached.
+/// A memtable gets `1 / MEMTABLE_SHARE` of the memory for records. Larger memtables need fewer flushes and merges, but
+/// together they must leave memory for the row cache.
 pub(super) const MEMTABLE_SHARE: u64 = 6;
 
-/// The longest SSTable; a smaller memtable makes shorter ones.
+/// The maximum size of an SSTable. A smaller memtable size lowers it.
 pub(super) const TABLE_BYTES_MAX: u64 = 64 * MIB;
 
-/// A larger part of the key space than so many SSTables is cut in two before it is merged.
+/// A partition is split when it exceeds the size of this many SSTables.
 pub(super) const PARTITION_TABLES: u64 = 16;
 
 /// Under a disk limit, a partition takes at most one part in this many, because a merge needs its size a second time.
@@ -34,10 +34,10 @@ const LIMITED_PARTITIONS: u64 = 8;
 /// A memtable is not cut into parts smaller than this.
 pub(super) const PART_BYTES_MIN: u64 = MIB;
 
-/// Of so many parts of the room for what is cached of records large values take one.
+/// Large values get `1 / VALUE_SHARE` of the record cache.
 pub(super) const VALUE_SHARE: u64 = 8;
 
-/// Room for as many of the smallest tables as there may be, beside that for records read or written lately.
+/// The memory for the maximum number of minimum-size memtables, in addition to the record cache.
 pub(super) const UNFLUSHED_BYTES: u64 = (FULL_TABLES_MAX as u64 + 1) * MEMTABLE_BYTES.0;
 
 /// How much memory the engine may use.
@@ -45,15 +45,15 @@ pub(super) const UNFLUSHED_BYTES: u64 = (FULL_TABLES_MAX as u64 + 1) * MEMTABLE_
 pub struct DiskSettings {
     /// Bytes for cached blocks.
     pub cache_bytes: u64,
-    /// Bytes for records in memory. Those that are in no table yet come first, and may take more.
+    /// Bytes for records in memory. Unflushed records take priority and may exceed this.
     pub record_bytes: u64,
     /// Bytes for large values that were read or written lately.
     pub value_bytes: u64,
-    /// Bytes after which a memtable is written out. Up to four of them are in memory.
+    /// The size at which a memtable is flushed. Up to four are in memory.
     pub memtable_bytes: u64,
     /// The disk space that eviction keeps the store within.
     pub disk_limit: Option<u64>,
-    /// What is saved before a table is written out, if anything is.
+    /// The checkpoint to save before each flush, if any.
     pub checkpoint: Option<Checkpoint>,
 }
 
@@ -64,7 +64,7 @@ impl Default for DiskSettings {
 }
 
 impl DiskSettings {
-    /// So many bytes for cached blocks, and so many for records read or written lately.
+    /// Derives the settings from the sizes of the block cache and the record cache.
     pub fn caching(cache_bytes: u64, record_cache_bytes: u64) -> DiskSettings {
         DiskSettings::sized(cache_bytes, record_cache_bytes, UNFLUSHED_BYTES)
     }
@@ -79,12 +79,12 @@ impl DiskSettings {
         DiskSettings { cache_bytes, record_bytes, value_bytes, memtable_bytes, disk_limit: None, checkpoint: None }
     }
 
-    /// Memtables of so many bytes, whatever the cache has.
+    /// Sets the memtable size, regardless of the cache size.
     pub fn with_memtables(self, memtable_bytes: u64) -> DiskSettings {
         DiskSettings { memtable_bytes, ..self }
     }
 
-    /// Keeps the log and the output of a compaction small beside this much disk space.
+    /// Keeps the log and the output of a compaction small relative to a disk limit.
     pub fn with_disk_limit(self, limit: u64) -> DiskSettings {
         DiskSettings {
             memtable_bytes: self.memtable_bytes.min((limit / 64).max(4 * MIB)),
@@ -93,7 +93,7 @@ impl DiskSettings {
         }
     }
 
-    /// Those of the SSTables.
+    /// Derives the settings of the SSTables.
     pub(super) fn tables(&self) -> TableSettings {
         let table_bytes = self.memtable_bytes.min(TABLE_BYTES_MAX);
         let (partition_bytes_max, partitions) =
@@ -107,8 +107,8 @@ impl DiskSettings {
         }
     }
 
-    /// Tables up to a quarter larger or smaller, by a node's number: nodes that hold the same copies fill theirs at one
-    /// pace, and would else all be busy with writing them out at one moment.
+    /// Varies the memtable size by up to a quarter, depending on `node`. Replicas fill their memtables at the same
+    /// rate, and would otherwise all flush at once.
     pub fn staggered(self, node: u8) -> DiskSettings {
         DiskSettings { memtable_bytes: self.memtable_bytes * (48 + u64::from(node) % 33) / 64, ..self }
     }

@@ -32,24 +32,24 @@ use crate::storage::error::StorageError;
 use crate::storage::key_value::KeyValue;
 pub(super) use flush::Flusher;
 
-/// The longest wait for room in memory.
+/// The maximum time to wait for a memtable flush.
 const ROOM_WAIT_MAX: Duration = Duration::from_secs(60);
 
-/// So many records are remembered that should have their values apart. Others are seen again.
+/// The maximum number of records queued for moving their values to blob files. A later scan finds the others.
 const MISPLACED_MAX: usize = 1024;
 
-/// What the engine has beside the log, shared with those who work behind its back.
+/// The engine's state, except for the log. It is shared with the background threads.
 pub(super) struct EngineState {
     pub(super) tables: DiskTables,
     log_folder: PathBuf,
     memtable_bytes: u64,
-    /// Objects.
+    /// The memtable for objects.
     memtable: Memtable,
-    /// All else, and what the log has of each table.
+    /// The memtables for hints and metadata, and the log segments of each table.
     memory: RwLock<InMemory>,
-    /// Bytes written to `active` of that.
+    /// The bytes of hints and metadata written to the active table.
     others_bytes: AtomicU64,
-    /// Guards nothing but the waiting: for room, and for something to write out.
+    /// The mutex for `changed`, on which commits wait for capacity and the flusher waits for work. It guards no data.
     waiting: Mutex<()>,
     changed: Condvar,
     pub(super) preallocated: PreallocatedSegments,
@@ -58,7 +58,7 @@ pub(super) struct EngineState {
     pub(super) read_ahead: ReadAhead,
     /// Keys of records with large values that an older release left in its tables.
     misplaced: Mutex<BTreeSet<Bytes>>,
-    /// The log has been read back. What is replaced before that is found when the files are looked through.
+    /// Whether the log has been replayed. Blobs that are replaced earlier are found by the scan of the blob files.
     pub(super) is_replayed: AtomicBool,
     write_delay: Mutex<WriteDelay>,
     opened: Instant,
@@ -74,9 +74,9 @@ pub(super) struct EngineState {
 /// A memtable, and the segments of the log it was made from.
 #[derive(Default)]
 struct LoggedTable {
-    /// Which entries belong to it.
+    /// The table number that its objects have in the [`Memtable`].
     number: u32,
-    /// All but objects.
+    /// Its hints and metadata.
     table: MetaMemtable,
     segments: Vec<u64>,
     /// The last record of the log that belongs to it.
@@ -84,33 +84,33 @@ struct LoggedTable {
 }
 
 impl LoggedTable {
-    /// Nothing more comes into it.
+    /// Freezes the table, and records the log position that it covers.
     fn ended(mut self) -> Arc<LoggedTable> {
         self.table.apply(&Write::put(Keyspace::Meta, FLUSHED_KEY, self.last.to_be_bytes()));
         Arc::new(self)
     }
 }
 
-/// Memtables.
+/// The active memtable and the full ones.
 #[derive(Default)]
 struct InMemory {
     active: MetaMemtable,
-    /// Segments of the log with something of the table that is being filled, the last of them the newest there is.
+    /// The log segments of the active table. The last one is the newest segment.
     segments: Vec<u64>,
     /// Oldest first.
     full: VecDeque<Arc<LoggedTable>>,
 }
 
-/// A range as it was at one moment.
+/// A snapshot of a key range.
 pub(super) struct ReadSnapshot {
-    /// Of the memtables, newest first.
+    /// The range in each memtable, newest first.
     pub(super) in_memory: Vec<MemtableRange>,
-    /// `None`: objects are read otherwise.
+    /// `None` for objects, which use `scan_objects` instead.
     pub(super) tables: Option<Snapshot>,
 }
 
 impl EngineState {
-    /// Nothing is in memory. A segment must be begun before the first change.
+    /// Creates a state with empty memtables. Call `begin_segment` before the first change.
     pub(super) fn new(tables: DiskTables, blobs: Blobs, log_folder: PathBuf, settings: &DiskSettings) -> EngineState {
         let state = EngineState {
             tables,
@@ -141,7 +141,7 @@ impl EngineState {
         state
     }
 
-    /// Fetches objects that are about to be asked for: from the disk if that takes long, else into the processor's cache.
+    /// Prefetches objects: from disk into memory if reads have been slow, and otherwise into the CPU cache.
     pub(super) fn fetch_ahead(&self, keys: &[&[u8]]) -> Option<Pending> {
         if self.read_ahead.is_slow() {
             let absent = keys.iter().filter(|key| !self.memtable.has(key)).map(|key| Bytes::copy_from_slice(key));
@@ -164,17 +164,17 @@ impl EngineState {
         self.get_object(key, false)
     }
 
-    /// The record of an object. `is_ahead`: it is about to be asked for, so it is also worth remembering that there is none.
+    /// Returns an object's record. For a read-ahead (`is_ahead`), a miss is cached too, because another read follows.
     pub(super) fn get_object(&self, key: &[u8], is_ahead: bool) -> Result<Option<Bytes>, StorageError> {
-        let sign = match self.memtable.look(key) {
+        let change_token = match self.memtable.look(key) {
             Ok(record) => return Ok(record),
-            Err(sign) => sign,
+            Err(change_token) => change_token,
         };
         let begun = Instant::now();
         let found = self.tables.get(Keyspace::Objects, key)?;
         self.read_ahead.note(super::read_ahead::was_from_disk(begun.elapsed()));
         if found.is_some() || is_ahead {
-            self.memtable.remember(key, found.as_deref(), sign);
+            self.memtable.remember(key, found.as_deref(), change_token);
         }
         Ok(found)
     }
@@ -184,7 +184,6 @@ impl EngineState {
         self.memtable.forget_clean();
     }
 
-    /// Where the log lies.
     pub(super) fn log_folder(&self) -> &Path {
         &self.log_folder
     }
@@ -194,7 +193,7 @@ impl EngineState {
         self.memtable.of_table(u32::MAX)
     }
 
-    /// What a key, of no object, has in memory; `Some(None)`: it is removed.
+    /// Looks up a hint or metadata key in the memtables. Returns `Some(None)` for a tombstone.
     fn in_memory(&self, space: Keyspace, key: &[u8]) -> Option<Option<Bytes>> {
         let key = Key::new(Bytes::copy_from_slice(key));
         let memory = self.memory.read();
@@ -202,18 +201,18 @@ impl EngineState {
         memory.active.get(space, &key).or_else(full)
     }
 
-    /// What there is now, of no object, from `from` (included) to `to` (excluded; `None`: to the end).
+    /// Returns a snapshot of the hints or metadata in `from..to` (unbounded if `to` is `None`).
     pub(super) fn read_snapshot(&self, space: Keyspace, from: &[u8], to: Option<&[u8]>) -> ReadSnapshot {
         let memory = self.memory.read();
         let newest_first = std::iter::once(&memory.active).chain(memory.full.iter().rev().map(|full| &full.table));
-        // Under the lock: what leaves memory is in the tables before it does.
+        // Take both snapshots under the lock. A memtable is removed only after its flush, so no entry is missed.
         ReadSnapshot {
             in_memory: newest_first.map(|table| table.part(space, from, to)).collect(),
             tables: self.tables.snapshot(space),
         }
     }
 
-    /// Shows objects; see [`Engine::scan`](crate::storage::engine::Engine::scan).
+    /// Scans objects; see [`Engine::scan`](crate::storage::engine::Engine::scan).
     pub(super) fn scan_objects(
         &self,
         from: &[u8],
@@ -224,7 +223,7 @@ impl EngineState {
         loop {
             let page = self.memtable.page(&from, to, u32::MAX);
             let entries = page.entries.iter().map(|entry| (entry.key(), entry.value()));
-            // After the entries: what is clean meanwhile is in the tables by then.
+            // Take this snapshot after reading the memtable, so that it includes any entry flushed in the meantime.
             let tables = self.tables.objects().snapshot();
             let tables = tables.range(&from, page.next.as_deref().or(to));
             let mut see = |key: &[u8], record: &[u8]| {
@@ -241,7 +240,7 @@ impl EngineState {
         }
     }
 
-    /// Shows the objects that are in no table on disk.
+    /// Visits the unflushed objects.
     pub(super) fn scan_logged(&self, visit: &mut Visit<'_>) {
         let mut from = Some(Bytes::new());
         while let Some(begin) = from {
@@ -261,17 +260,17 @@ impl EngineState {
         }
     }
 
-    /// A key whose record had large values when it was seen.
+    /// Takes a key whose record was seen with large values inline.
     pub(super) fn take_misplaced(&self) -> Option<Bytes> {
         self.misplaced.lock().pop_first()
     }
 
-    /// How many tables wait to be written out.
+    /// Returns the number of memtables that are waiting for a flush.
     pub(super) fn full_tables(&self) -> usize {
         self.memory.read().full.len()
     }
 
-    /// Makes the changes of one commit. One caller at a time.
+    /// Applies one commit to the memtables. Must not be called concurrently.
     pub(super) fn apply(&self, writes: &[Write]) {
         let objects = writes.iter().filter(|write| write.space == Keyspace::Objects);
         self.memtable.apply(objects.map(|write| &write.keyed), &mut |new, old| {
@@ -289,7 +288,7 @@ impl EngineState {
         }
     }
 
-    /// Whether the table that is being filled is full, with a log of so many bytes since it was begun.
+    /// Whether the active memtable is full, given the size of its log.
     pub(super) fn is_full(&self, log_bytes: u64) -> bool {
         let held = self.memtable.active_bytes() + self.others_bytes.load(Ordering::Relaxed);
         held >= self.memtable_bytes || log_bytes >= (self.memtable_bytes * LOG_SHARE).min(LOG_BYTES_MAX)
@@ -307,7 +306,7 @@ impl EngineState {
         self.memory.read().segments.last().copied().unwrap_or_default()
     }
 
-    /// Gives back the room of values that no record names any more, a little each time. Whether there is more to do now.
+    /// Runs one round of blob garbage collection. Returns whether more work is ready.
     pub(super) fn tidy_blobs(&self) -> bool {
         let segments = (self.needed_from(), self.newest_segment());
         let tidied = self.blobs.tidy(segments, &|key, blob| self.named(key, blob));
@@ -318,7 +317,7 @@ impl EngineState {
         })
     }
 
-    /// By what a blob is named. What cannot be read may name it.
+    /// Finds which record refers to a blob. An unreadable record is assumed to refer to it.
     fn named(&self, key: &[u8], blob: &Blob) -> Named {
         let names = |found: Result<Option<Bytes>, StorageError>| match found {
             Ok(Some(record)) if is_whole(&record) => false,
@@ -334,17 +333,17 @@ impl EngineState {
         }
     }
 
-    /// Waits until all tables that are full are written out.
+    /// Waits until all full memtables are flushed.
     pub(super) fn wait_until_written(&self) -> Result<(), StorageError> {
         self.wait_until(|| self.full_tables() == 0)
     }
 
-    /// Whether another full table may be put away.
+    /// Whether the flush queue can take another memtable.
     pub(super) fn has_room(&self) -> bool {
         self.memory.read().full.len() < FULL_TABLES_MAX
     }
 
-    /// Waits until another full table may be put away. Whoever must not wait long asks [`EngineState::has_room`] before.
+    /// Waits until the flush queue can take another memtable. To avoid blocking, check [`EngineState::has_room`] first.
     pub(super) fn wait_for_room(&self) -> Result<(), StorageError> {
         self.wait_until(|| self.has_room())
     }
@@ -363,7 +362,7 @@ impl EngineState {
         }
     }
 
-    /// The table that was filled goes up to record `last`; another is begun. Nobody makes changes meanwhile.
+    /// Queues the active memtable, which ends at log record `last`, and starts a new one. No commit may run meanwhile.
     pub(super) fn rotate_memtable(&self, last: u64) {
         let mut memory = self.memory.write();
         let segments = std::mem::take(&mut memory.segments);
@@ -375,13 +374,13 @@ impl EngineState {
         self.wake();
     }
 
-    /// What changes from now on is in this segment of the log.
+    /// Records that later changes go to this log segment.
     pub(super) fn begin_segment(&self, number: u64) {
         self.memory.write().segments.push(number);
         self.blobs.begin_file();
     }
 
-    /// Pauses after a commit of so many bytes while full tables wait.
+    /// Throttles a commit of `bytes` while full memtables are waiting.
     pub(super) fn delay_write(&self, bytes: u64) {
         let full_tables = self.memory.read().full.len();
         let pause = self.write_delay.lock().pause(bytes, full_tables, self.opened.elapsed());
@@ -390,22 +389,22 @@ impl EngineState {
         }
     }
 
-    /// So many full tables wait that commits may have to pause, or the log is being forced to disk.
+    /// Whether a commit may be delayed by throttling or by an fsync of the log.
     pub(super) fn is_busy(&self) -> bool {
         self.syncing.load(Ordering::Relaxed) || self.memory.read().full.len() >= DELAYED_FROM
     }
 
-    /// Has segments closed, here and soon.
+    /// Hands segments to the flush thread to be closed.
     pub(super) fn defer_close(&self, segments: Vec<Unsynced>) {
         self.deferred_closes.lock().extend(segments);
     }
 
-    /// Refuses when something has failed before.
+    /// Returns an error if an earlier write or fsync has failed.
     pub(super) fn check(&self) -> Result<(), StorageError> {
         if self.failed.load(Ordering::Acquire) || self.doubt.is_raised() { Err(StorageError::Poisoned) } else { Ok(()) }
     }
 
-    /// Something failed: nothing is written from now on.
+    /// Marks the engine as failed, so that it refuses further writes.
     pub(super) fn fail(&self, error: &dyn std::fmt::Display) -> StorageError {
         self.failed.store(true, Ordering::Release);
         self.wake();
@@ -416,7 +415,7 @@ impl EngineState {
         self.log_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// Bytes of the records in memory, written out or not.
+    /// The size of the records in memory, flushed or not.
     pub(super) fn record_bytes(&self) -> u64 {
         self.memtable.bytes()
     }
@@ -437,7 +436,7 @@ impl EngineState {
     }
 }
 
-/// Whether a record may have large values in it.
+/// Whether a record may contain large values that belong in blob files.
 pub(super) fn is_misplaced(record: &[u8]) -> bool {
     record.len() >= BLOB_BYTES_MIN && is_whole(record)
 }

@@ -25,18 +25,18 @@ fn write(space: Keyspace, key: u8, value: Option<u8>) -> Write {
     Write::new(space, [key, key], value.map(|value| vec![value; 50 * usize::from(value) + 1]))
 }
 
-/// A record of which the value is written ahead of its commit.
+/// A record large enough to be written ahead of its commit.
 fn large(key: u8, value: u8) -> Write {
     Write::put(Keyspace::Objects, [key, key], vec![value; 100_000])
 }
 
-/// The files in the log's folder whose names end so.
+/// Lists the files in the log directory whose names end in `end`.
 fn files(folder: &Path, end: &str) -> Vec<std::path::PathBuf> {
     let files = std::fs::read_dir(log_folder(folder)).unwrap().map(|entry| entry.unwrap().path());
     files.filter(|path| path.to_str().unwrap().ends_with(end)).collect()
 }
 
-/// All of a space, without the engine's own note.
+/// Lists a keyspace, except for the engine's log position.
 fn listing(engine: &DiskEngine, space: Keyspace) -> Vec<(Bytes, Bytes)> {
     let mut seen = Vec::new();
     let mut note = |key: &[u8], value: &[u8]| {
@@ -60,11 +60,11 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// Waits until all full tables are written out.
+/// Waits until all full memtables are flushed.
 fn rest(engine: &DiskEngine) {
     let begun = Instant::now();
     while engine.state.full_tables() > 0 {
-        assert!(begun.elapsed() < Duration::from_secs(20), "nobody writes tables out");
+        assert!(begun.elapsed() < Duration::from_secs(20), "the memtables were not flushed");
         std::thread::sleep(Duration::from_millis(1));
     }
 }
@@ -72,10 +72,10 @@ fn rest(engine: &DiskEngine) {
 #[derive(Clone, Debug)]
 enum Step {
     Commit(Vec<(Keyspace, u8, Option<u8>)>, bool),
-    /// One record, perhaps prepared.
+    /// Commits a large record, optionally writing it ahead.
     Large(u8, bool),
     Reopen,
-    /// What is in the log is in doubt, and written anew.
+    /// Marks the log as in doubt and rewrites it.
     Secure,
     Rest,
 }
@@ -96,7 +96,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
     #[test]
-    fn it_is_three_sorted_maps_that_survive_the_process(steps in proptest::collection::vec(step(), 1..60)) {
+    fn the_keyspaces_behave_like_sorted_maps_across_restarts(steps in proptest::collection::vec(step(), 1..60)) {
         let folder = tempfile::tempdir().unwrap();
         let mut engine = DiskEngine::open(folder.path(), &small()).unwrap();
         let mut model: [BTreeMap<Bytes, Bytes>; 3] = Default::default();
@@ -152,7 +152,7 @@ fn a_kill_at_any_moment_loses_nothing() {
             .commit(&[write(Keyspace::Objects, round, Some(8)), write(Keyspace::Hints, 1, Some(round % 9))], false)
             .unwrap();
         if round % 4 == 0 {
-            // While tables are written out. A file that goes meanwhile was no longer needed: the copy is made anew.
+            // Copy the directory while flushes run. If one deletes an obsolete file meanwhile, retry the copy.
             let killed = (0..50)
                 .find_map(|_| {
                     let killed = tempfile::tempdir().unwrap();
@@ -171,7 +171,7 @@ fn a_kill_at_any_moment_loses_nothing() {
 }
 
 #[test]
-fn a_large_value_has_a_file_of_its_own_until_its_table_is_written_out() {
+fn a_value_file_exists_until_its_memtable_is_flushed() {
     let folder = tempfile::tempdir().unwrap();
     let settings = DiskSettings { memtable_bytes: 1 << 20, ..small() };
     let open = || DiskEngine::open(folder.path(), &settings).unwrap();
@@ -188,7 +188,7 @@ fn a_large_value_has_a_file_of_its_own_until_its_table_is_written_out() {
     drop(engine);
 
     let engine = open();
-    assert_eq!(files(folder.path(), ".value").len(), 1, "nobody speaks of the other");
+    assert_eq!(files(folder.path(), ".value").len(), 1, "the unreferenced file is deleted");
     assert_eq!(engine.get(Keyspace::Objects, &[1, 1]).unwrap(), kept.keyed.shared_value());
     assert_eq!(
         engine.get(Keyspace::Objects, &[2, 2]).unwrap(),
@@ -202,7 +202,7 @@ fn a_large_value_has_a_file_of_its_own_until_its_table_is_written_out() {
     rest(&engine);
     let begun = Instant::now();
     while files(folder.path(), ".value").len() > 1 {
-        assert!(begun.elapsed() < Duration::from_secs(20), "its table is written out");
+        assert!(begun.elapsed() < Duration::from_secs(20), "the value file outlived the flush");
         std::thread::sleep(Duration::from_millis(1));
     }
     drop(engine);
@@ -212,7 +212,7 @@ fn a_large_value_has_a_file_of_its_own_until_its_table_is_written_out() {
 }
 
 #[test]
-fn large_values_that_were_replaced_do_not_pile_up_from_life_to_life() {
+fn replaced_value_files_do_not_accumulate_across_restarts() {
     let folder = tempfile::tempdir().unwrap();
     let settings = DiskSettings { memtable_bytes: 1 << 20, ..small() };
     for incarnation in 0..8 {
@@ -227,7 +227,7 @@ fn large_values_that_were_replaced_do_not_pile_up_from_life_to_life() {
     rest(&engine);
     assert_eq!(engine.get(Keyspace::Objects, &[1, 1]).unwrap(), large(1, 79).keyed.shared_value());
     drop(engine);
-    // What is read after a crash is bounded, wherever it lies.
+    // The data to replay after a crash is bounded, including value files.
     assert!(files(folder.path(), ".value").len() as u64 <= LOG_SHARE * settings.memtable_bytes / 100_000);
 }
 
@@ -257,7 +257,7 @@ fn the_log_ends_where_a_large_value_is_damaged_or_gone() {
 }
 
 #[test]
-fn a_scan_sees_one_moment_and_keeps_its_bounds() {
+fn a_scan_sees_a_snapshot_of_its_range() {
     let folder = tempfile::tempdir().unwrap();
     let engine = DiskEngine::open(folder.path(), &small()).unwrap();
     let put = |keys: std::ops::Range<u8>, value| {
@@ -283,7 +283,7 @@ fn a_scan_sees_one_moment_and_keeps_its_bounds() {
 }
 
 #[test]
-fn what_is_written_out_leaves_memory_and_the_log() {
+fn a_flush_deletes_its_log_segments() {
     let folder = tempfile::tempdir().unwrap();
     let engine = DiskEngine::open(folder.path(), &small()).unwrap();
     for round in 0..60u8 {
@@ -291,7 +291,7 @@ fn what_is_written_out_leaves_memory_and_the_log() {
     }
     rest(&engine);
     let begun = Instant::now();
-    // Those made ahead are empty; one may just be deleted.
+    // Preallocated segments are empty, and a segment may be deleted at any moment.
     let bytes = |entry: std::io::Result<std::fs::DirEntry>| {
         entry.and_then(|entry| entry.metadata()).map_or(0, |file| file.len())
     };
@@ -306,7 +306,7 @@ fn what_is_written_out_leaves_memory_and_the_log() {
 }
 
 #[test]
-fn after_a_flush_that_fails_nothing_is_written_until_it_is_opened_again() {
+fn a_failed_flush_blocks_writes_until_the_engine_is_reopened() {
     let folder = tempfile::tempdir().unwrap();
     let engine = DiskEngine::open(folder.path(), &small()).unwrap();
     engine.commit(&[write(Keyspace::Objects, 0, Some(8))], true).unwrap();
@@ -320,7 +320,7 @@ fn after_a_flush_that_fails_nothing_is_written_until_it_is_opened_again() {
     assert_eq!(listing(&engine, Keyspace::Objects).len(), 2);
 }
 
-/// An engine with something of every kind in memory, of which the log has kept only the first two commits.
+/// Returns an engine with every kind of write in memory, whose log has kept only the first two commits.
 fn forgotten(folder: &Path) -> DiskEngine {
     let engine = DiskEngine::open(folder, &DiskSettings::default()).unwrap();
     engine.commit(&[write(Keyspace::Objects, 1, Some(1)), write(Keyspace::Hints, 1, Some(1))], true).unwrap();
@@ -334,7 +334,7 @@ fn forgotten(folder: &Path) -> DiskEngine {
     engine
 }
 
-fn hold_all(engine: &DiskEngine) {
+fn assert_has_all_writes(engine: &DiskEngine) {
     assert_eq!(listing(engine, Keyspace::Objects).iter().map(|(key, _)| key[0]).collect::<Vec<_>>(), [2, 3]);
     assert_eq!(engine.get(Keyspace::Objects, &[3, 3]).unwrap(), large(3, 3).keyed.shared_value());
     assert_eq!(listing(engine, Keyspace::Hints).iter().map(|(key, _)| key[0]).collect::<Vec<_>>(), [2]);
@@ -342,29 +342,29 @@ fn hold_all(engine: &DiskEngine) {
 }
 
 #[test]
-fn what_a_failed_sync_forgot_is_written_anew_from_memory() {
+fn the_log_is_rewritten_from_memory_after_a_failed_fsync() {
     let folder = tempfile::tempdir().unwrap();
     let engine = forgotten(folder.path());
     assert_eq!(engine.commit(&[write(Keyspace::Objects, 9, Some(1))], false), Err(StorageError::Poisoned));
     assert_eq!(engine.sync(), Err(StorageError::Poisoned), "another sync would succeed, and write nothing");
-    hold_all(&engine);
+    assert_has_all_writes(&engine);
     engine.secure().unwrap();
     drop(engine);
     let engine = DiskEngine::open(folder.path(), &DiskSettings::default()).unwrap();
     assert!(!engine.is_in_doubt() && !engine.lacks_commits());
-    hold_all(&engine);
+    assert_has_all_writes(&engine);
     engine.commit(&[write(Keyspace::Objects, 9, Some(1))], true).unwrap();
     drop(engine);
     assert_eq!(listing(&DiskEngine::open(folder.path(), &small()).unwrap(), Keyspace::Objects).len(), 3);
 }
 
 #[test]
-fn a_process_that_ends_in_doubt_leaves_word_of_it() {
+fn a_failed_fsync_is_remembered_across_restarts() {
     let folder = tempfile::tempdir().unwrap();
     drop(forgotten(folder.path()));
     for _ in 0..2 {
         let engine = DiskEngine::open(folder.path(), &DiskSettings::default()).unwrap();
-        assert!(engine.is_in_doubt() && engine.lacks_commits(), "until that has been seen to");
+        assert!(engine.is_in_doubt() && engine.lacks_commits(), "the engine is not secured yet");
         assert_eq!(listing(&engine, Keyspace::Objects).len(), 2, "what was committed before is there");
     }
     DiskEngine::open(folder.path(), &DiskSettings::default()).unwrap().secure().unwrap();
@@ -374,7 +374,7 @@ fn a_process_that_ends_in_doubt_leaves_word_of_it() {
 }
 
 #[test]
-fn what_can_be_read_but_may_not_be_on_disk_is_needed_no_more_once_it_is_secure() {
+fn a_secured_engine_no_longer_needs_its_old_segments() {
     let folder = tempfile::tempdir().unwrap();
     let engine = DiskEngine::open(folder.path(), &DiskSettings::default()).unwrap();
     (0..20).for_each(|key| engine.commit(&[write(Keyspace::Objects, key, Some(8))], false).unwrap());
@@ -382,7 +382,7 @@ fn what_can_be_read_but_may_not_be_on_disk_is_needed_no_more_once_it_is_secure()
     drop(engine);
     let before = files(folder.path(), ".log");
     let engine = DiskEngine::open(folder.path(), &DiskSettings::default()).unwrap();
-    assert!(engine.is_in_doubt() && !engine.lacks_commits(), "the system has it still");
+    assert!(engine.is_in_doubt() && !engine.lacks_commits(), "the page cache still has the data");
     engine.secure().unwrap();
     drop(engine);
     // The power fails.
@@ -392,7 +392,7 @@ fn what_can_be_read_but_may_not_be_on_disk_is_needed_no_more_once_it_is_secure()
 }
 
 #[test]
-fn what_an_older_release_left_in_fjalls_own_journal_is_read() {
+fn the_fjall_journal_of_an_older_release_is_read() {
     let folder = tempfile::tempdir().unwrap();
     let database = ::fjall::Database::builder(folder.path()).open().unwrap();
     let objects = database.keyspace(Keyspace::Objects.name(), ::fjall::KeyspaceCreateOptions::default).unwrap();
@@ -419,22 +419,22 @@ fn on_a_slow_disk_a_batch_finds_its_records_in_memory() {
     let engine = open();
     let keys: Vec<[u8; 2]> = (0..30).map(|key| [key, key]).collect();
     let keys: Vec<&[u8]> = keys.iter().map(|key| &key[..]).collect();
-    assert!(engine.fetch_ahead(&keys).is_none(), "nobody knows that it is slow");
+    assert!(engine.fetch_ahead(&keys).is_none(), "no slow read has been seen yet");
     (0..64).for_each(|_| engine.state.read_ahead.note(true));
-    let reading = engine.fetch_ahead(&keys).expect("all are on the disk alone");
-    assert!(reading.blocking_recv().is_err(), "that is how it ends");
+    let reading = engine.fetch_ahead(&keys).expect("no record is cached");
+    assert!(reading.blocking_recv().is_err(), "completion drops the sender");
     assert!(engine.fetch_ahead(&keys).is_none(), "all are in memory");
 }
 
 #[test]
-fn nodes_tables_differ_by_a_quarter_at_most() {
+fn staggering_changes_the_memtable_size_by_at_most_a_quarter() {
     let sizes: std::collections::BTreeSet<u64> =
         (0..=255).map(|node| DiskSettings::default().staggered(node).memtable_bytes).collect();
     assert_eq!((sizes.first(), sizes.last(), sizes.len()), (Some(&(18 * MIB)), Some(&(30 * MIB)), 33));
 }
 
 #[test]
-fn a_key_no_engine_holds_is_an_error_and_nothing_is_written() {
+fn an_invalid_key_fails_the_whole_commit() {
     let folder = tempfile::tempdir().unwrap();
     let engine = DiskEngine::open(folder.path(), &small()).unwrap();
     let empty = Write::put(Keyspace::Objects, "", "2");
@@ -446,7 +446,7 @@ fn a_key_no_engine_holds_is_an_error_and_nothing_is_written() {
 }
 
 #[test]
-fn tables_leave_the_cached_records_their_room() {
+fn memtables_leave_memory_for_the_row_cache() {
     for cached in [0, 1, 20, 400, 100_000].map(|mib| mib * MIB) {
         let settings = DiskSettings::caching(MIB, cached);
         let unflushed = (FULL_TABLES_MAX as u64 + 1) * settings.memtable_bytes;

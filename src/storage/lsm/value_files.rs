@@ -27,10 +27,10 @@ use crate::storage::data_dir::checksummed_file::{At, FileError};
 use crate::storage::engine::Write;
 use crate::storage::key_value::KeyValue;
 
-/// So much of a value is still near when it has been summed up, and is written.
+/// Values are checksummed and written in chunks that fit into the CPU cache.
 const CHUNK_BYTES: usize = 128 << 10;
 
-/// Where a value lies.
+/// A reference to a value file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ValueRef {
     /// The file's number.
@@ -39,36 +39,35 @@ pub(super) struct ValueRef {
     pub(super) crc: u32,
 }
 
-/// A file for which the log's record has not come yet.
+/// A file that no log record refers to yet.
 struct Ready {
     record: KeyValue,
     value_ref: ValueRef,
     file: Arc<File>,
 }
 
-/// The files. See the module.
+/// The value files of a log.
 pub(super) struct ValueFiles {
     folder: PathBuf,
     next: AtomicU64,
     ready: Mutex<Vec<Ready>>,
-    /// By the segment they belong to.
+    /// The file numbers that each segment refers to.
     claimed: Mutex<BTreeMap<u64, Vec<u64>>>,
 }
 
 impl ValueFiles {
-    /// Knows of no file.
     pub(super) fn new(folder: PathBuf) -> ValueFiles {
         ValueFiles { folder, next: AtomicU64::new(1), ready: Mutex::default(), claimed: Mutex::default() }
     }
 
-    /// A segment that was read back speaks of these.
+    /// Registers the files that a replayed segment refers to.
     pub(super) fn found(&self, segment: u64, numbers: Vec<u64>) {
         let next = numbers.iter().max().map_or(0, |number| number + 1);
         self.next.fetch_max(next, Ordering::Relaxed);
         self.claimed.lock().insert(segment, numbers);
     }
 
-    /// Deletes the files of older lives that no segment speaks of.
+    /// Deletes files from earlier incarnations that no segment refers to.
     pub(super) fn tidy(&self) -> io::Result<()> {
         let claimed = self.claimed.lock();
         for entry in std::fs::read_dir(&self.folder)? {
@@ -82,7 +81,7 @@ impl ValueFiles {
         Ok(())
     }
 
-    /// Writes the value of a record that is about to be committed; with `sync`, forces it to disk.
+    /// Writes a record's value ahead of its commit, and fsyncs it if `sync` is set.
     pub(super) fn write(&self, record: &KeyValue, sync: bool) -> io::Result<()> {
         self.forget_unwanted();
         let Some(value) = record.value() else { return Ok(()) };
@@ -106,14 +105,14 @@ impl ValueFiles {
         Ok(())
     }
 
-    /// Files whose record was replaced before it was committed.
+    /// Deletes the files of records that were replaced before their commit.
     fn forget_unwanted(&self) {
         let unwanted: Vec<Ready> = self.ready.lock().extract_if(.., |ready| ready.record.is_unshared()).collect();
-        // Whatever is left over is deleted by the next life.
+        // If this fails, the next start deletes the file.
         unwanted.iter().for_each(|ready| drop(std::fs::remove_file(path(&self.folder, ready.value_ref.number))));
     }
 
-    /// The file with the value of a write that is about to be logged in a segment, if there is one.
+    /// Assigns a write's prepared file, if it has one, to the segment that will log the write.
     pub(super) fn claim(&self, write: &Write, segment: u64) -> Option<(ValueRef, Arc<File>)> {
         let mut ready = self.ready.lock();
         let at = ready.iter().position(|ready| ready.record.is_same_piece(&write.keyed))?;
@@ -122,7 +121,8 @@ impl ValueFiles {
         Some((value_ref, file))
     }
 
-    /// Opens the files of segments, and behind them the folder with their names, to be synced; nothing if there are none.
+    /// Opens the value files of `segments`, followed by their directory, for an fsync. Returns nothing if they have
+    /// none.
     pub(super) fn reopened(&self, segments: &[u64]) -> io::Result<Vec<Arc<File>>> {
         let open = |number: &u64| File::options().write(true).open(path(&self.folder, *number)).map(Arc::new);
         let claimed = self.claimed.lock();
@@ -144,7 +144,7 @@ impl ValueFiles {
     }
 }
 
-/// Reads a value back; `None` if it is not there, or not what was written.
+/// Reads a value. Returns `None` if it is missing or corrupted.
 pub(super) fn read(folder: &Path, value_ref: ValueRef, bytes: usize) -> Result<Option<Bytes>, FileError> {
     let path = path(folder, value_ref.number);
     let value = match std::fs::read(&path) {

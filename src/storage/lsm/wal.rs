@@ -39,43 +39,43 @@ pub(super) const MAGIC: [u8; 7] = *b"DYNLOG\0";
 pub(super) const FORMAT: u8 = 2;
 pub(super) const HEADER_BYTES: usize = 20;
 
-/// The end of the log, where one writes.
+/// The writer of the log.
 pub(super) struct Wal {
     number: u64,
     file: Arc<File>,
     /// How long the newest segment is.
     bytes: u64,
-    /// Older segments, by number, that may have an end that is not on disk yet.
+    /// Older segments whose tails may not be durable yet.
     unsynced: Vec<Unsynced>,
-    /// Values that newer records speak of, and that may not be on disk yet.
+    /// Value files that recent records refer to and that may not be durable yet.
     unsynced_values: Vec<Unsynced>,
     folder: Arc<File>,
     next_sequence: u64,
-    /// Where records are made, kept to be used again.
+    /// A reusable buffer for encoding records.
     record: Vec<u8>,
 }
 
 /// The record buffer is freed after a larger commit. A busy node's group commits fit, so they reuse it.
 const KEPT_RECORD_BYTES: usize = 2 << 20;
 
-/// A segment by its number, or a value with the number of its segment; to be synced.
+/// A segment or value file that needs an fsync, with its segment number.
 pub(super) type Unsynced = (u64, Arc<File>);
 
-/// A segment made ahead of its use: empty, and its name on disk.
+/// An empty segment whose directory entry is already durable.
 pub(super) struct PreallocatedSegment {
     number: u64,
     file: File,
 }
 
 impl PreallocatedSegment {
-    /// Makes one, of the first number from `number` on that is free.
+    /// Creates a segment with the first unused number starting at `number`.
     pub(super) fn make_one(folder: &Path, mut number: u64) -> io::Result<PreallocatedSegment> {
         let spare = PreallocatedSegment::create(folder, &mut number)?;
         File::open(folder)?.sync_all()?;
         Ok(spare)
     }
 
-    /// Makes several, of rising numbers; the disk is waited for once.
+    /// Creates `count` segments with ascending numbers, using one fsync.
     pub(super) fn make(folder: &Path, mut number: u64, count: usize) -> io::Result<Vec<PreallocatedSegment>> {
         if count == 0 {
             return Ok(Vec::new());
@@ -85,12 +85,11 @@ impl PreallocatedSegment {
         Ok(made)
     }
 
-    /// Its number.
     pub(super) fn number(&self) -> u64 {
         self.number
     }
 
-    /// Moves `number` to the one after it.
+    /// Creates the file, and advances `number` past it.
     fn create(folder: &Path, number: &mut u64) -> io::Result<PreallocatedSegment> {
         loop {
             let own = *number;
@@ -104,7 +103,7 @@ impl PreallocatedSegment {
 }
 
 impl Wal {
-    /// Goes on after what was [`replay`]ed, in a segment of its own.
+    /// Continues the replayed log in a new segment.
     pub(super) fn open(folder: &Path, number: u64, next_sequence: u64, unsynced: Vec<Unsynced>) -> io::Result<Wal> {
         let PreallocatedSegment { number, file } = PreallocatedSegment::make_one(folder, number)?;
         let file = begun(file, next_sequence)?;
@@ -113,7 +112,7 @@ impl Wal {
         Ok(Wal { number, file, bytes, unsynced, unsynced_values, folder, next_sequence, record: Vec::new() })
     }
 
-    /// From now on the log takes everything, keeps nothing, and cannot be synced.
+    /// Makes the log discard all further writes and fail every fsync.
     #[cfg(test)]
     pub(super) fn forget(&mut self) {
         self.file = Arc::new(File::options().write(true).open("/dev/null").expect("it is there"));
@@ -129,7 +128,7 @@ impl Wal {
         self.bytes
     }
 
-    /// Values that lie elsewhere count as bytes of this segment: all of that is read after a crash.
+    /// Counts blobs towards this segment's size, because a replay reads them too.
     pub(super) fn count_blobs(&mut self, bytes: u64) {
         self.bytes += bytes;
     }
@@ -139,13 +138,13 @@ impl Wal {
         self.next_sequence
     }
 
-    /// Leaves a number out, and gives it: a record that could not be written may be there all the same.
+    /// Skips and returns a sequence number, because a record whose write failed may be on disk anyway.
     pub(super) fn skip(&mut self) -> u64 {
         self.next_sequence += 1;
         self.next_sequence - 1
     }
 
-    /// Writes a record of these writes; gives its length in bytes, with that of values that lie elsewhere.
+    /// Appends the writes as one record. Returns its size, including any value files.
     pub(super) fn append(&mut self, writes: &[Write], values: &ValueFiles) -> io::Result<u64> {
         self.record.clear();
         let (mut files, mut bytes_elsewhere) = (Vec::new(), 0);
@@ -173,16 +172,16 @@ impl Wal {
         Ok(bytes as u64)
     }
 
-    /// The segments whose content may not be on disk, the newest last, and before them the values they speak of.
+    /// Returns the files that need an fsync: the value files first, then the segments from oldest to newest.
     pub(super) fn unsynced(&self) -> Vec<Unsynced> {
         let numbered = |file: &Arc<File>| (self.number, file.clone());
-        // Their names, too.
+        // The directory entries of the value files need an fsync too.
         let folder = Some(&self.folder).filter(|_| !self.unsynced_values.is_empty()).map(numbered);
         let before = self.unsynced_values.iter().cloned().chain(folder).chain(self.unsynced.iter().cloned());
         before.chain([numbered(&self.file)]).collect()
     }
 
-    /// These segments were synced, as far as they went when they were taken.
+    /// Records that the files from an earlier call of [`Wal::unsynced`] have been fsynced.
     pub(super) fn synced(&mut self, segments: &[Unsynced]) {
         // The newest of them may have grown since; nothing is added to older ones.
         let newest = segments.last().map_or(0, |(number, _)| *number);
@@ -191,13 +190,13 @@ impl Wal {
         self.unsynced_values.retain(|(_, value)| !is_synced(value));
     }
 
-    /// All segments were synced, and nothing has been added meanwhile. Returns those that are not to be synced any more.
+    /// Records that the whole log is durable. Returns the files that can now be closed.
     pub(super) fn all_synced(&mut self) -> Vec<Unsynced> {
         self.unsynced.drain(..).chain(self.unsynced_values.drain(..)).collect()
     }
 
-    /// Begins a new segment. Returns those that are not to be synced any more, since nothing
-    /// before `needed_from` is needed: whoever drops the last of a deleted file waits for the disk.
+    /// Starts a new segment. Returns the files before `needed_from`, which no longer need an fsync. The caller closes
+    /// them, because closing the last handle of a deleted file blocks on the disk.
     pub(super) fn rotate(&mut self, spare: PreallocatedSegment, needed_from: u64) -> io::Result<Vec<Unsynced>> {
         let PreallocatedSegment { number, file } = spare;
         let file = begun(file, self.next_sequence)?;
@@ -210,21 +209,21 @@ impl Wal {
     }
 }
 
-/// Forces segments to disk. The newest comes last: a crash leaves no gap.
+/// Fsyncs segments from oldest to newest, so that a crash leaves no gap.
 pub(super) fn sync(segments: &[Unsynced]) -> io::Result<()> {
     segments.iter().try_for_each(|(_, file)| file.sync_data())
 }
 
-/// From now on no record up to this one counts.
+/// Marks all records up to `last` as superseded.
 pub(super) fn outdate(folder: &Path, last: u64) -> io::Result<()> {
     checksummed_file::write(folder, OUTDATED, &last.to_be_bytes()).map_err(io::Error::other)
 }
 
-/// Up to which record none counts.
+/// Returns the sequence number of the last superseded record.
 pub(super) fn outdated(folder: &Path) -> Result<u64, FileError> {
     match checksummed_file::read(folder, OUTDATED) {
         Ok(body) => Ok(body.and_then(|body| body.try_into().ok()).map_or(0, u64::from_be_bytes)),
-        // Where it still matters, the log will have a gap, and whoever holds the mark against it notices.
+        // If the number still matters, the log will have a gap, which the check of the commit id detects.
         Err(error @ FileError::Damaged { .. }) => {
             tracing::error!(%error, "the file that records which part of the log was rewritten is damaged; this node \
                 may lose writes, but their replicas on other nodes are not affected; check this disk");
@@ -246,7 +245,7 @@ fn begun(mut file: File, first_sequence: u64) -> io::Result<Arc<File>> {
     Ok(Arc::new(file))
 }
 
-/// Where a segment lies.
+/// Returns the path of a segment.
 pub(super) fn path(folder: &Path, number: u64) -> PathBuf {
     folder.join(format!("{number:020}.log"))
 }
@@ -256,7 +255,7 @@ pub(super) fn delete(folder: &Path, numbers: &[u64]) -> io::Result<()> {
     numbers.iter().try_for_each(|number| std::fs::remove_file(path(folder, *number)))
 }
 
-/// Opens a segment that was read back, to be synced.
+/// Opens an existing segment for an fsync.
 pub(super) fn reopened(folder: &Path, number: u64) -> io::Result<Unsynced> {
     let file = File::options().write(true).open(path(folder, number))?;
     Ok((number, Arc::new(file)))
@@ -312,7 +311,7 @@ mod tests {
         log.rotate(PreallocatedSegment::make_one(folder, log.number + 1).unwrap(), needed_from).unwrap();
     }
 
-    /// A log of segments with so many records each.
+    /// Writes a log with the given number of records in each segment.
     fn logged(folder: &Path, records: &[usize]) -> Wal {
         let found = replay(folder, 0).unwrap();
         let mut log = Wal::open(folder, found.next_number, found.next_sequence, Vec::new()).unwrap();
@@ -327,7 +326,7 @@ mod tests {
         log
     }
 
-    /// The sequence numbers of what is found; each must say what was written under it.
+    /// Checks the contents of the replayed records, and returns their sequence numbers.
     fn sequences(found: &All, flushed: u64) -> Vec<u64> {
         let commits: Vec<_> = found.segments.iter().flat_map(|(_, commits)| commits).collect();
         let sequences: Vec<u64> = (flushed + 1..).take(commits.len()).collect();
@@ -339,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_written_is_found_but_for_what_is_kept_elsewhere() {
+    fn replay_returns_only_unflushed_records() {
         let folder = tempfile::tempdir().unwrap();
         drop(logged(folder.path(), &[3, 0, 4]));
         let found = replay(folder.path(), 0).unwrap();
@@ -388,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn a_torn_end_is_left_out_and_gone_on_after() {
+    fn the_log_continues_after_a_torn_tail() {
         let folder = tempfile::tempdir().unwrap();
         let log = logged(folder.path(), &[3]);
         log.file.set_len(log.bytes() - 5).unwrap();
@@ -400,7 +399,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_taken_from_behind_a_gap_and_a_later_life_goes_on_before_it() {
+    fn records_after_a_gap_are_discarded_and_the_log_resumes_there() {
         let folder = tempfile::tempdir().unwrap();
         let log = logged(folder.path(), &[4, 4, 4]);
         drop(log);
@@ -452,7 +451,7 @@ mod tests {
     }
 
     #[test]
-    fn a_spare_is_used_and_no_segment_is_made_twice() {
+    fn rotation_never_reuses_a_segment_number() {
         let folder = tempfile::tempdir().unwrap();
         let mut log = logged(folder.path(), &[1]);
         log.rotate(PreallocatedSegment::make_one(folder.path(), 2).unwrap(), 0).unwrap();

@@ -31,21 +31,21 @@ use bytes::{BufMut, Bytes};
 use super::value_files::ValueRef;
 use crate::storage::engine::{Keyspace, Write};
 
-/// What a record has before its writes.
+/// The size of a record's header.
 pub(super) const RECORD_HEAD_BYTES: usize = 16;
 const WRITE_HEAD_BYTES: usize = 7;
 const NO_VALUE: u32 = u32::MAX;
 const ELSEWHERE: u8 = 0x80;
 const VALUE_REF_BYTES: usize = 12;
 
-/// A value of at least so many bytes is written as it is, not copied into its record.
+/// A value of at least this size is written directly instead of being copied into the record buffer.
 pub(super) const BLOB_REF_BYTES: usize = 64 << 10;
 
-/// What a record's checksum covers begins here.
+/// The offset at which the checksummed bytes start.
 const CRC_FROM: usize = 8;
 
-/// Makes a record of these writes in an empty buffer, but for large values: those lie elsewhere already, or are given back, each
-/// with its place. No record is longer than 4 GiB, since a group is not.
+/// Encodes writes into the empty buffer `record`, leaving out large values. Those that have no value file are returned
+/// with their offsets, for the caller to write. The limit on a group's size keeps a record below 4 GiB.
 pub(super) fn encode<'a>(
     sequence: u64,
     writes: &'a [Write],
@@ -91,8 +91,8 @@ pub(super) fn encode<'a>(
     apart
 }
 
-/// The writes of a sound record, and the numbers of the values that lie elsewhere. `None` if it is not one, or one of those is not
-/// there. `elsewhere`: reads such a value of so many bytes.
+/// Decodes a record into its writes and the numbers of its value files. Returns `None` if it is malformed or a value is
+/// missing. `elsewhere` reads a value file of the given length.
 pub(super) fn writes(
     record: &[u8],
     elsewhere: &mut dyn FnMut(ValueRef, usize) -> Option<Bytes>,
@@ -126,13 +126,13 @@ pub(super) fn writes(
     Some((writes, numbers))
 }
 
-/// How long the record is that begins so; `None` if that is no beginning of one.
+/// Reads a record's length from its header. Returns `None` if the header is incomplete.
 pub(super) fn bytes(head: &[u8]) -> Option<usize> {
     let (head, _) = head.split_first_chunk::<RECORD_HEAD_BYTES>()?;
     Some(RECORD_HEAD_BYTES + u32::from_be_bytes([head[0], head[1], head[2], head[3]]) as usize)
 }
 
-/// The record at the front, if it is sound and the one that is wanted.
+/// Returns the first record in `rest`, if it is intact and has this sequence number.
 pub(super) fn first(rest: &[u8], sequence: u64) -> Option<&[u8]> {
     let record = rest.get(..bytes(rest)?)?;
     let crc = u32::from_be_bytes([record[4], record[5], record[6], record[7]]);
@@ -151,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_gives_its_writes_back_wherever_their_values_lie() {
+    fn records_round_trip_with_inline_and_external_values() {
         let large = |byte: u8| Write::put(Keyspace::Hints, "large", vec![byte; BLOB_REF_BYTES]);
         let written =
             [Write::put(Keyspace::Objects, "key", "value"), large(1), Write::remove(Keyspace::Meta, "gone"), large(2)];

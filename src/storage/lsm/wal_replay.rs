@@ -24,30 +24,29 @@ use crate::storage::data_dir::checksummed_file::{At, FileError};
 use crate::storage::engine::Write;
 use crate::storage::uncached_file::evict_from_page_cache;
 
-/// So much of a segment is read back at once.
+/// The number of bytes read from a segment at a time.
 const PIECE_BYTES: usize = 1 << 20;
 
-/// What is read back, in order.
+/// An event of the replay.
 pub(super) enum Found {
-    /// The writes of a record; those of records up to the wanted one are left out.
+    /// The writes of a record. Records that are already flushed are skipped.
     Commit(Vec<Write>),
-    /// The end of the segment that those were in.
+    /// The end of the segment that contained the preceding commits.
     Segment(Segment),
 }
 
-/// A segment that was read back.
+/// A replayed segment.
 pub(super) struct Segment {
-    /// Its number.
     pub number: u64,
-    /// How long its sound part is, with the values that lie elsewhere.
+    /// The size of its intact part, including value files.
     pub bytes: u64,
-    /// The numbers of the values that those speak of.
+    /// The numbers of the value files that its records refer to.
     pub values: Vec<u64>,
-    /// To be synced: who has written it may not have come to that.
+    /// A handle for an fsync, because the writer may have crashed before its own.
     pub reopened: Unsynced,
 }
 
-/// What is found of a log.
+/// The position at which the log continues after a replay.
 pub(super) struct Replayed {
     /// The number of the next record.
     pub next_sequence: u64,
@@ -55,8 +54,8 @@ pub(super) struct Replayed {
     pub next_number: u64,
 }
 
-/// Reads the log of which everything up to record `flushed` is kept elsewhere, oldest first. It ends before a record with a write that is
-/// not `whole`: what that speaks of is not there. See the module for what it deletes.
+/// Replays the records after `flushed`, oldest first. `whole` checks that a write's blobs are intact. The module
+/// documentation says where the replay stops and what it deletes.
 pub(super) fn replay(
     folder: &Path,
     flushed: u64,
@@ -71,7 +70,8 @@ pub(super) fn replay(
     while let Some(number) = numbers.next() {
         let mut records = Records::open(&path(folder, number))?;
         let Some(first) = records.first_sequence()? else {
-            // Made ahead and never used, or its first page was lost; then the next segment does not go on with the next number.
+            // The segment was preallocated but never used, or its first page was lost. In that case the next one shows
+            // a gap.
             remove(number)?;
             continue;
         };
@@ -138,7 +138,7 @@ pub(super) fn is_intact(folder: &Path, wanted: Range<u64>, bytes: &mut u64) -> R
     Ok(next >= wanted.end)
 }
 
-/// The numbers of the segments in a folder, rising.
+/// Lists the segment numbers in a directory, in ascending order.
 pub(super) fn numbers(folder: &Path) -> io::Result<Vec<u64>> {
     let mut numbers = Vec::new();
     for entry in std::fs::read_dir(folder)? {
@@ -158,7 +158,7 @@ fn header(segment: &[u8]) -> Option<(u8, u64)> {
     sound.then(|| (header[7], u64::from_be_bytes(header[8..16].try_into().unwrap_or_default())))
 }
 
-/// What decides whether a record is replayed.
+/// The checks that decide whether a record is replayed.
 struct Checks<'a> {
     whole: &'a dyn Fn(&Write) -> Result<bool, FileError>,
     salvager: &'a mut Salvager,
@@ -167,15 +167,15 @@ struct Checks<'a> {
 }
 
 impl Checks<'_> {
-    /// Whether the record with this number was fsynced in this segment. If a later segment has that number, an earlier start
-    /// found this record torn and continued without it.
+    /// Whether the record with this number was fsynced in this segment. If a later segment has that number, an earlier
+    /// start found this record torn and continued without it.
     fn was_synced(&self, sequence: u64) -> Result<bool, FileError> {
         Ok(self.salvager.is_next_synced() && (self.next_segment)()?.is_none_or(|first| first > sequence))
     }
 }
 
-/// Reads records until one is damaged, or not the one that must follow; moves `next_sequence` on. Gives how long the sound
-/// part is, and the numbers of the values that the records speak of that were wanted.
+/// Replays a segment until a record is damaged or out of sequence, advancing `next_sequence`. Returns the length of the
+/// intact part and the numbers of the replayed value files.
 fn read(
     records: &mut Records,
     first: u64,
@@ -187,7 +187,7 @@ fn read(
     let (mut at, mut sequence, mut values) = (HEADER_BYTES as u64, first, Vec::new());
     while !records.is_at_end() {
         let (bytes, writes) = match records.next(sequence)? {
-            // Of others the values may be gone already.
+            // Do not decode a flushed record, because its values may have been deleted.
             Some(record) if sequence != *next_sequence => (record.len(), None),
             Some(record) => {
                 let bytes = record.len();
@@ -239,7 +239,8 @@ fn writes_of(
     failure.map_or(Ok(writes), Err)
 }
 
-/// Whether the blobs of a record reached the disk. Those of an fsynced record did, so a mismatch there is damage to one key.
+/// Whether the blobs of a record reached the disk. Those of an fsynced record did, so a mismatch there is damage to one
+/// key.
 fn has_blobs(writes: &[Write], sequence: u64, segment: &Path, checks: &mut Checks<'_>) -> Result<bool, FileError> {
     for write in writes {
         if !(checks.whole)(write)? {
@@ -256,14 +257,13 @@ fn has_blobs(writes: &[Write], sequence: u64, segment: &Path, checks: &mut Check
 /// The writes of a record, and the numbers of the value files that they refer to.
 type Writes = (Vec<Write>, Vec<u64>);
 
-/// A segment that is read a piece at a time. As a whole it would need as much memory that was never touched before, which takes
-/// longer than reading it.
+/// Reads a segment in chunks. Faulting in fresh memory for the whole file would take longer than reading it.
 struct Records {
     path: PathBuf,
     file: File,
     /// Bytes of the file that are not read yet.
     left: u64,
-    /// What is read, and where in it the next record begins.
+    /// The buffered bytes. `next` is the offset of the next record in them.
     piece: Vec<u8>,
     next: usize,
     has_damaged_header: bool,
@@ -276,7 +276,7 @@ impl Records {
         Ok(Records { path: path.into(), left, file, piece: Vec::new(), next: 0, has_damaged_header: false })
     }
 
-    /// What comes next: at least so many bytes, if there are.
+    /// Returns the unread buffer after filling it to at least `bytes`, or to the end of the file.
     fn ahead(&mut self, bytes: usize) -> Result<&[u8], FileError> {
         let held = self.piece.len() - self.next;
         if held < bytes && self.left > 0 {
@@ -290,7 +290,8 @@ impl Records {
         Ok(&self.piece[self.next..])
     }
 
-    /// From the segment's header or, if that is damaged, from its first record; `None` if neither is intact.
+    /// Reads the first sequence number from the header, or else from the first record. Returns `None` if both are
+    /// damaged.
     fn first_sequence(&mut self) -> Result<Option<u64>, FileError> {
         let header = header(self.ahead(HEADER_BYTES)?);
         self.next = HEADER_BYTES.min(self.piece.len());
@@ -314,15 +315,15 @@ impl Records {
     /// The bytes that the next record claims to have, if the file has that many.
     fn peek(&mut self) -> Result<Option<&[u8]>, FileError> {
         let Some(bytes) = wal_record::bytes(self.ahead(RECORD_HEAD_BYTES)?) else { return Ok(None) };
-        // Of a damaged one the length may be anything.
+        // A damaged record can claim any length.
         if bytes as u64 > (self.piece.len() - self.next) as u64 + self.left {
             return Ok(None);
         }
         Ok(Some(&self.ahead(bytes)?[..bytes]))
     }
 
-    /// Returns the next record, which is damaged, provided that its length is right: the segment ends after it, or continues with
-    /// the following sequence number.
+    /// Returns the next record, which is damaged, provided that its length is right: the segment ends after it, or
+    /// continues with the following sequence number.
     fn skip_damaged(&mut self, sequence: u64) -> Result<Option<Vec<u8>>, FileError> {
         let Some(record) = self.peek()?.map(<[u8]>::to_vec) else { return Ok(None) };
         self.next += record.len();

@@ -13,10 +13,10 @@ use super::value_files::ValueFiles;
 use super::wal::{self, Wal};
 use crate::storage::engine::{Keyspace, Write};
 
-/// So much goes into a record, or one large value.
+/// The target size of a record. A large value can exceed it.
 const RECORD_BYTES: usize = 1 << 20;
 
-/// See the module.
+/// Writes all unflushed data to new segments, then marks the old records as superseded.
 pub(super) fn rewrite(log: &mut Wal, state: &EngineState) -> io::Result<()> {
     let outdated = log.skip();
     let mut rewriting = Rewriting { log, state, segments: Vec::new(), writes: Vec::new(), bytes: 0 };
@@ -24,7 +24,7 @@ pub(super) fn rewrite(log: &mut Wal, state: &EngineState) -> io::Result<()> {
     let segments = rewriting.segments;
     match written {
         Ok(()) => segments.into_iter().for_each(|segment| state.begin_segment(segment)),
-        // A full disk must not become fuller with each try.
+        // Delete the partial output, so that retries do not fill the disk further.
         Err(_) => segments.iter().for_each(|segment| drop(wal::delete(state.log_folder(), &[*segment]))),
     }
     written
@@ -33,7 +33,7 @@ pub(super) fn rewrite(log: &mut Wal, state: &EngineState) -> io::Result<()> {
 struct Rewriting<'a> {
     log: &'a mut Wal,
     state: &'a EngineState,
-    /// Those that were begun.
+    /// The segments created so far.
     segments: Vec<u64>,
     /// The next record.
     writes: Vec<Write>,
@@ -43,18 +43,18 @@ struct Rewriting<'a> {
 impl Rewriting<'_> {
     fn run(&mut self) -> io::Result<()> {
         self.begin_segment()?;
-        // What was there before is not forced to disk any more.
+        // The old segments no longer need an fsync.
         self.state.defer_close(self.log.all_synced());
-        // A disk that does not take this will not take the rest.
+        // Fail early if the disk still rejects fsyncs.
         self.sync()?;
         for space in [Keyspace::Hints, Keyspace::Meta] {
-            // The newest comes last, and counts.
+            // Write the newest memtable last, so that its values win.
             for part in self.state.read_snapshot(space, &[], None).in_memory.iter().rev() {
                 let entries = part.entries().filter(|(key, _)| *key != FLUSHED_KEY);
                 entries.map(|(key, value)| Write::new(space, key, value)).try_for_each(|write| self.put(write))?;
             }
         }
-        // Nor are files with large values to be believed that these name.
+        // The blob files that unflushed records refer to cannot be trusted either.
         self.state.blobs.restart();
         for keyed in self.state.unflushed() {
             let keyed = self.state.blobs.write_again(keyed)?;
@@ -83,7 +83,7 @@ impl Rewriting<'_> {
         if self.log.bytes() >= MEMTABLE_BYTES.0 {
             self.begin_segment()?;
         }
-        // None of the files with large values is to be believed: they are written into the log.
+        // The existing value files cannot be trusted, so their values go into the log itself.
         self.log.append(&self.writes, &ValueFiles::new(Default::default()))?;
         self.writes.clear();
         self.bytes = 0;

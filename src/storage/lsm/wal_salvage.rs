@@ -1,7 +1,7 @@
 //! Finds out which keys a damaged log record changed, so that a start loses their slots and not the rest of the log.
 //!
-//! The record's checksum has failed, so no value in it is trusted. Its keys can be checked on their own, because a storage key
-//! starts with the hash of the user's key.
+//! The record's checksum has failed, so no value in it is trusted. Its keys can be checked on their own, because a
+//! storage key starts with the hash of the user's key.
 
 use bytes::Bytes;
 
@@ -62,8 +62,8 @@ struct Salvaged {
     lost: Vec<Slots>,
 }
 
-/// Returns `None` if the damage has hit the record's structure, so that its keys are unknown. `synced_id` is the encoded id of
-/// the last commit that is known to be fsynced.
+/// Returns `None` if the damage has hit the record's structure, so that its keys are unknown. `synced_id` is the
+/// encoded id of the last commit that is known to be fsynced.
 fn salvage(record: &[u8], synced_id: &[u8]) -> Option<Salvaged> {
     let (found, _) = wal_record::writes(record, &mut |_, _| None).filter(|(found, _)| !found.is_empty())?;
     let mut salvaged = Salvaged { writes: vec![Write::put(Keyspace::Meta, HINTS_LOST_KEY, [])], lost: Vec::new() };

@@ -7,52 +7,51 @@
 
 use std::time::Duration;
 
-/// With so many full tables commits begin to pause.
+/// The number of full memtables at which throttling starts.
 pub(super) const DELAYED_FROM: usize = 2;
 
-/// How much may come, in percent of what goes out, with [`DELAYED_FROM`] full tables and more.
+/// The allowed write rate as a percentage of the flush rate, with [`DELAYED_FROM`] full memtables and with more.
 const PERCENT: [u64; 2] = [100, 40];
 
 /// The longest pause.
 const PAUSE_MAX: Duration = Duration::from_millis(50);
 
-/// The pace. All times are times since one fixed moment.
+/// The state of write throttling. All times are relative to one fixed instant.
 #[derive(Debug)]
 pub(super) struct WriteDelay {
-    /// About how large a table is.
+    /// The approximate size of a memtable.
     table_bytes: u64,
-    /// How long it took to write one out; zero: nobody knows yet.
+    /// The estimated duration of a flush, or zero before the first one.
     took: Duration,
-    /// Since when there is a table to be written out.
+    /// When the current flush became due.
     begun: Option<Duration>,
-    /// When the next commit may come.
+    /// The earliest time for the next commit.
     next: Duration,
 }
 
 impl WriteDelay {
-    /// The pace of tables of about so many bytes.
     pub(super) fn new(table_bytes: u64) -> WriteDelay {
         WriteDelay { table_bytes, took: Duration::ZERO, begun: None, next: Duration::ZERO }
     }
 
-    /// There is a table to be written out, if that was not known yet.
+    /// Records that a flush is due, unless one already is.
     pub(super) fn begin(&mut self, now: Duration) {
         self.begun.get_or_insert(now);
     }
 
-    /// It is. A slower one counts at once, a faster one by and by.
-    pub(super) fn wrote_out(&mut self, now: Duration) {
+    /// Records the end of a flush. A slower flush raises the estimate at once, and a faster one lowers it gradually.
+    pub(super) fn flush_finished(&mut self, now: Duration) {
         let took = now.saturating_sub(self.begun.take().unwrap_or(now)).max(Duration::from_micros(1));
         self.took = took.max((self.took * 3 + took) / 4);
     }
 
-    /// How long a commit of so many bytes pauses.
+    /// Returns the delay for a commit of `bytes`.
     pub(super) fn pause(&mut self, bytes: u64, full_tables: usize, now: Duration) -> Duration {
         let Some(step) = full_tables.checked_sub(DELAYED_FROM).filter(|_| !self.took.is_zero()) else {
             return Duration::ZERO;
         };
         let percent = PERCENT[step.min(PERCENT.len() - 1)];
-        // One that takes longer than those before is known to be slow before it has ended.
+        // A running flush that has already exceeded the estimate counts before it finishes.
         let took = self.begun.map_or(self.took, |begun| self.took.max(now.saturating_sub(begun)));
         let worth_us = took.as_micros() * u128::from(bytes) * 100 / u128::from(self.table_bytes.max(1) * percent);
         let pause = self.next.saturating_sub(now).min(PAUSE_MAX);
@@ -70,25 +69,25 @@ mod tests {
     const MS: fn(u64) -> Duration = Duration::from_millis;
 
     #[test]
-    fn nobody_pauses_while_tables_go_out_as_fast_as_they_fill() {
+    fn writes_are_not_delayed_while_flushes_keep_up() {
         let mut pace = WriteDelay::new(64 * MIB);
         assert_eq!(pace.pause(MIB, 4, MS(0)), MS(0), "nothing is known yet");
         pace.begin(MS(0));
-        pace.wrote_out(MS(640));
+        pace.flush_finished(MS(640));
         for full_tables in [0, 1] {
             assert_eq!(pace.pause(64 * MIB, full_tables, MS(0)), MS(0));
         }
-        // 100 MiB/s go out; a commit of 1 MiB each 10 ms is no more than that.
+        // Flushes run at 100 MiB/s, which matches one commit of 1 MiB every 10 ms.
         for commit in 0..100 {
             assert_eq!(pace.pause(MIB, 2, MS(commit * 10)), MS(0));
         }
     }
 
     #[test]
-    fn a_slow_table_counts_before_it_has_ended() {
+    fn a_slow_flush_increases_the_delay_before_it_finishes() {
         let mut pace = WriteDelay::new(64 * MIB);
         pace.begin(MS(0));
-        pace.wrote_out(MS(640));
+        pace.flush_finished(MS(640));
         let second = |pace: &mut WriteDelay, now| {
             pace.pause(MIB, 2, now);
             pace.pause(MIB, 2, now)
@@ -96,27 +95,27 @@ mod tests {
         assert_eq!(second(&mut pace, MS(1000)), MS(10));
         pace.begin(MS(1000));
         assert_eq!(second(&mut pace, MS(2280)), MS(20));
-        pace.wrote_out(MS(2280));
+        pace.flush_finished(MS(2280));
         assert_eq!(second(&mut pace, MS(3000)), MS(20));
         pace.begin(MS(3000));
-        pace.wrote_out(MS(3640));
+        pace.flush_finished(MS(3640));
         assert_eq!(second(&mut pace, MS(4000)).as_micros(), 17_500);
     }
 
-    /// Commits of half a MiB at 400 MiB/s against 100 MiB/s that go out: none finds all places taken.
+    /// Offers commits of half a MiB at 400 MiB/s, while flushes run at 100 MiB/s.
     #[test]
-    fn the_queue_is_never_full_however_fast_commits_would_come() {
+    fn throttling_keeps_the_flush_queue_from_filling() {
         let (mut pace, mut now, mut worst) = (WriteDelay::new(64 * MIB), MS(0), MS(0));
         let (mut active, mut full, mut ends) = (0, 0, MS(0));
         pace.begin(MS(0));
-        pace.wrote_out(MS(640));
+        pace.flush_finished(MS(640));
         for _ in 0..20_000 {
             let pause = pace.pause(MIB / 2, full, now);
             worst = worst.max(pause);
             now += pause + Duration::from_micros(1250);
             active += MIB / 2;
             while full > 0 && now >= ends {
-                pace.wrote_out(ends);
+                pace.flush_finished(ends);
                 full -= 1;
                 if full > 0 {
                     pace.begin(ends);

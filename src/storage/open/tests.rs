@@ -47,7 +47,7 @@ fn condition(opened: &Opened) -> (u64, bool, bool, bool) {
 }
 
 #[test]
-fn a_clean_stop_is_known_and_counts_once() {
+fn a_clean_stop_is_reported_only_by_the_next_start() {
     let dir = tempfile::tempdir().unwrap();
     let first = open(settings(dir.path())).unwrap();
     assert_eq!(condition(&first), (1, false, false, true));
@@ -67,7 +67,7 @@ fn a_clean_stop_is_known_and_counts_once() {
 }
 
 #[test]
-fn a_stop_that_overtakes_a_batch_is_not_a_clean_one() {
+fn a_stop_with_an_unsubmitted_batch_is_not_clean() {
     let dir = tempfile::tempdir().unwrap();
     let first = open(settings(dir.path())).unwrap();
     put(&first.store, "a", "1");
@@ -93,7 +93,7 @@ fn a_killed_node_has_what_it_acknowledged_and_is_not_clean() {
 }
 
 #[test]
-fn an_engine_behind_its_mark_is_noticed_and_the_loss_stays_known_until_it_is_made_good() {
+fn a_truncated_engine_is_reported_as_lost_until_it_is_rebuilt() {
     let dir = tempfile::tempdir().unwrap();
     let opened = open(settings(dir.path())).unwrap();
     assert!(!opened.lost);
@@ -105,9 +105,9 @@ fn an_engine_behind_its_mark_is_noticed_and_the_loss_stays_known_until_it_is_mad
     drop(data_dir);
     let opened = open(settings(dir.path())).unwrap();
     assert_eq!((condition(&opened), opened.lost), ((2, false, true, false), true));
-    assert!(opened.store.stats().number >= 900, "no number is given twice");
+    assert!(opened.store.stats().number >= 900, "commit numbers are not reused");
     drop(opened);
-    // A crash before the loss was made good.
+    // Simulates a crash before the rebuild has finished.
     let opened = open(settings(dir.path())).unwrap();
     assert_eq!((opened.truncated, opened.lost), (false, true));
     put(&opened.store, "filling", "yes");
@@ -194,11 +194,11 @@ fn a_directory_in_use_or_of_another_cluster_is_refused() {
     let south = Settings { cluster: "south".into(), ..settings(dir.path()) };
     let error = open(south).err().unwrap();
     assert!(matches!(&error, OpenError::OtherCluster { found, wanted, .. } if found == "north" && wanted == "south"));
-    assert_eq!(open(settings(dir.path())).unwrap().start_number, 2, "a refused start is none");
+    assert_eq!(open(settings(dir.path())).unwrap().start_number, 2, "a refused start is not counted");
 }
 
 #[test]
-fn what_cannot_be_read_is_named() {
+fn open_errors_identify_the_unreadable_file() {
     let dir = tempfile::tempdir().unwrap();
     drop(open(settings(dir.path())).unwrap());
     let path = dir.path().join("identity");
@@ -254,7 +254,7 @@ fn a_page_lost_in_the_middle_of_the_journal_never_goes_unnoticed() {
 }
 
 #[test]
-fn a_disk_below_its_floor_refuses_edits_and_nothing_else() {
+fn a_full_disk_refuses_only_edits() {
     let dir = tempfile::tempdir().unwrap();
     let store = StoreSettings { free_bytes_min: u64::MAX, ..StoreSettings::default() };
     let opened = open(Settings { store, ..settings(dir.path()) }).unwrap();
@@ -265,7 +265,7 @@ fn a_disk_below_its_floor_refuses_edits_and_nothing_else() {
 }
 
 #[test]
-fn a_memory_node_keeps_its_name_and_nothing_else() {
+fn a_memory_node_keeps_only_its_identity() {
     let dir = tempfile::tempdir().unwrap();
     let memory = || Settings { engine: EngineChoice::Memory, ..settings(dir.path()) };
     let opened = open(memory()).unwrap();

@@ -1,4 +1,5 @@
-//! Builds a map from sorted entries, bottom-up. Each node becomes a page as soon as it is full, so only one leaf is in memory at a time.
+//! Builds a map from sorted entries, bottom-up. Each node becomes a page as soon as it is full, so only one leaf is in
+//! memory at a time.
 
 use super::RankedMap;
 use super::entry::Entry;
@@ -7,8 +8,8 @@ use super::page::Unwritten;
 use std::collections::VecDeque;
 
 impl<T: Entry> RankedMap<T> {
-    /// The map of these entries, whose keys must rise strictly. Its pages are numbered from `next` on and passed to `write`; the map can be read once it
-    /// [knows where they are](RankedMap::keep_in).
+    /// Builds a map from entries with strictly ascending keys. Its pages are numbered starting at `next` and passed to
+    /// `write`. Call [`RankedMap::keep_in`] before reading the map.
     pub fn bulk_load(
         entries: impl Iterator<Item = (u64, T)>,
         next: &mut u64,

@@ -2,25 +2,26 @@
 
 use crate::util::codec::{Damaged, Reader};
 
-/// What entries are sorted by: a number, then a name.
+/// The sort key of an entry: a number, then a name.
 pub type Key<'a> = (u64, &'a [u8]);
 
-/// What a map holds.
+/// An entry of a map.
 pub trait Entry: Clone + Send + Sync + 'static {
-    /// The first byte of its leaves.
+    /// The first byte of leaf pages with this type of entry.
     const FORMAT: u8;
-    /// What it takes in memory beyond its [bytes](Entry::bytes), with the room that leaves and allocator leave free.
+    /// The memory overhead beyond the entry's [bytes](Entry::bytes), including unused space in leaves and the
+    /// allocator.
     const MEMORY_BYTES: usize;
 
-    /// It does not change while the entry is in a map.
+    /// Returns the name, which must not change while the entry is in a map.
     fn name(&self) -> &[u8];
 
-    /// About how many bytes it has in a page.
+    /// Returns the approximate encoded size.
     fn bytes(&self) -> usize;
 
-    /// Appends it; it may refer to the one before.
+    /// Appends the encoded entry, which may refer to the previous one.
     fn encode(&self, before: Option<&Self>, out: &mut Vec<u8>);
 
-    /// Reads one.
+    /// Decodes an entry, given the previous one.
     fn read(reader: &mut Reader<'_>, before: Option<&Self>) -> Result<Self, Damaged>;
 }

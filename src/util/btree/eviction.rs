@@ -6,11 +6,11 @@ use super::node::{Child, Node};
 use super::pager::Pager;
 use std::sync::Arc;
 
-/// From the hand to the end; then all once to take their marks away, and once more.
+/// One pass from the hand to the end, one full pass that clears the usage flags, and one more to evict.
 const SWEEPS: usize = 3;
 
 struct Sweep {
-    /// A rank.
+    /// The rank at which the sweep continues.
     hand: usize,
     freed_bytes: usize,
     wanted_bytes: usize,
@@ -18,7 +18,7 @@ struct Sweep {
     written: u64,
 }
 
-/// Gives how much memory it has freed.
+/// Evicts leaves and returns the bytes freed.
 pub(super) fn evict<T: Entry>(
     root: &mut Child<T>,
     hand: &mut usize,
@@ -38,7 +38,7 @@ pub(super) fn evict<T: Entry>(
 }
 
 impl Sweep {
-    /// Passes a node whose first rank this is. Whether enough is freed.
+    /// Sweeps the subtree that starts at rank `first`. Returns whether enough memory has been freed.
     fn pass<T: Entry>(&mut self, child: &mut Child<T>, mut first: usize) -> bool {
         if self.freed_bytes >= self.wanted_bytes {
             return true;

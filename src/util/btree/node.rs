@@ -23,10 +23,10 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock};
 
-/// A leaf of several entries is split when they have more bytes, or are more. In a simulation a few entries make a deep tree.
+/// A leaf with more than one entry is split when it exceeds this size.
 pub(super) const LEAF_BYTES_MAX: usize = 8 << 10;
 
-/// The maximum number of entries in a leaf.
+/// The maximum number of entries in a leaf. It is low in a simulation, so that a few entries make a deep tree.
 #[inline]
 pub(super) fn leaf_entries_max() -> usize {
     if is_simulated() { 8 } else { 128 }
@@ -40,22 +40,22 @@ pub(super) fn children_max() -> usize {
 
 const BRANCH: u8 = 8;
 
-/// What a branch has for each child, beside a name.
+/// The encoded size of a child in a branch, excluding its separator's name.
 pub(super) const CHILD_BYTES: usize = 28;
 
-/// No key under a child is less, and all under those before it are. That of a first child means nothing.
+/// A lower bound for a child's keys that is greater than all keys of earlier children. It is ignored for a first child.
 pub(super) type Separator = (u64, Bytes);
 
-/// A node as its parent knows it.
+/// A parent's reference to a node.
 #[derive(Debug)]
 pub(super) struct Child<T> {
     pub(super) separator: Separator,
-    /// How many entries lie under it.
+    /// The number of entries in the subtree.
     pub(super) length: usize,
-    /// `None`: it has changed since it had one, and is in memory.
+    /// `None` if the node is dirty and exists only in memory.
     pub(super) page: Option<u64>,
     pub(super) node: OnceLock<Arc<Node<T>>>,
-    /// Since eviction came by.
+    /// Whether the node was used since the last eviction pass.
     pub(super) is_used: AtomicBool,
 }
 
@@ -65,32 +65,32 @@ pub(super) enum Node<T> {
     Branch(Branch<T>),
 }
 
-/// Entries can be added and taken away at both ends without moving the others. The numbers (hashes, scores, the first bytes of names) lie apart from them, so
-/// a search reads a name only where the number is the same.
+/// A leaf, which can grow and shrink at both ends without moving entries. The numbers (hashes, scores or name prefixes)
+/// are stored separately, so a search reads a name only when the numbers are equal.
 #[derive(Clone, Debug)]
 pub(super) struct Leaf<T> {
     pub(super) numbers: VecDeque<u64>,
     pub(super) entries: VecDeque<T>,
-    /// Of all entries.
+    /// The total size of the entries.
     pub(super) bytes: usize,
 }
 
 #[derive(Clone, Debug)]
 pub(super) struct Branch<T> {
-    /// 1: its children are leaves.
+    /// The height above the leaves. At 1, the children are leaves.
     pub(super) height: u8,
     pub(super) children: Vec<Child<T>>,
 }
 
-/// What the branches above a node say of its numbers; `None` at an end of the whole map.
+/// The bounds on a node's numbers, from its ancestors' separators. A bound is `None` at either end of the map.
 #[derive(Clone, Copy)]
-pub(super) struct Around {
+pub(super) struct Bounds {
     from: Option<u64>,
     to: Option<u64>,
 }
 
-impl Around {
-    pub(super) const ROOT: Around = Around { from: None, to: None };
+impl Bounds {
+    pub(super) const ROOT: Bounds = Bounds { from: None, to: None };
 }
 
 /// The shortest separator between two neighbouring entries.
@@ -116,12 +116,13 @@ impl<T: Entry> Leaf<T> {
         (self.numbers[at], &self.entries[at])
     }
 
-    /// The place of a key, or where it would have to be.
-    fn search(&self, (number, name): Key<'_>, around: Around) -> Result<usize, usize> {
+    /// Returns a key's index, or its insertion point as the error.
+    fn search(&self, (number, name): Key<'_>, bounds: Bounds) -> Result<usize, usize> {
         let Leaf { numbers, entries, .. } = self;
-        // Interpolation search: most numbers are spread evenly, so a guess and a few steps wait for memory once, where halving does four times.
-        let first = around.from.or_else(|| numbers.front().copied()).unwrap_or_default();
-        let last = around.to.or_else(|| numbers.back().copied()).unwrap_or_default();
+        // Interpolation search: most numbers are evenly spread, so a guess and a few steps cost one cache miss instead
+        // of the four of a binary search.
+        let first = bounds.from.or_else(|| numbers.front().copied()).unwrap_or_default();
+        let last = bounds.to.or_else(|| numbers.back().copied()).unwrap_or_default();
         let share = number.saturating_sub(first) as f64 / (last.saturating_sub(first) as f64 + 1.0);
         let mut from = ((share * self.len() as f64) as usize).min(self.len());
         while from > 0 && numbers[from - 1] >= number {
@@ -140,16 +141,16 @@ impl<T: Entry> Leaf<T> {
         Err(from)
     }
 
-    /// Gives its upper part, if it is too full since the entry at a place was put in.
-    fn split(&mut self, put: usize, around: Around) -> Option<Child<T>> {
+    /// Splits the leaf if the insertion at index `put` overfilled it. Returns the upper part.
+    fn split(&mut self, put: usize, bounds: Bounds) -> Option<Child<T>> {
         let last = self.len() - 1;
         if last == 0 || (last < leaf_entries_max() && self.bytes <= LEAF_BYTES_MAX) {
             return None;
         }
         let at = match put {
-            // At the ends, where many come one after the other, full leaves stay full.
-            0 if around.from.is_none() => 1,
-            _ if put == last && around.to.is_none() => last,
+            // Insertions at either end of the map are usually sequential, so keep the old leaf full.
+            0 if bounds.from.is_none() => 1,
+            _ if put == last && bounds.to.is_none() => last,
             _ => self.middle().clamp(1, last),
         };
         let separator = separator(self.at(at - 1), self.at(at));
@@ -160,7 +161,7 @@ impl<T: Entry> Leaf<T> {
         Some(Child::dirty(separator, Node::Leaf(upper)))
     }
 
-    /// How many entries have half of its bytes.
+    /// Returns the index that divides the leaf's bytes in half.
     fn middle(&self) -> usize {
         let mut bytes = 0;
         let is_in_lower = |entry: &&T| {
@@ -172,17 +173,17 @@ impl<T: Entry> Leaf<T> {
 }
 
 impl<T: Entry> Branch<T> {
-    /// Under which child a key is, or would have to be.
-    fn search(&self, (number, name): Key<'_>, around: Around) -> (usize, Around) {
+    /// Returns the index and bounds of the child whose range contains a key.
+    fn search(&self, (number, name): Key<'_>, bounds: Bounds) -> (usize, Bounds) {
         let is_before = |Child { separator: (own, own_name), .. }: &Child<T>| {
             *own < number || (*own == number && &own_name[..] <= name)
         };
         let at = self.children[1..].partition_point(is_before);
-        let from = if at == 0 { around.from } else { Some(self.children[at].separator.0) };
-        (at, Around { from, to: self.children.get(at + 1).map(|next| next.separator.0).or(around.to) })
+        let from = if at == 0 { bounds.from } else { Some(self.children[at].separator.0) };
+        (at, Bounds { from, to: self.children.get(at + 1).map(|next| next.separator.0).or(bounds.to) })
     }
 
-    /// Under which child a rank is, and the first rank of that; of so many in all.
+    /// Returns the index and first rank of the child that contains `rank`. `length` is the branch's number of entries.
     fn find_rank(&self, rank: usize, length: usize) -> (usize, usize) {
         let (mut at, mut first) = if rank < length / 2 { (0, 0) } else { (self.children.len(), length) };
         while first > rank {
@@ -196,7 +197,7 @@ impl<T: Entry> Branch<T> {
         (at, first)
     }
 
-    /// Takes away a child that has lost its last entry, or joins it with the next where both have few.
+    /// Removes an empty child, or merges a child with the next one if both are small.
     fn tidy(&mut self, at: usize, pager: &mut Pager) -> Option<()> {
         if self.children[at].length > 0 {
             let ([.., own], [next, ..]) = self.children.split_at_mut(at + 1) else { return None };
@@ -250,7 +251,7 @@ impl<T: Entry> Node<T> {
         if let Node::Branch(branch) = self { branch.children.len() } else { self.length() }
     }
 
-    /// Whether it and others of its height fill no more than one of so many parts of a node.
+    /// Whether this node and `others` have the same height and together fill at most `1 / parts` of a node.
     fn fits_in(&self, parts: usize, others: &[&Node<T>]) -> bool {
         let all = || others.iter().copied().chain([self]);
         let width_max = if self.height() == 0 { leaf_entries_max() } else { children_max() };
@@ -281,7 +282,7 @@ impl<T: Entry> Child<T> {
         Child { separator, length, page: Some(page), node: OnceLock::new(), is_used: false.into() }
     }
 
-    /// Its node, which stays in memory.
+    /// Returns the node, loading and caching it if necessary.
     #[inline]
     fn node(&self, pager: &Pager) -> Option<&Node<T>> {
         self.is_used.store(true, Relaxed);
@@ -295,14 +296,14 @@ impl<T: Entry> Child<T> {
         Some(self.node.get_or_init(|| node))
     }
 
-    /// Its node, for as long as the answer is kept.
+    /// Returns the node without caching it.
     fn peek(&self, pager: &Pager) -> Option<Arc<Node<T>>> {
-        // A page that has other entries than its parent says is not the one that was meant.
+        // If the entry count differs from the parent's, this is the wrong page.
         let decode = |page: &Bytes| decode(page).ok().filter(|node| node.length() == self.length);
         self.node.get().cloned().or_else(|| pager.read(self.page, decode).map(Arc::new))
     }
 
-    /// Its node, to be changed: it gives up its page.
+    /// Returns the node for modification, and frees its page.
     #[inline]
     fn change(&mut self, pager: &mut Pager) -> Option<&mut Node<T>> {
         self.node(pager)?;
@@ -314,7 +315,8 @@ impl<T: Entry> Child<T> {
         Some(node)
     }
 
-    /// The leaf of a key, and its place there or where it would have to be. `passed` is shown the children that lie before the way.
+    /// Returns a key's leaf and its index or insertion point. `passed` receives the children to the left of the search
+    /// path.
     #[inline]
     pub(super) fn search(
         &self,
@@ -322,20 +324,20 @@ impl<T: Entry> Child<T> {
         pager: &Pager,
         mut passed: impl FnMut(&[Child<T>]),
     ) -> Option<(&Leaf<T>, Result<usize, usize>)> {
-        let (mut child, mut around) = (self, Around::ROOT);
+        let (mut child, mut bounds) = (self, Bounds::ROOT);
         loop {
             match child.node(pager)? {
-                Node::Leaf(leaf) => return Some((leaf, leaf.search(key, around))),
+                Node::Leaf(leaf) => return Some((leaf, leaf.search(key, bounds))),
                 Node::Branch(branch) => {
-                    let (at, inner) = branch.search(key, around);
+                    let (at, inner) = branch.search(key, bounds);
                     passed(&branch.children[..at]);
-                    (child, around) = (&branch.children[at], inner);
+                    (child, bounds) = (&branch.children[at], inner);
                 }
             }
         }
     }
 
-    /// The leaf of a rank below its length, and the first rank of that.
+    /// Returns the leaf that contains `rank`, which must be in range, and that leaf's first rank.
     pub(super) fn leaf_at(&self, rank: usize, pager: &Pager) -> Option<(&Leaf<T>, usize)> {
         match self.node(pager)? {
             Node::Leaf(leaf) => Some((leaf, 0)),
@@ -382,19 +384,19 @@ impl<T: Entry> Child<T> {
         Some(())
     }
 
-    /// Gives the entry that had its key, and the upper part of this node if it was split.
+    /// Inserts an entry. Returns the replaced entry, and the upper part of this node if it was split.
     pub(super) fn insert(
         &mut self,
         number: u64,
         entry: T,
-        around: Around,
+        bounds: Bounds,
         pager: &mut Pager,
     ) -> Option<(Option<T>, Option<Child<T>>)> {
         let (replaced, split) = match self.change(pager)? {
             Node::Leaf(leaf) => {
                 leaf.bytes += entry.bytes();
                 pager.added(size_of_entries::<T>(entry.bytes(), 1));
-                let found = leaf.search((number, entry.name()), around);
+                let found = leaf.search((number, entry.name()), bounds);
                 let replaced = match found {
                     Ok(at) => Some(std::mem::replace(&mut leaf.entries[at], entry)),
                     Err(at) => {
@@ -407,11 +409,11 @@ impl<T: Entry> Child<T> {
                     leaf.bytes -= replaced.bytes();
                     pager.removed(size_of_entries::<T>(replaced.bytes(), 1));
                 }
-                (replaced, leaf.split(found.unwrap_or_else(|at| at), around))
+                (replaced, leaf.split(found.unwrap_or_else(|at| at), bounds))
             }
             Node::Branch(branch) => {
-                let (at, around) = branch.search((number, entry.name()), around);
-                let (replaced, split) = branch.children[at].insert(number, entry, around, pager)?;
+                let (at, bounds) = branch.search((number, entry.name()), bounds);
+                let (replaced, split) = branch.children[at].insert(number, entry, bounds, pager)?;
                 if let Some(upper) = split {
                     branch.children.insert(at + 1, upper);
                     pager.loaded(0, 1);
@@ -428,10 +430,10 @@ impl<T: Entry> Child<T> {
         Some((replaced, split))
     }
 
-    pub(super) fn remove(&mut self, key: Key<'_>, around: Around, pager: &mut Pager) -> Option<T> {
+    pub(super) fn remove(&mut self, key: Key<'_>, bounds: Bounds, pager: &mut Pager) -> Option<T> {
         let removed = match self.change(pager)? {
             Node::Leaf(leaf) => {
-                let at = leaf.search(key, around).ok()?;
+                let at = leaf.search(key, bounds).ok()?;
                 leaf.numbers.remove(at);
                 let removed = leaf.entries.remove(at)?;
                 leaf.bytes -= removed.bytes();
@@ -439,8 +441,8 @@ impl<T: Entry> Child<T> {
                 removed
             }
             Node::Branch(branch) => {
-                let (at, around) = branch.search(key, around);
-                let removed = branch.children[at].remove(key, around, pager)?;
+                let (at, bounds) = branch.search(key, bounds);
+                let removed = branch.children[at].remove(key, bounds, pager)?;
                 branch.tidy(at, pager);
                 removed
             }
@@ -449,7 +451,7 @@ impl<T: Entry> Child<T> {
         Some(removed)
     }
 
-    /// A root that was split gets a branch above it.
+    /// Adds a new root above a root that was split.
     pub(super) fn grow(&mut self, upper: Child<T>, pager: &mut Pager) {
         let height = upper.node.get().map_or(0, |node| node.height()) + 1;
         let children = vec![std::mem::replace(self, Child::empty()), upper];
@@ -457,7 +459,7 @@ impl<T: Entry> Child<T> {
         pager.loaded(0, 2);
     }
 
-    /// A root with no more than one child gives way to that.
+    /// Removes root branches that have at most one child.
     pub(super) fn shrink(&mut self, pager: &mut Pager) {
         while matches!(self.node.get().map(Arc::as_ref), Some(Node::Branch(branch)) if branch.children.len() <= 1)
             && let Some(Node::Branch(branch)) = self.change(pager)
@@ -502,7 +504,7 @@ pub(super) fn encode<T: Entry>(node: &Node<T>, out: &mut Vec<u8>) {
     }
 }
 
-/// Its entries and separators are slices of the page.
+/// Decodes a node. Its entries and separators are slices of the page.
 pub(super) fn decode<T: Entry>(page: &Bytes) -> Result<Node<T>, Damaged> {
     let mut reader = Reader::within(codec::unseal(page)?, page);
     let node = match reader.u8()? {

@@ -7,11 +7,11 @@ use bytes::Bytes;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// A page that is to be written: a node as it was when it got its number.
+/// A page that is waiting to be written: a snapshot of a node from when its number was assigned.
 pub struct Unwritten {
-    /// Its number.
+    /// The page number.
     pub number: u64,
-    /// What the node takes.
+    /// The size of the node.
     pub size: super::pager::Size,
     encode: Box<Encode>,
 }
@@ -19,7 +19,7 @@ pub struct Unwritten {
 type Encode = dyn FnOnce(&mut Vec<u8>) + Send + Sync;
 
 impl Unwritten {
-    /// Its bytes behind others, which the seal does not cover.
+    /// Returns `head` followed by the encoded page. The checksum does not cover `head`.
     pub fn sealed_behind(self, head: &[u8]) -> Vec<u8> {
         let mut out = Vec::with_capacity(head.len() + self.size.bytes + self.size.bytes / 4);
         out.extend_from_slice(head);
@@ -30,14 +30,14 @@ impl Unwritten {
 }
 
 impl<T: Entry> Child<T> {
-    /// Children get theirs before their parents.
+    /// Assigns page numbers to the dirty nodes, children before their parents.
     pub(super) fn assign_pages(&mut self, next: &mut u64, unwritten: &mut Vec<Unwritten>) {
         let Some(node) = self.node.get_mut().filter(|_| self.page.is_none()) else { return };
         let encode: Box<Encode> = if node.height() > 0
             && let Node::Branch(branch) = Arc::make_mut(node)
         {
             branch.children.iter_mut().for_each(|child| child.assign_pages(next, unwritten));
-            // At once: to keep the branch would keep all its leaves from being changed in place.
+            // Encode a branch now, because holding a reference would force a copy of each leaf that changes.
             let mut bytes = Vec::with_capacity(branch.children.len() * CHILD_BYTES);
             encode(node, &mut bytes);
             Box::new(move |out| out.extend_from_slice(&bytes))
@@ -51,7 +51,7 @@ impl<T: Entry> Child<T> {
     }
 }
 
-/// The entries in a page; none if it is no leaf of these.
+/// Returns the entries of a page, or nothing if it is not a leaf of this type.
 pub fn entries_in<T: Entry>(page: &Bytes) -> VecDeque<T> {
     if let Ok(Node::Leaf(leaf)) = decode(page) { leaf.entries } else { VecDeque::new() }
 }

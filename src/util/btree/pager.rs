@@ -7,24 +7,24 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 
-/// Who keeps pages.
+/// A store of pages.
 pub trait Pages: Debug + Send + Sync {
     /// The bytes of a page; `None` if it is missing or cannot be read.
     fn read(&self, number: u64) -> Option<Bytes>;
 
-    /// Is told that the bytes of one make no sense.
+    /// Records that a page could not be decoded.
     fn note_damage(&self);
 
-    /// The pages that there are now, for as long as the answer is kept, whatever is removed meanwhile.
+    /// Returns a snapshot in which the current pages stay readable, even if they are removed later.
     fn pin(&self) -> Arc<dyn Pages>;
 }
 
-/// About how much something takes.
+/// The approximate size of some nodes or entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Size {
-    /// In pages.
+    /// The encoded size.
     pub bytes: usize,
-    /// In memory; of leaves alone.
+    /// The size in memory, counting only leaves.
     pub memory_bytes: usize,
 }
 
@@ -42,20 +42,20 @@ impl SubAssign for Size {
     }
 }
 
-/// What a branch takes in memory for each child.
+/// The memory that a branch uses for each child.
 const CHILD_MEMORY_BYTES: usize = 128;
 
-/// See the module.
+/// A map's page store and memory accounting.
 #[derive(Debug, Default)]
 pub(super) struct Pager {
     pub(super) pages: Option<Arc<dyn Pages>>,
-    /// The memory of the leaves that are there, and how many children the branches have that are.
+    /// The memory of the loaded leaves. `children` counts the children of the loaded branches.
     leaf_bytes: AtomicUsize,
     children: AtomicUsize,
     has_failed: AtomicBool,
-    /// Of the nodes that have no page.
+    /// The size of the nodes that have no page.
     pub(super) dirty: Size,
-    /// The pages that they had.
+    /// The former pages of the dirty nodes.
     pub(super) freed: Vec<u64>,
 }
 
@@ -77,7 +77,7 @@ impl Pager {
         }
     }
 
-    /// What `decode` makes of a page.
+    /// Reads and decodes a page. Marks the map as failed if either step fails.
     pub(super) fn read<N>(&self, number: Option<u64>, decode: impl FnOnce(&Bytes) -> Option<N>) -> Option<N> {
         let node = self.pages.as_ref().zip(number).and_then(|(pages, number)| {
             let node = decode(&pages.read(number)?);
@@ -102,26 +102,26 @@ impl Pager {
         self.leaf_bytes.load(Relaxed).saturating_sub(self.dirty.memory_bytes)
     }
 
-    /// A leaf was read that takes so much memory, or a branch with so many children.
+    /// Accounts for the memory of a loaded leaf, or the children of a loaded branch.
     pub(super) fn loaded(&self, memory_bytes: usize, children: usize) {
         self.leaf_bytes.fetch_add(memory_bytes, Relaxed);
         self.children.fetch_add(children, Relaxed);
     }
 
-    /// The other way round, whatever has become of them.
+    /// Reverses [`Pager::loaded`] for nodes that were evicted or removed.
     pub(super) fn dropped(&mut self, memory_bytes: usize, children: usize) {
         for (count, less) in [(self.leaf_bytes.get_mut(), memory_bytes), (self.children.get_mut(), children)] {
             *count = count.saturating_sub(less);
         }
     }
 
-    /// An entry has come into a leaf that has no page.
+    /// Accounts for an entry added to a dirty leaf.
     pub(super) fn added(&mut self, entry: Size) {
         *self.leaf_bytes.get_mut() += entry.memory_bytes;
         self.dirty += entry;
     }
 
-    /// One has left it.
+    /// Accounts for an entry removed from a dirty leaf.
     pub(super) fn removed(&mut self, entry: Size) {
         self.dropped(entry.memory_bytes, 0);
         self.dirty -= entry;

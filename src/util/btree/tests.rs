@@ -23,7 +23,7 @@ impl MemoryPages {
         for page in unwritten {
             assert!(pages.insert(page.number, page.sealed_behind(&[]).into()).is_none(), "a page is written once");
         }
-        assert!(freed.iter().all(|number| pages.remove(number).is_some()), "and freed once");
+        assert!(freed.iter().all(|number| pages.remove(number).is_some()), "a page is freed once");
     }
 }
 
@@ -40,7 +40,7 @@ impl Pages for MemoryPages {
     }
 }
 
-/// A name, and a value that says how many bytes it counts for.
+/// A name, and the size that the entry reports.
 type Item = ([u8; 2], u32);
 
 impl Entry for Item {
@@ -79,7 +79,7 @@ impl Paged {
         Paged { map, pages, next: 0 }
     }
 
-    /// Gives the map as it is found in the pages afterwards.
+    /// Writes the map back, and returns a copy opened from the pages.
     fn write_back(&mut self) -> RankedMap<Item> {
         let (mut unwritten, mut root) = (Vec::new(), Vec::new());
         let freed = self.map.write_back(&mut self.next, &mut unwritten, &mut root);
@@ -88,7 +88,7 @@ impl Paged {
     }
 }
 
-/// The memory of the leaves under a child that are there, and of those without a page.
+/// Checks a subtree's invariants. Returns the memory of its loaded leaves and of its dirty leaves.
 fn check_node(child: &Child<Item>, height: Option<u8>) -> (usize, usize) {
     let Some(node) = child.node.get() else { return (0, 0) };
     assert!(child.length == node.length() && height.is_none_or(|height| height == node.height() && child.length > 0));
@@ -118,9 +118,10 @@ fn check(map: &RankedMap<Item>, naive: &BTreeMap<u16, Item>) {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(96))]
 
-    /// Numbers are all different, all the same or anything between, and are spread evenly or not at all. Entries are short, or fill a leaf.
+    /// The numbers range from all distinct to all equal, and from uniform to skewed. Entries range from tiny to a full
+    /// leaf.
     #[test]
-    fn it_is_a_sorted_map_that_counts(
+    fn lookups_and_ranks_match_a_sorted_map(
         steps in proptest::collection::vec((0u16..900, any::<bool>(), 0u8..200), 0..4000),
         probe in 0u16..900,
         (shift, power) in (0u32..11, 1u32..7),
@@ -190,7 +191,7 @@ fn filled(entries: u16, bytes: u32) -> Paged {
 }
 
 #[test]
-fn what_grows_at_its_ends_has_full_leaves() {
+fn inserting_at_the_ends_produces_full_leaves() {
     let mut paged = Paged::of(RankedMap::default());
     for key in (0u16..5000).flat_map(|key| [10_000 + key, 9_999 - key]) {
         paged.map.insert(key.into(), (key.to_be_bytes(), LEAF_BYTES_MAX as u32 / 8));
@@ -230,7 +231,7 @@ fn leaves_that_are_in_use_or_not_written_stay_in_memory() {
 
 /// The entries of a lost page must not be treated as removed.
 #[test]
-fn a_page_that_is_missing_changed_or_another_one_is_noticed() {
+fn a_missing_corrupted_or_swapped_page_is_detected() {
     let harms: [fn(&mut BTreeMap<u64, Bytes>); 3] = [
         |pages| drop(pages.remove(&1)),
         |pages| drop(pages.insert(1, pages[&1].slice(1..))),

@@ -17,7 +17,7 @@ pub fn blob_bytes_min() -> usize {
 #[derive(Clone, Debug, Default)]
 pub struct Body {
     flat: Vec<u8>,
-    /// Long pieces, each with its place in `flat`.
+    /// The shared pieces, each with its offset in `flat`.
     apart: Vec<(usize, Bytes)>,
     unordered: bool,
     is_broken_off: bool,
@@ -30,7 +30,7 @@ impl From<Vec<u8>> for Body {
 }
 
 impl Body {
-    /// Where all that is short is appended.
+    /// Returns the buffer to which short items are appended.
     #[inline]
     pub fn end(&mut self) -> &mut Vec<u8> {
         &mut self.flat
@@ -53,24 +53,24 @@ impl Body {
         }
     }
 
-    /// Empties it; keeps its room.
+    /// Empties the body but keeps its capacity.
     pub fn clear(&mut self) {
         self.flat.clear();
         self.apart.clear();
     }
 
-    /// The same body, for which it does no harm to arrive before what was sent earlier.
+    /// Allows this body to overtake messages that were sent earlier.
     pub fn unordered(self) -> Body {
         Body { unordered: true, ..self }
     }
 
-    /// Whether it may arrive before what was sent earlier.
+    /// Whether the body may overtake messages that were sent earlier.
     #[inline]
     pub fn is_unordered(&self) -> bool {
         self.unordered
     }
 
-    /// Something that belongs here cannot be had: whatever follows would be misread.
+    /// Marks the body as incomplete because a part is unavailable. A receiver would misread the rest.
     pub fn break_off(&mut self) {
         self.is_broken_off = true;
     }
@@ -80,23 +80,23 @@ impl Body {
         self.is_broken_off
     }
 
-    /// Whether pieces are kept apart.
+    /// Whether any piece is shared instead of copied.
     #[inline]
     pub fn has_shared_pieces(&self) -> bool {
         !self.apart.is_empty()
     }
 
-    /// How many bytes there are.
+    /// Returns the total length in bytes.
     pub fn len(&self) -> usize {
         self.flat.len() + self.apart.iter().map(|(_, piece)| piece.len()).sum::<usize>()
     }
 
-    /// How many of them are no shared pieces.
+    /// Returns the length without the shared pieces.
     pub fn own_len(&self) -> usize {
         self.flat.len()
     }
 
-    /// Whether there are none.
+    /// Whether the body has no bytes.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -123,7 +123,7 @@ impl Body {
         apart.chain([&self.flat[rest..]])
     }
 
-    /// The same parts, each to be kept.
+    /// Converts the body into owned parts.
     pub fn into_parts(self) -> Vec<Bytes> {
         let flat = Bytes::from(self.flat);
         let (mut parts, mut from) = (Vec::with_capacity(2 * self.apart.len() + 1), 0);
@@ -144,7 +144,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_holds_what_was_put_in(pieces in proptest::collection::vec((any::<u8>(), any::<bool>(), 0usize..3), 0..6)) {
+        fn a_body_yields_the_appended_bytes_in_order(pieces in proptest::collection::vec((any::<u8>(), any::<bool>(), 0usize..3), 0..6)) {
             let (mut body, mut plain) = (Body::default(), Vec::new());
             for (byte, is_shared, more) in pieces {
                 let piece = Bytes::from(vec![byte; if is_shared { blob_bytes_min() - 1 + more } else { more }]);

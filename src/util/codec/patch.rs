@@ -9,19 +9,19 @@
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
 
-/// The shortest part of the old bytes that is looked for.
+/// The minimum length of a match.
 const BLOCK: usize = 16;
 
 /// A part of the new bytes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Piece {
-    /// So many bytes of the old ones, from this one on.
+    /// A range of the old bytes, as offset and length.
     Old(u32, u32),
-    /// These.
+    /// Literal bytes.
     New(Vec<u8>),
 }
 
-/// How `new` is made of `old`.
+/// Computes the patch that turns `old` into `new`.
 pub fn between(old: &[u8], new: &[u8]) -> Vec<Piece> {
     let block =
         |bytes: &[u8], at: usize| bytes.get(at..at + BLOCK).and_then(|block| <[u8; BLOCK]>::try_from(block).ok());
@@ -31,30 +31,30 @@ pub fn between(old: &[u8], new: &[u8]) -> Vec<Piece> {
             blocks.entry(block).or_insert(at);
         }
     }
-    let (mut pieces, mut told, mut at) = (Vec::new(), 0, 0);
+    let (mut pieces, mut covered, mut at) = (Vec::new(), 0, 0);
     while let Some(next) = block(new, at) {
         let Some(&found) = blocks.get(&next) else {
             at += 1;
             continue;
         };
-        // It may begin earlier, and go on for longer.
+        // Extend the match in both directions.
         let before =
-            new[told..at].iter().rev().zip(old[..found].iter().rev()).take_while(|(new, old)| new == old).count();
+            new[covered..at].iter().rev().zip(old[..found].iter().rev()).take_while(|(new, old)| new == old).count();
         let after = new[at..].iter().zip(&old[found..]).take_while(|(new, old)| new == old).count();
-        if told < at - before {
-            pieces.push(Piece::New(new[told..at - before].to_vec()));
+        if covered < at - before {
+            pieces.push(Piece::New(new[covered..at - before].to_vec()));
         }
         pieces.push(Piece::Old((found - before) as u32, (before + after) as u32));
         at += after;
-        told = at;
+        covered = at;
     }
-    if told < new.len() {
-        pieces.push(Piece::New(new[told..].to_vec()));
+    if covered < new.len() {
+        pieces.push(Piece::New(new[covered..].to_vec()));
     }
     pieces
 }
 
-/// The new bytes, if `pieces` are of these old ones and make no more than `bytes_max`.
+/// Applies a patch. Returns `None` if a range is outside `old` or the result exceeds `bytes_max`.
 pub fn apply(old: &[u8], pieces: &[Piece], bytes_max: usize) -> Option<Vec<u8>> {
     let mut new = Vec::new();
     for piece in pieces {
@@ -78,7 +78,7 @@ mod tests {
     proptest! {
         /// Parts of the old bytes in any order, with something new between them.
         #[test]
-        fn the_new_bytes_come_back(
+        fn applying_a_patch_reproduces_the_new_bytes(
             old in proptest::collection::vec(0u8..3, 0..200),
             parts in proptest::collection::vec((0usize..200, 0usize..100, proptest::collection::vec(any::<u8>(), 0..20)), 0..6),
         ) {
@@ -93,7 +93,7 @@ mod tests {
         }
 
         #[test]
-        fn any_pieces_are_applied_or_refused(
+        fn arbitrary_patches_never_exceed_the_size_limit(
             old in proptest::collection::vec(any::<u8>(), 0..40),
             pieces in proptest::collection::vec((any::<bool>(), 0u32..50, prop_oneof![0u32..50, any::<u32>()]), 0..6),
         ) {
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_mostly_the_same_takes_few_bytes() {
+    fn similar_inputs_produce_a_small_patch() {
         let old: Vec<u8> = (0..9000u32).flat_map(|n| (n * n).to_le_bytes()).collect();
         let new = [&[1, 2, 3], &old[5000..], &[4, 5], &old[..20_001], &old[77..]].concat();
         assert_eq!(between(&old, &new).len(), 5);

@@ -8,17 +8,17 @@ use std::cell::RefCell;
 const SIZE_MAX: usize = 2038;
 
 thread_local! {
-    /// Where short bytes are made before their size class is known.
+    /// The buffer in which a short string is built before its size class is known.
     static SCRATCH: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
 }
 
-/// The same bytes to be shared: copied into a size class that fits, if they are short.
+/// Converts a vector to shared bytes. A short one is copied into a size class.
 pub fn share(bytes: Vec<u8>) -> Bytes {
     if bytes.len() <= SIZE_MAX { in_size_class(&bytes) } else { Bytes::from(bytes) }
 }
 
-/// Makes bytes to be shared; `guess`: how long they will be, or a little more. `make` is given an empty vector, and must not call
-/// this.
+/// Builds shared bytes. `guess` is their expected length, or slightly more. `make` receives an empty vector and must
+/// not call this function.
 pub fn build(guess: usize, make: impl FnOnce(&mut Vec<u8>)) -> Bytes {
     if guess > SIZE_MAX {
         let mut bytes = Vec::with_capacity(guess);
@@ -27,7 +27,7 @@ pub fn build(guess: usize, make: impl FnOnce(&mut Vec<u8>)) -> Bytes {
     }
     SCRATCH.with_borrow_mut(|scratch| {
         scratch.clear();
-        // Grown once, in the first call.
+        // This allocates only on the first call.
         scratch.reserve(SIZE_MAX);
         make(scratch);
         in_size_class(scratch)
@@ -36,7 +36,7 @@ pub fn build(guess: usize, make: impl FnOnce(&mut Vec<u8>)) -> Bytes {
 
 /// Returns a copy of the bytes, in a size class if there is one for them.
 fn in_size_class(bytes: &[u8]) -> Bytes {
-    /// Size classes: with the head they fill what allocators hand out in one piece.
+    /// Each size, plus the header, exactly fills one of the allocator's size classes.
     macro_rules! by_size_class {
         ($($buffer:literal),*) => {
             match bytes.len() {
@@ -56,7 +56,7 @@ struct SmallBytes<const SIZE: usize> {
 }
 
 impl<const SIZE: usize> SmallBytes<SIZE> {
-    /// A copy of bytes that fit in.
+    /// Copies `bytes`, which must fit into the buffer.
     #[inline(never)]
     fn of(bytes: &[u8]) -> Bytes {
         let mut small = SmallBytes { bytes_used: bytes.len() as u16, buffer: [0; SIZE] };
@@ -76,7 +76,7 @@ mod tests {
     use super::{build, share};
 
     #[test]
-    fn it_is_a_copy_of_any_length() {
+    fn bytes_of_every_length_are_preserved() {
         let bytes: Vec<u8> = (0..2100usize).map(|at| at as u8).collect();
         for length in 0..bytes.len() {
             assert_eq!(share(bytes[..length].to_vec()), bytes[..length]);

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use crate::storage::commit::batch::Batch;
-use crate::storage::commit::store::tests::{GatedEngine, heard, put, spawn_inline_committer, store, submit};
+use crate::storage::commit::store::tests::{GatedEngine, outcome_of, put, spawn_inline_committer, store, submit};
 use crate::storage::commit::store::{Fsync, Store};
 use crate::storage::engine::Keyspace;
 use crate::storage::memory::MemoryEngine;
@@ -19,21 +19,21 @@ fn one(store: &Store) -> Batch {
 
 /// The name of the thread that commits a batch.
 fn committed_by(engine: &GatedEngine, store: &Store, batch: Batch, sync: bool) -> String {
-    heard(&submit(store, batch, sync)).unwrap();
+    outcome_of(&submit(store, batch, sync)).unwrap();
     engine.threads.lock().last().unwrap().clone()
 }
 
-/// Waits until the inline committer commits, as it does once it is there.
+/// Waits until the inline committer is running and commits a batch.
 fn wait_for_inline_committer(engine: &GatedEngine, store: &Store) -> Duration {
     let begun = Instant::now();
     while committed_by(engine, store, one(store), false) != "runtime" {
-        assert!(begun.elapsed() < Duration::from_secs(10), "the inline committer comes");
+        assert!(begun.elapsed() < Duration::from_secs(10), "the inline committer did not start");
         std::thread::sleep(Duration::from_millis(10));
     }
     begun.elapsed()
 }
 
-/// Waits until so many commits have begun.
+/// Waits until `count` commits have started.
 fn until_committed(engine: &GatedEngine, count: usize) {
     let begun = Instant::now();
     while engine.threads.lock().len() < count {
@@ -43,14 +43,14 @@ fn until_committed(engine: &GatedEngine, count: usize) {
 }
 
 #[test]
-fn light_work_is_the_inline_committer_s_and_all_else_the_thread_s() {
+fn only_light_work_is_committed_inline() {
     let engine = GatedEngine::new();
     let store = store(engine.clone(), Fsync::No, false);
-    assert_eq!(committed_by(&engine, &store, one(&store), false), "commit", "nobody is there");
+    assert_eq!(committed_by(&engine, &store, one(&store), false), "commit", "no inline committer is running");
     let inline_committer = spawn_inline_committer(&store);
     wait_for_inline_committer(&engine, &store);
     let by = |batch, sync| committed_by(&engine, &store, batch, sync);
-    assert_eq!(by(one(&store), true), "commit", "it takes a sync");
+    assert_eq!(by(one(&store), true), "commit", "the batch needs an fsync");
 
     let mut batch = one(&store);
     store.put_meta(&mut batch, Keyspace::Hints, "h".into(), Some("1".into()));
@@ -74,25 +74,25 @@ fn light_work_is_the_inline_committer_s_and_all_else_the_thread_s() {
     wait_for_inline_committer(&engine, &store);
 
     drop(inline_committer);
-    assert_eq!(by(one(&store), false), "commit", "nobody is there any more");
+    assert_eq!(by(one(&store), false), "commit", "the inline committer has stopped");
 }
 
 #[test]
-fn what_ready_tasks_submit_is_one_commit_told_in_order() {
+fn batches_from_ready_tasks_share_one_commit_and_complete_in_order() {
     let engine = GatedEngine::new();
     let store = Arc::new(store(engine.clone(), Fsync::No, false));
     let runtime = spawn_inline_committer(&store);
     wait_for_inline_committer(&engine, &store);
     let before = engine.threads.lock().len();
-    let (tell, told) = std::sync::mpsc::channel();
+    let (deliver, told) = std::sync::mpsc::channel();
     let submitted = Arc::new(parking_lot::Mutex::new(Vec::new()));
     let (noted, shared) = (submitted.clone(), store.clone());
     runtime.spawn(async move {
         for at in 0..5 {
-            let (store, tell, submitted) = (shared.clone(), tell.clone(), noted.clone());
+            let (store, deliver, submitted) = (shared.clone(), deliver.clone(), noted.clone());
             tokio::spawn(async move {
                 submitted.lock().push(at);
-                store.submit(one(&store), false, Box::new(move |_| tell.send(at).unwrap()));
+                store.submit(one(&store), false, Box::new(move |_| deliver.send(at).unwrap()));
             });
         }
     });
@@ -102,7 +102,7 @@ fn what_ready_tasks_submit_is_one_commit_told_in_order() {
 }
 
 #[test]
-fn while_a_sync_is_under_way_the_thread_commits() {
+fn the_commit_thread_takes_over_during_an_fsync() {
     let engine = GatedEngine::new();
     let store = store(engine.clone(), Fsync::EverySec, false);
     let _inline_committer = spawn_inline_committer(&store);
@@ -118,7 +118,7 @@ fn while_a_sync_is_under_way_the_thread_commits() {
 }
 
 #[test]
-fn where_all_is_synced_before_it_is_told_the_next_group_gathers_meanwhile() {
+fn batches_submitted_during_an_fsync_form_the_next_group() {
     let engine = GatedEngine::new();
     let store = store(engine.clone(), Fsync::Always, false);
     let _inline_committer = spawn_inline_committer(&store);
@@ -130,8 +130,8 @@ fn where_all_is_synced_before_it_is_told_the_next_group_gathers_meanwhile() {
     let [second, third] = [submit(&store, one(&store), false), submit(&store, one(&store), false)];
     assert!(first.recv_timeout(Duration::from_millis(50)).is_err(), "it is not synced");
     drop(held_up);
-    let numbers = [first, second, third].map(|hear| {
-        let committed = heard(&hear).unwrap();
+    let numbers = [first, second, third].map(|receiver| {
+        let committed = outcome_of(&receiver).unwrap();
         assert!(committed.durable);
         committed.number
     });
@@ -140,7 +140,7 @@ fn where_all_is_synced_before_it_is_told_the_next_group_gathers_meanwhile() {
 }
 
 #[test]
-fn a_group_whose_sync_is_under_way_is_ended_by_whoever_comes_first_and_told_in_order() {
+fn the_commit_thread_completes_a_held_group_in_order() {
     for leaves in [true, false] {
         let engine = GatedEngine::new();
         let store = store(engine.clone(), Fsync::Always, false);
@@ -148,26 +148,26 @@ fn a_group_whose_sync_is_under_way_is_ended_by_whoever_comes_first_and_told_in_o
         wait_for_inline_committer(&engine, &store);
         let before = engine.threads.lock().len();
         let held_up = engine.syncing.lock();
-        let (tell, told) = std::sync::mpsc::channel();
+        let (deliver, told) = std::sync::mpsc::channel();
         let submit = |at: u32, sync| {
-            let tell = tell.clone();
-            store.submit(one(&store), sync, Box::new(move |result| tell.send((at, result.is_ok())).unwrap()));
+            let deliver = deliver.clone();
+            store.submit(one(&store), sync, Box::new(move |result| deliver.send((at, result.is_ok())).unwrap()));
         };
         submit(1, false);
         until_committed(&engine, before + 1);
-        // The thread comes for this one.
+        // This submission wakes the commit thread.
         submit(2, true);
         if leaves {
             drop(inline_committer);
         }
         drop(held_up);
-        let hear = || told.recv_timeout(Duration::from_secs(5)).unwrap();
-        assert_eq!([hear(), hear()], [(1, true), (2, true)]);
+        let receiver = || told.recv_timeout(Duration::from_secs(5)).unwrap();
+        assert_eq!([receiver(), receiver()], [(1, true), (2, true)]);
     }
 }
 
 #[test]
-fn who_waits_for_a_sync_that_fails_is_told_so() {
+fn a_failed_fsync_is_reported_to_the_submitter() {
     let engine = GatedEngine::new();
     let store = store(engine.clone(), Fsync::Always, false);
     let _inline_committer = spawn_inline_committer(&store);
@@ -178,38 +178,38 @@ fn who_waits_for_a_sync_that_fails_is_told_so() {
     until_committed(&engine, before + 1);
     engine.memory.refuse_writes(true);
     drop(held_up);
-    assert!(heard(&first).is_err_and(|error| error.is_in_doubt()));
+    assert!(outcome_of(&first).is_err_and(|error| error.is_in_doubt()));
     assert_eq!(store.losses(), losses + 1);
     engine.memory.refuse_writes(false);
-    heard(&submit(&store, one(&store), false)).unwrap();
+    outcome_of(&submit(&store, one(&store), false)).unwrap();
 }
 
 #[test]
-fn what_an_inline_committer_leaves_behind_is_the_thread_s() {
+fn the_commit_thread_takes_over_when_the_inline_committer_stops() {
     let store = store(Arc::new(MemoryEngine::new()), Fsync::No, false);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
     runtime.spawn(store.run_inline());
     runtime.block_on(tokio::task::yield_now());
-    let hear = submit(&store, one(&store), false);
-    assert!(hear.recv_timeout(Duration::from_millis(50)).is_err(), "the inline committer has not been woken");
+    let receiver = submit(&store, one(&store), false);
+    assert!(receiver.recv_timeout(Duration::from_millis(50)).is_err(), "the inline committer has not been woken");
     drop(runtime);
-    heard(&hear).unwrap();
+    outcome_of(&receiver).unwrap();
 }
 
 #[test]
-fn who_waits_on_the_inline_committer_s_own_thread_is_told() {
+fn a_barrier_on_the_inline_committer_thread_does_not_deadlock() {
     let store = Arc::new(store(Arc::new(MemoryEngine::new()), Fsync::No, false));
     let runtime = spawn_inline_committer(&store);
-    let (told, hear) = std::sync::mpsc::channel();
+    let (told, receiver) = std::sync::mpsc::channel();
     runtime.spawn(async move {
         store.submit(one(&store), false, Box::new(|_| ()));
         told.send(store.commit_barrier()).unwrap();
     });
-    assert_eq!(hear.recv_timeout(Duration::from_secs(5)), Ok(Ok(())));
+    assert_eq!(receiver.recv_timeout(Duration::from_secs(5)), Ok(Ok(())));
 }
 
 #[test]
-fn after_a_slow_commit_the_thread_does_it_for_a_second() {
+fn a_slow_commit_pauses_the_inline_committer_for_a_second() {
     let engine = GatedEngine::new();
     let store = store(engine.clone(), Fsync::No, false);
     let _inline_committer = spawn_inline_committer(&store);
@@ -219,8 +219,8 @@ fn after_a_slow_commit_the_thread_does_it_for_a_second() {
     std::thread::sleep(Duration::from_millis(60));
     let begun = Instant::now();
     engine.shut(false);
-    heard(&slow).unwrap();
-    // The inline committer tells before it leaves.
+    outcome_of(&slow).unwrap();
+    // The inline committer reports the outcome before it pauses.
     std::thread::sleep(Duration::from_millis(50));
     assert_eq!(committed_by(&engine, &store, one(&store), false), "commit");
     wait_for_inline_committer(&engine, &store);
@@ -228,19 +228,19 @@ fn after_a_slow_commit_the_thread_does_it_for_a_second() {
 }
 
 #[test]
-fn a_store_may_be_let_go_of_in_what_the_inline_committer_tells() {
+fn an_inline_completion_callback_can_drop_the_store() {
     let engine = Arc::new(MemoryEngine::with_crashes());
     let store = store(engine.clone(), Fsync::No, false);
     let _inline_committer = spawn_inline_committer(&store);
     let batch = one(&store);
-    let (told, hear) = std::sync::mpsc::channel();
+    let (told, receiver) = std::sync::mpsc::channel();
     let shared = Arc::new(store);
     let last = shared.clone();
     shared.submit(
         batch,
         false,
         Box::new(move |result| {
-            // Whoever else holds it lets go of it meanwhile.
+            // Wait until this callback holds the last reference.
             while Arc::strong_count(&last) > 1 {
                 std::thread::yield_now();
             }
@@ -249,5 +249,5 @@ fn a_store_may_be_let_go_of_in_what_the_inline_committer_tells() {
         }),
     );
     drop(shared);
-    assert!(hear.recv_timeout(Duration::from_secs(5)).unwrap().is_ok());
+    assert!(receiver.recv_timeout(Duration::from_secs(5)).unwrap().is_ok());
 }

@@ -9,24 +9,25 @@ use crate::storage::engine::{Engine, Keyspace};
 use bytes::Bytes;
 use std::ops::ControlFlow;
 
-/// In [`Keyspace::Meta`], before the keys of the records.
+/// The prefix of catalog keys in [`Keyspace::Meta`]. The record's key follows it.
 const PREFIX: &[u8] = b"paged:";
 
 fn is_listed(layout: &Layout) -> bool {
     layout.next_page > 0 && layout.bytes > QUICK_BYTES_MAX
 }
 
-/// What is to be written, or removed, when a record with one layout gives way to one with another, or to something else.
+/// Returns the catalog entry to write or remove when a record's layout changes from `before` to `after`.
 pub(in crate::storage::commit) fn change(
     key: &[u8],
     before: Option<&Layout>,
     after: Option<&Layout>,
 ) -> Option<(Bytes, Option<Bytes>)> {
-    let is_to_be = after.is_some_and(is_listed);
-    (before.is_some_and(is_listed) != is_to_be).then(|| ([PREFIX, key].concat().into(), is_to_be.then(Bytes::new)))
+    let will_be_listed = after.is_some_and(is_listed);
+    (before.is_some_and(is_listed) != will_be_listed)
+        .then(|| ([PREFIX, key].concat().into(), will_be_listed.then(Bytes::new)))
 }
 
-/// Has its keys remembered, as far as there is room.
+/// Loads the catalog's keys into the index cache, as far as its budget allows.
 pub(in crate::storage::commit) fn read(engine: &dyn Engine, indexes: &Indexes) {
     let mut note = |name: &[u8], _: &[u8]| match name.strip_prefix(PREFIX) {
         Some(key) if indexes.note_large(key) => ControlFlow::Continue(()),

@@ -21,27 +21,27 @@ use crate::storage::error::StorageError;
 use crate::storage::key_value::KeyValue;
 use bytes::Bytes;
 
-/// A name, and a number.
+/// The length of the name and number that follow the record's key.
 pub(in crate::storage::commit) const SUFFIX_BYTES: usize = 12;
 
 /// Reads what is stored under a key.
 pub(in crate::storage::commit) type Get<'a> = &'a dyn Fn(&[u8]) -> Result<Option<Bytes>, StorageError>;
 
-/// The blocks behind a record.
+/// The delta blocks of a record.
 pub(in crate::storage::commit) struct Chain {
     pub(in crate::storage::commit) layout: Layout,
     pub(in crate::storage::commit) blocks: Vec<Bytes>,
-    /// The number behind the last one, and behind those that do not count.
+    /// The number after the last stored block, including blocks that are not a valid part of the chain.
     pub(in crate::storage::commit) end: u64,
 }
 
 impl Chain {
-    /// The blocks behind the record of a key.
+    /// Reads the delta blocks of a key's record.
     pub(in crate::storage::commit) fn read(key: &[u8], layout: Layout, get: Get<'_>) -> Result<Chain, StorageError> {
         Chain { layout, blocks: Vec::new(), end: layout.first_block }.read_on(key, get)
     }
 
-    /// The same behind the same record, later: only the last block that was read may have changed, and more may follow.
+    /// Refreshes the chain of an unchanged record. Only its last block can have changed, and new ones may follow.
     pub(in crate::storage::commit) fn read_on(self, key: &[u8], get: Get<'_>) -> Result<Chain, StorageError> {
         let Chain { layout, mut blocks, .. } = self;
         blocks.pop();
@@ -57,7 +57,7 @@ impl Chain {
         Ok(chain)
     }
 
-    /// Those of its blocks.
+    /// Returns the total size of the blocks.
     pub(in crate::storage::commit) fn bytes(&self) -> usize {
         self.blocks.iter().map(Bytes::len).sum()
     }
@@ -71,37 +71,38 @@ pub(in crate::storage::commit) fn page_key(key: &[u8], name: u64, number: u64) -
     block_key(key, !name, number)
 }
 
-/// The number of the page that lies under a key, if it is one of the collection with this name.
+/// Extracts the page number from a key. Returns `None` if it is not a page key of the collection `name`.
 pub(in crate::storage::commit) fn page_number(page: &[u8], name: u64) -> Option<u64> {
     let (rest, low) = page.split_last_chunk()?;
     let high = u32::try_from(u64::from_be_bytes(*rest.last_chunk()?).wrapping_sub(!name)).ok()?;
     Some(u64::from(high) << 32 | u64::from(u32::from_be_bytes(*low)))
 }
 
-/// The key of the note behind a root.
+/// Returns the key of a root's note.
 pub(in crate::storage::commit) fn note_key(key: &[u8], layout: &Layout) -> Bytes {
     block_key(key, layout.name, u64::MAX)
 }
 
-/// How a note says which root it belongs to: what it names was needed by the one before.
+/// Identifies the root that a note belongs to. The keys in the note were still needed by the previous root.
 fn note_header(layout: &Layout) -> Vec<u8> {
     [layout.first_block.to_le_bytes(), layout.next_page.to_le_bytes()].concat()
 }
 
-/// The note that names these keys behind a root.
+/// Builds a root's note, which lists the `obsolete` keys.
 pub(in crate::storage::commit) fn note(key: &[u8], layout: &Layout, obsolete: &[Bytes]) -> KeyValue {
     let mut note = note_header(layout);
     obsolete.iter().for_each(|behind| note.extend_from_slice(&behind[key.len()..]));
     KeyValue::copied(note_key(key, layout), note)
 }
 
-/// What lies behind a record and does not count.
+/// The blocks and pages that are stored after a record but are not part of its collection.
 pub(in crate::storage::commit) struct Strays {
-    /// What goes with the record: the pages of a write-back that did not end are found only as long as none is missing.
+    /// Keys to remove together with the record. Pages of an interrupted write-back can only be found while they have no
+    /// gaps.
     pub(in crate::storage::commit) keys: Vec<Bytes>,
-    /// The note of a root, then what it names.
+    /// The key of the root's note, followed by the keys that it lists.
     pub(in crate::storage::commit) obsolete: Vec<Bytes>,
-    /// No page has this number, or a higher one.
+    /// All stored pages have lower numbers than this.
     pub(in crate::storage::commit) next_page: u64,
 }
 
@@ -137,18 +138,18 @@ impl Strays {
     }
 }
 
-/// The first key behind a record and all that lies behind it. No other key begins as the record's does.
+/// Returns a key just past a record and all its blocks and pages. No other record's key has this record's as a prefix.
 pub(in crate::storage::commit) fn key_after(key: &[u8]) -> Bytes {
     Bytes::from([key, &[u8::MAX; SUFFIX_BYTES + 1]].concat())
 }
 
-/// The key of the record that a block or a page lies behind; `None` if it is no such key.
+/// Returns the key of the record that owns a block or page, or `None` for any other key.
 pub(in crate::storage::commit) fn record_of(key: &[u8]) -> Option<&[u8]> {
     let is_behind = StorageKey::bytes_behind(key) == Some(SUFFIX_BYTES);
     is_behind.then(|| &key[..key.len() - SUFFIX_BYTES])
 }
 
-/// The keys of the records that these keys belong to, of blocks, pages or records.
+/// Replaces each block or page key with the key of its record.
 pub(in crate::storage::commit) fn records_of(mut keys: Vec<Bytes>) -> Vec<Bytes> {
     for key in &mut keys {
         if let Some(record) = record_of(key) {

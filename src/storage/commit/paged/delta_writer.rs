@@ -38,7 +38,7 @@ pub(in crate::storage::commit) fn piece_bytes() -> usize {
     8 * paged_bytes_min()
 }
 
-/// For each byte of deltas so many bytes of pages are written.
+/// The bytes of pages to write for each byte of deltas.
 const WRITTEN_PER_LOGGED: usize = 8;
 
 /// The number of obsolete blocks and pages that are removed in one step.
@@ -46,53 +46,54 @@ fn removed_at_once() -> usize {
     if cfg!(test) || is_simulated() { 8 } else { 128 }
 }
 
-/// A collection with fewer changes between two looks is written back without waiting for more.
+/// A collection is quiet, and can be written back, if it had fewer changes than this since the last check.
 const QUIET_CHANGES: u64 = 64;
 
-/// To free so much takes milliseconds.
+/// An index of this size takes milliseconds to free, so another thread frees it.
 const FREED_ASIDE_BYTES: usize = 16 << 20;
 
-/// Whether all that was written under a key is committed, and nothing was lost since the index was made.
+/// Checks that all writes to a key are committed, and that no commit has failed since the index was built.
 pub(in crate::storage::commit) type IsCommitted<'a> = &'a dyn Fn(&[u8]) -> bool;
 
-/// A collection that is changed by its index.
+/// A large collection whose index is in memory.
 pub(in crate::storage::commit) struct Open {
     pub(in crate::storage::commit) indexed: Indexed,
     pub(in crate::storage::commit) pages: Arc<PagesOf>,
-    /// How many commits had failed when its record was read.
+    /// The store's loss count when the record was read.
     pub(in crate::storage::commit) losses: u64,
     /// Whether it waits to be written back in the background.
     pub(in crate::storage::commit) is_queued: bool,
-    /// That of its record.
+    /// The layout of the current record.
     pub(in crate::storage::commit) layout: Layout,
     /// The block that is being filled, and its number.
     block: Block,
     number: u64,
-    /// No block has this number, or a higher one.
+    /// All stored blocks have lower numbers than this.
     end: u64,
-    /// The bytes of the deltas that no write-back has taken up.
+    /// The size of the deltas that no write-back covers yet.
     logged_bytes: usize,
-    /// What the index had in no page after the last change, and how often it had changed at the last look.
+    /// The index's dirty bytes after the last change. `changes_seen` is its change count at the last check.
     dirty_bytes: usize,
     changes_seen: u64,
-    /// They go with the record.
+    /// Keys to remove when the record is replaced.
     strays: Vec<Bytes>,
-    /// They go little by little, from the end: the first is the note that names the others. And the one that went last.
+    /// Keys to remove gradually, from the end. The first is the note that lists the others. `removed` is the latest one
+    /// removed.
     obsolete: Vec<Bytes>,
     removed: Option<Bytes>,
     write_back: Option<WriteBack>,
 }
 
-/// What is to be written.
+/// The writes that result from a change or from one step of a write-back.
 #[derive(Default)]
 pub(in crate::storage::commit) struct Written {
     pub(in crate::storage::commit) block: Option<KeyValue>,
     pub(in crate::storage::commit) note: Option<KeyValue>,
     pub(in crate::storage::commit) removed: Vec<Bytes>,
-    /// By rising numbers, from `first_page` on.
+    /// Pages in ascending order, starting at `first_page`.
     pub(in crate::storage::commit) pages: Vec<KeyValue>,
     pub(in crate::storage::commit) first_page: u64,
-    /// The root that takes the place of the record, and the keys that go with that.
+    /// The root that replaces the record, and the keys to remove in the same commit.
     pub(in crate::storage::commit) root: Option<(KeyValue, Vec<Bytes>)>,
 }
 
@@ -130,43 +131,43 @@ impl Open {
         }
     }
 
-    /// About how much memory it takes, with the block that is being filled.
+    /// Returns the approximate memory use, including the open block.
     pub(in crate::storage::commit) fn memory_bytes(&self) -> usize {
         self.indexed.memory_bytes() + block_bytes()
     }
 
-    /// How much of that can be [evicted](Open::evict).
+    /// Returns the memory that can be [evicted](Open::evict).
     pub(in crate::storage::commit) fn evictable_bytes(&self) -> usize {
         self.indexed.clean_bytes().saturating_sub(self.write_back.as_ref().map_or(0, WriteBack::memory_bytes))
     }
 
-    /// Frees about so much memory; gives how much it was.
+    /// Evicts about `bytes` of memory. Returns the amount freed.
     pub(in crate::storage::commit) fn evict(&mut self, bytes: usize) -> usize {
         self.indexed.evict(bytes, self.write_back.as_ref().map_or(u64::MAX, WriteBack::written))
     }
 
-    /// Whether it is soon made again from what is stored.
-    pub(in crate::storage::commit) fn is_soon_redone(&self) -> bool {
+    /// Whether the index is cheap to rebuild from the stored data.
+    pub(in crate::storage::commit) fn is_cheap_to_rebuild(&self) -> bool {
         self.write_back.is_none() && self.logged_bytes + self.indexed.dirty().bytes <= piece_bytes()
     }
 
-    /// Whether it is to be written back once it is quiet.
+    /// Whether the collection should be written back once it is quiet.
     pub(in crate::storage::commit) fn wants_write_back(&self) -> bool {
-        !self.is_soon_redone() || self.layout.next_page == 0 || (self.has_shrunk() && self.logged_bytes > 0)
+        !self.is_cheap_to_rebuild() || self.layout.next_page == 0 || (self.has_shrunk() && self.logged_bytes > 0)
     }
 
-    /// Whether a write-back is under way, or may begin since it has hardly changed since this was last asked.
+    /// Whether a write-back is running, or may start because the collection has been quiet since the last call.
     pub(in crate::storage::commit) fn may_write_back(&mut self) -> bool {
         let changes = self.indexed.changes() - std::mem::replace(&mut self.changes_seen, self.indexed.changes());
         self.write_back.is_some() || (changes < QUIET_CHANGES && self.wants_write_back())
     }
 
-    /// Whether something is left of what the root before its own needed.
+    /// Whether blocks or pages of the previous root still have to be removed.
     pub(in crate::storage::commit) fn has_obsolete(&self) -> bool {
         !self.obsolete.is_empty()
     }
 
-    /// The next keys of that, once the root and the removals before are committed.
+    /// Returns the next obsolete keys to remove, once the root and the earlier removals are committed.
     pub(in crate::storage::commit) fn take_obsolete(
         &mut self,
         key: &[u8],
@@ -188,41 +189,42 @@ impl Open {
         self.logged_bytes > logged_bytes_min() + 2 * self.indexed.dirty().bytes
     }
 
-    /// Its record with all members, if that is not long any more.
+    /// Returns the collection as a single record, if it is no longer large.
     pub(in crate::storage::commit) fn short_record(&self, key: &[u8]) -> Option<KeyValue> {
         let record = self.has_shrunk().then(|| self.indexed.record())??;
         Some(KeyValue::new(record.encode_behind(key), key.len()))
             .filter(|keyed| !keyed.value().is_some_and(is_large_collection))
     }
 
-    /// Frees it; a long one not on the thread that serves everybody.
+    /// Frees the index. A large one is freed on a blocking thread, so that clients are not delayed.
     pub(in crate::storage::commit) fn discard(self: Box<Open>) {
         if self.memory_bytes() >= FREED_ASIDE_BYTES && tokio::runtime::Handle::try_current().is_ok() {
             drop(spawn_blocking(move || drop(self)));
         }
     }
 
-    /// The keys of all that lies behind the record; `None` if a page that names others could not be read.
+    /// Returns the keys of all blocks and pages, or `None` if a branch page could not be read.
     pub(in crate::storage::commit) fn keys(&self, key: &[u8]) -> Option<Vec<Bytes>> {
         let mut pages = self.indexed.pages()?;
         pages.extend(self.write_back.iter().flat_map(|write_back| &write_back.freed));
         Some(self.keys_of(key, self.end, pages))
     }
 
-    /// The keys of its blocks below a number, of these pages, and of all that does not count.
+    /// Returns the keys of the blocks below `end`, of `pages`, and of all stray and obsolete entries.
     fn keys_of(&self, key: &[u8], end: u64, pages: Vec<u64>) -> Vec<Bytes> {
         let blocks = (self.layout.first_block..end).map(|number| block_key(key, self.layout.name, number));
         let pages = pages.into_iter().map(|number| self.pages.key(number));
         blocks.chain(pages).chain(self.strays.iter().chain(&self.obsolete).cloned()).collect()
     }
 
-    /// The keys of the blocks that have something, from the last one down.
+    /// Returns the keys of the non-empty blocks, newest first.
     pub(in crate::storage::commit) fn blocks(&self, key: &[u8]) -> impl Iterator<Item = Bytes> {
         let end = self.number + u64::from(self.block.delta_bytes() > 0);
         (self.layout.first_block..end).rev().map(move |number| block_key(key, self.layout.name, number))
     }
 
-    /// Adds changes, which the index has made already. `is_under_pressure`: too much memory is taken by what has no page.
+    /// Logs deltas that are already applied to the index. `is_under_pressure` means that dirty pages use too much
+    /// memory.
     pub(in crate::storage::commit) fn write(
         &mut self,
         key: &[u8],
@@ -244,41 +246,42 @@ impl Open {
         let removed = self.take_obsolete(key, is_committed);
         let mut bytes = WRITTEN_PER_LOGGED * logged;
         if is_under_pressure {
-            // Faster than pages are changed.
+            // Write pages faster than they become dirty.
             bytes += piece_bytes() + 2 * self.indexed.dirty().bytes.saturating_sub(self.dirty_bytes);
         }
         let written = match self.write_back {
             Some(_) => self.write_back(key, bytes, is_committed),
-            None if self.is_wasteful() || (is_under_pressure && !self.is_soon_redone()) => {
+            None if self.is_wasteful() || (is_under_pressure && !self.is_cheap_to_rebuild()) => {
                 self.write_back(key, bytes.max(piece_bytes()), is_committed)
             }
             None => Written::default(),
         };
         self.dirty_bytes = self.indexed.dirty().bytes;
-        // A root may bring a new note.
+        // A new root may write a new note under the same key, which must not be removed.
         let removed = removed.into_iter().filter(|gone| written.note.as_ref().is_none_or(|note| note.key() != gone));
         Written { block, removed: removed.collect(), ..written }
     }
 
-    /// Begins the next block. The one before was written with each change.
+    /// Starts the next block. The previous one needs no write, because every change already wrote it.
     fn turn(&mut self) {
         self.block = Block::behind(delta::hash(&self.block.sealed()));
         self.number += 1;
     }
 
-    /// Begins a write-back, or goes on with it for so many bytes, or ends it.
+    /// Starts or continues a write-back with up to `bytes` of pages, or finishes it with the new root.
     pub(in crate::storage::commit) fn write_back(
         &mut self,
         key: &[u8],
         bytes: usize,
         is_committed: IsCommitted<'_>,
     ) -> Written {
-        // A record takes keys along when it is committed, and a batch that was made before would commit the next one too early.
+        // Committing a record also removes its obsolete keys. While the current record is pending, an older batch could
+        // commit the next root too early.
         if !is_committed(key) {
             return Written::default();
         }
         let mut write_back = self.write_back.take().unwrap_or_else(|| self.begin_write_back(key));
-        // No page is committed without those before it.
+        // Pages are committed in order, so checking the last one is enough.
         let last_page = || self.pages.key(write_back.layout.next_page.saturating_sub(1));
         if write_back.has_pages_left() || !is_committed(&last_page()) {
             let first_page = write_back.written();
@@ -292,7 +295,7 @@ impl Open {
         if gone.len() <= removed_at_once() {
             return Written { root: Some((root, gone)), ..Written::default() };
         }
-        // One commit of all would hold up everybody's.
+        // Removing all these keys in one commit would delay other writes.
         let name = note_key(key, &layout);
         gone.retain(|behind| *behind != name);
         let note = Some(note(key, &layout, &gone));

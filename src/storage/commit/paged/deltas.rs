@@ -37,9 +37,10 @@ use bytes::Bytes;
 use std::sync::atomic::Ordering;
 
 impl Shared {
-    /// The index of a collection; `None` if it is not long, or not to be indexed. Under the key's lock.
+    /// Takes or loads a collection's index. Returns `None` if it is small or cannot be indexed. Requires the key's
+    /// lock.
     fn open(&self, key: &[u8]) -> Result<Option<Box<Open>>, StorageError> {
-        // Before anything is read: what a commit that fails from now on takes back may be in it.
+        // Read the count first, because a commit that fails later may roll back data that the index is built from.
         let losses = self.counters.losses.load(Ordering::Acquire);
         match self.indexes.take(key) {
             Some(Slot::Open(open)) if matches!(open.pages.failure(), Some(Failure::Damaged)) => {
@@ -54,7 +55,8 @@ impl Shared {
         Ok(self.loaded(key, self.load(key, losses)?))
     }
 
-    /// Reads what the index of a collection needs; `None` if it is not long. It counts only if nobody has changed the key meanwhile.
+    /// Builds a collection's index, or returns `None` if it is small. The result is valid only if the key did not
+    /// change meanwhile.
     fn load(&self, key: &[u8], losses: u64) -> Result<Option<Slot>, StorageError> {
         let Some(record) = self.newest(key)?.filter(|record| is_large_collection(record)) else { return Ok(None) };
         let Some(stored) = self.stored(key, &record)? else { return Ok(Some(Slot::DAMAGED)) };
@@ -68,14 +70,14 @@ impl Shared {
         Ok(Some(Slot::Open(self.opened(key, stored, indexed, losses)?)))
     }
 
-    /// The index of what is stored, ready to be changed.
+    /// Prepares the index of a stored collection for changes.
     fn opened(&self, key: &[u8], stored: Stored, indexed: Indexed, losses: u64) -> Result<Box<Open>, StorageError> {
         let strays = self.strays(key, &stored)?;
         stored.pages.next.store(strays.next_page, Ordering::Relaxed);
         Ok(Box::new(Open::new(indexed, stored.pages, losses, &stored.chain, strays)))
     }
 
-    /// The index that was loaded; or remembers that there is none. Under the key's lock.
+    /// Returns the loaded index, or records in the cache that there is none. Requires the key's lock.
     fn loaded(&self, key: &[u8], slot: Option<Slot>) -> Option<Box<Open>> {
         match slot {
             Some(Slot::Open(open)) => return Some(open),
@@ -85,7 +87,7 @@ impl Shared {
         None
     }
 
-    /// Keeps an index for the next one, unless one of its pages has failed. Under the key's lock.
+    /// Returns an index to the cache, unless one of its pages has failed. Requires the key's lock.
     fn keep(&self, key: &[u8], open: Box<Open>) {
         match open.pages.failure() {
             None => self.indexes.keep(key, open),
@@ -94,7 +96,8 @@ impl Shared {
         }
     }
 
-    /// Has a batch complete only after what is uncommitted under these keys, up to the first that is committed: none of them was without all that follow.
+    /// Makes a batch wait for the pending writes of `keys`. Stops at the first committed key, because all the keys
+    /// after it must be committed too.
     pub(in crate::storage::commit) fn wait_for(
         &self,
         batch: &mut Batch,
@@ -104,12 +107,13 @@ impl Shared {
         uncommitted.for_each(|(entry_id, bytes)| batch.parts.wait_for(entry_id, bytes));
     }
 
-    /// Makes a batch wait for the uncommitted pages of a root. Only the root of a [new collection](Store::put_paged) has any.
+    /// Makes a batch wait for the uncommitted pages of a root. Only the root of a [new collection](Store::put_paged)
+    /// has any.
     pub(in crate::storage::commit) fn wait_for_pages(&self, batch: &mut Batch, key: &[u8], layout: &Layout) {
         self.wait_for(batch, (0..layout.next_page).rev().map(|number| page_key(key, layout.name, number)));
     }
 
-    /// What a batch builds on must not be committed later: the record with its note and pages, and its blocks.
+    /// Makes a batch wait for the data that it builds on: the record and its note, pages and blocks.
     fn wait_for_chain(&self, batch: &mut Batch, key: &[u8], open: &Open) {
         self.wait_for(batch, open.blocks(key));
         if self.pending_writes.entry_of(key).is_some() {
@@ -119,9 +123,9 @@ impl Shared {
         }
     }
 
-    /// As [`IsCommitted`](super::delta_writer::IsCommitted), for an index that was made after so many losses.
+    /// Returns an [`IsCommitted`](super::delta_writer::IsCommitted) check for an index built at the given loss count.
     fn is_committed(&self, losses: u64) -> impl Fn(&[u8]) -> bool {
-        // In this order: a commit that fails is counted before its entries are off.
+        // The order matters: a failed commit is counted before its entries are removed.
         move |key| self.pending_writes.entry_of(key).is_none() && self.counters.losses.load(Ordering::Acquire) == losses
     }
 }
@@ -132,7 +136,7 @@ impl Store {
         self.shared.indexes.has(key)
     }
 
-    /// How soon they would be done. Reads the record of a key of which nothing is remembered.
+    /// Returns how quickly a key's index can be used. Reads the record if the cache does not know the key.
     pub fn index_state(&self, key: &[u8]) -> IndexState {
         self.shared.indexes.state(key).unwrap_or_else(|| match self.shared.newest(key) {
             Ok(Some(record)) if is_large_collection(&record) => IndexState::Cold,
@@ -140,12 +144,13 @@ impl Store {
         })
     }
 
-    /// About how many bytes a long collection has that was used lately; zero for all other keys.
+    /// Returns the approximate size of a recently used large collection, or zero for any other key.
     pub fn paged_bytes(&self, key: &[u8]) -> usize {
         self.shared.indexes.paged_bytes(key)
     }
 
-    /// Makes the index of a long collection without holding the key's lock meanwhile; in vain if somebody changes the collection. Waits for who does so already.
+    /// Builds the index of a large collection without holding the key's lock, and discards it if the collection changes
+    /// meanwhile. Waits if another thread is already loading it.
     pub fn load_index(&self, key: &[u8]) -> Result<(), StorageError> {
         let shared = &*self.shared;
         if shared.indexes.is_open(key) {
@@ -166,7 +171,7 @@ impl Store {
         Ok(())
     }
 
-    /// Reads a long collection by its index. `None` if there is no such thing, or a page was missing for it.
+    /// Reads a large collection through its index. Returns `None` if the key has no index or a page was missing.
     pub fn read_indexed<T>(&self, key: &[u8], read: impl FnOnce(&Indexed) -> T) -> Result<Option<T>, StorageError> {
         let _unchanged = self.shared.pending_writes.lock(key);
         let Some(open) = self.shared.open(key)? else { return Ok(None) };
@@ -175,17 +180,18 @@ impl Store {
         Ok(answer)
     }
 
-    /// The record of a long collection that has an index now. `None` if it is to be read from its bytes.
+    /// Builds a large collection's record from its cached index. On `None`, the caller must decode the stored record.
     pub fn indexed_record(&self, key: &[u8]) -> Option<Record> {
         if !self.shared.indexes.is_open(key) {
             return None;
         }
-        // Others may go on with it meanwhile.
+        // The snapshot lets other threads keep changing the collection.
         self.read_indexed(key, Indexed::snapshot).ok()??.record()
     }
 
-    /// Changes a long collection by its index, as [`Store::edit`] does otherwise. `edit` gives an answer and what it has changed; or none, and nothing was changed, whatever
-    /// it has done to the index. `None` if that, or there is no such collection, or the index [has failed](Indexed::has_failed).
+    /// Like [`Store::edit`], but changes a large collection through its index. `edit` returns a result and its deltas,
+    /// or `None` to discard its changes. This returns `None` if `edit` does, if the key has no index, or if the index
+    /// [has failed](Indexed::has_failed).
     pub fn edit_indexed<T>(
         &self,
         batch: &mut Batch,
@@ -220,8 +226,8 @@ impl Store {
         Ok(Some(answer))
     }
 
-    /// Stores a collection directly as pages under a root, if the key has no record. `name` must differ between collections with different pages.
-    /// `stored` is called under the key's lock. Returns false if nothing was changed.
+    /// Stores a collection directly as pages under a root, if the key has no record. `name` must differ between
+    /// collections with different pages. `stored` is called under the key's lock. Returns false if nothing was changed.
     pub fn put_paged(
         &self,
         batch: &mut Batch,
@@ -231,7 +237,7 @@ impl Store {
     ) -> Result<bool, StorageError> {
         let shared = &*self.shared;
         check_key(key)?;
-        // An uncommitted removal may still take pages of the same name along.
+        // A pending removal could still delete pages with the same name.
         let is_vacant =
             || Ok::<_, StorageError>(shared.pending_writes.entry_of(key).is_none() && shared.committed(key)?.is_none());
         if !is_vacant()? {
@@ -265,13 +271,13 @@ impl Store {
         Ok(true)
     }
 
-    /// The keys of the collections that wait to be [written back](Store::write_back); they are told again for as long as they do.
+    /// Takes the keys that are waiting for a [write-back](Store::write_back). A key is queued again while it needs one.
     pub fn take_dirty_keys(&self) -> Vec<Bytes> {
         self.shared.indexes.take_queue()
     }
 
-    /// Writes the next pages of a collection that has hardly changed since the last call, or its root, or removes what the one before needed. Whether to go on once the batch is committed. Reads
-    /// the disk.
+    /// Advances the write-back of a quiet collection: writes some pages or the root, or removes obsolete keys. Returns
+    /// whether to call it again once the batch is committed. Reads the disk.
     pub fn write_back(&self, batch: &mut Batch, key: &[u8]) -> Result<bool, StorageError> {
         let shared = &*self.shared;
         if self.has_index(key) {
@@ -296,13 +302,13 @@ impl Store {
             true => Written { removed: open.take_obsolete(key, &is_committed), ..Written::default() },
             false => open.write_back(key, piece_bytes(), &is_committed),
         };
-        let goes_on = open.has_obsolete() || (!has_obsolete && written.root.is_none());
+        let has_more = open.has_obsolete() || (!has_obsolete && written.root.is_none());
         self.put_written(batch, &changing, key, (&before, &open), written);
         shared.keep(key, open);
-        Ok(goes_on)
+        Ok(has_more)
     }
 
-    /// Adds it to a batch; `before`: the layout of the record until now.
+    /// Adds the writes to a batch. `before` is the record's previous layout.
     fn put_written(
         &self,
         batch: &mut Batch,
@@ -330,7 +336,8 @@ impl Store {
         }
     }
 
-    /// The record of a long collection is about to give way to one with another layout, or to something else; these keys go with it.
+    /// Prepares for replacing a large collection's record: retains the `gone` pages for readers and updates the
+    /// catalog.
     pub(in crate::storage::commit) fn leave_layout(
         &self,
         batch: &mut Batch,
@@ -344,8 +351,9 @@ impl Store {
         }
     }
 
-    /// Puts another record in the place of a long collection, without reading its members. `replace` gives an answer and that record; or none, and nothing
-    /// was changed. `None` if that, or there is no such collection, or its index would take long to make.
+    /// Replaces a large collection without reading its members. `replace` returns a result and the new record, or
+    /// `None` to change nothing. This returns `None` if `replace` does, if the key has no large collection, or if its
+    /// index would be slow to build.
     pub fn replace_indexed<T>(
         &self,
         batch: &mut Batch,
@@ -367,8 +375,9 @@ impl Store {
         Ok(Some(answer))
     }
 
-    /// Puts another long collection in the place of one that has an index, if that `is_meant`: its record, and the index that says the same. Whether it has. Who
-    /// waits for the key's lock meanwhile would else make that index on the spot.
+    /// Replaces an indexed collection with a new record and its matching index, if `is_meant` accepts the old and new
+    /// indexes. Returns whether it did. Supplying the index saves the next command from building it under the key's
+    /// lock.
     pub fn replace_with_index(
         &self,
         batch: &mut Batch,
@@ -386,7 +395,7 @@ impl Store {
         }
         let losses = open.losses;
         self.replace_open(batch, &changing, open, keyed);
-        // Whoever reads the key next meets the same error, and tells it.
+        // An error can be ignored here, because the next read of the key reports it.
         if let Ok(Some(stored)) = shared.stored(&key, &record)
             && stored.chain.blocks.is_empty()
         {
@@ -398,7 +407,7 @@ impl Store {
 
     fn replace_open(&self, batch: &mut Batch, changing: &KeyLock<'_>, open: Box<Open>, keyed: KeyValue) {
         let (shared, key, bytes) = (&*self.shared, keyed.shared_key(), keyed.bytes());
-        // What a disk does not show cannot be removed from it; no record names it any more.
+        // Keys that cannot be listed stay on disk, but no record refers to them any more.
         let gone = open.keys(&key).or_else(|| shared.search_behind(&key).ok()).unwrap_or_default();
         self.leave_layout(batch, &key, (&open.layout, None), &gone);
         shared.indexes.changed(&key, keyed.value().filter(|value| is_large_collection(value)).map(<[u8]>::len));

@@ -17,69 +17,69 @@ use indexmap::{IndexMap, IndexSet};
 use parking_lot::{Mutex, MutexGuard};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-/// What it takes to remember a key, beside its bytes.
+/// The memory overhead of one cached key.
 const SLOT_BYTES: usize = 128;
 
-/// Keys have one of so many parts of the budget, indexes the rest.
+/// Keys get `1 / KEYS_SHARE` of the budget, and indexes get the rest.
 const KEYS_SHARE: usize = 8;
 
-/// What is taken for the length of a collection that is being read.
+/// The assumed size of a collection that has not been read yet.
 const UNKNOWN_BYTES: usize = 64 << 20;
 
-/// So much memory is freed at a time. An index that has no more goes whole.
+/// The minimum memory to free in one step. A smaller index is evicted entirely.
 const EVICTED_BYTES_MIN: usize = 256 << 10;
 
-/// So many collections wait for a write-back in the background. Others do from their next use on.
+/// The maximum length of the write-back queue. A collection that does not fit is queued on its next use.
 const QUEUED_MAX: usize = 1 << 16;
 
-/// How often a collection that cannot be indexed is changed before that is tried again.
+/// After indexing a collection fails, it is retried after this many changes.
 pub(in crate::storage::commit) const CHANGES_UNFIT: u8 = 64;
 
-/// The index of so many bytes is made in a few milliseconds.
+/// A collection of up to this size can be indexed in a few milliseconds.
 pub(in crate::storage::commit) const QUICK_BYTES_MAX: usize = 256 << 10;
 
-/// Keys are spread over so many locks for loading, and bits of the filter.
+/// The number of loading locks, and of bits in the filter.
 const LANES: usize = u64::BITS as usize;
 
 /// How soon a key's index can be used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum IndexState {
-    /// It is to have none.
+    /// The key cannot be indexed.
     None,
-    /// To make it may take long.
+    /// The index may be slow to build.
     Cold,
-    /// At once, or nearly. The collection has about so many bytes.
+    /// The index is cached or quick to build. Holds the collection's approximate size in bytes.
     Warm(usize),
 }
 
-/// Of which long collections a scan shows no value.
+/// Selects the large collections whose values a scan skips.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Skip {
-    /// Of none.
+    /// Skips no collections.
     Nothing,
-    /// Of those that have an index now, or lie in pages.
+    /// Skips collections that have a cached index or are stored in pages.
     Indexed,
-    /// Of those that have an index now, or would take long to read.
+    /// Skips collections that have a cached index or would be slow to read.
     Slow,
-    /// Of any.
+    /// Skips all large collections.
     All,
 }
 
-/// What is known of a key with a long collection.
+/// The cache entry of a large collection.
 pub(in crate::storage::commit) enum Slot {
-    /// It may be indexed, and has so many bytes.
+    /// The index is not loaded. Holds the collection's size in bytes.
     Known(usize),
-    /// Its index is being made without the key's lock, by who has this ticket. Whoever changes the collection takes this away.
+    /// The holder of this ticket is building the index without the key's lock. Any change to the collection cancels it.
     Loading(u64),
-    /// Somebody works with its index, which has so many bytes, and takes so much memory.
+    /// A caller has taken the index out. Holds the collection's size and the index's memory use.
     InUse(usize, usize),
     Open(Box<Open>),
-    /// It could not be indexed; how many changes that is believed.
+    /// The collection could not be indexed. Holds the number of changes until the next attempt.
     Unfit(u8),
 }
 
 impl Slot {
-    /// Whoever reads the whole finds that, and the copy that takes its place is indexed.
+    /// A damaged collection. A full read detects the damage, and the copy that replaces it can be indexed at once.
     pub(in crate::storage::commit) const DAMAGED: Slot = Slot::Unfit(0);
 
     fn memory_bytes(&self) -> usize {
@@ -90,28 +90,28 @@ impl Slot {
         }
     }
 
-    /// The memory that is not to be freed before a write-back.
+    /// Returns the memory that only a write-back can free.
     fn dirty_bytes(&self) -> usize {
         match self {
-            Slot::Open(open) if !open.is_soon_redone() => open.memory_bytes() - open.evictable_bytes(),
+            Slot::Open(open) if !open.is_cheap_to_rebuild() => open.memory_bytes() - open.evictable_bytes(),
             _ => 0,
         }
     }
 }
 
-/// The indexes.
+/// The cache of indexes.
 pub(in crate::storage::commit) struct Indexes {
-    /// [`Slots::filter`], looked at first and without the lock: most keys have no slot.
+    /// A copy of [`Slots::filter`] that is checked without the lock, because most keys have no slot.
     filter: AtomicU64,
     is_under_pressure: AtomicBool,
     slots: Mutex<Slots>,
-    /// By [`lane`]: see [`Indexes::turn_to_load`].
+    /// One lock per [`lane`]; see [`Indexes::turn_to_load`].
     loading: [Mutex<()>; LANES],
 }
 
 #[derive(Default)]
 pub(in crate::storage::commit) struct Slots {
-    /// Each with whether it was used since the hand passed it.
+    /// Each slot has a flag that says whether it was used since the CLOCK hand last passed it.
     slots: IndexMap<Bytes, (Slot, bool), foldhash::fast::RandomState>,
     hand: usize,
     budget: usize,
@@ -121,16 +121,16 @@ pub(in crate::storage::commit) struct Slots {
     /// How much of the indexes' memory counts against the budget, and how much of it is dirty.
     charged_bytes: usize,
     dirty_bytes: usize,
-    /// The keys of those that wait for a write-back.
+    /// The keys that are waiting for a write-back.
     queue: IndexSet<Bytes, foldhash::fast::RandomState>,
     evictions: u64,
     tickets: u64,
-    /// A counting filter: the [`bit`] of each key that has a slot, and for each bit how many have it.
+    /// A counting filter with the [`bit`] of every cached key set. `counts` holds the number of keys per bit.
     filter: u64,
     counts: HashMap<u64, usize>,
 }
 
-/// By the last byte of a key's token, which is a hash.
+/// Chooses a lane by the last byte of the key's token, which is a hash.
 fn lane(key: &[u8]) -> usize {
     usize::from(key.get(7).copied().unwrap_or_default()) % LANES
 }
@@ -144,7 +144,7 @@ impl Slots {
         self.slots.get(key).map(|(slot, _)| slot)
     }
 
-    /// Gives what the key had.
+    /// Sets a key's slot and returns the previous one.
     pub(in crate::storage::commit) fn put(&mut self, key: &[u8], slot: Slot) -> Option<Slot> {
         self.count_in(&slot);
         if let Some(own) = self.slots.get_mut(key) {
@@ -153,7 +153,8 @@ impl Slots {
             return Some(before);
         }
         self.key_bytes += SLOT_BYTES + key.len();
-        // An index is worth more than its key: it goes by its own memory. A large collection that is forgotten is read whole.
+        // Evict the keys of small collections first, because a forgotten large one has to be read in full. Keys with an
+        // open index go last, since indexes have their own budget.
         let is_cheap = |_: &[u8], slot: &Slot| matches!(slot, Slot::Known(..=QUICK_BYTES_MAX) | Slot::Unfit(_));
         let is_shut = |_: &[u8], slot: &Slot| !matches!(slot, Slot::Open(_) | Slot::Loading(_));
         while self.key_bytes > self.budget / KEYS_SHARE
@@ -168,7 +169,8 @@ impl Slots {
         None
     }
 
-    /// One collection that has more without pages than the budget is must not push all others out, nor they it, before it is written back.
+    /// Returns the memory that counts against the budget. Dirty memory is capped, so that an oversized collection
+    /// neither evicts all others nor is evicted before its write-back.
     fn charge(&self, slot: &Slot) -> usize {
         let Slot::Open(open) = slot else { return 0 };
         open.memory_bytes() - slot.dirty_bytes().saturating_sub(self.budget / 4 * 3)
@@ -186,7 +188,7 @@ impl Slots {
         self.dirty_bytes -= slot.dirty_bytes();
     }
 
-    /// Whether the key is in the queue now.
+    /// Queues a key for write-back. Returns false if the queue is full.
     fn enqueue(&mut self, key: &[u8]) -> bool {
         let has_room = self.queue.len() < QUEUED_MAX;
         if has_room {
@@ -195,7 +197,7 @@ impl Slots {
         has_room
     }
 
-    /// Moves the hand on to the next key that `may_go` and was not used since it came by last.
+    /// Advances the CLOCK hand to the next key that satisfies `may_go` and has not been used since the last pass.
     fn unused(&mut self, may_go: impl Fn(&[u8], &Slot) -> bool) -> Option<Bytes> {
         for _ in 0..2 * self.slots.len() {
             self.hand = (self.hand + 1) % self.slots.len();
@@ -207,10 +209,10 @@ impl Slots {
         None
     }
 
-    /// Frees pages, and takes out other indexes than that of a key, until the rest fits into the budget.
+    /// Evicts pages, and whole indexes other than that of `key`, until the cache fits its budget.
     fn evict_beside(&mut self, key: &[u8]) -> Vec<Slot> {
         let goes_whole = |other: &[u8], open: &Open| {
-            other != key && open.is_soon_redone() && open.evictable_bytes() <= EVICTED_BYTES_MIN
+            other != key && open.is_cheap_to_rebuild() && open.evictable_bytes() <= EVICTED_BYTES_MIN
         };
         let gives_way = |other: &[u8], slot: &Slot| match slot {
             Slot::Open(open) => goes_whole(other, open) || open.evictable_bytes() > 0,
@@ -233,7 +235,7 @@ impl Slots {
         evicted
     }
 
-    /// Frees about so much memory of an index; gives how much it was.
+    /// Evicts about `bytes` of an index's pages. Returns the amount freed.
     fn evict_pages(&mut self, key: &[u8], bytes: usize) -> usize {
         let Some(at) = self.slots.get_index_of(key) else { return 0 };
         let mut slot = std::mem::replace(&mut self.slots[at].0, Slot::Known(0));
@@ -258,7 +260,7 @@ impl Slots {
 }
 
 impl Indexes {
-    /// None yet, of so many bytes of memory.
+    /// Creates an empty cache with a budget in bytes.
     pub(in crate::storage::commit) fn new(budget: u64) -> Indexes {
         let slots = Slots { budget: usize::try_from(budget).unwrap_or(usize::MAX), ..Slots::default() };
         Indexes {
@@ -269,7 +271,7 @@ impl Indexes {
         }
     }
 
-    /// The memory that is taken, and how many indexes had to go for want of more.
+    /// Returns the memory in use and the number of evicted indexes.
     pub(in crate::storage::commit) fn stats(&self) -> (u64, u64) {
         let slots = self.slots.lock();
         ((slots.index_bytes + slots.key_bytes) as u64, slots.evictions)
@@ -282,7 +284,7 @@ impl Indexes {
         answer
     }
 
-    /// Whether members without a page took too much of the budget when an index was last kept.
+    /// Whether dirty pages used too much of the budget when an index was last returned to the cache.
     pub(in crate::storage::commit) fn is_under_pressure(&self) -> bool {
         self.is_under_pressure.load(Ordering::Relaxed)
     }
@@ -299,7 +301,7 @@ impl Indexes {
         self.may_have(key) && !matches!(self.slots.lock().get(key), None | Some(Slot::Unfit(_)))
     }
 
-    /// `None` if nothing is remembered of the key.
+    /// Returns `None` if the key is not in the cache.
     pub(in crate::storage::commit) fn state(&self, key: &[u8]) -> Option<IndexState> {
         if !self.may_have(key) {
             return None;
@@ -324,12 +326,13 @@ impl Indexes {
         }
     }
 
-    /// Held while an index is loaded, and taken before the key's lock: a second loader would void the ticket of the first, who would then make it on the spot.
+    /// Serializes the loading of an index. Take it before the key's lock. Without it, a second loader would cancel the
+    /// first one's ticket, and the first would have to rebuild the index under the key's lock.
     pub(in crate::storage::commit) fn turn_to_load(&self, key: &[u8]) -> MutexGuard<'_, ()> {
         self.loading[lane(key)].lock()
     }
 
-    /// The ticket of [`Slot::Loading`]; `None` if there is nothing to load. Under the key's lock.
+    /// Returns a ticket for [`Slot::Loading`], or `None` if there is nothing to load. Requires the key's lock.
     pub(in crate::storage::commit) fn begin_loading(&self, key: &[u8]) -> Option<u64> {
         self.change(|slots| {
             if matches!(slots.get(key), Some(Slot::Open(_) | Slot::Unfit(_))) {
@@ -341,7 +344,7 @@ impl Indexes {
         })
     }
 
-    /// Whether nothing has happened to a collection since this ticket was given. Under the key's lock.
+    /// Whether the collection is unchanged since `ticket` was issued. Requires the key's lock.
     pub(in crate::storage::commit) fn is_loading(&self, key: &[u8], ticket: u64) -> bool {
         matches!(self.slots.lock().get(key), Some(Slot::Loading(own)) if *own == ticket)
     }
@@ -351,7 +354,7 @@ impl Indexes {
         self.may_have(key) && matches!(self.slots.lock().get(key), Some(Slot::Open(_)))
     }
 
-    /// The record of a long collection was read.
+    /// Records that a key holds a large collection of this size, unless the key is already cached.
     pub(in crate::storage::commit) fn note(&self, key: &[u8], bytes: usize) {
         self.change(|slots| {
             if slots.get(key).is_none() {
@@ -360,14 +363,14 @@ impl Indexes {
         });
     }
 
-    /// A key is said to have a large collection. Whether there is room for more.
+    /// Records a large collection of unknown size. Returns whether the cache has capacity for more keys.
     pub(in crate::storage::commit) fn note_large(&self, key: &[u8]) -> bool {
         self.note(key, UNKNOWN_BYTES);
         let slots = self.slots.lock();
         slots.key_bytes < slots.budget / KEYS_SHARE / 2
     }
 
-    /// Something that is stored of a collection is missing, or not what was written.
+    /// Records that part of a collection is missing or corrupted.
     pub(in crate::storage::commit) fn note_damage(&self, key: &[u8]) {
         drop(self.change(|slots| slots.put(key, Slot::DAMAGED)));
     }
@@ -385,19 +388,19 @@ impl Indexes {
                 (Some(_), Some(Slot::Unfit(changes @ 1..))) => slots.put(key, Slot::Unfit(changes - 1)),
                 (Some(bytes), _) => slots.put(key, Slot::Known(bytes)),
             };
-            // A shorter one is cut into pages when it is used.
+            // A smaller collection is split into pages when it is next used.
             if matches!(slots.get(key), Some(Slot::Known(bytes)) if *bytes > QUICK_BYTES_MAX) {
                 slots.enqueue(key);
             }
             before
         });
-        // Without the lock.
+        // Free the index outside the lock.
         if let Some(Slot::Open(open)) = index {
             open.discard();
         }
     }
 
-    /// Takes an index out to work with it. Under the key's lock.
+    /// Takes an index out of the cache for use. Requires the key's lock.
     pub(in crate::storage::commit) fn take(&self, key: &[u8]) -> Option<Slot> {
         self.change(|slots| match slots.get(key) {
             Some(Slot::Open(open)) => slots.put(key, Slot::InUse(open.indexed.bytes(), open.memory_bytes())),
@@ -407,13 +410,13 @@ impl Indexes {
         })
     }
 
-    /// An index that was taken out says no more what is stored. Under the key's lock.
+    /// Drops a taken index that no longer matches the stored data. Requires the key's lock.
     pub(in crate::storage::commit) fn discard(&self, key: &[u8], open: Box<Open>) {
         drop(self.change(|slots| slots.put(key, Slot::Known(open.indexed.bytes()))));
         open.discard();
     }
 
-    /// Keeps an index for the next one. Pages and other indexes go if all is too much. Under the key's lock.
+    /// Returns an index to the cache, and evicts pages and other indexes to fit the budget. Requires the key's lock.
     pub(in crate::storage::commit) fn keep(&self, key: &[u8], mut open: Box<Open>) {
         let evicted = self.change(|slots| {
             open.is_queued = open.is_queued || ((open.wants_write_back() || open.has_obsolete()) && slots.enqueue(key));

@@ -22,7 +22,7 @@ pub(in crate::storage::commit) struct PageStore {
     engine: Arc<dyn Engine>,
     pending_writes: Arc<PendingWrites>,
     readers: Mutex<Vec<Weak<PagesOf>>>,
-    /// How many were read, and written.
+    /// The number of pages read.
     pub(in crate::storage::commit) read: AtomicU64,
     pub(in crate::storage::commit) written: AtomicU64,
 }
@@ -30,7 +30,7 @@ pub(in crate::storage::commit) struct PageStore {
 /// Why a page could not be read.
 #[derive(Clone, Debug)]
 pub(in crate::storage::commit) enum Failure {
-    /// It is missing, or not what was written.
+    /// The page is missing or corrupted.
     Damaged,
     Unreadable(StorageError),
 }
@@ -40,11 +40,11 @@ pub(in crate::storage::commit) struct PagesOf {
     store: Arc<PageStore>,
     key: Bytes,
     pub(in crate::storage::commit) name: u64,
-    /// None has this number, or a higher one.
+    /// All pages have lower numbers than this.
     pub(in crate::storage::commit) next: AtomicU64,
-    /// Shared with its pins: what a reader finds, the next writer knows.
+    /// Shared with the pins, so that the next writer learns of a failure that a reader found.
     failure: Arc<OnceLock<Failure>>,
-    /// Of a pin, those that were removed since.
+    /// In a pin, the pages that have been removed since it was taken.
     kept: Mutex<HashMap<u64, Result<Option<Bytes>, StorageError>>>,
 }
 
@@ -56,7 +56,7 @@ impl PageStore {
         Arc::new(PageStore { engine, pending_writes, readers: Mutex::default(), read: 0.into(), written: 0.into() })
     }
 
-    /// Those of the collection with this name, below a number.
+    /// Returns the pages of the collection `name`, whose numbers are below `next`.
     pub(in crate::storage::commit) fn of(self: &Arc<Self>, key: &[u8], name: u64, next: u64) -> Arc<PagesOf> {
         let (store, key) = (self.clone(), Bytes::copy_from_slice(key));
         Arc::new(PagesOf { store, key, name, next: next.into(), failure: Arc::default(), kept: Mutex::default() })
@@ -64,11 +64,11 @@ impl PageStore {
 
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         let page = self.pending_writes.look(key).map_or_else(|| self.engine.get(Keyspace::Objects, key), Ok)?;
-        // A copy: members that stay in memory must not keep a block of the engine there.
+        // Copy the page, so that cached members do not keep one of the engine's blocks alive.
         Ok(page.map(|page| Bytes::copy_from_slice(&page)))
     }
 
-    /// These keys behind a record are about to be removed.
+    /// Retains pages for the collection's pinned readers. Call it before the `removed` keys are deleted.
     pub(in crate::storage::commit) fn keep_for_readers(&self, key: &[u8], removed: &[Bytes]) {
         let readers: Vec<_> = self.readers.lock().iter().filter_map(Weak::upgrade).collect();
         let readers: Vec<_> = readers.into_iter().filter(|reader| reader.key == key).collect();
@@ -97,7 +97,7 @@ impl PagesOf {
 impl Pages for PagesOf {
     fn read(&self, number: u64) -> Option<Bytes> {
         self.store.read.fetch_add(1, Relaxed);
-        // In this order: a page is kept before it is removed.
+        // Check the store first, because a page is added to `kept` before it is removed there.
         let stored = self.store.get(&self.key(number));
         let page = self.kept.lock().get(&number).cloned().unwrap_or(stored);
         let page = page.map_err(Failure::Unreadable).and_then(|page| page.ok_or(Failure::Damaged));

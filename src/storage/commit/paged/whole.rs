@@ -16,10 +16,10 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// Where one of its parts is damaged, all of it is: no record has these bytes.
+/// An invalid record that represents a collection with any damaged part.
 const DAMAGED: Bytes = Bytes::from_static(&[0]);
 
-/// What was stored of a collection at one moment.
+/// A snapshot of a collection's stored record, blocks and pages.
 pub(in crate::storage::commit) struct Stored {
     record: Bytes,
     pub(in crate::storage::commit) chain: Chain,
@@ -27,12 +27,12 @@ pub(in crate::storage::commit) struct Stored {
 }
 
 impl Stored {
-    /// The index under its root, without the deltas.
+    /// Reads the index from the root record, without applying the deltas.
     pub(in crate::storage::commit) fn root(&self, pages: Arc<dyn Pages>) -> Option<Indexed> {
         Indexed::read(&self.record, pages).inspect_err(|_| self.pages.note_damage()).ok()
     }
 
-    /// Its index; `None` if it is not to have one, or a page has [failed](PagesOf::failure).
+    /// Builds the index. Returns `None` if the collection cannot be indexed or a page has [failed](PagesOf::failure).
     pub(in crate::storage::commit) fn index(&self) -> Option<Indexed> {
         if !is_root(&self.record) {
             let record = delta::replay(Record::decode(&self.record).ok()?, &self.chain.blocks);
@@ -48,7 +48,7 @@ impl Stored {
         Some(indexed)
     }
 
-    /// What all of it says together, by these pages.
+    /// Combines the record, `pages` and the deltas into one encoded record.
     fn whole(&self, pages: Arc<dyn Pages>) -> Option<Bytes> {
         let record = match is_root(&self.record) {
             true => self.root(pages)?.record()?,
@@ -58,7 +58,7 @@ impl Stored {
         Some(delta::replay(record, &self.chain.blocks).ok()?.encode())
     }
 
-    /// The keys of its blocks, from the last one down.
+    /// Returns the keys of the blocks, newest first.
     pub(in crate::storage::commit) fn blocks(&self, key: &[u8]) -> impl Iterator<Item = Bytes> {
         let Chain { layout, end, .. } = &self.chain;
         (layout.first_block..*end).rev().map(move |number| block_key(key, layout.name, number))
@@ -66,7 +66,8 @@ impl Stored {
 }
 
 impl Shared {
-    /// What lies behind the record of a long collection, committed or not; `None` if that record is damaged. It counts only under the key's lock.
+    /// Reads a large collection's blocks, including uncommitted ones. Returns `None` if the record is damaged. The
+    /// result is consistent only under the key's lock.
     pub(in crate::storage::commit) fn stored(
         &self,
         key: &[u8],
@@ -81,7 +82,7 @@ impl Shared {
         Strays::read(key, &stored.chain.layout, &|stray| self.newest(stray))
     }
 
-    /// The record that all of it says together. Under the key's lock, or by pages that were pinned under it.
+    /// Assembles a collection into one record. Requires the key's lock, or pages that were pinned under it.
     pub(in crate::storage::commit) fn whole(
         &self,
         key: &[u8],
@@ -93,16 +94,17 @@ impl Shared {
             (Some(whole), _) => Ok(whole),
             (None, Some(Failure::Unreadable(error))) => Err(error.clone()),
             (None, _) => {
-                // Its root alone would say that all is well.
+                // Record the damage, because the root alone would look intact.
                 self.indexes.note_damage(key);
                 Ok(DAMAGED)
             }
         }
     }
 
-    /// The newest record of a key; that of a long collection with all its members. Others may go on with that meanwhile.
+    /// Returns a key's newest record, with all members of a large collection. Writers can continue while it is
+    /// assembled.
     pub(in crate::storage::commit) fn newest_whole(&self, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        // The blocks may have twice the bytes of the members: they are read before the lock is taken.
+        // The blocks can be twice as large as the members, so read them before taking the lock.
         let losses = || self.counters.losses.load(Ordering::Acquire);
         let (losses_before, before) = (losses(), self.newest(key)?);
         let Some(before) = before.as_ref().filter(|record| is_large_collection(record)) else { return Ok(before) };
@@ -122,7 +124,7 @@ impl Shared {
         self.whole(key, stored.as_ref(), pinned).map(Some)
     }
 
-    /// The keys of all that lies behind a record. Under the key's lock.
+    /// Returns the keys of all of a record's blocks and pages. Requires the key's lock.
     pub(in crate::storage::commit) fn keys_behind(
         &self,
         key: &[u8],
@@ -139,9 +141,9 @@ impl Shared {
         Ok(keys)
     }
 
-    /// The same where something that names them is damaged.
+    /// Finds a record's blocks and pages by scanning, for when the record or a branch page is damaged.
     pub(in crate::storage::commit) fn search_behind(&self, key: &[u8]) -> Result<Vec<Bytes>, StorageError> {
-        // In this order: what is uncommitted now may be committed a moment later.
+        // List the pending writes first, because they may be committed at any moment.
         let mut keys = self.pending_writes.keys();
         self.engine.scan(Keyspace::Objects, key, Some(&key_after(key)), &mut |behind, _| {
             keys.push(Bytes::copy_from_slice(behind));

@@ -11,17 +11,17 @@ use crate::util::btree::Unwritten;
 use bytes::Bytes;
 use std::collections::VecDeque;
 
-/// One that is under way.
+/// A write-back in progress.
 pub(in crate::storage::commit) struct WriteBack {
-    /// The new root record, and what it says.
+    /// The new root record.
     pub(in crate::storage::commit) root: KeyValue,
     pub(in crate::storage::commit) layout: Layout,
-    /// The pages that go with the old record.
+    /// The pages to remove along with the old record.
     pub(in crate::storage::commit) freed: Vec<u64>,
     pages: VecDeque<Unwritten>,
-    /// What those keep in memory.
+    /// The memory that the unwritten pages hold.
     memory_bytes: usize,
-    /// So many bytes may be written for what has changed.
+    /// The unused part of the write allowance that changes have earned.
     owed_bytes: usize,
 }
 
@@ -48,7 +48,7 @@ impl WriteBack {
         self.memory_bytes
     }
 
-    /// The next pages, as far as so many more bytes go.
+    /// Adds `bytes` to the write allowance, and returns the next pages that fit into it.
     pub(in crate::storage::commit) fn write(&mut self, bytes: usize, pages: &PagesOf) -> Vec<KeyValue> {
         self.owed_bytes += bytes;
         let mut written = Vec::new();

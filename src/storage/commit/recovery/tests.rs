@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 
 use super::Reopened;
 use crate::storage::commit::batch::Batch;
-use crate::storage::commit::store::tests::{heard, submit};
+use crate::storage::commit::store::tests::{outcome_of, submit};
 use crate::storage::commit::store::{Fsync, Store, StoreSettings};
 use crate::storage::data_dir::DataDir;
 use crate::storage::data_dir::commit_id::CommitId;
@@ -49,7 +49,7 @@ impl Engine for Disk {
     }
 }
 
-/// A store on such a disk, and what happens when it is opened again.
+/// A store on a [`Disk`], with hooks to observe and control reopening.
 struct Bench {
     disk: Arc<MemoryEngine>,
     store: Store,
@@ -76,15 +76,15 @@ fn bench(fsync: Fsync, loses_on_opening: bool, data_dir: Option<Arc<DataDir>>) -
     let settings = StoreSettings { fsync, ..StoreSettings::default() };
     let store = Store::new(Arc::new(engine), settings, data_dir, CommitId::default()).unwrap();
     let told = Arc::new(Mutex::new(Vec::new()));
-    let hear = told.clone();
-    store.on_reopened(Box::new(move |reopened| hear.lock().push(reopened)));
+    let receiver = told.clone();
+    store.on_reopened(Box::new(move |reopened| receiver.lock().push(reopened)));
     Bench { disk, store, told, opened, refuses_to_open }
 }
 
 fn put(store: &Store, key: &'static str) -> Result<(), StorageError> {
     let mut batch = Batch::new();
     store.update(&mut batch, key.as_bytes(), |_| ((), Some(KeyValue::copied(key, "v"))))?;
-    heard(&submit(store, batch, false)).map(drop)
+    outcome_of(&submit(store, batch, false)).map(drop)
 }
 
 fn until(what: &str, ready: impl Fn() -> bool) {
@@ -96,7 +96,7 @@ fn until(what: &str, ready: impl Fn() -> bool) {
 }
 
 #[test]
-fn after_an_error_writes_are_refused_reads_go_on_and_it_is_opened_again_when_it_can() {
+fn a_disk_error_makes_the_store_read_only_until_it_reopens() {
     let bench = bench(Fsync::Always, false, None);
     put(&bench.store, "a").unwrap();
     bench.disk.refuse_writes(true);
@@ -117,7 +117,7 @@ fn after_an_error_writes_are_refused_reads_go_on_and_it_is_opened_again_when_it_
 }
 
 #[test]
-fn what_was_acknowledged_and_is_gone_after_opening_is_noticed_and_noted() {
+fn reopening_detects_and_records_a_lost_acknowledged_write() {
     let dir = tempfile::tempdir().unwrap();
     let data_dir = Arc::new(DataDir::open(dir.path(), "c", None).unwrap());
     let bench = bench(Fsync::No, true, Some(data_dir.clone()));
@@ -128,11 +128,11 @@ fn what_was_acknowledged_and_is_gone_after_opening_is_noticed_and_noted() {
     until("it takes writes again", || bench.store.is_writable());
     assert_eq!(bench.told.lock().as_slice(), [Reopened { lost: true }]);
     assert!(data_dir.loss_found().unwrap());
-    assert_eq!(bench.store.get(b"a").unwrap(), None, "so it was");
+    assert_eq!(bench.store.get(b"a").unwrap(), None, "the write is really lost");
 }
 
 #[test]
-fn what_a_failed_sync_forgot_is_on_disk_when_writes_are_taken_again() {
+fn data_from_a_failed_fsync_is_durable_before_writes_resume() {
     let bench = bench(Fsync::No, false, None);
     put(&bench.store, "acknowledged").unwrap();
     bench.disk.refuse_writes(true);
@@ -144,7 +144,7 @@ fn what_a_failed_sync_forgot_is_on_disk_when_writes_are_taken_again() {
 }
 
 #[test]
-fn a_stop_before_it_is_opened_again_brings_to_disk_what_can_be() {
+fn stopping_a_failed_store_makes_its_commits_durable() {
     let bench = bench(Fsync::No, false, None);
     put(&bench.store, "acknowledged").unwrap();
     bench.disk.refuse_writes(true);
@@ -156,13 +156,13 @@ fn a_stop_before_it_is_opened_again_brings_to_disk_what_can_be() {
 }
 
 #[test]
-fn a_number_that_was_synced_and_is_gone_is_noticed() {
+fn reopening_detects_an_outdated_commit_id() {
     let bench = bench(Fsync::Always, false, None);
     put(&bench.store, "a").unwrap();
     bench.disk.refuse_writes(true);
     put(&bench.store, "b").unwrap_err();
     bench.disk.refuse_writes(false);
-    // The record is there, the number beside it is not that of the commit.
+    // Keep the record, but replace the engine's commit id with an older one.
     let older = CommitId { number: 0, checksum: 7 }.write();
     bench.disk.commit(&[older], true).unwrap();
     until("it takes writes again", || bench.store.is_writable());
@@ -171,7 +171,7 @@ fn a_number_that_was_synced_and_is_gone_is_noticed() {
 }
 
 #[test]
-fn while_it_cannot_be_opened_reads_fail_at_once_and_go_on_afterwards() {
+fn reads_fail_immediately_until_the_engine_reopens() {
     let bench = bench(Fsync::Always, false, None);
     put(&bench.store, "a").unwrap();
     bench.refuses_to_open.store(true, Ordering::Relaxed);
@@ -211,17 +211,17 @@ fn an_engine_in_use_is_not_closed_under_its_reader() {
 }
 
 #[test]
-fn below_the_floor_only_what_makes_room_is_edited() {
+fn a_full_disk_allows_only_edits_that_free_space() {
     let dir = tempfile::tempdir().unwrap();
     let data_dir = Arc::new(DataDir::open(dir.path(), "c", None).unwrap());
     let bench = bench(Fsync::No, false, Some(data_dir));
     put(&bench.store, "a").unwrap();
     bench.store.set_free_bytes_min(u64::MAX);
-    until("the floor holds", || !bench.store.is_writable());
+    until("the store refuses writes", || !bench.store.is_writable());
     assert!(matches!(put(&bench.store, "b"), Err(StorageError::DiskFull { .. })));
     let mut batch = Batch::freeing_space();
     bench.store.edit(&mut batch, b"a", |_| ((), crate::storage::commit::batch::Edit::Remove)).unwrap();
-    heard(&submit(&bench.store, batch, false)).unwrap();
+    outcome_of(&submit(&bench.store, batch, false)).unwrap();
     assert_eq!(bench.store.get(b"a").unwrap(), None);
     bench.store.set_free_bytes_min(0);
     until("there is room", || bench.store.is_writable());

@@ -29,9 +29,9 @@ pub(in crate::storage) struct GatedEngine {
     /// The name of the thread of each commit.
     pub(in crate::storage) threads: Mutex<Vec<String>>,
     pub(in crate::storage) commits_inline: AtomicBool,
-    /// Locked by a test, it holds up syncs.
+    /// A test holds this lock to block fsyncs.
     pub(in crate::storage) syncing: Mutex<()>,
-    /// Locked by a test, it holds up what is done ahead of a commit.
+    /// A test holds this lock to block `write_blobs_ahead`.
     preparing: Mutex<()>,
 }
 
@@ -107,52 +107,54 @@ fn keep(store: &Store, batch: &mut Batch, key: &'static str) -> Option<Bytes> {
 }
 
 pub(in crate::storage) fn submit(store: &Store, batch: Batch, sync: bool) -> Receiver<Result<Committed, StorageError>> {
-    let (told, hear) = channel();
+    let (told, receiver) = channel();
     store.submit(batch, sync, Box::new(move |result| drop(told.send(result))));
-    hear
+    receiver
 }
 
-pub(in crate::storage) fn heard(hear: &Receiver<Result<Committed, StorageError>>) -> Result<Committed, StorageError> {
-    hear.recv_timeout(Duration::from_secs(5)).unwrap()
+pub(in crate::storage) fn outcome_of(
+    receiver: &Receiver<Result<Committed, StorageError>>,
+) -> Result<Committed, StorageError> {
+    receiver.recv_timeout(Duration::from_secs(5)).unwrap()
 }
 
 fn is_ready(future: impl Future<Output = ()>) -> bool {
     matches!(pin!(future).poll(&mut Context::from_waker(Waker::noop())), Poll::Ready(()))
 }
 
-/// Shuts the gate and makes the commit thread stand at it.
+/// Shuts the gate and waits until the commit thread blocks on it.
 fn stand_at_gate(engine: &GatedEngine, store: &Store) -> Receiver<Result<Committed, StorageError>> {
     engine.shut(true);
     let before = engine.commits.lock().len();
     let mut batch = Batch::new();
     put(store, &mut batch, "gate", "shut");
-    let hear = submit(store, batch, false);
+    let receiver = submit(store, batch, false);
     while engine.commits.lock().len() == before {
         std::thread::yield_now();
     }
-    hear
+    receiver
 }
 
 #[test]
-fn a_change_is_seen_at_once_and_one_drain_is_one_commit_with_each_key_once() {
+fn changes_are_visible_at_once_and_a_group_writes_each_key_once() {
     let engine = GatedEngine::new();
     let store = store(engine.clone(), Fsync::Always, false);
     let gate = stand_at_gate(&engine, &store);
-    let mut hears = Vec::new();
+    let mut receivers = Vec::new();
     for value in ["1", "2", "3"] {
         let mut batch = Batch::new();
         put(&store, &mut batch, "a", value);
         put(&store, &mut batch, "b", value);
         store.put_meta(&mut batch, Keyspace::Hints, "h".into(), Some(value.into()));
-        hears.push(submit(&store, batch, false));
+        receivers.push(submit(&store, batch, false));
         assert_eq!(store.get(b"a").unwrap(), Some(value.into()));
     }
     assert_eq!(engine.get(Keyspace::Objects, b"a").unwrap(), None);
-    assert!(hears.iter().all(|hear| hear.try_recv().is_err()));
+    assert!(receivers.iter().all(|receiver| receiver.try_recv().is_err()));
     engine.shut(false);
-    assert_eq!(heard(&gate).map(|told| (told.durable, told.number)), Ok((true, 1)));
-    for hear in &hears {
-        assert_eq!(heard(hear).map(|told| (told.durable, told.number)), Ok((true, 2)));
+    assert_eq!(outcome_of(&gate).map(|told| (told.durable, told.number)), Ok((true, 1)));
+    for receiver in &receivers {
+        assert_eq!(outcome_of(receiver).map(|told| (told.durable, told.number)), Ok((true, 2)));
     }
     let commits = engine.commits.lock();
     let keys: Vec<_> = commits[1].iter().map(|write| (write.key(), write.space)).collect();
@@ -172,17 +174,17 @@ fn a_change_is_seen_at_once_and_one_drain_is_one_commit_with_each_key_once() {
 }
 
 #[test]
-fn a_look_at_an_uncommitted_value_waits_for_it_even_before_its_own_batch_is_submitted() {
+fn a_batch_that_reads_an_unsubmitted_value_commits_it() {
     let engine = GatedEngine::new();
     let store = store(engine.clone(), Fsync::No, false);
     let (mut writer, mut looker) = (Batch::new(), Batch::new());
     put(&store, &mut writer, "a", "1");
     assert_eq!(keep(&store, &mut looker, "a"), Some("1".into()));
     let looked = submit(&store, looker, true);
-    assert_eq!(heard(&looked).map(|told| (told.durable, told.number)), Ok((true, 1)));
+    assert_eq!(outcome_of(&looked).map(|told| (told.durable, told.number)), Ok((true, 1)));
     assert_eq!(engine.memory.crash(0), 0);
     assert_eq!(engine.get(Keyspace::Objects, b"a").unwrap(), Some("1".into()));
-    assert_eq!(heard(&submit(&store, writer, false)).map(|told| (told.durable, told.number)), Ok((true, 1)));
+    assert_eq!(outcome_of(&submit(&store, writer, false)).map(|told| (told.durable, told.number)), Ok((true, 1)));
 
     let mut nothing = Batch::new();
     keep(&store, &mut nothing, "a");
@@ -196,47 +198,47 @@ fn commits_of_a_key_follow_its_edits_however_batches_are_submitted() {
     let (mut first, mut second) = (Batch::new(), Batch::new());
     put(&store, &mut first, "a", "1");
     put(&store, &mut second, "a", "2");
-    heard(&submit(&store, second, false)).unwrap();
-    heard(&submit(&store, first, false)).unwrap();
+    outcome_of(&submit(&store, second, false)).unwrap();
+    outcome_of(&submit(&store, first, false)).unwrap();
     assert_eq!(engine.get(Keyspace::Objects, b"a").unwrap(), Some("2".into()));
     assert_eq!(store.get(b"a").unwrap(), Some("2".into()));
 }
 
 #[test]
-fn a_failed_group_leaves_no_pending_writes_and_fails_all_that_may_be_built_on_it() {
+fn a_failed_group_is_rolled_back_and_fails_dependent_batches() {
     let engine = Arc::new(MemoryEngine::new());
     let store = store(engine.clone(), Fsync::Always, false);
     let (mut writer, mut looker) = (Batch::new(), Batch::new());
     put(&store, &mut writer, "a", "1");
     keep(&store, &mut looker, "a");
     engine.refuse_writes(true);
-    assert!(matches!(heard(&submit(&store, writer, false)), Err(StorageError::Write { .. })));
+    assert!(matches!(outcome_of(&submit(&store, writer, false)), Err(StorageError::Write { .. })));
     assert_eq!(store.get(b"a").unwrap(), None);
     engine.refuse_writes(false);
-    assert_eq!(heard(&submit(&store, looker, false)), Err(StorageError::Overtaken));
+    assert_eq!(outcome_of(&submit(&store, looker, false)), Err(StorageError::Overtaken));
     let mut later = Batch::new();
     put(&store, &mut later, "a", "2");
-    assert_eq!(heard(&submit(&store, later, false)).map(|told| (told.durable, told.number)), Ok((true, 1)));
+    assert_eq!(outcome_of(&submit(&store, later, false)).map(|told| (told.durable, told.number)), Ok((true, 1)));
     assert_eq!(store.stats().failures, 1);
 }
 
 #[test]
-fn durable_is_said_only_after_a_sync() {
+fn a_commit_is_reported_as_durable_only_after_an_fsync() {
     let engine = Arc::new(MemoryEngine::with_crashes());
     let store = store(engine.clone(), Fsync::No, false);
     let mut batch = Batch::new();
     put(&store, &mut batch, "a", "1");
-    assert_eq!(heard(&submit(&store, batch, false)).map(|told| (told.durable, told.number)), Ok((false, 1)));
+    assert_eq!(outcome_of(&submit(&store, batch, false)).map(|told| (told.durable, told.number)), Ok((false, 1)));
     assert!(is_ready(store.durable(0)) && !is_ready(store.durable(1)));
-    assert_eq!(heard(&submit(&store, Batch::new(), true)).map(|told| (told.durable, told.number)), Ok((true, 1)));
+    assert_eq!(outcome_of(&submit(&store, Batch::new(), true)).map(|told| (told.durable, told.number)), Ok((true, 1)));
     assert!(is_ready(store.durable(1)));
     let mut batch = Batch::new();
     put(&store, &mut batch, "a", "2");
-    heard(&submit(&store, batch, false)).unwrap();
+    outcome_of(&submit(&store, batch, false)).unwrap();
     store.set_fsync(Fsync::EverySec);
     let mut batch = Batch::new();
     put(&store, &mut batch, "b", "2");
-    assert!(!heard(&submit(&store, batch, false)).unwrap().durable);
+    assert!(!outcome_of(&submit(&store, batch, false)).unwrap().durable);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
     let waited = runtime.block_on(async { tokio::time::timeout(Duration::from_secs(5), store.durable(3)).await });
     assert!(waited.is_ok(), "everysec syncs by itself");
@@ -244,7 +246,7 @@ fn durable_is_said_only_after_a_sync() {
 }
 
 #[test]
-fn commits_go_on_beside_a_sync_of_every_second_and_wait_for_one_that_hangs() {
+fn commits_continue_during_a_periodic_fsync_unless_it_hangs() {
     let engine = GatedEngine::new();
     let held_up = engine.syncing.lock();
     let store = store(engine.clone(), Fsync::EverySec, false);
@@ -256,13 +258,13 @@ fn commits_go_on_beside_a_sync_of_every_second_and_wait_for_one_that_hangs() {
     };
     let mut heard_since = Vec::new();
     let waiting = loop {
-        let hear = write("1");
-        match hear.recv_timeout(Duration::from_millis(300)) {
+        let receiver = write("1");
+        match receiver.recv_timeout(Duration::from_millis(300)) {
             Ok(committed) => heard_since.push((begun.elapsed(), committed.unwrap().number)),
-            Err(_) => break hear,
+            Err(_) => break receiver,
         }
         std::thread::sleep(Duration::from_millis(5));
-        assert!(begun.elapsed() < Duration::from_secs(60), "nobody waits for the sync");
+        assert!(begun.elapsed() < Duration::from_secs(60), "commits never waited for the fsync");
     };
     let (last, number) = *heard_since.last().unwrap();
     assert!(
@@ -271,7 +273,7 @@ fn commits_go_on_beside_a_sync_of_every_second_and_wait_for_one_that_hangs() {
     );
     assert!(!is_ready(store.durable(1)) && store.stats().syncs == 0);
     drop(held_up);
-    heard(&waiting).unwrap();
+    outcome_of(&waiting).unwrap();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
     let waited = runtime.block_on(async { tokio::time::timeout(Duration::from_secs(5), store.durable(number)).await });
     assert!(waited.is_ok(), "what was committed meanwhile is synced as well");
@@ -280,24 +282,24 @@ fn commits_go_on_beside_a_sync_of_every_second_and_wait_for_one_that_hangs() {
 }
 
 #[test]
-fn callers_wait_while_too_much_is_on_its_way() {
+fn callers_wait_while_the_queue_is_full() {
     let engine = GatedEngine::new();
     let store = store(engine.clone(), Fsync::No, false);
     let gate = stand_at_gate(&engine, &store);
     assert!(is_ready(store.wait_for_capacity()));
     let mut batch = Batch::new();
     store.update(&mut batch, b"big", |_| ((), Some(KeyValue::copied("big", [0; 2000])))).unwrap();
-    let hear = submit(&store, batch, false);
+    let receiver = submit(&store, batch, false);
     let mut waiting = pin!(store.wait_for_capacity());
     let mut context = Context::from_waker(Waker::noop());
     assert!(waiting.as_mut().poll(&mut context).is_pending());
     engine.shut(false);
-    heard(&gate).unwrap();
-    heard(&hear).unwrap();
+    outcome_of(&gate).unwrap();
+    outcome_of(&receiver).unwrap();
     assert!(waiting.poll(&mut context).is_ready());
 }
 
-/// An engine with a fault.
+/// An engine that panics on every commit.
 struct Faulty;
 
 impl Engine for Faulty {
@@ -306,7 +308,7 @@ impl Engine for Faulty {
     }
 
     fn commit(&self, _: &[Write], _: bool) -> Result<(), StorageError> {
-        panic!("as it is meant to")
+        panic!("injected panic")
     }
 
     fn sync(&self) -> Result<(), StorageError> {
@@ -323,7 +325,7 @@ impl Engine for Faulty {
 }
 
 #[test]
-fn when_the_commit_thread_ends_by_a_panic_nobody_waits_for_it() {
+fn a_panic_on_the_commit_thread_releases_all_waiters() {
     let store = store(Arc::new(Faulty), Fsync::No, false);
     let batches = ["a", "b", "c"].map(|key| {
         let mut batch = Batch::new();
@@ -332,11 +334,11 @@ fn when_the_commit_thread_ends_by_a_panic_nobody_waits_for_it() {
     });
     let mut waiting = pin!(store.wait_for_capacity());
     let waiting_for = batches.map(|batch| submit(&store, batch, false));
-    waiting_for.iter().for_each(|hear| assert!(heard(hear).is_err()));
+    waiting_for.iter().for_each(|receiver| assert!(outcome_of(receiver).is_err()));
     assert!(store.commit_barrier().is_err() && !store.is_writable());
     assert!(
         waiting.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_ready(),
-        "more is on its way than may be"
+        "a failed store must not wait for queue capacity"
     );
 }
 
@@ -352,7 +354,7 @@ fn a_dropped_batch_is_committed_and_a_stopped_store_refuses() {
     store.stop();
     assert_eq!(engine.crash(0), 0, "a stop syncs");
     assert_eq!(engine.get(Keyspace::Objects, b"a").unwrap(), Some("1".into()));
-    assert_eq!(heard(&submit(&store, late, false)), Err(StorageError::Stopped));
+    assert_eq!(outcome_of(&submit(&store, late, false)), Err(StorageError::Stopped));
     assert_eq!(store.commit_barrier(), Err(StorageError::Stopped));
     let edited = store.update(&mut Batch::new(), b"c", |_| ((), Some(KeyValue::copied("c", "1"))));
     assert_eq!(edited, Err(StorageError::Stopped));
@@ -368,7 +370,7 @@ fn a_panic_in_a_completion_does_not_end_the_thread_and_a_bad_key_fails_only_its_
     let mut batch = Batch::new();
     store.put_meta(&mut batch, Keyspace::Hints, Bytes::new(), None);
     store.put_meta(&mut batch, Keyspace::Hints, "h".into(), Some("1".into()));
-    assert_eq!(heard(&submit(&store, batch, false)), Err(StorageError::KeyLength { bytes: 0 }));
+    assert_eq!(outcome_of(&submit(&store, batch, false)), Err(StorageError::KeyLength { bytes: 0 }));
     assert_eq!(store.get_other(Keyspace::Hints, b"h"), Ok(None));
     let edited = store.update(&mut Batch::new(), b"", |_| ((), None));
     assert_eq!(edited, Err(StorageError::KeyLength { bytes: 0 }));
@@ -383,7 +385,7 @@ pub(in crate::storage) fn spawn_inline_committer(store: &Store) -> tokio::runtim
 }
 
 #[test]
-fn threads_that_count_up_the_same_keys_lose_nothing() {
+fn concurrent_increments_lose_no_updates() {
     count_up(false);
     count_up(true);
 }
@@ -410,9 +412,9 @@ fn count_up(with_inline_committer: bool) {
                         .unwrap();
                     let seen = store.get(&key).unwrap().as_ref().map(number);
                     assert!(seen.is_some());
-                    let hear = submit(store, batch, round % 50 == 0);
+                    let receiver = submit(store, batch, round % 50 == 0);
                     if round % 7 == 0 {
-                        heard(&hear).unwrap();
+                        outcome_of(&receiver).unwrap();
                     }
                 }
             });
@@ -441,14 +443,14 @@ fn light_work_overtakes_a_large_record_and_nothing_else_does() {
     let synced = submit(&store, Batch::new(), true);
     let mut batch = Batch::new();
     put(&store, &mut batch, "light", "1");
-    heard(&submit(&store, batch, false)).unwrap();
+    outcome_of(&submit(&store, batch, false)).unwrap();
     assert!([&large_done, &hint_done, &synced].iter().all(|done| done.try_recv().is_err()));
     assert_eq!(engine.get(Keyspace::Objects, b"large").unwrap(), None);
 
     drop(held_up);
-    heard(&large_done).unwrap();
-    heard(&hint_done).unwrap();
-    assert!(heard(&synced).unwrap().durable);
+    outcome_of(&large_done).unwrap();
+    outcome_of(&hint_done).unwrap();
+    assert!(outcome_of(&synced).unwrap().durable);
     assert_eq!(engine.get(Keyspace::Objects, b"large").unwrap(), large.shared_value());
     let committed = engine.commits.lock().concat();
     let place = |key: &[u8]| committed.iter().position(|write| write.key() == key).unwrap();
@@ -465,7 +467,7 @@ fn a_stop_waits_for_large_records() {
     store.update(&mut batch, b"large", |_| ((), Some(large.clone()))).unwrap();
     let done = submit(&store, batch, false);
     store.stop();
-    heard(&done).unwrap();
+    outcome_of(&done).unwrap();
     assert_eq!(engine.get(Keyspace::Objects, b"large").unwrap(), large.shared_value());
 }
 
@@ -484,7 +486,7 @@ fn a_batch_that_touches_part_of_an_atomic_batch_commits_all_of_it() {
     }
     let mut other = Batch::new();
     keep(&store, &mut other, "a");
-    heard(&submit(&store, other, false)).unwrap();
+    outcome_of(&submit(&store, other, false)).unwrap();
     let is_committed = |key: &str| engine.get(Keyspace::Objects, key.as_bytes()).unwrap().is_some();
     assert_eq!(["a", "b", "c", "d", "x", "y"].map(is_committed), [true, true, true, true, false, false]);
     drop(unsubmitted);

@@ -33,7 +33,7 @@ fn open(folder: &Path) -> DiskEngine {
     DiskEngine::open(folder, &small()).unwrap()
 }
 
-/// A key with one value of so many bytes, written as event number `hlc`.
+/// Builds a record with one value of `bytes` bytes and the timestamp `hlc`.
 fn keyed(key: u8, hlc: u64, bytes: usize) -> KeyValue {
     let dot = Dot { hlc: Hlc(hlc), actor: Actor { node: NodeTag(1), actor_epoch: Hlc(1) } };
     let mut object = Object::default();
@@ -49,7 +49,7 @@ fn write(keyed: KeyValue) -> Write {
     Write { space: Keyspace::Objects, keyed }
 }
 
-/// The event, the expiry and the value of a record, wherever it lies.
+/// The timestamp, expiry and value of a record.
 type Seen = (u64, Option<u64>, Bytes);
 
 fn seen(engine: &DiskEngine, record: &Bytes) -> Seen {
@@ -79,8 +79,7 @@ fn files(folder: &Path) -> Vec<PathBuf> {
     files
 }
 
-/// Bytes that values take up, holes left out.
-/// Commits a change of an object as the store does, which has read the old record.
+/// Commits a change as the store does, first announcing the record that it replaces.
 fn replace(engine: &DiskEngine, change: Write, sync: bool) {
     if let Some(old) = engine.get(Keyspace::Objects, change.key()).unwrap() {
         engine.replaced(change.key(), &old, change.keyed.shared_value().as_ref());
@@ -95,9 +94,9 @@ fn allocated(folder: &Path) -> u64 {
 
 #[derive(Clone, Debug)]
 enum Step {
-    /// A value of so many bytes, perhaps prepared.
+    /// Writes a value of the given size, optionally ahead of its commit.
     Put(u8, usize, bool),
-    /// Another expiry; the value is not touched.
+    /// Changes the expiry without touching the value.
     Expire(u8),
     Remove(u8),
     Tidy,
@@ -122,7 +121,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
     #[test]
-    fn every_value_is_there_and_nothing_else_takes_up_room(steps in proptest::collection::vec(step(), 1..70)) {
+    fn live_values_stay_readable_and_dead_ones_are_reclaimed(steps in proptest::collection::vec(step(), 1..70)) {
         let folder = tempfile::tempdir().unwrap();
         let mut engine = open(folder.path());
         let mut model: BTreeMap<u8, Seen> = BTreeMap::new();
@@ -142,7 +141,7 @@ proptest! {
                     record.object.expire(0, Hlc(hlc), Some(hlc));
                     let files_before = files(folder.path()).len();
                     replace(&engine, write(behind(key, &record)), false);
-                    prop_assert!(files(folder.path()).len() <= files_before, "the value is written anew");
+                    prop_assert!(files(folder.path()).len() <= files_before, "the value was rewritten");
                     model.get_mut(&key).unwrap().1 = Some(hlc);
                 }
                 Step::Remove(key) => {
@@ -162,14 +161,14 @@ proptest! {
         let large = |(_, _, value): &&Seen| value.len() >= BLOB_BYTES_MIN;
         let wanted: u64 = model.values().filter(large).map(|(_, _, value)| value.len() as u64).sum();
         let held = allocated(folder.path());
-        // A page at each end.
+        // Allow for a partial page at each end of every blob.
         prop_assert!(held >= wanted && held <= wanted + 70 * 2 * 4096, "{held} bytes for {wanted}");
         prop_assert!(wanted > 0 || files(folder.path()).is_empty());
     }
 }
 
 #[test]
-fn values_that_are_not_there_end_the_log() {
+fn replay_stops_at_a_missing_or_corrupted_blob() {
     for is_gone in [true, false] {
         let folder = tempfile::tempdir().unwrap();
         let engine = DiskEngine::open(folder.path(), &DiskSettings::default()).unwrap();
@@ -193,7 +192,7 @@ fn values_that_are_not_there_end_the_log() {
 }
 
 #[test]
-fn what_an_older_release_has_in_its_tables_moves_once_it_is_seen() {
+fn large_values_of_an_older_release_move_to_blobs_after_a_scan() {
     let folder = tempfile::tempdir().unwrap();
     let records: Vec<KeyValue> = (0..4).map(|key| keyed(key, 9, BLOB_BYTES_MIN + usize::from(key))).collect();
     let tables = DiskTables::open(folder.path(), small().tables()).unwrap();

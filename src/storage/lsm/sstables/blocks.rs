@@ -1,7 +1,8 @@
 //! Reads the data blocks of a damaged table one by one, and continues after those that fail their checksum.
 //!
-//! The iterators of lsm-tree stop at the first error and need the table's footer. Here the index locates the blocks if it is
-//! readable. Otherwise each block's header locates the next one, because data blocks come first in the file and are contiguous.
+//! The iterators of lsm-tree stop at the first error and need the table's footer. Here the index locates the blocks if
+//! it is readable. Otherwise each block's header locates the next one, because data blocks come first in the file and
+//! are contiguous.
 
 use std::fs::File;
 use std::io;
@@ -105,8 +106,8 @@ fn indexed(file: &File, table: &Table) -> Result<Vec<BlockHandle>, Error> {
 }
 
 fn entries(file: &File, handle: BlockHandle) -> Result<BlockEntries, Error> {
-    // Only the footer names the compression. An uncompressed block is never valid LZ4: it starts with a value type below
-    // 16, which LZ4 reads as a reference to earlier output.
+    // Only the footer names the compression. An uncompressed block is never valid LZ4: it starts with a value type
+    // below 16, which LZ4 reads as a reference to earlier output.
     let block = match Block::from_file(file, handle, CompressionType::Lz4) {
         Err(Error::Decompress(_)) => Block::from_file(file, handle, CompressionType::None)?,
         block => block?,

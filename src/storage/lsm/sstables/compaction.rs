@@ -28,31 +28,31 @@ use super::table::{Entries, Tier};
 use super::tree::{RUNS_PAUSED_MAX, RunWriter, SsTables};
 use super::version::{Partition, Run, Version};
 
-/// How long a partition is left alone after a merge of it failed, at first and at most.
+/// The initial and maximum delay before a failed merge is retried.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(30));
 
-/// How often files are looked after that somebody still reads.
+/// How often to retry deleting obsolete files that are still being read.
 const ROUND: Duration = Duration::from_millis(200);
 
-/// How often is looked round when nothing is known to be due.
+/// How often an idle thread checks for work.
 const IDLE: Duration = Duration::from_secs(10);
 
-/// So much stays free, whatever a merge needs.
+/// The disk space that a merge always leaves free.
 const SPARE_BYTES: u64 = 32 << 20;
 
-/// A run is small that has less than one in so many of its partition's bytes.
+/// A run is small if it has less than `1 / SMALL_SHARE` of its partition's bytes.
 const SMALL_SHARE: u64 = 16;
 
-/// After so many entries a merge looks whether it is to end.
-const ENTRIES_A_LOOK: u64 = 1000;
+/// The number of entries between checks for whether a merge must stop.
+const ENTRIES_PER_CHECK: u64 = 1000;
 
-/// How often is looked whether a merge that is slowed down is to go on or to end.
+/// How often a throttled merge checks whether to continue or stop.
 const NAP: Duration = Duration::from_millis(20);
 
-/// Tells how many bytes are free where the tables lie; `None` if nobody knows.
+/// Returns the free bytes on the tables' file system, or `None` if they are unknown.
 pub(in crate::storage) type FreeBytes = Box<dyn Fn() -> Option<u64> + Send>;
 
-/// The thread, for as long as this is there.
+/// Owns the compaction thread, and stops it when dropped.
 pub(in crate::storage) struct Compactor {
     tree: Arc<SsTables>,
     thread: Option<JoinHandle<()>>,
@@ -76,7 +76,7 @@ impl Drop for Compactor {
     }
 }
 
-/// Something to be done.
+/// A unit of compaction work.
 enum Job {
     /// Merge the newest runs of a partition.
     Merge { partition: usize, runs: usize },
@@ -86,7 +86,7 @@ enum Job {
     Split { partition: usize },
 }
 
-/// What became of a merge.
+/// The reason why a merge did not finish.
 #[derive(Debug, thiserror::Error)]
 enum Failed {
     #[error("{0}")]
@@ -104,7 +104,7 @@ enum Failed {
 struct Worker {
     tree: Arc<SsTables>,
     free_bytes: FreeBytes,
-    /// Partitions whose merge failed, by their least key: when they are tried again, and the pause after that.
+    /// The retry time and current backoff of each partition whose merge failed, by its first key.
     failed: HashMap<Bytes, (Instant, Duration)>,
 }
 
@@ -143,7 +143,7 @@ impl Worker {
         }
     }
 
-    /// The job that is needed most: where a read has to look through the most runs.
+    /// Chooses the most urgent job, preferring the partition with the most runs.
     fn choose(&self, version: &Version) -> Option<Job> {
         let now = Instant::now();
         let is_paused = self.tree.is_paused.load(Ordering::Relaxed);
@@ -168,7 +168,7 @@ impl Worker {
         largest.map(|(partition, _)| Job::Split { partition }).or_else(sweep)
     }
 
-    /// Whether a merge of it failed a short while ago.
+    /// Whether the partition is backing off after a failed merge.
     fn has_failed(&self, partition: &Partition, now: Instant) -> bool {
         self.failed.get(&partition.from).is_some_and(|(at, _)| *at > now)
     }
@@ -236,16 +236,16 @@ impl Worker {
         let tier = if bytes(count) < partition.bytes() / SMALL_SHARE { Tier::Small } else { Tier::Large };
         let mut writer = RunWriter::new(&self.tree, self.tree.settings.table_bytes, tier);
         let mut size = RunSize::default();
-        let (mut looked, mut told_bytes) = (Instant::now(), 0);
+        let (mut looked, mut counted_bytes) = (Instant::now(), 0);
         for entry in merge {
             let (key, value) = entry?;
-            if size.entries.is_multiple_of(ENTRIES_A_LOOK) && size.bytes > told_bytes {
-                let written = size.bytes - std::mem::replace(&mut told_bytes, size.bytes);
+            if size.entries.is_multiple_of(ENTRIES_PER_CHECK) && size.bytes > counted_bytes {
+                let written = size.bytes - std::mem::replace(&mut counted_bytes, size.bytes);
                 self.tree.counters.written_bytes.fetch_add(written, Ordering::Relaxed);
-                self.keep_pace(looked, written);
+                self.throttle(looked, written);
                 looked = Instant::now();
             }
-            if size.entries.is_multiple_of(ENTRIES_A_LOOK) && self.must_stop() {
+            if size.entries.is_multiple_of(ENTRIES_PER_CHECK) && self.must_stop() {
                 return Err(Failed::Interrupted);
             }
             if value.is_none() && is_oldest {
@@ -259,7 +259,7 @@ impl Worker {
         let exchanged = self.tree.exchange(|now| now.with_merged(&partition.from, runs, merged));
         exchanged.inspect_err(|_| self.tree.doubt(tables))?;
         self.tree.counters.merges.fetch_add(1, Ordering::Relaxed);
-        self.tree.counters.written_bytes.fetch_add(size.bytes - told_bytes, Ordering::Relaxed);
+        self.tree.counters.written_bytes.fetch_add(size.bytes - counted_bytes, Ordering::Relaxed);
         Ok(())
     }
 
@@ -267,8 +267,8 @@ impl Worker {
         self.tree.closing.load(Ordering::Relaxed) || self.tree.is_repair_waiting.load(Ordering::Relaxed)
     }
 
-    /// Waits until so many bytes may have been written since then, if an operator has set a limit.
-    fn keep_pace(&self, since: Instant, bytes: u64) {
+    /// Sleeps until writing `bytes` since `since` is within the operator's rate limit, if there is one.
+    fn throttle(&self, since: Instant, bytes: u64) {
         while !self.must_stop() && !self.tree.is_urgent() {
             let most = self.tree.bytes_per_s_max.load(Ordering::Relaxed);
             let left_s = bytes as f64 / most as f64 - since.elapsed().as_secs_f64();

@@ -2,16 +2,16 @@
 //! frequent strings of up to eight bytes with one-byte codes.
 //!
 //! A block compressor finds little in 4 KiB of short records, and every read and every merge has to decompress whole
-//! blocks. With a dictionary that all tables share, a read decompresses only its own value, and compaction copies values
-//! as they are.
+//! blocks. With a dictionary that all tables share, a read decompresses only its own value, and compaction copies
+//! values as they are.
 //!
 //! # Contract
 //! - A compressed value is the number of its dictionary in one byte, followed by the codes. A value that would not
 //!   shrink is stored plain.
 //! - A dictionary never changes and is never removed. It exists before its first value is written, so the
 //!   [manifest](super::manifest) that names a table also has the table's dictionaries.
-//! - A writer samples its plain values and switches to the dictionary that suits them. It adds a new one only if that is
-//!   clearly better, and only up to [`DICTIONARIES_MAX`].
+//! - A writer samples its plain values and switches to the dictionary that suits them. It adds a new one only if that
+//!   is clearly better, and only up to [`DICTIONARIES_MAX`].
 
 use std::sync::OnceLock;
 

@@ -59,7 +59,7 @@ pub(super) fn read(folder: &TableFolder) -> Result<Option<Version>, OpenError> {
     if format > 1 {
         folder.dictionaries.read(&mut reader).map_err(malformed)?;
     }
-    folder.go_on_after(reader.u64().map_err(malformed)?);
+    folder.continue_after(reader.u64().map_err(malformed)?);
     let mut tables = HashMap::new();
     for _ in 0..reader.count(TABLE_BYTES).map_err(malformed)? {
         let facts = read_facts(&mut reader).map_err(malformed)?;

@@ -9,10 +9,10 @@ use super::compression::Stored;
 use super::table::Entries;
 use lsm_tree::UserKey;
 
-/// The next entry of a run. The least key comes first, of equal ones that of the newest run.
+/// The next entry of a run. Heads sort by key, then newest run first.
 struct Head {
     key: UserKey,
-    /// The newest run has the least number.
+    /// The run's index. The newest run has index 0.
     run: usize,
     value: Option<Stored>,
 }
@@ -37,7 +37,7 @@ impl Ord for Head {
     }
 }
 
-/// See the module. Removed keys are among its entries.
+/// An iterator over merged runs, including their tombstones.
 pub(super) struct Merge {
     runs: Vec<Entries>,
     heads: BinaryHeap<Reverse<Head>>,
@@ -79,7 +79,7 @@ impl Iterator for Merge {
 
     fn next(&mut self) -> Option<Self::Item> {
         loop {
-            // Before anything that would come behind what could not be read.
+            // Report the error before any entry that sorts after the unreadable data.
             if let Some(error) = self.failed.take() {
                 self.heads.clear();
                 return Some(Err(error));
@@ -101,7 +101,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn each_key_comes_once_as_the_newest_run_has_it(
+        fn each_key_appears_once_with_its_newest_value(
             runs in proptest::collection::vec(proptest::collection::btree_map(0u8..30, proptest::option::of(0u8..9), 0..20), 0..6),
         ) {
             let mut model = BTreeMap::new();
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_read_ends_it_before_anything_behind_that() {
+    fn a_read_error_ends_the_merge_before_later_keys() {
         let good = |key: u8| Ok(([key].into(), None));
         let broken: Entries = Box::new([good(1), Err(lsm_tree::Error::Unrecoverable), good(9)].into_iter());
         let sound: Entries = Box::new([good(2), good(5)].into_iter());

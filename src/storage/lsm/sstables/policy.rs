@@ -10,13 +10,13 @@
 //! - [`choose`] returns at least two runs, or a single run to be rewritten only to drop its tombstones. Repeatedly
 //!   merging the runs that it returns always terminates.
 
-/// The most runs of a partition that are left alone.
+/// The maximum number of runs that a partition can have without being merged.
 pub(super) const RUNS_MAX: usize = 20;
 
-/// Some partitions are merged with up to so many runs fewer.
+/// Each partition's limit is up to this many runs below [`RUNS_MAX`].
 const STAGGER_RUNS: usize = 5;
 
-/// All runs are merged when as many keys are removed as one in so many of the oldest run's entries: that gives space back.
+/// All runs are merged to reclaim space once the tombstones reach `1 / REMOVED_SHARE` of the oldest run's entries.
 const REMOVED_SHARE: u64 = 4;
 
 /// How large a run is within a partition.
@@ -24,18 +24,17 @@ const REMOVED_SHARE: u64 = 4;
 pub(super) struct RunSize {
     pub(super) bytes: u64,
     pub(super) entries: u64,
-    /// Entries that remove a key.
+    /// The number of tombstones.
     pub(super) removed: u64,
 }
 
 impl RunSize {
-    /// About this share of it, and something.
+    /// Scales the size by `share`, rounding up.
     pub(super) fn part(&self, share: f64) -> RunSize {
         let part = |whole: u64| (whole as f64 * share).ceil() as u64;
         RunSize { bytes: part(self.bytes), entries: part(self.entries), removed: part(self.removed) }
     }
 
-    /// Both together.
     pub(super) fn plus(self, other: RunSize) -> RunSize {
         RunSize {
             bytes: self.bytes + other.bytes,
@@ -44,7 +43,7 @@ impl RunSize {
         }
     }
 
-    /// An entry more.
+    /// Counts one entry.
     pub(super) fn add(&mut self, bytes: usize, is_removed: bool) {
         self.bytes += bytes as u64;
         self.entries += 1;
@@ -52,13 +51,13 @@ impl RunSize {
     }
 }
 
-/// The most runs that are left alone in the partition with this least key. Partitions fill at one pace: with one limit all would be merged whole at one
-/// moment, and writes would have to wait for that.
+/// Returns the run limit of the partition that starts at `from`. Partitions fill at the same rate, so a common limit
+/// would merge them all at once and stall writes.
 fn runs_max(from: &[u8]) -> usize {
     RUNS_MAX - from.iter().map(|byte| usize::from(*byte)).sum::<usize>() % (STAGGER_RUNS + 1)
 }
 
-/// How many of a partition's runs, from the newest on, are to be merged into one; `None` if it is well as it is.
+/// Returns how many of a partition's newest runs to merge, or `None` if no merge is needed.
 pub(super) fn choose(from: &[u8], runs: &[RunSize]) -> Option<usize> {
     let oldest = runs.last()?;
     let removed: u64 = runs.iter().map(|run| run.removed).sum();
@@ -68,8 +67,8 @@ pub(super) fn choose(from: &[u8], runs: &[RunSize]) -> Option<usize> {
     (runs.len() > runs_max(from)).then(|| grown(runs))
 }
 
-/// How many of the newest runs make one that is smaller than the next, or hardly larger. Without that margin two merged runs of nearly
-/// one size would meet by chance, and take all older ones along.
+/// Counts the newest runs up to the first older run that is not clearly smaller than their sum. Without that margin,
+/// two runs of nearly equal size could be merged by chance and pull in all the older ones.
 fn grown(runs: &[RunSize]) -> usize {
     let mut bytes = 0;
     let next = runs.iter().enumerate().position(|(at, run)| {
@@ -100,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn runs_of_a_size_are_merged_and_larger_ones_left_alone() {
+    fn runs_of_similar_size_are_merged_and_larger_ones_are_not() {
         assert_eq!(choose(&[]), None);
         assert_eq!(choose(&[run(1); RUNS_MAX]), None);
         assert_eq!(choose(&[run(1); RUNS_MAX + 1]), Some(RUNS_MAX + 1));
@@ -117,22 +116,22 @@ mod tests {
     }
 
     #[test]
-    fn removed_keys_take_what_they_remove_with_them() {
+    fn many_tombstones_trigger_a_full_merge() {
         let removing = RunSize { bytes: 30, entries: 30, removed: 25 };
         assert_eq!(choose(&[removing, run(100)]), Some(2));
         assert_eq!(choose(&[removing, run(101 * 4)]), None);
-        assert_eq!(choose(&[removing]), Some(1), "nothing lies under it");
+        assert_eq!(choose(&[removing]), Some(1), "a single run is rewritten to drop its tombstones");
     }
 
-    /// Keys from a universe that is drawn at random: merging `runs` leaves those that any of them has.
+    /// Returns the expected size after merging runs whose keys are drawn at random from `universe`.
     fn merged(runs: &[f64], universe: f64) -> f64 {
         universe * (1.0 - runs.iter().map(|run| 1.0 - run / universe).product::<f64>())
     }
 
     proptest! {
-        /// However memtables and universe relate, runs stay few, and what is written stays below three times what comes.
+        /// The number of runs and the write amplification stay bounded across memtable sizes.
         #[test]
-        fn random_writes_are_merged_seldom(memtable in 0.001f64..0.01, written in 1.0f64..2.0) {
+        fn random_writes_have_bounded_write_amplification(memtable in 0.001f64..0.01, written in 1.0f64..2.0) {
             let (mut runs, mut came, mut rewritten) = (Vec::<f64>::new(), 0.0, 0.0);
             while came < written {
                 came += memtable;

@@ -1,10 +1,10 @@
 //! Replaces a damaged table with a copy of its intact blocks.
 //!
 //! # Contract
-//! - The slots that a damaged block may have held are reported as lost before the manifest stops naming the damaged table.
-//!   After a crash the damaged table is therefore still in place, or the loss is on record.
-//! - An older version of a lost entry never becomes visible: the copy has a tombstone for every key of an older run that the
-//!   damaged block may have held. The table's Bloom filter rules out nearly all other keys.
+//! - The slots that a damaged block may have held are reported as lost before the manifest stops naming the damaged
+//!   table. After a crash the damaged table is therefore still in place, or the loss is on record.
+//! - An older version of a lost entry never becomes visible: the copy has a tombstone for every key of an older run
+//!   that the damaged block may have held. The table's Bloom filter rules out nearly all other keys.
 //! - Damage outside the data blocks (index, filter, footer) loses nothing.
 
 use std::collections::BTreeSet;
@@ -115,7 +115,8 @@ impl Salvage<'_> {
         Ok(())
     }
 
-    /// Writes an entry unless its key was already written. Tables of release 179e777 can hold several versions of a key.
+    /// Writes an entry unless its key was already written. Tables of release 179e777 can hold several versions of a
+    /// key.
     fn add(&mut self, key: UserKey, value: Option<Stored>) -> Result<(), lsm_tree::Error> {
         if self.last.as_ref().is_some_and(|last| *last >= key) {
             return Ok(());

@@ -1,8 +1,8 @@
 //! An SSTable: an immutable file of keys and values, sorted by key.
 //!
 //! It uses fjall's table format (the `lsm-tree` crate): checksummed blocks of 4 KiB, an index and a Bloom filter. The
-//! entry type that fjall uses for separated values marks a [compressed](super::compression) value here. Tables of earlier
-//! releases may have blocks that are compressed with LZ4 instead.
+//! entry type that fjall uses for separated values marks a [compressed](super::compression) value here. Tables of
+//! earlier releases may have blocks that are compressed with LZ4 instead.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -23,26 +23,27 @@ use lsm_tree::table::{Table, Writer};
 use lsm_tree::{Cache, Checksum, DescriptorTable, InternalValue, SeqNo, UserKey, UserValue, ValueType};
 use parking_lot::Mutex;
 
-/// All tables of this tree are one tree's to the cache, which is theirs alone.
+/// The block cache is private to this tree, so a constant tree id is enough.
 const TREE_ID: u64 = 0;
 
-/// A larger table has its index in parts, so that a read does not load all of it.
+/// A larger table gets a partitioned index, so that a read does not load all of it.
 const WHOLE_INDEX_BYTES: u64 = 8 << 20;
 
-/// Blocks kept while a table is read for a merge: each is needed once.
+/// The block cache for merges. It is small because each block is read once.
 const MERGE_CACHE_BYTES: u64 = 1 << 20;
 
-/// Where a run stands among those of its partition.
+/// The size of a run relative to its partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Tier {
-    /// It has few of the partition's keys.
+    /// The run has few of the partition's keys.
     Small,
-    /// It has many.
+    /// The run has many of the partition's keys.
     Large,
 }
 
 impl Tier {
-    /// A Bloom filter that errs costs a read from the disk, however small its run. Most runs are small, and there more bits take little memory.
+    /// Returns the Bloom filter's bits per key. A false positive costs a disk read in a run of any size. Most runs are
+    /// small, and extra bits for them cost little memory.
     fn filter_bits(self) -> f32 {
         if self == Tier::Small { 15.0 } else { 10.0 }
     }
@@ -103,16 +104,16 @@ impl Drop for FilterMemory {
     }
 }
 
-/// What a manifest has to remember of a table.
+/// A table's entry in the manifest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Facts {
     pub(super) id: u64,
     pub(super) checksum: u128,
-    /// What fjall adds to the sequence numbers within: 0 but for tables that were fjall's own.
+    /// The offset that fjall adds to the table's sequence numbers. It is 0 unless the table was adopted from fjall.
     pub(super) sequence_base: SeqNo,
 }
 
-/// A table of a fjall tree that is to become one of ours.
+/// A table of a fjall tree that this tree takes over.
 pub(in crate::storage) struct Adopted {
     /// Its file, which stays where it is.
     pub path: PathBuf,
@@ -124,7 +125,7 @@ pub(in crate::storage) struct Adopted {
     pub sequence_base: SeqNo,
 }
 
-/// The folder of the tables, and what they share.
+/// The directory of the tables, and their shared caches.
 pub(super) struct TableFolder {
     path: PathBuf,
     cache: Arc<Cache>,
@@ -138,8 +139,8 @@ pub(super) struct TableFolder {
 }
 
 impl TableFolder {
-    /// Tables are read through a cache of so many bytes, and so many files stay open. Bloom filters stay in memory, whole, as long as
-    /// they take no more than the cache: a read asks one for each run, and looking each up in a cache costs more than all else it does.
+    /// Creates the caches for blocks and open files. Bloom filters are pinned in memory until they total `cache_bytes`,
+    /// because a read checks one per run and cache lookups for them would dominate its cost.
     pub(super) fn new(path: PathBuf, cache_bytes: u64, open_files: usize) -> TableFolder {
         TableFolder {
             path,
@@ -163,7 +164,7 @@ impl TableFolder {
     }
 
     /// New tables get greater ids than this.
-    pub(super) fn go_on_after(&self, id: u64) {
+    pub(super) fn continue_after(&self, id: u64) {
         self.next_id.fetch_max(id + 1, Ordering::Relaxed);
     }
 
@@ -194,8 +195,8 @@ impl TableFolder {
         self.open(facts).map_err(|error| table_errors::open_error(&self.table_path(facts.id), error))
     }
 
-    /// Opens a table that the manifest names. If its filter, index or footer is damaged but all its data blocks are intact, the
-    /// result is a copy with a new id.
+    /// Opens a table that the manifest names. If its filter, index or footer is damaged but all its data blocks are
+    /// intact, the result is a copy with a new id.
     pub(super) fn open_or_copy(&self, facts: Facts) -> Result<SsTable, OpenError> {
         let error = match self.open_at_start(facts) {
             Err(error @ OpenError::Corrupt { .. }) => error,
@@ -216,7 +217,7 @@ impl TableFolder {
     fn copy_unopened(&self, path: &Path) -> Result<Option<SsTable>, lsm_tree::Error> {
         // An earlier start may have left a table with the next id.
         while self.table_path(self.next_id()).try_exists()? {
-            self.go_on_after(self.next_id());
+            self.continue_after(self.next_id());
         }
         let (mut writer, mut last) = (self.begin(std::fs::metadata(path)?.len(), Tier::Large)?, None);
         for block in Blocks::open(path, None)? {
@@ -230,19 +231,19 @@ impl TableFolder {
         writer.finish().map(Some)
     }
 
-    /// Makes a table of a fjall tree one of these, under a second name for its file.
+    /// Takes over a table of a fjall tree by hard-linking its file.
     pub(super) fn adopt(&self, adopted: &Adopted) -> Result<SsTable, OpenError> {
         let path = self.table_path(adopted.id);
         match std::fs::hard_link(&adopted.path, &path) {
             Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => {}
-            // A file system without second names: twice the space until the old one goes.
+            // Without hard links, the table takes twice the space until the original is deleted.
             Err(_) => {
                 std::fs::copy(&adopted.path, &path).at(&path)?;
                 File::open(&path).and_then(|file| file.sync_all()).at(&path)?;
             }
             Ok(()) => {}
         }
-        self.go_on_after(adopted.id);
+        self.continue_after(adopted.id);
         let Adopted { id, checksum, sequence_base, .. } = *adopted;
         self.open_at_start(Facts { id, checksum, sequence_base })
     }
@@ -271,7 +272,7 @@ impl TableFolder {
         }
     }
 
-    /// Removes the files of tables that are not `wanted`: left over from a merge or a life that did not end well.
+    /// Removes the table files that are not `wanted`, which a failed merge or a crash left behind.
     pub(super) fn remove_others(&self, wanted: impl Fn(u64) -> bool) -> std::io::Result<()> {
         for entry in std::fs::read_dir(&self.path)? {
             let name = entry?.file_name();
@@ -283,7 +284,7 @@ impl TableFolder {
         Ok(())
     }
 
-    /// All entries of a table between two keys (the first included, the last not; `None`: to the end), read for a merge.
+    /// Reads a table's entries in `from..to` (unbounded if `to` is `None`) for a merge.
     pub(super) fn read_for_merge(
         &self,
         table: &SsTable,
@@ -299,7 +300,7 @@ impl TableFolder {
     }
 }
 
-/// Entries in key order. Of a key that comes twice the first one counts.
+/// Entries in key order. If a key occurs twice, the first entry wins.
 pub(super) type Entries = Box<dyn Iterator<Item = Result<Entry, lsm_tree::Error>> + Send>;
 
 fn recover(
@@ -326,7 +327,7 @@ impl SsTable {
         self.facts
     }
 
-    /// The least key.
+    /// The smallest key.
     pub(super) fn first(&self) -> &[u8] {
         self.table.metadata.key_range.min()
     }
@@ -336,24 +337,24 @@ impl SsTable {
         self.table.metadata.key_range.max()
     }
 
-    /// How long the file is, about.
+    /// The approximate size of the file.
     pub(super) fn bytes(&self) -> u64 {
         self.table.metadata.file_size
     }
 
-    /// How many entries there are, and how many of them remove a key.
+    /// Returns the number of entries and of tombstones.
     pub(super) fn counts(&self) -> (u64, u64) {
         (self.table.metadata.item_count, self.table.metadata.tombstone_count)
     }
 
-    /// What it says of a key, if anything.
+    /// Looks up a key. Returns `Some(None)` for a tombstone.
     pub(super) fn get(&self, key: &[u8], hash: u64) -> Result<Option<Option<Stored>>, lsm_tree::Error> {
         let found = self.table.get(key, SeqNo::MAX, hash);
         let found = found.inspect_err(|error| self.damaged.add_if_corrupted(&self.table, error))?;
         Ok(found.map(|item| stored(item.key.value_type, item.value)))
     }
 
-    /// All entries between two keys (the first included, the last not; `None`: to the end).
+    /// Returns the entries in `from..to` (unbounded if `to` is `None`).
     pub(super) fn range(&self, from: &[u8], to: Option<&[u8]>) -> Entries {
         self.watched(self.table.range(bounds(from, to)))
     }
@@ -380,12 +381,12 @@ impl SsTable {
     }
 }
 
-/// What filters know a key by.
+/// Hashes a key for the Bloom filters.
 pub(super) fn hash(key: &[u8]) -> u64 {
     standard_bloom::Builder::get_hash(key)
 }
 
-/// A table that is being written. Dropped before its end, it leaves nothing behind.
+/// A table that is being written. Dropping it unfinished deletes its file.
 pub(super) struct TableWriter<'a> {
     folder: &'a TableFolder,
     writer: Option<Writer>,
@@ -394,7 +395,7 @@ pub(super) struct TableWriter<'a> {
 }
 
 impl TableWriter<'_> {
-    /// Adds an entry; keys must rise.
+    /// Adds an entry. Keys must be in ascending order.
     pub(super) fn add(&mut self, key: UserKey, value: Option<Stored>) -> Result<(), lsm_tree::Error> {
         let Some(writer) = &mut self.writer else { return Err(lsm_tree::Error::Unrecoverable) };
         let (kind, value) = match value {
@@ -422,7 +423,7 @@ impl TableWriter<'_> {
     }
 
     fn remove(&self) {
-        // What cannot be removed now is when the tree is opened.
+        // If this fails, the file is removed when the tree is next opened.
         let _ = std::fs::remove_file(&self.path);
     }
 }

@@ -66,7 +66,7 @@ fn batch() -> impl Strategy<Value = BTreeMap<Vec<u8>, Option<Vec<u8>>>> {
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
-    /// Whatever is merged and cut meanwhile, and however often it is opened again.
+    /// Covers concurrent merges and splits, and reopening.
     #[test]
     fn it_is_a_sorted_map(batches in proptest::collection::vec(batch(), 1..60), again_after in 0usize..60, (from, to) in (0u16..400, 0u16..400)) {
         let folder = tempfile::tempdir().unwrap();
@@ -115,7 +115,7 @@ fn bloom_filters_stay_in_memory_up_to_the_bytes_of_the_cache() {
 }
 
 #[test]
-fn what_is_removed_gives_its_space_back_and_readers_keep_theirs() {
+fn obsolete_tables_are_deleted_after_their_last_reader() {
     let folder = tempfile::tempdir().unwrap();
     let (tree, mut model) = (create(folder.path()), Model::new());
     let _compactor = Compactor::start(tree.clone(), Box::new(|| None)).unwrap();
@@ -131,7 +131,7 @@ fn what_is_removed_gives_its_space_back_and_readers_keep_theirs() {
 }
 
 #[test]
-fn a_disk_with_little_room_is_merged_in_small_parts() {
+fn compaction_splits_partitions_when_disk_space_is_low() {
     let folder = tempfile::tempdir().unwrap();
     let (tree, mut model) = (create(folder.path()), Model::new());
     let free = Arc::new(AtomicU64::new((32 << 20) + 12_000));
@@ -146,26 +146,26 @@ fn a_disk_with_little_room_is_merged_in_small_parts() {
 }
 
 #[test]
-fn a_merge_that_fails_costs_nothing_and_is_tried_again() {
+fn a_failed_merge_loses_nothing_and_is_retried() {
     let folder = tempfile::tempdir().unwrap();
     let (tree, mut model) = (create(folder.path()), Model::new());
     for round in 0..25 {
         ingest(&tree, &mut model, &numbered(round, 50, Some(50)));
     }
     let stored = files(folder.path());
-    // Nothing can be created there: not even root may write where a file lies in the way.
+    // Block the next table's path with a file. Unlike permissions, this also stops root.
     let next = folder.path().join(format!("{}.sst", tree.folder.next_id()));
     std::fs::write(&next, "in the way").unwrap();
     let _compactor = Compactor::start(tree.clone(), Box::new(|| None)).unwrap();
     wait_until("it failed", || tree.background().compaction_failures > 0);
     assert_eq!(listing(&tree, &[], None), model.clone().into_iter().collect::<Vec<_>>());
-    wait_until("it was merged all the same", || tree.background().compactions > 0 && tree.background().runs_most <= 20);
+    wait_until("the retry succeeds", || tree.background().compactions > 0 && tree.background().runs_most <= 20);
     wait_until("old files are gone", || files(folder.path()) < stored);
     assert_eq!(listing(&tree, &[], None), model.into_iter().collect::<Vec<_>>());
 }
 
 #[test]
-fn what_is_paused_is_merged_only_where_writes_would_soon_have_to_wait() {
+fn paused_compaction_runs_only_urgent_merges() {
     let folder = tempfile::tempdir().unwrap();
     let (tree, mut model) = (create(folder.path()), Model::new());
     tree.steer(true, 1 << 40);
@@ -183,7 +183,7 @@ fn what_is_paused_is_merged_only_where_writes_would_soon_have_to_wait() {
 }
 
 #[test]
-fn a_damaged_block_holds_nobody_up() {
+fn a_damaged_block_does_not_stall_flushes() {
     let folder = tempfile::tempdir().unwrap();
     let (tree, mut model) = (create(folder.path()), Model::new());
     ingest(&tree, &mut model, &numbered(0, 3, Some(20)));
@@ -194,7 +194,7 @@ fn a_damaged_block_holds_nobody_up() {
     let _compactor = Compactor::start(tree.clone(), Box::new(|| None)).unwrap();
     for round in 0..100 {
         ingest(&tree, &mut model, &numbered(100 + round, 3, Some(20)));
-        wait_until("nobody waits for its merge", || !tree.is_behind());
+        wait_until("flushes do not wait for the failing merge", || !tree.is_behind());
     }
     assert!(tree.background().compaction_failures > 0 && tree.get(&1u32.to_be_bytes()).is_err());
     assert_eq!(tree.get(&150u32.to_be_bytes()).unwrap().as_deref(), Some(&[7; 20][..]));
@@ -265,7 +265,7 @@ fn a_damaged_table_stays_until_its_loss_is_recorded_and_then_compaction_continue
 }
 
 #[test]
-fn files_that_no_manifest_names_are_removed_and_a_damaged_manifest_is_told() {
+fn unlisted_tables_are_removed_and_a_damaged_manifest_is_reported() {
     let folder = tempfile::tempdir().unwrap();
     let mut model = Model::new();
     ingest(&create(folder.path()), &mut model, &numbered(0, 10, Some(10)));

@@ -42,7 +42,7 @@ pub(in crate::storage) struct Settings {
     pub partitions_max: usize,
 }
 
-/// See [the module above](super).
+/// The [LSM tree](super) of objects.
 pub(in crate::storage) struct SsTables {
     pub(super) folder: TableFolder,
     pub(super) settings: Settings,
@@ -52,13 +52,13 @@ pub(in crate::storage) struct SsTables {
     /// Tables of a manifest whose write failed. A crash may still bring that manifest back.
     in_doubt: Mutex<Vec<Arc<SsTable>>>,
     pub(super) counters: Counters,
-    /// Guards nothing but the waiting of the compaction thread.
+    /// The mutex for `changed`, on which the compaction thread waits. It guards no data.
     pub(super) waiting: Mutex<()>,
     pub(super) changed: Condvar,
     pub(super) closing: AtomicBool,
-    /// Only what is urgent is merged.
+    /// Whether only urgent merges may run.
     pub(super) is_paused: AtomicBool,
-    /// The most bytes a second that merges write; 0: no limit.
+    /// The rate limit of merges in bytes per second, or 0 for no limit.
     pub(super) bytes_per_s_max: AtomicU64,
     /// The first keys of the partitions whose merges fail, for example because of a damaged block.
     pub(super) stuck: Mutex<HashSet<Bytes>>,
@@ -93,7 +93,7 @@ impl SsTables {
         Ok(manifest::exists(folder)?)
     }
 
-    /// Creates a tree in `folder`, of the runs of a fjall tree, newest first.
+    /// Creates a tree in `folder` from the runs of a fjall tree, newest first.
     pub(in crate::storage) fn create(
         folder: &Path,
         settings: Settings,
@@ -150,7 +150,8 @@ impl SsTables {
         self.current.load_full()
     }
 
-    /// Adds entries, in key order, each key once; none removes a key. Blocks until they are on disk. After an error nothing was added.
+    /// Adds entries with unique, ascending keys. A value of `None` removes its key. Blocks until they are on disk.
+    /// After an error, nothing has been added.
     pub(in crate::storage) fn ingest<E>(
         &self,
         entries: impl Iterator<Item = E>,
@@ -203,7 +204,7 @@ impl SsTables {
         self.in_doubt.lock().extend(tables);
     }
 
-    /// Tables that no manifest has named.
+    /// Schedules the deletion of tables that no manifest has listed.
     pub(super) fn forget(&self, tables: Vec<Arc<SsTable>>) {
         self.obsolete.lock().extend(tables);
     }
@@ -214,7 +215,7 @@ impl SsTables {
         let mut obsolete = self.obsolete.lock();
         let unread: Vec<Arc<SsTable>> = obsolete.extract_if(.., unread).collect();
         let left = obsolete.len();
-        // Without the lock: that takes long where the file system discards blocks.
+        // Release the lock, because deleting is slow on a file system that discards blocks.
         drop(obsolete);
         for table in unread {
             if let Err(error) = self.folder.remove(&table) {
@@ -236,7 +237,7 @@ impl SsTables {
         waited_for.map(|partition| partition.runs.len()).max().is_some_and(|most| most > RUNS_BEHIND)
     }
 
-    /// What the tables take up on disk.
+    /// Returns the disk space that the tables use.
     pub(in crate::storage) fn disk_bytes(&self) -> u64 {
         let obsolete: u64 = self.obsolete.lock().iter().map(|table| table.bytes()).sum();
         self.current.load().tables().values().map(|table| table.bytes()).sum::<u64>() + obsolete
@@ -261,7 +262,7 @@ impl SsTables {
         self.current.load().most_runs() > RUNS_PAUSED_MAX
     }
 
-    /// What compaction has done, and how far it is.
+    /// Returns the statistics and the backlog of compaction.
     pub(in crate::storage) fn background(&self) -> Background {
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let version = self.current.load();
@@ -340,7 +341,7 @@ impl<'a> RunWriter<'a> {
         }
     }
 
-    /// Adds an entry, and returns its stored size. Keys must rise.
+    /// Adds an entry and returns its stored size. Keys must be in ascending order.
     pub(super) fn add(&mut self, key: UserKey, value: Option<Stored>) -> Result<usize, lsm_tree::Error> {
         let value = value.map(|value| self.encoder.compress(value));
         let bytes = key.len() + value.as_ref().map_or(0, |value| value.bytes().len());

@@ -16,36 +16,36 @@ use super::merge::Merge;
 use super::policy::RunSize;
 use super::table::{Entries, SsTable};
 
-/// A sorted run, as far as a partition is concerned.
+/// One partition's view of a sorted run.
 #[derive(Clone)]
 pub(super) struct Run {
     pub(super) tables: Arc<[Arc<SsTable>]>,
-    /// How much of it lies in this partition, about.
+    /// The approximate size of the run within this partition.
     pub(super) size: RunSize,
 }
 
 /// A part of the key space.
 #[derive(Clone)]
 pub(super) struct Partition {
-    /// The least key it may have.
+    /// The inclusive lower bound of its keys.
     pub(super) from: Bytes,
     /// Newest first.
     pub(super) runs: Vec<Run>,
 }
 
-/// See the module.
+/// An immutable list of the tables, by partition.
 #[derive(Clone)]
 pub(super) struct Version {
     pub(super) partitions: Vec<Arc<Partition>>,
 }
 
 impl Run {
-    /// Whether two are the same, not only alike.
+    /// Compares two runs by identity.
     pub(super) fn is(&self, other: &Run) -> bool {
         Arc::ptr_eq(&self.tables, &other.tables)
     }
 
-    /// The tables that have something between two keys (the first included, the last not; `None`: to the end).
+    /// Returns the tables that overlap `from..to` (unbounded if `to` is `None`).
     pub(super) fn between(&self, from: &[u8], to: Option<&[u8]>) -> &[Arc<SsTable>] {
         let first = self.tables.partition_point(|table| table.last() < from);
         let end = to.map_or(self.tables.len(), |to| self.tables.partition_point(|table| table.first() < to));
@@ -60,7 +60,7 @@ impl Run {
         }
     }
 
-    /// The part of it that lies between two keys; `None` if there is nothing.
+    /// Returns the part of the run between two keys, or `None` if it is empty.
     fn cut(&self, from: &[u8], to: Option<&[u8]>, share: f64) -> Option<Run> {
         let tables = self.between(from, to);
         let size = self.size.part(share);
@@ -69,13 +69,13 @@ impl Run {
 }
 
 impl Partition {
-    /// Bytes of all runs, about.
+    /// The approximate size of all runs.
     pub(super) fn bytes(&self) -> u64 {
         self.runs.iter().map(|run| run.size.bytes).sum()
     }
 
-    /// Cuts the partition, which ends at `to`, in two where a table of its oldest run begins, about in the middle; `None` if there is no
-    /// such place.
+    /// Splits the partition, which ends at `to`, at the middle table of its oldest run. Returns `None` if that table
+    /// does not start inside the partition.
     pub(super) fn split(&self, to: Option<&[u8]>) -> Option<[Partition; 2]> {
         let oldest = self.runs.last()?;
         let middle = oldest.tables.get(oldest.tables.len() / 2)?;
@@ -92,12 +92,12 @@ impl Partition {
 }
 
 impl Version {
-    /// Where the partition of a key is among all.
+    /// Returns the index of the partition that contains a key.
     pub(super) fn partition_of(&self, key: &[u8]) -> usize {
         self.partitions.partition_point(|partition| partition.from[..] <= *key).saturating_sub(1)
     }
 
-    /// The first key that a partition does not have; `None` if it is the last.
+    /// Returns the exclusive upper bound of a partition, or `None` for the last one.
     pub(super) fn end_of(&self, partition: usize) -> Option<&[u8]> {
         self.partitions.get(partition + 1).map(|next| &next.from[..])
     }
@@ -113,7 +113,7 @@ impl Version {
         Ok(None)
     }
 
-    /// Entries of a partition between two keys, removed keys among them.
+    /// Returns a partition's entries between two keys, including tombstones.
     pub(super) fn range(&self, partition: usize, from: &[u8], to: Option<&[u8]>) -> Merge {
         Version::range_of(&self.partitions[partition].runs, from, to)
     }
@@ -139,7 +139,7 @@ impl Version {
         self.partitions.iter().map(|partition| partition.runs.len()).max().unwrap_or_default()
     }
 
-    /// This with a run more, newer than all: `shares` says how much of it lies in which partition.
+    /// Returns this version with a new run added as the newest. `shares` gives its size in each partition.
     pub(super) fn with_run(&self, tables: &[Arc<SsTable>], shares: &[RunSize]) -> Version {
         let run = Run { tables: tables.into(), size: RunSize::default() };
         let add = |(at, partition): (usize, &Arc<Partition>)| {
@@ -157,7 +157,7 @@ impl Version {
         Version { partitions: self.partitions.iter().enumerate().map(add).collect() }
     }
 
-    /// This with `merged` (`None` if nothing was left) in place of `runs`, which lie side by side in the partition that begins at `from`.
+    /// Returns this version with the adjacent `runs` of the partition at `from` replaced by `merged` (`None` if empty).
     pub(super) fn with_merged(&self, from: &[u8], runs: &[Run], merged: Option<Run>) -> Version {
         let at = self.partition_of(from);
         let mut partition = Partition::clone(&self.partitions[at]);
@@ -167,7 +167,8 @@ impl Version {
         self.with_partitions(at, [partition])
     }
 
-    /// This version with `copy` in place of the table `id`, in every run that has it. The copy stays within that table's key range.
+    /// This version with `copy` in place of the table `id`, in every run that has it. The copy stays within that
+    /// table's key range.
     pub(super) fn with_replaced(&self, id: u64, copy: &[Arc<SsTable>]) -> Version {
         let replace = |(at, partition): (usize, &Arc<Partition>)| {
             let runs = partition.runs.iter().filter_map(|run| {
@@ -182,7 +183,7 @@ impl Version {
         Version { partitions: self.partitions.iter().enumerate().map(replace).collect() }
     }
 
-    /// This with other partitions in place of one.
+    /// Returns this version with the partition at index `at` replaced.
     pub(super) fn with_partitions<const N: usize>(&self, at: usize, partitions: [Partition; N]) -> Version {
         let mut changed = self.clone();
         changed.partitions.splice(at..=at, partitions.into_iter().map(Arc::new));

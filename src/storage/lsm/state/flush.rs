@@ -11,23 +11,23 @@ use crate::storage::engine::Keyspace;
 use crate::storage::error::StorageError;
 use crate::storage::lsm::wal;
 
-/// How long is waited after a memtable could not be written out, at first and at most.
+/// The initial and maximum delay before a failed flush is retried.
 const RETRY_PAUSES: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
 
-/// How often it is looked whether there is somebody who saves a checkpoint, after an engine was opened.
+/// How often a newly opened engine checks whether the checkpoint callback has been set.
 const CHECKPOINT_PAUSE: Duration = Duration::from_millis(10);
 
-/// How often it is looked whether compaction has caught up.
+/// How often to check whether compaction has caught up.
 const RUNS_PAUSE: Duration = Duration::from_millis(20);
 
-/// The thread that writes tables out, for as long as the engine is open.
+/// Owns the thread that flushes memtables.
 pub struct Flusher {
     state: Arc<EngineState>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Flusher {
-    /// Starts it.
+    /// Starts the thread.
     pub fn start(state: Arc<EngineState>) -> std::io::Result<Flusher> {
         let works_for = state.clone();
         let thread = std::thread::Builder::new().name("flush".into()).spawn(move || run(&works_for))?;
@@ -36,7 +36,7 @@ impl Flusher {
 }
 
 impl Drop for Flusher {
-    /// A table that is being written out is finished; others stay in the log.
+    /// Finishes the flush in progress. The other memtables remain in the log.
     fn drop(&mut self) {
         self.state.closing.store(true, Ordering::Release);
         self.state.wake();
@@ -52,18 +52,18 @@ fn run(state: &EngineState) {
         drop(deferred_closes);
         state.preallocated.fill();
         let Some(full) = state.next_full() else { return };
-        let written = catch_unwind(AssertUnwindSafe(|| state.write_out(&full)));
+        let written = catch_unwind(AssertUnwindSafe(|| state.flush_memtable(&full)));
         if let Err(why) = written.unwrap_or_else(|_| Err("fjall panicked".to_owned())) {
             tracing::error!(why, "could not flush a memtable; its contents remain in the log; check this node's disk");
             state.fail(&why);
             return;
         }
-        state.write_delay.lock().wrote_out(state.opened.elapsed());
+        state.write_delay.lock().flush_finished(state.opened.elapsed());
     }
 }
 
 impl EngineState {
-    /// The oldest full table, when there is one; `None` if it is time to go.
+    /// Waits for the oldest full memtable. Returns `None` when the engine closes.
     fn next_full(&self) -> Option<Arc<LoggedTable>> {
         let mut waiting = self.waiting.lock();
         loop {
@@ -73,7 +73,7 @@ impl EngineState {
             let deferred = self.tables.objects().is_behind();
             let oldest = self.memory.read().full.front().cloned();
             if oldest.is_some() {
-                // Waiting for compaction is part of how long it takes.
+                // Waiting for compaction counts towards the duration of the flush.
                 self.write_delay.lock().begin(self.opened.elapsed());
             }
             match (oldest, deferred) {
@@ -84,7 +84,7 @@ impl EngineState {
         }
     }
 
-    /// Has saved what is derived from a table's records, as soon as there is somebody who does. False: it is time to go.
+    /// Saves the checkpoint for a memtable, waiting until the callback is set. Returns false if the engine is closing.
     fn save_checkpoint(&self, full: &LoggedTable) -> bool {
         let Some(checkpoint) = &self.checkpoint else { return true };
         let mut pause = RETRY_PAUSES.0;
@@ -107,7 +107,7 @@ impl EngineState {
         }
     }
 
-    /// Waits before something is tried again; the next time twice as long. False: it is time to go.
+    /// Waits before a retry, and doubles `pause`. Returns false if the engine is closing.
     fn rest(&self, pause: &mut Duration) -> bool {
         let mut waiting = self.waiting.lock();
         if !self.closing.load(Ordering::Acquire) {
@@ -117,8 +117,8 @@ impl EngineState {
         !self.closing.load(Ordering::Acquire)
     }
 
-    /// Writes the objects of a table out. When that fails (no space, no descriptors) nothing was added, and it is tried again: what
-    /// the table has is in memory and in the log. False: it is time to go.
+    /// Flushes a memtable's objects. A failed attempt (no space, no file descriptors) adds nothing and is retried,
+    /// since the data is still in memory and in the log. Returns false if the engine is closing.
     fn write_objects(&self, full: &LoggedTable) -> bool {
         let mut pause = RETRY_PAUSES.0;
         loop {
@@ -135,15 +135,15 @@ impl EngineState {
         }
     }
 
-    /// Writes a table out, then forgets it and its part of the log.
-    fn write_out(&self, full: &LoggedTable) -> Result<(), String> {
-        // Before anything on disk names them.
-        self.doubt.heard(self.blobs.sync()).map_err(|error| error.to_string())?;
+    /// Flushes a memtable, then drops it and deletes its log segments.
+    fn flush_memtable(&self, full: &LoggedTable) -> Result<(), String> {
+        // Blobs must be durable before an SSTable refers to them.
+        self.doubt.confirm(self.blobs.sync()).map_err(|error| error.to_string())?;
         if !self.save_checkpoint(full) || !self.write_objects(full) {
             return Ok(());
         }
         let failed = |error: StorageError| error.to_string();
-        // Of records that were replaced meanwhile only the newer ones are left, and those may be in the log alone.
+        // Overwritten records were not flushed, and their replacements may exist only in later log segments.
         self.sync_log_after(full).map_err(|error| error.to_string())?;
         for space in [Keyspace::Hints, Keyspace::Meta] {
             let all = full.table.part(space, &[], None);
@@ -159,7 +159,7 @@ impl EngineState {
         Ok(())
     }
 
-    /// Forces the log to disk from where a table's part of it ends.
+    /// Fsyncs the log segments that follow those of `full`.
     fn sync_log_after(&self, full: &LoggedTable) -> std::io::Result<()> {
         let after = |number: &u64| full.segments.last().is_none_or(|last| number > last);
         let numbers: Vec<u64> = {
@@ -173,6 +173,6 @@ impl EngineState {
         let sync = |number: &u64| wal::sync(&[wal::reopened(&self.log_folder, *number)?]);
         let synced = synced.and_then(|()| numbers.iter().try_for_each(sync));
         self.syncing.store(false, Ordering::Relaxed);
-        self.doubt.heard(synced)
+        self.doubt.confirm(synced)
     }
 }

@@ -21,7 +21,7 @@ mod paged;
 
 const ACTOR: Actor = Actor { node: NodeTag(7), actor_epoch: Hlc(1) };
 
-/// So many elements make a long record.
+/// Enough elements to make a large collection.
 const FIRST: usize = 400;
 
 fn key() -> StorageKey {
@@ -45,9 +45,9 @@ fn push(number: usize) -> Write {
 }
 
 fn submit(store: &Store, batch: Batch) -> bool {
-    let (told, hear) = std::sync::mpsc::channel();
+    let (told, receiver) = std::sync::mpsc::channel();
     store.submit(batch, false, Box::new(move |result| told.send(result.is_ok()).unwrap()));
-    hear.recv().unwrap()
+    receiver.recv().unwrap()
 }
 
 /// Puts a list of the numbers below [`FIRST`], and reads it, so that it may be indexed.
@@ -66,7 +66,7 @@ fn put_record(store: &Store, record: &Record) {
     assert!(submit(store, batch));
 }
 
-/// Adds a number by the index.
+/// Appends a number through the index.
 fn push_indexed(store: &Store, batch: &mut Batch, number: usize) {
     write_indexed(store, batch, &push(number));
 }
@@ -94,7 +94,7 @@ fn numbers(store: &Store) -> Vec<usize> {
     numbers_of(&store.get(key().as_bytes()).unwrap().unwrap())
 }
 
-/// How many things the engine keeps.
+/// Counts the records, blocks and pages in the engine.
 fn kept(engine: &MemoryEngine) -> usize {
     let mut count = 0;
     let mut visit = |_: &[u8], _: &[u8]| {
@@ -138,11 +138,11 @@ fn a_record_and_its_deltas_are_read_as_one_everywhere() {
     assert_eq!(store_before.uncommitted_keys().iter().filter(|name| name[..] != *key().as_bytes()).count(), 0);
     assert!(submit(&store_before, batch));
     put_record(&store_before, &Record::default());
-    assert_eq!(kept(&engine), 1, "a record takes its blocks along");
+    assert_eq!(kept(&engine), 1, "replacing a record removes its blocks");
 }
 
 #[test]
-fn a_crash_leaves_what_was_committed_up_to_some_change_and_never_a_gap() {
+fn a_crash_leaves_a_prefix_of_the_changes() {
     for lost in (0..1200).step_by(97) {
         let engine = Arc::new(MemoryEngine::with_crashes());
         let before = store(&engine);
@@ -167,7 +167,7 @@ fn a_change_is_never_committed_without_those_before_it() {
     let engine = Arc::new(MemoryEngine::new());
     let first = store(&engine);
     put_list(&first);
-    // Several blocks, and none of their batches is handed in but the last.
+    // Fill several blocks, but submit only the last batch.
     let mut batches: Vec<Batch> = Vec::new();
     for number in FIRST..FIRST + 150 {
         let mut batch = Batch::new();
@@ -180,7 +180,7 @@ fn a_change_is_never_committed_without_those_before_it() {
 }
 
 #[test]
-fn what_a_failed_commit_takes_back_is_not_built_upon() {
+fn later_changes_do_not_build_on_a_failed_commit() {
     let engine = Arc::new(MemoryEngine::new());
     let store_before = store(&engine);
     put_list(&store_before);
@@ -195,7 +195,7 @@ fn what_a_failed_commit_takes_back_is_not_built_upon() {
     engine.refuse_writes(true);
     assert!(!push_number(8888));
     engine.refuse_writes(false);
-    assert!(!submit(&store_before, open), "it was begun before");
+    assert!(!submit(&store_before, open), "the batch started before the failure");
     assert!((FIRST + 100..FIRST + 200).all(push_number));
     let all: Vec<usize> = (0..FIRST + 200).collect();
     assert_eq!(numbers(&store_before), all);
@@ -203,7 +203,7 @@ fn what_a_failed_commit_takes_back_is_not_built_upon() {
 }
 
 #[test]
-fn a_replaced_record_leaves_no_block_behind_whoever_commits_first() {
+fn a_late_batch_leaves_no_block_of_a_replaced_record() {
     let engine = Arc::new(MemoryEngine::new());
     let store = store(&engine);
     put_list(&store);
@@ -215,7 +215,7 @@ fn a_replaced_record_leaves_no_block_behind_whoever_commits_first() {
 }
 
 #[test]
-fn a_damaged_block_makes_the_whole_damaged() {
+fn a_damaged_block_invalidates_the_whole_collection() {
     let engine = Arc::new(MemoryEngine::new());
     let before = store(&engine);
     put_list(&before);
@@ -237,7 +237,7 @@ fn a_damaged_block_makes_the_whole_damaged() {
 
 type Fields = BTreeMap<Bytes, Bytes>;
 
-/// The fields of the hash that a store would find which is opened on what is committed now.
+/// Returns the fields of the hash as a restarted store would find them.
 fn committed_fields(engine: &MemoryEngine) -> Fields {
     let copy = Arc::new(MemoryEngine::new());
     let mut all = Vec::new();
@@ -256,9 +256,9 @@ fn committed_fields(engine: &MemoryEngine) -> Fields {
     fields.map(field).collect()
 }
 
-/// Wherever a write-back is when the node dies: what is on the disk is what some change has left, and no change that was acknowledged is missing.
+/// At every point of a write-back, the disk holds the exact state after some change, including all acknowledged ones.
 #[test]
-fn a_collection_is_written_back_in_pieces_and_whole_at_every_moment() {
+fn a_collection_stays_consistent_during_an_incremental_write_back() {
     const FIELDS: usize = 1000;
     let engine = Arc::new(MemoryEngine::new());
     let store = store(&engine);
@@ -289,7 +289,7 @@ fn a_collection_is_written_back_in_pieces_and_whole_at_every_moment() {
             assert!(batch.parts.bytes < 4 * piece_bytes() as u64, "{} bytes for change {number}", batch.parts.bytes);
             assert!(submit(&store, batch));
         } else {
-            // Some are handed in late, and not in their order.
+            // Submit some batches late and out of order.
             open.push_back((number, batch));
         }
         states.push_back((number, fields.clone()));
@@ -343,7 +343,7 @@ fn an_index_is_loaded_ahead_unless_its_collection_changes_meanwhile() {
 }
 
 #[test]
-fn a_collection_that_is_replaced_by_its_index_takes_its_blocks_along() {
+fn replacing_an_indexed_collection_removes_its_blocks() {
     let engine = Arc::new(MemoryEngine::new());
     let (store, key) = (store(&engine), key());
     put_list(&store);
@@ -362,7 +362,7 @@ fn a_collection_that_is_replaced_by_its_index_takes_its_blocks_along() {
 }
 
 #[test]
-fn the_indexes_that_are_in_use_stay_and_all_keep_to_their_memory() {
+fn the_cache_keeps_active_indexes_and_stays_within_its_budget() {
     const BUDGET: u64 = 4 << 20;
     let settings = StoreSettings { inline: true, index_bytes: BUDGET, ..StoreSettings::default() };
     let store = Store::new(Arc::new(MemoryEngine::new()), settings, None, CommitId::default()).unwrap();
@@ -382,7 +382,7 @@ fn the_indexes_that_are_in_use_stay_and_all_keep_to_their_memory() {
     }
     let room = keys.iter().filter(is_open).count();
     assert!((20..100).contains(&room), "{room}");
-    // Others come into use, which all have lost their indexes.
+    // Start using other keys, whose indexes have all been evicted.
     let used = &keys[..room / 2];
     (0..3).for_each(|_| used.iter().for_each(read));
     let evicted = store.stats().indexes_evicted;

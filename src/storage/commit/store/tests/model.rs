@@ -7,14 +7,14 @@ use std::sync::Arc;
 use bytes::Bytes;
 use proptest::prelude::*;
 
-use super::{heard, spawn_inline_committer, store, submit};
+use super::{outcome_of, spawn_inline_committer, store, submit};
 use crate::storage::commit::batch::{Batch, Edit};
 use crate::storage::commit::store::{Fsync, Store};
 use crate::storage::engine::Keyspace;
 use crate::storage::key_value::KeyValue;
 use crate::storage::memory::MemoryEngine;
 
-/// A batch that is being made, and its notes for the model.
+/// An unsubmitted batch, and its hint changes for the model.
 type Open = (Batch, Vec<(u8, Option<u8>)>);
 
 /// One step of the model test; the first number chooses one of three open batches.
@@ -86,7 +86,7 @@ proptest! {
                 }
                 Step::Submit(b, sync) => {
                     let (batch, notes) = std::mem::take(&mut batches[b]);
-                    let result = heard(&submit(&store, batch, sync));
+                    let result = outcome_of(&submit(&store, batch, sync));
                     prop_assert!(result.unwrap().durable || !sync);
                     notes.into_iter().for_each(|(key, value)| set(&mut hints, key, value));
                     prop_assert_eq!(content(&store, Keyspace::Hints), hints.clone());
@@ -96,7 +96,7 @@ proptest! {
             }
         }
         for (batch, _) in batches {
-            heard(&submit(&store, batch, false)).unwrap();
+            outcome_of(&submit(&store, batch, false)).unwrap();
         }
         prop_assert_eq!(content(&store, Keyspace::Objects), objects.clone());
         prop_assert_eq!(store.stats().uncommitted_keys, 0);

@@ -5,7 +5,7 @@ use crate::domain::object::delta::{self, Block};
 use crate::storage::commit::paged::delta_chain;
 use crate::storage::engine;
 
-/// Their list has about a megabyte.
+/// Enough elements for a list of about a megabyte.
 const ELEMENTS: usize = 20_000;
 
 fn store_of(engine: &Arc<MemoryEngine>, index_bytes: u64) -> Store {
@@ -20,7 +20,7 @@ fn list(elements: usize) -> Record {
     record
 }
 
-/// As the background writer does, until nothing is left to it.
+/// Runs write-backs as the background writer does, until none is left.
 fn write_back(store: &Store) {
     for _ in 0..3 {
         store.take_dirty_keys().iter().for_each(|key| while write_back_some(store, key) {});
@@ -30,11 +30,11 @@ fn write_back(store: &Store) {
 
 fn write_back_some(store: &Store, key: &[u8]) -> bool {
     let mut batch = Batch::new();
-    let goes_on = store.write_back(&mut batch, key).unwrap();
-    submit(store, batch) && goes_on
+    let has_more = store.write_back(&mut batch, key).unwrap();
+    submit(store, batch) && has_more
 }
 
-/// An engine with a long list in pages.
+/// Returns an engine that holds a large paged list.
 fn paged() -> Arc<MemoryEngine> {
     let engine = Arc::new(MemoryEngine::new());
     let store = store(&engine);
@@ -52,7 +52,7 @@ fn element(store: &Store, rank: usize) -> Option<Member> {
     store.read_indexed(key().as_bytes(), |indexed| indexed.members(rank..rank + 1).next()).unwrap()?
 }
 
-/// Gives the element of a rank the value that it has.
+/// Overwrites the element at `rank` with its current value.
 fn rewrite(store: &Store, rank: usize) {
     let mut batch = Batch::new();
     write_indexed(store, &mut batch, &Write::Change(Kind::List, vec![Change::Put(element(store, rank).unwrap())]));
@@ -81,7 +81,7 @@ fn after_a_start_a_change_reads_a_few_pages_and_writes_none() {
 }
 
 #[test]
-fn a_collection_of_many_times_the_budget_is_read_and_changed_within_it() {
+fn an_oversized_collection_is_read_and_changed_within_the_memory_budget() {
     const BUDGET: u64 = 512 << 10;
     let engine = paged();
     let store = store_of(&engine, BUDGET);
@@ -98,7 +98,7 @@ fn a_collection_of_many_times_the_budget_is_read_and_changed_within_it() {
 }
 
 #[test]
-fn a_reader_sees_its_moment_though_every_page_is_removed() {
+fn a_snapshot_stays_readable_after_its_pages_are_removed() {
     let engine = paged();
     let store = store(&engine);
     let snapshot = store.read_indexed(key().as_bytes(), Indexed::snapshot).unwrap().unwrap();
@@ -112,7 +112,7 @@ fn a_reader_sees_its_moment_though_every_page_is_removed() {
 }
 
 #[test]
-fn whatever_takes_the_place_of_a_collection_leaves_no_page_and_no_line_in_the_catalog() {
+fn replacing_a_collection_removes_its_pages_and_catalog_entry() {
     let by_index = |store: &Store| {
         let (mut batch, keyed) = (Batch::new(), KeyValue::copied(key().as_bytes(), Record::default().encode()));
         store.replace_indexed(&mut batch, key().as_bytes(), |_| Some(((), keyed))).unwrap().unwrap();
@@ -137,7 +137,7 @@ fn whatever_takes_the_place_of_a_collection_leaves_no_page_and_no_line_in_the_ca
 }
 
 #[test]
-fn a_write_back_that_a_crash_has_ended_leaves_nothing_after_the_next() {
+fn the_next_write_back_cleans_up_after_an_interrupted_one() {
     let engine = paged();
     let (all, before) = (kept(&engine), store(&engine));
     (0..ELEMENTS).step_by(400).for_each(|rank| rewrite(&before, rank));
@@ -150,7 +150,7 @@ fn a_write_back_that_a_crash_has_ended_leaves_nothing_after_the_next() {
 }
 
 #[test]
-fn what_an_old_root_needed_goes_little_by_little_whenever_a_crash_comes() {
+fn obsolete_pages_are_removed_gradually_even_after_a_crash() {
     let all = kept(&paged());
     for steps in (0..30).step_by(3) {
         let engine = paged();
@@ -159,7 +159,7 @@ fn what_an_old_root_needed_goes_little_by_little_whenever_a_crash_comes() {
         for _ in 0..steps {
             let kept_before = kept(&engine);
             write_back_some(&before, key().as_bytes());
-            assert!(kept(&engine) + 8 >= kept_before, "a commit removes few");
+            assert!(kept(&engine) + 8 >= kept_before, "a commit removes at most eight keys");
         }
         let after = store(&engine);
         assert_eq!(element(&after, 200).unwrap().value, "200");
@@ -169,7 +169,7 @@ fn what_an_old_root_needed_goes_little_by_little_whenever_a_crash_comes() {
 }
 
 #[test]
-fn a_note_that_is_there_before_its_root_names_nothing() {
+fn a_note_without_its_root_is_ignored() {
     let engine = paged();
     let layout = Layout::of(&engine.get(Keyspace::Objects, key().as_bytes()).unwrap().unwrap()).unwrap();
     let next = Layout { first_block: layout.first_block + 1, ..layout };
@@ -187,7 +187,7 @@ fn no_root_is_written_above_pages_whose_commit_has_failed() {
     let engine = paged();
     let (store, key) = (store(&engine), key());
     (0..ELEMENTS).step_by(1000).for_each(|rank| rewrite(&store, rank));
-    // Those with pages fail; all others, where a root would be, are committed.
+    // Fail the batches that contain pages, and commit the others, which would contain the root.
     let (mut failing, mut late) = (Vec::new(), Vec::new());
     for _ in 0..20 {
         let (mut batch, before) = (Batch::new(), store.stats().pages_written);
@@ -206,7 +206,7 @@ fn no_root_is_written_above_pages_whose_commit_has_failed() {
 
 /// The members of a lost page must not be treated as removed, so the whole copy counts as damaged.
 #[test]
-fn a_lost_page_makes_the_whole_damaged_until_a_sound_copy_takes_its_place() {
+fn a_lost_page_invalidates_the_collection_until_it_is_replaced() {
     let root = (kept(&paged()) - 2) as u64;
     for lost in [0, root] {
         let engine = paged();
@@ -234,7 +234,7 @@ fn a_collection_that_has_shrunk_is_one_record_again() {
 }
 
 #[test]
-fn blocks_behind_a_record_and_what_a_note_names_are_taken_up_by_the_first_write_back() {
+fn the_first_write_back_absorbs_deltas_and_removes_obsolete_blocks() {
     let (engine, key, record) = (Arc::new(MemoryEngine::new()), key(), list(FIRST));
     let (key, name) = (key.as_bytes(), delta::hash(&record.encode()));
     let mut block = Block::behind(name);
