@@ -1,5 +1,6 @@
 //! Starts and controls a cluster of several nodes.
 
+use super::links::Links;
 use super::network::Network;
 use super::node::Node;
 use super::permits::Permit;
@@ -27,6 +28,7 @@ pub struct Cluster {
     pub nodes: Vec<Node>,
     /// Its network, if its nodes can be cut apart.
     pub network: Option<Network>,
+    links: Option<Links>,
     home: TempDir,
     _permit: Permit,
 }
@@ -57,6 +59,40 @@ impl Cluster {
         Some(Cluster::prepared(count, settings, Some(network)))
     }
 
+    /// Starts a cluster with this round-trip time between all nodes. [`Cluster::links`] changes or cuts single links.
+    pub fn start_linked(count: usize, settings: &[(&str, &str)], round_trip_ms: u64) -> Cluster {
+        let mut cluster = Cluster::prepared_linked(count, settings);
+        // The cluster forms sooner without the delay.
+        cluster.start_and_settle();
+        let all: Vec<usize> = (0..count).collect();
+        cluster.links().set_round_trip(&all, &all, round_trip_ms);
+        cluster
+    }
+
+    /// Prepares a cluster that has [`Cluster::links`], so that the test can set clocks or zones before it starts.
+    pub fn prepared_linked(count: usize, settings: &[(&str, &str)]) -> Cluster {
+        let mut cluster = Cluster::prepared(count, settings, None);
+        cluster.links = Some(Links::default());
+        (0..count).for_each(|at| cluster.link(at));
+        let seeds: Vec<String> = cluster.nodes.iter().map(|node| node.bus.to_string()).collect();
+        cluster.nodes.iter_mut().for_each(|node| node.set("seeds", &seeds.join(",")));
+        cluster
+    }
+
+    /// The links between the nodes.
+    pub fn links(&self) -> &Links {
+        self.links.as_ref().expect("the cluster was created by start_linked or prepared_linked")
+    }
+
+    /// Puts a new node behind a proxy, if the cluster has links.
+    fn link(&mut self, at: usize) {
+        if let Some(links) = &mut self.links {
+            let node = &mut self.nodes[at];
+            node.bus = links.add(node.bus);
+            node.set("cluster-announce-bus-port", &node.bus.port().to_string());
+        }
+    }
+
     /// A cluster of which no node runs yet.
     pub fn prepared(count: usize, settings: &[(&str, &str)], network: Option<Network>) -> Cluster {
         let permit = Permit::take(count);
@@ -71,7 +107,7 @@ impl Cluster {
             let namespace = network.as_ref().map(|network| network.namespace(at));
             Node::new(place.address, place.view, place.bus, &home.path().join(format!("node-{at}")), own, namespace)
         });
-        Cluster { nodes: nodes.collect(), network, home, _permit: permit }
+        Cluster { nodes: nodes.collect(), network, links: None, home, _permit: permit }
     }
 
     /// One more node, not running yet, with the seeds given.
@@ -83,6 +119,7 @@ impl Cluster {
         overlay(&mut own, settings);
         let home = self.home.path().join(format!("node-{at}"));
         self.nodes.push(Node::new(place.address, place.view, place.bus, &home, own, None));
+        self.link(at);
         &mut self.nodes[at]
     }
 
@@ -99,6 +136,15 @@ impl Cluster {
             let first = rings.next();
             rings.all(|ring| Some(ring) == first)
         });
+    }
+
+    /// Calls [`Cluster::start_all`], and waits until the ring is stable and every node has all of its data.
+    pub fn start_and_settle(&mut self) {
+        self.start_all();
+        let all: Vec<usize> = (0..self.nodes.len()).collect();
+        self.wait_until_stable(&all);
+        let is_complete = |at: &usize| self.info(*at, "filling") + self.info(*at, "rebuilding") == 0;
+        wait::until("every node has all of its data", CHANGE_SECONDS, || all.iter().all(is_complete));
     }
 
     /// Waits until node `at` knows all members and reaches exactly those named (itself is always one of them).
@@ -158,6 +204,12 @@ impl Cluster {
         let replicas = explanation.field("replicas").items();
         let homes = replicas.iter().filter(|replica| replica.field("role").text() == "home");
         homes.map(|replica| self.node_at(&replica.field("address").text())).collect()
+    }
+
+    /// Returns a key of database 0 that starts with `prefix`, and whose list of home nodes satisfies a condition.
+    pub fn key_where(&self, prefix: &str, is_wanted: impl Fn(&[usize]) -> bool) -> String {
+        let mut keys = (0..1000).map(|number| format!("{prefix}:{number}"));
+        keys.find(|key| is_wanted(&self.homes(0, 0, key))).expect("some key has such home nodes")
     }
 
     /// Sets a database's policy on node `at` and waits until every node that runs shows it.

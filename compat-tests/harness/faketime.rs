@@ -11,10 +11,10 @@ const LIBRARIES: &str = "/usr/lib";
 const CACHED_SECONDS: &str = "1";
 
 /// Says in the file how far the clock is ahead.
-pub fn set(clock: &Path, ahead_s: i64) {
+pub fn set(clock: &Path, ahead_ms: i64) {
     // Never half a file: the process may read at any moment.
     let new = clock.with_extension("clock-new");
-    std::fs::write(&new, format!("{ahead_s:+}s\n")).expect("a file can be written");
+    std::fs::write(&new, format!("{:+.3}\n", ahead_ms as f64 / 1000.0)).expect("a file can be written");
     std::fs::rename(&new, clock).expect("a file can be renamed");
 }
 

@@ -8,6 +8,9 @@
 //!   stops them when it is dropped, including during a panic. If the test process dies, the kernel kills its nodes.
 //! - [`network::Network`] gives every node a network namespace, so that traffic between any two nodes can be dropped
 //!   silently ([`network::Network::cut`]) while the test still reaches both.
+//! - [`links::Links`] gives each link a round-trip time or cuts it, without root
+//!   ([`cluster::Cluster::start_linked`]).
+//! - A node has the server's default settings, except for its addresses and those that the test passes.
 //! - [`faketime`] gives a node a wrong clock, which can be changed while the node runs.
 //! - [`relay::Relay`] delays the traffic to a node.
 //! - [`resp`] is a client written for these tests, so that a lenient client library cannot hide an error.
@@ -20,10 +23,12 @@ pub mod disk;
 pub mod faketime;
 pub mod http;
 pub mod info;
+pub mod links;
 pub mod network;
 pub mod node;
 pub mod permits;
 pub mod prometheus;
+mod proxy;
 pub mod random;
 pub mod relay;
 pub mod resp;

@@ -107,8 +107,13 @@ impl Node {
 
     /// Makes its clock wrong by so many seconds: from its next start on, or, if it has such a clock already, within a second.
     pub fn set_clock(&mut self, ahead_s: i64) {
+        self.set_clock_ms(ahead_s * 1000);
+    }
+
+    /// Sets the offset of the node's clock like [`Node::set_clock`], but in milliseconds.
+    pub fn set_clock_ms(&mut self, ahead_ms: i64) {
         let clock = self.dir.with_extension("clock");
-        faketime::set(&clock, ahead_s);
+        faketime::set(&clock, ahead_ms);
         self.clock = Some(clock);
     }
 

@@ -4,7 +4,7 @@
 //! of [`Value`]. An expected reply that ends in `…` matches as a prefix, `(:1..10)` matches an integer in that
 //! inclusive range, and `*` matches anything except an error.
 
-use super::resp::{Connection, Value};
+use super::resp::{Connection, Value, request};
 
 /// A row: request, reply.
 pub type Row = (&'static str, &'static str);
@@ -20,6 +20,18 @@ impl Connection {
         let reply = self.run(line);
         assert!(!reply.is_error(), "{line}: {reply}");
         reply
+    }
+
+    /// Sends several requests in one write, without waiting for their replies.
+    pub fn send_lines(&mut self, lines: &[&str]) {
+        let bytes: Vec<u8> = lines.iter().flat_map(|line| request(&words(line))).collect();
+        self.write(&bytes).expect("the requests can be sent");
+    }
+
+    /// Sends several requests in one write, and returns their replies.
+    pub fn run_lines<const N: usize>(&mut self, lines: [&str; N]) -> [Value; N] {
+        self.send_lines(&lines);
+        lines.map(|line| self.receive().unwrap_or_else(|error| panic!("no reply to {line}: {error}")))
     }
 }
 
