@@ -4,12 +4,12 @@ use super::clients::run;
 use std::path::{Path, PathBuf};
 use tempfile::TempDir;
 
-/// What `openssl ca` wants to know.
+/// The configuration file for `openssl ca`.
 const SETTINGS: &str = "[ca]\ndefault_ca = own\n[own]\nnew_certs_dir = .\ndatabase = index\nserial = serial\ndefault_md = sha256\n\
     policy = any\nunique_subject = no\n[any]\ncommonName = supplied\n[leaf]\nbasicConstraints = CA:FALSE\n\
     subjectAltName = IP:127.0.0.1,DNS:localhost\n";
 
-/// An authority, and what it has signed.
+/// A certificate authority, with the certificates that it has signed.
 pub struct Authority {
     dir: TempDir,
 }
@@ -17,9 +17,9 @@ pub struct Authority {
 /// A certificate and its key, as files.
 #[derive(Clone, Debug)]
 pub struct Identity {
-    /// The certificate.
+    /// The path of the certificate.
     pub certificate: String,
-    /// Its key.
+    /// The path of the private key.
     pub key: String,
 }
 
@@ -29,7 +29,7 @@ fn openssl(dir: &Path, arguments: &str) {
 }
 
 impl Authority {
-    /// A new one, which nobody knows yet.
+    /// Creates a CA with a new key.
     pub fn new() -> Authority {
         let dir = tempfile::Builder::new().prefix("dynamis-test-").tempdir().expect("a directory for the test");
         for (file, text) in [("settings", SETTINGS), ("index", ""), ("serial", "01\n")] {
@@ -48,17 +48,17 @@ impl Authority {
         self.path(file).to_string_lossy().into_owned()
     }
 
-    /// Its own certificate.
+    /// The path of the CA's own certificate.
     pub fn file(&self) -> String {
         self.text("ca.pem")
     }
 
-    /// A certificate that is good now.
+    /// Issues a certificate that is valid for 30 days.
     pub fn sign(&self, name: &str) -> Identity {
         self.sign_for(name, "-days 30")
     }
 
-    /// One that has expired.
+    /// Issues a certificate that has already expired.
     pub fn sign_expired(&self, name: &str) -> Identity {
         self.sign_for(name, "-startdate 20200101000000Z -enddate 20210101000000Z")
     }
@@ -71,7 +71,7 @@ impl Authority {
         Identity { certificate: self.text(&format!("{name}.pem")), key: self.text(&format!("{name}.key")) }
     }
 
-    /// A copy of a key that is encrypted with a password.
+    /// Writes a copy of a private key that is encrypted with a password, and returns its path.
     pub fn encrypted(&self, identity: &Identity, password: &str) -> String {
         openssl(
             self.dir.path(),

@@ -7,31 +7,31 @@ use std::process::{Command, Stdio};
 /// How long a client may run, in seconds.
 const CLIENT_SECONDS: &str = "90";
 
-/// What a client said and how it ended.
+/// The output and exit status of a client.
 #[derive(Debug)]
 pub struct Said {
     /// Standard output.
     pub output: String,
     /// Standard error.
     pub errors: String,
-    /// Whether it ended with 0.
+    /// Whether the exit status was 0.
     pub well: bool,
 }
 
 impl Said {
-    /// The output of a client that must have ended well.
+    /// Returns the standard output. Panics if the client failed.
     pub fn expect_well(self, what: &str) -> String {
         assert!(self.well, "{what} failed:\n{}\n{}", self.output, self.errors);
         self.output
     }
 }
 
-/// The folder of these tests.
+/// The `compat-tests` directory.
 pub fn folder() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("compat-tests")
 }
 
-/// Runs a program of the system to its end.
+/// Runs an installed program and waits for it to exit.
 pub fn run(program: &str, arguments: &[&str]) -> Said {
     let mut command = Command::new("timeout");
     command.arg(CLIENT_SECONDS).arg(program).args(arguments).stdin(Stdio::null());
@@ -57,26 +57,26 @@ pub fn redis_benchmark(address: SocketAddr, arguments: &[&str]) -> Said {
     run("redis-benchmark", &[&["-h", &host, "-p", &port, "-q"], arguments].concat())
 }
 
-/// Runs one of our Python scripts in the tests' own Python; it must end well.
+/// Runs a Python script in the tests' virtual environment. Panics if it fails.
 pub fn python(script: &str, arguments: &[&str]) {
     let interpreter = folder().join(".venv/bin/python");
     assert!(interpreter.exists(), "{} is missing; compat-tests/run makes it", interpreter.display());
     script_of(&interpreter.to_string_lossy(), script, arguments);
 }
 
-/// Runs one of our scripts in Node; it must end well.
+/// Runs a Node.js script. Panics if it fails.
 pub fn node(script: &str, arguments: &[&str]) {
     let modules = folder().join("clients/node_modules");
     assert!(modules.exists(), "{} is missing; compat-tests/run makes it", modules.display());
     script_of("node", script, arguments);
 }
 
-/// Runs one of our scripts in Node with another release of its library; it must end well.
+/// Runs a Node.js script with another release of its client library. Panics if it fails.
 pub fn node_with(library: &str, script: &str, arguments: &[&str]) {
     script_of("env", "", &[&[&format!("LIBRARY={library}")[..], "node", &path_of(script)], arguments].concat());
 }
 
-/// Runs one of our Python scripts with an older redis-py; it must end well.
+/// Runs a Python script with an older redis-py. Panics if it fails.
 pub fn older_python(script: &str, arguments: &[&str]) {
     let (here, interpreter) = (folder().join(".venv"), folder().join(".venv/bin/python"));
     let library = format!("PYTHONPATH={}", here.join("redis-7").display());
@@ -84,24 +84,24 @@ pub fn older_python(script: &str, arguments: &[&str]) {
     script_of("env", "", &[&[&library[..], &interpreter, &path_of(script)], arguments].concat());
 }
 
-/// Runs one of our scripts in Ruby; it must end well.
+/// Runs a Ruby script. Panics if it fails.
 pub fn ruby(script: &str, arguments: &[&str]) {
     script_of("ruby", script, arguments);
 }
 
-/// Runs one of our scripts in PHP; it must end well.
+/// Runs a PHP script. Panics if it fails.
 pub fn php(script: &str, arguments: &[&str]) {
     script_of("php", script, arguments);
 }
 
-/// The program that drives Rust's libraries, a package of its own.
+/// The path of the program that tests the Rust client libraries. It is a separate package.
 pub fn rust_clients() -> PathBuf {
     let program = folder().join("clients/rust/target/debug/examples/dynamis-compat-clients");
     assert!(program.exists(), "{} is missing; compat-tests/run builds it", program.display());
     program
 }
 
-/// Runs the program that drives Rust's libraries; it must end well.
+/// Runs the program that tests the Rust client libraries. Panics if it fails.
 pub fn rust(arguments: &[&str]) {
     run(&rust_clients().to_string_lossy(), arguments).expect_well(&arguments.join(" "));
 }

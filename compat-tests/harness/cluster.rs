@@ -10,23 +10,24 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::sync::atomic::{AtomicU16, Ordering};
 use tempfile::TempDir;
 
-/// Ports are tried from here on: below those that the system gives to outgoing connections.
+/// The lowest port to try. The range lies below the ephemeral ports of outgoing connections.
 const FIRST_PORT: u16 = 21_000;
 /// How many ports are tried before starting over.
 const PORTS: u16 = 10_000;
-/// How long a cluster may take to form, or to see a member die or return.
+/// How long a cluster may take to form, or to notice that a node has failed or returned.
 pub const VIEW_SECONDS: u64 = 30;
 /// How long a ring change may take.
 pub const CHANGE_SECONDS: u64 = 60;
 
 static NEXT_PORT: AtomicU16 = AtomicU16::new(0);
 
-/// A cluster. Nodes are numbered from 0. Dropped, its processes end, then its directories and its network go.
+/// A cluster, whose nodes are numbered from 0. Dropping it kills the nodes, and then removes their network and
+/// directories.
 #[derive(Debug)]
 pub struct Cluster {
     /// The nodes.
     pub nodes: Vec<Node>,
-    /// Its network, if its nodes can be cut apart.
+    /// The nodes' network namespaces, if they have any.
     pub network: Option<Network>,
     links: Option<Links>,
     home: TempDir,
@@ -34,26 +35,26 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// One node, ready.
+    /// Starts a single node and waits until it is ready.
     pub fn single(settings: &[(&str, &str)]) -> Cluster {
         Cluster::start(1, settings)
     }
 
-    /// A cluster on 127.0.0.1, formed and ready.
+    /// Starts a cluster on 127.0.0.1 and waits until it has formed.
     pub fn start(count: usize, settings: &[(&str, &str)]) -> Cluster {
         let mut cluster = Cluster::prepared(count, settings, None);
         cluster.start_all();
         cluster
     }
 
-    /// A cluster whose nodes can be cut apart, formed and ready; none where the system forbids it.
+    /// Starts a cluster with a network namespace for each node. Returns `None` if the system forbids that.
     pub fn start_apart(count: usize, settings: &[(&str, &str)]) -> Option<Cluster> {
         let mut cluster = Cluster::prepared_apart(count, settings)?;
         cluster.start_all();
         Some(cluster)
     }
 
-    /// A cluster whose nodes can be cut apart, of which none runs yet; none where the system forbids it.
+    /// Prepares a cluster with a network namespace for each node. Returns `None` if the system forbids that.
     pub fn prepared_apart(count: usize, settings: &[(&str, &str)]) -> Option<Cluster> {
         let network = Network::new(count)?;
         Some(Cluster::prepared(count, settings, Some(network)))
@@ -93,7 +94,7 @@ impl Cluster {
         }
     }
 
-    /// A cluster of which no node runs yet.
+    /// Prepares a cluster without starting its nodes.
     pub fn prepared(count: usize, settings: &[(&str, &str)], network: Option<Network>) -> Cluster {
         let permit = Permit::take(count);
         let home = tempfile::Builder::new().prefix("dynamis-test-").tempdir().expect("a directory for the test");
@@ -110,7 +111,7 @@ impl Cluster {
         Cluster { nodes: nodes.collect(), network, links: None, home, _permit: permit }
     }
 
-    /// One more node, not running yet, with the seeds given.
+    /// Adds a node with these seeds, without starting it.
     pub fn add(&mut self, seeds: &str, settings: &[(&str, &str)]) -> &mut Node {
         let at = self.nodes.len();
         let place = place(None, at);
@@ -123,7 +124,7 @@ impl Cluster {
         &mut self.nodes[at]
     }
 
-    /// Starts every node that does not run, and waits until all know and reach each other.
+    /// Starts every node that is not running, and waits until all nodes know and reach each other.
     pub fn start_all(&mut self) {
         self.nodes.iter_mut().filter(|node| !node.runs()).for_each(Node::start);
         self.nodes.iter_mut().for_each(Node::wait_until_serving);
@@ -147,7 +148,7 @@ impl Cluster {
         wait::until("every node has all of its data", CHANGE_SECONDS, || all.iter().all(is_complete));
     }
 
-    /// Waits until node `at` knows all members and reaches exactly those named (itself is always one of them).
+    /// Waits until node `at` knows all nodes and reaches exactly those in `reachable`, which must include `at`.
     pub fn wait_until_reachable(&self, at: usize, reachable: &[usize]) {
         let mut wanted: Vec<(String, bool)> = self
             .nodes
@@ -189,14 +190,14 @@ impl Cluster {
         self.nodes[at].connect()
     }
 
-    /// The node whose client address, or the address of its cluster view, is this.
+    /// The index of the node that has this client address or cluster view address.
     pub fn node_at(&self, address: &str) -> usize {
         let is = |node: &Node| [node.address, node.view].iter().any(|own| own.to_string() == address);
         let found = self.nodes.iter().position(is);
         found.unwrap_or_else(|| panic!("no node has the address {address}"))
     }
 
-    /// The homes of a key, in order of preference, as node `at` explains them.
+    /// The home nodes of a key in order of preference, according to node `at`.
     pub fn homes(&self, at: usize, database: u8, key: &str) -> Vec<usize> {
         let mut connection = self.connect(at);
         connection.done(&format!("SELECT {database}"));
@@ -212,7 +213,7 @@ impl Cluster {
         keys.find(|key| is_wanted(&self.homes(0, 0, key))).expect("some key has such home nodes")
     }
 
-    /// Sets a database's policy on node `at` and waits until every node that runs shows it.
+    /// Sets a database's policy through node `at`, and waits until every running node reports it.
     pub fn set_policy(&self, at: usize, database: u8, options: &str) {
         let reply = self.connect(at).run(&format!("DYN.DATABASE {database} {options}"));
         assert_eq!(reply.to_string(), "+OK", "DYN.DATABASE {database} {options}");
@@ -224,7 +225,7 @@ impl Cluster {
     }
 }
 
-/// Address and reachability of each member, sorted.
+/// The address and reachability of each node in a reply to `DYN.MEMBERS`, sorted by address.
 pub fn members_of(members: &Value) -> Vec<(String, bool)> {
     let member = |member: &Value| (member.field("address").text(), member.field("reachable").text() == "yes");
     let mut seen: Vec<(String, bool)> = members.items().iter().map(member).collect();
@@ -232,7 +233,7 @@ pub fn members_of(members: &Value) -> Vec<(String, bool)> {
     seen
 }
 
-/// The flags that say where a node is.
+/// The flags that set a node's addresses.
 fn flags(place: &Place, apart: bool) -> Vec<(String, String)> {
     let mut flags = vec![
         ("port", place.address.port().to_string()),
@@ -241,27 +242,27 @@ fn flags(place: &Place, apart: bool) -> Vec<(String, String)> {
     ];
     if apart {
         flags.push(("bind", "0.0.0.0".to_owned()));
-        // The test comes from another machine, as it were.
+        // The test connects from outside the namespace, so the node sees a remote client.
         flags.push(("protected-mode", "no".to_owned()));
         flags.push(("cluster-announce-ip", place.address.ip().to_string()));
     }
     flags.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
 }
 
-/// Lays a test's settings over the flags a node has anyway.
+/// Adds a test's settings to a node's flags, replacing those of the same name.
 fn overlay(own: &mut Vec<(String, String)>, settings: &[(&str, &str)]) {
     own.retain(|(name, _)| settings.iter().all(|(given, _)| given != name));
     own.extend(settings.iter().map(|(name, value)| (name.to_string(), value.to_string())));
 }
 
-/// Where a node lives: its addresses for clients, for cluster clients, and for other nodes.
+/// A node's addresses for clients, for cluster clients and for other nodes.
 struct Place {
     address: SocketAddr,
     view: SocketAddr,
     bus: SocketAddr,
 }
 
-/// Where the next node lives.
+/// Chooses the addresses of a new node.
 fn place(network: Option<&Network>, node: usize) -> Place {
     let (ip, [port, view, bus]) = match network {
         Some(network) => (network.address(node), [6379, 7379, 16379]),
@@ -271,9 +272,9 @@ fn place(network: Option<&Network>, node: usize) -> Place {
     Place { address: at(port), view: at(view), bus: at(bus) }
 }
 
-/// A port of 127.0.0.1 that nobody listens on, and that no other test of this process was given.
+/// Returns an unused port of 127.0.0.1 that no other test of this process has received.
 pub fn free_port() -> u16 {
-    // By the golden ratio: processes that were started one after the other begin far apart.
+    // Multiplying by the golden ratio gives processes with consecutive IDs ports that are far apart.
     let offset = (u64::from(std::process::id()) * 6181 % u64::from(PORTS)) as u16;
     for _ in 0..PORTS {
         let port = FIRST_PORT + (offset + NEXT_PORT.fetch_add(1, Ordering::Relaxed)) % PORTS;

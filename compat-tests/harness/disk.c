@@ -1,6 +1,6 @@
-/* Laid under a node's process: its fsyncs do what the file named by DYNAMIS_TEST_DISK says: "fail", "slow <ms>", or
-   anything else for nothing. What it writes and syncs is told in "<that file>.told", so that harness/disk.rs knows what a
-   disk would have: nothing is really forced to one. */
+/* A library that is preloaded into a node. The file named by DYNAMIS_TEST_DISK controls its fsyncs: "fail",
+   "slow <ms>", or anything else for success. No real fsync takes place. Writes and fsyncs are recorded in
+   "<that file>.told", from which harness/disk.rs computes what a real disk would hold. */
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <errno.h>
@@ -14,7 +14,7 @@
 #include <time.h>
 #include <unistd.h>
 
-/* Then follow the old bytes. */
+/* The header of a journal record. The overwritten bytes follow it. */
 struct told {
     uint64_t what, file, born, from, bytes, old_bytes;
 };
@@ -35,7 +35,7 @@ __attribute__((constructor)) static void begin(void) {
         journal = open(path, O_WRONLY | O_CREAT | O_APPEND | O_CLOEXEC, 0600);
 }
 
-/* What lies in a file where it is about to be overwritten, whether or not it was opened for reading. */
+/* Reads the bytes that are about to be overwritten, even if the file was opened only for writing. */
 static ssize_t read_old(int file, void *old, size_t bytes, off_t from) {
     char path[64];
     snprintf(path, sizeof path, "/proc/self/fd/%d", file);
@@ -45,7 +45,7 @@ static ssize_t read_old(int file, void *old, size_t bytes, off_t from) {
     return found < 0 ? 0 : found;
 }
 
-/* From where it is: -1 says so. */
+/* Appends a record to the journal. An offset of -1 stands for the file's current position. */
 static void tell(int what, int file, off_t from, size_t bytes) {
     struct statx about;
     if (journal < 0 || file <= 2 || statx(file, "", AT_EMPTY_PATH, STATX_BASIC_STATS | STATX_BTIME, &about) != 0) return;

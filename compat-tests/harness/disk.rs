@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use tempfile::TempDir;
 
-/// What a bad disk's library is made of.
+/// The C source of the library behind [`BadDisk`].
 const SOURCE: &str = include_str!("disk.c");
 
 /// A file system of a few mebibytes, mounted on a directory until it is dropped.
@@ -25,9 +25,9 @@ pub struct SmallDisk {
 }
 
 impl SmallDisk {
-    /// Mounts one on a directory, which is made; none where the system forbids it.
+    /// Creates a directory and mounts the file system on it. Returns `None` if the system forbids that.
     pub fn mount(dir: &Path, mebibytes: u64) -> Option<SmallDisk> {
-        clear_remains();
+        remove_leftovers();
         std::fs::create_dir_all(dir).expect("a directory for the test");
         let name = format!("dydisk-{}", std::process::id());
         let size = format!("size={mebibytes}m");
@@ -41,36 +41,37 @@ impl SmallDisk {
 
     /// Free bytes.
     pub fn free_bytes(&self) -> u64 {
-        let status = rustix::fs::statvfs(&self.dir).expect("the disk can be asked");
+        let status = rustix::fs::statvfs(&self.dir).expect("statvfs succeeds");
         status.f_bavail * status.f_frsize
     }
 
-    /// Puts sand in until no more than so many bytes are free.
+    /// Grows a filler file until at most `free_bytes` are free.
     pub fn fill_up_to(&self, free_bytes: u64) {
-        let mut sand = std::fs::File::options().create(true).append(true).open(self.sand()).expect("sand");
+        let mut filler =
+            std::fs::File::options().create(true).append(true).open(self.filler()).expect("the filler opens");
         let page = [7; 4096];
-        while self.free_bytes() > free_bytes && sand.write_all(&page).is_ok() {}
+        while self.free_bytes() > free_bytes && filler.write_all(&page).is_ok() {}
     }
 
-    /// Takes all sand out.
+    /// Deletes the filler file.
     pub fn clear(&self) {
-        std::fs::remove_file(self.sand()).expect("the sand can be removed");
+        std::fs::remove_file(self.filler()).expect("the filler can be removed");
     }
 
-    fn sand(&self) -> PathBuf {
-        self.dir.join("sand")
+    fn filler(&self) -> PathBuf {
+        self.dir.join("filler")
     }
 }
 
 impl Drop for SmallDisk {
     fn drop(&mut self) {
-        // Its node may still run: the mount goes when the last file is closed.
+        // The node may still be running. A lazy unmount completes when its last file is closed.
         let _ = Command::new("umount").arg("--lazy").arg(&self.dir).status();
     }
 }
 
-/// Unmounts what test processes that were killed left behind.
-fn clear_remains() {
+/// Unmounts the file systems that killed test processes have left behind.
+fn remove_leftovers() {
     let mounts = std::fs::read_to_string("/proc/mounts").unwrap_or_default();
     for line in mounts.lines() {
         let mut words = line.split(' ');
@@ -82,7 +83,7 @@ fn clear_remains() {
     }
 }
 
-/// A disk whose fsyncs do as they are told.
+/// A disk whose fsyncs can be made slow or made to fail.
 #[derive(Debug)]
 pub struct BadDisk {
     library: PathBuf,
@@ -91,42 +92,42 @@ pub struct BadDisk {
 }
 
 impl BadDisk {
-    /// A disk that is not bad yet; none where there is no C compiler.
+    /// Creates a disk that works normally at first. Returns `None` if there is no C compiler.
     pub fn new() -> Option<BadDisk> {
         let (home, library) = compile(SOURCE)?;
         Some(BadDisk { library, orders: home.path().join("orders"), _home: home })
     }
 
-    /// What a node's process needs in its environment to be on this disk.
+    /// The environment variables that make a node use this disk.
     pub fn environment(&self) -> Vec<(String, String)> {
         let text = |path: &Path| path.to_str().expect("a path in UTF-8").to_owned();
         vec![("LD_PRELOAD".into(), text(&self.library)), ("DYNAMIS_TEST_DISK".into(), text(&self.orders))]
     }
 
-    /// From now on every fsync fails.
+    /// Makes every later fsync fail.
     pub fn fail(&self) {
         self.order("fail");
     }
 
-    /// From now on every fsync takes so long.
+    /// Sets the duration of every later fsync.
     pub fn slow(&self, milliseconds: u64) {
         self.order(&format!("slow {milliseconds}"));
     }
 
-    /// From now on all is well.
+    /// Makes fsyncs work normally again.
     pub fn mend(&self) {
         self.order("well");
     }
 
-    /// Takes from the files in a directory what a real disk would not have; its node must not run. Returns how many bytes that
-    /// were.
+    /// Undoes the writes in a directory that a real disk would have lost, and returns their size in bytes. The node
+    /// must not be running.
     pub fn lose(&self, dir: &Path, gone: Gone) -> u64 {
         memory::lose(&self.orders.with_extension("told"), dir, gone)
     }
 
     fn order(&self, order: &str) {
         let new = self.orders.with_extension("new");
-        std::fs::write(&new, order).and_then(|()| std::fs::rename(&new, &self.orders)).expect("orders can be given");
+        std::fs::write(&new, order).and_then(|()| std::fs::rename(&new, &self.orders)).expect("the mode can be set");
     }
 }
 

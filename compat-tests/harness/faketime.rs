@@ -4,21 +4,21 @@
 
 use std::path::{Path, PathBuf};
 
-/// Where Debian and its heirs put libraries.
+/// The library directory of Debian and its derivatives.
 const LIBRARIES: &str = "/usr/lib";
 
-/// How long a process may go by what the file said before, in seconds; the least that can be asked for.
+/// How long a process caches the offset, in seconds. This is libfaketime's minimum.
 const CACHED_SECONDS: &str = "1";
 
-/// Says in the file how far the clock is ahead.
+/// Writes the clock's offset to its file.
 pub fn set(clock: &Path, ahead_ms: i64) {
-    // Never half a file: the process may read at any moment.
+    // The process may read the file at any moment, so it is replaced atomically.
     let new = clock.with_extension("clock-new");
     std::fs::write(&new, format!("{:+.3}\n", ahead_ms as f64 / 1000.0)).expect("a file can be written");
     std::fs::rename(&new, clock).expect("a file can be renamed");
 }
 
-/// The environment of a process that goes by the clock of this file.
+/// The environment variables that make a process use the offset in this file.
 pub fn environment(clock: &Path) -> [(&'static str, PathBuf); 4] {
     [
         ("LD_PRELOAD", library()),

@@ -15,7 +15,7 @@ pub fn send(address: SocketAddr, request: &[u8]) -> (u16, String) {
     (status, response)
 }
 
-/// Gets a path, with more header lines if need be. Returns the status and the body.
+/// Sends a GET request with the extra header lines in `more`. Returns the status and the body.
 pub fn get(address: SocketAddr, path: &str, more: &str) -> (u16, String) {
     let (status, response) = send(address, format!("GET {path} HTTP/1.1\r\nHost: {address}\r\n{more}\r\n").as_bytes());
     let (head, body) = response.split_once("\r\n\r\n").expect("a head and a body");

@@ -2,25 +2,25 @@
 
 use super::cluster::Cluster;
 
-/// What a node's INFO says under a name; none when it says nothing there.
+/// Returns a field of a node's INFO, or `None` if it is missing.
 pub fn text(cluster: &Cluster, at: usize, name: &str) -> Option<String> {
     let info = cluster.connect(at).done("INFO dynamo").text();
     info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':').map(|value| value.trim().to_owned()))
 }
 
-/// A number of a node's INFO; panics when it is not there.
+/// Returns a numeric field of a node's INFO. Panics if it is missing.
 pub fn number(cluster: &Cluster, at: usize, name: &str) -> i64 {
-    let found = text(cluster, at, name).unwrap_or_else(|| panic!("INFO of node {at} says no {name}"));
-    found.parse().unwrap_or_else(|_| panic!("{name}:{found} is no number"))
+    let found = text(cluster, at, name).unwrap_or_else(|| panic!("INFO of node {at} has no {name}"));
+    found.parse().unwrap_or_else(|_| panic!("{name}:{found} is not a number"))
 }
 
-/// A number of INFO, added up over all nodes that run.
+/// Returns the sum of an INFO field over all running nodes.
 pub fn total(cluster: &Cluster, name: &str) -> i64 {
     let running = cluster.nodes.iter().enumerate().filter(|(_, node)| node.runs());
     running.map(|(at, _)| number(cluster, at, name)).sum()
 }
 
-/// Waits until no node has written a page for longer than a quiet collection waits for its write-back.
+/// Waits until no node has written a page for longer than the write-back delay of an idle collection.
 pub fn wait_until_written_back(cluster: &Cluster) {
     let (mut written, mut since) = (0, std::time::Instant::now());
     super::wait::until("all changes are in pages", 120, || {

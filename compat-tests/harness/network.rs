@@ -15,23 +15,23 @@ use std::process::{Command, Output};
 use std::sync::Once;
 use std::sync::atomic::{AtomicU8, Ordering};
 
-/// A hardware address nobody has.
-const NOBODY: &str = "02:00:00:00:00:01";
-/// The last part of the first node's address.
+/// A MAC address that no interface has.
+const UNUSED_MAC: &str = "02:00:00:00:00:01";
+/// The last octet of the first node's address.
 const FIRST_NODE: u8 = 11;
 
-/// The last part of the first relay's address.
+/// The last octet of the first relay's address.
 const FIRST_RELAY: u8 = 111;
 
-/// What netem does to each packet.
+/// The delay and loss that netem applies to packets.
 const NETEM: [&str; 7] = ["netem", "delay", "40ms", "30ms", "loss", "3%", "25%"];
-/// The narrow gate: less than a loaded node sends, and a queue of a few packets.
-const NARROW: [&str; 7] = ["tbf", "rate", "800kbit", "burst", "3kb", "limit", "15kb"];
+/// A token bucket filter whose rate is below that of a busy node, and whose queue holds only a few packets.
+const RATE_LIMIT: [&str; 7] = ["tbf", "rate", "800kbit", "burst", "3kb", "limit", "15kb"];
 
 static NO_NETEM: Once = Once::new();
 static NETWORKS: AtomicU8 = AtomicU8::new(0);
 
-/// A switch and the namespaces on it; all are removed when it is dropped.
+/// A bridge and the namespaces that are connected to it. Dropping it removes them all.
 #[derive(Debug)]
 pub struct Network {
     name: String,
@@ -40,12 +40,12 @@ pub struct Network {
 }
 
 impl Network {
-    /// A network for so many nodes; none where the system forbids it.
+    /// Creates a namespace for each node. Returns `None` if the system forbids that.
     pub fn new(nodes: usize) -> Option<Network> {
-        clear_remains();
+        remove_leftovers();
         let number = NETWORKS.fetch_add(1, Ordering::Relaxed);
         let pid = std::process::id();
-        // Test processes run one after the other; the number alone keeps this process's networks apart.
+        // Test processes run one at a time, so the subnets need to be unique only within this process.
         let subnet = [10, 64 + (pid % 64) as u8, number];
         let network = Network { name: format!("dy{pid}-{number}"), subnet, nodes };
         match network.build() {
@@ -86,7 +86,7 @@ impl Network {
         Ipv4Addr::new(a, b, c, FIRST_NODE + node as u8)
     }
 
-    /// One more address on the test's own side, for whatever stands before a node.
+    /// Adds an address for a node's relay to the bridge, and returns it.
     pub fn second_address(&self, node: usize) -> Ipv4Addr {
         let [a, b, c] = self.subnet;
         let address = Ipv4Addr::new(a, b, c, FIRST_RELAY + node as u8);
@@ -103,7 +103,7 @@ impl Network {
         format!("{}br", self.name)
     }
 
-    /// Blocks the roads between each of these and each of those, both ways.
+    /// Drops all packets between each of `these` nodes and each of `those`, in both directions.
     pub fn cut(&self, these: &[usize], those: &[usize]) {
         for (one, other) in pairs(these, those) {
             self.cut_one_way(one, other);
@@ -111,38 +111,38 @@ impl Network {
         }
     }
 
-    /// Blocks the road from one to another; the way back stays open.
+    /// Drops the packets from one node to another, but not those in the opposite direction.
     pub fn cut_one_way(&self, from: usize, to: usize) {
         let address = self.address(to).to_string();
         let namespace = self.namespace(from);
         let blocked =
-            ["-n", &namespace, "neigh", "replace", &address, "lladdr", NOBODY, "nud", "permanent", "dev", "bus"];
-        ip(&blocked).expect("a road can be blocked");
+            ["-n", &namespace, "neigh", "replace", &address, "lladdr", UNUSED_MAC, "nud", "permanent", "dev", "bus"];
+        ip(&blocked).expect("a link can be cut");
     }
 
-    /// Makes what a node sends arrive late, and not all of it: by netem where the kernel has it; otherwise, said loudly, through
-    /// a gate so narrow that packets queue up before it and those that find the queue full are dropped.
+    /// Delays the packets that a node sends, and drops some of them. If the kernel lacks netem, this prints a warning
+    /// and limits the bandwidth instead, so that packets queue up and overflow the queue.
     pub fn roughen(&self, node: usize) {
         let namespace = self.namespace(node);
         let begin = ["-n", &namespace, "qdisc", "replace", "dev", "bus", "root"];
         if run("tc", &[&begin[..], &NETEM].concat()).is_err() {
             NO_NETEM.call_once(|| {
-                say("NO NETEM in this kernel: delay and loss come from a narrow gate (tbf) instead, and cannot be set exactly");
+                say("NO NETEM in this kernel: delay and loss come from a rate limit (tbf) instead, and cannot be set exactly");
             });
-            run("tc", &[&begin[..], &NARROW].concat()).expect("a queueing discipline can be set");
+            run("tc", &[&begin[..], &RATE_LIMIT].concat()).expect("a queueing discipline can be set");
         }
     }
 
-    /// Ends what [`Network::roughen`] began.
+    /// Undoes [`Network::roughen`].
     pub fn smooth(&self, node: usize) {
         run("tc", &["-n", &self.namespace(node), "qdisc", "del", "dev", "bus", "root"]).expect("it was set");
     }
 
-    /// Opens the roads between each of these and each of those, both ways.
+    /// Restores the traffic between each of `these` nodes and each of `those`, in both directions.
     pub fn heal(&self, these: &[usize], those: &[usize]) {
         for (one, other) in pairs(these, those).flat_map(|(one, other)| [(one, other), (other, one)]) {
             let address = self.address(other).to_string();
-            // An open road has no such entry to delete.
+            // This fails harmlessly if the link was not cut.
             let _ = ip(&["-n", &self.namespace(one), "neigh", "del", &address, "dev", "bus"]);
         }
     }
@@ -151,7 +151,7 @@ impl Network {
 impl Drop for Network {
     fn drop(&mut self) {
         for node in 0..self.nodes {
-            // Whatever was not built cannot be removed, and need not be.
+            // This fails harmlessly if the namespace was never created.
             let _ = ip(&["netns", "del", &self.namespace(node)]);
         }
         let _ = ip(&["link", "del", &self.bridge()]);
@@ -166,7 +166,7 @@ fn ip(arguments: &[&str]) -> Result<Output, String> {
     run("ip", arguments)
 }
 
-/// Runs a program of iproute2; what it says on failure is the error.
+/// Runs a program of iproute2. If it fails, the error contains its standard error.
 fn run(program: &str, arguments: &[&str]) -> Result<Output, String> {
     let shown = format!("{program} {}", arguments.join(" "));
     let output = Command::new(program).args(arguments).output().map_err(|error| format!("{shown}: {error}"))?;
@@ -176,13 +176,13 @@ fn run(program: &str, arguments: &[&str]) -> Result<Output, String> {
     Err(format!("{shown}: {}", String::from_utf8_lossy(&output.stderr).trim()))
 }
 
-/// Straight to the terminal: what a passing test prints is swallowed otherwise.
+/// Writes directly to the terminal, because the test runner hides what a passing test prints.
 fn say(line: &str) {
     let _ = std::io::stderr().write_all(format!("\n{line}\n").as_bytes());
 }
 
-/// Removes what test processes that were killed left behind.
-fn clear_remains() {
+/// Removes the namespaces and bridges that killed test processes have left behind.
+fn remove_leftovers() {
     let left = |name: &str| -> bool {
         let pid =
             name.strip_prefix("dy").and_then(|rest| rest.split('-').next()).filter(|pid| pid.parse::<u32>().is_ok());

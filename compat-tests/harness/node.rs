@@ -12,37 +12,38 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 /// How much of a log is shown when a test fails.
 const LOG_BYTES_SHOWN: u64 = 6000;
 
-/// The program under test: the one that was built with these tests, unless `COMPAT_BINARY` has the whole path of another.
+/// The server under test. It is the one built with these tests, unless `COMPAT_BINARY` gives another's absolute path.
 pub fn binary() -> PathBuf {
     std::env::var_os("COMPAT_BINARY").map_or_else(|| env!("CARGO_BIN_EXE_dynamis-server").into(), PathBuf::from)
 }
 
-/// A node that was started at least once.
+/// A node, which may or may not be running.
 #[derive(Debug)]
 pub struct Node {
-    /// Where its clients come in.
+    /// The address for clients.
     pub address: SocketAddr,
-    /// Where cluster clients come in.
+    /// The address for cluster clients.
     pub view: SocketAddr,
-    /// Where other nodes come in.
+    /// The address that other nodes connect to.
     pub bus: SocketAddr,
-    /// Its directory.
+    /// The data directory.
     pub dir: PathBuf,
-    /// Where its standard output and error go.
+    /// The file that receives standard output and standard error.
     pub log: PathBuf,
-    /// Its flags: name and value.
+    /// The name and value of each command line flag.
     pub settings: Vec<(String, String)>,
     /// The network namespace it runs in, if it has one of its own.
     pub namespace: Option<String>,
-    /// What its process finds in its environment beside ours.
+    /// Environment variables in addition to those of the test process.
     pub environment: Vec<(String, String)>,
     /// The configuration file it is started with, if any.
     pub file: Option<PathBuf>,
-    /// How many files its process may have open: to begin with, and when it raises that; none: as many as ours.
+    /// The soft and hard limits on open files. With `None`, the node inherits the test's limits.
     pub open_files: Option<(u32, u32)>,
-    /// A cgroup file, relative to `/sys/fs/cgroup`, and the memory limit that its process reads there. The limit is not enforced. Needs root.
+    /// A cgroup file, relative to `/sys/fs/cgroup`, and the memory limit that the node reads there. The limit is not
+    /// enforced. This requires root.
     pub memory_limit: Option<(&'static str, u64)>,
-    /// The file that says how wrong its clock is, if it goes by a clock of its own.
+    /// The file that holds the offset of the node's clock, if it has one.
     clock: Option<PathBuf>,
     process: Option<Child>,
 }
@@ -78,11 +79,11 @@ impl Node {
 
     /// Starts the process; does not wait for it.
     pub fn start(&mut self) {
-        assert!(self.process.is_none(), "{} runs already", self.address);
+        assert!(self.process.is_none(), "{} is already running", self.address);
         let log = OpenOptions::new().create(true).append(true).open(&self.log).expect("a log can be written");
         let mut command = command(self.namespace.as_deref());
-        if let Some((begin, most)) = self.open_files {
-            command = with_open_files(&command, begin, most);
+        if let Some((soft, hard)) = self.open_files {
+            command = with_open_files(&command, soft, hard);
         }
         if let Some((file, bytes)) = self.memory_limit {
             command = with_memory_limit(&command, file, bytes);
@@ -105,7 +106,8 @@ impl Node {
         self.settings.push((name.to_owned(), value.to_owned()));
     }
 
-    /// Makes its clock wrong by so many seconds: from its next start on, or, if it has such a clock already, within a second.
+    /// Sets the offset of the node's clock. The first offset applies from the next start, and later changes apply
+    /// within a second.
     pub fn set_clock(&mut self, ahead_s: i64) {
         self.set_clock_ms(ahead_s * 1000);
     }
@@ -117,12 +119,12 @@ impl Node {
         self.clock = Some(clock);
     }
 
-    /// The process id; panics when it does not run.
+    /// The process ID. Panics if the node is not running.
     pub fn pid(&self) -> u32 {
         self.process.as_ref().expect("the node runs").id()
     }
 
-    /// Whether its process was started and not ended by us.
+    /// Whether the test has started the process and has not yet collected its exit status.
     pub fn runs(&self) -> bool {
         self.process.is_some()
     }
@@ -142,7 +144,7 @@ impl Node {
         Connection::open(self.address)
     }
 
-    /// Waits until the node answers PING, and is in its cluster; panics with its log when its process ends instead.
+    /// Waits until the node has found its cluster and replies to PING. Panics with its log if it exits instead.
     pub fn wait_until_serving(&mut self) {
         let (address, log) = (self.address, self.log.clone());
         let process = self.process.as_mut().expect("the node runs");
@@ -154,64 +156,64 @@ impl Node {
         });
     }
 
-    /// Waits until its process has ended by itself, and tells how.
+    /// Waits until the process exits by itself, and returns its exit status.
     pub fn wait_until_ended(&mut self) -> ExitStatus {
         let process = self.process.as_mut().expect("the node runs");
         let status =
-            wait::found("the process ends by itself", 60, || process.try_wait().expect("a child can be asked"));
+            wait::found("the process ends by itself", 60, || process.try_wait().expect("a child can be polled"));
         self.process = None;
         status
     }
 
-    /// While `body` runs the node cannot save its member list.
+    /// Prevents the node from saving its member list while `body` runs.
     pub fn unable_to_save_members(&self, body: impl FnOnce()) {
-        // A folder in its place: no file can be renamed over it.
+        // A file cannot be renamed over a directory.
         let (list, aside) = (self.dir.join("cluster"), self.dir.join("cluster-aside"));
         std::fs::rename(&list, &aside).expect("the list can be moved");
         std::fs::create_dir(&list).expect("a folder can be made");
         body();
-        std::fs::remove_dir(&list).expect("the folder can go");
-        std::fs::rename(&aside, &list).expect("the list can come back");
+        std::fs::remove_dir(&list).expect("the folder can be removed");
+        std::fs::rename(&aside, &list).expect("the list can be moved back");
     }
 
-    /// kill -9, and waits until it is gone.
+    /// Sends SIGKILL and waits for the process to exit.
     pub fn kill9(&mut self) {
         self.signal(Signal::KILL);
         self.ended();
     }
 
-    /// kill -9; does not wait. [`Node::kill9`] collects it.
+    /// Sends SIGKILL without waiting. Call [`Node::kill9`] later to reap the process.
     pub fn hit(&self) {
         self.signal(Signal::KILL);
     }
 
-    /// SIGTERM; does not wait. [`Node::stopped`] collects it.
+    /// Sends SIGTERM without waiting. Call [`Node::stopped`] later to reap the process.
     pub fn tell_to_stop(&self) {
         self.signal(Signal::TERM);
     }
 
-    /// SIGTERM, and waits until it is gone; gives its exit status.
+    /// Sends SIGTERM, waits for the process to exit, and returns its exit status.
     pub fn sigterm(&mut self) -> ExitStatus {
         self.tell_to_stop();
         self.stopped()
     }
 
-    /// Waits until it is gone after [`Node::tell_to_stop`]; gives its exit status.
+    /// Waits for the process to exit after [`Node::tell_to_stop`], and returns its exit status.
     pub fn stopped(&mut self) -> ExitStatus {
         let process = self.process.as_mut().expect("the node runs");
         wait::until("the node ends after SIGTERM", 20, || process.try_wait().is_ok_and(|status| status.is_some()));
         self.ended()
     }
 
-    /// Stops it in its tracks: connections stay open and nobody answers.
+    /// Pauses the process with SIGSTOP. Its connections stay open, but it does not respond.
     pub fn freeze(&self) {
         self.signal(Signal::STOP);
-        // The signal is on its way when it has been sent: a thread that runs may still answer.
-        wait::until("the node stands still", 5, || self.stands_still());
+        // Signals are delivered asynchronously, so a running thread could still respond.
+        wait::until("the node is frozen", 5, || self.is_frozen());
     }
 
     /// Whether every thread of the process is stopped.
-    fn stands_still(&self) -> bool {
+    fn is_frozen(&self) -> bool {
         let Ok(threads) = std::fs::read_dir(format!("/proc/{}/task", self.pid())) else { return false };
         threads.flatten().all(|thread| {
             let stat = std::fs::read_to_string(thread.path().join("stat")).unwrap_or_default();
@@ -219,12 +221,12 @@ impl Node {
         })
     }
 
-    /// Lets it go on.
+    /// Resumes the process after [`Node::freeze`].
     pub fn thaw(&self) {
         self.signal(Signal::CONT);
     }
 
-    /// Starts it again on what its directory holds, and waits until it answers.
+    /// Starts the node with its existing directory, and waits until it serves commands.
     pub fn restart(&mut self) {
         self.start();
         self.wait_until_serving();
@@ -239,36 +241,36 @@ impl Node {
         self.process.take().expect("the node runs").wait().expect("a child can be waited for")
     }
 
-    /// Everything it logged.
+    /// The node's whole log.
     pub fn log(&self) -> String {
         String::from_utf8_lossy(&std::fs::read(&self.log).expect("a log can be read")).into_owned()
     }
 
-    /// What it logged, at most the last few thousand bytes.
+    /// The last few thousand bytes of the node's log.
     pub fn log_tail(&self) -> String {
         tail(&self.log)
     }
 
-    /// From now on its process may have so many bytes of address space more than it has now, as by `ulimit -v`.
+    /// Limits the address space of the process to its current size plus `more_bytes`, like `ulimit -v`.
     pub fn confine(&self, more_bytes: u64) {
         let most = Some(self.status_kib("VmSize:") * 1024 + more_bytes);
         let pid = i32::try_from(self.pid()).ok().and_then(Pid::from_raw);
         prlimit(pid, Resource::As, Rlimit { current: most, maximum: most }).expect("our own child can be confined");
     }
 
-    /// Memory that is resident, in KiB.
+    /// The resident memory, in KiB.
     pub fn resident_kib(&self) -> u64 {
         self.status_kib("VmRSS:")
     }
 
-    /// The most memory that was ever resident, in KiB.
+    /// The peak resident memory, in KiB.
     pub fn peak_kib(&self) -> u64 {
         self.status_kib("VmHWM:")
     }
 
     fn status_kib(&self, name: &str) -> u64 {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid())).expect("/proc is there");
-        let line = status.lines().find_map(|line| line.strip_prefix(name)).expect("/proc tells it");
+        let line = status.lines().find_map(|line| line.strip_prefix(name)).expect("/proc has the field");
         line.trim().trim_end_matches(" kB").parse().expect("a number")
     }
 }
@@ -276,7 +278,7 @@ impl Node {
 impl Drop for Node {
     fn drop(&mut self) {
         if let Some(process) = &mut self.process {
-            // It may have ended by itself; then there is nothing to kill, and wait only collects it.
+            // If the process has already exited, `wait` only reaps it.
             let _ = process.kill();
             let _ = process.wait();
         }
@@ -292,7 +294,7 @@ pub fn is_serving(address: SocketAddr) -> bool {
     reply.is_ok_and(|reply| !reply.to_string().starts_with("-LOADING "))
 }
 
-/// The binary's command line so far; the kernel kills the process when the thread that starts it ends.
+/// A command that runs the server, without arguments. The kernel kills the process when the spawning thread exits.
 pub fn command(namespace: Option<&str>) -> Command {
     let mut command = match namespace {
         Some(namespace) => {
@@ -306,10 +308,10 @@ pub fn command(namespace: Option<&str>) -> Command {
     command
 }
 
-/// A command that may have so many files open, also when it is root's.
-fn with_open_files(command: &Command, begin: u32, most: u32) -> Command {
+/// Wraps a command in limits on open files that even root cannot raise.
+fn with_open_files(command: &Command, soft: u32, hard: u32) -> Command {
     let mut limited = Command::new("prlimit");
-    limited.arg(format!("--nofile={begin}:{most}")).args(["setpriv", "--bounding-set", "-sys_resource", "--"]);
+    limited.arg(format!("--nofile={soft}:{hard}")).args(["setpriv", "--bounding-set", "-sys_resource", "--"]);
     limited.arg(command.get_program()).args(command.get_args());
     limited
 }

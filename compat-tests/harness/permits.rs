@@ -9,33 +9,33 @@
 use std::cell::Cell;
 use std::sync::{Condvar, Mutex, PoisonError};
 
-static LINE: Mutex<()> = Mutex::new(());
+static QUEUE: Mutex<()> = Mutex::new(());
 static RUNNING: Mutex<usize> = Mutex::new(0);
 static ENDED: Condvar = Condvar::new();
 
 thread_local! {
-    /// How many this thread's test holds.
+    /// The number of permits that this thread's test holds.
     static OWN: Cell<usize> = const { Cell::new(0) };
 }
 
-/// Nodes that may run at once.
-fn most() -> usize {
+/// The maximum number of nodes that may run at once.
+fn nodes_max() -> usize {
     std::thread::available_parallelism().map_or(2, usize::from).clamp(2, 8) * 4
 }
 
-/// The right to run so many nodes; given back when dropped.
+/// Permission to run a number of nodes. Dropping it releases the permits.
 #[derive(Debug)]
 pub struct Permit(usize);
 
 impl Permit {
-    /// Waits until so many more nodes may run. More than may ever run at once: all there are.
+    /// Waits until `nodes` more nodes may run. A request above the maximum takes all permits.
     pub fn take(nodes: usize) -> Permit {
         let own = OWN.get();
-        let _line = (own == 0).then(|| LINE.lock().unwrap_or_else(PoisonError::into_inner));
-        // What a test that is alone still wants it has.
-        let nodes = nodes.min(if own == most() { 0 } else { most() });
+        let _queue = (own == 0).then(|| QUEUE.lock().unwrap_or_else(PoisonError::into_inner));
+        // A test that already holds all permits needs no more.
+        let nodes = nodes.min(if own == nodes_max() { 0 } else { nodes_max() });
         let mut running = RUNNING.lock().unwrap_or_else(PoisonError::into_inner);
-        while *running + nodes > most() {
+        while *running + nodes > nodes_max() {
             running = ENDED.wait(running).unwrap_or_else(PoisonError::into_inner);
         }
         *running += nodes;
@@ -44,9 +44,10 @@ impl Permit {
     }
 }
 
-/// Waits until no other test runs a node, and lets none until it is dropped. To be taken before the test's own nodes.
+/// Waits until no other test runs a node, and blocks other tests until the permit is dropped. Call this before starting
+/// any nodes.
 pub fn alone() -> Permit {
-    Permit::take(most())
+    Permit::take(nodes_max())
 }
 
 impl Drop for Permit {

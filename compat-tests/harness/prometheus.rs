@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A sample: name, labels as they stand there, value.
+/// A sample's name, unparsed labels and value.
 type Sample<'a> = (&'a str, &'a str, f64);
 
-/// Every sample, by its name and labels as they stand there; panics at the first fault.
+/// Returns each sample's value, keyed by its name and unparsed labels. Panics at the first format error.
 pub fn read(text: &str) -> BTreeMap<String, f64> {
     assert!(text.ends_with('\n') && !text.contains('\r'), "lines end with a line feed");
     let (mut found, mut families) = (BTreeMap::new(), BTreeSet::new());
@@ -13,7 +13,7 @@ pub fn read(text: &str) -> BTreeMap<String, f64> {
     while let Some(line) = lines.next() {
         let (name, help) = line.strip_prefix("# HELP ").and_then(|rest| rest.split_once(' ')).expect(line);
         assert!(is_name(name) && !help.is_empty() && !help.contains('\\'), "{line}");
-        assert!(families.insert(name), "{name} comes twice");
+        assert!(families.insert(name), "{name} appears twice");
         let kind = lines.next().and_then(|line| line.strip_prefix("# TYPE ")?.strip_prefix(name)?.strip_prefix(' '));
         let mut samples: Vec<Sample> = Vec::new();
         while let Some(line) = lines.next_if(|line| !line.starts_with('#')) {
@@ -25,7 +25,7 @@ pub fn read(text: &str) -> BTreeMap<String, f64> {
             assert!(labels.is_empty() || labels.split(',').all(is_label), "{line}");
             let value: f64 = value.parse().expect(line);
             assert!(value.is_finite(), "{line}");
-            assert!(found.insert(series.to_owned(), value).is_none(), "{series} comes twice");
+            assert!(found.insert(series.to_owned(), value).is_none(), "{series} appears twice");
             samples.push((sample, labels, value));
         }
         assert!(!samples.is_empty(), "{name} has no sample");
@@ -53,7 +53,7 @@ fn is_label(label: &str) -> bool {
     value.is_some_and(|value| !value.is_empty() && !value.contains(['"', '\\', '=']))
 }
 
-/// Buckets rise, in bounds and in counts, up to all; and there is a sum and a count for each set of labels.
+/// Checks that each label set has a sum, a count, and cumulative buckets whose bounds increase up to infinity.
 fn check_histogram(name: &str, samples: &[Sample]) {
     let mut rest = samples.iter();
     while let Some(first) = rest.next() {
@@ -76,7 +76,7 @@ fn check_histogram(name: &str, samples: &[Sample]) {
 }
 
 #[test]
-fn faults_are_found() {
+fn malformed_metrics_are_rejected() {
     let good = "# HELP a_total A.\n# TYPE a_total counter\na_total{b=\"c\"} 1\na_total{b=\"d\"} 2\n";
     assert_eq!(read(good).get("a_total{b=\"d\"}"), Some(&2.0));
     for (from, to) in [

@@ -14,7 +14,7 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long connecting may take.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How much of a reply is shown when it has not what it should.
+/// How much of a reply is shown when it lacks an expected field.
 const CHARS_SHOWN: usize = 1000;
 
 /// A reply exactly as it was sent. Each variant starts with the type byte, so a set differs from an array, and `$-1`
@@ -35,7 +35,7 @@ impl Frame {
     /// Reads one reply. Fails with `UnexpectedEof` if the input ends between two lines or inside a string.
     pub fn parse(input: &mut impl BufRead) -> io::Result<Frame> {
         let line = line(input)?;
-        let (kind, rest) = line.split_at_checked(1).ok_or_else(|| odd("an empty line"))?;
+        let (kind, rest) = line.split_at_checked(1).ok_or_else(|| invalid("an empty line"))?;
         Ok(match kind.as_bytes()[0] {
             kind @ (b'$' | b'*') if rest == "-1" => Frame::Nil(kind),
             kind @ b'_' if rest.is_empty() => Frame::Nil(kind),
@@ -60,8 +60,8 @@ impl fmt::Debug for Frame {
     }
 }
 
-/// A reply. Its text form is that of the tables: `+OK`, `-ERR …`, `:1`, `"bytes"`, `nil`, `[a, b]`, `>[a, b]`, `{a: b}`, `#t`,
-/// `,1.5`.
+/// A reply. It is displayed as in the test tables: `+OK`, `-ERR …`, `:1`, `"bytes"`, `nil`, `[a, b]`, `>[a, b]`, `{a:
+/// b}`, `#t`, `,1.5`.
 #[derive(Clone, PartialEq)]
 pub enum Value {
     /// `+`
@@ -70,7 +70,7 @@ pub enum Value {
     Error(String),
     /// `:`
     Integer(i64),
-    /// `$`, and RESP3's `=` without its three letters.
+    /// `$`, and RESP3's `=` without its format prefix.
     Bulk(Vec<u8>),
     /// `$-1`, `*-1`, `_`
     Nil,
@@ -97,7 +97,7 @@ impl TryFrom<Frame> for Value {
             Frame::Line(b':', text) => Value::Integer(number(&text)?),
             Frame::Line(b',', text) => Value::Double(text),
             Frame::Line(b'#', text) if text == "t" || text == "f" => Value::Boolean(text == "t"),
-            Frame::Line(..) => return Err(odd(&format!("no client understands the reply line {frame:?}"))),
+            Frame::Line(..) => return Err(invalid(&format!("no client understands the reply line {frame:?}"))),
             Frame::Bulk(b'=', mut bytes) => Value::Bulk(bytes.split_off(4)),
             Frame::Bulk(_, bytes) => Value::Bulk(bytes),
             Frame::Nil(_) => Value::Nil,
@@ -179,7 +179,7 @@ impl Value {
         matches!(self, Value::Error(_))
     }
 
-    /// The value beside a name: in a map, or in the flat array that stands for a map in RESP2; panics if there is none.
+    /// Looks up a field in a map, or in the flat array that represents a map in RESP2. Panics if it is missing.
     pub fn field(&self, name: &str) -> &Value {
         let found = match self {
             Value::Map(entries) => entries.iter().find(|(key, _)| key.text() == name).map(|(_, value)| value),
@@ -200,7 +200,7 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// Connects; no handshake.
+    /// Connects without sending a handshake.
     pub fn open(address: SocketAddr) -> io::Result<Connection> {
         let stream = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT)?;
         stream.set_nodelay(true)?;
@@ -209,12 +209,12 @@ impl Connection {
         Ok(Connection { reader: BufReader::with_capacity(1 << 16, stream) })
     }
 
-    /// The socket itself, to write what no client would.
+    /// The underlying socket, for tests that need more control than a client has.
     pub fn socket(&self) -> &TcpStream {
         self.reader.get_ref()
     }
 
-    /// Writes bytes as they are.
+    /// Writes raw bytes.
     pub fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.reader.get_mut().write_all(bytes)
     }
@@ -224,13 +224,13 @@ impl Connection {
         self.write(&request(words))
     }
 
-    /// Sends one request and gives its reply.
+    /// Sends one request and returns its reply.
     pub fn try_ask<W: AsRef<[u8]>>(&mut self, words: &[W]) -> io::Result<Value> {
         self.send(words)?;
         self.receive()
     }
 
-    /// Sends one request and gives its reply; panics when the connection fails.
+    /// Sends one request and returns its reply. Panics if the connection fails.
     pub fn ask<W: AsRef<[u8]>>(&mut self, words: &[W]) -> Value {
         self.try_ask(words).unwrap_or_else(|error| {
             let words: Vec<_> = words.iter().map(|word| word.as_ref().escape_ascii().to_string()).collect();
@@ -248,7 +248,7 @@ impl Connection {
         Frame::parse(&mut self.reader)
     }
 
-    /// Reads until the other side closes; what came before is given back. An orderly end and a reset are both an end.
+    /// Returns all bytes that arrive until the server closes or resets the connection.
     pub fn rest(&mut self) -> io::Result<Vec<u8>> {
         let mut bytes = Vec::new();
         match self.reader.read_to_end(&mut bytes) {
@@ -258,7 +258,7 @@ impl Connection {
     }
 }
 
-/// One request as bytes.
+/// Encodes a request.
 pub fn request<W: AsRef<[u8]>>(words: &[W]) -> Vec<u8> {
     let mut bytes = format!("*{}\r\n", words.len()).into_bytes();
     for word in words {
@@ -273,7 +273,7 @@ fn bulk(input: &mut impl BufRead, length: usize) -> io::Result<Vec<u8>> {
     let mut bytes = vec![0; length + 2];
     input.read_exact(&mut bytes)?;
     if !bytes.ends_with(b"\r\n") {
-        return Err(odd("a bulk string without its end"));
+        return Err(invalid("a bulk string without CRLF"));
     }
     bytes.truncate(length);
     Ok(bytes)
@@ -285,14 +285,14 @@ fn line(input: &mut impl BufRead) -> io::Result<String> {
     if line.is_empty() {
         return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the server closed the connection"));
     }
-    let text = String::from_utf8(line).map_err(|_| odd("a line that is no text"))?;
-    text.strip_suffix("\r\n").map(str::to_owned).ok_or_else(|| odd("a line without its end"))
+    let text = String::from_utf8(line).map_err(|_| invalid("a line that is not UTF-8"))?;
+    text.strip_suffix("\r\n").map(str::to_owned).ok_or_else(|| invalid("a line without CRLF"))
 }
 
 fn number<N: FromStr>(text: &str) -> io::Result<N> {
-    text.parse().map_err(|_| odd(&format!("{text:?} is not a valid integer or length")))
+    text.parse().map_err(|_| invalid(&format!("{text:?} is not a valid integer or length")))
 }
 
-fn odd(what: &str) -> io::Error {
+fn invalid(what: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what.to_owned())
 }

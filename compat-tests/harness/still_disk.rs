@@ -4,8 +4,7 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-/// A file system of its own that stands still when told: whoever writes to it waits, also where only the page cache is
-/// written; reads go on.
+/// A separate file system that can be frozen. Writes then block, even those to the page cache, while reads continue.
 #[derive(Debug)]
 pub struct StillDisk {
     dir: PathBuf,
@@ -13,10 +12,9 @@ pub struct StillDisk {
 }
 
 impl StillDisk {
-    /// Makes one of so many mebibytes (they are not taken before they are used), and mounts it on a directory, which is made;
-    /// none where the system forbids it.
+    /// Creates a sparse image and a directory, and mounts the image there. Returns `None` if the system forbids that.
     pub fn mount(dir: &Path, mebibytes: u64) -> Option<StillDisk> {
-        clear_remains();
+        remove_leftovers();
         std::fs::create_dir_all(dir).expect("a directory for the test");
         let image = dir.with_extension(format!("dydisk-{}", std::process::id()));
         let sparse = std::fs::File::create(&image).and_then(|file| file.set_len(mebibytes << 20));
@@ -29,7 +27,7 @@ impl StillDisk {
         });
         match mounted {
             Ok(output) if output.status.success() => {
-                // What mkfs leaves there is nothing a node knows.
+                // A node does not expect this entry in its data directory.
                 std::fs::remove_dir(dir.join("lost+found")).expect("it is empty");
                 Some(disk)
             }
@@ -40,14 +38,14 @@ impl StillDisk {
         }
     }
 
-    /// Stands still from when this returns, for so long. Then it goes on by itself, also when nobody waits for it any more.
+    /// Freezes the file system before returning. A child process thaws it after `seconds`, even if the test has ended.
     pub fn stand_still(&self, seconds: f64) -> Child {
         const SCRIPT: &str =
             r#"trap "" PIPE INT TERM; fsfreeze --freeze "$0" && echo; sleep "$1"; fsfreeze --unfreeze "$0""#;
         let mut freezer = Command::new("sh");
         freezer.args(["-c", SCRIPT]).arg(&self.dir).arg(seconds.to_string()).stdout(Stdio::piped());
         let mut freezer = freezer.spawn().expect("a shell");
-        let frozen = freezer.stdout.as_mut().map(|told| told.read_exact(&mut [0]));
+        let frozen = freezer.stdout.as_mut().map(|output| output.read_exact(&mut [0]));
         assert!(matches!(frozen, Some(Ok(()))), "{} cannot be frozen", self.dir.display());
         freezer
     }
@@ -55,16 +53,16 @@ impl StillDisk {
 
 impl Drop for StillDisk {
     fn drop(&mut self) {
-        // Once it is mounted nowhere nobody can, and its node would never end.
+        // An unmounted file system cannot be thawed, and its node could then never exit.
         let _ = Command::new("fsfreeze").arg("--unfreeze").arg(&self.dir).stderr(Stdio::null()).status();
-        // Its node may still run: mount and loop device go when the last file is closed.
+        // The node may still be running. The mount and the loop device disappear when its last file is closed.
         let _ = Command::new("umount").arg("--lazy").arg(&self.dir).status();
         let _ = std::fs::remove_file(&self.image);
     }
 }
 
-/// Unmounts what runs that were killed left behind.
-fn clear_remains() {
+/// Unmounts the file systems that killed test processes have left behind.
+fn remove_leftovers() {
     let mounts = std::fs::read_to_string("/proc/mounts").unwrap_or_default();
     for line in mounts.lines() {
         let mut words = line.split(' ');
@@ -72,7 +70,7 @@ fn clear_remains() {
         let Some(name) = device.strip_prefix("/dev/").filter(|name| name.starts_with("loop")) else { continue };
         let image = std::fs::read_to_string(Path::new("/sys/block").join(name).join("loop/backing_file"));
         let image = image.unwrap_or_default();
-        // Behind the name of a file that was removed stands " (deleted)".
+        // The kernel appends " (deleted)" to the name of a deleted file.
         let pid = image.split_once("dydisk-").and_then(|(_, rest)| rest.split_whitespace().next());
         if pid.is_some_and(|pid| !Path::new("/proc").join(pid).exists()) {
             let _ = Command::new("umount").args(["--lazy", dir]).status();

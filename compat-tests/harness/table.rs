@@ -6,7 +6,7 @@
 
 use super::resp::{Connection, Value, request};
 
-/// A row: request, reply.
+/// A request and its expected reply.
 pub type Row = (&'static str, &'static str);
 
 impl Connection {
@@ -15,7 +15,7 @@ impl Connection {
         self.ask(&words(line))
     }
 
-    /// As [`Connection::run`], and panics on an error reply.
+    /// Sends a request like [`Connection::run`], but also panics on an error reply.
     pub fn done(&mut self, line: &str) -> Value {
         let reply = self.run(line);
         assert!(!reply.is_error(), "{line}: {reply}");
@@ -35,7 +35,7 @@ impl Connection {
     }
 }
 
-/// Runs the rows in order on one connection; all rows that failed are told at once.
+/// Runs the rows in order on one connection, and reports all failed rows together.
 pub fn check(connection: &mut Connection, rows: &[Row]) {
     let mut wrong = Vec::new();
     for (line, expected) in rows {
@@ -64,7 +64,8 @@ pub fn fits(reply: &Value, expected: &str) -> bool {
     }
 }
 
-/// Cuts a line into words at spaces; `"…"` holds spaces, with `\\`, `\"`, `\r`, `\n`, `\t` and `\xHH` inside.
+/// Splits a line into arguments at spaces. A quoted argument may contain spaces and the escapes `\\`, `\"`, `\r`, `\n`,
+/// `\t` and `\xHH`.
 pub fn words(line: &str) -> Vec<Vec<u8>> {
     let mut words: Vec<Vec<u8>> = Vec::new();
     let mut bytes = line.bytes().peekable();

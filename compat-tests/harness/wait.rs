@@ -2,14 +2,14 @@
 
 use std::time::{Duration, Instant};
 
-/// How long between two looks.
+/// The polling interval.
 pub const LOOK_EVERY: Duration = Duration::from_millis(15);
 
-/// Looks until `look` finds something; panics after `seconds`, naming what was waited for.
-pub fn found<T>(what: &str, seconds: u64, mut look: impl FnMut() -> Option<T>) -> T {
+/// Polls until `poll` returns a value. Panics after `seconds`, with `what` in the message.
+pub fn found<T>(what: &str, seconds: u64, mut poll: impl FnMut() -> Option<T>) -> T {
     let deadline = Instant::now() + Duration::from_secs(seconds);
     loop {
-        if let Some(value) = look() {
+        if let Some(value) = poll() {
             return value;
         }
         assert!(Instant::now() < deadline, "waited {seconds} s in vain until {what}");
@@ -17,7 +17,7 @@ pub fn found<T>(what: &str, seconds: u64, mut look: impl FnMut() -> Option<T>) -
     }
 }
 
-/// Looks until `look` says yes; panics after `seconds`, naming what was waited for.
-pub fn until(what: &str, seconds: u64, mut look: impl FnMut() -> bool) {
-    found(what, seconds, || look().then_some(()));
+/// Polls until `poll` returns true. Panics after `seconds`, with `what` in the message.
+pub fn until(what: &str, seconds: u64, mut poll: impl FnMut() -> bool) {
+    found(what, seconds, || poll().then_some(()));
 }

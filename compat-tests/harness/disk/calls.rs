@@ -5,7 +5,7 @@ use rustix::io::Errno;
 use std::path::{Path, PathBuf};
 use tempfile::TempDir;
 
-/// The library that does it (`calls.c`), to be preloaded into a node.
+/// The compiled `calls.c`, which intercepts file operations when it is preloaded into a node.
 #[derive(Debug)]
 pub struct Interceptor {
     library: PathBuf,
@@ -57,7 +57,7 @@ impl Interceptor {
     }
 }
 
-/// Beside `root`, so that it is not watched itself.
+/// The path of the record. It is outside `root`, so that writing it is not recorded.
 fn record_of(root: &Path) -> PathBuf {
     root.with_file_name("file-operations")
 }

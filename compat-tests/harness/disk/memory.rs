@@ -15,19 +15,19 @@ const WRITTEN: u64 = 1;
 const SYNCED: u64 = 2;
 const FAILED: u64 = 3;
 
-/// What goes.
+/// Which writes are lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Gone {
-    /// What a failed fsync was to bring to disk, and nobody has written since: the system has let go of the pages.
+    /// The pages of a failed fsync that have not been written since, as if the kernel had evicted them.
     Forgotten,
-    /// Everything that no fsync has brought to disk: the power failed.
+    /// Everything that no fsync has persisted, as after a power failure.
     Unsynced,
 }
 
-/// A file by its number and its birth: numbers are given again.
-type Name = (u64, u64);
+/// Identifies a file by its inode number and creation time, because inode numbers are reused.
+type FileId = (u64, u64);
 
-/// What lay where something was written, within one page.
+/// The bytes that a write replaced within one page.
 struct Old {
     page: u64,
     from: u64,
@@ -36,27 +36,27 @@ struct Old {
     forgotten: bool,
 }
 
-/// Takes it from the files, and forgets what was told.
-pub fn lose(told: &Path, dir: &Path, gone: Gone) -> u64 {
-    let files = read(&std::fs::read(told).expect("the library has told something"));
-    File::create(told).expect("it can be told anew");
+/// Undoes the lost writes in the files below `dir`, and empties the journal. Returns the number of bytes lost.
+pub fn lose(journal: &Path, dir: &Path, gone: Gone) -> u64 {
+    let files = read(&std::fs::read(journal).expect("the journal exists"));
+    File::create(journal).expect("the journal can be emptied");
     let mut lost = 0;
     let mut folders = vec![dir.to_path_buf()];
     while let Some(folder) = folders.pop() {
         for entry in std::fs::read_dir(folder).expect("a folder of the node") {
             let path = entry.expect("an entry of the node's folder").path();
-            let about = path.metadata().expect("it can be asked");
-            if about.is_dir() {
+            let metadata = path.metadata().expect("the entry has metadata");
+            if metadata.is_dir() {
                 folders.push(path);
                 continue;
             }
-            let born = about.created().ok().and_then(|born| born.duration_since(UNIX_EPOCH).ok());
+            let born = metadata.created().ok().and_then(|born| born.duration_since(UNIX_EPOCH).ok());
             let born = born.map_or(0, |born| born.as_nanos() as u64);
-            let Some(file) = files.get(&(about.ino(), born)) else { continue };
+            let Some(file) = files.get(&(metadata.ino(), born)) else { continue };
             let open = File::options().write(true).open(&path).expect("a file of the node can be written");
-            // The newest first: what lay there before the oldest is what stays.
+            // Undoing the newest write first leaves the bytes from before the oldest one.
             for old in file.iter().rev().filter(|old| old.forgotten || gone == Gone::Unsynced) {
-                let bytes = old.bytes.min(about.len().saturating_sub(old.from));
+                let bytes = old.bytes.min(metadata.len().saturating_sub(old.from));
                 let mut content = old.old.clone();
                 content.resize(bytes as usize, 0);
                 open.write_all_at(&content, old.from).expect("a file of the node can be overwritten");
@@ -67,24 +67,24 @@ pub fn lose(told: &Path, dir: &Path, gone: Gone) -> u64 {
     lost
 }
 
-/// What is not on disk of each file.
-fn read(mut told: &[u8]) -> HashMap<Name, Vec<Old>> {
-    let mut files: HashMap<Name, Vec<Old>> = HashMap::new();
-    let word = |told: &mut &[u8]| {
-        let (word, rest) = told.split_first_chunk().expect("whole records");
-        *told = rest;
+/// Parses the journal, and returns each file's writes that are not durable.
+fn read(mut journal: &[u8]) -> HashMap<FileId, Vec<Old>> {
+    let mut files: HashMap<FileId, Vec<Old>> = HashMap::new();
+    let word = |journal: &mut &[u8]| {
+        let (word, rest) = journal.split_first_chunk().expect("whole records");
+        *journal = rest;
         u64::from_ne_bytes(*word)
     };
-    while !told.is_empty() {
-        let [what, number, born, from, bytes, old_bytes] = std::array::from_fn(|_| word(&mut told));
-        let (old, rest) = told.split_at(old_bytes as usize);
-        told = rest;
+    while !journal.is_empty() {
+        let [what, number, born, from, bytes, old_bytes] = std::array::from_fn(|_| word(&mut journal));
+        let (old, rest) = journal.split_at(old_bytes as usize);
+        journal = rest;
         let file = files.entry((number, born)).or_default();
         match what {
             WRITTEN => write(file, from, bytes, old),
             SYNCED => file.retain(|old| old.forgotten),
             FAILED => file.iter_mut().for_each(|old| old.forgotten = true),
-            _ => panic!("the library tells {what}"),
+            _ => panic!("unknown record type {what}"),
         }
     }
     files
@@ -92,7 +92,7 @@ fn read(mut told: &[u8]) -> HashMap<Name, Vec<Old>> {
 
 fn write(file: &mut Vec<Old>, from: u64, bytes: u64, old: &[u8]) {
     let (first, last) = (from / PAGE_BYTES, (from + bytes.max(1) - 1) / PAGE_BYTES);
-    // All of a page that is written to is written to disk.
+    // A write to any part of a page makes the whole page dirty again.
     let again = file.iter_mut().filter(|old| (first..=last).contains(&old.page));
     again.for_each(|old| old.forgotten = false);
     for page in first..=last {
