@@ -6,7 +6,8 @@ use super::node::Node;
 use super::permits::Permit;
 use super::resp::{Connection, Value};
 use super::wait;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use socket2::{Domain, Socket, Type};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::atomic::{AtomicU16, Ordering};
 use tempfile::TempDir;
 
@@ -278,7 +279,10 @@ pub fn free_port() -> u16 {
     let offset = (u64::from(std::process::id()) * 6181 % u64::from(PORTS)) as u16;
     for _ in 0..PORTS {
         let port = FIRST_PORT + (offset + NEXT_PORT.fetch_add(1, Ordering::Relaxed)) % PORTS;
-        if TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok() {
+        // The probe must not listen, because a process that another test is spawning keeps it open for a moment.
+        let probe = Socket::new(Domain::IPV4, Type::STREAM, None).expect("a socket can be created");
+        probe.set_reuse_address(true).expect("SO_REUSEADDR can be set");
+        if probe.bind(&SocketAddr::from((Ipv4Addr::LOCALHOST, port)).into()).is_ok() {
             return port;
         }
     }
