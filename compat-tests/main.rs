@@ -39,6 +39,7 @@ mod cluster {
     mod hot_keys;
     mod in_doubt;
     mod linearizable;
+    mod ordering;
     mod paper;
     mod quorum;
     mod retries;

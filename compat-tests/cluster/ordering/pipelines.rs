@@ -1,0 +1,42 @@
+//! Signals and commands without keys take effect after the earlier writes of their pipeline.
+
+use crate::harness::cluster::Cluster;
+use crate::harness::resp::Value;
+use crate::harness::wait;
+
+#[test]
+fn a_worker_never_sees_a_job_before_its_data() {
+    let cluster = Cluster::start_linked(3, &[], 0);
+    cluster.links().set_round_trip(&[0, 1], &[2], 80);
+    let (mut producer, mut worker) = (cluster.connect(0), cluster.connect(1));
+    for (signal, arguments) in [("RPUSH", "job"), ("ZADD", "1 job"), ("XADD", "* job 1")] {
+        let queue = cluster.key_where(signal, |homes| homes[0] == 0);
+        let job = cluster.key_where(signal, |homes| homes[0] == 2);
+        producer.send_lines(&[&format!("HSET {job} task resize"), &format!("{signal} {queue} {arguments}")]);
+        wait::until("the job is in the queue", 10, || worker.ask(&["EXISTS", &queue]).integer() == 1);
+        assert_eq!(worker.ask(&["HGET", &job, "task"]), Value::Bulk("resize".into()), "after {signal}");
+    }
+}
+
+#[test]
+fn a_subscriber_never_gets_a_message_before_its_data() {
+    let cluster = Cluster::start_linked(3, &[], 0);
+    let (mut producer, mut subscriber) = (cluster.connect(0), cluster.connect(0));
+    subscriber.done("SUBSCRIBE jobs");
+    cluster.links().set_round_trip(&[0, 1], &[2], 80);
+    let job = cluster.key_where("job", |homes| homes[0] == 2);
+    producer.send_lines(&[&format!("HSET {job} task resize"), "PUBLISH jobs ready"]);
+    subscriber.receive().expect("the message arrives");
+    assert_eq!(cluster.connect(1).ask(&["HGET", &job, "task"]), Value::Bulk("resize".into()));
+}
+
+#[test]
+fn keys_does_not_list_a_key_that_its_pipeline_has_moved() {
+    let cluster = Cluster::single(&[]);
+    let mut connection = cluster.connect(0);
+    for attempt in 0..200 {
+        let replies = connection.run_lines(["SETRANGE k 8 v", "MOVE k 1", "PERSIST a", "KEYS k"]);
+        assert_eq!(format!("{replies:?}"), "[:9, :1, :0, []]", "attempt {attempt}");
+        connection.run_lines(["SELECT 1", "DEL k", "SELECT 0"]);
+    }
+}
