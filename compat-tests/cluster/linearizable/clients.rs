@@ -1,153 +1,165 @@
-//! Concurrent clients that record a history for each key.
+//! Runs concurrent clients, and checks the history that they record.
 //!
-//! The clients work in rounds. In each round they all write to the same key, and each of them uses a random node. A key
-//! is used again and again, so a node that takes it over must know its earlier writes.
+//! The clients work in teams. In each round, all clients of a team use the same pair of keys, each through a random
+//! node. One of them then reads both keys. A pair is used again and again, so a node that takes it over must know its
+//! earlier writes.
 
-use super::history::{Operation, Request};
-use super::workload::Key;
+use super::checker::Checker;
+use super::client::Client;
+use super::commands::kinds;
+use super::history::Form;
+use super::model::Model;
+use super::workload::{Sequence, Workload};
 use crate::harness::random::Random;
-use crate::harness::resp::{Connection, Value, request};
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use std::collections::HashMap;
 use std::net::SocketAddr;
-use std::sync::Barrier;
-use std::sync::mpsc::{self, RecvTimeoutError};
+use std::sync::{Arc, Barrier};
 use std::thread;
 use std::time::{Duration, Instant};
 
-const CLIENTS: usize = 4;
-/// The commands of one client in one round. The search grows exponentially with the size of a round.
-const COMMANDS: usize = 2;
-/// The pause between rounds during an event. It limits the CPU time that a long event costs.
-const PAUSE: Duration = Duration::from_millis(10);
+/// The number of teams. They work on different pairs at the same time, because most of a round is spent waiting.
+const TEAMS: usize = 6;
+/// A team's shortest pause between rounds during an event. It limits the CPU time that a long event costs.
+const PAUSE: Duration = Duration::from_millis(150);
+/// How many violations a failure prints.
+const VIOLATIONS_SHOWN: usize = 2;
 
-/// The clients, and what they have recorded.
+fn variable(name: &str) -> u64 {
+    std::env::var(name).map_or(1, |value| value.parse().unwrap_or_else(|_| panic!("{name} must be a number")))
+}
+
+/// All clients, and what they have recorded.
 pub struct Clients {
-    keys: Vec<Key>,
-    histories: Vec<Vec<Operation>>,
-    nodes: Vec<SocketAddr>,
-    clients: Vec<Client>,
-    random: Random,
-    rounds: usize,
+    teams: Vec<Team>,
+    model: Model,
 }
 
 impl Clients {
-    /// Creates the keys, and runs one round on each.
-    pub fn new(keys: Vec<Key>, nodes: Vec<SocketAddr>, seed: u64) -> Clients {
-        let (start, mut random) = (Instant::now(), Random::new(seed));
-        let mut clients: Vec<Client> = (0..CLIENTS).map(|_| Client { start, connections: HashMap::new() }).collect();
-        let histories = keys.iter().map(|key| clients[0].send(&nodes, 0, &[key.create(&mut random)])).collect();
-        let mut clients = Clients { keys, histories, nodes, clients, random, rounds: 0 };
-        clients.write_each_key(1);
-        clients
+    /// Creates a pair of keys of each kind. `first_key` turns a prefix into the name of the pair's first key.
+    pub fn new(nodes: Vec<SocketAddr>, team_size: usize, first_key: impl Fn(&str) -> String) -> Clients {
+        let (start, mut model, mut seeds) =
+            (Instant::now(), Model::start(), Random::new(variable("LINEARIZABLE_SEED")));
+        let clients = || (0..team_size).map(|number| Client::new(number, start)).collect();
+        let team = |_| Team { nodes: nodes.clone(), clients: clients(), pairs: Vec::new(), rounds: 0 };
+        let mut teams: Vec<Team> = (0..TEAMS).map(team).collect();
+        for (at, kind) in kinds().into_iter().enumerate() {
+            let keys = [first_key(&format!("{}:a", kind.name)), format!("{}:b", kind.name)];
+            let (team, dump) = (&mut teams[at % TEAMS], model.dump_after(&kind.fill));
+            let workload = Workload::new(keys.clone(), kind, dump, Random::new(seeds.next()));
+            team.pairs.push(Pair { workload, checker: Checker::new(keys) });
+            team.send(at / TEAMS, |workload, _| vec![workload.create()]);
+        }
+        Clients { teams, model }
     }
 
-    pub fn keys(&self) -> &[Key] {
-        &self.keys
+    pub fn keys(&self) -> impl Iterator<Item = &String> {
+        self.teams.iter().flat_map(|team| &team.pairs).flat_map(|pair| &pair.workload.keys)
     }
 
-    /// Lets the clients use another node as soon as it accepts connections.
+    /// Lets the clients use another node as soon as it serves commands.
     pub fn add_node(&mut self, address: SocketAddr) {
-        self.nodes.push(address);
+        self.teams.iter_mut().for_each(|team| team.nodes.push(address));
     }
 
-    /// Runs this many rounds on each key.
-    pub fn write_each_key(&mut self, rounds: usize) {
-        (0..rounds * self.keys.len()).for_each(|_| self.round());
-    }
-
-    /// Runs rounds until `event` returns, and then two more on each key.
-    pub fn write_during(&mut self, event: impl FnOnce()) {
+    /// Runs this many rounds on each pair.
+    pub fn run(&mut self, rounds: usize) {
         thread::scope(|scope| {
-            // A panic in `event` also drops the sender, so the clients always stop.
-            let (_running, ended) = mpsc::channel::<()>();
-            scope.spawn(move || {
-                while ended.recv_timeout(PAUSE) == Err(RecvTimeoutError::Timeout) {
-                    self.round();
-                }
-                self.write_each_key(2);
-            });
+            for team in &mut self.teams {
+                scope.spawn(move || team.run(rounds));
+            }
+        });
+    }
+
+    /// Runs one round with a slow script on the counters, which are the first pair.
+    pub fn run_beside_slow_script(&mut self) {
+        self.teams[0].send_and_inspect(0, Workload::round_with_slow_script);
+    }
+
+    /// Runs rounds until `event` returns, and then one more on each pair.
+    pub fn run_during(&mut self, event: impl FnOnce()) {
+        thread::scope(|scope| {
+            // A panic in `event` also drops this, so the clients always stop.
+            let running = Arc::new(());
+            for team in &mut self.teams {
+                let running = Arc::downgrade(&running);
+                scope.spawn(move || {
+                    while running.strong_count() > 0 {
+                        let started = Instant::now();
+                        team.next_round();
+                        // On a slow machine, the clients would otherwise starve the event.
+                        thread::sleep(PAUSE.max(started.elapsed() * 2));
+                    }
+                    team.run(1);
+                });
+            }
             event();
         });
     }
 
-    /// Reads the whole state of each key through one node.
-    pub fn read_each_key(&mut self, address: SocketAddr) {
-        let node = self.nodes.iter().position(|known| *known == address).expect("the clients know the node");
-        for (key, history) in self.keys.iter().zip(&mut self.histories) {
-            for read in key.reads(&mut self.random) {
-                let operation = self.clients[0].send(&self.nodes, node, &[read]).pop();
-                history.push(operation.filter(|read| read.reply.is_some()).expect("a final read succeeds"));
-            }
-        }
+    /// Panics unless the history so far is valid. `when` describes its latest part.
+    pub fn check(&mut self, when: &str) {
+        let pairs = self.teams.iter_mut().flat_map(|team| &mut team.pairs);
+        let mut violations: Vec<String> = pairs.filter_map(|pair| pair.checker.check(&mut self.model).err()).collect();
+        let operations = || self.teams.iter().flat_map(|team| &team.pairs).flat_map(|pair| pair.checker.operations());
+        let clients = self.teams.iter().flat_map(|team| &team.clients);
+        let failures: Vec<&String> = clients.flat_map(|client| &client.failures).collect();
+        let all = operations().count();
+        let watched = operations().filter(|operation| operation.action.form == Form::Watch).count();
+        println!("{when}: {all} operations so far, {watched} commits after WATCH, {} errors", failures.len());
+        failures.iter().rev().take(10).for_each(|failure| println!("  {failure}"));
+        violations.sort_by_key(String::len);
+        assert!(
+            violations.is_empty(),
+            "{when}, {} pairs of keys had no valid order (LINEARIZABLE_SEED={})\n\n{}\n",
+            violations.len(),
+            variable("LINEARIZABLE_SEED"),
+            violations[..violations.len().min(VIOLATIONS_SHOWN)].join("\n\n")
+        );
+        assert!(failures.len() * 50 <= all, "{when}, too many operations failed for the check to mean much");
+    }
+}
+
+struct Pair {
+    workload: Workload,
+    checker: Checker,
+}
+
+struct Team {
+    nodes: Vec<SocketAddr>,
+    clients: Vec<Client>,
+    pairs: Vec<Pair>,
+    rounds: usize,
+}
+
+impl Team {
+    fn run(&mut self, rounds: usize) {
+        (0..rounds * variable("LINEARIZABLE_ROUNDS") as usize * self.pairs.len()).for_each(|_| self.next_round());
     }
 
-    /// The name and the history of each key.
-    pub fn into_histories(self) -> impl Iterator<Item = (String, Vec<Operation>)> {
-        self.keys.into_iter().map(|key| key.name).zip(self.histories)
-    }
-
-    fn round(&mut self) {
-        let at = self.rounds % self.keys.len();
+    fn next_round(&mut self) {
+        self.send_and_inspect(self.rounds % self.pairs.len(), Workload::round);
         self.rounds += 1;
-        let (nodes, barrier) = (&self.nodes, &Barrier::new(CLIENTS));
+    }
+
+    fn send_and_inspect(&mut self, pair: usize, draw: fn(&mut Workload, usize) -> Vec<Sequence>) {
+        self.send(pair, draw);
+        self.send(pair, |workload, _| vec![workload.inspect()]);
+    }
+
+    /// Draws up to one sequence for each client, sends them all at once, and records them as a round.
+    fn send(&mut self, pair: usize, draw: fn(&mut Workload, usize) -> Vec<Sequence>) {
+        let Pair { workload, checker } = &mut self.pairs[pair];
+        let sequences = draw(workload, self.clients.len());
+        let (nodes, keys, barrier) = (&self.nodes, &workload.keys, &Barrier::new(sequences.len()));
         thread::scope(|scope| {
             let mut threads = Vec::new();
-            for client in &mut self.clients {
-                let requests: Vec<Request> = (0..COMMANDS).map(|_| self.keys[at].write(&mut self.random)).collect();
-                let node = self.random.below(nodes.len());
-                let pipeline = *self.random.pick(&[1, 1, COMMANDS]);
+            for (client, sequence) in self.clients.iter_mut().zip(&sequences) {
+                let node = workload.random.below(nodes.len());
                 threads.push(scope.spawn(move || {
                     barrier.wait();
-                    requests.chunks(pipeline).flat_map(|batch| client.send(nodes, node, batch)).collect::<Vec<_>>()
+                    client.send(nodes, node, keys, sequence)
                 }));
             }
-            self.histories[at].extend(threads.into_iter().flat_map(|thread| thread.join().expect("no client panics")));
+            checker.record(threads.into_iter().flat_map(|thread| thread.join().expect("no client panics")).collect());
         });
     }
-}
-
-struct Client {
-    start: Instant,
-    connections: HashMap<usize, Connection>,
-}
-
-impl Client {
-    /// Sends a pipeline to the preferred node, or to the next one that is up. A node that is still loading
-    /// refuses commands. They are left out of the result, so the check fails if one of them has had an effect.
-    fn send(&mut self, nodes: &[SocketAddr], preferred: usize, requests: &[Request]) -> Vec<Operation> {
-        let mut candidates = (preferred..nodes.len()).chain(0..preferred);
-        let connect = |node: usize| Some((node, self.take_connection(node, nodes[node])?));
-        let (node, mut connection) = candidates.find_map(connect).expect("some node is up");
-        let bytes: Vec<u8> = requests.iter().flat_map(|arguments| request(arguments)).collect();
-        let sent = self.start.elapsed();
-        let mut is_open = connection.write(&bytes).is_ok();
-        let mut operations = Vec::new();
-        for request in requests {
-            let reply = if is_open { connection.receive().ok() } else { None };
-            is_open = reply.is_some();
-            let reply = match reply {
-                Some(Value::Error(error)) if error.starts_with("LOADING ") => continue,
-                Some(Value::Error(error)) if error.starts_with("NOQUORUM ") => None,
-                reply => reply,
-            };
-            let returned = if reply.is_some() { self.start.elapsed() } else { Duration::MAX };
-            operations.push(Operation { node, request: request.clone(), sent, returned, reply });
-        }
-        if is_open {
-            self.connections.insert(node, connection);
-        }
-        operations
-    }
-
-    /// Checks an old connection first, so that a node that stopped earlier does not cause an unknown outcome.
-    fn take_connection(&mut self, node: usize, address: SocketAddr) -> Option<Connection> {
-        self.connections.remove(&node).filter(is_open).or_else(|| Connection::open(address).ok())
-    }
-}
-
-/// An idle connection becomes readable only when the node closes it.
-fn is_open(connection: &Connection) -> bool {
-    let mut socket = [PollFd::new(connection.socket(), PollFlags::IN)];
-    poll(&mut socket, Some(&Timespec { tv_sec: 0, tv_nsec: 0 })) == Ok(0)
 }

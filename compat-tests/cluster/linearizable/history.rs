@@ -1,4 +1,4 @@
-//! The record of one command: who sent it, when, and what it returned.
+//! The record of what the clients sent and received, and the order that their timing requires.
 
 use crate::harness::resp::Value;
 use std::fmt;
@@ -7,31 +7,108 @@ use std::time::Duration;
 /// A command and its arguments.
 pub type Request = Vec<Vec<u8>>;
 
-/// A command that has, or may have, taken effect. Times count from the start of the test.
-pub struct Operation {
-    /// The index of the node that received it.
-    pub node: usize,
-    pub request: Request,
-    pub sent: Duration,
-    /// `Duration::MAX` if the outcome is unknown, because the command may then take effect at any later time, or never.
-    pub returned: Duration,
-    /// `None` if the outcome is unknown.
-    pub reply: Option<Value>,
+/// How a client sends the commands of an action.
+#[derive(Clone, Copy, PartialEq)]
+pub enum Form {
+    /// One plain command that changes nothing.
+    Read,
+    /// One plain command that may write.
+    Write,
+    /// A `WATCH` of one key. It lasts until the `EXEC` of the same sequence.
+    Watch,
+    Multi,
+    /// A script that is busy for `busy_ms` after its first command.
+    Script {
+        declares_keys: bool,
+        busy_ms: u64,
+    },
 }
 
-impl fmt::Display for Operation {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let arguments: Vec<String> = self.request.iter().map(|argument| argument.escape_ascii().to_string()).collect();
-        write!(f, "node {} at {:.5}", self.node, self.sent.as_secs_f64())?;
-        let request = abridged(&arguments.join(" "));
-        match &self.reply {
-            Some(reply) => write!(f, "..{:.5}: {request} -> {}", self.returned.as_secs_f64(), abridged(reply)),
-            None => write!(f, "..: {request} -> unknown"),
+/// Commands that must take effect at a single moment.
+#[derive(Clone)]
+pub struct Action {
+    pub form: Form,
+    pub commands: Vec<Request>,
+}
+
+impl Action {
+    pub fn uses(&self, key: &str) -> bool {
+        self.commands.iter().flatten().any(|argument| argument == key.as_bytes())
+    }
+
+    fn is_read(&self) -> bool {
+        matches!(self.form, Form::Read | Form::Watch)
+    }
+}
+
+/// An action that has, or may have, taken effect. Times count from the start of the test.
+pub struct Operation {
+    pub action: Action,
+    /// Each client sends one sequence of actions per round, on one connection.
+    pub client: usize,
+    /// The action's index in its sequence.
+    pub index: usize,
+    pub node: usize,
+    pub sent: Duration,
+    pub returned: Duration,
+    /// One reply for each command. `None` means that the action may take effect at any later time, or never.
+    pub replies: Option<Vec<Value>>,
+}
+
+impl Operation {
+    /// Whether this operation must take effect before another one of the same round.
+    ///
+    /// Writes and transactions are ordered by real time, and a pipeline is ordered per key. A plain read is ordered
+    /// only against the writes to its own keys: a quorum read may see a write that is still in progress, and the next
+    /// read may miss it.
+    pub fn precedes(&self, other: &Operation, keys: &[String]) -> bool {
+        if self.replies.is_none() {
+            return false;
+        }
+        let shares_key = keys.iter().any(|key| self.action.uses(key) && other.action.uses(key));
+        let is_earlier = self.returned < other.sent;
+        let is_earlier_in_sequence = self.client == other.client && self.index < other.index;
+        match (self.action.is_read(), other.action.is_read()) {
+            _ if self.action.form == Form::Watch && is_earlier_in_sequence => true,
+            (true, true) => false,
+            (false, false) if is_earlier => true,
+            _ => shares_key && (is_earlier || is_earlier_in_sequence),
         }
     }
 }
 
-/// A request or reply without the padding of its members, and cut to a readable length.
-pub fn abridged(text: &impl ToString) -> String {
-    text.to_string().chars().filter(|character| *character != '_').take(200).collect()
+impl fmt::Display for Action {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let argument = |bytes: &Vec<u8>| match bytes.iter().all(u8::is_ascii_graphic) {
+            true => String::from_utf8_lossy(bytes).into_owned(),
+            false => "<dump>".to_owned(),
+        };
+        let command = |request: &Request| request.iter().map(argument).collect::<Vec<_>>().join(" ");
+        let commands = self.commands.iter().map(command).collect::<Vec<_>>().join("; ");
+        match self.form {
+            Form::Read | Form::Write | Form::Watch => write!(f, "{commands}"),
+            Form::Multi => write!(f, "MULTI {{ {commands} }}"),
+            Form::Script { busy_ms: 1.., .. } => write!(f, "slow script {{ {commands} }}"),
+            Form::Script { declares_keys: true, .. } => write!(f, "script {{ {commands} }}"),
+            Form::Script { .. } => write!(f, "script without KEYS {{ {commands} }}"),
+        }
+    }
+}
+
+impl fmt::Display for Operation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let [sent, returned] = [self.sent, self.returned].map(|time| time.as_secs_f64() * 1000.0);
+        let replies = self.replies.as_deref().map_or("unknown".to_owned(), abridged);
+        let Operation { client, node, action, .. } = self;
+        write!(f, "{sent:.1}..{returned:.1} ms, client {client}, node {node}: {action} -> {replies}")
+    }
+}
+
+/// Formats replies without the padding of their members, and without the middle of a long reply.
+pub fn abridged(replies: &[Value]) -> String {
+    let shorten = |reply: &Value| match reply.to_string().replace(['_', '"'], "") {
+        text if text.len() > 140 && text.is_ascii() => format!("{} … {}", &text[..65], &text[text.len() - 65..]),
+        text => text,
+    };
+    replies.iter().map(shorten).collect::<Vec<_>>().join("; ")
 }

@@ -1,9 +1,9 @@
 //! The sequential model: a real Redis 7.
 //!
-//! Redis keeps a copy of every state that the search has reached, in a key that is named after the state's contents. The
-//! search can therefore return to any state, and it recognizes two orders of commands that lead to the same state.
+//! Database 2 keeps a copy of every value that the search has reached, under a name that is derived from its contents.
+//! The search can therefore return to any state, and it recognizes two orders of commands that lead to the same state.
 
-use super::history::Operation;
+use super::history::{Form, Operation, Request};
 use super::workload::EXPIRY_STEP_S;
 use crate::harness::cluster::free_port;
 use crate::harness::resp::{Connection, Value, request};
@@ -12,61 +12,179 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::process::{Child, Command, Stdio};
 use tempfile::TempDir;
 
-/// The name of the Redis key that holds a state. The default names no key, which is the initial state.
+/// The functions that save and load a state.
+const LIBRARY: &str = r"#!lua name=model
+local function contents(key, kind)
+    if kind == 'string' then
+        -- The header of a HyperLogLog contains a cache that reads update.
+        local value = redis.call('GET', key)
+        return value:sub(1, 4) == 'HYLL' and {'HYLL', value:sub(17)} or value
+    elseif kind == 'hash' then
+        local fields = redis.call('HKEYS', key)
+        table.sort(fields)
+        return {fields, redis.call('HMGET', key, unpack(fields))}
+    elseif kind == 'set' then return redis.call('SORT', key, 'ALPHA')
+    elseif kind == 'zset' then return redis.call('ZRANGE', key, 0, -1, 'WITHSCORES')
+    elseif kind == 'list' then return redis.call('LRANGE', key, 0, -1)
+    elseif kind == 'stream' then return redis.call('XRANGE', key, '-', '+') end
+end
+
+local function stream_metadata(key)
+    local parts = {redis.call('XINFO', 'STREAM', key), redis.call('XINFO', 'GROUPS', key)}
+    for _, entry in ipairs(redis.pcall('XPENDING', key, 'group', '-', '+', 1000)) do
+        table.insert(parts, {entry[1], entry[2]})
+    end
+    for _, consumer in ipairs(redis.pcall('XINFO', 'CONSUMERS', key, 'group')) do table.insert(parts, consumer[2]) end
+    return parts
+end
+
+redis.register_function('save', function(keys, arguments)
+    local names = {}
+    for database = 0, 1 do
+        redis.call('SELECT', database)
+        for _, key in ipairs(keys) do
+            local kind, name = redis.call('TYPE', key).ok, ''
+            if kind ~= 'none' then
+                local expiry = math.floor(redis.call('TTL', key) / arguments[1] + 0.5)
+                name = redis.sha1hex(cmsgpack.pack(kind, expiry, contents(key, kind)))
+                if kind == 'stream' then name = name .. '/' .. redis.sha1hex(cmsgpack.pack(stream_metadata(key))) end
+                redis.call('COPY', key, name, 'DB', 2)
+            end
+            table.insert(names, name)
+        end
+    end
+    return names
+end)
+
+redis.register_function('load', function(keys, names)
+    for database = 0, 1 do
+        redis.call('SELECT', database)
+        redis.call('DEL', unpack(keys))
+        redis.call('SELECT', 2)
+        for at, key in ipairs(keys) do redis.call('COPY', names[database * #keys + at], key, 'DB', database) end
+    end
+end)";
+
+/// The names of the values of a pair of keys, in database 0 and then in database 1. An absent key has an empty name.
 #[derive(Clone, Default, PartialEq, Eq, Hash)]
-pub struct State(String);
+pub struct State([String; 4]);
+
+impl State {
+    /// Identifies a key's value without the metadata of a stream, because `WATCH` ignores changes to that.
+    pub fn watched_part(&self, key: usize) -> &str {
+        self.0[key].split_once('/').map_or(&self.0[key], |(value, _)| value)
+    }
+}
 
 /// A Redis server that runs until this is dropped.
-pub struct Model {
-    redis: Connection,
+pub struct Redis {
+    pub address: SocketAddr,
     process: Child,
     _dir: TempDir,
 }
 
-impl Model {
-    pub fn start() -> Model {
+impl Redis {
+    pub fn start() -> Redis {
         let (dir, port) = (tempfile::tempdir().expect("a directory for Redis"), free_port());
         // The package redis-tools contains the server as redis-check-rdb, which acts on the name that it is called by.
-        let script = format!(
-            "exec -a redis-server redis-check-rdb --bind 127.0.0.1 --port {port} --save '' --enable-debug-command yes"
-        );
+        let script = format!("exec -a redis-server redis-check-rdb --bind 127.0.0.1 --port {port} --save ''");
         let mut command = Command::new("setpriv");
         command.args(["--pdeathsig", "KILL", "--", "bash", "-c", &script]).current_dir(&dir).stdout(Stdio::null());
         let process = command.spawn().expect("Redis starts");
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-        let redis = wait::found("Redis, from the package redis-tools, listens", 30, || Connection::open(address).ok());
-        Model { redis, process, _dir: dir }
+        wait::until("Redis, from the package redis-tools, listens", 30, || Connection::open(address).is_ok());
+        Redis { address, process, _dir: dir }
+    }
+}
+
+impl Drop for Redis {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}
+
+/// Applies operations to states.
+pub struct Model {
+    redis: Connection,
+    _server: Redis,
+}
+
+impl Model {
+    pub fn start() -> Model {
+        let server = Redis::start();
+        let mut redis = Connection::open(server.address).expect("Redis accepts a connection");
+        assert_eq!(redis.ask(&["FUNCTION", "LOAD", LIBRARY]).text(), "model");
+        Model { redis, _server: server }
     }
 
-    /// Runs a command that creates the key `filled`, and returns the serialized value.
+    /// Runs commands that create the key `filled`, and returns the serialized value.
     pub fn dump_after(&mut self, fill: &str) -> Vec<u8> {
-        self.redis.done(fill);
+        for line in fill.split("; ") {
+            self.redis.done(line);
+        }
         let Value::Bulk(dump) = self.redis.done("DUMP filled") else { panic!("{fill} creates nothing") };
         self.redis.done("DEL filled");
         dump
     }
 
-    /// Applies an operation on `key` to a state. Returns the next state, or Redis's reply if that is a different one.
-    pub fn step(&mut self, state: &State, key: &str, operation: &Operation) -> Result<State, Value> {
-        let [_, _] = self.pipeline([request(&["DEL", key]), request(&["COPY", &state.0, key])]);
-        let name = &operation.request[0][..];
-        let reply = match &operation.reply {
-            Some(reply) if name == b"SPOP" && !reply.is_error() => self.pop(key, operation, reply),
-            _ => self.redis.ask(&operation.request),
+    /// Applies an operation to a state. Returns the next state, or Redis's replies if they differ from those recorded.
+    pub fn step(&mut self, state: &State, keys: &[String; 2], operation: &Operation) -> Result<State, Vec<Value>> {
+        self.call("load", keys, &state.0);
+        let commands = &operation.action.commands;
+        let replies = match (operation.action.form, &commands[0][0][..], operation.replies.as_deref()) {
+            (Form::Write, b"SPOP", Some([reply])) if !reply.is_error() => vec![self.pop(&commands[0], reply)],
+            // A pop that has blocked takes the key that is filled first, even if the same transaction fills both.
+            (
+                Form::Write,
+                b"BLPOP" | b"BRPOP" | b"BLMPOP" | b"BZPOPMIN" | b"BZPOPMAX" | b"BZMPOP",
+                Some([Value::Array(popped)]),
+            ) => {
+                let mut command = commands[0].clone();
+                let named = command.iter_mut().filter(|argument| keys.iter().any(|key| key.as_bytes() == *argument));
+                named.for_each(|key| *key = popped[0].text().into_bytes());
+                self.execute(&[command])
+            }
+            _ => self.execute(commands),
         };
-        if operation.reply.as_ref().is_some_and(|actual| comparable(name, actual) != comparable(name, &reply)) {
-            return Err(reply);
+        let normalized = |replies: &[Value]| -> Vec<Value> {
+            commands.iter().zip(replies).map(|(command, reply)| comparable(&command[0], reply)).collect()
+        };
+        if operation.replies.as_ref().is_some_and(|recorded| normalized(recorded) != normalized(&replies)) {
+            return Err(replies);
         }
-        let [digest, ttl] = self.pipeline([request(&["DEBUG", "DIGEST-VALUE", key]), request(&["TTL", key])]);
-        let next = State(format!("{digest} {}", comparable(b"TTL", &ttl)));
-        self.redis.ask(&["COPY", key, &next.0]);
-        Ok(next)
+        if operation.action.form == Form::Read {
+            return Ok(state.clone());
+        }
+        let names = self.call("save", keys, &[EXPIRY_STEP_S.to_string()]);
+        Ok(State(std::array::from_fn(|at| names.items()[at].text())))
+    }
+
+    fn call(&mut self, function: &str, keys: &[String; 2], arguments: &[String]) -> Value {
+        let mut call = vec!["FCALL", function, "2"];
+        call.extend(keys.iter().chain(arguments).map(String::as_str));
+        let reply = self.redis.ask(&call);
+        assert!(!reply.is_error(), "{function}: {reply}");
+        reply
+    }
+
+    /// Runs commands inside `MULTI`, where a blocking command times out at once.
+    fn execute(&mut self, commands: &[Request]) -> Vec<Value> {
+        let requests: Vec<Vec<u8>> = commands.iter().map(|command| request(command)).collect();
+        let bytes = [request(&["MULTI"]), requests.concat(), request(&["EXEC"])].concat();
+        self.redis.write(&bytes).expect("Redis accepts requests");
+        for _ in 0..=commands.len() {
+            let queued = self.redis.receive().expect("Redis replies");
+            assert!(!queued.is_error(), "a template is not a valid command: {queued}");
+        }
+        self.redis.receive().expect("Redis replies").items().to_vec()
     }
 
     /// `SPOP` may choose any members, so this removes those that Dynamis chose. It returns `reply` if they all existed
     /// and their number was right.
-    fn pop(&mut self, key: &str, operation: &Operation, reply: &Value) -> Value {
-        let count = operation.request.get(2).map(|count| String::from_utf8_lossy(count).parse().expect("a count"));
+    fn pop(&mut self, command: &Request, reply: &Value) -> Value {
+        let key = &*String::from_utf8_lossy(&command[1]);
+        let count = command.get(2).map(|count| String::from_utf8_lossy(count).parse().expect("a count"));
         let chosen = match reply {
             Value::Nil => &[],
             Value::Array(members) => &members[..],
@@ -76,18 +194,6 @@ impl Model {
         let is_possible = matches!(size, Value::Integer(size) if size.min(count.unwrap_or(1)) == chosen.len() as i64)
             && chosen.iter().all(|member| self.redis.ask(&["SREM", key, &member.text()]) == Value::Integer(1));
         if is_possible { reply.clone() } else { Value::Simple(format!("other members, from a set of size {size}")) }
-    }
-
-    fn pipeline<const N: usize>(&mut self, requests: [Vec<u8>; N]) -> [Value; N] {
-        self.redis.write(&requests.concat()).expect("Redis accepts requests");
-        requests.map(|_| self.redis.receive().expect("Redis replies"))
-    }
-}
-
-impl Drop for Model {
-    fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
     }
 }
 
@@ -99,7 +205,7 @@ fn comparable(command: &[u8], reply: &Value) -> Value {
         Value::Array(entries.concat())
     };
     match (command, reply) {
-        (b"SMEMBERS", Value::Array(members)) => sorted(members, 1),
+        (b"SMEMBERS" | b"SUNION" | b"SINTER" | b"SDIFF", Value::Array(members)) => sorted(members, 1),
         (b"HGETALL", Value::Array(fields)) => sorted(fields, 2),
         (b"TTL", Value::Integer(ttl)) if *ttl > 0 => Value::Integer((ttl + EXPIRY_STEP_S / 2) / EXPIRY_STEP_S),
         _ => reply.clone(),
