@@ -1,8 +1,8 @@
 //! Gives the link between any two nodes a round-trip time, or cuts it. This does not require root.
 //!
 //! Each node announces the port of a proxy as its bus port. The proxy recognizes the node that dials it by the address
-//! in its handshake, so the bus must not use TLS. Clients reach the nodes directly. Packet loss, bandwidth and the round
-//! trip of the TCP handshake are not modelled.
+//! in its handshake, so the bus must not use TLS. Clients reach the nodes directly. Packet loss, bandwidth and the
+//! round trip of the TCP handshake are not modelled.
 
 use super::cluster::free_port;
 use super::proxy::{self, Direction, Listener};
