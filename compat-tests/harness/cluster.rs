@@ -1,63 +1,101 @@
 //! Starts and controls a cluster of several nodes.
 
+use super::links::Links;
 use super::network::Network;
 use super::node::Node;
 use super::permits::Permit;
 use super::resp::{Connection, Value};
 use super::wait;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use socket2::{Domain, Socket, Type};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::atomic::{AtomicU16, Ordering};
 use tempfile::TempDir;
 
-/// Ports are tried from here on: below those that the system gives to outgoing connections.
+/// The lowest port to try. The range lies below the ephemeral ports of outgoing connections.
 const FIRST_PORT: u16 = 21_000;
 /// How many ports are tried before starting over.
 const PORTS: u16 = 10_000;
-/// How long a cluster may take to form, or to see a member die or return.
+/// How long a cluster may take to form, or to notice that a node has failed or returned.
 pub const VIEW_SECONDS: u64 = 30;
 /// How long a ring change may take.
 pub const CHANGE_SECONDS: u64 = 60;
 
 static NEXT_PORT: AtomicU16 = AtomicU16::new(0);
 
-/// A cluster. Nodes are numbered from 0. Dropped, its processes end, then its directories and its network go.
+/// A cluster, whose nodes are numbered from 0. Dropping it kills the nodes, and then removes their network and
+/// directories.
 #[derive(Debug)]
 pub struct Cluster {
     /// The nodes.
     pub nodes: Vec<Node>,
-    /// Its network, if its nodes can be cut apart.
+    /// The nodes' network namespaces, if they have any.
     pub network: Option<Network>,
+    links: Option<Links>,
     home: TempDir,
     _permit: Permit,
 }
 
 impl Cluster {
-    /// One node, ready.
+    /// Starts a single node and waits until it is ready.
     pub fn single(settings: &[(&str, &str)]) -> Cluster {
         Cluster::start(1, settings)
     }
 
-    /// A cluster on 127.0.0.1, formed and ready.
+    /// Starts a cluster on 127.0.0.1 and waits until it has formed.
     pub fn start(count: usize, settings: &[(&str, &str)]) -> Cluster {
         let mut cluster = Cluster::prepared(count, settings, None);
         cluster.start_all();
         cluster
     }
 
-    /// A cluster whose nodes can be cut apart, formed and ready; none where the system forbids it.
+    /// Starts a cluster with a network namespace for each node. Returns `None` if the system forbids that.
     pub fn start_apart(count: usize, settings: &[(&str, &str)]) -> Option<Cluster> {
         let mut cluster = Cluster::prepared_apart(count, settings)?;
         cluster.start_all();
         Some(cluster)
     }
 
-    /// A cluster whose nodes can be cut apart, of which none runs yet; none where the system forbids it.
+    /// Prepares a cluster with a network namespace for each node. Returns `None` if the system forbids that.
     pub fn prepared_apart(count: usize, settings: &[(&str, &str)]) -> Option<Cluster> {
         let network = Network::new(count)?;
         Some(Cluster::prepared(count, settings, Some(network)))
     }
 
-    /// A cluster of which no node runs yet.
+    /// Starts a cluster with this round-trip time between all nodes. [`Cluster::links`] changes or cuts single links.
+    pub fn start_linked(count: usize, settings: &[(&str, &str)], round_trip_ms: u64) -> Cluster {
+        let mut cluster = Cluster::prepared_linked(count, settings);
+        // The cluster forms sooner without the delay.
+        cluster.start_and_settle();
+        let all: Vec<usize> = (0..count).collect();
+        cluster.links().set_round_trip(&all, &all, round_trip_ms);
+        cluster
+    }
+
+    /// Prepares a cluster that has [`Cluster::links`], so that the test can set clocks or zones before it starts.
+    pub fn prepared_linked(count: usize, settings: &[(&str, &str)]) -> Cluster {
+        let mut cluster = Cluster::prepared(count, settings, None);
+        cluster.links = Some(Links::default());
+        (0..count).for_each(|at| cluster.link(at));
+        let seeds: Vec<String> = cluster.nodes.iter().map(|node| node.bus.to_string()).collect();
+        cluster.nodes.iter_mut().for_each(|node| node.set("seeds", &seeds.join(",")));
+        cluster
+    }
+
+    /// The links between the nodes.
+    pub fn links(&self) -> &Links {
+        self.links.as_ref().expect("the cluster was created by start_linked or prepared_linked")
+    }
+
+    /// Puts a new node behind a proxy, if the cluster has links.
+    fn link(&mut self, at: usize) {
+        if let Some(links) = &mut self.links {
+            let node = &mut self.nodes[at];
+            node.bus = links.add(node.bus);
+            node.set("cluster-announce-bus-port", &node.bus.port().to_string());
+        }
+    }
+
+    /// Prepares a cluster without starting its nodes.
     pub fn prepared(count: usize, settings: &[(&str, &str)], network: Option<Network>) -> Cluster {
         let permit = Permit::take(count);
         let home = tempfile::Builder::new().prefix("dynamis-test-").tempdir().expect("a directory for the test");
@@ -71,10 +109,10 @@ impl Cluster {
             let namespace = network.as_ref().map(|network| network.namespace(at));
             Node::new(place.address, place.view, place.bus, &home.path().join(format!("node-{at}")), own, namespace)
         });
-        Cluster { nodes: nodes.collect(), network, home, _permit: permit }
+        Cluster { nodes: nodes.collect(), network, links: None, home, _permit: permit }
     }
 
-    /// One more node, not running yet, with the seeds given.
+    /// Adds a node with these seeds, without starting it.
     pub fn add(&mut self, seeds: &str, settings: &[(&str, &str)]) -> &mut Node {
         let at = self.nodes.len();
         let place = place(None, at);
@@ -83,10 +121,11 @@ impl Cluster {
         overlay(&mut own, settings);
         let home = self.home.path().join(format!("node-{at}"));
         self.nodes.push(Node::new(place.address, place.view, place.bus, &home, own, None));
+        self.link(at);
         &mut self.nodes[at]
     }
 
-    /// Starts every node that does not run, and waits until all know and reach each other.
+    /// Starts every node that is not running, and waits until all nodes know and reach each other.
     pub fn start_all(&mut self) {
         self.nodes.iter_mut().filter(|node| !node.runs()).for_each(Node::start);
         self.nodes.iter_mut().for_each(Node::wait_until_serving);
@@ -101,7 +140,16 @@ impl Cluster {
         });
     }
 
-    /// Waits until node `at` knows all members and reaches exactly those named (itself is always one of them).
+    /// Calls [`Cluster::start_all`], and waits until the ring is stable and every node has all of its data.
+    pub fn start_and_settle(&mut self) {
+        self.start_all();
+        let all: Vec<usize> = (0..self.nodes.len()).collect();
+        self.wait_until_stable(&all);
+        let is_complete = |at: &usize| self.info(*at, "filling") + self.info(*at, "rebuilding") == 0;
+        wait::until("every node has all of its data", CHANGE_SECONDS, || all.iter().all(is_complete));
+    }
+
+    /// Waits until node `at` knows all nodes and reaches exactly those in `reachable`, which must include `at`.
     pub fn wait_until_reachable(&self, at: usize, reachable: &[usize]) {
         let mut wanted: Vec<(String, bool)> = self
             .nodes
@@ -143,14 +191,14 @@ impl Cluster {
         self.nodes[at].connect()
     }
 
-    /// The node whose client address, or the address of its cluster view, is this.
+    /// The index of the node that has this client address or cluster view address.
     pub fn node_at(&self, address: &str) -> usize {
         let is = |node: &Node| [node.address, node.view].iter().any(|own| own.to_string() == address);
         let found = self.nodes.iter().position(is);
         found.unwrap_or_else(|| panic!("no node has the address {address}"))
     }
 
-    /// The homes of a key, in order of preference, as node `at` explains them.
+    /// The home nodes of a key in order of preference, according to node `at`.
     pub fn homes(&self, at: usize, database: u8, key: &str) -> Vec<usize> {
         let mut connection = self.connect(at);
         connection.done(&format!("SELECT {database}"));
@@ -160,7 +208,13 @@ impl Cluster {
         homes.map(|replica| self.node_at(&replica.field("address").text())).collect()
     }
 
-    /// Sets a database's policy on node `at` and waits until every node that runs shows it.
+    /// Returns a key of database 0 that starts with `prefix`, and whose list of home nodes satisfies a condition.
+    pub fn key_where(&self, prefix: &str, is_wanted: impl Fn(&[usize]) -> bool) -> String {
+        let mut keys = (0..1000).map(|number| format!("{prefix}:{number}"));
+        keys.find(|key| is_wanted(&self.homes(0, 0, key))).expect("some key has such home nodes")
+    }
+
+    /// Sets a database's policy through node `at`, and waits until every running node reports it.
     pub fn set_policy(&self, at: usize, database: u8, options: &str) {
         let reply = self.connect(at).run(&format!("DYN.DATABASE {database} {options}"));
         assert_eq!(reply.to_string(), "+OK", "DYN.DATABASE {database} {options}");
@@ -172,7 +226,7 @@ impl Cluster {
     }
 }
 
-/// Address and reachability of each member, sorted.
+/// The address and reachability of each node in a reply to `DYN.MEMBERS`, sorted by address.
 pub fn members_of(members: &Value) -> Vec<(String, bool)> {
     let member = |member: &Value| (member.field("address").text(), member.field("reachable").text() == "yes");
     let mut seen: Vec<(String, bool)> = members.items().iter().map(member).collect();
@@ -180,7 +234,7 @@ pub fn members_of(members: &Value) -> Vec<(String, bool)> {
     seen
 }
 
-/// The flags that say where a node is.
+/// The flags that set a node's addresses.
 fn flags(place: &Place, apart: bool) -> Vec<(String, String)> {
     let mut flags = vec![
         ("port", place.address.port().to_string()),
@@ -189,27 +243,27 @@ fn flags(place: &Place, apart: bool) -> Vec<(String, String)> {
     ];
     if apart {
         flags.push(("bind", "0.0.0.0".to_owned()));
-        // The test comes from another machine, as it were.
+        // The test connects from outside the namespace, so the node sees a remote client.
         flags.push(("protected-mode", "no".to_owned()));
         flags.push(("cluster-announce-ip", place.address.ip().to_string()));
     }
     flags.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
 }
 
-/// Lays a test's settings over the flags a node has anyway.
+/// Adds a test's settings to a node's flags, replacing those of the same name.
 fn overlay(own: &mut Vec<(String, String)>, settings: &[(&str, &str)]) {
     own.retain(|(name, _)| settings.iter().all(|(given, _)| given != name));
     own.extend(settings.iter().map(|(name, value)| (name.to_string(), value.to_string())));
 }
 
-/// Where a node lives: its addresses for clients, for cluster clients, and for other nodes.
+/// A node's addresses for clients, for cluster clients and for other nodes.
 struct Place {
     address: SocketAddr,
     view: SocketAddr,
     bus: SocketAddr,
 }
 
-/// Where the next node lives.
+/// Chooses the addresses of a new node.
 fn place(network: Option<&Network>, node: usize) -> Place {
     let (ip, [port, view, bus]) = match network {
         Some(network) => (network.address(node), [6379, 7379, 16379]),
@@ -219,13 +273,16 @@ fn place(network: Option<&Network>, node: usize) -> Place {
     Place { address: at(port), view: at(view), bus: at(bus) }
 }
 
-/// A port of 127.0.0.1 that nobody listens on, and that no other test of this process was given.
+/// Returns an unused port of 127.0.0.1 that no other test of this process has received.
 pub fn free_port() -> u16 {
-    // By the golden ratio: processes that were started one after the other begin far apart.
+    // Multiplying by the golden ratio gives processes with consecutive IDs ports that are far apart.
     let offset = (u64::from(std::process::id()) * 6181 % u64::from(PORTS)) as u16;
     for _ in 0..PORTS {
         let port = FIRST_PORT + (offset + NEXT_PORT.fetch_add(1, Ordering::Relaxed)) % PORTS;
-        if TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok() {
+        // The probe must not listen, because a process that another test is spawning keeps it open for a moment.
+        let probe = Socket::new(Domain::IPV4, Type::STREAM, None).expect("a socket can be created");
+        probe.set_reuse_address(true).expect("SO_REUSEADDR can be set");
+        if probe.bind(&SocketAddr::from((Ipv4Addr::LOCALHOST, port)).into()).is_ok() {
             return port;
         }
     }

@@ -4,9 +4,9 @@
 //! of [`Value`]. An expected reply that ends in `…` matches as a prefix, `(:1..10)` matches an integer in that
 //! inclusive range, and `*` matches anything except an error.
 
-use super::resp::{Connection, Value};
+use super::resp::{Connection, Value, request};
 
-/// A row: request, reply.
+/// A request and its expected reply.
 pub type Row = (&'static str, &'static str);
 
 impl Connection {
@@ -15,15 +15,27 @@ impl Connection {
         self.ask(&words(line))
     }
 
-    /// As [`Connection::run`], and panics on an error reply.
+    /// Sends a request like [`Connection::run`], but also panics on an error reply.
     pub fn done(&mut self, line: &str) -> Value {
         let reply = self.run(line);
         assert!(!reply.is_error(), "{line}: {reply}");
         reply
     }
+
+    /// Sends several requests in one write, without waiting for their replies.
+    pub fn send_lines(&mut self, lines: &[&str]) {
+        let bytes: Vec<u8> = lines.iter().flat_map(|line| request(&words(line))).collect();
+        self.write(&bytes).expect("the requests can be sent");
+    }
+
+    /// Sends several requests in one write, and returns their replies.
+    pub fn run_lines<const N: usize>(&mut self, lines: [&str; N]) -> [Value; N] {
+        self.send_lines(&lines);
+        lines.map(|line| self.receive().unwrap_or_else(|error| panic!("no reply to {line}: {error}")))
+    }
 }
 
-/// Runs the rows in order on one connection; all rows that failed are told at once.
+/// Runs the rows in order on one connection, and reports all failed rows together.
 pub fn check(connection: &mut Connection, rows: &[Row]) {
     let mut wrong = Vec::new();
     for (line, expected) in rows {
@@ -52,7 +64,8 @@ pub fn fits(reply: &Value, expected: &str) -> bool {
     }
 }
 
-/// Cuts a line into words at spaces; `"…"` holds spaces, with `\\`, `\"`, `\r`, `\n`, `\t` and `\xHH` inside.
+/// Splits a line into arguments at spaces. A quoted argument may contain spaces and the escapes `\\`, `\"`, `\r`, `\n`,
+/// `\t` and `\xHH`.
 pub fn words(line: &str) -> Vec<Vec<u8>> {
     let mut words: Vec<Vec<u8>> = Vec::new();
     let mut bytes = line.bytes().peekable();
