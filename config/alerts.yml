@@ -1,4 +1,4 @@
-# Prometheus alert rules for the conditions that docs/operations.md recommends monitoring. Each summary says what to do.
+# Prometheus alert rules for the conditions that docs/monitoring.md recommends monitoring. Each summary says what to do.
 groups:
   - name: dynamis
     rules:

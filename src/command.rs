@@ -18,6 +18,7 @@ pub mod failure;
 pub mod arguments;
 pub mod rdb;
 pub mod run;
+pub mod update;
 pub mod string;
 pub mod generic;
 pub mod collection;
@@ -63,7 +64,7 @@ use observe::slowlog::log::SlowLog;
 use observe::stats::Stats;
 use observe::traffic::Traffic;
 use parking_lot::Mutex;
-use run::retry_queues::RetryQueues;
+
 use script::cache::Scripts;
 use script::catalog::Catalog;
 use std::path::PathBuf;
@@ -108,8 +109,6 @@ pub struct Server {
     pub pause: Pause,
     /// The clients that are blocked on keys.
     pub waiters: Arc<Waiters>,
-    /// Orders the retries of commands that have lost a race.
-    pub retry_queues: RetryQueues,
     /// Lua scripts.
     pub scripts: Scripts,
     run_command: RunCommand,
@@ -200,7 +199,7 @@ impl Server {
             cluster_maps: ClusterMapCache::default(),
             pause: Pause::default(),
             waiters: Arc::default(),
-            retry_queues: RetryQueues::default(),
+
             keyspace_events: Switch::default(),
             stats: Stats::new(table::table().entries.len()),
             slow_log: Mutex::default(),
@@ -271,8 +270,6 @@ pub struct CommandContext<'a> {
     pub now_ms: u64,
     /// Whether it may keep the connection waiting: not inside EXEC or a script.
     pub may_wait: bool,
-    /// Whether the command starts again, usually because it has lost a race for its key.
-    pub is_retry: bool,
 }
 
 impl CommandContext<'_> {
@@ -288,7 +285,7 @@ impl CommandContext<'_> {
             storable(key)?;
         }
         let key = StorageKey::any(self.session.stored(), key);
-        Ok(Operation { key, kind, r: self.session.r, w: self.session.w, is_for_write: false })
+        Ok(Operation { key, kind, r: self.session.r, w: self.session.w, local: Default::default() })
     }
 }
 

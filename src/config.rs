@@ -49,7 +49,7 @@ pub use load::{Asked, Loaded, load};
 pub use output::{OutputLimit, OutputLimits};
 pub use table::Config;
 pub use value::{
-    AclPubsubDefault, AppendFsync, Conflict, DebugCommand, LogFormat, LogLevel, PortChoice, StorageEngine,
+    AclPubsubDefault, AppendFsync, BestEffort, Conflict, DebugCommand, LogFormat, LogLevel, PortChoice, StorageEngine,
     TlsAuthClients, TlsCluster, UserLines,
 };
 

@@ -6,7 +6,7 @@
 //!   one frame to each peer and makes one storage batch. Operations on one key take effect in order, so a read sees the
 //!   writes before it. It may also see the writes after it, because a home node that is asked late has already received
 //!   them. A caller that must not see them runs them in a later batch, as is done for the commands of a connection.
-//! - [`request::plan`] decides where each operation runs. Writes that depend on the key's state run at its
+//! - [`request::plan`] decides where each operation runs. Every Redis write runs at its key's
 //!   [first home](first_homes), and those of different connections [share rounds](request::combine).
 //! - A read is also forwarded if it finds a large value ([`Refusal::Long`](crate::dynamo::message::data::Refusal::Long)).
 //! - When any home node will do, a read prefers one that is already being sent a frame.
@@ -21,6 +21,7 @@
 
 pub mod request;
 pub mod first_homes;
+pub mod best_effort;
 pub mod deliveries;
 pub mod peer_service;
 pub mod eviction;
@@ -114,6 +115,8 @@ pub struct CoordinatorStats {
     pub transaction_groups: AtomicU64,
     /// Groups whose outcome this node has decided by a recovery.
     pub transactions_recovered: AtomicU64,
+    /// Batches of plain commands that went ahead of a transaction which no majority was left to decide.
+    pub locks_overtaken: AtomicU64,
 }
 
 /// Serves another node's request about scripts. It is called on the links' tasks, and must not block.
@@ -131,6 +134,8 @@ pub struct Asker<'a> {
     pub read_budget: Option<&'a Arc<ReadBudget>>,
     /// Whether what it reads may come [undecoded](crate::dynamo::message::operation::Outcome::Packed).
     pub takes_packed: bool,
+    /// Whether it is a transaction that holds the locks of all the keys, so that it must not wait for them.
+    pub holds_locks: bool,
 }
 
 /// Runs requests on this node. Shared by all connections and by the peer links.
@@ -221,7 +226,13 @@ impl Coordinator {
     /// Watches the requests that are under way, for ever: asks others where homes are slow, and gives up what nobody will answer.
     pub async fn watch(self: &Arc<Self>) {
         self.restore_deliveries();
-        tokio::join!(self.hedge_timer.watch(), self.overdue.watch(), self.watch_groups(), self.watch_interests());
+        tokio::join!(
+            self.hedge_timer.watch(),
+            self.overdue.watch(),
+            self.watch_groups(),
+            self.await_earlier_groups(),
+            self.watch_interests()
+        );
     }
 
     /// The ration of a client that holds nothing yet.
@@ -352,8 +363,9 @@ impl Coordinator {
         self.hedge_percentile.load(Ordering::Relaxed)
     }
 
+    /// `request-timeout-ms`, plus the time that the rounds of a request spend in the network.
     fn request_timeout(&self) -> Duration {
-        Duration::from_millis(self.request_timeout_ms.load(Ordering::Relaxed))
+        Duration::from_millis(self.request_timeout_ms.load(Ordering::Relaxed)) + 6 * self.membership.round_trip()
     }
 
     /// The time in Unix milliseconds.

@@ -5,6 +5,7 @@ pub mod allowance;
 pub mod key;
 pub mod causality;
 pub mod policy;
+pub mod update;
 pub mod collection;
 pub mod object;
 pub mod ring;

@@ -182,6 +182,8 @@ pub struct Membership {
     detector: detector::Settings,
     counters: Counters,
     leaving: AtomicBool,
+    round_trip_ms: AtomicU64,
+    has_outdated_node: AtomicBool,
 }
 
 #[derive(Default)]
@@ -363,6 +365,16 @@ impl Membership {
     /// Whether this node is about to stop.
     pub fn is_leaving(&self) -> bool {
         self.leaving.load(Ordering::Relaxed)
+    }
+
+    /// The longest round trip to a connected node. Timers that wait for several nodes are derived from it.
+    pub fn round_trip(&self) -> Duration {
+        Duration::from_millis(self.round_trip_ms.load(Ordering::Relaxed))
+    }
+
+    /// Whether a node still runs the previous release.
+    pub fn has_outdated_node(&self) -> bool {
+        self.has_outdated_node.load(Ordering::Relaxed)
     }
 
     /// Notifies the other nodes, then stops the links and the driver.

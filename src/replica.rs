@@ -138,6 +138,8 @@ pub struct Replica {
     suspects: Suspects,
     index_loader: IndexLoader,
     slow_merges: SlowMerges,
+    /// Striped locks, held from evaluating an update of a paged collection until it is applied.
+    paged_updates: [parking_lot::Mutex<()>; 32],
     /// What the copies add up to.
     pub trees: Trees,
     /// Who compares with this node now.
@@ -170,6 +172,7 @@ impl Replica {
             store,
             index_loader: IndexLoader::default(),
             slow_merges: SlowMerges::default(),
+            paged_updates: Default::default(),
             tag,
             clock: Arc::new(clock),
             actor_epochs_valid_from: AtomicU64::new(actor_epochs_valid_from.0),

@@ -45,7 +45,7 @@ pub fn get(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
 }
 
 fn get_or_local(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
-    let mut target = Target::named(context, &arguments[1])?;
+    let mut target = dynamo_target(context, &arguments[1])?;
     let copies = policy::configured(context, target.key().database()).n;
     let options = GetOptions::read(&arguments[2..], copies)?;
     if options.local {
@@ -74,7 +74,7 @@ fn get_or_local(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Ste
 /// `DYN.SET key [FIELD name] value [CONTEXT c] [W n] [EX s|PX ms|EXAT s|PXAT ms|KEEPTTL] [ID id]`: the context of the write.
 pub fn set(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let now_ms = context.now_ms;
-    or_reply(Target::named(context, &arguments[1]).and_then(|target| {
+    or_reply(dynamo_target(context, &arguments[1]).and_then(|target| {
         let copies = policy::configured(context, target.key().database()).n;
         match field::named(&arguments[2..]) {
             Some((name, [value, options @ ..])) => {
@@ -93,10 +93,17 @@ pub fn set(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
 
 /// `DYN.DEL key [CONTEXT c] [W n]`: the context of the write. Without a context: everything the coordinator holds.
 pub fn del(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    or_reply(Target::named(context, &arguments[1]).and_then(|target| {
+    or_reply(dynamo_target(context, &arguments[1]).and_then(|target| {
         let copies = policy::configured(context, target.key().database()).n;
         del_at(target, arguments, copies)
     }))
+}
+
+/// The key of a `DYN.*` command. Its reads accept any sloppy quorum, because a write replaces only what they have seen.
+fn dynamo_target(context: &mut CommandContext, key: &Bytes) -> Result<Target, Reply> {
+    let mut target = Target::named(context, key)?;
+    target.allows_fallbacks = true;
+    Ok(target)
 }
 
 fn set_at(mut target: Target, arguments: &[Bytes], copies: u8, now_ms: u64) -> Result<Step, Reply> {

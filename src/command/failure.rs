@@ -123,7 +123,7 @@ fn prefix(failure: &Failure, too_few: &'static str) -> &'static str {
     match failure {
         Failure::NoReplicas { .. } | Failure::ReadShort { .. } | Failure::DataLost { .. } => too_few,
         Failure::WriteUnsure { .. } | Failure::ForwardLost | Failure::NotHome | Failure::InPart(_) => too_few,
-        Failure::Aborted | Failure::InDoubt => too_few,
+        Failure::Aborted | Failure::InDoubt | Failure::Interrupted(_) | Failure::ValueUnknown => too_few,
         Failure::TransactionTooLarge | Failure::OutdatedNode(_) | Failure::ScriptStopped => "ERR",
         Failure::ClockSpent | Failure::Storage(_) => "MISCONF",
         Failure::SiblingsFull { .. } | Failure::ContextFull { .. } => "ERR",
@@ -132,7 +132,7 @@ fn prefix(failure: &Failure, too_few: &'static str) -> &'static str {
         Failure::WrongType => "WRONGTYPE",
         Failure::CollectionFull { .. } | Failure::PositionFull => "ERR",
         Failure::KeyTooLong | Failure::ValueTooLong => "ERR",
-        Failure::NoMemory => "OOM",
+        Failure::NoMemory | Failure::Deferred => "OOM",
         Failure::Busy => "BUSY",
     }
 }
@@ -144,7 +144,8 @@ fn known(failure: &Failure) -> String {
         Failure::ReadShort { answered, needed } => format!("{answered} of {needed} needed replicas answered in time"),
         Failure::WriteUnsure { acknowledged, needed } => format!("{acknowledged} of {needed} replicas acknowledged"),
         Failure::ForwardLost => "the node this request was forwarded to did not answer".to_owned(),
-        Failure::InPart(cause) => known(cause),
+        Failure::InPart(cause) | Failure::Interrupted(cause) => known(cause),
+        Failure::ValueUnknown => "too few home nodes of the key responded to know its value".to_owned(),
         Failure::DataLost { slots } => {
             format!("data was lost in slots {slots}, and no complete replica remains to restore it")
         }
@@ -178,7 +179,9 @@ fn known(failure: &Failure) -> String {
         Failure::PositionFull => "too many inserts are nested at one position of this list".to_owned(),
         Failure::KeyTooLong => KeyTooLong.to_string(),
         Failure::ValueTooLong => format!("value is longer than the {SENT_BYTES_MAX} bytes that other nodes accept"),
-        Failure::NoMemory => "there was not enough memory for the large values of this request".to_owned(),
+        Failure::NoMemory | Failure::Deferred => {
+            "there was not enough memory for the large values of this request".to_owned()
+        }
     }
 }
 
@@ -188,6 +191,7 @@ fn in_doubt(failure: &Failure) -> Option<&'static str> {
         Failure::WriteUnsure { .. } => Some("the write may still take effect"),
         Failure::ForwardLost => Some("the write may or may not have taken effect"),
         Failure::InDoubt => Some("it takes effect completely or not at all"),
+        Failure::Interrupted(_) => Some("it was writing in parts, and some of them may have taken effect"),
         Failure::InPart(_) => Some("the destination may hold only some of the members"),
         _ => None,
     }
@@ -196,7 +200,9 @@ fn in_doubt(failure: &Failure) -> Option<&'static str> {
 /// What to do now.
 fn advice(failure: &Failure) -> &'static str {
     match failure {
-        Failure::NoReplicas { .. } => "try again when more nodes are up (DYN.MEMBERS shows them)",
+        Failure::NoReplicas { .. } | Failure::ValueUnknown => {
+            "try again when more nodes are up (DYN.MEMBERS shows them)"
+        }
         Failure::DataLost { .. } => "restore the data if you have a copy, or run DYN.ACCEPTLOSS to continue without it",
         Failure::ReadShort { .. } => "try again, or use a lower R",
         Failure::WriteUnsure { .. } | Failure::ForwardLost => "read the key before writing it again",
@@ -210,7 +216,9 @@ fn advice(failure: &Failure) -> &'static str {
         }
         Failure::Storage(_) => "write through another node, and check this node's disk and log",
         Failure::Damaged => "try again when the other nodes are up, and check this node's disk and log",
-        Failure::InDoubt => "read its keys before repeating it, and check the nodes with DYN.MEMBERS",
+        Failure::InDoubt | Failure::Interrupted(_) => {
+            "read its keys before repeating it, and check the nodes with DYN.MEMBERS"
+        }
         Failure::OutdatedNode(_) => "finish the upgrade first",
         Failure::ScriptStopped => "run the script outside MULTI to see its own error",
         Failure::TransactionTooLarge => "split the work into several smaller ones",
@@ -222,7 +230,7 @@ fn advice(failure: &Failure) -> &'static str {
         Failure::PositionFull => "delete the list and write it again",
         Failure::KeyTooLong => "use a shorter key",
         Failure::ValueTooLong => "split it into several values",
-        Failure::NoMemory => {
+        Failure::NoMemory | Failure::Deferred => {
             "request less at a time, try again later, or raise cache-bytes (see large_values_bytes in INFO)"
         }
     }

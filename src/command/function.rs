@@ -278,9 +278,6 @@ fn library_of(interpreter: &mut Interpreter, source: &Bytes) -> Result<Library, 
 
 /// Stores libraries. Redis quotes the name of an existing library in the error of `LOAD`, but not in that of `RESTORE`.
 async fn add(server: &Server, new: &[Library], policy: Policy, quote: &str) -> Result<(), Reply> {
-    if let Some(outdated) = server.coordinator.outdated_node() {
-        return Err(failure::reply(outdated));
-    }
     let added = change(server, |registers, author| catalog::add(registers, new, policy, author)).await?;
     added.map_err(|conflict| match conflict {
         Conflict::Library(name) => Reply::error(format!("ERR Library {quote}{name}{quote} already exists")),

@@ -8,6 +8,7 @@ use super::generic::{dump, expiry, keys, object, rename, scan};
 use super::observe::{background, info, latency, memory, monitor, slowlog, status};
 use super::run::collection::{self, blocking_pops};
 use super::run::stream;
+use super::run::update;
 use super::step::Step;
 use super::string::{bits, counters, lcs, strings, substrings};
 use super::table::{Entry, table};
@@ -23,12 +24,8 @@ const HANDLERS: &[(&str, Handler)] = &[
     // strings
     ("get", strings::get),
     ("set", strings::set),
-    ("setnx", strings::setnx),
     ("setex", strings::setex),
     ("psetex", strings::psetex),
-    ("getset", strings::getset),
-    ("getdel", strings::getdel),
-    ("getex", strings::getex),
     ("mget", strings::mget),
     ("mset", strings::mset),
     ("msetnx", strings::msetnx),
@@ -38,15 +35,11 @@ const HANDLERS: &[(&str, Handler)] = &[
     ("decr", counters::decr),
     ("incrby", counters::incrby),
     ("decrby", counters::decrby),
-    ("incrbyfloat", counters::incrbyfloat),
     // substrings
-    ("append", substrings::append),
     ("getrange", substrings::getrange),
     ("substr", substrings::substr),
-    ("setrange", substrings::setrange),
     ("lcs", lcs::lcs),
     // bitmap
-    ("setbit", bits::setbit),
     ("getbit", bits::getbit),
     ("bitcount", bits::bitcount),
     ("bitpos", bits::bitpos),
@@ -57,8 +50,6 @@ const HANDLERS: &[(&str, Handler)] = &[
     ("xgroup|help", stream::xgroup_help),
     ("xinfo|help", stream::xinfo_help),
     // keys
-    ("del", keys::del),
-    ("unlink", keys::unlink),
     ("exists", keys::exists),
     ("touch", keys::touch),
     ("type", keys::type_of),
@@ -66,11 +57,6 @@ const HANDLERS: &[(&str, Handler)] = &[
     ("pttl", expiry::pttl),
     ("expiretime", expiry::expiretime),
     ("pexpiretime", expiry::pexpiretime),
-    ("expire", expiry::expire),
-    ("pexpire", expiry::pexpire),
-    ("expireat", expiry::expireat),
-    ("pexpireat", expiry::pexpireat),
-    ("persist", expiry::persist),
     ("wait", connection::wait::wait),
     ("waitaof", connection::wait::waitaof),
     // blocking
@@ -299,6 +285,7 @@ const HANDLERS: &[(&str, Handler)] = &[
 static BY_NUMBER: LazyLock<Vec<Option<Handler>>> = LazyLock::new(|| {
     let evaluated = |entry: &Entry| match entry.command.evaluate_stream {
         Some(_) => Some(stream::run as Handler),
+        None if entry.command.update.is_some() => Some(update::run as Handler),
         None => entry.command.evaluate.map(|_| collection::run as Handler),
     };
     let mut handlers: Vec<Option<Handler>> = table().entries.iter().map(evaluated).collect();

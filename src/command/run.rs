@@ -3,8 +3,9 @@
 //! [`batch`] runs the requests, and [`scheduler`] decides which of them may run together.
 
 pub mod timings;
-pub mod retry_queues;
+
 pub mod scheduler;
 pub mod batch;
 pub mod collection;
 pub mod stream;
+pub mod update;

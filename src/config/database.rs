@@ -6,7 +6,7 @@
 
 mod overrides;
 
-use super::value::Conflict;
+use super::value::{BestEffort, Conflict};
 
 /// One `[[database]]` table. What it leaves out is as at the top of the file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -25,11 +25,13 @@ pub struct DatabaseSettings {
     pub sloppy: Option<bool>,
     /// What merging does with concurrent values.
     pub conflict: Option<Conflict>,
+    /// Whether a possibly wrong answer is preferred to an error.
+    pub best_effort: Option<BestEffort>,
 }
 
 impl DatabaseSettings {
     /// The keys of a table: the index, then settings that mean what they mean at the top of the file.
-    pub const KEYS: &[&str] = &["index", "n", "r", "w", "dw", "sloppy", "conflict"];
+    pub const KEYS: &[&str] = &["index", "n", "r", "w", "dw", "sloppy", "conflict", "best-effort"];
 
     /// Whether the table says something of that setting.
     pub fn names(&self, setting: &str) -> bool {
@@ -40,6 +42,7 @@ impl DatabaseSettings {
             "dw" => self.dw.is_some(),
             "sloppy" => self.sloppy.is_some(),
             "conflict" => self.conflict.is_some(),
+            "best-effort" => self.best_effort.is_some(),
             _ => false,
         }
     }

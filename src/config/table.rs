@@ -9,7 +9,7 @@ use super::output::OutputLimits;
 use super::percentiles::Percentiles;
 use super::range::{Range, Refusal};
 use super::value::{
-    AclPubsubDefault, AppendFsync, Conflict, DebugCommand, EvictionPolicy, LogFormat, LogLevel, PortChoice,
+    AclPubsubDefault, AppendFsync, BestEffort, Conflict, DebugCommand, EvictionPolicy, LogFormat, LogLevel, PortChoice,
     StorageEngine, TlsAuthClients, TlsCluster, UserLines, Value,
 };
 use std::collections::BTreeMap;
@@ -515,5 +515,9 @@ settings! {
             "How concurrent writes to one key are resolved. siblings: all values are kept until a write that has seen \
              them replaces them (DYN.GET, then DYN.SET with its context). newest: the write with the later timestamp \
              wins, and the other is lost.";
+        best_effort("best-effort"): BestEffort = "auto", "", Range::OneOf(BestEffort::WORDS), by_database,
+            "What a Redis command does when too few home nodes are reachable to answer it correctly. no: it fails \
+             with NOREPLICAS. yes: it treats unreachable keys as absent, and transactions run without isolation. \
+             auto: yes if R or W is below a majority of N, and otherwise no.";
     }
 }

@@ -62,6 +62,15 @@ macro_rules! words {
 }
 
 words! {
+    /// Whether a database prefers a possibly wrong answer to an error while home nodes are down.
+    BestEffort {
+        /// Only if R or W is below a majority.
+        Auto = "auto",
+        /// Always.
+        Yes = "yes",
+        /// Never.
+        No = "no",
+    }
     /// When the write-ahead log is fsynced. The values mean the same as in Redis.
     AppendFsync {
         /// Before each write is acknowledged.

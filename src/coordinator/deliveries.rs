@@ -106,7 +106,7 @@ impl Coordinator {
 
     async fn put_back(self: Arc<Self>, name: Bytes, Popped { key, undo }: Popped) {
         let kind = Edit::kind(Work::Write { writes: vec![undo], expiry: None, if_absent: false });
-        let operation = Operation { key, kind, r: None, w: None, is_for_write: false };
+        let operation = Operation { key, kind, r: None, w: None, local: Default::default() };
         loop {
             match self.run(vec![operation.clone()], &AckLog::default()).await.pop() {
                 Some(Outcome::Edited(_)) => break,

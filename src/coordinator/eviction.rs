@@ -160,7 +160,7 @@ impl Round<'_> {
     async fn evict(&mut self, candidates: Vec<(Candidate, Usage)>, cutoff: Option<Rank>) -> u64 {
         let (coordinator, policy) = (self.coordinator, self.policy);
         let is_chosen = |usage: &Usage| usage.rank(policy).is_some_and(|rank| Some(rank) <= cutoff);
-        let operation = |key, kind| Operation { key, kind, r: None, w: None, is_for_write: false };
+        let operation = |key, kind| Operation { key, kind, r: None, w: None, local: Default::default() };
         let (mut deletes, mut reads) = (Vec::new(), Vec::new());
         for (Candidate { key, context, .. }, usage) in candidates {
             match context {

@@ -90,7 +90,7 @@ impl Coordinator {
             kind: OperationKind::GetMetadata,
             r: None,
             w: None,
-            is_for_write: false,
+            local: Default::default(),
         };
         let outcomes = match looked_at.is_empty() {
             true => Vec::new(),

@@ -3,8 +3,9 @@
 //!
 //! # Contract
 //! - [`FirstHomes::assign`] waits for at most half of the batch's remaining time.
-//! - A batch that writes here holds a [`Turn`] until those writes have their outcomes. It must not keep the turn for
-//!   operations that it has forwarded, because their first home may be waiting for it.
+//! - A batch holds a [`Turn`] from storing its writes here until they have their outcomes. It holds none while it reads,
+//!   waits for a lock or waits for a forwarded operation, because another node may be waiting to take over. It
+//!   [resumes](FirstHomes::resume) before it writes.
 
 use super::request::route::{homes, other_homes, policy};
 use crate::domain::causality::{NodeId, NodeTag};
@@ -12,22 +13,27 @@ use crate::domain::key::{StorageKey, Token};
 use crate::domain::ring_config::Configuration;
 use crate::dynamo::first_home::{Choice, Generation, Home, Leases, TICK};
 use crate::dynamo::message::operation::Operation;
-use crate::dynamo::message::probe::{Probe, ProbeReply, Status};
+use crate::dynamo::message::probe::{Probe, ProbeReply};
+use crate::dynamo::transaction::homes::Homes;
 use crate::membership::Membership;
 use crate::membership::view::View;
 use crate::replica::Replica;
 use crate::runtime::env::spawn;
-use foldhash::HashMap;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
 /// How long the link keeps a probe. A peer counts as silent much earlier, unless `first-home-timeout-ms` is very high.
 const PROBE_TIME_MAX: Duration = Duration::from_secs(60);
+
+/// How long a restarted node waits before it acts as a first home, in addition to a few round trips. Until the other nodes
+/// have reconnected, their transactions do not lock keys here.
+const RETURN_DELAY: Duration = Duration::from_millis(300);
 
 /// This node's part in choosing first homes.
 pub struct FirstHomes {
@@ -37,6 +43,8 @@ pub struct FirstHomes {
     /// Notified when a probe ends or a peer becomes silent.
     changed: Notify,
     origin: Instant,
+    /// How often this node has taken over the keys of a node that was unreachable or silent.
+    pub takeovers: AtomicU64,
 }
 
 struct State {
@@ -44,31 +52,25 @@ struct State {
     configuration: Arc<Configuration>,
     /// The digest of `configuration`.
     ring: u64,
-}
-
-/// The first home of a key in one batch.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum FirstHome {
-    /// The batch has a write that depends on the key's state. All its operations on the key run at this node, which
-    /// keeps them in order.
-    Runs(u16),
-    /// The batch has a read that a write will depend on. It must include this node's copy.
-    IsRead(u16),
+    abstains: bool,
+    has_returned: bool,
 }
 
 /// The first homes of the keys of a batch.
 #[derive(Default)]
 pub struct Assignment {
-    /// Each key's first home, and whether the batch writes there.
-    keys: HashMap<(Token, u8), (NodeTag, bool)>,
+    /// The first home of each key that the batch writes. All operations on that key run there, which keeps them in order.
+    keys: foldhash::HashMap<(Token, u8), NodeTag>,
     /// Present if some of the writes run here.
     pub turn: Option<Turn>,
+    me: Option<NodeTag>,
 }
 
 /// Keeps other nodes from taking over while writes run here.
 pub struct Turn {
     first_homes: Arc<FirstHomes>,
-    generation: Generation,
+    /// The knowledge under which this node is the first home.
+    pub generation: Generation,
 }
 
 impl Drop for Turn {
@@ -79,10 +81,15 @@ impl Drop for Turn {
 
 impl Assignment {
     /// The first home of a key, if the batch needs one and one responds.
-    pub fn of(&self, key: &StorageKey, view: &View) -> Option<FirstHome> {
-        let (tag, writes) = *self.keys.get(&(key.token(), key.database()))?;
-        let node = view.index_of_tag(tag)? as u16;
-        Some(if writes { FirstHome::Runs(node) } else { FirstHome::IsRead(node) })
+    pub fn of(&self, key: &StorageKey, view: &View) -> Option<u16> {
+        Some(view.index_of_tag(*self.keys.get(&(key.token(), key.database()))?)? as u16)
+    }
+
+    /// The operations that do not go to another node as their first home.
+    pub fn running_here<'a>(&'a self, operations: &'a [Operation]) -> impl Iterator<Item = &'a Operation> + Clone {
+        operations.iter().filter(|Operation { key, .. }| {
+            self.keys.get(&(key.token(), key.database())).is_none_or(|first| Some(*first) == self.me)
+        })
     }
 }
 
@@ -91,13 +98,20 @@ impl FirstHomes {
     pub(super) fn new(membership: Arc<Membership>, replica: Arc<Replica>) -> Arc<FirstHomes> {
         let view = membership.view();
         let leases = Leases::new(view.own().tag, view.own().incarnation, Duration::ZERO);
-        let state = State { leases, configuration: view.configuration.clone(), ring: view.configuration.digest() };
+        let state = State {
+            leases,
+            configuration: view.configuration.clone(),
+            ring: view.configuration.digest(),
+            abstains: false,
+            has_returned: view.own().incarnation <= 1,
+        };
         Arc::new(FirstHomes {
             membership,
             replica,
             state: Mutex::new(state),
             changed: Notify::new(),
             origin: Instant::now(),
+            takeovers: AtomicU64::new(0),
         })
     }
 
@@ -113,7 +127,9 @@ impl FirstHomes {
         avoid: &[u16],
         deadline: Instant,
     ) -> Assignment {
-        if !operations.iter().any(Operation::needs_first_home) || self.membership.glance().nodes.len() == 1 {
+        if !operations.iter().any(|operation| operation.kind.needs_first_home())
+            || self.membership.glance().nodes.len() == 1
+        {
             return Assignment::default();
         }
         let started = Instant::now();
@@ -139,17 +155,10 @@ impl FirstHomes {
     ) -> Option<Assignment> {
         let mut state = self.state.lock();
         let view = self.observe(&mut state);
-        let home = |at: u16| {
-            let node = &view.nodes[usize::from(at)];
-            Home {
-                tag: node.tag,
-                is_reachable: node.is_reachable() && !avoid.contains(&at),
-                is_connecting: node.health.link_since_ms() == 0,
-                is_leaving: node.is_leaving(),
-            }
-        };
-        let (mut assignment, mut is_complete, mut writes_here) = (Assignment::default(), true, false);
-        for operation in operations.iter().filter(|operation| operation.needs_first_home()) {
+        let home = |at| home(&view, at, avoid);
+        let (mut assignment, mut is_complete, mut writes_here) =
+            (Assignment { me: Some(view.own().tag), ..Assignment::default() }, true, false);
+        for operation in operations.iter().filter(|operation| operation.kind.needs_first_home()) {
             let (key, policy) = (&operation.key, policy(&view, operation));
             if !policy.quorums_overlap() {
                 continue;
@@ -159,9 +168,8 @@ impl FirstHomes {
             let others: SmallVec<[Home; 5]> = others.unwrap_or_default().iter().copied().map(home).collect();
             match state.leases.choose(&homes, &others, now - self.origin, cannot_wait) {
                 Choice::At(node) => {
-                    let writes = !operation.kind.is_read();
-                    assignment.keys.entry((key.token(), key.database())).or_insert((node, false)).1 |= writes;
-                    writes_here |= writes && node == view.own().tag;
+                    assignment.keys.entry((key.token(), key.database())).or_insert(node);
+                    writes_here |= node == view.own().tag;
                 }
                 Choice::Anywhere => {}
                 Choice::Wait => is_complete = false,
@@ -170,22 +178,64 @@ impl FirstHomes {
         if is_complete && writes_here {
             assignment.turn = Some(Turn { first_homes: self.clone(), generation: state.leases.enter() });
         }
-        let probes = state.leases.take_probes();
+        let (probes, takeovers) = (state.leases.take_probes(), state.leases.take_takeovers());
         drop(state);
         self.send(probes);
+        for node in takeovers.into_iter().filter_map(|tag| view.index_of_tag(tag)).map(|at| &view.nodes[at]) {
+            self.takeovers.fetch_add(1, Relaxed);
+            if node.is_reachable() {
+                tracing::warn!(
+                    address = node.address(),
+                    "taking over the writes of a node that has not responded in time; two nodes may now write the same \
+                     key; check that node's load and network, or raise first-home-timeout-ms"
+                );
+            } else {
+                tracing::info!(address = node.address(), "taking over the writes of an unreachable node");
+            }
+        }
         is_complete.then_some(assignment)
+    }
+
+    /// Takes a turn again after a wait. Returns `None` if the keys have to be assigned again.
+    pub(super) fn resume(self: &Arc<Self>, generation: Generation) -> Option<Turn> {
+        let generation = self.state.lock().leases.reenter(generation)?;
+        Some(Turn { first_homes: self.clone(), generation })
+    }
+
+    /// Whether a node may be running the plain writes of the keys that have these home nodes, in either ring.
+    pub(super) fn may_be_first(self: &Arc<Self>, view: &View, homes: &Homes, node: u16) -> bool {
+        [&homes.read, &homes.other].into_iter().filter(|ring| ring.contains(&node)).any(|ring| {
+            let homes: SmallVec<[Home; 5]> = ring.iter().map(|at| home(view, *at, &[])).collect();
+            self.with_leases(|leases, now| leases.may_be_first(view.nodes[usize::from(node)].tag, &homes, now))
+        })
+    }
+
+    /// Whether a node is unreachable or silent. This probes the node, so ask repeatedly.
+    pub(super) fn is_skipped(self: &Arc<Self>, view: &View, node: u16) -> bool {
+        self.with_leases(|leases, now| leases.is_skipped(&home(view, node, &[]), now))
+    }
+
+    /// Sets whether this node abstains from transactions. They then do not read its copies, so it must not be a first home.
+    pub(super) fn set_abstains(&self, abstains: bool) {
+        self.state.lock().abstains = abstains;
     }
 
     /// Answers a peer's probe.
     pub(super) fn probed(self: &Arc<Self>, from: NodeId, probe: &Probe) -> ProbeReply {
-        let mut state = self.state.lock();
-        let view = self.observe(&mut state);
+        let view = self.membership.view();
         let is_reachable = view.index_of(&from).is_some_and(|at| view.nodes[at].is_reachable());
-        let reply = state.leases.probed(from.tag(), is_reachable, probe, self.origin.elapsed());
+        self.with_leases(|leases, now| leases.probed(from.tag(), is_reachable, probe, now))
+    }
+
+    /// Runs one step of the state machine, and sends the probes that it requests.
+    fn with_leases<T>(self: &Arc<Self>, step: impl FnOnce(&mut Leases, Duration) -> T) -> T {
+        let mut state = self.state.lock();
+        self.observe(&mut state);
+        let result = step(&mut state.leases, self.origin.elapsed());
         let probes = state.leases.take_probes();
         drop(state);
         self.send(probes);
-        reply
+        result
     }
 
     /// Updates this node's status. The view is loaded under the lock, so that the status never returns to an older ring.
@@ -195,7 +245,10 @@ impl FirstHomes {
             (state.configuration, state.ring) = (view.configuration.clone(), view.configuration.digest());
             state.leases.retain(|tag| view.index_of_tag(tag).is_some());
         }
-        let is_able = self.replica.is_writable() && !self.replica.is_rebuilding();
+        state.has_returned =
+            state.has_returned || self.origin.elapsed() >= RETURN_DELAY + 6 * self.membership.round_trip();
+        let is_able =
+            state.has_returned && !state.abstains && self.replica.is_writable() && !self.replica.is_rebuilding();
         state.leases.observe(state.ring, is_able && !self.membership.is_leaving());
         view
     }
@@ -215,11 +268,9 @@ impl FirstHomes {
         let view = self.membership.view();
         let node = &view.nodes[view.index_of_tag(to)?];
         let link = node.link.as_ref()?;
-        if !link.hello()?.is_current() {
-            // Release 36286b7 runs whatever it is sent, so it needs no lease and cannot grant one.
-            let status = Status { ring: probe.status.ring, is_available: node.is_in_service(), ..Status::default() };
-            return Some(ProbeReply { status, is_granted: true });
-        }
+
+        let round_trip = link.round_trip();
+        self.state.lock().leases.set_round_trip(to, round_trip, self.origin.elapsed());
         let mut call = pin!(link.ask(probe.body(), PROBE_TIME_MAX));
         loop {
             let since = Instant::now();
@@ -231,5 +282,15 @@ impl FirstHomes {
                 self.changed.notify_waiters();
             }
         }
+    }
+}
+
+fn home(view: &View, at: u16, avoid: &[u16]) -> Home {
+    let node = &view.nodes[usize::from(at)];
+    Home {
+        tag: node.tag,
+        is_reachable: node.is_reachable() && !avoid.contains(&at),
+        is_connecting: node.health.link_since_ms() == 0,
+        is_leaving: node.is_leaving(),
     }
 }

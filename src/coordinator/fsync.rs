@@ -26,7 +26,7 @@ impl Coordinator {
             view.nodes.iter().filter(|node| !node.health.is_link_down_since(since_ms.saturating_sub(ABSENT_MS)));
         for (node, link) in present.filter_map(|node| Some((node, node.link.as_ref()?))) {
             let (report, response) = oneshot::channel();
-            if node.is_reachable() && !link.is_outdated() {
+            if node.is_reachable() {
                 let done = move |response: Result<Bytes, _>| {
                     let _ = report.send(response.is_ok_and(|body| body[..] == [1]));
                 };

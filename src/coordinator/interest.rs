@@ -147,7 +147,7 @@ impl Coordinator {
                 coordinator.request_topics();
             };
             let link = others().find(|node| node.id == id && node.is_reachable()).and_then(|node| node.link.as_ref());
-            match link.filter(|link| !link.is_outdated()) {
+            match link {
                 Some(link) => link.call(body(&request), self.request_timeout(), Box::new(move |got| done(got.ok()))),
                 None => done(None),
             }

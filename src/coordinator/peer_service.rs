@@ -4,10 +4,9 @@ mod stale_copy;
 
 use super::Coordinator;
 use super::request::route;
-use super::transaction::calls::homes_of;
 use crate::domain::causality::NodeId;
 use crate::domain::fault_injection::{Mutation, is_broken};
-use crate::domain::key::{StorageKey, Token};
+use crate::domain::key::StorageKey;
 use crate::domain::ring_config::Phase;
 use crate::dynamo::message::control::{Control, Refusal};
 use crate::dynamo::message::data::{self, read_requests};
@@ -15,6 +14,7 @@ use crate::dynamo::message::data_plane::{CONTROL, DATA, RequestKind};
 use crate::dynamo::message::exchange::ExchangeRequest;
 use crate::dynamo::message::forward;
 use crate::dynamo::message::keys::{Count, KeysPage, KeysRequest, counts_body};
+use crate::dynamo::message::operation::Operation;
 use crate::dynamo::message::operation::{Failure, Outcome};
 use crate::dynamo::message::probe::Probe;
 use crate::dynamo::message::publish::{Published, Survey, surveyed_body};
@@ -91,14 +91,14 @@ fn not_yet(body: &Bytes, answer: Responder) {
     let (Some(&DATA), Some(question)) = (body.first(), body.get(1)) else { return };
     let rest = body.slice(2..);
     match RequestKind::from_byte(*question) {
-        Some(RequestKind::Replicate | RequestKind::Put) => {
+        Some(RequestKind::Replicate | RequestKind::Put | RequestKind::PutLocked) => {
             if let Ok(requests) = read_requests(&rest) {
                 let mut reply = Vec::new();
                 requests.iter().for_each(|_| data::Response::Refused(data::Refusal::Rebuilding).encode(&mut reply));
                 answer.send(reply);
             }
         }
-        Some(RequestKind::Forward) => {
+        Some(RequestKind::Forward | RequestKind::ForwardLocked) => {
             if let Ok(operations) = forward::read_request(&rest) {
                 let refused = vec![Outcome::Failed(Failure::NotHome); operations.len()];
                 answer.send(forward::answer_body(&refused));
@@ -129,29 +129,45 @@ fn control(coordinator: &Coordinator, from: NodeId, body: &[u8], answer: crate::
     }
 }
 
-/// A coordinator that is a home node has waited for its own locks. The reads of any other node wait here.
-fn replicate_when_unlocked(
-    coordinator: Arc<Coordinator>,
-    from: NodeId,
-    requests: Vec<data::Request>,
-    are_puts: bool,
-    answer: Responder,
-) {
-    if !coordinator.locks.are_in_use() || is_broken(Mutation::PlainReadIgnoresLock) {
-        return replicate(&coordinator, requests, are_puts, answer);
+/// Serves a coordinator's frame once no transaction holds a key that it reads. Every read quorum meets the majority
+/// that a transaction has locked, so this also stops a first home that was down when the locks were taken.
+fn replicate_when_unlocked(coordinator: Arc<Coordinator>, requests: Vec<data::Request>, mut answer: Responder) {
+    let waits = |request: &&data::Request| {
+        matches!(request, data::Request::Read { .. } | data::Request::Compare { .. })
+            && !is_broken(Mutation::PlainReadIgnoresLock)
+            && !is_broken(Mutation::PlainWriteIgnoresLock)
+    };
+    let keys = || requests.iter().filter(waits).map(data::Request::key);
+    if let Some(_pass) = coordinator.locks.try_pass(keys().map(StorageKey::token)) {
+        return replicate(&coordinator, requests, true, answer);
     }
-    let view = coordinator.view();
-    let is_home = |key| homes_of(&view, key).all().any(|home| view.nodes[usize::from(home)].id == from);
-    let reads = requests.iter().filter(|request| matches!(request, data::Request::Read { .. }));
-    let keys: Vec<Token> = reads.map(data::Request::key).filter(|key| !is_home(key)).map(StorageKey::token).collect();
-    if let Some(_pass) = coordinator.locks.try_pass(keys.iter().copied()) {
-        return replicate(&coordinator, requests, are_puts, answer);
-    }
-    let epoch = coordinator.replica.in_flight.enter();
+    let (epoch, keys) = (coordinator.replica.in_flight.enter(), keys().cloned().collect());
     spawn(async move {
-        let (_epoch, _pass) = (epoch, coordinator.locks.pass_or_overtake(keys).await);
-        replicate(&coordinator, requests, are_puts, answer);
+        let _epoch = epoch;
+        match answer.with_progress(coordinator.wait_for_pass(keys)).await {
+            Ok(_pass) => replicate(&coordinator, requests, true, answer),
+            Err(_) => {
+                answer.send(data::responses_body(&vec![data::Response::Refused(data::Refusal::Locked); requests.len()]))
+            }
+        }
     });
+}
+
+/// Coordinates operations for another node.
+async fn run_forwarded(
+    coordinator: Arc<Coordinator>,
+    operations: Vec<Operation>,
+    holds_locks: bool,
+    mut answer: Responder,
+) {
+    let mut outcomes = answer.with_progress(std::pin::pin!(coordinator.run_here(operations, holds_locks))).await;
+    for outcome in outcomes.iter_mut().filter(|_| !answer.is_caller_current()) {
+        // The previous release cannot decode these failures.
+        if let Outcome::Failed(failure @ (Failure::Deferred | Failure::ValueUnknown)) = outcome {
+            *failure = Failure::NotHome;
+        }
+    }
+    answer.send(forward::answer_body(&outcomes));
 }
 
 fn replicate(coordinator: &Arc<Coordinator>, requests: Vec<data::Request>, are_puts: bool, answer: Responder) {
@@ -222,18 +238,21 @@ fn data(coordinator: Arc<Coordinator>, from: NodeId, body: Bytes, answer: Respon
     let rest = body.slice(2..);
     let question = RequestKind::from_byte(body[1]);
     let read = match question {
-        Some(RequestKind::Replicate | RequestKind::Put) => {
-            let are_puts = question == Some(RequestKind::Put);
-            read_requests(&rest).map(|requests| replicate_when_unlocked(coordinator, from, requests, are_puts, answer))
+        Some(RequestKind::Put) => {
+            read_requests(&rest).map(|requests| replicate_when_unlocked(coordinator, requests, answer))
         }
-        Some(RequestKind::Forward) => forward::read_request(&rest).map(|operations| {
-            // What they have seen was read by the asker: from here on it is under way here.
-            let epoch = coordinator.replica.in_flight.enter();
-            spawn(async move {
-                let _epoch = epoch;
-                answer.send(forward::answer_body(&coordinator.run_here(operations).await));
-            });
-        }),
+        Some(kind @ (RequestKind::Replicate | RequestKind::PutLocked)) => read_requests(&rest)
+            .map(|requests| replicate(&coordinator, requests, kind == RequestKind::PutLocked, answer)),
+        Some(kind @ (RequestKind::Forward | RequestKind::ForwardLocked)) => {
+            forward::read_request(&rest).map(|operations| {
+                // What they have seen was read by the asker: from here on it is under way here.
+                let epoch = coordinator.replica.in_flight.enter();
+                spawn(async move {
+                    let _epoch = epoch;
+                    run_forwarded(coordinator, operations, kind == RequestKind::ForwardLocked, answer).await;
+                });
+            })
+        }
         Some(RequestKind::Probe) => {
             Probe::read(&rest).map(|probe| answer.send(coordinator.first_homes.probed(from, &probe).body()))
         }

@@ -28,3 +28,5 @@ pub(super) mod large_write_limiter;
 pub mod oversized;
 pub mod chunked_write;
 pub mod waits;
+mod snapshot;
+mod previous_release;

@@ -160,7 +160,7 @@ impl Scan {
                 kind: OperationKind::Probe,
                 r: self.r,
                 w: None,
-                is_for_write: false,
+                local: Default::default(),
             };
             let operations = read.iter().map(|(_, key)| operation(key)).collect();
             let asker = Asker { read_budget: Some(&read_budget), ..Asker::default() };

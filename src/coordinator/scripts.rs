@@ -11,11 +11,11 @@ impl Coordinator {
         let _ = self.scripts.set(serve);
     }
 
-    /// Sends a request to every other reachable node that has scripts. The channel closes after the last response.
+    /// Sends a request to every other reachable node. The channel closes after the last response.
     pub fn ask_about_scripts(&self, request: &ScriptRequest) -> UnboundedReceiver<Bytes> {
         let (view, (sender, responses)) = (self.view(), unbounded_channel());
         let links = view.nodes.iter().filter(|node| node.is_reachable()).filter_map(|node| node.link.as_ref());
-        for (link, sender) in links.filter(|link| !link.is_outdated()).zip(std::iter::repeat(sender)) {
+        for (link, sender) in links.zip(std::iter::repeat(sender)) {
             // The caller may have heard enough.
             let done = move |response: Result<Bytes, _>| drop(response.map(|response| sender.send(response)));
             link.call(request.body(), self.request_timeout(), Box::new(done));

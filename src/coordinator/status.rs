@@ -28,9 +28,7 @@ impl Coordinator {
                 if !is_reachable {
                     return Err("it is unreachable".to_owned());
                 }
-                if link.is_outdated() {
-                    return Err("it runs release 36286b7, which does not report its status".to_owned());
-                }
+
                 link.ask(request.body(), timeout).await.map_err(|error| error.to_string())
             }))
         };

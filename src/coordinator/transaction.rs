@@ -11,26 +11,31 @@
 //! # Contract
 //! - No other command reads or changes a locked key. Scans, flushes and background work take no locks.
 //! - A transaction that is dropped discards its workspace.
-//! - Whatever release 36286b7 accepted is not refused for lack of a majority. Where its own quorums might still be met,
-//!   it runs as plain commands instead.
+//! - A transaction is isolated or refused, apart from the downgrades that [`mode`](mod@mode) lists. Each of those is counted.
 
+pub mod mode;
 pub mod locks;
 pub(super) mod calls;
 mod copies;
 mod drafts;
 pub mod participant;
+mod abstention;
+mod admission;
 mod recovery;
 mod group;
 pub mod executor;
 pub mod open;
 
+use super::Asker;
 use super::Coordinator;
 use super::interest::writes::TransactionWrites;
 use super::request::acks::AckLog;
+use super::request::waits::Times;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::domain::policy::Policy;
 use crate::dynamo::lock_table::Owner;
+use crate::dynamo::message::operation::Outcome;
 use crate::dynamo::message::operation::{Failure, Operation};
 use crate::dynamo::transaction::homes::majority;
 use crate::dynamo::transaction::queue::Sharing;
@@ -38,19 +43,23 @@ use crate::membership::view::View;
 use crate::replica::write::workspace::Workspace;
 use calls::homes_of;
 use group::{NotLocked, too_few};
-use locks::{Pass, WAIT_MAX};
-use open::{Alone, Commit, Open, State, WORKSPACE_KEYS_MAX, Work};
+use mode::{Facts, Mode, TransactionKind, mode};
+use open::{Alone, Commit, Open, State, WORKSPACE_KEYS_MAX};
+use smallvec::SmallVec;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use tokio::time::Instant;
 
 /// The keys and options with which a transaction begins.
-pub struct Plan {
+pub struct TransactionOptions {
     /// Its declared keys.
     pub keys: Vec<StorageKey>,
     /// The kind of commands that it runs.
-    pub work: Work,
+    pub kind: TransactionKind,
     /// The R and W of its connection; `None` stands for the database's.
     pub quorums: (Option<u8>, Option<u8>),
+    /// Whether it may write, and so needs W home nodes if that is more than a majority.
+    pub writes: bool,
     /// With which others it may share a group.
     pub sharing: Sharing,
 }
@@ -65,7 +74,14 @@ pub struct Transaction {
 impl Transaction {
     /// Whether it is a member of a group, so that its writes are not visible before its [`Commit`] is done.
     pub fn is_in_group(&self) -> bool {
-        !self.open.runs_in_place()
+        !self.open.is_alone()
+    }
+
+    /// Commits its writes so far and continues in place, for a command that uses the store directly.
+    pub async fn continue_in_place(&self) -> Result<(), Failure> {
+        let replicas = self.open.continue_in_place(&self.coordinator, &mut *self.open.state.lock().await).await?;
+        replicas.into_iter().for_each(|count| self.acks.note_ended(count));
+        Ok(())
     }
 
     /// Commits it unless it has failed, and releases its locks.
@@ -118,15 +134,19 @@ impl Drop for Transaction {
 
 impl Coordinator {
     /// Locks the keys and starts a transaction. Returns `None` if its commands have to run as plain ones.
-    pub async fn begin(self: &Arc<Self>, acks: &Arc<AckLog>, mut plan: Plan) -> Result<Option<Transaction>, Failure> {
-        let work = plan.work;
-        plan.keys.retain(StorageKey::is_storable);
-        let state = match self.lock_alone(&plan).await? {
+    pub async fn begin(
+        self: &Arc<Self>,
+        acks: &Arc<AckLog>,
+        mut options: TransactionOptions,
+    ) -> Result<Option<Transaction>, Failure> {
+        let kind = options.kind;
+        options.keys.retain(StorageKey::is_storable);
+        let state = match self.lock_alone(&options).await? {
             Some(alone) => Some(State::Alone(alone)),
-            None => Box::pin(self.join_cluster_group(plan)).await?,
+            None => Box::pin(self.join_cluster_group(options)).await?,
         };
         let Some(state) = state else { return Ok(None) };
-        let open = Arc::new(Open::new(work, self.now_ms(), state));
+        let open = Arc::new(Open::new(kind, self.now_ms(), state));
         acks.set_transaction(Some(open.clone()));
         Ok(Some(Transaction { coordinator: self.clone(), acks: acks.clone(), open }))
     }
@@ -142,75 +162,105 @@ impl Coordinator {
         self.glance().nodes.len() == 1
     }
 
-    /// The failure for features that release 36286b7 lacks, if a node still runs it.
-    pub fn outdated_node(&self) -> Option<Failure> {
-        outdated_node(&self.view())
-    }
-
     /// Returns `None` in a cluster.
-    async fn lock_alone(&self, plan: &Plan) -> Result<Option<Alone>, Failure> {
+    async fn lock_alone(&self, options: &TransactionOptions) -> Result<Option<Alone>, Failure> {
         if !self.is_single_node() {
             return Ok(None);
         }
-        let declared =
-            self.locks.acquire(Owner::Transaction, plan.keys.iter().map(StorageKey::token).collect(), WAIT_MAX).await?;
+        let declared = self
+            .locks
+            .acquire(Owner::Transaction, options.keys.iter().map(StorageKey::token).collect(), self.lock_wait_max())
+            .await?;
         // In this order: a ring change waits only for the epochs that were entered before it.
         let epoch = self.replica.in_flight.enter();
-        let workspace = (plan.work != Work::CommandsInPlace).then(|| (Workspace::new(&self.replica), epoch));
-        self.stats.transactions_in_place.fetch_add(u64::from(workspace.is_none()), Relaxed);
+        let workspace = Some((Workspace::new(&self.replica), epoch));
         Ok(self.is_single_node().then(|| Alone { declared, others: Default::default(), workspace }))
     }
 
     async fn join_cluster_group(
         self: &Arc<Self>,
-        Plan { keys, work, quorums, mut sharing }: Plan,
+        TransactionOptions { keys, kind, quorums, writes, mut sharing }: TransactionOptions,
     ) -> Result<Option<State>, Failure> {
-        let view = self.view();
-        let policy = |key: &StorageKey| with_quorums(view.policies[usize::from(key.database())], quorums);
-        let too_large = (keys.len() > WORKSPACE_KEYS_MAX).then_some(Failure::TransactionTooLarge);
-        let refusal = outdated_node(&view).or(too_large);
-        if work.needs_workspace() {
-            refusal.map_or(Ok(()), Err)?;
-        } else if refusal.is_some()
-            || work == Work::CommandsInPlace
-            || !keys.iter().all(|key| policy(key).quorums_overlap())
-        {
-            return Ok(None);
+        if kind.needs_workspace() && keys.len() > WORKSPACE_KEYS_MAX {
+            return Err(Failure::TransactionTooLarge);
         }
-        let (mut unreachable, mut may_do_without) = (None, !work.needs_workspace());
+        let view = self.view();
+        let policy = |database: u8| with_quorums(view.policies[usize::from(database)], quorums);
+        let (mut no_majority, mut databases) = (None, SmallVec::<[u8; 2]>::new());
         for key in &keys {
-            let (homes, policy) = (homes_of(&view, key), policy(key));
+            let homes = homes_of(&view, key);
             let is_reachable = |node: u16| view.nodes[usize::from(node)].is_reachable();
-            let needed = majority(homes.read.len()).max(usize::from(policy.w));
+            let needed = majority(homes.read.len()).max(if writes { policy(key.database()).w.into() } else { 0 });
             if !homes.has_majority(is_reachable) || homes.count(is_reachable) < needed {
-                unreachable = Some(NotLocked::TooFew(too_few(homes.count(is_reachable), needed), false));
+                no_majority = Some(too_few(homes.count(is_reachable), needed));
             }
             if !homes.read.contains(&(view.me as u16)) {
                 // Each of its steps takes a round trip, for which the rest of its group would wait.
                 sharing = sharing.min(Sharing::SameKeys);
             }
-            may_do_without &= needs_no_majority(&view, policy);
-        }
-        let is_sloppy = !work.needs_workspace() && keys.iter().all(|key| policy(key).sloppy);
-        let turn = match unreachable {
-            Some(refusal) => Err(refusal),
-            None => self.take_turn(keys, sharing).await,
-        };
-        match turn {
-            Ok(turn) => Ok(Some(State::Member(turn, Vec::new()))),
-            Err(NotLocked::TooFew(Failure::NoReplicas { .. }, has_lost_data))
-                if may_do_without || (has_lost_data && is_sloppy) =>
-            {
-                if self.stats.transactions_unisolated.fetch_add(1, Relaxed).is_multiple_of(10_000) {
-                    tracing::warn!(
-                        "a transaction is running without isolation, because most home nodes of a key are unavailable; \
-                         to refuse such transactions instead, set the database's policy to SLOPPY no"
-                    );
-                }
-                Ok(None)
+            if !databases.contains(&key.database()) {
+                databases.push(key.database());
             }
-            Err(refusal) => Err(refusal.failure()),
         }
+        let choose = |no_majority: Option<Failure>, has_lost_data: bool| {
+            let mut policies = databases.iter().map(|database| policy(*database));
+            let facts = Facts {
+                quorums_overlap: policies.clone().all(|policy| policy.quorums_overlap()),
+                has_plain_quorums: policies
+                    .all(|policy| needs_no_majority(&view, policy) || (has_lost_data && policy.sloppy)),
+                is_best_effort: no_majority.is_some()
+                    && (is_broken(Mutation::RunsWithoutMajority)
+                        || databases.iter().all(|database| self.is_best_effort(*database, policy(*database)))),
+                no_majority,
+            };
+            mode(kind, facts)
+        };
+        let chosen = match choose(no_majority, false) {
+            Mode::Isolated => match self.take_turn(keys, sharing).await {
+                Ok(turn) => return Ok(Some(State::Member(turn, Vec::new()))),
+                Err(NotLocked::TooFew(failure @ Failure::NoReplicas { .. }, has_lost_data)) => {
+                    choose(Some(failure), has_lost_data)
+                }
+                Err(refusal) => Mode::Refused(refusal.failure()),
+            },
+            chosen => chosen,
+        };
+        if let Mode::Downgraded(reason) = chosen
+            && self.stats.transactions_unisolated.fetch_add(1, Relaxed).is_multiple_of(10_000)
+        {
+            tracing::warn!(
+                "most home nodes of a key are unavailable, and a transaction is running without isolation because \
+                 {reason}; DYN.MEMBERS shows the nodes, and INFO counts these as transactions_unisolated"
+            );
+        }
+        if let Mode::Refused(failure) = chosen { Err(failure) } else { Ok(None) }
+    }
+
+    /// Runs one batch as a transaction. Returns the operations if they have to run as plain ones.
+    pub(super) async fn run_isolated(
+        self: &Arc<Self>,
+        operations: Vec<Operation>,
+        asker: Asker<'_>,
+    ) -> Result<(Vec<Outcome>, Times), Vec<Operation>> {
+        let options = TransactionOptions {
+            keys: operations.iter().map(|operation| operation.key.clone()).collect(),
+            kind: TransactionKind::MultiKey,
+            quorums: operations.first().map_or((None, None), |first| (first.r, first.w)),
+            writes: operations.iter().any(|operation| !operation.kind.is_read()),
+            sharing: Sharing::SameKeys,
+        };
+        let (acks, count) = (Arc::new(AckLog::default()), operations.len());
+        acks.set_writer(asker.acks.map_or(0, AckLog::writer));
+        let failed = |failure| Ok((vec![Outcome::Failed(failure); count], Times::at(Instant::now())));
+        let transaction = match self.begin(&acks, options).await {
+            Ok(Some(transaction)) => transaction,
+            Ok(None) => return Err(operations),
+            Err(failure) => return failed(failure),
+        };
+        let ran = self.run_in_slices(operations, Asker { acks: Some(&acks), ..asker }).await;
+        let committed = transaction.commit().await.await;
+        asker.acks.inspect(|own| own.include(&acks));
+        committed.map_or_else(failed, |_| Ok(ran))
     }
 
     /// The connection's open transaction.
@@ -218,28 +268,6 @@ impl Coordinator {
     pub(super) fn open_transaction(&self, acks: Option<&AckLog>) -> Option<Arc<Open>> {
         acks?.transaction()
     }
-
-    /// Waits until no transaction holds a key of these operations. One that runs in place never waits here, not even
-    /// for a key that it has not declared, because that could deadlock.
-    #[inline]
-    pub(super) async fn admit(&self, operations: &[Operation], acks: Option<&AckLog>) -> Result<Pass<'_>, Failure> {
-        let waits = |operation: &&Operation| match operation.kind.is_read() {
-            true => !is_broken(Mutation::PlainReadIgnoresLock),
-            false => !is_broken(Mutation::PlainWriteIgnoresLock),
-        };
-        let keys = || operations.iter().filter(waits).map(|operation| operation.key.token());
-        match self.locks.try_pass(keys()) {
-            Some(pass) => Ok(pass),
-            None if self.open_transaction(acks).is_some_and(|open| open.runs_in_place()) => Ok(Pass::default()),
-            None if self.is_single_node() => Box::pin(self.locks.pass(keys().collect())).await,
-            None => Ok(Box::pin(self.locks.pass_or_overtake(keys().collect())).await),
-        }
-    }
-}
-
-fn outdated_node(view: &View) -> Option<Failure> {
-    let outdated = view.nodes.iter().find(|node| node.link.as_ref().is_some_and(|link| link.is_outdated()));
-    outdated.map(|node| Failure::OutdatedNode(node.address()))
 }
 
 fn with_quorums(policy: Policy, (r, w): (Option<u8>, Option<u8>)) -> Policy {

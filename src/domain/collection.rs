@@ -9,6 +9,7 @@
 //! - The members of a list or stream are ordered by name, and a small set of integers is in
 //!   [ascending order](sort_integer_set). All other members are ordered by their last write.
 
+use super::update;
 use crate::domain::allowance::Allowance;
 use crate::util::codec::integer::parse_integer;
 use bytes::Bytes;
@@ -318,8 +319,8 @@ pub struct Request {
     /// What it has to see. Whoever gets it from another node asks [`Evaluator::needs`] anew.
     #[serde(serialize_with = "AccessPattern::told")]
     pub needs: AccessPattern,
-    /// Always 0. Release 36286b7 expects a number at this position.
-    pub reserved: usize,
+    /// Whether it only adds members, so that it may run without knowing what the key holds.
+    pub merges: bool,
     /// Where it claims memory. The node that evaluates it sets this.
     #[serde(skip)]
     pub allowance: Allowance,
@@ -335,7 +336,7 @@ impl Request {
             seed: 0,
             frees_space: false,
             needs,
-            reserved: 0,
+            merges: false,
             allowance: Allowance::default(),
         }
     }
@@ -416,6 +417,8 @@ pub struct Evaluator {
     pub tell: fn(&Request, &[&[u8]]) -> Option<Bytes>,
     /// What a request with these words has to see.
     pub needs: fn(&[Bytes]) -> AccessPattern,
+    /// Evaluates a command that changes a key as a whole.
+    pub update: update::Evaluate,
 }
 
 impl Write {

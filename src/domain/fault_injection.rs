@@ -150,11 +150,17 @@ pub enum Mutation {
     LockWithoutEpoch,
     /// A node that has lost its store takes part in transactions at once.
     VotesAfterLoss,
+    /// `SET` replaces only the versions that its first home holds.
+    OverwritesUnread,
+    /// Fallback nodes alone can make a key look absent.
+    FallbacksReportAbsent,
+    /// Every transaction that has no majority runs as plain commands.
+    RunsWithoutMajority,
 }
 
 impl Mutation {
     /// All of them.
-    pub const ALL: [Mutation; 70] = [
+    pub const ALL: [Mutation; 73] = [
         Mutation::MergeDropsSibling,
         Mutation::PutIsMerge,
         Mutation::ActorSurvivesCrash,
@@ -225,6 +231,9 @@ impl Mutation {
         Mutation::LocksInOneRing,
         Mutation::LockWithoutEpoch,
         Mutation::VotesAfterLoss,
+        Mutation::OverwritesUnread,
+        Mutation::FallbacksReportAbsent,
+        Mutation::RunsWithoutMajority,
     ];
 }
 

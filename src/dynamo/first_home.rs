@@ -1,4 +1,4 @@
-//! Pairwise leases that give each key one *first home*: the node that runs all writes that depend on the key's state.
+//! Pairwise leases that give each key one *first home*: the node that runs all plain Redis writes to the key.
 //!
 //! The first home is the first available node in the key's preference list. Two nodes that know each other's
 //! [`Status`] therefore agree on which of them comes first for every key, and they only have to keep that knowledge
@@ -10,7 +10,8 @@
 //! - A node that is unreachable, or silent for the timeout, is skipped. Writes then continue without mutual exclusion,
 //!   and merge like any concurrent writes.
 //! - Leases are requested on demand and renewed while they are in use, so an idle cluster sends no probes.
-//! - Each node measures only durations on its own clock.
+//! - Each node measures only durations on its own clock. The timeout grows with a link's round trip, and a probe carries
+//!   the duration of its lease, so a node never skips a peer that still relies on one.
 
 use crate::domain::causality::NodeTag;
 use crate::dynamo::message::probe::{Probe, ProbeReply, Status};
@@ -69,8 +70,14 @@ struct Peer {
     status: Option<Status>,
     /// Valid only for the current statuses of both nodes; cleared when either changes.
     lease: Option<Lease>,
-    /// When the outstanding probe was sent, and this node's serial at that time. There is at most one.
-    probe: Option<(Duration, u64)>,
+    /// When the outstanding probe was sent, this node's serial at that time, and the duration of the requested lease.
+    /// There is at most one.
+    probe: Option<(Duration, u64, Duration)>,
+    round_trip: Duration,
+    /// The duration of the last lease that the peer asked for.
+    promised: Duration,
+    /// Whether this node has run writes in the peer's place since the peer last granted it a lease.
+    is_taken_over: bool,
     /// When the last probe ended.
     probed_at: Option<Duration>,
     /// How long the outstanding probe has waited since this node last granted the peer a lease.
@@ -97,7 +104,8 @@ pub struct Leases {
     generation: Generation,
     /// The number of running batches of each generation; never zero.
     running: BTreeMap<Generation, usize>,
-    to_probe: Vec<NodeTag>,
+    to_probe: Vec<(NodeTag, Duration)>,
+    taken_over: Vec<NodeTag>,
 }
 
 impl Leases {
@@ -111,12 +119,18 @@ impl Leases {
             generation: 0,
             running: BTreeMap::new(),
             to_probe: Vec::new(),
+            taken_over: Vec::new(),
         }
     }
 
     /// Sets how long a node may be silent before it is skipped.
     pub fn set_timeout(&mut self, timeout: Duration) {
         self.timeout = timeout;
+    }
+
+    /// Sets the measured round trip to a peer.
+    pub fn set_round_trip(&mut self, tag: NodeTag, round_trip: Duration, now: Duration) {
+        self.peer(tag, now).round_trip = round_trip;
     }
 
     /// Forgets the nodes that are no longer members.
@@ -178,13 +192,47 @@ impl Leases {
                 _ => {}
             }
         }
+        for home in homes.iter().take_while(|home| choice == Choice::At(me) && home.tag != me) {
+            if self.is_skipped(home, now) && !std::mem::replace(&mut self.peer(home.tag, now).is_taken_over, true) {
+                self.taken_over.push(home.tag);
+            }
+        }
         if choice == Choice::Wait && cannot_wait { self.choose(homes, other_homes, now, false) } else { choice }
+    }
+
+    /// Whether a node is unreachable or silent.
+    pub fn is_skipped(&mut self, home: &Home, now: Duration) -> bool {
+        self.standing(home, now) == Standing::Skipped
+    }
+
+    /// Whether a node is the first home among `homes`, or may turn out to be once the probes are answered.
+    pub fn may_be_first(&mut self, tag: NodeTag, homes: &[Home], now: Duration) -> bool {
+        let mut standby = None;
+        for home in homes {
+            match self.standing(home, now) {
+                Standing::Known { is_available: true, .. } => return home.tag == tag,
+                Standing::Known { .. } => standby = standby.or(Some(home.tag)),
+                Standing::Unknown if home.tag == tag => return true,
+                Standing::Unknown | Standing::Skipped => {}
+            }
+        }
+        standby == Some(tag)
+    }
+
+    /// The nodes whose keys this node has taken over since the last call.
+    pub fn take_takeovers(&mut self) -> Vec<NodeTag> {
+        std::mem::take(&mut self.taken_over)
     }
 
     /// Records that writes start here. Call it before anything else changes what [`Leases::choose`] has returned.
     pub fn enter(&mut self) -> Generation {
         *self.running.entry(self.generation).or_default() += 1;
         self.generation
+    }
+
+    /// Enters a generation again after a wait. Returns `None` if another node may have become the first home meanwhile.
+    pub fn reenter(&mut self, generation: Generation) -> Option<Generation> {
+        (generation == self.generation).then(|| self.enter())
     }
 
     /// Records that the writes of one [`Leases::enter`] have their outcomes.
@@ -198,7 +246,8 @@ impl Leases {
     /// The probes to send now. Each must end with a call of [`Leases::answered`].
     pub fn take_probes(&mut self) -> Vec<(NodeTag, Probe)> {
         let nodes = std::mem::take(&mut self.to_probe).into_iter();
-        nodes.map(|to| (to, Probe { status: self.status, suspects: self.suspects().collect() })).collect()
+        let probe = |lease_ms| Probe { status: self.status, suspects: self.suspects().collect(), lease_ms };
+        nodes.map(|(to, lease)| (to, probe(lease.as_micros().div_ceil(1000) as u64))).collect()
     }
 
     /// Answers a probe. `is_reachable` says whether this node can send requests to the sender.
@@ -219,6 +268,7 @@ impl Leases {
         let oldest = self.running.keys().next().copied();
         let peer = self.peer(from, now);
         (peer.waited, peer.is_overruled) = (Duration::ZERO, false);
+        peer.promised = Duration::from_millis(probe.lease_ms);
         let is_granted = oldest.is_none_or(|oldest| oldest >= peer.needs_generation);
         ProbeReply { status: self.status, is_granted }
     }
@@ -228,15 +278,15 @@ impl Leases {
     pub fn waited(&mut self, tag: NodeTag, elapsed: Duration) -> bool {
         let Some(peer) = self.peers.get_mut(&tag) else { return false };
         peer.waited += elapsed;
-        peer.waited >= self.timeout && !std::mem::replace(&mut peer.is_silent, true)
+        peer.waited >= peer.timeout(self.timeout).max(peer.promised) && !std::mem::replace(&mut peer.is_silent, true)
     }
 
     /// Ends a probe; `None` if it failed.
     pub fn answered(&mut self, from: NodeTag, reply: Option<ProbeReply>, now: Duration) {
         let is_current = reply.is_some_and(|reply| self.learn(from, reply.status, now));
-        let (own, timeout) = (self.status, self.timeout);
+        let own = self.status;
         let peer = self.peer(from, now);
-        let Some((sent_at, serial)) = peer.probe.take() else { return };
+        let Some((sent_at, serial, timeout)) = peer.probe.take() else { return };
         (peer.probed_at, peer.waited, peer.connects_by) = (Some(now), Duration::ZERO, now);
         let Some(ProbeReply { status, is_granted }) = reply else {
             (peer.is_silent, peer.lease) = (true, None);
@@ -247,6 +297,7 @@ impl Leases {
             peer.lease = Some(Lease { until: (sent_at + timeout).min(now + timeout / 2), is_granted });
             peer.is_silent = false;
             peer.is_overruled &= !is_granted;
+            peer.is_taken_over &= !is_granted;
         }
     }
 
@@ -293,20 +344,31 @@ impl Leases {
 
     /// Probes a peer, unless a probe is outstanding or the last one ended less than `pause` ago.
     fn probe_after(&mut self, tag: NodeTag, pause: Duration, now: Duration) {
-        let serial = self.status.serial;
+        let (serial, timeout) = (self.status.serial, self.timeout);
         let peer = self.peer(tag, now);
         if peer.probe.is_none() && peer.probed_at.is_none_or(|at| now >= at + pause) {
-            peer.probe = Some((now, serial));
-            self.to_probe.push(tag);
+            let lease = peer.timeout(timeout);
+            peer.probe = Some((now, serial, lease));
+            self.to_probe.push((tag, lease));
         }
     }
 
     fn suspects(&self) -> impl Iterator<Item = NodeTag> {
-        self.peers.iter().filter(|(_, peer)| !peer.is_silent && peer.waited >= SUSPECT_AFTER).map(|(tag, _)| *tag)
+        self.peers
+            .iter()
+            .filter(|(_, peer)| !peer.is_silent && peer.waited >= SUSPECT_AFTER + 2 * peer.round_trip)
+            .map(|(tag, _)| *tag)
     }
 
     fn peer(&mut self, tag: NodeTag, now: Duration) -> &mut Peer {
         self.peers.entry(tag).or_insert_with(|| Peer { connects_by: now + self.timeout, ..Peer::default() })
+    }
+}
+
+impl Peer {
+    /// A lease has to outlast the round trips of its own probe and of the next one, with some margin.
+    fn timeout(&self, configured: Duration) -> Duration {
+        configured + 3 * self.round_trip
     }
 }
 

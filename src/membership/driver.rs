@@ -90,6 +90,8 @@ impl Membership {
             detector: settings.detector,
             counters: Counters::default(),
             leaving: AtomicBool::new(false),
+            round_trip_ms: Default::default(),
+            has_outdated_node: AtomicBool::new(false),
         });
         start(membership.clone(), settings, hooks, saved, queue).await?;
         Ok(membership)
@@ -138,6 +140,8 @@ async fn start(
             true => restart_on_panic("returning to the cluster", || seeds.return_to_cluster()).await,
             false => restart_on_panic("looking for the cluster", || seeds.find_cluster()).await,
         }
+        let seeds = SeedClient { instead_of: None, ..seeds };
+        restart_on_panic("looking for unreachable nodes", || seeds.find_unreachable_nodes()).await;
     });
     spawn(driver.run(queue));
     Ok(())
@@ -201,6 +205,7 @@ impl Driver {
                 self.each_second();
             }
             Event::Ping => {
+                self.summarize_links();
                 self.peers.ping_suspects();
                 self.peers.iter().for_each(|peer| peer.health.rotate_heard());
                 self.drive_change();
@@ -214,6 +219,21 @@ impl Driver {
             let effects = self.detector.handle_timer(token);
             self.effect(effects);
         }
+    }
+
+    /// Publishes the facts about all links that the request path needs.
+    fn summarize_links(&self) {
+        let Some(membership) = self.membership.upgrade() else { return };
+        let links = || self.peers.iter().map(|peer| &peer.link);
+        let longest = links().filter(|link| link.is_up()).map(|link| link.round_trip()).max().unwrap_or_default();
+        membership.round_trip_ms.store(longest.as_millis() as u64, Ordering::Relaxed);
+        membership.has_outdated_node.store(links().any(|link| link.is_outdated()), Ordering::Relaxed);
+    }
+
+    /// Slows the failure detector down on long links, so that a direct probe always has time for its round trip.
+    fn stretched(&self, timer: Duration) -> Duration {
+        let round_trip = self.membership.upgrade().map(|membership| membership.round_trip()).unwrap_or_default();
+        timer.mul_f64((1.25 * round_trip.div_duration_f64(self.settings.detector.probe_rtt)).max(1.0))
     }
 
     fn each_second(&mut self) {
@@ -255,7 +275,7 @@ impl Driver {
                     }
                 }
                 Effect::Timer(after, token) => {
-                    self.timers.insert((Instant::now() + after, token));
+                    self.timers.insert((Instant::now() + self.stretched(after), token));
                 }
                 Effect::Up(id) => self.note_reachability(id, true),
                 Effect::Down(id) => self.note_reachability(id, false),
@@ -313,6 +333,7 @@ impl Driver {
             Command::VoteEnded(outcome) => self.voted(outcome).await,
             Command::IsLatest { version, done } => self.ask_latest(version, done),
             Command::LinkUp(id) => {
+                self.summarize_links();
                 let effects = self.detector.announce_to(id);
                 self.effect(effects);
                 self.compare_with(self.peers.get(&id).cloned().into_iter().collect());

@@ -1,6 +1,6 @@
-//! Contacts the seeds: drives the [`Bootstrap`] machine, and reconnects a member whose peers have all changed their
-//! addresses.
+//! Contacts the seeds: drives the [`Bootstrap`] machine, and finds nodes again that have changed their addresses.
 
+use super::view::Node;
 use crate::domain::causality::NodeId;
 use crate::dynamo::gossip::bootstrap::{Bootstrap, Effect, SeedResponse};
 use crate::dynamo::gossip::state::address;
@@ -19,8 +19,8 @@ use tokio::time::sleep;
 /// How long a seed may take to answer; it asks its own peers first.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The longest pause between two rounds of a member that finds nobody.
-const RETURN_PAUSE_MAX: Duration = Duration::from_secs(30);
+/// How often the seeds are asked while a node is unreachable.
+const SEARCH_INTERVAL: Duration = Duration::from_secs(2);
 
 /// What is needed to ask.
 pub(super) struct SeedClient {
@@ -85,33 +85,41 @@ impl SeedClient {
         }
     }
 
-    /// Tells seeds that this member is back, in case nobody is where the saved list says, or the seeds belong to another
-    /// cluster by mistake. One round, and more only while nobody can be reached.
+    /// Tells the seeds that this node is back. Their responses have the current addresses of the other nodes, or reveal
+    /// that a seed belongs to another cluster.
     pub(super) async fn return_to_cluster(&self) {
-        let mut mentioned = BTreeSet::new();
-        let mut pause = Duration::from_secs(1);
+        for seed in &self.seeds {
+            self.exchange_state(seed).await;
+        }
+    }
+
+    /// Keeps asking the seeds while a node is unreachable. If two groups of nodes have both moved, only a seed's name
+    /// leads from one to the other.
+    pub(super) async fn find_unreachable_nodes(&self) {
         loop {
-            for seed in &self.seeds {
-                let (answer, _) = self.ask(seed).await;
-                let command = match answer {
-                    SeedResponse::Admitted(state) => Command::Merge(None, state),
-                    SeedResponse::Refused(refusal) if mentioned.insert(refusal.to_string()) => {
-                        Command::Foreign(refusal)
-                    }
-                    _ => continue,
-                };
-                let Some(membership) = self.membership.upgrade() else { return };
-                if membership.commands.send(command).await.is_err() {
-                    return;
+            sleep(SEARCH_INTERVAL).await;
+            let Some(view) = self.membership.upgrade().map(|membership| membership.view()) else { return };
+            let is_lost = |node: &Node| !node.is_dead && node.link.as_ref().is_some_and(|link| !link.is_up());
+            for seed in self.seeds.iter().filter(|_| view.nodes.iter().any(is_lost)) {
+                // Gossip already brings all that a connected seed knows.
+                if let Ok(hello) = identify(&self.peers, seed).await
+                    && view.index_of(&hello.node_id).is_none_or(|at| is_lost(&view.nodes[at]))
+                {
+                    self.exchange_state(seed).await;
                 }
             }
-            sleep(pause).await;
-            pause = (pause * 2).min(RETURN_PAUSE_MAX);
-            let Some(membership) = self.membership.upgrade() else { return };
-            let view = membership.view();
-            if view.nodes.len() == 1 || view.nodes.iter().any(|node| node.link.is_some() && node.is_reachable()) {
-                return;
-            }
+        }
+    }
+
+    async fn exchange_state(&self, seed: &str) {
+        let command = match self.ask(seed).await.0 {
+            SeedResponse::Admitted(state) => Command::Merge(None, state),
+            SeedResponse::Refused(refusal) => Command::Foreign(refusal),
+            _ => return,
+        };
+        if let Some(membership) = self.membership.upgrade() {
+            // An error means that this node is stopping.
+            let _ = membership.commands.send(command).await;
         }
     }
 
@@ -131,7 +139,8 @@ impl SeedClient {
         let own = view.own();
         let host = self.peers.own_address.found().unwrap_or_else(|| own.host.clone());
         let (cluster_port, announced) = (own.cluster_port, own.announced.clone());
-        AnnouncedAddress { host, cluster_port, announced, is_found_out: false }.put_into(self.me.clone())
+        let me = JoinRequest { cluster_id: Some(view.cluster_id).filter(|id| *id != 0), ..self.me.clone() };
+        AnnouncedAddress { host, cluster_port, announced, is_found_out: false }.put_into(me)
     }
 
     /// Asks one seed; also says in a sentence what became of it.

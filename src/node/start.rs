@@ -179,6 +179,7 @@ impl Node {
         let server = Server::new(coordinator.clone(), config, file, tls.clone(), apply, batch::run_for_script);
         shared_settings::take(&server, &configured);
         coordinator.replica().set_evaluator(Evaluator {
+            update: crate::command::run::update::evaluate,
             evaluate: collection::evaluate_request,
             evaluate_stream: collection::evaluate_stream,
             tell: collection::tell,

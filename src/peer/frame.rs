@@ -26,6 +26,9 @@ pub use reader::FrameReader;
 
 /// Bytes before the payload.
 pub const HEAD_BYTES: usize = 17;
+
+/// How often a node sends [`Kind::Progress`] for a call that takes long.
+pub const PROGRESS_INTERVAL: std::time::Duration = std::time::Duration::from_millis(50);
 /// Bytes that `length` does not count.
 const OUTER_BYTES: usize = 8;
 const PARITY_BIT: u32 = 1 << 31;
@@ -48,6 +51,8 @@ pub enum Kind {
     /// A part of a larger frame or, without a payload, the acknowledgement of such a part. See
     /// [`chunks`](super::chunks).
     Chunk,
+    /// Reports that the call with this id is still being served, which extends its deadline.
+    Progress,
 }
 
 impl Kind {
@@ -58,11 +63,14 @@ impl Kind {
             Kind::Tell => 2,
             Kind::Handshake => 3,
             Kind::Chunk => 4,
+            Kind::Progress => 5,
         }
     }
 
     fn from_byte(byte: u8) -> Option<Kind> {
-        [Kind::Call, Kind::Answer, Kind::Tell, Kind::Handshake, Kind::Chunk].get(usize::from(byte)).copied()
+        [Kind::Call, Kind::Answer, Kind::Tell, Kind::Handshake, Kind::Chunk, Kind::Progress]
+            .get(usize::from(byte))
+            .copied()
     }
 }
 

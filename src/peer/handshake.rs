@@ -31,12 +31,13 @@ use subtle::ConstantTimeEq;
 /// The protocol this program speaks.
 pub const PROTOCOL_VERSION: u16 = 1;
 
-/// The oldest protocol level that this release accepts: that of release 36286b7. That release tests each of the 14 bits
-/// separately, so all of them must stay set. Release 179e777 sends no level.
-const PROTOCOL_LEVEL_MIN: u32 = (1 << 14) - 1;
+/// The oldest protocol level that this release accepts: that of release 0bff53c1. Each level sets one more bit, because
+/// older releases test the bits separately. Release 179e777 sends no level.
+const PROTOCOL_LEVEL_MIN: u32 = (1 << 15) - 1;
 
-/// The protocol level of this release, which adds [probes](crate::dynamo::message::probe).
-const PROTOCOL_LEVEL: u32 = (1 << 15) - 1;
+/// The protocol level of this release. It adds progress frames, [updates](crate::domain::update) and the requests of
+/// transactions that write in parts.
+const PROTOCOL_LEVEL: u32 = (1 << 16) - 1;
 
 type Seal = [u8; 32];
 
@@ -63,7 +64,7 @@ pub struct Hello {
 }
 
 impl Hello {
-    /// Whether the node is newer than release 36286b7, which knows neither probes nor transactions.
+    /// Whether the node is newer than release 0bff53c1.
     pub fn is_current(&self) -> bool {
         self.level >= PROTOCOL_LEVEL
     }
@@ -108,8 +109,8 @@ pub enum Refusal {
     /// The node with this address has too old a protocol level. That node could not decode this variant, so [`refuse`]
     /// sends [`Refusal::Version`] instead.
     #[error(
-        "the node at {0:?} runs a release older than 36286b7, which cannot share a cluster with this release; nothing was \
-         changed; upgrade every node to release 36286b7 first, then to this release"
+        "the node at {0:?} runs a release older than 0bff53c1, which cannot share a cluster with this release; nothing was \
+         changed; upgrade every node to release 0bff53c1 first, then to this release"
     )]
     OldRelease(String),
 }
@@ -337,7 +338,7 @@ mod tests {
     fn release_179e777_is_refused_in_both_directions() {
         let (new, old) = (identity(1), released_hello(&[]));
         let refusal = Refusal::OldRelease("127.0.0.1:17000".into());
-        assert!(refusal.to_string().contains("upgrade every node to release 36286b7 first"));
+        assert!(refusal.to_string().contains("upgrade every node to release 0bff53c1 first"));
 
         let accepted = Acceptor::start(&new, [1; 16], &encode(&Handshake::Hello(&old)));
         assert_eq!(accepted.err(), Some(HandshakeError::Ours(refusal.clone())));

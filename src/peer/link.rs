@@ -29,6 +29,7 @@ use crate::util::codec::body::Body;
 use crate::util::simulated::is_simulated;
 use bytes::Bytes;
 use parking_lot::Mutex;
+use round_trip::RoundTrip;
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -40,6 +41,7 @@ use tokio::time::Instant;
 mod connection;
 mod fault_injection;
 mod reconnect;
+mod round_trip;
 
 /// The longest time a call is waited for, whatever it asks.
 const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 60 * 60);
@@ -73,6 +75,8 @@ fn end(done: Done, outcome: Result<Bytes, CallError>) {
 
 struct Pending {
     deadline: Instant,
+    /// How far each report of progress moves the deadline ahead.
+    timeout: Duration,
     /// The outbox batch its frame is in.
     batch: u64,
     done: Done,
@@ -91,6 +95,8 @@ struct State {
     unheard_since: Option<Instant>,
     /// Whether the first attempt to connect has succeeded or failed.
     has_dialed: bool,
+    is_outdated: bool,
+    round_trip: RoundTrip,
     stopped: bool,
 }
 
@@ -150,7 +156,7 @@ impl Link {
     }
 
     fn try_call(&self, now: Instant, body: Body, timeout: Duration, done: Done) -> Result<(), Done> {
-        let deadline = now + timeout.min(TIMEOUT_MAX);
+        let timeout = timeout.min(TIMEOUT_MAX);
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         let frame = OutgoingFrame::new(Kind::Call, id, body).counted(&self.settings.memory);
         // Held over the push: the answer must not overtake the entry it belongs to.
@@ -159,7 +165,7 @@ impl Link {
             fault_injection::send_again(state.outbox.clone(), &frame.body);
         }
         let Some(batch) = self.push(&state, frame) else { return Err(done) };
-        state.pending.insert(id, Pending { deadline, batch, done });
+        state.pending.insert(id, Pending { deadline: now + timeout, timeout, batch, done });
         if state.unheard_since.is_none() {
             state.unheard_since = Some(now);
         }
@@ -223,9 +229,19 @@ impl Link {
         self.state.lock().hello.clone()
     }
 
-    /// Whether the link is up and leads to a node of release 36286b7.
+    /// Whether the peer ran the previous release when the link was last up.
     pub fn is_outdated(&self) -> bool {
-        self.state.lock().hello.as_ref().is_some_and(|hello| !hello.is_current())
+        self.state.lock().is_outdated
+    }
+
+    /// The network's round-trip time to the peer.
+    pub fn round_trip(&self) -> Duration {
+        self.state.lock().round_trip.estimate()
+    }
+
+    /// Records the duration of a call that the peer answers without doing any work.
+    pub fn record_round_trip(&self, sample: Duration) {
+        self.state.lock().round_trip.record(sample);
     }
 
     /// Bytes not yet given to the kernel.

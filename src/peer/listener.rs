@@ -10,6 +10,7 @@
 
 use super::chunks::chunk_bytes;
 use super::dial::{Connection, DialError, accept};
+use super::frame::PROGRESS_INTERVAL;
 use super::frame::{FrameError, FrameReader, HEAD_BYTES, Kind};
 use super::handshake::{HandshakeError, Hello, Refusal};
 use super::long_frames::LongFrames;
@@ -59,11 +60,35 @@ pub struct Responder {
     outbox: Arc<Outbox>,
     id: u64,
     hold: Option<Hold>,
+    is_caller_current: bool,
     /// The call's share of the memory budget, which is held until the response is sent.
     _memory: Option<Share>,
 }
 
 impl Responder {
+    /// Whether the caller runs this release.
+    pub fn is_caller_current(&self) -> bool {
+        self.is_caller_current
+    }
+
+    /// Runs work that may outlast the caller's timeout, and reports progress so that the caller keeps waiting. The
+    /// work must bound its own time and memory.
+    pub async fn with_progress<T>(&mut self, work: impl Future<Output = T>) -> T {
+        let mut work = std::pin::pin!(work);
+        loop {
+            if let Ok(result) = timeout(PROGRESS_INTERVAL, &mut work).await {
+                return result;
+            }
+            // The work may be waiting for a later frame of this connection, such as the release of a lock.
+            self.release();
+            self._memory = None;
+            if self.is_caller_current {
+                // If the queue is full, the call times out.
+                let _ = self.outbox.push(OutgoingFrame::new(Kind::Progress, self.id, Body::default()));
+            }
+        }
+    }
+
     /// Sends the response without blocking. It is discarded if the connection has closed.
     pub fn send(self, body: impl Into<Body>) {
         // Responses carry the id of their call, so their order does not matter.
@@ -180,7 +205,7 @@ impl ListenerState {
             biased;
             () = outbox.closed() => {}
             _ = writer.join_next() => {}
-            () = self.read(line.hello.node_id, read, line.buffer, &outbox) => {}
+            () = self.read(&line.hello, read, line.buffer, &outbox) => {}
         }
     }
 
@@ -198,11 +223,12 @@ impl ListenerState {
         InboundGuard { shared: self, number }
     }
 
-    async fn read(&self, from: NodeId, mut read: Reader, mut buffer: BytesMut, outbox: &Arc<Outbox>) {
+    async fn read(&self, hello: &Hello, mut read: Reader, mut buffer: BytesMut, outbox: &Arc<Outbox>) {
+        let from = hello.node_id;
         let mut reader = FrameReader::new(self.settings.limits.frame_bytes_max);
         let mut long_frames = LongFrames::new(self.settings.memory.clone(), outbox.clone());
         loop {
-            if let Err(error) = self.dispatch(from, &mut reader, &mut buffer, &mut long_frames, outbox).await {
+            if let Err(error) = self.dispatch(hello, &mut reader, &mut buffer, &mut long_frames, outbox).await {
                 PeerStats::add(&self.settings.stats.frames_corrupt, 1);
                 tracing::warn!(peer = %from, "closing the peer's link: {error}");
                 return;
@@ -228,12 +254,13 @@ impl ListenerState {
 
     async fn dispatch(
         &self,
-        from: NodeId,
+        hello: &Hello,
         reader: &mut FrameReader,
         buffer: &mut BytesMut,
         long_frames: &mut LongFrames,
         outbox: &Arc<Outbox>,
     ) -> Result<(), FrameError> {
+        let (from, is_caller_current) = (hello.node_id, hello.is_current());
         while let Some(frame) = reader.next(buffer)? {
             PeerStats::add(&self.settings.stats.frames_in, 1);
             match frame.kind {
@@ -241,13 +268,13 @@ impl ListenerState {
                     let hold = Some(outbox.hold(frame.payload.len() + CALL_WEIGHT_BYTES));
                     let (settings, outbox, _memory) =
                         (self.settings.clone(), outbox.clone(), long_frames.whole(&frame));
-                    let answer = Responder { settings, outbox, id: frame.id, hold, _memory };
+                    let answer = Responder { settings, outbox, id: frame.id, hold, is_caller_current, _memory };
                     self.service.call(from, frame.payload, answer);
                 }
                 Kind::Tell => self.service.tell(from, frame.payload),
                 Kind::Chunk if frame.is_ack() => outbox.ack(),
                 Kind::Chunk => long_frames.chunk(frame.id, reader.whole_bytes()),
-                Kind::Answer | Kind::Handshake => return Err(FrameError::Kind),
+                Kind::Answer | Kind::Handshake | Kind::Progress => return Err(FrameError::Kind),
             }
             outbox.room(Size::Short).await;
         }

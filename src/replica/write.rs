@@ -9,6 +9,7 @@ mod difference;
 mod fast_path;
 pub(super) mod merge;
 mod overwrite;
+pub mod update;
 pub mod workspace;
 mod committed;
 
@@ -306,6 +307,11 @@ impl Replica {
                 (Cow::Owned(self.take_overwritten(record, key, Metadata::clone(seen), (conflict, home), now_ms)?), None)
             }
             Basis::Local => (Cow::Borrowed(&record.object), None),
+            Basis::Covering(others) => {
+                let mut object = record.object.clone();
+                object.context.join(others);
+                (Cow::Owned(object), None)
+            }
             Basis::Given(context) => (Cow::Borrowed(&record.object), Some(&**context)),
             Basis::Nothing => (Cow::Borrowed(&record.object), Some(&nothing)),
         };
@@ -318,7 +324,8 @@ impl Replica {
         let sibling =
             Sibling::new(Dot { hlc: timestamp, actor }, self.tag, put.value.clone().map(Held::Here), put.expiry);
         if is_simulated() {
-            super::inspection::note_minted(key, &sibling, &object, given);
+            let covered = matches!(put.basis, Basis::Covering(_)).then_some(&object.context);
+            super::inspection::note_minted(key, &sibling, &object, given.or(covered));
         }
         let object = match given {
             None => object.overwritten(sibling),

@@ -142,7 +142,7 @@ impl Export<'_> {
             kind: OperationKind::Get,
             r: Some(MAJORITY_OF_HOMES),
             w: None,
-            is_for_write: false,
+            local: Default::default(),
         };
         let (outcomes, _) = coordinator.run_timed(keys.iter().map(read).collect(), acks, read_budget).await;
         let (now_ms, asked, mut again, mut failure) = (coordinator.now_ms(), keys.len(), Vec::new(), None);

@@ -178,7 +178,7 @@ impl Waiters {
                 kind: OperationKind::Probe,
                 r: None,
                 w: None,
-                is_for_write: false,
+                local: Default::default(),
             };
             for keys in keys.chunks(PROBES_MAX) {
                 let outcomes = coordinator.run(keys.iter().map(probe).collect(), &AckLog::default()).await;

@@ -139,12 +139,12 @@ fn sections_are_chosen() {
 #[test]
 fn every_figure_of_dynamis_is_explained() {
     let page =
-        std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/operations.md")).expect("the page is there");
+        std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/monitoring.md")).expect("the page is there");
     let cluster = Cluster::single(&[]);
     let section = text(&mut cluster.connect(0), "INFO dynamo");
     let names: Vec<&str> = section.lines().filter_map(|line| Some(line.split_once(':')?.0)).collect();
     let missing: Vec<_> = names.iter().filter(|name| !page.contains(&format!("`{name}`"))).collect();
-    assert!(names.len() > 60 && missing.is_empty(), "docs/operations.md does not explain {missing:?}");
+    assert!(names.len() > 60 && missing.is_empty(), "docs/monitoring.md does not explain {missing:?}");
 }
 
 /// What INFO counts moves with what happens.

@@ -6,7 +6,7 @@
 use crate::command::arguments::{is, syntax_error};
 use crate::command::generic::scan::cover;
 use crate::command::step::Step;
-use crate::command::{CommandContext, done, failure};
+use crate::command::{CommandContext, done};
 use crate::resp::reply::Reply;
 use crate::session::user::KeyAccess;
 use bytes::Bytes;
@@ -43,8 +43,6 @@ pub fn sync(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
         return done(Reply::error(NO_REPLICAS));
     } else if !session.user.rules().selectors.iter().any(|selector| selector.allows_all_keys(reads)) {
         return done(Reply::error("NOPERM an export needs permission to read all keys"));
-    } else if let Some(outdated) = context.server.coordinator.outdated_node() {
-        return done(failure::reply_to_read(outdated));
     }
     (session.export.slots, session.muted, session.closing) = (Some(slots), true, true);
     done(Reply::Ok)

@@ -53,6 +53,7 @@ pub fn take(server: &Server, config: &Config) {
 
 /// Publishes the values with which this node was started. `given` names the settings that were set explicitly.
 pub async fn found(server: &Server, config: &Config, given: &BTreeSet<String>) {
+    crate::command::dynamis::policy::initialize_best_effort(&server.coordinator, config).await;
     // Stock configuration files have an empty event list, which must not disable events for the whole cluster.
     for name in NAMES
         .into_iter()

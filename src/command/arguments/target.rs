@@ -15,7 +15,8 @@ use crate::domain::collection::{Held, Write};
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
 use crate::domain::object::value::Metadata;
-use crate::dynamo::message::operation::{Basis, Edit, EditResult, Operation, OperationKind, Outcome, Put, Work};
+use crate::dynamo::message::operation::LocalOptions;
+use crate::dynamo::message::operation::{Basis, Edit, Operation, OperationKind, Outcome, Put, Work};
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 use smallvec::smallvec;
@@ -30,9 +31,8 @@ pub struct Target {
     pub w: Option<u8>,
     /// The memory allowance for the steps that follow a read of the key.
     pub allowance: Allowance,
-    /// Whether the command has lost a race for the key. It should then use an [`Edit`], which costs another read but
-    /// cannot race.
-    pub is_contended: bool,
+    /// Whether fallback nodes alone may answer the reads of this command.
+    pub allows_fallbacks: bool,
 }
 
 impl Target {
@@ -43,7 +43,7 @@ impl Target {
             r: operation.r,
             w: operation.w,
             allowance: Allowance::default(),
-            is_contended: false,
+            allows_fallbacks: false,
         }
     }
 
@@ -55,7 +55,7 @@ impl Target {
             r,
             w,
             allowance: Allowance::deferring(context.session.read_budget.clone()),
-            is_contended: context.is_retry,
+            allows_fallbacks: false,
         })
     }
 
@@ -74,7 +74,13 @@ impl Target {
 
     /// Builds an operation on this key.
     pub fn operation(self, kind: OperationKind) -> Operation {
-        Operation { key: self.key, kind, r: self.r, w: self.w, is_for_write: false }
+        Operation {
+            key: self.key,
+            kind,
+            r: self.r,
+            w: self.w,
+            local: LocalOptions { allows_fallbacks: self.allows_fallbacks, joint: None },
+        }
     }
 
     /// Reads the key from R replicas, and calls `then` with the object and the coordinator's time in Unix milliseconds.
@@ -82,8 +88,7 @@ impl Target {
         self.read(OperationKind::Get, then)
     }
 
-    /// Like [`Target::get`], using [`OperationKind::GetString`]. A subsequent write that may replace a collection must
-    /// use [`Basis::seen_string`].
+    /// Like [`Target::get`], but reads only one member of a large collection.
     pub fn get_string(self, then: impl FnOnce(Object, u64) -> Result<Step, Reply> + Send + 'static) -> Step {
         self.read(OperationKind::GetString, then)
     }
@@ -94,27 +99,13 @@ impl Target {
         Step::Ask(smallvec![self.operation(kind)], Then::With(Box::new(then)))
     }
 
-    /// Like [`Target::get`], but the replicas read only the metadata.
-    pub fn look(self, then: impl FnOnce(Metadata, u64) -> Result<Step, Reply> + Send + 'static) -> Step {
-        self.read_metadata(OperationKind::GetMetadata, then)
-    }
-
-    /// Reads metadata using [`OperationKind::Probe`]. The result [may be partial](Object::may_stand_for_more) for a
-    /// collection, so it must not be the basis of a write.
+    /// Like [`Target::get`], but without values. One member [may stand for](Object::may_stand_for_more) a whole collection.
     pub fn probe(self, then: impl FnOnce(Metadata, u64) -> Result<Step, Reply> + Send + 'static) -> Step {
-        self.read_metadata(OperationKind::Probe, then)
-    }
-
-    fn read_metadata(
-        self,
-        kind: OperationKind,
-        then: impl FnOnce(Metadata, u64) -> Result<Step, Reply> + Send + 'static,
-    ) -> Step {
         let then = move |mut outcomes: Outcomes, now_ms| {
             let metadata = outcomes.pop().map_or_else(|| Err(failure::out_of_step()), looked);
             or_reply(metadata.and_then(|metadata| then(metadata, now_ms)))
         };
-        Step::Ask(smallvec![self.operation(kind)], Then::With(Box::new(then)))
+        Step::Ask(smallvec![self.operation(OperationKind::Probe)], Then::With(Box::new(then)))
     }
 
     /// Writes the key, and returns `reply` on success.
@@ -133,13 +124,6 @@ pub fn put(value: Option<Bytes>, expiry: Option<u64>, basis: Basis) -> Operation
 /// is in Unix milliseconds.
 pub fn put_held(held: Held, expiry: Option<u64>, if_absent: bool) -> OperationKind {
     Edit::kind(Work::Write { writes: vec![Write::Replace(held)], expiry, if_absent })
-}
-
-/// The basis for writing one key of a multi-key command. The write replaces only the versions that were read, so a
-/// concurrent write becomes a sibling and `GET` returns the later one. Retrying after a race would make the command see
-/// its own earlier writes: `DEL` would not count them, and `MSETNX` would mistake them for another client's.
-pub fn as_read<V>(object: Object<V>) -> Basis {
-    Basis::given(object.context)
 }
 
 /// A step, or the error that ends the command.
@@ -198,12 +182,6 @@ pub fn written_one(mut outcomes: Outcomes) -> Result<Context, Reply> {
     outcomes.pop().map_or_else(|| Err(failure::out_of_step()), written)
 }
 
-/// Replies 1 if the step's single edit changed the key, and 0 otherwise, for example if the key no longer existed.
-pub fn count_changed(outcomes: Outcomes, _now_ms: u64) -> Reply {
-    let is_changed = matches!(&outcomes[..], [Outcome::Edited(edited)] if edited.result == EditResult::Changed);
-    told(written_one(outcomes).map(|_| Reply::Integer(is_changed.into())))
-}
-
 /// Returns the number of keys written if all writes succeeded, and otherwise an error that says how many did.
 pub fn acknowledged(outcomes: Outcomes) -> Result<usize, Reply> {
     let (keys, mut written, mut failures) = (outcomes.len(), 0, Vec::new());
@@ -238,7 +216,7 @@ pub mod trial {
     /// A key of database 0.
     pub fn target_named(key: &str) -> Target {
         Target {
-            is_contended: false,
+            allows_fallbacks: false,
             key: StorageKey::new(0, key.as_bytes()).unwrap(),
             r: None,
             w: None,

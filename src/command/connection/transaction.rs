@@ -15,8 +15,8 @@
 //! - `EXEC` never blocks: a `WAIT` inside it returns the current count.
 //!
 //! # Limitations
-//! An `EXEC` that cannot be [isolated](crate::coordinator::transaction) runs as plain commands. `WATCH` then detects
-//! only the writes that were acknowledged before `EXEC` began.
+//! In a best-effort database, an `EXEC` that cannot be [isolated](crate::coordinator::transaction) runs as plain commands.
+//! `WATCH` then detects only the writes that were acknowledged before `EXEC` began.
 //!
 //! `CLIENT REPLY` inside an `EXEC` differs from Redis: it takes effect after the `EXEC`. Redis omits replies from an
 //! array whose length it has already sent, which no client can parse.
@@ -190,7 +190,7 @@ impl WatchedState {
             kind: OperationKind::Get,
             r: watched.r,
             w: None,
-            is_for_write: false,
+            local: Default::default(),
         };
         let outcomes = self
             .coordinator

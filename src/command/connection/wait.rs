@@ -5,7 +5,7 @@
 
 use crate::command::arguments::{integer, parse_integer};
 use crate::command::step::Step;
-use crate::command::{CommandContext, done, failure};
+use crate::command::{CommandContext, done};
 use crate::resp::reply::Reply;
 use crate::session::client::Unblock;
 use bytes::Bytes;
@@ -58,9 +58,7 @@ pub fn waitaof(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
         Ok(read) => read,
         Err(reply) => return done(reply),
     };
-    if let Some(outdated) = context.server.coordinator.outdated_node() {
-        return done(failure::reply(outdated));
-    }
+
     let (server, client, acks) = (context.server.clone(), context.session.client.share(), context.session.acks.clone());
     let (all, timeout) = (copies(context), if context.may_wait { timeout } else { Some(Duration::ZERO) });
     Step::Wait(Box::pin(async move {

@@ -55,9 +55,6 @@ fn digest_reply(digest: Digest) -> Reply {
 
 /// `DYN.SCAN cursor [SLOTS first last] [COUNT count]`: the next cursor, the [`generation`], and keys with their digests.
 pub fn scan(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    if let Some(outdated) = context.server.coordinator.outdated_node() {
-        return done(failure::reply_to_read(outdated));
-    }
     or_reply(scan_from(context, arguments))
 }
 

@@ -5,8 +5,12 @@
 use crate::command::CommandContext;
 use crate::command::arguments::{integer, is, parse_integer, quorum, syntax_error};
 use crate::command::step::Step;
+use crate::config::{BestEffort, Config};
+use crate::coordinator::Coordinator;
+use crate::coordinator::best_effort::register_name;
 use crate::domain::key::DATABASES;
 use crate::domain::policy::{Conflict, Policy};
+use crate::dynamo::gossip::registers::Registers;
 use crate::membership::NotDone;
 use crate::resp::reply::Reply;
 use bytes::Bytes;
@@ -77,24 +81,50 @@ impl Quorums {
     }
 }
 
-/// `DYN.DATABASE index [N n] [R r] [W w] [DW d] [SLOPPY yes|no] [CONFLICT siblings|newest]`: shows a database's policy, or
-/// sets it for the whole cluster.
+/// `DYN.DATABASE index [N n] [R r] [W w] [DW d] [SLOPPY yes|no] [CONFLICT siblings|newest] [BEST-EFFORT auto|yes|no]`:
+/// shows a database's policy, or sets it for the whole cluster.
 pub fn database(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let index = match index(&arguments[1]) {
         Ok(index) => index,
         Err(reply) => return Step::Reply(reply),
     };
-    let stored = context.session.databases.stored(index);
+    let (stored, coordinator) = (context.session.databases.stored(index), context.server.coordinator.clone());
     let policy = configured(context, stored);
     if arguments.len() == 2 {
-        return Step::Reply(shown(&policy));
+        return Step::Reply(shown(&policy, coordinator.best_effort(stored)));
     }
-    match changed(policy, &arguments[2..]) {
-        Ok(next) => {
-            let set = context.server.coordinator.set_policy(stored, next);
-            Step::Wait(Box::pin(async move { set_answer(index, set.await) }))
+    let (policy, best_effort) = match changed(policy, &arguments[2..]) {
+        Ok(changed) => changed,
+        Err(reply) => return Step::Reply(reply),
+    };
+    Step::Wait(Box::pin(async move {
+        let mut result = coordinator.set_policy(stored, policy).await;
+        if let Some(setting) = best_effort.filter(|_| !matches!(result, Err(NotDone::NothingChanged(_)))) {
+            let (text, now_ms, me) =
+                (Some(setting.word().to_owned()), coordinator.now_ms(), coordinator.view().own().tag);
+            let set = coordinator.registers.change(|registers| registers.set(&register_name(stored), text, now_ms, me));
+            // The rest of the policy has already been saved.
+            result =
+                result.and(set.await.map_err(|(NotDone::NothingChanged(why) | NotDone::NotEverywhere(why))| {
+                    NotDone::NotEverywhere(why)
+                }));
         }
-        Err(reply) => Step::Reply(reply),
+        set_answer(index, result)
+    }))
+}
+
+/// Gives each database the configured `best-effort` policy, unless the cluster already has one for it.
+pub async fn initialize_best_effort(coordinator: &Coordinator, config: &Config) {
+    let initialize = |registers: &mut Registers| {
+        for database in 0..DATABASES {
+            let setting = config.for_database(database).best_effort;
+            if setting != BestEffort::Auto {
+                registers.found(&register_name(database), setting.word().to_owned(), coordinator.view().own().tag);
+            }
+        }
+    };
+    if let Err(NotDone::NothingChanged(why)) = coordinator.registers.change(initialize).await {
+        tracing::error!("could not apply best-effort: {why}; set it with DYN.DATABASE");
     }
 }
 
@@ -114,7 +144,7 @@ fn index(argument: &[u8]) -> Result<u8, Reply> {
     index.ok_or_else(|| Reply::error("ERR DB index is out of range"))
 }
 
-fn shown(policy: &Policy) -> Reply {
+fn shown(policy: &Policy, best_effort: BestEffort) -> Reply {
     let number = |name: &str, value: u8| (Reply::text(name), Reply::Integer(value.into()));
     let text = |name: &str, value: &str| (Reply::text(name), Reply::text(value));
     Reply::Map(vec![
@@ -130,10 +160,12 @@ fn shown(policy: &Policy) -> Reply {
                 Conflict::Newest => "newest",
             },
         ),
+        text("best-effort", best_effort.word()),
     ])
 }
 
-fn changed(mut policy: Policy, arguments: &[Bytes]) -> Result<Policy, Reply> {
+fn changed(mut policy: Policy, arguments: &[Bytes]) -> Result<(Policy, Option<BestEffort>), Reply> {
+    let mut best_effort = None;
     for pair in arguments.chunks(2) {
         let [name, value] = pair else { return Err(syntax_error()) };
         match name {
@@ -142,6 +174,12 @@ fn changed(mut policy: Policy, arguments: &[Bytes]) -> Result<Policy, Reply> {
             name if is(name, "W") => policy.w = count(value)?,
             name if is(name, "DW") => policy.dw = count(value)?,
             name if is(name, "SLOPPY") => policy.sloppy = one_of(value, [("yes", true), ("no", false)])?,
+            name if is(name, "BEST-EFFORT") => {
+                best_effort = Some(one_of(
+                    value,
+                    [BestEffort::Auto, BestEffort::Yes, BestEffort::No].map(|setting| (setting.word(), setting)),
+                )?);
+            }
             name if is(name, "CONFLICT") => {
                 policy.conflict = one_of(value, [("siblings", Conflict::Siblings), ("newest", Conflict::Newest)])?;
             }
@@ -149,14 +187,14 @@ fn changed(mut policy: Policy, arguments: &[Bytes]) -> Result<Policy, Reply> {
         }
     }
     policy.check().map_err(|error| Reply::error(format!("ERR {error}; nothing was changed")))?;
-    Ok(policy)
+    Ok((policy, best_effort))
 }
 
 fn count(argument: &[u8]) -> Result<u8, Reply> {
     u8::try_from(integer(argument)?).map_err(|_| Reply::error("ERR value is not an integer or out of range"))
 }
 
-fn one_of<T>(argument: &[u8], choices: [(&str, T); 2]) -> Result<T, Reply> {
+fn one_of<T, const N: usize>(argument: &[u8], choices: [(&str, T); N]) -> Result<T, Reply> {
     choices.into_iter().find(|(name, _)| is(argument, name)).map(|(_, choice)| choice).ok_or_else(syntax_error)
 }
 

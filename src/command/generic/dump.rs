@@ -13,13 +13,13 @@
 use crate::command::CommandContext;
 use crate::command::arguments::target::{Target, or_reply, put, put_held};
 use crate::command::arguments::{Form, integer, is, syntax_error};
-use crate::command::failure;
 use crate::command::rdb::payload;
 use crate::command::step::Step;
 use crate::command::string::substrings::value_bytes_max;
 use crate::domain::allowance::{Allowance, Claim, Refused};
 use crate::domain::collection::Held;
 use crate::dynamo::message::operation::Basis;
+use crate::dynamo::message::operation::{Edit, Work};
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 
@@ -41,11 +41,6 @@ pub fn dump(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
 
 /// `RESTORE key ttl payload [REPLACE] [ABSTTL] [IDLETIME seconds] [FREQ frequency]`
 pub fn restore(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    if payload::holds_stream(&arguments[3])
-        && let Some(outdated) = context.server.coordinator.outdated_node()
-    {
-        return Step::Reply(failure::reply(outdated));
-    }
     let (now_ms, limit) = (context.now_ms, value_bytes_max(context));
     or_reply(Target::named(context, &arguments[1]).and_then(|target| restore_at(target, arguments, now_ms, limit)))
 }
@@ -117,10 +112,10 @@ impl Restored {
         Ok(Restored { held, expiry, claim })
     }
 
-    /// Puts it down. `basis`: what a string has seen.
-    fn put(self, writer: Target, basis: Basis, if_absent: bool) -> Step {
+    /// Writes the value.
+    fn put(self, writer: Target, if_absent: bool) -> Step {
         let kind = match self.held {
-            Held::String(value) => put(Some(value), self.expiry, basis),
+            Held::String(value) if !if_absent => put(Some(value), self.expiry, Basis::Local),
             held => put_held(held, self.expiry, if_absent),
         };
         writer.change(kind, Reply::Ok).holding(self.claim)
@@ -144,7 +139,7 @@ fn restore_at(target: Target, arguments: &[Bytes], now_ms: u64, limit: u64) -> R
             if restored.is_past(looked_ms) {
                 return Ok(Step::Reply(Reply::Ok));
             }
-            Ok(restored.put(writer, Basis::seen(object), true))
+            Ok(restored.put(writer, true))
         }));
     }
     match Restored::open(arguments, options.absolute, now_ms, limit, &target.allowance) {
@@ -155,15 +150,11 @@ fn restore_at(target: Target, arguments: &[Bytes], now_ms: u64, limit: u64) -> R
 }
 
 /// RESTORE with REPLACE.
-fn replace(target: Target, restored: Restored, now_ms: u64) -> Result<Step, Reply> {
-    let writer = target.clone();
+fn replace(writer: Target, restored: Restored, now_ms: u64) -> Result<Step, Reply> {
     if !restored.is_past(now_ms) {
-        return Ok(restored.put(writer, Basis::Local, false));
+        return Ok(restored.put(writer, false));
     }
-    Ok(target.get_string(move |object, now_ms| match object.shown(now_ms) {
-        Some(_) => Ok(writer.change(put(None, None, Basis::seen_string(object, now_ms)), Reply::Ok)),
-        None => Ok(Step::Reply(Reply::Ok)),
-    }))
+    Ok(writer.change(Edit::kind(Work::deletion()), Reply::Ok))
 }
 
 #[cfg(test)]

@@ -1,24 +1,13 @@
-//! Expiry commands: `EXPIRE`, `PEXPIRE`, `EXPIREAT`, `PERSIST`, `TTL` and related commands.
+//! The commands that report a key's expiry: `TTL`, `PTTL`, `EXPIRETIME` and `PEXPIRETIME`. Those that change it are
+//! [updates](crate::command::update::keys).
 //!
-//! # Contract
-//! - Every command first reads the key with quorum R. A new expiry is set on every live sibling
-//!   ([`OperationKind::Expire`]), and an expiry in the past deletes the key. The commands report and compare the expiry
-//!   of the sibling that `GET` returns.
-//! - For a collection, only the type and expiry are read. A node that stores the collection sets the new expiry
-//!   ([`Work::Expire`]), regardless of concurrent changes to its members. `PERSIST` works the same way on a large
-//!   collection.
-//! - Replies, conditions (`NX`, `XX`, `GT`, `LT`) and overflow errors match Redis 7. A malformed command issues no
-//!   operations.
+//! They read no values, and report the expiry of the sibling that `GET` returns.
 
 use crate::command::CommandContext;
-use crate::command::arguments::target::{Target, count_changed, or_reply, put};
-use crate::command::arguments::{Form, integer, invalid_expire_time, is};
-use crate::command::step::{Step, Then};
-use crate::domain::object::value::Metadata;
-use crate::dynamo::message::operation::{Basis, Edit, NewExpiry, OperationKind, Work};
+use crate::command::arguments::target::{Target, or_reply};
+use crate::command::step::Step;
 use crate::resp::reply::Reply;
 use bytes::Bytes;
-use smallvec::smallvec;
 
 /// `TTL key`: seconds left, rounded; -1: does not expire; -2: no such key.
 pub fn ttl(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
@@ -40,31 +29,6 @@ pub fn pexpiretime(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     show(context, arguments, |at, _| at)
 }
 
-/// `EXPIRE key seconds [NX|XX|GT|LT]`: 1 when set, 0 when there is no key or the condition does not hold.
-pub fn expire(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    change(context, arguments, Form::Ex, "expire")
-}
-
-/// `PEXPIRE key milliseconds [NX|XX|GT|LT]`.
-pub fn pexpire(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    change(context, arguments, Form::Px, "pexpire")
-}
-
-/// `EXPIREAT key unix-seconds [NX|XX|GT|LT]`.
-pub fn expireat(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    change(context, arguments, Form::ExAt, "expireat")
-}
-
-/// `PEXPIREAT key unix-milliseconds [NX|XX|GT|LT]`.
-pub fn pexpireat(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    change(context, arguments, Form::PxAt, "pexpireat")
-}
-
-/// `PERSIST key`: 1 when the key no longer expires, 0 when there is none or it did not.
-pub fn persist(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    or_reply(Target::named(context, &arguments[1]).map(persist_at))
-}
-
 /// Redis rounds to the nearest second.
 fn seconds(ms: u64) -> u64 {
     ms.saturating_add(500) / 1000
@@ -83,109 +47,6 @@ fn show_at(target: Target, number: fn(u64, u64) -> u64) -> Step {
             Some(Some(at)) => i64::try_from(number(at, now_ms)).unwrap_or(i64::MAX),
         })))
     })
-}
-
-fn change(context: &mut CommandContext, arguments: &[Bytes], form: Form, command: &'static str) -> Step {
-    let now_ms = context.now_ms;
-    let target = Target::named(context, &arguments[1]);
-    or_reply(target.and_then(|target| change_at(target, arguments, form, command, now_ms)))
-}
-
-fn change_at(
-    target: Target,
-    arguments: &[Bytes],
-    form: Form,
-    command: &'static str,
-    begun_ms: u64,
-) -> Result<Step, Reply> {
-    let conditions = Conditions::read(&arguments[3..])?;
-    let at = form.absolute_ms(integer(&arguments[2])?, begun_ms).ok_or_else(|| invalid_expire_time(command))?;
-    let after = move |now_ms| u64::try_from(at).ok().filter(|at| *at > now_ms);
-    let (edited, writer) = (after(begun_ms), target.clone());
-    let then = move |head: Metadata, now_ms| {
-        let current = head.expiry(now_ms);
-        let Some(shown) = head.shown(now_ms).filter(|_| conditions.hold(at, current)) else {
-            return Ok(Step::Reply(Reply::Integer(0)));
-        };
-        if let Some(at) = edited.filter(|_| shown.kind().is_some() || writer.is_contended) {
-            let expiry = match form {
-                _ if conditions != Conditions::default() => NewExpiry::Instead { of: current, at },
-                Form::Ex | Form::Px => NewExpiry::In(at - begun_ms),
-                Form::ExAt | Form::PxAt => NewExpiry::At(at),
-            };
-            return Ok(Step::Ask(
-                smallvec![writer.operation(Edit::kind(Work::Expire(expiry)))],
-                Then::Plain(count_changed),
-            ));
-        }
-        let kind = match after(now_ms) {
-            Some(at) => OperationKind::Expire { at: Some(at), seen: Box::new(head) },
-            None => put(None, None, Basis::GotMetadata(Box::new(head))),
-        };
-        Ok(writer.change(kind, Reply::Integer(1)))
-    };
-    Ok(if edited.is_some() { target.probe(then) } else { target.look(then) })
-}
-
-fn persist_at(target: Target) -> Step {
-    let writer = target.clone();
-    let then = move |head: Metadata, now_ms| {
-        if !head.expires(now_ms) {
-            return Ok(Step::Reply(Reply::Integer(0)));
-        }
-        if head.may_stand_for_more(now_ms) || writer.is_contended {
-            let edit = Edit::kind(Work::Expire(NewExpiry::Never));
-            return Ok(Step::Ask(smallvec![writer.operation(edit)], Then::Plain(count_changed)));
-        }
-        Ok(writer.change(OperationKind::Expire { at: None, seen: Box::new(head) }, Reply::Integer(1)))
-    };
-    target.probe(then)
-}
-
-/// When a new expiry is set.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Conditions {
-    /// NX: only where there is none.
-    absent: bool,
-    /// XX: only where there is one.
-    present: bool,
-    /// GT: only to a later one; none at all is the latest.
-    later: bool,
-    /// LT: only to an earlier one.
-    earlier: bool,
-}
-
-impl Conditions {
-    fn read(arguments: &[Bytes]) -> Result<Conditions, Reply> {
-        let mut read = Conditions::default();
-        for argument in arguments {
-            match argument {
-                argument if is(argument, "NX") => read.absent = true,
-                argument if is(argument, "XX") => read.present = true,
-                argument if is(argument, "GT") => read.later = true,
-                argument if is(argument, "LT") => read.earlier = true,
-                argument => {
-                    let shown = String::from_utf8_lossy(argument).replace(char::is_control, " ");
-                    return Err(Reply::error(format!("ERR Unsupported option {shown}")));
-                }
-            }
-        }
-        if read.absent && (read.present || read.later || read.earlier) {
-            return Err(Reply::error("ERR NX and XX, GT or LT options at the same time are not compatible"));
-        }
-        if read.later && read.earlier {
-            return Err(Reply::error("ERR GT and LT options at the same time are not compatible"));
-        }
-        Ok(read)
-    }
-
-    fn hold(self, at: i64, current: Option<u64>) -> bool {
-        let current = current.map(|current| i64::try_from(current).unwrap_or(i64::MAX));
-        !(self.absent && current.is_some()
-            || self.present && current.is_none()
-            || self.later && current.is_none_or(|current| at <= current)
-            || self.earlier && current.is_some_and(|current| at >= current))
-    }
 }
 
 #[cfg(test)]

@@ -1,43 +1,18 @@
-//! Key commands: `DEL`, `UNLINK`, `EXISTS`, `TOUCH` and `TYPE`.
+//! `EXISTS`, `TOUCH` and `TYPE`.
 //!
-//! # Contract
-//! - `DEL` and `UNLINK` first read with quorum R, and write a tombstone only for keys that hold a live value. Each key
-//!   counts once.
-//! - They read only one member of a large collection, so their cost does not depend on its size.
-//! - `EXISTS` and `TOUCH` count a key with a live value once for each time it is named.
-//! - If any key cannot be read, the command fails and deletes nothing.
+//! They read only one member of a large collection, so their cost does not depend on its size.
 
 use crate::command::CommandContext;
-use crate::command::arguments::target::{Target, acknowledged, as_read, looked, or_reply, put, told};
+use crate::command::arguments::target::{looked, told};
 use crate::command::failure;
 use crate::command::step::{Operations, Outcomes, Step, Then};
 use crate::domain::collection::Kind;
 use crate::domain::object::Object;
 use crate::domain::object::value::{Metadata, Value};
-use crate::dynamo::message::operation::{Basis, Edit, EditResult, OperationKind, Outcome, Work};
+use crate::dynamo::message::operation::OperationKind;
 use crate::resp::reply::Reply;
-use crate::runtime::memory_budget::BUDGETED_BYTES_MIN;
 use bytes::Bytes;
 use smallvec::smallvec;
-use std::collections::HashSet;
-
-/// `DEL key [key …]`: how many keys were deleted.
-pub fn del(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    let targets: Result<Vec<Target>, Reply> =
-        distinct(&arguments[1..]).map(|key| Target::named(context, key)).collect();
-    or_reply(targets.map(del_at))
-}
-
-/// The keys, each at its first mention.
-fn distinct(keys: &[Bytes]) -> impl Iterator<Item = &Bytes> {
-    let mut named = HashSet::with_capacity(keys.len());
-    keys.iter().filter(move |key| named.insert(*key))
-}
-
-/// `UNLINK key [key …]`: as [`del`]; the bytes always go in the background.
-pub fn unlink(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    del(context, arguments)
-}
 
 /// `EXISTS key [key …]`: how many of the named keys hold a value; a key named twice counts twice.
 pub fn exists(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
@@ -81,43 +56,6 @@ fn count_live(outcomes: Outcomes, now_ms: u64) -> Reply {
         let live = objects.iter().filter(|object| object.shown(now_ms).is_some()).count();
         Reply::Integer(live as i64)
     }))
-}
-
-/// Reads every key, then deletes those that are live.
-fn del_at(targets: Vec<Target>) -> Step {
-    let gets = targets.iter().map(|target| target.clone().operation(OperationKind::Probe)).collect();
-    let then = move |outcomes: Outcomes, now_ms| {
-        let objects: Result<Vec<Metadata>, Reply> = outcomes.into_iter().map(looked).collect();
-        or_reply(objects.map(|objects| del_live(targets, objects, now_ms)))
-    };
-    Step::Ask(gets, Then::With(Box::new(then)))
-}
-
-fn del_live(targets: Vec<Target>, objects: Vec<Metadata>, now_ms: u64) -> Step {
-    let is_alone = targets.len() == 1;
-    let delete = |(target, head): (Target, Metadata)| {
-        let is_large =
-            head.siblings.iter().flat_map(|sibling| &sibling.value).any(|value| value.bytes() >= BUDGETED_BYTES_MIN);
-        // A write that is conditional on `head` is the cheapest, but it can race, and a command of several keys cannot
-        // start again. An edit cannot race, but it reads a string's value.
-        let kind = if target.is_contended || head.may_stand_for_more(now_ms) || (!is_alone && !is_large) {
-            Edit::kind(Work::deletion())
-        } else {
-            put(None, None, if is_alone { Basis::GotMetadata(Box::new(head)) } else { as_read(head) })
-        };
-        target.operation(kind)
-    };
-    let live = targets.into_iter().zip(objects).filter(|(_, object)| object.shown(now_ms).is_some());
-    let deletions: Operations = live.map(delete).collect();
-    if deletions.is_empty() {
-        return Step::Reply(Reply::Integer(0));
-    }
-    Step::Ask(deletions, Then::Plain(count_deleted))
-}
-
-fn count_deleted(mut outcomes: Outcomes, _now_ms: u64) -> Reply {
-    outcomes.retain(|outcome| !matches!(outcome, Outcome::Edited(edited) if edited.result == EditResult::Unchanged));
-    told(acknowledged(outcomes).map(|deleted| Reply::Integer(deleted as i64)))
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! `RENAME`, `RENAMENX`, `COPY` and `MOVE`: write one key's value to another key.
 //!
 //! # Contract
-//! - Except for `COPY`, they run as [transactions](crate::coordinator::transaction).
+//! - They run as [transactions](crate::coordinator::transaction).
 //! - The first step reads both keys. The new key is then written, and the old key is deleted after that.
 //! - **All live siblings are copied**, ordered by dot and each with its expiry. Counters are copied as their current
 //!   value. No unmerged write is lost, and `GET` returns the same value for the new key as it did for the old one. The
@@ -143,7 +143,7 @@ impl Transfer {
                 }
                 let way = Way { from, to, moves: self.moves, replaces: self.replaces, done: self.answers.done };
                 let removal = way.removal(old, now_ms);
-                Ok(way.carry(carried, removal, Basis::seen_string(new, now_ms)))
+                Ok(way.carry(carried, removal))
             }))
         };
         Step::Ask(reads, Then::With(Box::new(then)))
@@ -191,14 +191,14 @@ impl Way {
         })
     }
 
-    /// Writes the oldest value in place of what `basis` names, then the others beside it.
-    fn carry(self, carried: Carried, removal: Option<OperationKind>, basis: Basis) -> Step {
+    /// Writes the oldest value in place of the new key's values, then the others beside it.
+    fn carry(self, carried: Carried, removal: Option<OperationKind>) -> Step {
         let (oldest, others) = match carried {
             Carried::Strings { oldest, others } => (oldest, others),
             Carried::Collection(collection, expiry) => return self.carry_whole(collection, expiry, removal),
         };
         let (value, expiry) = oldest;
-        let first = self.to.clone().operation(put(Some(value), expiry, basis));
+        let first = self.to.clone().operation(put(Some(value), expiry, Basis::Local));
         let beside = |(value, expiry)| self.to.clone().operation(put(Some(value), expiry, Basis::Nothing));
         let others: Operations = others.into_iter().map(beside).collect();
         let then = move |mut outcomes: Outcomes, _| match outcomes.pop() {

@@ -126,7 +126,7 @@ impl OfType {
                     kind: OperationKind::Probe,
                     r: self.r,
                     w: None,
-                    is_for_write: false,
+                    local: Default::default(),
                 }),
                 _ => None,
             };

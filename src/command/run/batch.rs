@@ -6,7 +6,6 @@
 //! - It returns one [`ClientReply`] for each request that needs a reply, in request order, together with the protocol
 //!   in which to encode it. Requests after `QUIT` are not started.
 //! - While the node is looking for its cluster, it refuses the commands that Redis refuses while loading.
-//! - `DEL a b` runs as `DEL a` and `DEL b`, and the counts are added. A race on one key then retries only that key.
 //!
 //! # Transactions
 //! Between `MULTI` and `EXEC`, requests are queued in the session. An `EXEC` that may proceed inserts them into the
@@ -31,7 +30,6 @@ mod presence;
 mod reply_memory;
 mod tracking;
 
-use super::retry_queues::Turn;
 use super::scheduler::{self, Begun, Ended, Host};
 use super::timings::Timings;
 use crate::command::cluster::redirect;
@@ -40,6 +38,7 @@ use crate::command::failure::LOOKING;
 use crate::command::observe::keyspace_events::Watching;
 use crate::command::observe::observers;
 use crate::command::step::{Outcomes, Step, Waiting};
+use crate::command::table::execution::MultiKey;
 use crate::command::table::{self, Entry, Found, flag};
 use crate::command::{CommandContext, Server};
 use crate::coordinator::deliveries::Delivery;
@@ -57,7 +56,7 @@ use early_replies::EarlyReplies;
 use isolation::Isolation;
 use lookups::Lookups;
 pub use pending_reply::ClientReply;
-use pending_reply::{PendingReply, SubCommand, add_request, answers};
+use pending_reply::{PendingReply, answers};
 pub use presence::Presence;
 use reply_memory::ReplyMemory;
 use std::collections::VecDeque;
@@ -113,11 +112,11 @@ pub async fn run<P: Presence + Sync>(
         let rest = watching.rest();
         watching.publish(&server.coordinator, &batch.session.acks, &rest);
     }
-    let Batch { mut pending, requests: mut done, sub_commands, mut asked, attempt, .. } = batch;
+    let Batch { mut pending, requests: mut done, order, mut asked, attempt, .. } = batch;
     // A request that is held is no child of an EXEC, so its slot is its place among the requests.
     let held = match (&attempt, ended) {
         (Attempt::Blocked(position), _) => Some(*position),
-        (_, Ended::Held(sub_command)) => Some(sub_commands[sub_command].pending_reply),
+        (_, Ended::Held(number)) => Some(order[number]),
         _ => None,
     };
     if let Some(held) = held {
@@ -195,15 +194,14 @@ struct Batch<'a, P> {
     reply_memory: ReplyMemory,
     /// Whether reads without memory may wait for the writes of their round: once for each answer, so that the batch ends.
     may_postpone: bool,
-    sub_commands: Vec<SubCommand>,
+    /// The positions of the requests in the order in which they run, which has the children of an `EXEC` directly after it.
+    order: Vec<usize>,
     isolation: Isolation,
     attempt: Attempt,
-    /// The replies of the next subcommands, which are scripts that have [already run](boundaries).
+    /// The replies of the next commands, which are scripts that have [already run](boundaries).
     script_replies: VecDeque<Reply>,
     /// Whether the command that is being started has been started before.
     is_retry: bool,
-    /// Held from a retry until the next reply.
-    turn: Option<Turn>,
     lookups: Lookups,
     /// Whose keyspace events are to be published.
     watching: Option<Watching>,
@@ -221,19 +219,13 @@ impl<'a, P> Batch<'a, P> {
         timings: Timings,
     ) -> Batch<'a, P> {
         let mut pending = Vec::with_capacity(requests.len());
-        let mut sub_commands = Vec::with_capacity(requests.len());
-        // Before commands are taken apart: Redis judges by all of their keys.
+
         let cluster_map = (session.port_kind == PortKind::ClusterView).then(|| server.cluster_map());
         for request in &requests {
             let refuse = |entry: &'static Entry| {
                 redirect::refusal(cluster_map.as_ref()?, session.cluster_session, entry.command, &request.arguments)
             };
-            add_request(
-                &mut pending,
-                &mut sub_commands,
-                PendingReply::of(request, session.protocol, refuse),
-                request.arguments.len(),
-            );
+            pending.push(PendingReply::of(request, session.protocol, refuse));
         }
         Batch {
             server,
@@ -246,13 +238,13 @@ impl<'a, P> Batch<'a, P> {
             early_replies: EarlyReplies::default(),
             reply_memory: ReplyMemory::default(),
             may_postpone: true,
+            order: (0..pending.len()).collect(),
             pending,
-            sub_commands,
             isolation: Isolation::default(),
             attempt: Attempt::None,
             script_replies: VecDeque::new(),
             is_retry: false,
-            turn: None,
+
             lookups: Lookups::default(),
             watching: Watching::begin(&server.keyspace_events),
             accounted_us: 0,
@@ -293,9 +285,9 @@ impl<'a, P> Batch<'a, P> {
 
     /// Runs a unit's handler, or queues or refuses it.
     fn dispatch(&mut self, number: usize) -> Step {
-        let sub_command = self.sub_commands[number];
-        let arguments = &self.requests[sub_command.pending_reply].arguments[..];
-        let pending_reply = &mut self.pending[sub_command.pending_reply];
+        let position = self.order[number];
+        let arguments = &self.requests[position].arguments[..];
+        let pending_reply = &mut self.pending[position];
         if pending_reply.queued {
             return Step::Reply(QUEUED);
         }
@@ -306,7 +298,7 @@ impl<'a, P> Batch<'a, P> {
         let is_queueing = self.session.transaction.is_some() && !pending_reply.child;
         let admitted =
             admit(pending_reply.found, arguments, self.session, pending_reply.child, &mut pending_reply.permitted);
-        if let (Some(Err(denied)), true) = (pending_reply.permitted, sub_command.argument <= 1) {
+        if let Some(Err(denied)) = pending_reply.permitted {
             permission::note(self.server, self.session, pending_reply, arguments, denied);
         }
         let answerable = |handler| match self.server.is_loading() && !pending_reply.is(flag::LOADING) {
@@ -314,18 +306,17 @@ impl<'a, P> Batch<'a, P> {
             false => Ok(handler),
         };
         let admitted = admitted.and_then(answerable);
-        let handler = match admitted
-            .and_then(|handler| pending_reply.refusal.take().map_or(Ok(handler), |why| Err(*why)))
-        {
-            Ok(handler) => handler,
-            Err(refusal) => {
-                pending_reply.rejected = true;
-                let spoils = is_queueing || pending_reply.runs_queue();
-                return Step::Reply(if spoils { self.corrupt(sub_command.pending_reply, refusal) } else { refusal });
-            }
-        };
+        let handler =
+            match admitted.and_then(|handler| pending_reply.refusal.take().map_or(Ok(handler), |why| Err(*why))) {
+                Ok(handler) => handler,
+                Err(refusal) => {
+                    pending_reply.rejected = true;
+                    let spoils = is_queueing || pending_reply.runs_queue();
+                    return Step::Reply(if spoils { self.corrupt(position, refusal) } else { refusal });
+                }
+            };
         if is_queueing && !pending_reply.is(flag::AT_ONCE) {
-            return Step::Reply(self.queue(sub_command.pending_reply));
+            return Step::Reply(self.queue(position));
         }
         if self.session.port_kind == PortKind::ClusterView
             && let Some(refusal) = redirect::leaves_the_database(arguments)
@@ -338,21 +329,12 @@ impl<'a, P> Batch<'a, P> {
         if let Some(reply) = blocking::ending(self.session) {
             return Step::Reply(reply);
         }
-        if sub_command.argument <= 1 && !self.is_retry {
+        if !self.is_retry {
             tracking::track(self.session, pending_reply.found, arguments);
         }
         let may_wait = !pending_reply.child && !self.session.is_script;
-        let mut context = CommandContext {
-            session: self.session,
-            server: self.server,
-            now_ms: self.now_ms,
-            may_wait,
-            is_retry: self.is_retry,
-        };
-        let step = match sub_command.argument {
-            0 => handler(&mut context, arguments),
-            argument => handler(&mut context, &[arguments[0].clone(), arguments[argument].clone()]),
-        };
+        let mut context = CommandContext { session: self.session, server: self.server, now_ms: self.now_ms, may_wait };
+        let step = handler(&mut context, arguments);
         match (&mut self.watching, pending_reply.found) {
             (Some(watching), Some(entry)) => watching.listen((number, entry), arguments, self.session.stored(), step),
             _ => step,
@@ -400,31 +382,29 @@ impl<'a, P> Batch<'a, P> {
         let queue = self.session.end_transaction().map_or_else(Vec::new, Transaction::into_requests);
         self.session.changed = None;
         let first = self.pending.len();
-        self.pending[self.sub_commands[number].pending_reply].children = Some((first, queue.len()));
-        let mut sub_commands = Vec::with_capacity(queue.len());
+        self.pending[self.order[number]].children = Some((first, queue.len()));
+        let count = queue.len();
+        self.isolation.in_place_from = self.isolation.first_in_place(&queue).map(|at| number + 1 + at);
         for request in &queue {
             // Where it is run was judged when it was queued.
             let child = PendingReply { child: true, ..PendingReply::of(request, self.session.protocol, |_| None) };
-            add_request(&mut self.pending, &mut sub_commands, child, request.arguments.len());
+            self.pending.push(child);
         }
         self.requests.extend(queue);
-        // If the `EXEC` could not be a transaction, its stream writes each start their own.
-        let is_split = !self.isolation.is_open()
-            && self.pending[first..].iter().any(|child| child.found.is_some_and(|entry| entry.command.writes_stream()));
-        self.isolation.end = number + 1 + if is_split { 0 } else { sub_commands.len() };
-        self.sub_commands.splice(number + 1..number + 1, sub_commands);
+        self.isolation.end = number + 1 + count;
+        self.order.splice(number + 1..number + 1, first..first + count);
     }
 
     /// Whether a unit can be held up by a pause. What is refused anyway is refused at once, and what has begun goes on.
     fn can_be_held(&self, next: usize) -> bool {
-        let SubCommand { pending_reply, argument } = self.sub_commands[next];
+        let pending_reply = self.order[next];
         let arguments = self.requests[pending_reply].arguments.len();
         let runs = self.pending[pending_reply].found.is_some_and(|entry| entry.command.takes(arguments));
         let is_inside = self.pending[pending_reply].child
             || self.session.is_script
             || !self.script_replies.is_empty()
             || (self.isolation.is_open() && next < self.isolation.end);
-        argument < 2 && !is_inside && runs && self.session.is_logged_in()
+        !is_inside && runs && self.session.is_logged_in()
     }
 
     /// Tells others what this connection is about to do.
@@ -447,40 +427,36 @@ impl<P: Presence + Sync> Host for Batch<'_, P> {
     }
 
     fn count(&self) -> usize {
-        self.sub_commands.len()
+        self.order.len()
     }
 
     fn begin(&mut self, number: usize, again: bool) -> Begun {
-        let sub_command = self.sub_commands[number];
-        let reads_only = self.pending[sub_command.pending_reply].is(flag::READONLY);
+        let position = self.order[number];
+        let reads_only = self.pending[position].is(flag::READONLY);
         self.is_retry = again;
         if again {
             self.server.stats.races.add(1);
-            let now = self.session.swap_scope(self.pending[sub_command.pending_reply].scope);
+            let now = self.session.swap_scope(self.pending[position].scope);
             let step = self.dispatch(number);
             self.session.swap_scope(now);
             return Begun { reads_only: reads_only && !writes(&step), step };
         }
-        if sub_command.argument > 1 {
-            return Begun { step: self.dispatch(number), reads_only };
-        }
-        if self.looks_around(number)
-            && self.pending[sub_command.pending_reply].found.is_some_and(Entry::tells_of_commands)
-        {
+
+        if self.looks_around(number) && self.pending[position].found.is_some_and(Entry::tells_of_commands) {
             self.account_early();
         }
-        let child = self.pending[sub_command.pending_reply].child;
+        let child = self.pending[position].child;
         if !child {
-            tracking::begin_command(self.session, self.pending[sub_command.pending_reply].found);
+            tracking::begin_command(self.session, self.pending[position].found);
             self.session.databases = self.server.coordinator.databases();
         }
         let wanted = child || self.session.take_reply();
-        self.pending[sub_command.pending_reply].scope = self.session.scope();
-        self.pending[sub_command.pending_reply].began = self.timings.now();
-        self.show(self.pending[sub_command.pending_reply].found);
+        self.pending[position].scope = self.session.scope();
+        self.pending[position].began = self.timings.now();
+        self.show(self.pending[position].found);
         let step = self.dispatch(number);
         let reads_only = reads_only && !(child && writes(&step));
-        let pending_reply = &mut self.pending[sub_command.pending_reply];
+        let pending_reply = &mut self.pending[position];
         pending_reply.silent = !child && ((!wanted && !self.session.answered_anyway) || self.session.muted);
         pending_reply.protocol = self.session.protocol;
         pending_reply.after = self.session.after;
@@ -490,7 +466,7 @@ impl<P: Presence + Sync> Host for Batch<'_, P> {
 
     /// An EXEC is run to its end.
     fn is_closing(&self, next: usize) -> bool {
-        self.session.closing && !self.pending[self.sub_commands[next].pending_reply].child
+        self.session.closing && !self.pending[self.order[next]].child
     }
 
     fn is_held(&self, next: usize) -> bool {
@@ -500,22 +476,34 @@ impl<P: Presence + Sync> Host for Batch<'_, P> {
             Attempt::Blocked(_) | Attempt::Answered(_) => return true,
         }
         let pause = &self.server.pause;
-        let writes = || may_write(self.session, &self.requests[self.sub_commands[next].pending_reply]);
+        let writes = || may_write(self.session, &self.requests[self.order[next]]);
         let is_full = self.reply_memory.is_full();
         (is_full || pause.is_on()) && self.can_be_held(next) && (is_full || pause.holds(writes()))
     }
 
     fn looks_around(&self, next: usize) -> bool {
-        let pending_reply = &self.pending[self.sub_commands[next].pending_reply];
+        let pending_reply = &self.pending[self.order[next]];
         let is_queueing = || self.session.transaction.is_some() && !pending_reply.child;
         pending_reply.found.is_some_and(|entry| entry.command.looks_around()) && !is_queueing()
     }
 
+    fn is_signal(&self, number: usize) -> bool {
+        !self.isolation.is_open()
+            && self.pending[self.order[number]].found.is_some_and(|entry| entry.command.is_signal())
+    }
+
+    fn can_join_round(&self) -> bool {
+        self.server.coordinator.is_single_node()
+    }
+
+    fn is_joint(&self, number: usize) -> bool {
+        self.pending[self.order[number]].found.is_some_and(|entry| entry.command.multi_key == MultiKey::OneRound)
+    }
+
     fn answer(&mut self, number: usize, mut reply: Reply) {
-        self.turn = None;
         self.early_replies.got_on = true;
         self.may_postpone = true;
-        let SubCommand { pending_reply, argument } = self.sub_commands[number];
+        let pending_reply = self.order[number];
         self.pending[pending_reply].answered = self.timings.now();
         if self.pending[pending_reply].runs_queue() && !self.pending[pending_reply].rejected {
             if reply == GO {
@@ -538,19 +526,14 @@ impl<P: Presence + Sync> Host for Batch<'_, P> {
             let claim = self.reply_memory.count(&self.session.read_budget, entry, pending_reply.child, &mut reply);
             pending_reply.claim.join(claim);
         }
-        pending_reply.take(reply, argument > 0);
+        pending_reply.reply = Some(reply);
     }
 
     async fn run(&mut self, operations: Vec<Operation>) -> Vec<Outcome> {
         if self.session.tracking.is_some() {
             Box::pin(tracking::registered(self.session)).await;
         }
-        if self.is_retry
-            && self.turn.is_none()
-            && let Some(read) = operations.iter().find(|operation| operation.is_for_write)
-        {
-            self.turn = Box::pin(self.server.retry_queues.turn(&read.key)).await;
-        }
+
         let has_room = !self.session.read_budget.is_over() || {
             let may_send = if self.isolation.is_open() { 0 } else { self.asked };
             if may_send > 0 {
@@ -581,7 +564,7 @@ impl<P: Presence + Sync> Host for Batch<'_, P> {
     }
 
     fn came(&mut self, number: usize, outcomes: &Outcomes, now_ms: u64) {
-        let pending_reply = self.sub_commands[number].pending_reply;
+        let pending_reply = self.order[number];
         if let Some(entry) = self.pending[pending_reply].found {
             self.lookups.came(entry, &self.requests[pending_reply].arguments, outcomes, now_ms);
         }
@@ -591,6 +574,8 @@ impl<P: Presence + Sync> Host for Batch<'_, P> {
         if self.session.tracking.is_some() {
             Box::pin(tracking::registered(self.session)).await;
         }
+        // A scan sees only what the store has committed.
+        self.settle().await;
         self.timings.read();
         let reply = tokio::select! {
             biased;

@@ -5,7 +5,7 @@
 //! - A write command with one key is sent to a home node of that key (one of its N replicas), which evaluates and
 //!   applies it in one step ([`evaluate`]). Several pipelined commands on the same key share that step.
 //! - A read-only command reads all its keys with quorum R.
-//! - A write command with several keys also reads them with quorum R, and then changes each key in one step. It first
+//! - A write command with several keys runs in a transaction. It reads them, and then changes each key in one step. It first
 //!   writes the keys that gain members. Only after those writes are acknowledged does it write the keys that only lose
 //!   members, so an element that is being moved is never missing from both keys.
 //! - A command with several keys reads only an [excerpt] of a large collection, if that is sufficient.
@@ -18,7 +18,7 @@ use crate::command::collection::{Call, Effect, Evaluate, FurtherKeys};
 use crate::command::failure;
 use crate::command::step::{Outcomes, Step, Then};
 use crate::command::table::execution::MultiKey;
-use crate::command::table::{Command, Entry, Found, Group, Keys, find, flag, sort};
+use crate::command::table::{Command, Entry, Found, Group, Keys, find, flag};
 use crate::coordinator::Coordinator;
 use crate::coordinator::request::acks::AckLog;
 use crate::coordinator::request::read_budget::{READS_AT_ONCE, ReadBudget};
@@ -148,6 +148,7 @@ pub fn request(entry: &Entry, arguments: &[Bytes], needs: AccessPattern, protoco
     Request {
         resp3: protocol == Protocol::Resp3,
         seed: random_u64(),
+        merges: !entry.command.is(flag::WRITE) || entry.command.merges(arguments),
         frees_space: !entry.command.is(flag::DENYOOM),
         ..Request::new(arguments.to_vec(), needs)
     }
@@ -174,16 +175,10 @@ fn begin(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Repl
     } else {
         AccessPattern::All
     };
-    // Release 36286b7 would ignore `WITHSCORE`, and return a bare rank.
-    if matches!(needs, AccessPattern::Place { .. })
-        && arguments.len() > 3
-        && let Some(outdated) = context.server.coordinator.outdated_node()
-    {
-        return Err(failure::reply(outdated));
-    }
+
     let request = request(entry, arguments, needs, context.session.protocol);
     match (writes, &places[..]) {
-        (true, [place]) if further_keys.is_none() || !has_pattern(arguments) => {
+        (true, [place]) if !command.uses_further_keys(arguments) => {
             let operation = context.operation(&arguments[*place], Edit::kind(Work::Run(vec![request])))?;
             if !context.may_wait {
                 context.session.changed = Some(operation.key.clone());
@@ -210,7 +205,7 @@ fn begin(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Repl
             let targets = targets.collect::<Result<Vec<Target>, Reply>>()?;
             let request = Request { allowance: Allowance::deferring(context.session.read_budget.clone()), ..request };
             let many = Many { command, evaluate, request, targets };
-            match further_keys.filter(|_| has_pattern(arguments)) {
+            match further_keys.filter(|_| command.uses_further_keys(arguments)) {
                 Some(further) => {
                     let read_budget = context.session.read_budget.clone();
                     let others =
@@ -220,7 +215,7 @@ fn begin(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Repl
                         others.run(many, &coordinator, &acks).await.unwrap_or_else(|error| error)
                     })))
                 }
-                None if command.multi_key == MultiKey::PopsFirst => Ok(popping::begin(many, 1)),
+                None if command.multi_key == MultiKey::PopsFirst => Ok(popping::begin(many)),
                 None => match Join::of(&many, &context.server.coordinator) {
                     Some(join) => Ok(join.begin(many)),
                     None if !writes && many.asks(&context.server.coordinator) => Ok(many.ask()),
@@ -254,11 +249,6 @@ fn has_changed(context: &CommandContext, key: &[u8]) -> bool {
     changed.is_some_and(|changed| changed.user_key() == key && changed.database() == context.session.stored())
 }
 
-/// Whether a SORT may need keys that it does not name.
-fn has_pattern(arguments: &[Bytes]) -> bool {
-    sort::arguments_of("BY", arguments).chain(sort::arguments_of("GET", arguments)).next().is_some()
-}
-
 /// The keys that follow from what others hold. No round can hold them for their command, so it runs when all before it are
 /// answered, and nothing meanwhile.
 struct Others {
@@ -287,7 +277,7 @@ impl Others {
                 kind: OperationKind::Get,
                 r: self.r,
                 w: None,
-                is_for_write: false,
+                local: Default::default(),
             };
             let _names = allowance.claim(keys.iter().map(|key| key.len() + size_of::<Bytes>()).sum())?;
             for keys in keys.chunks(READS_AT_ONCE) {

@@ -23,15 +23,22 @@
 //!   later write: it may be queried late because another replica was slow or failed, or it may receive the write
 //!   through anti-entropy, hinted handoff or repair. Ordering the frames cannot prevent this; only delaying the write
 //!   can.
-//! - A read after a write can share its round, because the write is in the coordinator's own copy and in its outgoing
-//!   frames before the read starts. Any number of writes of one key can also share a round, as can any number of reads.
+//! - A read after a write can share its round, because the coordinator starts the read only once the write is in its
+//!   own copy. Any number of writes of one key can also share a round, as can any number of reads.
 //! - Increments ([`OperationKind::Increment`]) share a round, and those on the same key become one operation. Each
 //!   returns the value after its own increment, and a pipeline of them costs as much as one.
 //! - Commands that are evaluated on a node that stores their only key ([`OperationKind::Edit`]) are combined in the
 //!   same way. Each sees the result of the earlier ones.
 //!
+//! # Ordering across keys
+//! - A [signal](Host::is_signal) takes effect only after the earlier writes of other kinds, so a worker never sees a job
+//!   before its data. A write that follows a signal on the same key, such as `LTRIM`, counts as part of that signal.
+//!   Otherwise each such pair would cost two rounds.
+//! - The operations of `MGET` and similar commands are [joint](crate::dynamo::message::operation::LocalOptions::joint).
+//!
 //! # Retries
-//! - If an operation loses a race, its command restarts, at most [`ATTEMPTS_MAX`] times. A command that has already
+//! - A command restarts, at most [`ATTEMPTS_MAX`] times, if garbage collection has outdated its read or a conditional
+//!   write has failed. A command that has already
 //!   changed something ([`Then::Committed`]) instead receives the outcome and handles it itself.
 //! - A command also restarts if one of its reads was deferred because there was no memory for the response yet
 //!   ([`Outcome::Deferred`]), or if its own claim for memory was [deferred](Step::is_deferred).
@@ -53,6 +60,7 @@ use crate::resp::reply::Reply;
 use foldhash::{HashMap, HashMapExt, HashSet};
 use smallvec::SmallVec;
 use std::collections::hash_map::Entry;
+use std::num::NonZeroU32;
 use std::ops::Range;
 
 /// How often one command begins before it gives up.
@@ -85,6 +93,12 @@ pub trait Host {
 
     /// Whether what a command does or answers depends on more than the connection and keys that it names.
     fn looks_around(&self, next: usize) -> bool;
+    /// Whether other clients wait for this command's write, as for a push to a queue.
+    fn is_signal(&self, number: usize) -> bool;
+    /// Whether a round with a joint operation takes effect at one moment, as it does on a single node.
+    fn can_join_round(&self) -> bool;
+    /// Whether the operations of this command have to be joint, because no transaction protects them.
+    fn is_joint(&self, number: usize) -> bool;
 
     /// Whether a transaction ends or starts before this command, which may be one past the last.
     fn is_boundary(&self, next: usize) -> bool;
@@ -141,6 +155,7 @@ struct Task {
     then: Then,
     access: Access,
     reads_only: bool,
+    is_signal: bool,
     attempts: u16,
 }
 
@@ -153,6 +168,8 @@ enum Access {
     Adds,
     /// It is judged where its only key is kept: others that are may go with it.
     Edits,
+    /// It is an update, which may share its round with other updates.
+    Updates,
     /// Nothing on its keys may go with it.
     Alone,
 }
@@ -246,8 +263,8 @@ fn take<H: Host>(
         Step::Wait(waiting) => return Some((number, Barrier::Wait(waiting))),
         Step::Start(start) => return Some((number, Barrier::Start(start))),
         Step::Ask(mut operations, then) => {
-            if !begun.reads_only {
-                operations.iter_mut().for_each(|operation| operation.is_for_write = operation.kind.is_read());
+            if operations.len() > 1 && host.is_joint(number) {
+                operations.iter_mut().for_each(|operation| operation.local.joint = NonZeroU32::new(number as u32 + 1));
             }
             debug_assert!(
                 !begun.reads_only || operations.iter().all(|operation| operation.kind.is_read()),
@@ -265,12 +282,22 @@ fn take<H: Host>(
                 [Operation { kind: OperationKind::Edit(edit), .. }] if matches!(edit.work, Work::Run(_)) => {
                     Access::Edits
                 }
+                [operation] if operation.kind.updates().is_some() => Access::Updates,
                 _ => Access::Alone,
             };
             if declared.is_empty() && !then.answers() {
                 declared = operations.iter().map(Place::of).collect();
             }
-            tasks.push(Task { number, operations, declared, then, access, reads_only: begun.reads_only, attempts });
+            tasks.push(Task {
+                number,
+                operations,
+                declared,
+                then,
+                access,
+                reads_only: begun.reads_only,
+                is_signal: !begun.reads_only && host.is_signal(number),
+                attempts,
+            });
         }
     }
     None
@@ -290,7 +317,7 @@ fn writes_blindly(operation: &Operation) -> bool {
 /// Runs rounds until no task is left.
 async fn finish<H: Host + Send>(host: &mut H, mut tasks: Vec<Task>, started: &mut Started) -> bool {
     while !tasks.is_empty() {
-        let (mut going, staying) = part(tasks);
+        let (mut going, staying) = part(tasks, || host.can_join_round());
         let (operations, shares) = gather(&mut going);
         let asked = operations.len();
         let mut outcomes = host.run(operations).await;
@@ -323,7 +350,7 @@ fn gather(going: &mut [Task]) -> (Vec<Operation>, Vec<Share>) {
     let mut adding: HashMap<Place, usize> = HashMap::new();
     let tasks = going.len();
     for task in going {
-        if !matches!(task.access, Access::Adds | Access::Edits) {
+        if !matches!(task.access, Access::Adds | Access::Edits | Access::Updates) {
             shares.push(Share::Own(operations.len()..operations.len() + task.operations.len()));
             operations.extend(task.operations.drain(..));
             continue;
@@ -390,33 +417,49 @@ fn without_deferred(mut outcomes: Outcomes) -> Outcomes {
     outcomes
 }
 
-/// Parts the tasks into those of the next round and those that wait for an earlier one's key.
-fn part(tasks: Vec<Task>) -> (Vec<Task>, Vec<Task>) {
-    if go_together(&tasks) {
-        return (tasks, Vec::new());
+/// Separates the tasks of the next round from those that wait for an earlier one.
+fn part(tasks: Vec<Task>, can_join: impl Fn() -> bool) -> (Vec<Task>, Vec<Task>) {
+    let first_data = tasks.iter().position(|task| !task.reads_only && !task.is_signal).unwrap_or(tasks.len());
+    let has_late_signal = tasks[first_data..].iter().any(|task| task.is_signal);
+    let is_joined = has_late_signal && can_join();
+    let (mut going, staying) = if (is_joined || !has_late_signal) && go_together(&tasks) {
+        (tasks, Vec::new())
+    } else {
+        let mut waits = waiting(&tasks, is_joined).into_iter();
+        tasks.into_iter().partition(|_| waits.next() == Some(false))
+    };
+    if is_joined && let Some(first) = going.iter_mut().find_map(|task| task.operations.first_mut()) {
+        first.local.joint.get_or_insert(NonZeroU32::MAX);
     }
-    let mut waits = waiting(&tasks).into_iter();
-    tasks.into_iter().partition(|_| waits.next() == Some(false))
+    (going, staying)
 }
 
 /// Whether no task can wait for another, whatever their keys: no number of writes, nor of reads behind them, does; nor do edits among themselves.
 fn go_together(tasks: &[Task]) -> bool {
     let mut has_read = false;
-    tasks.iter().all(|task| task.access == Access::Edits && task.declared.is_empty())
+    tasks.len() == 1
+        || [Access::Edits, Access::Updates].iter().any(|access| tasks.iter().all(|task| task.access == *access))
         || tasks.iter().all(|task| {
             has_read |= task.reads_only;
             task.access == Access::SurelyDone && (task.reads_only || !has_read)
         })
 }
 
-/// Which tasks wait for an earlier one's key.
-fn waiting(tasks: &[Task]) -> Vec<bool> {
+/// Which tasks wait for an earlier one. If the round `is_joined`, a signal may share it with the writes that it follows.
+fn waiting(tasks: &[Task], is_joined: bool) -> Vec<bool> {
+    let (mut signal_keys, mut is_data_pending) = (HashSet::<Place>::default(), false);
     let mut locks: HashMap<Place, LockMode> = HashMap::with_capacity(tasks.len());
     let mut waits = Vec::with_capacity(tasks.len());
     for task in tasks {
         let held =
             |operation: &Operation| locks.get(&Place::of(operation)).is_some_and(|hold| hold.keeps(task, operation));
-        let is_waiting = task.operations.iter().any(held);
+        let is_waiting = task.operations.iter().any(held) || (task.is_signal && is_data_pending);
+        let mut places = task.operations.iter().map(Place::of);
+        if task.is_signal {
+            signal_keys.extend(places);
+        } else if !task.reads_only && !is_data_pending && places.any(|place| !signal_keys.contains(&place)) {
+            is_data_pending = !is_joined || is_waiting || !task.then.answers();
+        }
         if let Some(hold) = LockMode::by(task, is_waiting) {
             if task.declared.is_empty() {
                 task.operations.iter().map(Place::of).for_each(|place| hold.lay(&mut locks, place));
@@ -434,10 +477,8 @@ fn waiting(tasks: &[Task]) -> Vec<bool> {
 enum LockMode {
     /// Who writes it: it is being read.
     Writers,
-    /// All but who adds to it, too.
-    AllButAdders,
-    /// All but who is judged where it is kept, too.
-    AllButEditors,
+    /// All tasks except those that can be combined with it.
+    AllBut(Access),
     /// Everybody.
     All,
 }
@@ -448,8 +489,7 @@ impl LockMode {
         match task.access {
             _ if is_waiting => Some(LockMode::All),
             Access::SurelyDone => task.reads_only.then_some(LockMode::Writers),
-            Access::Adds => Some(LockMode::AllButAdders),
-            Access::Edits => Some(LockMode::AllButEditors),
+            Access::Adds | Access::Edits | Access::Updates => Some(LockMode::AllBut(task.access)),
             Access::Alone => Some(LockMode::All),
         }
     }
@@ -467,8 +507,7 @@ impl LockMode {
     fn keeps(self, task: &Task, operation: &Operation) -> bool {
         match self {
             LockMode::Writers => !operation.kind.is_read(),
-            LockMode::AllButAdders => task.access != Access::Adds,
-            LockMode::AllButEditors => task.access != Access::Edits,
+            LockMode::AllBut(access) => task.access != access,
             LockMode::All => true,
         }
     }

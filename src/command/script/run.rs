@@ -3,16 +3,17 @@
 //! A script has no effect before its commit, so it can always start again. It does so if an undeclared key is locked, if
 //! a node fails, and if it has kept the other transactions of its group waiting for [`LONG`].
 //!
-//! In a cluster, the first attempt is [optimistic](Work::OptimisticScripts). It may see an impossible state, so none of its
+//! In a cluster, the first attempt is [optimistic](TransactionKind::OptimisticScripts). It may see an impossible state, so none of its
 //! failures is reported, and it runs for at most [`LONG`]. Later attempts lock each key before they use it.
 
 use super::cache::LongRun;
 use super::calls::Calls;
 use crate::command::{Server, failure};
 use crate::coordinator::request::acks::AckLog;
-use crate::coordinator::transaction::locks::WAIT_MAX;
-use crate::coordinator::transaction::open::{Open, Work};
-use crate::coordinator::transaction::{Plan, Transaction};
+use crate::coordinator::transaction::mode::TransactionKind;
+
+use crate::coordinator::transaction::open::Open;
+use crate::coordinator::transaction::{Transaction, TransactionOptions};
 use crate::domain::key::StorageKey;
 use crate::dynamo::message::operation::Failure;
 use crate::dynamo::transaction::queue::Sharing;
@@ -77,7 +78,9 @@ pub async fn together(invocations: &[Invocation]) -> Vec<Reply> {
     let Some(first) = invocations.first() else { return Vec::new() };
     let keys: Vec<StorageKey> = invocations.iter().flat_map(Invocation::declared_keys).collect();
     let sharing = sharing_for(&keys);
-    let Ok((transaction, open)) = first.begin(keys, Work::OptimisticScripts, sharing).await else { return Vec::new() };
+    let Ok((transaction, open)) = first.begin(keys, TransactionKind::OptimisticScripts, sharing).await else {
+        return Vec::new();
+    };
     let Ok(replies) = first.run_once(&invocations[1..], open, true).await else {
         first.server.coordinator.stats.transactions_aborted.fetch_add(1, Relaxed);
         return Vec::new();
@@ -116,12 +119,12 @@ impl Invocation {
     async fn begin(
         &self,
         keys: Vec<StorageKey>,
-        work: Work,
+        kind: TransactionKind,
         sharing: Sharing,
     ) -> Result<(Transaction, Arc<Open>), Reply> {
         let Session { acks, r, w, .. } = &self.session;
-        let plan = Plan { keys, work, quorums: (*r, *w), sharing };
-        let transaction = self.server.coordinator.begin(acks, plan).await.map_err(failure::reply)?;
+        let options = TransactionOptions { keys, kind, quorums: (*r, *w), writes: true, sharing };
+        let transaction = self.server.coordinator.begin(acks, options).await.map_err(failure::reply)?;
         transaction.zip(acks.transaction()).ok_or_else(failure::out_of_step)
     }
 
@@ -129,10 +132,12 @@ impl Invocation {
         let coordinator = &self.server.coordinator;
         let mut keys: Vec<StorageKey> = self.declared_keys().collect();
         let mut sharing = sharing_for(&keys);
-        let mut work = if coordinator.is_single_node() { Work::Script } else { Work::OptimisticScripts };
+        let mut kind =
+            if coordinator.is_single_node() { TransactionKind::Script } else { TransactionKind::OptimisticScripts };
         loop {
-            let (transaction, open) = self.begin(keys.clone(), work, sharing).await?;
-            let is_optimistic = std::mem::replace(&mut work, Work::Script) == Work::OptimisticScripts;
+            let (transaction, open) = self.begin(keys.clone(), kind, sharing).await?;
+            let is_optimistic =
+                std::mem::replace(&mut kind, TransactionKind::Script) == TransactionKind::OptimisticScripts;
             let must_be_short = is_optimistic || (transaction.is_in_group() && sharing != Sharing::Never);
             let interrupted = match self.run_once(&[], open.clone(), must_be_short).await {
                 Ok(replies) => match transaction.commit().await.await {
@@ -149,7 +154,8 @@ impl Invocation {
             match interrupted {
                 Interrupted::TooLong => sharing = Sharing::Never,
                 _ if is_optimistic => {}
-                Interrupted::Failed(Failure::Busy | Failure::Aborted) if started.elapsed() < WAIT_MAX => {}
+                Interrupted::Failed(Failure::Busy | Failure::Aborted)
+                    if started.elapsed() < coordinator.lock_wait_max() => {}
                 Interrupted::Failed(failed) => return Err(failure::reply(failed)),
                 Interrupted::Stopped(line) => return Err(Reply::Error(line)),
             }

@@ -1,10 +1,7 @@
-//! Bitmap commands: `SETBIT`, `GETBIT`, `BITCOUNT`, `BITPOS` and `BITOP`.
+//! Bitmap commands: `GETBIT`, `BITCOUNT`, `BITPOS` and `BITOP`. `SETBIT` is an [update](crate::command::update::bits).
 //!
 //! # Contract
-//! - A command that modifies a value reads it with quorum R, and then writes the whole value with [`Basis::Seen`]. The
-//!   expiry is preserved, except that the result of `BITOP` has none. [`super::substrings`] describes what happens with
-//!   concurrent coordinators.
-//! - The value is written even if the bit does not change, so the reply always implies W acknowledgements.
+//! - The result of `BITOP` has no expiry.
 //! - Offsets, ranges, errors and the order of error checks match Redis 7.0. For example, `BITCOUNT` and `BITPOS` do not
 //!   parse their range if the key does not exist.
 
@@ -14,21 +11,17 @@ pub mod field;
 
 use crate::command::CommandContext;
 use crate::command::arguments::target::{Target, got, or_reply, put, string};
-use crate::command::arguments::{integer, is, parse_integer, syntax_error};
+use crate::command::arguments::{integer, is, syntax_error};
 use crate::command::step::{Operations, Outcomes, Step, Then};
-use crate::command::string::substrings::{clamped_range, replace, value_bytes_max};
+use crate::command::string::substrings::{clamped_range, value_bytes_max};
+use crate::command::update::bits::offset;
 use crate::domain::object::Object;
 use crate::dynamo::message::operation::{Basis, OperationKind};
+use crate::dynamo::message::operation::{Edit, Work};
 use crate::resp::reply::Reply;
 use bitmap::Join;
 use bytes::Bytes;
 use std::ops::Range;
-
-/// `SETBIT key offset value`: the bit as it was before.
-pub fn setbit(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    let limit = value_bytes_max(context);
-    or_reply(Target::named(context, &arguments[1]).and_then(|target| setbit_at(target, arguments, limit)))
-}
 
 /// `GETBIT key offset`: the bit, 0 beyond the end.
 pub fn getbit(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
@@ -54,34 +47,6 @@ pub fn bitop(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
         let targets: Result<Vec<Target>, Reply> =
             arguments[2..].iter().map(|key| Target::named(context, key)).collect();
         targets.map(|targets| bitop_at(join, targets))
-    }))
-}
-
-/// Reads the offset of a bit. `width`: what `#n` counts in, where that may stand.
-pub fn offset(word: &[u8], width: Option<u8>, limit: u64) -> Result<u64, Reply> {
-    let (digits, scale) = match (word, width) {
-        ([b'#', digits @ ..], Some(width)) => (digits, u64::from(width)),
-        _ => (word, 1),
-    };
-    let bits = parse_integer(digits).and_then(|number| u64::try_from(number).ok());
-    let bits = bits.and_then(|number| number.checked_mul(scale)).filter(|bits| bits / 8 < limit);
-    bits.ok_or_else(|| Reply::error("ERR bit offset is not an integer or out of range"))
-}
-
-fn setbit_at(target: Target, arguments: &[Bytes], limit: u64) -> Result<Step, Reply> {
-    let at = offset(&arguments[2], None, limit)?;
-    let on = match parse_integer(&arguments[3]) {
-        Some(0) => false,
-        Some(1) => true,
-        _ => return Err(Reply::error("ERR bit is not an integer or out of range")),
-    };
-    let writer = target.clone();
-    Ok(target.get_string(move |object, now_ms| {
-        let old = string(&object, now_ms)?.unwrap_or_default();
-        let was = bitmap::bit(&old, at);
-        let claim = writer.allowance.claim(bitmap::grown_bytes(&old, at))?;
-        let value = bitmap::with_bit(&old, at, on);
-        Ok(replace(writer, object, now_ms, value, Reply::Integer(was.into())).holding(claim))
     }))
 }
 
@@ -175,10 +140,10 @@ fn bitop_at(join: Join, targets: Vec<Target>) -> Step {
 fn keep(writer: Target, there: Object, result: Vec<u8>, now_ms: u64) -> Step {
     let reply = Reply::Integer(result.len() as i64);
     if !result.is_empty() {
-        return writer.change(put(Some(result.into()), None, Basis::seen_string(there, now_ms)), reply);
+        return writer.change(put(Some(result.into()), None, Basis::Local), reply);
     }
     match there.shown(now_ms) {
-        Some(_) => writer.change(put(None, None, Basis::seen_string(there, now_ms)), reply),
+        Some(_) => writer.change(Edit::kind(Work::deletion()), reply),
         None => Step::Reply(reply),
     }
 }

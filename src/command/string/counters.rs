@@ -1,9 +1,9 @@
-//! Counter commands: `INCR`, `DECR`, `INCRBY`, `DECRBY` and `INCRBYFLOAT`.
+//! Counter commands: `INCR`, `DECR`, `INCRBY` and `DECRBY`.
 //!
 //! An increment does not depend on the previous value, so these commands need no separate read before the write. The
 //! coordinator reads and adds in one step, and concurrent increments on different nodes all count
-//! ([`crate::domain::object::counter`]). `INCRBYFLOAT` is the exception. A floating-point sum depends on the order of
-//! its terms, so the command reads the value and then writes the sum.
+//! ([`crate::domain::object::counter`]). A floating-point sum depends on the order of its terms, so `INCRBYFLOAT` is an
+//! [update](crate::command::update::strings) instead.
 //!
 //! # Contract
 //! - Replies and errors match Redis 7. A malformed command issues no operations.
@@ -12,11 +12,10 @@
 
 use crate::command::CommandContext;
 use crate::command::arguments::integer;
-use crate::command::arguments::target::{Target, or_reply, put, string};
+use crate::command::arguments::target::or_reply;
 use crate::command::failure;
 use crate::command::step::{Outcomes, Step, Then};
-use crate::command::string::long_double::LongDouble;
-use crate::dynamo::message::operation::{Basis, Failure, OperationKind, Outcome};
+use crate::dynamo::message::operation::{Failure, OperationKind, Outcome};
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 use smallvec::smallvec;
@@ -41,11 +40,6 @@ pub fn decrby(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     or_reply(decrement(&arguments[2]).map(|amount| add(context, &arguments[1], amount)))
 }
 
-/// `INCRBYFLOAT key increment`: the number after it, as text. The key keeps its expiry.
-pub fn incrbyfloat(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    or_reply(Target::named(context, &arguments[1]).map(|target| add_float(target, arguments[2].clone())))
-}
-
 fn decrement(argument: &[u8]) -> Result<i64, Reply> {
     integer(argument)?.checked_neg().ok_or_else(|| Reply::error("ERR decrement would overflow"))
 }
@@ -68,21 +62,6 @@ fn counted(mut outcomes: Outcomes, _now_ms: u64) -> Reply {
         Some(Outcome::Failed(failure)) => failure::reply(failure),
         _ => failure::out_of_step(),
     }
-}
-
-fn add_float(target: Target, amount: Bytes) -> Step {
-    let writer = target.clone();
-    target.get_string(move |object, now_ms| {
-        let held = string(&object, now_ms)?;
-        let number =
-            |text: &[u8]| LongDouble::parse(text).ok_or_else(|| Reply::error("ERR value is not a valid float"));
-        let before = held.as_ref().map_or_else(|| number(b"0"), |held| number(held))?;
-        let after = before.plus(number(&amount)?);
-        let after = after.ok_or_else(|| Reply::error("ERR increment would produce NaN or Infinity"))?;
-        let text = Bytes::from(after.text());
-        let expiry = object.expiry(now_ms);
-        Ok(writer.change(put(Some(text.clone()), expiry, Basis::seen(object)), Reply::Bulk(text)))
-    })
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ use super::build::command;
 use super::flag::{DENYOOM, FAST, READONLY, WRITE};
 use super::{Command, Group, lookups};
 use crate::command::arguments::has_option;
+use crate::command::update;
 use bytes::Bytes;
 use std::ops::Range;
 
@@ -14,6 +15,7 @@ const GET: Argument = block("encoding_offset", &[string("encoding"), integer("of
 
 pub(super) const COMMANDS: &[Command] = &[
     command("setbit", 4, WRITE | DENYOOM, Group::Bitmap)
+        .updates(update::bits::setbit)
         .emits(b'$', "setbit")
         .one_key(&["RW", "access", "update"])
         .costs("O(N) in the length of the value, which is read and written whole")
@@ -46,6 +48,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .help("2.6.0", "Performs a bitwise operation (AND, OR, XOR, NOT) on strings and stores the result.")
         .takes_arguments(&[string("operation"), key("destkey"), key("key").of_second_keys().multiple()]),
     command("bitfield", -2, WRITE | DENYOOM, Group::Bitmap)
+        .updates(update::bits::bitfield)
         .looks_up(looks_up_unless_writing)
         .emits(b'$', "setbit")
         .one_key(&["RW", "access", "update", "variable_flags"])

@@ -11,6 +11,7 @@ use crate::command::collection::in_place::InPlace;
 use crate::command::collection::needs::{self, FindAccessPattern};
 use crate::command::collection::stream::layout::EvaluateStream;
 use crate::command::collection::{Evaluate, FurtherKeys};
+use crate::command::update::Updater;
 use crate::resp::listed::Shape;
 
 /// A command.
@@ -56,6 +57,7 @@ const fn blank(name: &'static str, arity: i8, flags: u16, group: Group) -> Comma
         subcommands: &[],
         evaluate: None,
         evaluate_stream: None,
+        update: None,
         needs: needs::all,
         counts_omitted: false,
         further_keys: None,
@@ -75,6 +77,12 @@ impl Command {
     /// Makes it a collection command with this evaluator.
     pub const fn evaluates(mut self, evaluate: Evaluate) -> Command {
         self.evaluate = Some(evaluate);
+        self
+    }
+
+    /// Makes it an update with this evaluator.
+    pub const fn updates(mut self, update: Updater) -> Command {
+        self.update = Some(update);
         self
     }
 

@@ -5,6 +5,7 @@ use super::build::command;
 use super::execution::FastPath;
 use super::flag::{DENYOOM, FAST, WRITE};
 use super::{Command, Group};
+use crate::command::update;
 
 const KEY: Argument = key("key");
 
@@ -34,7 +35,8 @@ pub(super) const COMMANDS: &[Command] = &[
         .help("1.0.0", "Decrements the integer value of a key by a number.")
         .takes_arguments(&[KEY, integer("decrement")]),
     counter("incrbyfloat", 3)
+        .updates(update::strings::incrbyfloat)
         .emits(b'$', "incrbyfloat")
-        .help("2.6.0", "Increments the floating-point value of a key, as a read followed by a write.")
+        .help("2.6.0", "Increments the floating-point value of a key.")
         .takes_arguments(&[KEY, double("increment")]),
 ];

@@ -95,6 +95,9 @@ pub(super) const COMMANDS: &[Command] = &[
             one_of("conflict", &[token("siblings", "SIBLINGS"), token("newest", "NEWEST")])
                 .after("CONFLICT")
                 .optional(),
+            one_of("best-effort", &[token("auto", "AUTO"), token("yes", "YES"), token("no", "NO")])
+                .after("BEST-EFFORT")
+                .optional(),
         ]),
     command("dyn.ring", -1, READONLY | LOADING, Group::Dynamis)
         .tips(&["nondeterministic_output"])

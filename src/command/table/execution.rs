@@ -1,6 +1,6 @@
 //! The properties of a row that select how a command is run.
 
-/// How a collection command combines several keys. This determines how much of each key it reads.
+/// How a command combines several keys. This determines how much of each key it reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MultiKey {
     /// Reads every source whole.
@@ -19,6 +19,8 @@ pub enum MultiKey {
     MovesElement,
     /// Moves the member that its last argument names.
     MovesMember,
+    /// Reads or writes all its keys in one round, which can be made atomic without a transaction.
+    OneRound,
 }
 
 impl MultiKey {

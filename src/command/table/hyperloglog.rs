@@ -2,6 +2,7 @@
 
 use super::argument::{Argument, key, string};
 use super::build::command;
+use super::execution::MultiKey;
 use super::flag::{DENYOOM, FAST, READONLY, WRITE};
 use super::{Command, Group, lookups};
 use crate::command::collection::{hyperloglog, needs};
@@ -18,6 +19,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .help("2.8.9", "Adds elements to a HyperLogLog.")
         .takes_arguments(&[KEY, string("element").optional().multiple()]),
     command("pfcount", -2, READONLY, Group::Hyperloglog)
+        .multi_key(MultiKey::OneRound)
         .evaluates(hyperloglog::pfcount)
         .reads_strings()
         .keys(-1, 1, &["RO", "access"])

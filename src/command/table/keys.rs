@@ -2,8 +2,10 @@
 
 use super::argument::{Argument, integer, key, one_of, token, unix_time};
 use super::build::command;
+use super::execution::MultiKey;
 use super::flag::{FAST, NOSCRIPT, READONLY, WRITE};
 use super::{Command, Group};
+use crate::command::update;
 
 const KEY: Argument = key("key");
 const KEYS: Argument = key("key").multiple();
@@ -13,24 +15,30 @@ const CONDITION: Argument =
 
 pub(super) const COMMANDS: &[Command] = &[
     command("del", -2, WRITE, Group::Generic)
+        .updates(update::keys::del)
+        .multi_key(MultiKey::OneRound)
         .keys(-1, 1, &["RM", "delete"])
         .tips(SUM)
         .costs("O(N) in the number of keys")
         .help("1.0.0", "Deletes keys and returns the number deleted.")
         .takes_arguments(&[KEYS]),
     command("unlink", -2, WRITE | FAST, Group::Generic)
+        .updates(update::keys::del)
+        .multi_key(MultiKey::OneRound)
         .keys(-1, 1, &["RM", "delete"])
         .tips(SUM)
         .costs("O(N) in the number of keys")
         .help("4.0.0", "Deletes keys and returns the number deleted. Memory is always reclaimed in the background.")
         .takes_arguments(&[KEYS]),
     command("exists", -2, READONLY | FAST, Group::Generic)
+        .multi_key(MultiKey::OneRound)
         .keys(-1, 1, &["RO"])
         .tips(SUM)
         .costs("O(N) in the number of keys")
         .help("1.0.0", "Returns how many of the keys exist. A key given twice counts twice.")
         .takes_arguments(&[KEYS]),
     command("touch", -2, READONLY | FAST, Group::Generic)
+        .multi_key(MultiKey::OneRound)
         .keys(-1, 1, &["RO"])
         .tips(SUM)
         .costs("O(N) in the number of keys")
@@ -59,22 +67,27 @@ pub(super) const COMMANDS: &[Command] = &[
         .help("7.0.0", "Returns a key's expiry as a Unix time in milliseconds.")
         .takes_arguments(&[KEY]),
     command("expire", -3, WRITE | FAST, Group::Generic)
+        .updates(update::keys::expire)
         .one_key(&["RW", "update"])
         .help("1.0.0", "Sets a key's time to live in seconds.")
         .takes_arguments(&[KEY, integer("seconds"), CONDITION]),
     command("pexpire", -3, WRITE | FAST, Group::Generic)
+        .updates(update::keys::pexpire)
         .one_key(&["RW", "update"])
         .help("2.6.0", "Sets a key's time to live in milliseconds.")
         .takes_arguments(&[KEY, integer("milliseconds"), CONDITION]),
     command("expireat", -3, WRITE | FAST, Group::Generic)
+        .updates(update::keys::expireat)
         .one_key(&["RW", "update"])
         .help("1.2.0", "Sets a key's expiry to a Unix time in seconds.")
         .takes_arguments(&[KEY, unix_time("unix-time-seconds"), CONDITION]),
     command("pexpireat", -3, WRITE | FAST, Group::Generic)
+        .updates(update::keys::pexpireat)
         .one_key(&["RW", "update"])
         .help("2.6.0", "Sets a key's expiry to a Unix time in milliseconds.")
         .takes_arguments(&[KEY, unix_time("unix-time-milliseconds"), CONDITION]),
     command("persist", 2, WRITE | FAST, Group::Generic)
+        .updates(update::keys::persist)
         .one_key(&["RW", "update"])
         .help("2.2.0", "Removes a key's expiry.")
         .takes_arguments(&[KEY]),

@@ -6,12 +6,16 @@ use super::execution::{FastPath, MultiKey};
 use super::flag;
 use super::group::Group;
 use super::lookups::FindLookups;
+use super::place::Find;
 use super::place::Keys;
+use crate::command::arguments::{has_option, is};
 use crate::command::collection::blocking::FindBlock;
 use crate::command::collection::in_place::InPlace;
 use crate::command::collection::needs::FindAccessPattern;
 use crate::command::collection::stream::layout::EvaluateStream;
 use crate::command::collection::{Evaluate, FurtherKeys};
+use crate::command::update::Updater;
+use crate::coordinator::transaction::mode::TransactionKind;
 use crate::resp::listed::Shape;
 use bytes::Bytes;
 use std::ops::Range;
@@ -49,6 +53,8 @@ pub struct Command {
     pub evaluate: Option<Evaluate>,
     /// The evaluator of a stream command.
     pub evaluate_stream: Option<EvaluateStream>,
+    /// The evaluator of a command that changes its key as a whole.
+    pub update: Option<Updater>,
     /// Which members of a large collection the evaluator needs.
     pub needs: FindAccessPattern,
     /// Whether its integer reply is a count that must include the members that the evaluator did not receive.
@@ -92,12 +98,62 @@ impl Command {
         self.is(flag::AT_ONCE) && self.name == "exec"
     }
 
-    /// Whether it runs as a transaction by itself, because it changes several keys together or is a blocking pop.
-    pub fn is_transaction(&self) -> bool {
-        self.is(flag::WRITE)
-            && (matches!(self.multi_key, MultiKey::MovesElement | MultiKey::MovesMember)
-                || self.blocks.is_some()
-                || matches!(self.name, "rename" | "renamenx" | "move" | "msetnx"))
+    /// The transaction that a request needs outside `MULTI`. Without one, a write runs at its key's first home.
+    #[inline]
+    pub fn transaction_kind(&self, arguments: &[Bytes], is_single_node: impl Fn() -> bool) -> Option<TransactionKind> {
+        if arguments.len() < 3
+            || !self.is(flag::WRITE | flag::READONLY)
+            || matches!(self.group, Group::Scripting | Group::Dynamis)
+            || !self.takes(arguments.len())
+        {
+            return None;
+        }
+        let writes = self.is(flag::WRITE);
+        let moves = matches!(self.multi_key, MultiKey::MovesElement | MultiKey::MovesMember)
+            || matches!(self.name, "rename" | "renamenx" | "move" | "msetnx");
+        if self.needs_majority() && !is_single_node() {
+            Some(TransactionKind::StrictCommands)
+        } else if moves || (writes && self.blocks.is_some()) || (self.creates_if_absent(arguments) && !is_single_node())
+        {
+            Some(TransactionKind::Commands)
+        } else if self.multi_key == MultiKey::OneRound && (!writes || is_single_node()) {
+            None
+        } else {
+            (self.has_several_keys(arguments) || self.uses_further_keys(arguments)).then_some(TransactionKind::MultiKey)
+        }
+    }
+
+    /// Whether a request names more than one key.
+    #[inline]
+    pub fn has_several_keys(&self, arguments: &[Bytes]) -> bool {
+        let is_single = matches!(self.keys, [Some(Keys { first: 1, find: Find::Range { last: 1, .. }, .. }), None, _]);
+        !is_single && self.key_places(arguments).nth(1).is_some()
+    }
+
+    /// Whether a request may read keys that it does not name, as `SORT` does with a pattern.
+    pub fn uses_further_keys(&self, arguments: &[Bytes]) -> bool {
+        self.further_keys.is_some() && ["BY", "GET"].iter().any(|option| has_option(arguments, 2, option))
+    }
+
+    /// Whether a write has its intended effect without knowing what its key holds. It then stays available on both sides
+    /// of a network partition.
+    pub fn merges(&self, arguments: &[Bytes]) -> bool {
+        match self.name {
+            "set" => !["NX", "XX", "GET", "KEEPTTL"].iter().any(|option| has_option(arguments, 3, option)),
+            "zadd" | "geoadd" => {
+                let first = arguments.iter().skip(2).find(|argument| !is(argument, "CH"));
+                first.is_none_or(|first| !["NX", "XX", "GT", "LT", "INCR"].iter().any(|option| is(first, option)))
+            }
+            name => {
+                matches!(name, "setex" | "psetex" | "mset" | "hset" | "hmset" | "sadd" | "lpush" | "rpush")
+                    || self.group == Group::Dynamis
+            }
+        }
+    }
+
+    /// Whether workers wait for it, so that it must not overtake the earlier writes of its pipeline.
+    pub fn is_signal(&self) -> bool {
+        matches!(self.name, "lpush" | "rpush" | "lpushx" | "rpushx" | "zadd" | "xadd")
     }
 
     /// Whether a cluster refuses it rather than run it without isolation.
@@ -108,11 +164,6 @@ impl Command {
     /// Whether it changes a stream.
     pub fn writes_stream(&self) -> bool {
         self.group == Group::Stream && self.is(flag::WRITE)
-    }
-
-    /// Whether a cluster runs it as a transaction, although it changes only one key.
-    pub fn needs_lock_in_cluster(&self, arguments: &[Bytes]) -> bool {
-        self.writes_stream() || self.creates_if_absent(arguments)
     }
 
     /// Whether it writes only if its key or field is absent. Locks are built on that.
@@ -153,11 +204,6 @@ impl Command {
     /// Whether it may change the store directly, instead of a transaction's workspace.
     pub fn writes_store(&self) -> bool {
         self.group == Group::Dynamis || (self.looks_around() && self.is(flag::WRITE))
-    }
-
-    /// Whether its keys can be treated one by one and the counts added up: `DEL a b` is `DEL a` and `DEL b`.
-    pub fn adds_up(&self) -> bool {
-        self.is(flag::WRITE) && self.tips.contains(&"response_policy:agg_sum")
     }
 
     /// The names of its flags.

@@ -3,9 +3,11 @@
 use super::argument::{Argument, block, integer, key, one_of, string, token, unix_time};
 use super::build::command;
 use super::execution::FastPath;
+use super::execution::MultiKey;
 use super::flag::{DENYOOM, FAST, READONLY, WRITE};
 use super::{Command, Group, lookups};
 use crate::command::arguments::has_option;
+use crate::command::update;
 use bytes::Bytes;
 use std::ops::Range;
 
@@ -26,12 +28,13 @@ pub(super) const COMMANDS: &[Command] = &[
         .help("1.0.0", "Returns the value of a key, or the newest value if the key has siblings.")
         .takes_arguments(&[KEY]),
     command("set", -3, WRITE | DENYOOM, Group::String)
+        .updates(update::strings::set)
         .fast_path(FastPath::SetString)
         .looks_up(looks_up_with_get)
         .emits(b'$', "set")
         .one_key(&["RW", "access", "update", "variable_flags"])
         .note("RW and ACCESS due to the optional `GET` argument")
-        .help("1.0.0", "Sets the value of a key, replacing all siblings that the coordinator holds.")
+        .help("1.0.0", "Sets the value of a key, replacing all its siblings.")
         .takes_arguments(&[
             KEY,
             VALUE,
@@ -40,6 +43,7 @@ pub(super) const COMMANDS: &[Command] = &[
             one_of("expiration", &EXPIRATION).optional(),
         ]),
     command("setnx", 3, WRITE | DENYOOM | FAST, Group::String)
+        .updates(update::strings::setnx)
         .emits(b'$', "set")
         .one_key(&["OW", "insert"])
         .help("1.0.0", "Sets a key only if it does not exist.")
@@ -55,6 +59,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .help("2.6.0", "Sets a key and its time to live in milliseconds.")
         .takes_arguments(&[KEY, integer("milliseconds"), VALUE]),
     command("getset", 3, WRITE | DENYOOM | FAST, Group::String)
+        .updates(update::strings::getset)
         .looks_up(lookups::first)
         .emits(b'$', "set")
         .one_key(&["RW", "access", "update"])
@@ -62,11 +67,13 @@ pub(super) const COMMANDS: &[Command] = &[
         .deprecated("6.2.0", "`SET` with the `!GET` argument")
         .takes_arguments(&[KEY, VALUE]),
     command("getdel", 2, WRITE | FAST, Group::String)
+        .updates(update::strings::getdel)
         .looks_up(lookups::first)
         .one_key(&["RW", "access", "delete"])
         .help("6.2.0", "Returns the value of a key and deletes the key.")
         .takes_arguments(&[KEY]),
     command("getex", -2, WRITE | FAST, Group::String)
+        .updates(update::strings::getex)
         .looks_up(lookups::first)
         .one_key(&["RW", "access", "update"])
         .note("RW and UPDATE because it changes the TTL")
@@ -80,24 +87,26 @@ pub(super) const COMMANDS: &[Command] = &[
             .optional(),
         ]),
     command("mget", -2, READONLY | FAST, Group::String)
+        .multi_key(MultiKey::OneRound)
         .keys(-1, 1, &["RO", "access"])
         .tips(&["request_policy:multi_shard"])
         .costs("O(N) in the number of keys")
         .help("1.0.0", "Returns the values of several keys.")
         .takes_arguments(&[key("key").multiple()]),
     command("mset", -3, WRITE | DENYOOM, Group::String)
+        .multi_key(MultiKey::OneRound)
         .emits(b'$', "set")
         .keys(-1, 2, &["OW", "update"])
         .tips(&["request_policy:multi_shard", "response_policy:all_succeeded"])
         .costs("O(N) in the number of keys")
-        .help("1.0.1", "Sets several keys. Not atomic: each key is written separately.")
+        .help("1.0.1", "Sets several keys.")
         .takes_arguments(&[block("key_value", &[KEY, VALUE]).multiple()]),
     command("msetnx", -3, WRITE | DENYOOM, Group::String)
         .emits(b'$', "set")
         .keys(-1, 2, &["OW", "insert"])
         .tips(&["request_policy:multi_shard", "response_policy:agg_min"])
         .costs("O(N) in the number of keys")
-        .help("1.0.1", "Sets several keys only if none of them exists. Not atomic: each key is written separately.")
+        .help("1.0.1", "Sets several keys only if none of them exists.")
         .takes_arguments(&[block("key_value", &[KEY, VALUE]).multiple()]),
     command("strlen", 2, READONLY | FAST, Group::String)
         .one_key(&["RO"])

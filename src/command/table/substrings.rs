@@ -2,13 +2,16 @@
 
 use super::argument::{Argument, integer, key, string, token};
 use super::build::command;
+use super::execution::MultiKey;
 use super::flag::{DENYOOM, FAST, READONLY, WRITE};
 use super::{Command, Group};
+use crate::command::update;
 
 const KEY: Argument = key("key");
 
 pub(super) const COMMANDS: &[Command] = &[
     command("append", 3, WRITE | DENYOOM | FAST, Group::String)
+        .updates(update::strings::append)
         .emits(b'$', "append")
         .one_key(&["RW", "insert"])
         .costs("O(N) in the length of the value, which is read and written whole")
@@ -26,12 +29,14 @@ pub(super) const COMMANDS: &[Command] = &[
         .deprecated("2.0.0", "`GETRANGE`")
         .takes_arguments(&[KEY, integer("start"), integer("end")]),
     command("setrange", 4, WRITE | DENYOOM, Group::String)
+        .updates(update::strings::setrange)
         .emits(b'$', "setrange")
         .one_key(&["RW", "update"])
         .costs("O(N) in the length of the value, which is read and written whole")
         .help("2.2.0", "Overwrites part of a value and returns its new length. A gap is padded with zero bytes.")
         .takes_arguments(&[KEY, integer("offset"), string("value")]),
     command("lcs", -3, READONLY, Group::String)
+        .multi_key(MultiKey::OneRound)
         .keys(2, 1, &["RO", "access"])
         .costs("O(N*M) in the lengths of the values")
         .help("7.0.0", "Finds the longest common subsequence of two strings.")

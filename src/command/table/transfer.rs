@@ -16,7 +16,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .one_key(&["RW", "access", "delete"])
         .keys_from(2, 2, 1, &["OW", "update"])
         .costs(COST)
-        .help("1.0.0", "Renames a key. Not atomic: the new key is written, and then the old key is deleted.")
+        .help("1.0.0", "Renames a key.")
         .takes_arguments(&[KEY, NEW_KEY]),
     command("renamenx", 3, WRITE | FAST, Group::Generic)
         .emits_as(Emits::Transfer { from: Some("rename_from"), to: "rename_to" })
@@ -42,7 +42,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .emits_as(Emits::Transfer { from: Some("move_from"), to: "move_to" })
         .one_key(&["RW", "access", "update"])
         .costs(COST)
-        .help("1.0.0", "Moves a key to another database. Not atomic.")
+        .help("1.0.0", "Moves a key to another database.")
         .takes_arguments(&[KEY, integer("db")]),
     command("swapdb", 3, WRITE | FAST, Group::Server)
         .categories(&["keyspace", "dangerous"])

@@ -33,6 +33,7 @@ impl DatabaseSettings {
             "w" => self.w = Some(parsed.w),
             "dw" => self.dw = Some(parsed.dw),
             "sloppy" => self.sloppy = Some(parsed.sloppy),
+            "best-effort" => self.best_effort = Some(parsed.best_effort),
             _ => self.conflict = Some(parsed.conflict),
         }
         Ok(())
@@ -47,6 +48,7 @@ impl DatabaseSettings {
             dw: self.dw.unwrap_or(config.dw),
             sloppy: self.sloppy.unwrap_or(config.sloppy),
             conflict: self.conflict.unwrap_or(config.conflict),
+            best_effort: self.best_effort.unwrap_or(config.best_effort),
             ..config.clone()
         }
     }

@@ -134,7 +134,7 @@ impl AckLog {
     }
 
     /// Adds the writes of a group in which this connection took part.
-    pub(super) fn include(&self, group: &AckLog) {
+    pub(in crate::coordinator) fn include(&self, group: &AckLog) {
         let (least, open) = {
             let log = group.log.lock();
             (log.least, log.open.clone())

@@ -4,8 +4,8 @@
 //! memory.
 //!
 //! # Contract
-//! - Other clients see the collection grow. The final result equals that of a single write, except for the order of
-//!   members in an unordered collection.
+//! - The key is locked until the last chunk is written. The result equals that of a single write, except for the order
+//!   of members in an unordered collection.
 //! - Conditions apply to the first chunk. If a later chunk fails, the earlier ones remain, and if the first chunk's
 //!   outcome is unknown, it may remain alone. Both cases return [`Failure::InPart`].
 //! - A chunk with an unknown outcome is not retried, because it could take effect after the command, and after a later
@@ -95,45 +95,56 @@ impl Coordinator {
     /// As [`Coordinator::run_from`], where something [needs chunks](needs_chunks).
     pub(super) fn run_in_chunks<'a>(
         self: &'a Arc<Self>,
-        mut operations: Vec<Operation>,
+        operations: Vec<Operation>,
         asker: Asker<'a>,
-        now: Instant,
     ) -> Pin<Box<dyn Future<Output = (Vec<Outcome>, Times)> + Send + 'a>> {
         Box::pin(async move {
-            let count = operations.len();
-            let cutting = spawn_blocking(move || {
-                let with_target = |operation: &mut Operation| cut(operation).map(|rest| (rest, operation.clone()));
-                let rests: Vec<_> = operations.iter_mut().map(with_target).collect();
-                (operations, rests)
-            });
-            let Ok((operations, rests)) = cutting.await else {
-                let times = Times { begun: now, ended: now, waits: Default::default() };
-                return (vec![Outcome::Failed(Failure::NoMemory); count], times);
-            };
-            let (mut outcomes, times) = self.run_from(operations, asker, Instant::now()).await;
-            for (outcome, rest) in outcomes.iter_mut().zip(rests) {
-                let Some((rest, first)) = rest else { continue };
-                let stored = match outcome {
-                    Outcome::Edited(edited) => {
-                        self.add_rest(first, rest, asker).await.map(|context| edited.context.join(&context))
-                    }
-                    Outcome::Failed(doubt @ (Failure::WriteUnsure { .. } | Failure::ForwardLost)) => Err(doubt.clone()),
-                    _ => continue,
-                };
-                if let Err(failure) = stored {
-                    *outcome = Outcome::Failed(Failure::InPart(Box::new(failure)));
-                }
+            if self.open_transaction(asker.acks).is_some() {
+                return self.write_chunks(operations, asker).await;
             }
-            (outcomes, Times { begun: now, ended: Instant::now(), ..times })
+            match self.run_isolated(operations, asker).await {
+                Ok(ran) => ran,
+                Err(operations) => self.write_chunks(operations, asker).await,
+            }
         })
+    }
+
+    async fn write_chunks(self: &Arc<Self>, mut operations: Vec<Operation>, asker: Asker<'_>) -> (Vec<Outcome>, Times) {
+        let (count, now) = (operations.len(), Instant::now());
+        let cutting = spawn_blocking(move || {
+            let with_target = |operation: &mut Operation| cut(operation).map(|rest| (rest, operation.clone()));
+            let rests: Vec<_> = operations.iter_mut().map(with_target).collect();
+            (operations, rests)
+        });
+        let Ok((operations, rests)) = cutting.await else {
+            let times = Times { begun: now, ended: now, waits: Default::default() };
+            return (vec![Outcome::Failed(Failure::NoMemory); count], times);
+        };
+        let (mut outcomes, times) = self.run_from(operations, asker, Instant::now()).await;
+        for (outcome, rest) in outcomes.iter_mut().zip(rests) {
+            let Some((rest, first)) = rest else { continue };
+            let stored = match outcome {
+                Outcome::Edited(edited) => {
+                    self.add_rest(first, rest, asker).await.map(|context| edited.context.join(&context))
+                }
+                Outcome::Failed(doubt @ (Failure::WriteUnsure { .. } | Failure::ForwardLost)) => Err(doubt.clone()),
+                _ => continue,
+            };
+            if let Err(failure) = stored {
+                *outcome = Outcome::Failed(Failure::InPart(Box::new(failure)));
+            }
+        }
+        (outcomes, Times { begun: now, ended: Instant::now(), ..times })
     }
 
     /// Gives what the last write had seen.
     async fn add_rest(self: &Arc<Self>, first: Operation, rest: Rest, asker: Asker<'_>) -> Result<Context, Failure> {
         let (Operation { key, r, w, .. }, mut context) = (first, Context::new());
         for work in rest {
-            let (chunk, mut attempts) =
-                (Operation { key: key.clone(), kind: Edit::kind(work), r, w, is_for_write: false }, 1..ATTEMPTS_MAX);
+            let (chunk, mut attempts) = (
+                Operation { key: key.clone(), kind: Edit::kind(work), r, w, local: Default::default() },
+                1..ATTEMPTS_MAX,
+            );
             context = loop {
                 match self.run_from(vec![chunk.clone()], asker, Instant::now()).await.0.pop() {
                     Some(Outcome::Edited(edited)) => break edited.context,
@@ -159,7 +170,7 @@ mod tests {
     fn storing(kind: Kind, members: Vec<Member>, expiry: Option<u64>) -> Operation {
         let writes = vec![Write::Replace(Held::Collection(Collection { kind, members }))];
         let kind = Edit::kind(Work::Write { writes, expiry, if_absent: true });
-        Operation { key: StorageKey::new(0, b"key").unwrap(), kind, r: None, w: None, is_for_write: false }
+        Operation { key: StorageKey::new(0, b"key").unwrap(), kind, r: None, w: None, local: Default::default() }
     }
 
     #[test]

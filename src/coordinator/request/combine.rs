@@ -103,6 +103,8 @@ impl Coordinator {
         let mut keys = self.busy_keys.0.lock();
         let busy = keys.entry(operation.key.clone()).or_default();
         if let Some(group) = busy.group.as_mut().filter(|group| group.members.len() < MEMBERS_MAX)
+// During a failure, a write that merges must not be refused together with one that does not.
+&& group.operation.kind.merges() == operation.kind.merges()
             && let Some(part) = group.operation.absorb(&mut operation)
         {
             let (member, ran) = oneshot::channel();
@@ -128,7 +130,7 @@ impl Coordinator {
         let group = self.busy_keys.0.lock().get_mut(&round.key).and_then(|busy| busy.group.take());
         let Some(Group { operation, members }) = group else { return };
         let (acks, read_budget) = (Arc::new(AckLog::default()), self.read_budget());
-        let asker = Asker { acks: Some(&acks), read_budget: Some(&read_budget), takes_packed: false };
+        let asker = Asker { acks: Some(&acks), read_budget: Some(&read_budget), ..Asker::default() };
         let (mut outcomes, times) = self.run_from(vec![operation], asker, Instant::now()).await;
         drop(round);
         let mut outcome = outcomes.pop().unwrap_or(Outcome::Failed(Failure::ForwardLost));

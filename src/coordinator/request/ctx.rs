@@ -6,6 +6,8 @@ use crate::domain::causality::NodeTag;
 use crate::domain::collection::{EncodedReply, Request};
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
+use crate::domain::object::digest::Digest;
+use crate::domain::policy::Policy;
 use crate::dynamo::message::operation::{Failure, OperationKind, Outcome};
 use crate::membership::view::View;
 use crate::runtime::memory_budget::BUDGETED_BYTES_MIN;
@@ -30,6 +32,12 @@ impl Ctx<'_> {
     /// The tag of a node of the view.
     pub fn tag(&self, node: u16) -> NodeTag {
         self.view.nodes[usize::from(node)].tag
+    }
+
+    /// Whether this node's copy may contain a write that is not on a quorum yet. `agreed` is a state that a quorum had.
+    pub fn needs_confirming(&self, key: &StorageKey, policy: Policy, agreed: Option<Digest>) -> bool {
+        let own = || self.coordinator.replica.summary_as_home(key);
+        policy.r > 1 && policy.quorums_overlap() && own().is_ok_and(|own| Some(own.digest) != agreed)
     }
 
     /// Answers a read from this node's copy, in its cheapest form, merged with what `others` hold. `None` if the copy

@@ -3,11 +3,13 @@
 use super::ctx::Ctx;
 use super::fast_path_switch;
 use super::op::{Ended, Op, OpState};
+use super::outbound::Next;
 use super::outbound::{Behind, Outbound, Ready, UNPLACED};
 use super::plan::{KeyFacts, Plan, Readers, plan};
 use super::read_op::{Purpose, ReadOp, ReadValue};
 use super::route::{Forwarding, candidates, homes, policy, readable, typical_us, wanted};
-use crate::coordinator::first_homes::Assignment;
+use smallvec::SmallVec;
+
 use crate::domain::causality::{Hlc, NodeTag};
 use crate::domain::collection::AccessPattern;
 use crate::domain::fault_injection::{Mutation, is_broken};
@@ -70,7 +72,15 @@ pub struct Dispatch<'a> {
     handed_on: HashMap<Token, u16>,
     /// Whether the current read needs the whole collection, however large it is.
     reads_whole: bool,
+    /// Whether the key of the current operation has just been read by a `SET`.
+    is_current: bool,
+    /// The size of the largest object that was stored.
+    pub stored_bytes_max: usize,
 }
+
+/// For each key whose `SET` is still reading, the positions of the later operations on that key. They start directly after
+/// its write, which keeps them in order and lets them share its read.
+pub type Followers = foldhash::HashMap<StorageKey, SmallVec<[u32; 2]>>;
 
 impl<'a> Dispatch<'a> {
     /// Creates an empty dispatch.
@@ -90,6 +100,8 @@ impl<'a> Dispatch<'a> {
             may_leave: false,
             handed_on: HashMap::new(),
             reads_whole: false,
+            is_current: false,
+            stored_bytes_max: 0,
         }
     }
 
@@ -98,7 +110,7 @@ impl<'a> Dispatch<'a> {
         &mut self,
         at: u32,
         operation: Operation,
-        first_homes: &Assignment,
+        first_home: Option<u16>,
         forwarding: Forwarding,
         avoid: &[u16],
     ) -> Op {
@@ -114,7 +126,8 @@ impl<'a> Dispatch<'a> {
         let (policy, has_failed) = (policy(view, &operation), avoid.contains(&(view.me as u16)));
         let uses_index = self.uses_index(&operation, policy.n);
         let facts = KeyFacts {
-            first_home: first_homes.of(key, view),
+            first_home,
+            is_current: self.is_current,
             followed: if is_clients { self.followed(&operation, avoid) } else { None },
             uses_index,
             is_quiet: uses_index && operation.kind.is_read() && replica.is_quiet(key, self.now_ms),
@@ -164,6 +177,14 @@ impl<'a> Dispatch<'a> {
         }
     }
 
+    /// Starts one of the [`Followers`].
+    pub fn follow(&mut self, at: u32, operation: Operation) -> Op {
+        self.is_current = true;
+        let op = self.begin(at, operation, Some(self.ctx.view.me as u16), Forwarding::Never, &[]);
+        self.is_current = false;
+        op
+    }
+
     fn begin_read(
         &mut self,
         at: u32,
@@ -210,7 +231,7 @@ impl<'a> Dispatch<'a> {
         }
         let is_indexed = match &operation.kind {
             OperationKind::Edit(edit) => edit.goes_by_index(),
-            OperationKind::Put(put) => put.basis.may_race(),
+            OperationKind::Put(_) => operation.kind.needs_first_home(),
             OperationKind::GetString | OperationKind::Probe | OperationKind::Increment(_) => true,
             // A streamed reply is produced on the client's node.
             OperationKind::Ask(request) => {
@@ -225,16 +246,18 @@ impl<'a> Dispatch<'a> {
 
     /// Starts the quorum read on which a write depends.
     fn read_first(&mut self, at: u32, operation: Operation, policy: Policy, candidates: Candidates) -> Op {
-        let needs_values =
-            !operation.kind.is_conditional() || self.reads_whole || self.uses_index(&operation, policy.n);
+        let kind = &operation.kind;
+        let compares_metadata = kind.is_conditional() || kind.overwrites() || kind.updates().is_some();
+        let needs_values = !compares_metadata || self.reads_whole || self.uses_index(&operation, policy.n);
+        let readers = Readers { candidates, allows_fallbacks: kind.merges(), ..Readers::default() };
         let (key, purpose) = (operation.key.clone(), Purpose::Write(Box::new(operation)));
-        let readers = Readers { candidates, ..Readers::default() };
+
         let op = match needs_values {
             true => self.begin_get::<Bytes>(at, key, purpose, policy, readers),
             false => self.begin_get::<Length>(at, key, purpose, policy, readers),
         };
         // If this node's copy is enough, the read has already finished.
-        self.outbound.ready.pop().map_or(op, |ready| self.add(Ready { at, ..ready }))
+        self.outbound.ready.pop().map_or(op, |ready| self.resume(Ready { at, ..ready }, false))
     }
 
     /// Like [`Dispatch::read_first`], but reads all values, even those of a paged collection.
@@ -251,16 +274,50 @@ impl<'a> Dispatch<'a> {
         self.own_puts.is_empty() && self.outbound.is_empty()
     }
 
-    /// Starts a write whose read has finished.
-    pub fn add(&mut self, Ready { at, operation, reading, is_stale }: Ready) -> Op {
+    /// Continues an operation whose read has finished. With `may_leave`, a `SET` that this node cannot store goes to another.
+    pub fn resume(&mut self, Ready { at, operation, next }: Ready, may_leave: bool) -> Op {
         debug_assert!(at != UNPLACED);
-        let policy = policy(self.ctx.view, &operation);
-        self.may_leave = false;
-        if is_stale {
-            return self.read_whole_first(at, operation, policy);
+        if self.unleased && !operation.kind.is_read() {
+            return Op::unleased(operation);
         }
-        let candidates = candidates(self.ctx.view, &operation.key, policy.n, &[]);
-        self.begin_put(at, operation, reading.map_or(OtherCopies::Unread, OtherCopies::Read), policy, candidates)
+        let (policy, allows_fallbacks) = (policy(self.ctx.view, &operation), operation.local.allows_fallbacks);
+        self.may_leave = may_leave && operation.kind.overwrites();
+        match next {
+            Next::ReadWhole if operation.kind.is_read() => {
+                self.read_again(at, operation.key, Purpose::Read(operation.kind), policy, allows_fallbacks)
+            }
+            Next::ReadWhole => self.read_whole_first(at, operation, policy),
+            Next::Confirm(outcome) => {
+                self.read_again(at, operation.key, Purpose::Confirm(Box::new(outcome)), policy, true)
+            }
+            Next::Write { reading, agreed } => {
+                let candidates = candidates(self.ctx.view, &operation.key, policy.n, &[]);
+                let mut op = self.begin_put(
+                    at,
+                    operation,
+                    reading.map_or(OtherCopies::Unread, OtherCopies::Read),
+                    policy,
+                    candidates,
+                );
+                // A command that has changed nothing may owe its reply to a write that is still in flight.
+                if op.has_only_read()
+                    && self.ctx.needs_confirming(op.key(), policy, agreed)
+                    && let Ended::Outcome(outcome) = op.take()
+                {
+                    return self.read_again(at, op.key().clone(), Purpose::Confirm(Box::new(outcome)), policy, true);
+                }
+                op
+            }
+        }
+    }
+
+    fn read_again(&mut self, at: u32, key: StorageKey, purpose: Purpose, policy: Policy, allows_fallbacks: bool) -> Op {
+        let readers = Readers {
+            candidates: candidates(self.ctx.view, &key, policy.n, &[]),
+            allows_fallbacks,
+            ..Readers::default()
+        };
+        self.begin_get::<Bytes>(at, key, purpose, policy, readers)
     }
 
     /// Runs a forwarded read here because its coordinator is slow. Returns `None` if that would not help.
@@ -273,8 +330,11 @@ impl<'a> Dispatch<'a> {
             return None;
         }
         let policy = policy(self.ctx.view, operation);
-        let readers =
-            Readers { candidates: candidates(self.ctx.view, &operation.key, policy.n, &[]), ..Readers::default() };
+        let readers = Readers {
+            candidates: candidates(self.ctx.view, &operation.key, policy.n, &[]),
+            allows_fallbacks: operation.local.allows_fallbacks,
+            ..Readers::default()
+        };
         self.slow = Some(slow);
         let op = self.begin_read(at, operation.key.clone(), operation.kind.clone(), policy, readers);
         Some(op).filter(|op| !op.is_decided())
@@ -285,25 +345,23 @@ impl<'a> Dispatch<'a> {
         at: u32,
         key: StorageKey,
         purpose: Purpose,
-        mut policy: Policy,
+        policy: Policy,
         readers: Readers,
     ) -> Op
     where
         OpState: From<Box<ReadOp<V>>>,
     {
-        let Readers { candidates, including, may_forward, if_behind } = readers;
+        let Readers { candidates, allows_fallbacks, may_forward, if_behind } = readers;
         self.ctx.coordinator.stats.gets.add(1);
         let mut candidates = readable(self.ctx.view, candidates);
         let me = self.ctx.view.me as u16;
         let is_unread = match purpose {
+            Purpose::Write(ref operation) if operation.kind.overwrites() => is_broken(Mutation::OverwritesUnread),
             Purpose::Write(_) => is_broken(Mutation::RemovesUnread),
+            Purpose::Confirm(_) => false,
             Purpose::Read(_) => if_behind.is_some() && is_broken(Mutation::QuietCopyUnconfirmed),
         };
-        let including = including.filter(|node| *node != me);
-        if including.is_some() && candidates.iter().any(|candidate| candidate.node == me && candidate.home) {
-            // This node's own copy is always read first.
-            policy.r = policy.r.max(2);
-        }
+
         let wanted = get::Wanted {
             n: policy.n,
             r: if is_unread { 1 } else { policy.r },
@@ -315,14 +373,17 @@ impl<'a> Dispatch<'a> {
         // If quorums do not overlap, a client is most likely to see its own writes at the first home node.
         let written_to = |node| policy.quorums_overlap() && self.is_written_to(node);
         get::quickest_first(&mut candidates, me, slowness, written_to);
-        if let Some(place) = candidates.iter().position(|candidate| Some(candidate.node) == including) {
-            candidates[..=place].rotate_right(1);
-        }
-        let (mut machine, mut asks) = match get::Get::start(me, candidates, wanted) {
-            Ok(started) => started,
-            Err(few) => return self.refused(key, few),
+
+        let ((machine, mut asks), purpose) = match (get::Get::start(me, candidates, wanted), purpose) {
+            (Ok(started), purpose) => (started, purpose),
+            (Err(_), Purpose::Write(operation)) if operation.kind.overwrites() => {
+                return self.resume(
+                    Ready { at, operation: *operation, next: Next::Write { reading: None, agreed: None } },
+                    false,
+                );
+            }
+            (Err(few), _) => return self.refused(key, few),
         };
-        including.into_iter().for_each(|node| machine.wait_for(node));
         let known = if V::MAY_COMPARE { self.known(&key, &purpose, policy.n) } else { None };
         let own = match &known {
             Some(known) => known.digest,
@@ -335,6 +396,8 @@ impl<'a> Dispatch<'a> {
             own,
             gc_watermark: self.gc_watermark,
             purpose,
+            policy,
+            allows_fallbacks,
             is_deferred: false,
             known,
             if_behind,
@@ -363,7 +426,7 @@ impl<'a> Dispatch<'a> {
     fn known(&self, key: &StorageKey, purpose: &Purpose, n: u8) -> Option<Box<Summary>> {
         let is_indexed = match purpose {
             Purpose::Write(operation) => self.uses_index(operation, n),
-            Purpose::Read(_) => self.ctx.coordinator.replica.has_index(key),
+            Purpose::Read(_) | Purpose::Confirm(_) => self.ctx.coordinator.replica.has_index(key),
         };
         let me = self.ctx.view.me as u16;
         let reads_here = is_indexed && !self.reads_whole && homes(self.ctx.view, key, n).any(|home| home == me);
@@ -429,7 +492,11 @@ impl<'a> Dispatch<'a> {
             Err(NotStored::Failed(Failure::Storage(_) | Failure::Damaged)) if self.may_leave => {
                 return Op::ended(key, Ended::Unplaced(Box::new(operation), me));
             }
-            Err(NotStored::Failed(failure)) => return Op::over(key, Outcome::Failed(failure)),
+            // An update has found that a large value is missing here. A read of the values repairs that.
+            Err(NotStored::Failed(Failure::Damaged)) if may_read && operation.kind.updates().is_some() => {
+                return self.read_whole_first(at, operation, policy);
+            }
+            Err(NotStored::Failed(failure)) => return Op::over(key, failure.into()),
         };
         let run = self.stored_here(at, own, machine, stored, is_home);
         let op = Op::new(key, run);
@@ -486,6 +553,7 @@ impl<'a> Dispatch<'a> {
         let missing = machine.homes_left_out();
         missing.for_each(|node| self.ctx.coordinator.replica.in_flight.miss(self.ctx.tag(node)));
         self.own_puts.push(at);
+        self.stored_bytes_max = self.stored_bytes_max.max(stored.bytes);
         self.sync |= own.is_some_and(|own| own.sync);
         OpState::Put { machine, stored: Some(stored), own_error: None }
     }

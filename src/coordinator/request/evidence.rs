@@ -69,7 +69,7 @@ mod tests {
         replaced.overwrite(Sibling::new(later, NodeTag(1), Some(Bytes::from_static(b"w")), None));
         let kind = OperationKind::Expire { at: Some(9_000), seen: Box::new(before.clone().into_metadata()) };
         let operation =
-            Operation { key: StorageKey::new(0, b"key").unwrap(), kind, r: None, w: None, is_for_write: false };
+            Operation { key: StorageKey::new(0, b"key").unwrap(), kind, r: None, w: None, local: Default::default() };
         let outcome = Outcome::Written(after.context.clone());
         let evidence = Evidence::of(Some(&operation), &outcome, 0).unwrap();
         assert_eq!(before.context, after.context, "the context does not show it");

@@ -92,7 +92,9 @@ pub async fn write(
             return None;
         }
         let mut batch = Batch::new();
-        (store(coordinator, &view, operations, &mut batch), batch, epoch)
+        let store = |batch: &mut Batch| store(coordinator, &view, operations, batch);
+        let is_joint = operations.iter().any(|operation| operation.local.joint.is_some());
+        (if is_joint { replica.store().atomically(&mut batch, store) } else { store(&mut batch) }, batch, epoch)
     };
     drop(pass);
     note_taken();
@@ -149,7 +151,7 @@ fn store(coordinator: &Coordinator, view: &View, operations: &[Operation], batch
                 if failure == Failure::ClockSpent {
                     unleased.push((at, operation.clone()));
                 }
-                Outcome::Failed(failure)
+                failure.into()
             }
         });
     }

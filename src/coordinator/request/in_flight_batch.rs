@@ -2,13 +2,15 @@
 //!
 //! The batch lives as long as responses are outstanding, so the client may have its reply long before the last replica
 //! acknowledges. Responses arrive on the threads of the links and of the store. Each takes the batch's lock, feeds the
-//! machines, and sends the messages that they request after releasing the lock. An increment whose read has finished
+//! machines, and sends the messages that they request after releasing the lock. A write whose read has finished
 //! continues immediately on that thread.
 
 use super::catch_up::{CaughtUp, Waiting};
 use super::ctx::Ctx;
 use super::dispatch::Dispatch;
+use super::dispatch::Followers;
 use super::op::{Ended, Op, OpState};
+use super::outbound::Next;
 use super::outbound::{Behind, Frame, Outbound, Ready, UNPLACED};
 use super::read_budget::{ReadBudget, time_to_move};
 use super::route::Forwarding;
@@ -20,7 +22,9 @@ use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
 use crate::domain::object::record::inline_collection_bytes_max;
+use crate::dynamo::first_home::Generation;
 use crate::dynamo::message::data::read_responses;
+use crate::dynamo::message::data_plane::RequestKind;
 use crate::dynamo::message::forward;
 use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome, Work};
 use crate::membership::view::View;
@@ -47,8 +51,14 @@ const MEMBERS_COST: u64 = 4;
 pub struct InFlightBatch {
     coordinator: Arc<Coordinator>,
     view: Arc<View>,
-    /// When its operations fail that are still undecided.
-    deadline: Instant,
+    /// When its undecided operations fail. Waiting for a transaction moves it ahead.
+    deadline: Mutex<Instant>,
+    /// The knowledge under which this node is the first home of some of its keys.
+    generation: Option<Generation>,
+    /// Whether a write that this node cannot store may still go to another one.
+    may_leave: bool,
+    /// See [`Asker::holds_locks`].
+    holds_locks: bool,
     /// Whether it reads a whole collection that is too large to decode on a link's task, which would make this node
     /// look down.
     reads_long: bool,
@@ -83,18 +93,25 @@ struct State {
     waiter: Option<oneshot::Sender<()>>,
     waited: WaitLog,
     turn: Option<Turn>,
+    followers: Followers,
+    /// The read repairs that the replies wait for.
+    repairs: usize,
     /// The connections that may be waiting for more acknowledgements.
     watchers: SmallVec<[Arc<Notify>; 1]>,
 }
 
 impl State {
-    /// Ends the turn once only forwarded operations are undecided. Returns the waiter once none is.
+    /// Ends the turn once no write is waiting for its quorum here. Returns the waiter once the batch has finished.
     fn settle(&mut self) -> Option<oneshot::Sender<()>> {
-        let is_over_here = |op: &Op| op.is_decided() || matches!(op.state, OpState::Forwarded { .. });
-        if self.turn.is_some() && self.ops.iter().all(is_over_here) {
+        if self.turn.is_some() && !self.ops.iter().any(Op::is_writing) {
             self.turn = None;
         }
-        self.waiter.take_if(|_| self.undecided == 0)
+        let is_finished = self.is_finished();
+        self.waiter.take_if(|_| is_finished)
+    }
+
+    fn is_finished(&self) -> bool {
+        self.undecided == 0 && self.repairs == 0
     }
 }
 
@@ -118,7 +135,7 @@ impl InFlightBatch {
             takes_packed: asker.takes_packed,
         });
         let (count, mut longest, mut reads_long) = (operations.len(), 0, false);
-        let mut ops = Vec::with_capacity(count);
+        let (mut ops, mut followers) = (Vec::with_capacity(count), Followers::default());
         for (at, operation) in operations.into_iter().enumerate() {
             if at == 1 {
                 dispatch.outbound.reserve(count);
@@ -132,7 +149,17 @@ impl InFlightBatch {
             {
                 longest = longest.max(edit.bytes());
             }
-            ops.push(dispatch.begin(at as u32, operation, &first_homes, forwarding, avoid));
+            if let Some(followers) = followers.get_mut(&operation.key) {
+                followers.push(at as u32);
+                ops.push(Op::postponed(operation));
+                continue;
+            }
+            let (first_home, overwrites) = (first_homes.of(&operation.key, &view), operation.kind.overwrites());
+            let op = dispatch.begin(at as u32, operation, first_home, forwarding, avoid);
+            if overwrites && at + 1 < count && matches!(op.state, OpState::Get(_) | OpState::GetMetadata(_)) {
+                followers.insert(op.key().clone(), SmallVec::new());
+            }
+            ops.push(op);
             longest = longest.max(if before > 0 { before } else { coordinator.replica.paged_bytes(ops[at].key()) });
         }
         if dispatch.asks_nobody() && ops.iter().all(Op::is_decided) {
@@ -149,7 +176,11 @@ impl InFlightBatch {
             0 => deadline,
             bytes => deadline + time_to_move(bytes),
         };
+        followers.retain(|_, positions| !positions.is_empty());
+        let generation = first_homes.turn.as_ref().map(|turn| turn.generation);
         let mut state = State {
+            followers,
+            repairs: 0,
             operations: ops.len(),
             ops,
             undecided,
@@ -161,8 +192,11 @@ impl InFlightBatch {
         state.settle();
         let in_flight = Arc::new(InFlightBatch {
             coordinator: coordinator.clone(),
+            may_leave: forwarding == Forwarding::Once && !avoid.contains(&(view.me as u16)),
             view,
-            deadline,
+            deadline: Mutex::new(deadline),
+            generation,
+            holds_locks: asker.holds_locks,
             reads_long,
             read_budget: asker.read_budget.cloned(),
             epoch: Arc::downgrade(&epoch),
@@ -195,7 +229,23 @@ impl InFlightBatch {
 
     /// When its operations fail that are still undecided.
     pub fn deadline(&self) -> Instant {
-        self.deadline
+        *self.deadline.lock()
+    }
+
+    /// Whether a write is waiting for its quorum, and so perhaps for this node's disk.
+    pub fn is_writing(&self) -> bool {
+        self.state.lock().ops.iter().any(Op::is_writing)
+    }
+
+    /// Leaves time for one more step that moves this many bytes. The previous step may have waited for a transaction.
+    fn extend_deadline(&self, now: Instant, bytes: usize) {
+        let mut deadline = self.deadline.lock();
+        *deadline = (*deadline).max(now + self.coordinator.request_timeout() / 2 + time_to_move(bytes as u64));
+    }
+
+    /// Whether a peer is told not to wait for locks. The previous release has no such request, but waits only briefly.
+    fn bypasses_locks_at(&self, node: u16) -> bool {
+        self.holds_locks && self.view.nodes[usize::from(node)].link.as_ref().is_some_and(|link| !link.is_outdated())
     }
 
     /// Fails all undecided operations and wakes the caller.
@@ -203,7 +253,7 @@ impl InFlightBatch {
         let waiter = {
             let mut state = self.state.lock();
             state.ops.iter_mut().filter(|op| !op.is_decided()).for_each(Op::give_up);
-            state.undecided = 0;
+            (state.undecided, state.repairs) = (0, 0);
             state.settle()
         };
         if let Some(waiter) = waiter {
@@ -245,7 +295,7 @@ impl InFlightBatch {
     /// Returns a receiver that fires when every operation is decided; `None` if they already are.
     fn finished(&self) -> Option<oneshot::Receiver<()>> {
         let mut state = self.state.lock();
-        (state.undecided > 0).then(|| {
+        (!state.is_finished()).then(|| {
             let (waiter, finished) = oneshot::channel();
             state.waiter = Some(waiter);
             finished
@@ -304,7 +354,7 @@ impl InFlightBatch {
     }
 
     fn left(&self) -> Duration {
-        self.deadline.saturating_duration_since(Instant::now())
+        self.deadline().saturating_duration_since(Instant::now())
     }
 
     /// Commits this node's own writes.
@@ -330,7 +380,7 @@ impl InFlightBatch {
         }
         let now = Instant::now();
         let _ = self.sent.set(now);
-        let left = self.deadline.saturating_duration_since(now);
+        let left = self.deadline().saturating_duration_since(now);
         for (node, frame) in outbound.frames {
             let Frame { requests, ops, hurry, reads } = frame;
             if usize::from(node) == self.view.me {
@@ -350,20 +400,27 @@ impl InFlightBatch {
                 };
                 if takes_long { drop(spawn_blocking(answered)) } else { answered() }
             };
+            let kind = if self.bypasses_locks_at(node) { RequestKind::PutLocked } else { RequestKind::Put };
             match &self.view.nodes[usize::from(node)].link {
-                Some(link) => link.call_from(now, requests.into_body_of_puts(), timeout, Box::new(done)),
+                Some(link) => link.call_from(now, requests.into_body_as(kind), timeout, Box::new(done)),
                 None => done(Err(CallError::NotSent)),
             }
         }
         for (node, requests) in outbound.repairs {
             self.coordinator.stats.read_repairs.fetch_add(requests.count() as u64, Ordering::Relaxed);
-            if let Some(link) = &self.view.nodes[usize::from(node)].link {
-                let epoch = self.epoch.upgrade();
-                link.call(requests.into_body(), self.coordinator.request_timeout(), Box::new(move |_| drop(epoch)));
+            let (in_flight, epoch, body) = (self.clone(), self.epoch.upgrade(), requests.into_body());
+            let (time, done) = (self.coordinator.time_for(body.len()), move |_| {
+                drop(epoch);
+                in_flight.repaired();
+            });
+            match &self.view.nodes[usize::from(node)].link {
+                Some(link) => link.call(body, time, Box::new(done)),
+                None => done(Err(CallError::NotSent)),
             }
         }
         if !outbound.own_repairs.is_empty() {
             self.repair_own(outbound.own_repairs);
+            self.repaired();
         }
     }
 
@@ -379,6 +436,15 @@ impl InFlightBatch {
         self.coordinator.replica.submit(batch, false, |_| {});
     }
 
+    /// Ends the wait for one repair. A repair that has failed does not fail its read.
+    fn repaired(&self) {
+        let mut state = self.state.lock();
+        state.repairs = state.repairs.saturating_sub(1);
+        if let Some(waiter) = state.settle() {
+            let _ = waiter.send(());
+        }
+    }
+
     /// A peer has answered a frame, or will not.
     fn answered(self: &Arc<Self>, node: u16, ops: &[u32], result: Result<Bytes, CallError>, timing: Timing) {
         let health = &self.view.nodes[usize::from(node)].health;
@@ -391,6 +457,9 @@ impl InFlightBatch {
         let answers = match result {
             Ok(body) => {
                 health.answered();
+                if timing.reads {
+                    self.extend_deadline(timing.sent + timing.took, 0);
+                }
                 read_responses(&body, ops.len()).map_err(|_| true)
             }
             Err(CallError::NotSent) => Err(false),
@@ -441,6 +510,7 @@ impl InFlightBatch {
             if state.undecided < undecided || !outbound.ready.is_empty() {
                 state.waited.ended_by(cause);
             }
+            state.repairs += outbound.repairs.len() + usize::from(!outbound.own_repairs.is_empty());
             state.watchers.iter().for_each(|watcher| watcher.notify_waiters());
             state.settle()
         };
@@ -463,7 +533,7 @@ impl InFlightBatch {
         spawn(async move {
             let _epoch = epoch;
             let mut catching_up = pin!(in_flight.coordinator.catch_up(&in_flight.view, &waiting));
-            let in_time = timeout_at(in_flight.deadline, &mut catching_up).await.ok();
+            let in_time = timeout_at(in_flight.deadline(), &mut catching_up).await.ok();
             let caught_up = in_time.unwrap_or(CaughtUp::Failed);
             in_flight.event(&[waiting.at], Cause::Peer(waiting.node, None), |op, ctx, outbound, at| {
                 op.caught_up(&waiting, caught_up, at, ctx, outbound);
@@ -482,36 +552,41 @@ impl InFlightBatch {
             let _epoch = epoch;
             in_flight.coordinator.replica.clock.leased().await;
             in_flight.coordinator.stats.restamped_copy.fetch_add(behind.len() as u64, Ordering::Relaxed);
-            in_flight.go_on(Vec::new(), behind);
+            in_flight.go_on(Vec::new(), behind, None);
         });
     }
 
-    /// Starts the writes whose reads have finished. A transaction may have locked their keys during those reads.
+    /// Continues the operations whose reads have finished. A transaction may have locked their keys during those reads.
     fn go_on_when_unlocked(self: &Arc<Self>, ready: Vec<Ready>) {
         if ready.is_empty() {
             return;
         }
-        let is_exempt = self.view.nodes.len() == 1 || is_broken(Mutation::PlainWriteIgnoresLock);
-        let keys = ready.iter().filter(|_| !is_exempt).map(|ready| ready.operation.key.token());
-        if let Some(_pass) = self.coordinator.locks.try_pass(keys) {
-            return self.go_on(ready, Vec::new());
+        let is_exempt = self.holds_locks || is_broken(Mutation::PlainWriteIgnoresLock);
+        let keys = || {
+            ready
+                .iter()
+                .filter(|ready| !is_exempt && !matches!(ready.next, Next::Confirm(_)))
+                .map(|ready| &ready.operation.key)
+        };
+        if let Some(_pass) = self.coordinator.locks.try_pass(keys().map(StorageKey::token)) {
+            return self.go_on(ready, Vec::new(), None);
         }
-        let (in_flight, epoch) = (self.clone(), self.epoch.upgrade());
+        let (in_flight, epoch, keys) = (self.clone(), self.epoch.upgrade(), keys().cloned().collect());
         spawn(async move {
-            let (_epoch, keys) = (epoch, ready.iter().map(|ready| ready.operation.key.token()).collect());
-            let _pass = in_flight.coordinator.locks.pass_or_overtake(keys).await;
-            in_flight.go_on(ready, Vec::new());
+            let (_epoch, pass) = (epoch, in_flight.coordinator.wait_for_pass(keys).await);
+            in_flight.go_on(ready, Vec::new(), pass.as_ref().err());
         });
     }
 
-    /// Starts the writes whose reads have finished, and those that need a new timestamp.
-    fn go_on(self: &Arc<Self>, ready: Vec<Ready>, behind: Vec<Behind>) {
-        if ready.is_empty() && behind.is_empty() {
-            return;
-        }
+    /// Continues the operations whose reads have finished, or fails them, and the writes that need a new timestamp.
+    fn go_on(self: &Arc<Self>, ready: Vec<Ready>, behind: Vec<Behind>, failure: Option<&Failure>) {
+        let turn = self.generation.and_then(|generation| self.coordinator.first_homes.resume(generation));
+        let is_first_home = turn.is_some() || self.generation.is_none();
         // Deltas must reach the replicas in order, because a replica that misses one cannot apply the next.
-        let is_alone = |ready: &Ready| ready.reading.is_none();
-        let in_order = ready.iter().any(is_alone).then(|| self.coordinator.edits_in_order.lock());
+        let may_send_delta = |ready: &Ready| {
+            !ready.operation.kind.overwrites() && !matches!(ready.next, Next::Write { reading: Some(_), .. })
+        };
+        let in_order = ready.iter().any(may_send_delta).then(|| self.coordinator.edits_in_order.lock());
         let mut dispatch = Dispatch::new(self.ctx());
         let count = ready.len();
         let mut begun: Vec<(u32, Op)> = Vec::with_capacity(count);
@@ -519,21 +594,38 @@ impl InFlightBatch {
             if begun.len() == 1 {
                 dispatch.outbound.reserve(count);
             }
-            begun.push((ready.at, dispatch.add(ready)));
+            let (at, overwrites) = (ready.at, ready.operation.kind.overwrites());
+            let op = match failure {
+                Some(failure) => Op::over(ready.operation.key, Outcome::Failed(failure.clone())),
+                None if is_first_home || ready.operation.kind.is_read() => dispatch.resume(ready, self.may_leave),
+                None => Op::postponed(ready.operation),
+            };
+            let followers = if overwrites && failure.is_none() && !op.is_planned_again() {
+                self.take_followers(op.key())
+            } else {
+                Vec::new()
+            };
+            begun.push((at, op));
+            begun.extend(followers.into_iter().map(|(at, operation)| (at, dispatch.follow(at, operation))));
         }
         begun.extend(behind.into_iter().map(|behind| (behind.at, dispatch.timestamp_again(behind))));
-        let Dispatch { outbound, batch, own_puts, sync, .. } = dispatch;
+        let Dispatch { outbound, batch, own_puts, sync, hedge_after, stored_bytes_max, .. } = dispatch;
         let waiter = {
             let mut state = self.state.lock();
             for (at, op) in begun {
-                state.undecided -= usize::from(op.is_decided());
+                state.undecided = state.undecided.saturating_sub(usize::from(op.is_decided()));
                 state.ops[at as usize] = op;
             }
+            state.turn = turn.or(state.turn.take());
             state.settle()
         };
         if let Some(waiter) = waiter {
             let _ = waiter.send(());
         }
+        if let Some(delay) = hedge_after {
+            self.coordinator.hedge_timer.schedule(self, delay);
+        }
+        self.extend_deadline(Instant::now(), stored_bytes_max);
         self.send(outbound);
         drop(in_order);
         if !own_puts.is_empty() {
@@ -541,17 +633,36 @@ impl InFlightBatch {
         }
     }
 
+    /// Takes the [`Followers`] of a key, which count as undecided from now on.
+    fn take_followers(&self, key: &StorageKey) -> Vec<(u32, Operation)> {
+        let mut state = self.state.lock();
+        if state.followers.is_empty() {
+            return Vec::new();
+        }
+        let positions = state.followers.remove(key).unwrap_or_default().into_iter();
+        let followers: Vec<_> =
+            positions.filter_map(|at| Some((at, state.ops[at as usize].take_postponed()?))).collect();
+        state.undecided += followers.len();
+        followers
+    }
+
     /// Hands operations to another coordinator.
     fn forward(self: &Arc<Self>, node: u16, ops: Vec<u32>) {
         self.coordinator.stats.forwarded.fetch_add(ops.len() as u64, Ordering::Relaxed);
-        let body = {
+        let (mut body, has_updates) = {
             let state = self.state.lock();
             let operations = ops.iter().filter_map(|at| match &state.ops[*at as usize].state {
                 OpState::Forwarded { operation, .. } => operation.as_deref(),
                 _ => None,
             });
-            forward::request_body(operations)
+            (
+                forward::request_body(operations.clone()),
+                operations.into_iter().any(|operation| operation.kind.updates().is_some()),
+            )
         };
+        if self.bypasses_locks_at(node) {
+            body[1] = RequestKind::ForwardLocked as u8;
+        }
         let health = self.view.nodes[usize::from(node)].health.clone();
         let (in_flight, sent) = (self.clone(), Instant::now());
         let epoch = self.epoch.upgrade();
@@ -581,14 +692,16 @@ impl InFlightBatch {
                     Outcome::Failed(Failure::Damaged | Failure::NoReplicas { .. }) if op.is_at_first_home() => {
                         op.unforwarded(node, &CallError::NotSent)
                     }
+                    Outcome::Failed(Failure::Deferred) => op.wait_for_memory(),
                     outcome => op.end(outcome, ctx),
                 },
                 Err(error) => op.unforwarded(node, error),
             });
         };
         match &self.view.nodes[usize::from(node)].link {
-            Some(link) => link.call(body, self.left(), Box::new(done)),
-            None => done(Err(CallError::NotSent)),
+            // A node of the previous release may have connected since the batch started.
+            Some(link) if !(has_updates && link.is_outdated()) => link.call(body, self.left(), Box::new(done)),
+            _ => done(Err(CallError::NotSent)),
         }
     }
 }

@@ -27,6 +27,8 @@ pub enum Ended {
     Unplaced(Box<Operation>, u16),
     /// This node has to renew its clock lease first. Nothing was done.
     Unleased(Box<Operation>),
+    /// Nothing was done, and no node is at fault. Plan it again, or return this failure if that has gone on for too long.
+    Postponed(Box<Operation>, Failure),
 }
 
 /// One operation of a batch.
@@ -126,6 +128,47 @@ impl Op {
         Op::ended(operation.key.clone(), Ended::Unleased(Box::new(operation)))
     }
 
+    /// An operation that has not started, and is planned again unless it is [resumed](Op::take_postponed).
+    pub fn postponed(operation: Operation) -> Op {
+        Op::ended(operation.key.clone(), Ended::Postponed(Box::new(operation), Failure::Busy))
+    }
+
+    /// Takes a postponed operation in order to start it.
+    pub fn take_postponed(&mut self) -> Option<Operation> {
+        match self.ended.take_if(|ended| matches!(ended, Ended::Postponed(..)))? {
+            Ended::Postponed(operation, _) => Some(*operation),
+            _ => None,
+        }
+    }
+
+    /// Postpones a forwarded write for which its first home has no memory yet.
+    pub fn wait_for_memory(&mut self) {
+        let OpState::Forwarded { operation: Some(operation), .. } = std::mem::replace(&mut self.state, OpState::Over)
+        else {
+            return;
+        };
+        (self.ended, self.decided) = (Some(Ended::Postponed(operation, Failure::NoMemory)), true);
+    }
+
+    /// Whether it has been stored here and is waiting for its write quorum.
+    pub fn is_writing(&self) -> bool {
+        !self.decided && matches!(self.state, OpState::Put { .. })
+    }
+
+    /// Whether it is a write that has ended without changing its key, with a reply that depends on the key's state.
+    pub fn has_only_read(&self) -> bool {
+        let Some(Ended::Outcome(outcome)) = &self.ended else { return false };
+        matches!(
+            outcome,
+            Outcome::Edited(_) | Outcome::Failed(Failure::WrongType | Failure::NotInteger | Failure::Overflow)
+        )
+    }
+
+    /// Whether it has ended without an outcome, and will be planned again.
+    pub fn is_planned_again(&self) -> bool {
+        !matches!(self.ended, None | Some(Ended::Outcome(_)))
+    }
+
     /// Marks this operation as continued by the one at `at`, and returns its key.
     pub fn continue_at(&mut self, at: u32) -> StorageKey {
         self.state = OpState::Continued(at);
@@ -175,9 +218,9 @@ impl Op {
         matches!(&self.state, OpState::Forwarded { operation: Some(operation), .. } if !operation.kind.is_read())
     }
 
-    /// Whether it is a write that was forwarded because it depends on the state of its key.
+    /// Whether it is a write that was forwarded to its key's first home.
     pub fn is_at_first_home(&self) -> bool {
-        matches!(&self.state, OpState::Forwarded { operation: Some(operation), .. } if operation.kind.depends_on_state())
+        matches!(&self.state, OpState::Forwarded { operation: Some(operation), .. } if operation.kind.needs_first_home())
     }
 
     /// The key and the evidence of a write that another coordinator ran.

@@ -8,6 +8,7 @@ use crate::domain::object::Object;
 use crate::domain::object::digest::Digest;
 use crate::dynamo::message::data::Requests;
 use crate::dynamo::message::operation::Operation;
+use crate::dynamo::message::operation::Outcome;
 use crate::dynamo::quorum::put;
 use crate::replica::write::Stored;
 use crate::replica::write::increment::Reading;
@@ -17,17 +18,31 @@ use smallvec::SmallVec;
 /// The place of an operation that has none yet.
 pub const UNPLACED: u32 = u32::MAX;
 
-/// An increment whose read is done.
+/// An operation whose quorum read has finished.
 #[derive(Debug)]
 pub struct Ready {
-    /// The place of its write in the batch.
+    /// The position of its continuation in the batch.
     pub at: u32,
-    /// The increment.
+    /// The operation.
     pub operation: Operation,
-    /// What was read; `None` if others know no more than this node.
-    pub reading: Option<Reading>,
-    /// Whether a metadata read has found this node's copy stale, so that the values have to be read first.
-    pub is_stale: bool,
+    /// How it continues.
+    pub next: Next,
+}
+
+/// The step that follows a quorum read.
+#[derive(Debug)]
+pub enum Next {
+    /// Evaluate and store the write.
+    Write {
+        /// What was read; `None` if the other replicas know no more than this node.
+        reading: Option<Reading>,
+        /// The digest of the state that all these replicas had, if they agreed.
+        agreed: Option<Digest>,
+    },
+    /// Read the values, because the metadata differed.
+    ReadWhole,
+    /// Return this outcome once a quorum has the state that it was computed from.
+    Confirm(Outcome),
 }
 
 /// A write that a replica did not take, because it is stamped in a past which that one has settled.
@@ -91,6 +106,11 @@ impl Outbound {
     /// Whether a peer gets a frame.
     pub fn has_frame(&self, node: u16) -> bool {
         self.frames.iter().any(|(to, _)| *to == node)
+    }
+
+    /// Continues an operation whose quorum read has finished.
+    pub fn continue_with(&mut self, operation: Operation, next: Next) {
+        self.ready.push(Ready { at: UNPLACED, operation, next });
     }
 
     /// Hands an operation to another coordinator.

@@ -5,7 +5,7 @@
 //! stalled local disk, and responses lost through a bug. It should never fire in normal operation.
 //!
 //! # Contract
-//! - A batch that has a waiting caller and is still undecided [`GRACE`] after its deadline is abandoned
+//! - A batch that has a waiting caller and is still writing [`GRACE`] after its deadline is abandoned
 //!   ([`InFlightBatch::give_up`]).
 //! - Watching a batch costs one list entry and no timer.
 
@@ -17,6 +17,9 @@ use tokio::time::{Instant, sleep};
 
 /// How long after its deadline a batch may still wait for this node's own disk.
 const GRACE: Duration = Duration::from_secs(5);
+
+/// How long any other batch may wait. It can spend several waits for transactions, each of which has its own limit.
+const WAITING_MAX: Duration = Duration::from_secs(90);
 
 /// How often it is looked for such batches.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -62,6 +65,7 @@ impl Overdue {
         waiting
             .iter()
             .filter(|in_flight| now >= in_flight.deadline() + GRACE)
+            .filter(|in_flight| in_flight.is_writing() || now >= in_flight.deadline() + WAITING_MAX)
             .for_each(|in_flight| in_flight.give_up());
     }
 }

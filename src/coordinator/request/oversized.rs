@@ -76,7 +76,13 @@ mod tests {
         let of = |bytes: usize, kind| {
             outcome(
                 &view,
-                &Operation { key: StorageKey::any(0, &vec![b'k'; bytes]), kind, r: None, w: None, is_for_write: false },
+                &Operation {
+                    key: StorageKey::any(0, &vec![b'k'; bytes]),
+                    kind,
+                    r: None,
+                    w: None,
+                    local: Default::default(),
+                },
             )
         };
         assert!(of(KEY_BYTES_MAX, OperationKind::Get).is_none() && of(KEY_BYTES_MAX, put(None)).is_none());
@@ -95,7 +101,7 @@ mod tests {
             kind: put(Some(value)),
             r: None,
             w: None,
-            is_for_write: false,
+            local: Default::default(),
         };
         assert!(outcome(&view, &write(value.slice(1..))).is_none());
         assert!(matches!(outcome(&view, &write(value.clone())), Some(Outcome::Failed(Failure::ValueTooLong))));

@@ -2,17 +2,16 @@
 //!
 //! | Operation | Runs at |
 //! |---|---|
-//! | a write that depends on the key's state, and everything else on that key in the same batch | the first home |
+//! | a Redis write, and everything else on that key in the same batch | the first home |
 //! | anything that follows a forwarded write of its key | the node that got that write |
 //! | a command on part of a paged collection | the first reachable home node, which is never behind; a read tries here first if the collection is quiet |
 //! | any other write | here, or at the fastest home node if this node is not a home node or cannot write |
-//! | a read from which a command decides what to write | here, and it includes the first home's copy |
-//! | any other read | here, unless too few home nodes are reachable |
+//! | a read | here, unless too few home nodes are reachable |
 
 use super::route::{
     Forwarding, candidates, fastest_other_home, first_reachable_home, homes, is_alone, policy, reaches,
 };
-use crate::coordinator::first_homes::FirstHome;
+
 use crate::dynamo::message::operation::{Operation, OperationKind};
 use crate::dynamo::quorum::{Candidates, get};
 use crate::membership::view::View;
@@ -21,7 +20,9 @@ use crate::membership::view::View;
 #[derive(Clone, Copy, Debug, Default)]
 pub struct KeyFacts {
     /// The key's first home, if the batch needs one.
-    pub first_home: Option<FirstHome>,
+    pub first_home: Option<u16>,
+    /// Whether an earlier `SET` of the batch has just read the key from a quorum.
+    pub is_current: bool,
     /// The node that has the connection's previous write, if others may not have it yet.
     pub followed: Option<u16>,
     /// Whether this node is a home node, and the operation can use its index of a paged collection.
@@ -56,8 +57,8 @@ pub enum Plan {
 pub struct Readers {
     /// The nodes that may be asked.
     pub candidates: Candidates,
-    /// A replica whose response is needed.
-    pub including: Option<u16>,
+    /// Whether fallback nodes alone may answer.
+    pub allows_fallbacks: bool,
     /// Whether a replica with a large value should have the read forwarded to it rather than send the value.
     pub may_forward: bool,
     /// Where the read is forwarded if this node's copy of a paged collection turns out to be behind.
@@ -68,11 +69,7 @@ pub struct Readers {
 pub fn plan(operation: &Operation, facts: KeyFacts, view: &View, forwarding: Forwarding, avoid: &[u16]) -> Plan {
     let (key, policy, me) = (&operation.key, policy(view, operation), view.me as u16);
     let is_read = operation.kind.is_read();
-    let (first, including) = match facts.first_home {
-        Some(FirstHome::Runs(node)) => (Some(node), None),
-        Some(FirstHome::IsRead(node)) if operation.is_for_write => (None, Some(node)),
-        _ => (None, None),
-    };
+    let first = facts.first_home;
     if let Some(node) = first.or(facts.followed).filter(|node| *node != me) {
         return Plan::Forward(node);
     }
@@ -81,10 +78,10 @@ pub fn plan(operation: &Operation, facts: KeyFacts, view: &View, forwarding: For
     }
     let may_leave = forwarding == Forwarding::Once && first.is_none();
     let if_behind = (may_leave && facts.uses_index && policy.quorums_overlap())
-        .then(|| including.or_else(|| first_reachable_home(view, key, policy.n, avoid)).filter(|first| *first != me))
+        .then(|| first_reachable_home(view, key, policy.n, avoid).filter(|first| *first != me))
         .flatten();
     if let Some(first) = if_behind
-        && !(is_read && facts.is_quiet && including.is_none() && !facts.is_unable)
+        && !(is_read && facts.is_quiet && !facts.is_unable)
     {
         return Plan::Forward(first);
     }
@@ -93,7 +90,7 @@ pub fn plan(operation: &Operation, facts: KeyFacts, view: &View, forwarding: For
     // read to fallback nodes, which do not have the key, so they are asked for their copies instead.
     let asks_all_homes = is_read && !has_quorum && !avoid.is_empty();
     // Any node can count a read, which takes fewer messages than a second coordinator would.
-    let counts_here = has_quorum && (!facts.is_unable || including.is_some());
+    let counts_here = has_quorum && !facts.is_unable;
     if may_leave
         && !asks_all_homes
         && !counts_here
@@ -104,9 +101,18 @@ pub fn plan(operation: &Operation, facts: KeyFacts, view: &View, forwarding: For
     }
     let candidates = candidates(view, key, policy.n, if asks_all_homes { &[] } else { avoid });
     match &operation.kind {
-        _ if is_read => Plan::Read(Readers { candidates, including, may_forward: may_leave && counts_here, if_behind }),
+        _ if is_read => Plan::Read(Readers {
+            candidates,
+            allows_fallbacks: operation.local.allows_fallbacks,
+            may_forward: may_leave && counts_here,
+            if_behind,
+        }),
         // The command may have read while another node was the first home, so this node can lack a later write.
         kind if kind.is_conditional() && first.is_some() => Plan::ReadThenWrite(candidates),
+        // Timestamps cannot order a `SET` after the acknowledged writes that this node has missed, so it looks for them.
+        kind if kind.overwrites() && first.is_some() && policy.r > 1 && !facts.is_current => {
+            Plan::ReadThenWrite(candidates)
+        }
         OperationKind::Put(_) | OperationKind::Expire { .. } => Plan::Write(candidates),
         _ if (facts.uses_index || !facts.is_unable) && changes_alone(operation, view) => Plan::WriteAlone(candidates),
         _ => Plan::ReadThenWrite(candidates),
@@ -117,8 +123,7 @@ pub fn plan(operation: &Operation, facts: KeyFacts, view: &View, forwarding: For
 pub fn reads_locally(operation: &Operation, view: &View) -> bool {
     operation.kind.is_read() && {
         let policy = policy(view, operation);
-        let needs_first_home = operation.is_for_write && policy.n > 1 && policy.quorums_overlap();
-        !needs_first_home && get::needs_only(view.me as u16, homes(view, &operation.key, policy.n), policy.r)
+        get::needs_only(view.me as u16, homes(view, &operation.key, policy.n), policy.r)
     }
 }
 

@@ -15,6 +15,7 @@
 use crate::domain::allowance::{Account, Allowance, Claim, Refused};
 use crate::domain::object::Object;
 use crate::domain::object::indexed::listing::Listing;
+use crate::dynamo::message::operation::Work;
 use crate::dynamo::message::operation::{Operation, OperationKind, Outcome};
 use crate::runtime::memory_budget::policy::Lane;
 use crate::runtime::memory_budget::{BUDGETED_BYTES_MIN, Holder, Memory, Share};
@@ -270,6 +271,15 @@ pub(in crate::coordinator) fn set_allowances(operations: &mut [Operation], read_
         let allowance =
             if matches!(operation.kind, OperationKind::Ask(_)) { Allowance::deferring } else { Allowance::immediate };
         operation.kind.requests().iter_mut().for_each(|request| request.allowance = allowance(read_budget.clone()));
+        if let OperationKind::Edit(edit) = &mut operation.kind
+            && let Work::Update(requests) = &mut edit.work
+        {
+            // The first update defers all of them. Each later one frees the value that it replaces.
+            for (at, request) in requests.iter_mut().enumerate() {
+                let allowance = if at == 0 { Allowance::deferring } else { Allowance::immediate };
+                request.allowance = allowance(read_budget.clone());
+            }
+        }
     }
 }
 

@@ -1,24 +1,33 @@
 //! A read operation: its quorum machine, the handling of its responses, and read repair.
 //!
-//! A metadata read repairs no replica, because its responses contain no values. Anti-entropy and full reads repair them
-//! instead.
+//! # Contract
+//! - A reply is based only on a state that a quorum has, so no later read returns an older one. If the copies differ, the
+//!   batch waits for the repair, like the write-back phase of the ABD register. If this node's copy has changed during
+//!   the read, a second read [confirms](Purpose::Confirm) it. A probe does not transfer a large value for this purpose.
+//! - Fallback nodes alone never make a key look absent to a Redis command, unless the database is best-effort.
 
 use super::catch_up::CaughtUp;
 use super::ctx::Ctx;
-use super::outbound::{Outbound, Ready, UNPLACED};
+use super::outbound::Next;
+use super::outbound::Outbound;
 use crate::domain::causality::Hlc;
+use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
 use crate::domain::object::digest::Digest;
 use crate::domain::object::record::Record;
 use crate::domain::object::summary::Summary;
 use crate::domain::object::value::{Length, Metadata, Value};
+use crate::domain::policy::Policy;
 use crate::dynamo::message::data::{Refusal, looking};
+use crate::dynamo::message::operation::Basis;
+use crate::dynamo::message::operation::LocalOptions;
 use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome};
 use crate::dynamo::quorum::{Verdict, get};
 use crate::replica::Replica;
 use crate::replica::separated_values::Copied;
 use crate::replica::write::increment::Reading;
+use crate::runtime::memory_budget::BUDGETED_BYTES_MIN;
 use bytes::Bytes;
 use std::sync::atomic::Ordering;
 
@@ -32,6 +41,10 @@ pub struct ReadOp<V = Bytes> {
     pub gc_watermark: Hlc,
     /// What the result is used for.
     pub purpose: Purpose,
+    /// The quorums of the operation.
+    pub policy: Policy,
+    /// Whether fallback nodes alone may answer.
+    pub allows_fallbacks: bool,
     /// Whether this node's copy is too large for the read budget.
     pub is_deferred: bool,
     /// The summary of this node's copy of a paged collection. If it is present, the replicas only report whether they
@@ -50,6 +63,8 @@ pub enum Purpose {
     Read(OperationKind),
     /// To base this write on.
     Write(Box<Operation>),
+    /// To spread this node's copy to a quorum, and then return this outcome.
+    Confirm(Box<Outcome>),
 }
 
 impl Purpose {
@@ -75,6 +90,9 @@ pub trait ReadValue: Value + Sized {
     const MAY_COMPARE: bool;
     /// The digest to send, given that of this node's copy.
     fn known(own: Digest) -> Digest;
+
+    /// The part of a copy that the read needs.
+    fn part_of(object: Object) -> Object<Self>;
     /// This node's own copy.
     fn read_here(replica: &Replica, key: &StorageKey) -> Result<Object<Self>, Refusal>;
     /// Charges a local copy to the read budget. Returns `None` if it does not fit.
@@ -90,6 +108,10 @@ impl ReadValue for Bytes {
         own
     }
 
+    fn part_of(object: Object) -> Object {
+        object
+    }
+
     fn read_here(replica: &Replica, key: &StorageKey) -> Result<Object, Refusal> {
         replica.read_as_home(key)
     }
@@ -103,7 +125,12 @@ impl ReadValue for Bytes {
             return read_op.compared(key, ctx, outbound);
         }
         match read_op.purpose.take() {
+            Purpose::Confirm(outcome) => {
+                read_op.repair(key, ctx, outbound);
+                Some(*outcome)
+            }
             Purpose::Read(OperationKind::Probe) => {
+                read_op.repair(key, ctx, outbound);
                 Some(Outcome::GotMetadata(Box::new(read_op.machine.take_merged().into_metadata())))
             }
             Purpose::Read(_) => {
@@ -114,6 +141,7 @@ impl ReadValue for Bytes {
                 Some(Outcome::Got(ctx.shown(read_op.machine.take_merged())))
             }
             Purpose::Write(operation) => {
+                let agreed = read_op.machine.stale(key).is_empty().then_some(read_op.own);
                 if !matches!(operation.kind, OperationKind::Increment(_)) {
                     // An edit may change nothing, and a conditional write is checked against this node's copy.
                     read_op.repair(key, ctx, outbound);
@@ -126,8 +154,7 @@ impl ReadValue for Bytes {
                     of_home: read_op.machine.home_answered(),
                 };
                 // The write repairs any replica that is behind.
-                let (operation, reading) = (*operation, Some(reading));
-                outbound.ready.push(Ready { at: UNPLACED, operation, reading, is_stale: false });
+                outbound.continue_with(*operation, Next::Write { reading: Some(reading), agreed });
                 None
             }
         }
@@ -142,6 +169,10 @@ impl ReadValue for Length {
         looking(own)
     }
 
+    fn part_of(object: Object) -> Metadata {
+        object.into_metadata()
+    }
+
     fn read_here(replica: &Replica, key: &StorageKey) -> Result<Metadata, Refusal> {
         replica.peek_as_home(key).map(Copied::into_metadata)
     }
@@ -151,16 +182,76 @@ impl ReadValue for Length {
     }
 
     fn won(read_op: &mut ReadOp<Length>, key: &StorageKey, ctx: &Ctx<'_>, outbound: &mut Outbound) -> Option<Outcome> {
-        let Purpose::Write(operation) = read_op.purpose.take() else {
-            return Some(Outcome::GotMetadata(Box::new(read_op.machine.take_merged())));
-        };
-        let is_stale = read_op.machine.stale(key).contains(&(ctx.view.me as u16));
-        outbound.ready.push(Ready { at: UNPLACED, operation: *operation, reading: None, is_stale });
+        let (me, stale, merged) = (ctx.view.me as u16, read_op.machine.stale(key), read_op.machine.take_merged());
+        match read_op.purpose.take() {
+            Purpose::Write(mut operation) => {
+                let is_behind = stale.contains(&me) || read_op.machine.digest_of(me).is_none();
+                let next = match is_behind && !cover(&mut operation, &merged) {
+                    true => Next::ReadWhole,
+                    false => Next::Write { reading: None, agreed: stale.is_empty().then_some(read_op.own) },
+                };
+                outbound.continue_with(*operation, next);
+            }
+            Purpose::Read(kind @ OperationKind::Probe)
+                if !stale.is_empty() && merged.encoded_bytes() + merged.value_bytes() < BUDGETED_BYTES_MIN =>
+            {
+                outbound.continue_with(read_op.again(key, kind), Next::ReadWhole);
+            }
+            _ => return Some(Outcome::GotMetadata(Box::new(merged))),
+        }
         None
     }
 }
 
+/// Makes a plain `SET` replace the versions that other replicas hold. Returns false for any other operation.
+fn cover<V>(operation: &mut Operation, others: &Object<V>) -> bool {
+    let overwrites = operation.kind.overwrites();
+    if overwrites && let OperationKind::Put(put) = &mut operation.kind {
+        put.basis = Basis::Covering(Box::new(others.context.clone()));
+    }
+    overwrites
+}
+
 impl<V: ReadValue> ReadOp<V> {
+    /// Decodes this node's record, because a replica's copy differs and has to be merged with it.
+    pub fn decode_own(&mut self, key: &StorageKey, ctx: &Ctx<'_>) {
+        if let Some(record) = self.record.take() {
+            self.machine.answered(
+                key,
+                ctx.view.me as u16,
+                self.own,
+                Record::decode_whole(&record).ok().map(V::part_of),
+            );
+        }
+    }
+
+    /// Another read of the key with the same quorums.
+    fn again(&self, key: &StorageKey, kind: OperationKind) -> Operation {
+        let local = LocalOptions { allows_fallbacks: self.allows_fallbacks, joint: None };
+        Operation { key: key.clone(), kind, r: Some(self.policy.r), w: Some(self.policy.w), local }
+    }
+
+    /// Whether a read that has reached its quorum has heard from enough home nodes to act on the result.
+    fn knows_value(&mut self, key: &StorageKey, ctx: &Ctx<'_>) -> bool {
+        let homes = self.machine.home_answers();
+        if homes >= usize::from(self.machine.needed())
+            || self.allows_fallbacks
+            || self.known.is_some()
+            || is_broken(Mutation::FallbacksReportAbsent)
+        {
+            return true;
+        }
+        self.decode_own(key, ctx);
+        let shown = self.machine.merged().shown(ctx.coordinator.now_ms());
+        let is_known = match self.purpose {
+            // One home node may have missed the key. A value that is computed from nothing would then hide the real one.
+            Purpose::Write(_) => homes > 0 && shown.is_some(),
+            Purpose::Read(OperationKind::GetString) => homes > 0 || shown.is_some_and(|shown| shown.kind().is_none()),
+            _ => homes > 0,
+        };
+        is_known || ctx.coordinator.is_best_effort(key.database(), self.policy)
+    }
+
     /// Asks one more home node if there is one. Returns how many it asked.
     pub fn hedge(&mut self, key: &StorageKey, at: u32, ctx: &Ctx<'_>, outbound: &mut Outbound) -> u64 {
         let asks = self.machine.hedge();
@@ -206,7 +297,8 @@ impl<V: ReadValue> ReadOp<V> {
                 None => frame.requests.read(key, V::known(self.own)),
             }
             frame.ops.push(at);
-            frame.hurry |= self.machine.has_spare();
+            // A home node that is only late is not given up for a fallback node, unless that can answer.
+            frame.hurry |= if self.allows_fallbacks { self.machine.has_spare() } else { self.machine.can_hedge() };
             frame.reads = true;
         }
     }
@@ -219,7 +311,9 @@ impl<V: ReadValue> ReadOp<V> {
             return get::Asks::new();
         }
         let takes_packed = match &self.purpose {
-            Purpose::Write(operation) => matches!(operation.kind, OperationKind::Edit(_)),
+            Purpose::Write(operation) => {
+                matches!(operation.kind, OperationKind::Edit(_)) || operation.kind.overwrites()
+            }
             purpose => purpose.returns_values() && V::MAY_COMPARE && ctx.takes_packed,
         };
         if takes_packed
@@ -234,7 +328,7 @@ impl<V: ReadValue> ReadOp<V> {
         match V::read_here(&ctx.coordinator.replica, key) {
             Ok(object) => {
                 // A read for a write is not charged, because it is not returned to the client.
-                let kept = if matches!(self.purpose, Purpose::Write(_)) { Some(object) } else { V::keep(ctx, object) };
+                let kept = if matches!(self.purpose, Purpose::Read(_)) { V::keep(ctx, object) } else { Some(object) };
                 self.is_deferred |= kept.is_none();
                 kept.into_iter().for_each(|object| self.machine.answered(key, me, self.own, Some(object)));
                 get::Asks::new()
@@ -254,23 +348,24 @@ impl<V: ReadValue> ReadOp<V> {
         match self.machine.verdict() {
             _ if self.is_deferred => Some(Outcome::Deferred),
             Verdict::Pending => None,
+            // `SET` stays available without a read quorum. A version that it has not seen becomes a sibling.
+            Verdict::Lost if matches!(&self.purpose, Purpose::Write(operation) if operation.kind.overwrites()) => {
+                V::won(self, key, ctx, outbound)
+            }
             Verdict::Lost => {
                 ctx.coordinator.stats.quorums_missed.fetch_add(1, Ordering::Relaxed);
                 Some(Outcome::Failed(self.failure()))
             }
-            Verdict::Won => V::won(self, key, ctx, outbound),
+            Verdict::Won if self.knows_value(key, ctx) => V::won(self, key, ctx, outbound),
+            Verdict::Won => {
+                ctx.coordinator.stats.quorums_missed.fetch_add(1, Ordering::Relaxed);
+                Some(Outcome::Failed(Failure::ValueUnknown))
+            }
         }
     }
 }
 
 impl ReadOp {
-    /// Decodes this node's record, because a replica's copy differs and has to be merged with it.
-    pub fn decode_own(&mut self, key: &StorageKey, ctx: &Ctx<'_>) {
-        if let Some(record) = self.record.take() {
-            self.machine.answered(key, ctx.view.me as u16, self.own, Record::decode_whole(&record).ok());
-        }
-    }
-
     /// Continues a read of a large collection after R home nodes have compared their copies with this node's.
     fn compared(&mut self, key: &StorageKey, ctx: &Ctx<'_>, outbound: &mut Outbound) -> Option<Outcome> {
         let others = self.machine.take_merged();
@@ -280,15 +375,27 @@ impl ReadOp {
             gc_watermark: self.gc_watermark_of(),
             of_home: self.machine.home_answered(),
         });
+        let agreed = self.known.as_ref().map(|known| known.digest);
         let kind = match self.purpose.take() {
-            Purpose::Write(operation) => {
-                outbound.ready.push(Ready { at: UNPLACED, operation: *operation, reading, is_stale: false });
+            Purpose::Write(mut operation) => {
+                let reading = reading.filter(|reading| !cover(&mut operation, &reading.object));
+                outbound.continue_with(*operation, Next::Write { reading, agreed });
                 return None;
             }
+            // The changes went out on each link before this read did.
+            Purpose::Confirm(outcome) => return Some(*outcome),
             Purpose::Read(kind) => kind,
         };
         let others = reading.map(|reading| reading.object);
-        Some(ctx.read_local(key, &kind, others).unwrap_or(Outcome::Failed(Failure::Damaged)))
+        let outcome = ctx.read_local(key, &kind, others).unwrap_or(Outcome::Failed(Failure::Damaged));
+        if matches!(outcome, Outcome::Deferred | Outcome::Failed(_))
+            || self.machine.needed() == 1
+            || !ctx.needs_confirming(key, self.policy, agreed)
+        {
+            return Some(outcome);
+        }
+        outbound.continue_with(self.again(key, kind), Next::Confirm(outcome));
+        None
     }
 
     /// Continues after this node has tried to catch up with a home node that was ahead.

@@ -8,12 +8,15 @@ use super::in_flight_batch::{InFlightBatch, Started};
 use super::large_write_limiter;
 use super::op::Ended;
 use super::oversized;
+use super::plan::reads_locally;
 use super::read_budget::{COLLECTION_READ_WEIGHT, READS_AT_ONCE, ReadBudget, set_allowances, time_to_move};
 use super::route::Forwarding;
+use super::route::policy;
 use super::waits::{Times, Waits};
 use crate::coordinator::first_homes::Assignment;
 use crate::coordinator::interest::writes::BatchWrites;
 use crate::coordinator::{Asker, Coordinator};
+use crate::dynamo::first_home::TICK;
 use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome};
 use crate::peer::outbox::Size;
 use crate::runtime::memory_budget::policy::Lane;
@@ -26,6 +29,23 @@ use tokio::time::Instant;
 
 /// How often an operation is planned again because its coordinator was unreachable or had no clock lease.
 const PLACINGS_MAX: usize = 4;
+
+/// How long a forwarded write waits for memory at its first home.
+const MEMORY_WAIT_MAX: Duration = Duration::from_secs(60);
+
+/// The longest pause between two attempts of such a write.
+const MEMORY_PAUSE_MAX: Duration = Duration::from_millis(500);
+
+/// The state that the rounds of a batch share.
+struct Rounds {
+    /// Without it, everything runs here, even if another node is the first home.
+    forwarding: Option<Forwarding>,
+    deadline: Instant,
+    /// The nodes that have refused an operation.
+    avoid: SmallVec<[u16; 4]>,
+    /// Those that have refused a write. A node that has refused only a read is still the first home of its keys.
+    not_writing: SmallVec<[u16; 4]>,
+}
 
 impl Coordinator {
     /// Runs a batch. `acks` records the acknowledgements of the connection's writes, for WAIT.
@@ -41,7 +61,7 @@ impl Coordinator {
         acks: &AckLog,
         read_budget: &Arc<ReadBudget>,
     ) -> (Vec<Outcome>, Times) {
-        let asker = Asker { acks: Some(acks), read_budget: Some(read_budget), takes_packed: false };
+        let asker = Asker { acks: Some(acks), read_budget: Some(read_budget), ..Asker::default() };
         let mut _round = None;
         if operations.len() == 1
             && acks.writer() == 0
@@ -56,6 +76,13 @@ impl Coordinator {
                 }
             }
         }
+        if operations.iter().any(|operation| operation.local.joint.is_some()) && acks.transaction().is_none() {
+            // A single node runs the batch in one step, and checks the read budget before each read.
+            if self.is_single_node() {
+                return self.run_from(operations, asker, Instant::now()).await;
+            }
+            return Box::pin(self.run_with_snapshots(operations, asker)).await;
+        }
         if operations.len() * COLLECTION_READ_WEIGHT > READS_AT_ONCE && first_slice(&operations) < operations.len() {
             return Box::pin(self.run_in_slices(operations, asker)).await;
         }
@@ -64,7 +91,11 @@ impl Coordinator {
 
     /// Runs at most [`READS_AT_ONCE`] reads at a time, in order. Replicas respond to every read that they receive, so
     /// the read budget can stop a batch only between two slices.
-    async fn run_in_slices(self: &Arc<Self>, operations: Vec<Operation>, asker: Asker<'_>) -> (Vec<Outcome>, Times) {
+    pub(in crate::coordinator) async fn run_in_slices(
+        self: &Arc<Self>,
+        operations: Vec<Operation>,
+        asker: Asker<'_>,
+    ) -> (Vec<Outcome>, Times) {
         let mut times = Times::at(Instant::now());
         let mut outcomes = Vec::with_capacity(operations.len());
         let mut rest = operations.into_iter();
@@ -114,6 +145,10 @@ impl Coordinator {
                 Err(all) => operations = all,
             }
         }
+        if self.membership.has_outdated_node() && operations.iter().any(|operation| operation.kind.updates().is_some())
+        {
+            return self.run_without_updates(operations, asker).await;
+        }
         let transaction = self.open_transaction(asker.acks);
         if let (Some(open), Some(acks)) = (&transaction, asker.acks) {
             match Box::pin(open.prepare(self, &operations)).await {
@@ -123,7 +158,7 @@ impl Coordinator {
         }
         let written = large_write_limiter::written_bytes(&operations);
         if large_write_limiter::is_large(written) && operations.iter().any(chunked_write::needs_chunks) {
-            return self.run_in_chunks(operations, asker, now).await;
+            return self.run_in_chunks(operations, asker).await;
         }
         let holder =
             asker.read_budget.map(|read_budget| &read_budget.holder).filter(|_| large_write_limiter::is_large(written));
@@ -163,25 +198,39 @@ impl Coordinator {
     }
 
     /// Runs operations that another node forwarded.
-    pub(in crate::coordinator) async fn run_here(self: &Arc<Self>, mut operations: Vec<Operation>) -> Vec<Outcome> {
+    pub(in crate::coordinator) async fn run_here(
+        self: &Arc<Self>,
+        mut operations: Vec<Operation>,
+        holds_locks: bool,
+    ) -> Vec<Outcome> {
         let requests = operations.iter_mut().flat_map(|operation| operation.kind.requests());
         requests.for_each(|request| self.replica.find_access_pattern(request));
         self.stats.forwarded_in.fetch_add(operations.len() as u64, Ordering::Relaxed);
         let holder = self.memory.holder(Lane::Forwarded);
         let written = large_write_limiter::written_bytes(&operations);
-        // Waiting here could deadlock with other forwarded batches, so the sender tries another node.
-        if large_write_limiter::is_large(written) && !holder.try_reserve(written as u64) {
-            return vec![Outcome::Failed(Failure::NotHome); operations.len()];
+        // Waiting here could deadlock with other forwarded batches, so the sender waits instead.
+        let memory = large_write_limiter::is_large(written).then(|| holder.try_overdraw(written as u64));
+        if matches!(memory, Some(None)) {
+            return vec![Outcome::Failed(Failure::Deferred); operations.len()];
         }
+        let is_read: SmallVec<[bool; 16]> = operations.iter().map(|operation| operation.kind.is_read()).collect();
         let read_budget = ReadBudget::new(holder);
-        let asker = Asker { read_budget: Some(&read_budget), ..Asker::default() };
-        self.run_placed(operations, asker, Forwarding::Never, Instant::now() + self.time_for(written)).await.0
+        let asker = Asker { read_budget: Some(&read_budget), holds_locks, ..Asker::default() };
+        let (mut outcomes, _) =
+            self.run_placed(operations, asker, Forwarding::Never, Instant::now() + self.time_for(written)).await;
+        // Any node can repeat a read, but a write has to come back here.
+        for (outcome, is_read) in outcomes.iter_mut().zip(is_read) {
+            if matches!(outcome, Outcome::Deferred) && !is_read {
+                *outcome = Outcome::Failed(Failure::Deferred);
+            }
+        }
+        outcomes
     }
 
     pub(in crate::coordinator) async fn run_placed(
         self: &Arc<Self>,
         mut operations: Vec<Operation>,
-        asker: Asker<'_>,
+        mut asker: Asker<'_>,
         forwarding: Forwarding,
         mut deadline: Instant,
     ) -> (Vec<Outcome>, Waits) {
@@ -193,13 +242,16 @@ impl Coordinator {
             // Another home node may take as long to load its own indexes.
             deadline += 2 * Box::pin(self.load_indexes(&operations)).await;
         }
-        if let Some(open) = self.open_transaction(asker.acks)
-            && let Some(outcomes) = Box::pin(open.run(self, &operations, asker.read_budget)).await
-        {
-            return (outcomes, Waits::default());
+        if let Some(open) = self.open_transaction(asker.acks) {
+            if let Some(outcomes) = Box::pin(open.run(self, &operations, asker.read_budget)).await {
+                return (outcomes, Waits::default());
+            }
+            asker.holds_locks = true;
         }
-        if operations.iter().all(|operation| operation.kind.is_read()) {
-            let outcomes = match self.admit(&operations, asker.acks).await {
+        if operations.iter().all(|operation| operation.kind.is_read())
+            && operations.first().is_none_or(|first| reads_locally(first, &self.glance()))
+        {
+            let outcomes = match self.admit(&operations, asker).await {
                 Ok(_pass) => fast_path::read(self, &operations, asker),
                 Err(failure) => Some(refused(&operations, failure).0),
             };
@@ -207,16 +259,44 @@ impl Coordinator {
                 return (outcomes, Waits::default());
             }
         }
-        let mut avoid: SmallVec<[u16; 4]> = SmallVec::new();
-        let (mut outcomes, mut unplaced, mut waits) =
-            self.in_flight(operations, asker, Some(forwarding), deadline, &mut avoid).await;
-        for placing in 1..=PLACINGS_MAX {
-            if unplaced.is_empty() || Instant::now() >= deadline {
-                break;
-            }
+        let mut rounds =
+            Rounds { forwarding: Some(forwarding), deadline, avoid: SmallVec::new(), not_writing: SmallVec::new() };
+        match self.in_flight(operations, asker, &mut rounds).await {
+            (outcomes, unplaced, waits) if unplaced.is_empty() => (outcomes, waits),
+            first => Box::pin(self.plan_again(first, asker, rounds)).await,
+        }
+    }
+
+    /// Runs further rounds for the operations that have not started. Each has the outcome that applies if it never does.
+    async fn plan_again(
+        self: &Arc<Self>,
+        (mut outcomes, mut unplaced, mut waits): Written,
+        asker: Asker<'_>,
+        mut rounds: Rounds,
+    ) -> (Vec<Outcome>, Waits) {
+        let (started, mut placings) = (Instant::now(), 0);
+        while !unplaced.is_empty() {
+            let any_has = |cause: Failure| {
+                unplaced.iter().any(|(at, _)| matches!(&outcomes[*at], Outcome::Failed(failure) if *failure == cause))
+            };
+            let (was_refused, lacks_memory) =
+                (any_has(Failure::ForwardLost) || any_has(Failure::ClockSpent), any_has(Failure::NoMemory));
             let (places, operations): (Vec<usize>, Vec<Operation>) = unplaced.into_iter().unzip();
-            let forwarding = (placing < PLACINGS_MAX).then_some(forwarding);
-            let (more, still, waited) = self.in_flight(operations, asker, forwarding, deadline, &mut avoid).await;
+            if was_refused {
+                placings += 1;
+                if placings > PLACINGS_MAX || Instant::now() >= rounds.deadline {
+                    break;
+                }
+                rounds.forwarding = rounds.forwarding.filter(|_| placings < PLACINGS_MAX);
+            } else if started.elapsed() >= if lacks_memory { MEMORY_WAIT_MAX } else { self.lock_wait_max() } {
+                break;
+            } else {
+                if lacks_memory {
+                    tokio::time::sleep((started.elapsed() / 2).clamp(TICK, MEMORY_PAUSE_MAX)).await;
+                }
+                rounds.deadline = Instant::now() + self.time_for(large_write_limiter::written_bytes(&operations));
+            }
+            let (more, still, waited) = self.in_flight(operations, asker, &mut rounds).await;
             waits = waits.and(waited);
             for (place, outcome) in places.iter().zip(more) {
                 outcomes[*place] = outcome;
@@ -231,6 +311,10 @@ impl Coordinator {
         // In a cluster it pays to check the record, except for commands that nearly always find a string.
         let may_be_long = || has_index() || self.glance().nodes.len() > 1;
         let uses_index = match &operation.kind {
+            kind if kind.overwrites() => has_index() && !self.is_single_node(),
+            kind if kind.updates().is_some_and(|requests| requests.iter().any(|request| request.needs_value)) => {
+                has_index()
+            }
             OperationKind::Edit(edit) => edit.goes_by_index() && may_be_long(),
             OperationKind::Ask(_) | OperationKind::Probe => may_be_long(),
             OperationKind::GetString | OperationKind::Increment(_) => has_index(),
@@ -250,32 +334,48 @@ impl Coordinator {
         begun.elapsed()
     }
 
-    /// Runs one round. Also returns the operations that have to be planned again, with their positions. Without
-    /// `forwarding`, everything runs here, even if another node is the first home.
-    async fn in_flight(
-        self: &Arc<Self>,
-        operations: Vec<Operation>,
-        asker: Asker<'_>,
-        forwarding: Option<Forwarding>,
-        deadline: Instant,
-        avoid: &mut SmallVec<[u16; 4]>,
-    ) -> Written {
+    /// Runs one round. Also returns the operations that have to be planned again, with their positions.
+    async fn in_flight(self: &Arc<Self>, operations: Vec<Operation>, asker: Asker<'_>, rounds: &mut Rounds) -> Written {
         self.replica.clock.leased().await;
-        let written = match self.admit(&operations, asker.acks).await {
-            Ok(pass) => fast_path::write(self, &operations, asker.acks, pass).await,
-            Err(failure) => Some(refused(&operations, failure)),
-        };
-        if let Some(written) = written {
-            return written;
+        if operations.first().is_none_or(|first| policy(&self.glance(), first).n == 1) {
+            let written = match self.admit(&operations, asker).await {
+                Ok(pass) => fast_path::write(self, &operations, asker.acks, pass).await,
+                Err(failure) => Some(refused(&operations, failure)),
+            };
+            if let Some(written) = written {
+                return written;
+            }
         }
-        let (forwarding, first_homes) = match forwarding {
-            Some(forwarding) => (forwarding, self.first_homes.assign(&operations, avoid, deadline).await),
+        let (forwarding, mut first_homes) = match rounds.forwarding {
+            Some(forwarding) => {
+                (forwarding, self.first_homes.assign(&operations, &rounds.not_writing, rounds.deadline).await)
+            }
             None => (Forwarding::Never, Assignment::default()),
         };
-        let started = match self.admit(&operations, asker.acks).await {
-            Ok(_pass) => InFlightBatch::start(self, operations, &asker, forwarding, deadline, (first_homes, avoid)),
-            Err(failure) => return refused(&operations, failure),
+        // A forwarded operation waits at its first home.
+        let pass = match self.try_admit(first_homes.running_here(&operations), asker) {
+            Some(pass) => pass,
+            None => {
+                let (since, generation) = (Instant::now(), first_homes.turn.take().map(|turn| turn.generation));
+                let admitted = Box::pin(self.wait_for_admission(first_homes.running_here(&operations).collect())).await;
+                rounds.deadline += since.elapsed();
+                first_homes.turn = generation.and_then(|generation| self.first_homes.resume(generation));
+                match admitted {
+                    Ok(pass) if first_homes.turn.is_some() == generation.is_some() => pass,
+                    Ok(_) => {
+                        return (
+                            refused(&operations, Failure::Busy).0,
+                            operations.into_iter().enumerate().collect(),
+                            Waits::default(),
+                        );
+                    }
+                    Err(failure) => return refused(&operations, failure),
+                }
+            }
         };
+        let started =
+            InFlightBatch::start(self, operations, &asker, forwarding, rounds.deadline, (first_homes, &rounds.avoid));
+        drop(pass);
         let (all_ended, waits) = match started {
             Started::Over(ended) => (ended, Waits::default()),
             Started::Going(in_flight) => {
@@ -291,11 +391,18 @@ impl Coordinator {
             outcomes.push(match ended {
                 Ended::Outcome(outcome) => outcome,
                 Ended::Unplaced(operation, node) => {
-                    if !avoid.contains(&node) {
-                        avoid.push(node);
+                    if !rounds.avoid.contains(&node) {
+                        rounds.avoid.push(node);
+                    }
+                    if !operation.kind.is_read() && !rounds.not_writing.contains(&node) {
+                        rounds.not_writing.push(node);
                     }
                     unplaced.push((at, *operation));
                     Outcome::Failed(Failure::ForwardLost)
+                }
+                Ended::Postponed(operation, failure) => {
+                    unplaced.push((at, *operation));
+                    Outcome::Failed(failure)
                 }
                 Ended::Unleased(operation) => {
                     unplaced.push((at, *operation));

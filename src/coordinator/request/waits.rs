@@ -59,6 +59,12 @@ pub struct Times {
 }
 
 impl Times {
+    /// The times of this batch followed by another.
+    #[must_use]
+    pub fn and(self, next: Times) -> Times {
+        Times { begun: self.begun, ended: next.ended, waits: self.waits.and(next.waits) }
+    }
+
     /// The times of a batch that took no time.
     pub fn at(now: Instant) -> Times {
         Times { begun: now, ended: now, waits: Waits::default() }

@@ -15,7 +15,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::time::{Instant, timeout_at};
 
 /// How long a round waits for the remaining home nodes once it has a majority.
-pub const STRAGGLER_WAIT: Duration = Duration::from_millis(100);
+const STRAGGLER_WAIT: Duration = Duration::from_millis(100);
 
 /// Receives the response to a request.
 pub type Respond = Box<dyn FnOnce(Response) + Send>;
@@ -54,7 +54,7 @@ impl<'a> Calls<'a> {
         self.pending.push(to);
         match &node.link {
             None if usize::from(to) == self.view.me => self.coordinator.serve_transaction(request, Box::new(respond)),
-            Some(link) if node.is_reachable() && !link.is_outdated() => {
+            Some(link) if node.is_reachable() => {
                 let response = |body: Result<Bytes, CallError>| decode(&body.ok()?);
                 let done = move |body| respond(response(body).unwrap_or(Response::Refused));
                 link.call(request.body(), self.deadline.saturating_duration_since(Instant::now()), Box::new(done));
@@ -81,11 +81,16 @@ impl<'a> Calls<'a> {
     /// Shortens a round that has enough responses. It no longer waits for nodes that are suspected to be down.
     pub fn wait_only_for_stragglers(&mut self) {
         self.pending.retain(|node| !self.view.nodes[usize::from(*node)].health.is_suspected());
-        self.deadline = self.deadline.min(Instant::now() + STRAGGLER_WAIT);
+        self.deadline = self.deadline.min(Instant::now() + self.coordinator.straggler_wait());
     }
 }
 
 impl Coordinator {
+    /// [`STRAGGLER_WAIT`], plus the time that the most distant node needs.
+    pub(super) fn straggler_wait(&self) -> Duration {
+        STRAGGLER_WAIT + 2 * self.membership.round_trip()
+    }
+
     /// Sends one request and waits for its response.
     pub(super) async fn call(self: &Arc<Self>, view: &View, to: u16, request: Request, time: Duration) -> Response {
         let mut calls = Calls::new(self, view, time);

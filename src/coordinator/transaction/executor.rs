@@ -1,13 +1,14 @@
 //! The driver of the executor's [queue](crate::dynamo::transaction::queue): starts a task for each group, which locks the
-//! keys, gives each transaction its [`Turn`], and commits.
+//! keys, gives each transaction its [`GroupTurn`], and commits.
 //!
 //! A group whose keys cannot be locked has not run anything yet. Its transactions return to the queue with fewer
 //! companions, so one busy or unavailable key does not fail the others.
 
+use super::group::Committed;
+use super::group::TIME_PER_KEY;
 use super::group::{Locking, NotLocked, RunningGroup};
-use super::locks::WAIT_MAX;
+
 use crate::coordinator::Coordinator;
-use crate::domain::causality::NodeTag;
 use crate::domain::key::{StorageKey, Token};
 use crate::dynamo::message::operation::Failure;
 use crate::dynamo::message::transaction::GroupId;
@@ -28,9 +29,6 @@ const GROUP_BYTES_MAX: usize = 1 << 20;
 /// A group takes no further transactions once it has this many keys.
 const GROUP_KEYS_MAX: usize = 10_000;
 
-/// The home nodes that have not acknowledged their writes, or why the group has failed.
-pub type Committed = Result<Arc<[NodeTag]>, Failure>;
-
 /// The groups that this node runs.
 #[derive(Default)]
 pub struct Executor {
@@ -48,7 +46,7 @@ impl Executor {
 
 struct Member {
     keys: Vec<StorageKey>,
-    turn: oneshot::Sender<Result<Turn, NotLocked>>,
+    turn: oneshot::Sender<Result<GroupTurn, NotLocked>>,
 }
 
 /// A transaction's request to commit: the highest W of its writes, and the channel for the outcome.
@@ -58,9 +56,9 @@ type Kept = (u8, oneshot::Sender<Committed>);
 type HandBack = oneshot::Sender<(Box<RunningGroup>, Option<Kept>)>;
 
 /// The time during which one transaction has its group to itself. Dropping it undoes the transaction's writes.
-pub struct Turn(Option<(Box<RunningGroup>, HandBack)>);
+pub struct GroupTurn(Option<(Box<RunningGroup>, HandBack)>);
 
-impl Turn {
+impl GroupTurn {
     /// The group.
     pub fn group(&mut self) -> &mut RunningGroup {
         &mut self.0.as_mut().expect("a turn has its group until it ends").0
@@ -79,7 +77,7 @@ impl Turn {
     }
 }
 
-impl Drop for Turn {
+impl Drop for GroupTurn {
     fn drop(&mut self) {
         self.end(None);
     }
@@ -91,8 +89,9 @@ impl Coordinator {
         self: &Arc<Self>,
         keys: Vec<StorageKey>,
         sharing: Sharing,
-    ) -> Result<Turn, NotLocked> {
+    ) -> Result<GroupTurn, NotLocked> {
         let (turn, taken) = oneshot::channel();
+        let wait = self.lock_wait_max() + TIME_PER_KEY * keys.len() as u32;
         let tokens = keys.iter().map(StorageKey::token).collect();
         self.executor.queue.lock().waiting.push_back(Waiting { keys: tokens, sharing, member: Member { keys, turn } });
         if !self.executor.is_scheduled.swap(true, SeqCst) {
@@ -104,7 +103,7 @@ impl Coordinator {
                 coordinator.start_groups();
             });
         }
-        match timeout(WAIT_MAX, taken).await {
+        match timeout(wait, taken).await {
             Ok(turn) => turn.unwrap_or(Err(NotLocked::TooFew(Failure::Aborted, false))),
             Err(_) => {
                 self.locks.timeouts.fetch_add(1, Relaxed);
@@ -154,20 +153,21 @@ impl Coordinator {
         };
         let mut all_kept: Vec<Kept> = Vec::with_capacity(count);
         for _ in 0..count {
-            if group.is_broken || group.size().1 >= GROUP_BYTES_MAX {
+            if group.is_broken || group.has_outcome() || group.size().1 >= GROUP_BYTES_MAX {
                 break;
             }
             let Some(waiting) = members.pop_front() else { break };
             let (back, returned) = oneshot::channel();
             // A transaction that has given up drops its turn.
-            drop(waiting.member.turn.send(Ok(Turn(Some((group, back))))));
+            drop(waiting.member.turn.send(Ok(GroupTurn(Some((group, back))))));
             let Ok((returned, kept)) = returned.await else { return members };
             group = returned;
-            group.end_turn(kept.is_some());
+            group.end_turn(kept.as_ref().map(|(w, _)| *w));
             all_kept.extend(kept);
         }
-        if let Some(w) = all_kept.iter().map(|(w, _)| *w).max() {
-            let committed: Committed = group.commit(w).await.map(Arc::from);
+        if group.has_outcome() || !all_kept.is_empty() {
+            let committed = group.commit().await;
+            group.release();
             self.stats.transaction_groups.fetch_add(u64::from(committed.is_ok()), Relaxed);
             all_kept.into_iter().for_each(|(_, report)| drop(report.send(committed.clone())));
         } else {

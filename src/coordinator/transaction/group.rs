@@ -5,6 +5,9 @@
 //! one after another in the order of their ids, and waits at each. Groups that wait in the same order cannot deadlock.
 //! Keys that are discovered later break that order, so the wait for them is bounded.
 //!
+//! A majority must include the node that runs the key's plain writes, so the group waits for any node that may be the
+//! first home until that node is silent.
+//!
 //! # Optimistic keys
 //! A transaction may use this node's copy of a key without a lock. Before its turn ends, all such keys are locked in one
 //! round. It may commit only if no copy has changed or was out of date, because then it read what it would have read
@@ -14,7 +17,7 @@
 //! The draft of a key lives at one of its home nodes, the key's *host*. That is the executor whenever possible. The host
 //! first catches up with the other nodes that have granted the lock, so it has every committed write.
 
-use super::calls::{Calls, STRAGGLER_WAIT, homes_of};
+use super::calls::{Calls, homes_of};
 use super::drafts::is_deferred;
 use super::participant::QUEUE_WAIT;
 use crate::coordinator::Coordinator;
@@ -30,6 +33,7 @@ use crate::dynamo::message::operation::{Failure, Operation, Outcome};
 use crate::dynamo::message::transaction::{
     Decision, Ending, Group, GroupId, NewState, Request, Response, Source, Step, Write,
 };
+use crate::dynamo::transaction::homes::Nodes;
 use crate::dynamo::transaction::homes::{Homes, majority};
 use crate::dynamo::transaction::votes::Tally;
 use crate::membership::view::View;
@@ -45,6 +49,15 @@ use tokio::time::Instant;
 
 /// How long a group stays in one node's queue before it tries to do without that node.
 const QUEUED_MAX: Duration = Duration::from_millis(300);
+
+/// How often a group checks whether the nodes that have not responded are still worth waiting for.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The time allowed for locking one key, in addition to the request timeout.
+pub const TIME_PER_KEY: Duration = Duration::from_micros(100);
+
+/// The home nodes that have not acknowledged their writes, or why the group has failed.
+pub type Committed = Result<Arc<[NodeTag]>, Failure>;
 
 /// How a group waits for its locks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -118,6 +131,12 @@ pub struct RunningGroup {
     discarded: Vec<u16>,
     /// Whether a draft may be lost, so that it cannot commit.
     pub is_broken: bool,
+    /// The highest W of the transactions that are kept.
+    w: u8,
+    /// The result of its commit, once that has been attempted.
+    outcome: Option<Committed>,
+    /// The decision with which it has committed, if it still holds its locks.
+    decision: Option<Decision>,
 }
 
 impl RunningGroup {
@@ -148,6 +167,9 @@ impl RunningGroup {
             member: 0,
             discarded: Vec::new(),
             is_broken: false,
+            w: 0,
+            outcome: None,
+            decision: None,
         }))
     }
 
@@ -209,8 +231,12 @@ impl RunningGroup {
         let new =
             |key: &StorageKey| (key.clone(), Locked { homes: homes_of(&view, key), host: 0, grants: SmallVec::new() });
         let mut wanted: IndexMap<StorageKey, Locked, foldhash::fast::RandomState> = keys.iter().map(new).collect();
+        let mut all_homes: Vec<Homes> = Vec::new();
         let mut shares: BTreeMap<u16, Vec<StorageKey>> = BTreeMap::new();
         for (key, locked) in &wanted {
+            if !all_homes.contains(&locked.homes) {
+                all_homes.push(locked.homes.clone());
+            }
             if self.header.acceptors.is_empty() {
                 self.header.acceptors = locked.homes.read.iter().map(|node| self.tag(*node)).collect();
             }
@@ -220,43 +246,55 @@ impl RunningGroup {
         self.asked.extend(shares.keys());
         let patience = match locking {
             Locking::Try => Duration::ZERO,
-            Locking::InOrder => QUEUED_MAX,
+            Locking::InOrder => QUEUED_MAX + 30 * coordinator.membership.round_trip(),
             Locking::Within(patience) => patience,
         };
         let header = self.header.clone();
         let request = |node: u16| Request::Lock(header.clone(), shares[&node].clone(), locking != Locking::Try);
-        let mut calls = Calls::new(&coordinator, &view, coordinator.request_timeout() + patience * shares.len() as u32);
-        let (mut unasked, mut asked_at, mut last) = (shares.keys().copied().peekable(), Instant::now(), None);
-        let (mut is_contended, mut has_lost_data) = (false, false);
-        loop {
-            // A node that is queuing says so regularly, so one that is silent for longer is passed over.
-            let silent_at = Instant::now() + QUEUE_WAIT + STRAGGLER_WAIT;
-            while let Some(node) = unasked.next_if(|_| locking != Locking::InOrder || last.is_none()) {
+        let time = coordinator.request_timeout() + TIME_PER_KEY * keys.len() as u32;
+        let mut calls = Calls::new(&coordinator, &view, time + patience * shares.len() as u32);
+        let may_be_first = |node| {
+            !is_broken(Mutation::LocksSkipSlowHomes)
+                && all_homes.iter().any(|homes| coordinator.first_homes.may_be_first(&view, homes, node))
+        };
+        // A node that is queuing says so regularly, so one that is silent for longer is passed over.
+        let is_awaited = |node: u16, heard_at: Instant| {
+            (view.nodes[usize::from(node)].is_in_service() && heard_at.elapsed() < coordinator.straggler_wait())
+                || may_be_first(node)
+        };
+        let (mut unasked, mut last) = (shares.keys().copied().peekable(), None);
+        let (mut asked_at, mut heard_at) = (Instant::now(), Instant::now());
+        let (mut is_contended, mut has_lost_data, mut is_only_slow) = (false, false, false);
+        let mut unlocked: Nodes = shares.keys().copied().collect();
+        while Instant::now() < calls.deadline {
+            while let Some(node) =
+                unasked.next_if(|_| locking != Locking::InOrder || last.is_none_or(|last| !is_awaited(last, heard_at)))
+            {
                 calls.send(node, request(node));
-                (asked_at, last) =
-                    (Instant::now(), Some(node).filter(|node| view.nodes[usize::from(*node)].is_in_service()));
+                (asked_at, heard_at, last) = (Instant::now(), Instant::now(), Some(node));
             }
             let is_granted = wanted.values().all(Locked::is_granted);
-            if is_granted && is_broken(Mutation::LocksSkipSlowHomes) {
+            let has_result = (is_granted || is_contended) && unasked.peek().is_none();
+            if calls.pending.is_empty()
+                || (has_result && !calls.pending.iter().any(|node| is_awaited(*node, heard_at)))
+                || (is_granted && is_broken(Mutation::LocksSkipSlowHomes))
+            {
                 break;
             }
-            if (is_granted || is_contended) && unasked.peek().is_none() {
-                calls.wait_only_for_stragglers();
-            }
-            let until = if unasked.peek().is_some() { silent_at } else { calls.deadline };
-            let Some((from, response)) = calls.next_before(until).await else {
-                if last.take().is_some() && unasked.peek().is_some() {
-                    continue;
-                }
-                break;
+            let Some((from, response)) = calls.next_before(Instant::now() + POLL_INTERVAL).await else {
+                is_only_slow =
+                    calls.pending.iter().filter(|node| !coordinator.first_homes.is_skipped(&view, **node)).count() > 0;
+                continue;
             };
+            heard_at = Instant::now();
+            unlocked.retain(|node| *node != from || !matches!(response, Response::Copies(_) | Response::Abstained));
             match response {
                 Response::Queued if locking == Locking::Try => return Err(NotLocked::Contended),
                 Response::Queued if asked_at.elapsed() < patience => {
-                    calls.deadline = calls.deadline.max(Instant::now() + QUEUE_WAIT + STRAGGLER_WAIT);
                     calls.send(from, request(from));
                     continue;
                 }
+                Response::Queued if may_be_first(from) => return Err(NotLocked::Contended),
                 Response::Queued => is_contended = true,
                 Response::Abstained => has_lost_data = true,
                 Response::Copies(copies) => {
@@ -273,8 +311,16 @@ impl RunningGroup {
         }
         if let Some(locked) = wanted.values().find(|locked| !locked.is_granted()) {
             let reachable = locked.homes.count(|node| locked.copy_at(node).is_some());
-            let too_few = too_few(reachable, majority(locked.homes.read.len()));
+            // Nodes that are merely slow must not cause a downgrade.
+            let too_few = if is_only_slow && !calls.pending.is_empty() {
+                Failure::Aborted
+            } else {
+                too_few(reachable, majority(locked.homes.read.len()))
+            };
             return Err(if is_contended { NotLocked::Contended } else { NotLocked::TooFew(too_few, has_lost_data) });
+        }
+        if unlocked.into_iter().any(may_be_first) && !is_broken(Mutation::LocksAtOneHome) {
+            return Err(NotLocked::Contended);
         }
         self.choose_hosts(wanted.iter_mut()).await.map_err(|failure| NotLocked::TooFew(failure, false))?;
         self.keys.extend(wanted);
@@ -285,22 +331,36 @@ impl RunningGroup {
         self.view.nodes[usize::from(node)].tag
     }
 
-    /// Gives each key a host, which catches up with the other copies.
+    /// Gives each key a host, which catches up with the other copies. So do enough other nodes to make a majority, because
+    /// the group may read a plain write that is still in flight, and no later read may miss that.
     async fn choose_hosts(&self, keys: impl Iterator<Item = (&StorageKey, &mut Locked)>) -> Result<(), Failure> {
-        let mut sources: BTreeMap<u16, Vec<Source>> = BTreeMap::new();
+        let (mut sources, mut lagging_hosts) = (BTreeMap::<u16, Vec<Source>>::new(), BTreeSet::new());
         for (key, locked) in keys {
             let mut candidates = [self.view.me as u16].into_iter().chain(locked.homes.read.iter().copied());
-            let (host, own) =
-                candidates.find_map(|node| Some((node, locked.copy_at(node)?))).ok_or(Failure::Aborted)?;
-            for (node, summary) in locked.grants.iter().filter(|_| !is_broken(Mutation::DraftFromStaleCopy)) {
-                if let Some(summary) = summary.as_ref().filter(|summary| !own.includes(summary)) {
-                    let source = Source { key: key.clone(), node: self.tag(*node), summary: summary.clone() };
-                    sources.entry(host).or_default().push(source);
+            locked.host = candidates.find(|node| locked.copy_at(*node).is_some()).ok_or(Failure::Aborted)?;
+            let copies = || locked.grants.iter().filter_map(|(node, copy)| Some((*node, copy.as_ref()?)));
+            let mut lagging: SmallVec<[_; 3]> =
+                copies().filter(|(_, own)| copies().any(|(_, other)| !own.includes(other))).collect();
+            lagging.sort_by_key(|(node, _)| *node != locked.host);
+            let missing = majority(locked.homes.read.len()).saturating_sub(copies().count() - lagging.len());
+            for (rank, (node, own)) in lagging.into_iter().enumerate() {
+                if is_broken(Mutation::DraftFromStaleCopy)
+                    || (node != locked.host && (rank >= missing || is_broken(Mutation::ChangesOnLoneCopy)))
+                {
+                    break;
+                }
+                lagging_hosts.extend((node == locked.host).then_some(node));
+                for (other, summary) in copies().filter(|(_, other)| !own.includes(other)) {
+                    sources.entry(node).or_default().push(Source {
+                        key: key.clone(),
+                        node: self.tag(other),
+                        summary: summary.clone(),
+                    });
                 }
             }
-            locked.host = host;
         }
-        if self.catch_up(sources, |_| false).await.is_empty() { Ok(()) } else { Err(Failure::Aborted) }
+        let failed = self.catch_up(sources, |_| false).await;
+        if failed.iter().any(|node| lagging_hosts.contains(node)) { Err(Failure::Aborted) } else { Ok(()) }
     }
 
     /// Has nodes catch up, until `is_enough` accepts those that have not. Returns those.
@@ -382,8 +442,10 @@ impl RunningGroup {
         )
     }
 
-    /// Ends the turn of one transaction, and undoes its writes unless they are kept.
-    pub fn end_turn(&mut self, is_kept: bool) {
+    /// Ends the turn of one transaction, and undoes its writes unless they are kept with some W.
+    pub fn end_turn(&mut self, kept: Option<u8>) {
+        let is_kept = kept.is_some();
+        self.w = self.w.max(kept.unwrap_or(0));
         debug_assert!(!is_kept || self.optimistic.is_empty(), "optimistic keys are validated before a commit");
         self.optimistic.clear();
         self.workspace.end_transaction(is_kept);
@@ -397,13 +459,56 @@ impl RunningGroup {
         self.coordinator.tell(&self.view, self.asked.iter().copied(), &release);
     }
 
-    /// Commits and releases the group. Returns the home nodes that have not acknowledged their writes.
-    pub async fn commit(mut self: Box<Self>, w: u8) -> Result<Vec<NodeTag>, Failure> {
+    /// Whether its commit has been attempted. It then takes no further transactions.
+    pub fn has_outcome(&self) -> bool {
+        self.outcome.is_some()
+    }
+
+    /// Whether it has committed and still holds its locks, as far as it knows.
+    pub fn holds_locks(&self) -> bool {
+        self.decision.is_some()
+    }
+
+    /// Commits the group, unless that has been attempted before. It keeps its locks until it is [released](Self::release).
+    pub async fn commit(&mut self) -> Committed {
+        if let Some(outcome) = &self.outcome {
+            return outcome.clone();
+        }
+        // If this is cancelled, only a recovery may release the locks.
+        self.outcome = Some(Err(Failure::InDoubt));
+        let outcome = self.propose().await.map(Arc::from);
+        self.outcome.insert(outcome).clone()
+    }
+
+    /// Whether no recovery has released the locks since the commit. A recovery would have outbid the same proposal.
+    pub async fn has_kept_locks(&self) -> bool {
+        let repeat = || self.coordinator.poll(&self.view, &self.header, Ballot::default(), self.decision.clone());
+        self.holds_locks() && (self.keys.is_empty() || matches!(repeat().await, Tally::Agreed(_)))
+    }
+
+    /// Releases the locks after a commit, or leaves a group that is in doubt to a recovery.
+    pub fn release(&self) {
+        match &self.outcome {
+            Some(Ok(missed)) if self.holds_locks() => {
+                let release = Request::Release(self.header.clone(), Ending::Executed { missed: missed.to_vec() });
+                self.coordinator.tell(&self.view, self.asked.iter().copied(), &release);
+            }
+            // This node's watermark must not pass the group before a recovery has ended it.
+            Some(Err(Failure::InDoubt)) => {
+                _ = self.coordinator.open_group(&mut self.coordinator.participant.state.lock(), &self.header)
+            }
+            _ => {}
+        }
+    }
+
+    /// Returns the home nodes that have not acknowledged their writes.
+    async fn propose(&mut self) -> Result<Vec<NodeTag>, Failure> {
+        let w = self.w;
         let (coordinator, view, header) = (self.coordinator.clone(), self.view.clone(), self.header.clone());
         let writes: Arc<[Write]> =
             self.collect_writes().await.ok_or(Failure::Aborted).inspect_err(|_| self.abort())?.into();
         if self.keys.is_empty() || (writes.is_empty() && is_broken(Mutation::ReadsWithoutCommit)) {
-            self.abort();
+            self.decision = Some(Decision::Commit(writes));
             return Ok(Vec::new());
         }
         if is_broken(Mutation::AppliesBeforeCommit) {
@@ -423,8 +528,7 @@ impl RunningGroup {
                 tokio::time::sleep(QUEUE_WAIT).await;
             }
             if let Some(missed) = coordinator.apply(&view, &header, &writes, w).await {
-                let release = Request::Release(header, Ending::Executed { missed: missed.clone() });
-                coordinator.tell(&view, self.asked.iter().copied(), &release);
+                self.decision = Some(Decision::Commit(writes));
                 return Ok(missed);
             }
         } else if let Some(is_committed) = coordinator.recover(&header).await {
@@ -437,8 +541,6 @@ impl RunningGroup {
                 false => Err(Failure::Aborted),
             };
         }
-        // This node's watermark must not pass the group before a recovery has ended it.
-        coordinator.open_group(&mut coordinator.participant.state.lock(), &header);
         Err(Failure::InDoubt)
     }
 

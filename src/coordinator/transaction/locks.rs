@@ -5,28 +5,22 @@
 //! - A plain batch holds a [`Pass`] while it reads and changes this node's copies, and drops it before it waits for
 //!   anything. It is therefore entirely before or entirely after each transaction that shares a key with it.
 //! - While there is no transaction, a pass costs the same however many keys the batch has.
-//! - A plain command waits at most [`WAIT_MAX`] on a single node, and then fails. In a cluster it waits at most
-//!   [`PLAIN_WAIT_MAX`] and then goes ahead, as do later ones until that lock is released.
+//! - An [exclusive](Locks::try_exclusive) pass keeps all other batches out, whatever their keys.
 
 use crate::domain::key::Token;
 use crate::dynamo::lock_table::{LockTable, Owner, Request, Ticket};
 use crate::dynamo::message::operation::Failure;
 use crate::runtime::env::yield_to_ready;
 use crate::util::grace_period::{Section, Sections};
-use foldhash::{HashMap, HashSet};
+use foldhash::HashMap;
 use parking_lot::Mutex;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
-
-/// The longest wait for a lock.
-pub const WAIT_MAX: Duration = Duration::from_secs(5);
-
-/// The longest time for which a lock delays a plain command in a cluster.
-pub const PLAIN_WAIT_MAX: Duration = Duration::from_millis(250);
 
 /// A plain batch usually needs its pass for microseconds, so a transaction yields this often before it sleeps.
 const YIELDS_MAX: usize = 64;
@@ -38,6 +32,10 @@ pub struct Locks {
     transactions: AtomicUsize,
     /// The plain batches that found their keys unlocked, and are running.
     passed: Sections,
+    /// Whether a batch holds the exclusive pass, or is about to find out that it cannot.
+    is_exclusive: AtomicBool,
+    /// The requests in the table, including those of plain batches.
+    requests: AtomicUsize,
     state: Mutex<State>,
     /// Requests that had to wait.
     pub waits: AtomicU64,
@@ -50,8 +48,6 @@ struct State {
     table: LockTable,
     /// The requests that are not granted yet.
     waiters: HashMap<Ticket, Arc<Notify>>,
-    /// The locked keys for which a plain command has waited in vain.
-    overdue: HashSet<Token>,
 }
 
 /// Holds keys, or a place in their queues, until it is dropped.
@@ -68,6 +64,22 @@ pub struct Lock {
 pub struct Pass<'a> {
     _section: Option<Section<'a>>,
     _lock: Option<Box<Lock>>,
+    exclusive: Option<&'a AtomicBool>,
+}
+
+impl From<Lock> for Pass<'_> {
+    fn from(lock: Lock) -> Self {
+        Pass { _section: None, _lock: Some(Box::new(lock)), exclusive: None }
+    }
+}
+
+impl Drop for Pass<'_> {
+    #[inline]
+    fn drop(&mut self) {
+        if let Some(is_exclusive) = self.exclusive {
+            is_exclusive.store(false, SeqCst);
+        }
+    }
 }
 
 impl Locks {
@@ -84,30 +96,32 @@ impl Locks {
         let section = self.passed.enter();
         let is_locked = self.are_in_use() && {
             let state = self.state.lock();
-            keys.any(|key| state.table.is_locked(key) && !state.overdue.contains(&key))
+            keys.any(|key| state.table.is_locked(key))
         };
-        (!is_locked).then_some(Pass { _section: Some(section), _lock: None })
+        (!is_locked && !self.is_exclusive.load(SeqCst)).then(|| Pass {
+            _section: Some(section),
+            _lock: None,
+            exclusive: None,
+        })
     }
 
-    /// Waits for a pass on a single node.
-    pub async fn pass(self: &Arc<Self>, keys: Vec<Token>) -> Result<Pass<'static>, Failure> {
-        Ok(Pass { _section: None, _lock: Some(Box::new(self.acquire(Owner::Plain, keys, WAIT_MAX).await?)) })
-    }
-
-    /// Waits for a pass in a cluster, where a plain command is never refused.
-    pub async fn pass_or_overtake(self: &Arc<Self>, keys: Vec<Token>) -> Pass<'static> {
-        let lock = self.acquire(Owner::Plain, keys.clone(), PLAIN_WAIT_MAX).await;
-        if lock.is_err() {
-            let State { table, overdue, .. } = &mut *self.state.lock();
-            overdue.extend(keys.into_iter().filter(|key| table.is_locked(*key)));
-        }
-        Pass { _section: None, _lock: lock.ok().map(Box::new) }
+    /// A pass for all keys, if nothing else is using any. With one serving thread that is nearly always so, and it
+    /// makes a command on several keys atomic at no cost per key.
+    pub fn try_exclusive(&self) -> Option<Pass<'_>> {
+        let pass = (!self.is_exclusive.swap(true, SeqCst)).then(|| Pass {
+            _section: None,
+            _lock: None,
+            exclusive: Some(&self.is_exclusive),
+        })?;
+        // In this order: a batch or request that this check misses sees the flag.
+        (self.requests.load(SeqCst) == 0 && self.passed.grace_period().is_over()).then_some(pass)
     }
 
     /// Waits until the caller is the only user of all these keys.
     pub async fn acquire(self: &Arc<Self>, owner: Owner, keys: Vec<Token>, wait: Duration) -> Result<Lock, Failure> {
         let lock = self.request(owner, keys);
-        if (lock.woken.is_none() && self.passed.grace_period().is_over()) || timeout(wait, lock.granted()).await.is_ok()
+        if (lock.woken.is_none() && !self.is_exclusive.load(SeqCst) && self.passed.grace_period().is_over())
+            || timeout(wait, lock.granted()).await.is_ok()
         {
             return Ok(lock);
         }
@@ -117,6 +131,7 @@ impl Locks {
 
     /// Joins the queues of these keys.
     pub fn request(self: &Arc<Self>, owner: Owner, keys: Vec<Token>) -> Lock {
+        self.requests.fetch_add(1, SeqCst);
         self.transactions.fetch_add(usize::from(owner == Owner::Transaction), SeqCst);
         let mut state = self.state.lock();
         let request = state.table.request(owner, keys);
@@ -153,7 +168,7 @@ impl Lock {
             woken.await;
         }
         let earlier_passes = self.locks.passed.grace_period();
-        for attempt in (0..).take_while(|_| !earlier_passes.is_over()) {
+        for attempt in (0..).take_while(|_| !earlier_passes.is_over() || self.locks.is_exclusive.load(SeqCst)) {
             if attempt < YIELDS_MAX { yield_to_ready().await } else { sleep(Duration::from_millis(1)).await }
         }
     }
@@ -164,19 +179,12 @@ impl Drop for Lock {
         let Some(request) = self.request.take() else { return };
         let is_transaction = request.owner == Owner::Transaction;
         let mut state = self.locks.state.lock();
-        let was_granted = state.waiters.remove(&request.ticket).is_none();
-        let overdue: Vec<Token> = match is_transaction && !state.overdue.is_empty() {
-            true => request.keys.iter().copied().filter(|key| state.overdue.contains(key)).collect(),
-            false => Vec::new(),
-        };
+        state.waiters.remove(&request.ticket);
         for ticket in state.table.release(request) {
             state.waiters.remove(&ticket).inspect(|woken| woken.notify_waiters());
         }
-        for key in overdue {
-            if was_granted || !state.table.is_locked(key) {
-                state.overdue.remove(&key);
-            }
-        }
+
+        self.locks.requests.fetch_sub(1, SeqCst);
         self.locks.transactions.fetch_sub(usize::from(is_transaction), SeqCst);
     }
 }

@@ -3,13 +3,15 @@
 //! # Contract
 //! - A key that was not declared is locked when it is first used, or just before the commit if the work is optimistic.
 //! - A transaction that has [failed](Open::failure) runs no more operations, and cannot commit.
-//! - If an operation does not fit into the workspace, a script or stream write fails. Any other transaction commits what it has and
-//!   continues *in place*: with its locks on a single node, and as plain commands in a cluster.
+//! - If an operation does not fit into the workspace, a script or stream write fails. Any other transaction commits what it
+//!   has and continues *in place*: it keeps its locks, and writes directly to the replicas. It stays isolated, but a crash
+//!   can leave it incomplete.
 
 use super::calls::homes_of;
-use super::executor::Turn;
+use super::executor::GroupTurn;
 use super::group::{Locking, NotLocked};
 use super::locks::Lock;
+use super::mode::TransactionKind;
 use crate::coordinator::Coordinator;
 use crate::coordinator::request::chunked_write::needs_chunks;
 use crate::coordinator::request::large_write_limiter::written_bytes;
@@ -30,9 +32,9 @@ use crate::storage::error::StorageError;
 use foldhash::HashSet;
 use smallvec::SmallVec;
 use std::pin::Pin;
+use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 use tokio::sync::{Mutex, oneshot};
 
 /// The most bytes that a workspace takes from commands and from the store.
@@ -44,39 +46,6 @@ pub const WORKSPACE_KEYS_MAX: usize = 100_000;
 /// The memory that a held message needs in addition to its channel and text.
 const MESSAGE_BYTES: usize = 200;
 
-/// The kind of commands that a transaction runs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Work {
-    /// Commands that release 36286b7 ran without locks. They are never refused for lack of isolation.
-    Commands,
-    /// Commands of which one uses the store directly and would not see a workspace.
-    CommandsInPlace,
-    /// Commands of which one must not run without isolation in a cluster: a stream write or a blocking pop.
-    StrictCommands,
-    /// An `EXEC` that contains a script.
-    CommandsWithScript,
-    /// One script, which can start again with more keys.
-    Script,
-    /// The first attempt of one or more scripts. In a cluster, it may read a state that never existed, and then fails.
-    OptimisticScripts,
-}
-
-impl Work {
-    /// Whether it must run in a workspace or not at all.
-    pub fn needs_workspace(self) -> bool {
-        matches!(self, Work::StrictCommands | Work::CommandsWithScript | Work::Script | Work::OptimisticScripts)
-    }
-
-    /// How long it waits for an undeclared key. It holds other keys meanwhile, so the wait may be a deadlock.
-    fn patience(self) -> Duration {
-        Duration::from_millis(match self {
-            Work::Script | Work::OptimisticScripts => 20,
-            Work::Commands | Work::CommandsInPlace | Work::StrictCommands => 250,
-            Work::CommandsWithScript => 2000,
-        })
-    }
-}
-
 /// The wait until a transaction may be acknowledged. If it has written, the result is the fewest replicas beside the
 /// first that have a write.
 pub type Commit = Pin<Box<dyn Future<Output = Result<Option<usize>, Failure>> + Send>>;
@@ -87,7 +56,7 @@ pub type Received = Pin<Box<dyn Future<Output = u64> + Send>>;
 /// An open transaction.
 pub struct Open {
     /// The kind of commands that it runs.
-    pub work: Work,
+    pub kind: TransactionKind,
     /// The time by which its keys expire, in Unix milliseconds.
     pub now_ms: u64,
     /// Whether it is in a group or has a script, and so may abort after it has run commands.
@@ -98,6 +67,8 @@ pub struct Open {
     pub(in crate::coordinator) changes: parking_lot::Mutex<Changes>,
     pub(super) state: Mutex<State>,
     failure: OnceLock<Failure>,
+    /// Whether it has left its workspace, so that a failure no longer undoes it.
+    is_in_place: AtomicBool,
     /// The undeclared keys that it has asked for.
     discovered: parking_lot::Mutex<Vec<StorageKey>>,
 }
@@ -110,9 +81,7 @@ pub(super) enum State {
     /// On a single node.
     Alone(Alone),
     /// In a cluster, with the home nodes and the W of the keys that it has written.
-    Member(Turn, Vec<(SmallVec<[NodeTag; 3]>, u8)>),
-    /// In a cluster, after it has left its group.
-    Unlocked,
+    Member(GroupTurn, Vec<(SmallVec<[NodeTag; 3]>, u8)>),
     Ended,
 }
 
@@ -125,16 +94,17 @@ pub(super) struct Alone {
 }
 
 impl Open {
-    pub(super) fn new(work: Work, now_ms: u64, state: State) -> Open {
-        let may_abort = work.needs_workspace() || matches!(state, State::Member(..));
+    pub(super) fn new(kind: TransactionKind, now_ms: u64, state: State) -> Open {
+        let may_abort = kind.needs_workspace() || matches!(state, State::Member(..));
         Open {
-            work,
+            kind,
             now_ms,
             may_abort,
             messages: Default::default(),
             changes: Default::default(),
             state: Mutex::new(state),
             failure: OnceLock::new(),
+            is_in_place: AtomicBool::new(false),
             discovered: Default::default(),
         }
     }
@@ -150,7 +120,7 @@ impl Open {
         *bytes += published.channel.len() + published.message.len() + MESSAGE_BYTES;
         messages.push((published, report));
         // The commands of an `EXEC` are already bounded by `client-query-buffer-limit`.
-        if *bytes > WORKSPACE_BYTES_MAX && self.work.needs_workspace() {
+        if *bytes > WORKSPACE_BYTES_MAX && self.kind.needs_workspace() {
             self.fail(Failure::TransactionTooLarge);
         }
     }
@@ -171,7 +141,13 @@ impl Open {
 
     /// Makes it fail.
     pub fn fail(&self, failure: Failure) {
-        self.failure.get_or_init(|| failure);
+        self.fail_with(failure);
+    }
+
+    /// Makes it fail, and returns its first failure.
+    fn fail_with(&self, failure: Failure) -> Failure {
+        let failure = if self.is_in_place.load(Relaxed) { Failure::Interrupted(Box::new(failure)) } else { failure };
+        self.failure.get_or_init(|| failure).clone()
     }
 
     /// Locks the keys of some operations, and leaves the workspace unless they fit into it. In that case it commits
@@ -183,43 +159,88 @@ impl Open {
     ) -> Result<Option<usize>, Failure> {
         let state = &mut *self.state.lock().await;
         self.failure.get().cloned().map_or(Ok(()), Err)?;
-        let Err(mut failure) = self.make_room(coordinator, state, operations).await else { return Ok(None) };
-        if !self.work.needs_workspace() {
-            coordinator.stats.transactions_in_place.fetch_add(1, Relaxed);
-            match state.commit(coordinator).await {
-                Ok(replicas) => return Ok(replicas),
-                Err(failed) => failure = failed,
-            }
+        self.lock_undeclared(coordinator, state, operations).await.map_err(|failure| self.fail_with(failure))?;
+        match Self::check_room(coordinator, state, operations) {
+            Ok(()) => Ok(None),
+            Err(failure) if self.kind.needs_workspace() => Err(self.fail_with(failure)),
+            Err(_) => self.continue_in_place(coordinator, state).await,
         }
-        Err(self.failure.get_or_init(|| failure).clone())
     }
 
-    async fn make_room(
+    /// Commits the writes so far, and keeps the locks. Returns the result of that [`Commit`].
+    pub(super) async fn continue_in_place(
+        &self,
+        coordinator: &Arc<Coordinator>,
+        state: &mut State,
+    ) -> Result<Option<usize>, Failure> {
+        self.failure.get().cloned().map_or(Ok(()), Err)?;
+        if self.is_in_place.load(Relaxed) {
+            return Ok(None);
+        }
+        coordinator.stats.transactions_in_place.fetch_add(1, Relaxed);
+        let result = match state {
+            State::Member(turn, written) => {
+                let group = turn.group();
+                group.end_turn(Some(highest_w(written)));
+                match Box::pin(group.commit()).await {
+                    Ok(_) if !group.holds_locks() => Err(Failure::InDoubt),
+                    committed => committed.map(|_| None),
+                }
+            }
+            _ => state.commit(coordinator).await,
+        };
+        self.is_in_place.store(!matches!(result, Err(Failure::Aborted | Failure::Storage(_))), Relaxed);
+        result.map_err(|failure| self.fail_with(failure))
+    }
+
+    async fn lock_undeclared(
         &self,
         coordinator: &Coordinator,
         state: &mut State,
         operations: &[Operation],
     ) -> Result<(), Failure> {
-        let replica = &coordinator.replica;
         let is_missing = |state: &mut State, key: &StorageKey| match state {
-            State::Alone(Alone { declared, others, workspace: Some(_) }) => {
+            State::Alone(Alone { declared, others, .. }) => {
                 !declared.covers(key.token()) && !others.1.contains(&key.token())
             }
             State::Member(turn, _) => !turn.group().covers(key),
-            _ => false,
+            State::Ended => false,
         };
         let mut missing: Vec<StorageKey> =
             operations.iter().map(|operation| &operation.key).filter(|key| is_missing(state, key)).cloned().collect();
-        self.discovered.lock().extend_from_slice(&missing);
+        if missing.is_empty() {
+            return Ok(());
+        }
+        if self.kind.needs_workspace() {
+            self.discovered.lock().extend_from_slice(&missing);
+        }
+        match state {
+            State::Alone(Alone { others, .. }) => {
+                let tokens: Vec<Token> = missing.iter().map(StorageKey::token).collect();
+                others
+                    .0
+                    .push(coordinator.locks.acquire(Owner::Transaction, tokens.clone(), self.kind.patience()).await?);
+                others.1.extend(tokens);
+            }
+            State::Member(turn, _) => {
+                let group = turn.group();
+                if self.kind == TransactionKind::OptimisticScripts {
+                    missing = group.use_optimistically(missing).await;
+                }
+                if !missing.is_empty() {
+                    group.lock(&missing, Locking::Within(self.kind.patience())).await.map_err(NotLocked::failure)?;
+                }
+            }
+            State::Ended => {}
+        }
+        Ok(())
+    }
+
+    /// Checks that the workspace can take some operations, if there still is one.
+    fn check_room(coordinator: &Coordinator, state: &mut State, operations: &[Operation]) -> Result<(), Failure> {
+        let replica = &coordinator.replica;
         let (keys, bytes) = match state {
             State::Alone(Alone { others, workspace: Some((workspace, _)), .. }) => {
-                if !missing.is_empty() {
-                    let tokens: Vec<Token> = missing.iter().map(StorageKey::token).collect();
-                    others.0.push(
-                        coordinator.locks.acquire(Owner::Transaction, tokens.clone(), self.work.patience()).await?,
-                    );
-                    others.1.extend(tokens);
-                }
                 for Operation { key, kind, .. } in operations {
                     if replica.is_incomplete(key) {
                         return Err(Failure::Damaged);
@@ -232,11 +253,8 @@ impl Open {
             }
             State::Member(turn, _) => {
                 let group = turn.group();
-                if !missing.is_empty() && self.work == Work::OptimisticScripts {
-                    missing = group.use_optimistically(missing).await;
-                }
-                if !missing.is_empty() {
-                    group.lock(&missing, Locking::Within(self.work.patience())).await.map_err(NotLocked::failure)?;
+                if group.has_outcome() {
+                    return Ok(());
                 }
                 let has_room = |Operation { key, kind, .. }: &Operation| {
                     kind.is_read() || kind.frees_space() || group.has_room(key)
@@ -268,7 +286,7 @@ impl Open {
                 Some(coordinator.run_on_drafts(workspace, operations, read_budget, self.now_ms).await)
             }
             State::Member(turn, written) => {
-                let group = turn.group();
+                let group = Some(turn.group()).filter(|group| !group.has_outcome())?;
                 for operation in operations.iter().filter(|operation| !operation.kind.is_read()) {
                     let tags = homes_of(&group.view, &operation.key)
                         .read
@@ -290,22 +308,27 @@ impl Open {
                 failure.into_iter().for_each(|failure| self.fail(failure.clone()));
                 Some(outcomes)
             }
-            State::Unlocked => None,
+
             State::Ended => Some(vec![Outcome::Failed(Failure::Aborted); operations.len()]),
         }
     }
 
-    /// Aborts it if it has used a key without a lock, and that key has changed or cannot be locked.
+    /// Makes it fail unless it was isolated: its optimistic keys must be unchanged, and it must have kept its locks
+    /// while it wrote in place.
     pub(super) async fn validate(&self, state: &mut State) {
-        if let (State::Member(turn, _), None) = (state, self.failure())
-            && !Box::pin(turn.group().validate(self.work.patience())).await
-        {
+        let (State::Member(turn, _), None) = (state, self.failure()) else { return };
+        let group = turn.group();
+        let is_valid = match group.has_outcome() {
+            true => Box::pin(group.has_kept_locks()).await,
+            false => Box::pin(group.validate(self.kind.patience())).await,
+        };
+        if !is_valid {
             self.fail(Failure::Aborted);
         }
     }
 
-    /// Whether it holds locks that its own operations must not wait for.
-    pub(super) fn runs_in_place(&self) -> bool {
+    /// Whether it runs on a single node.
+    pub(super) fn is_alone(&self) -> bool {
         self.state.try_lock().is_ok_and(|state| matches!(*state, State::Alone(_)))
     }
 }
@@ -319,10 +342,10 @@ impl State {
                 None => Box::pin(async { Ok(None) }),
             };
         }
-        let State::Member(turn, written) = std::mem::replace(self, State::Unlocked) else {
+        let State::Member(turn, written) = std::mem::replace(self, State::Ended) else {
             return Box::pin(async { Ok(None) });
         };
-        let committed = turn.keep(written.iter().map(|(_, w)| *w).max().unwrap_or(0));
+        let committed = turn.keep(highest_w(&written));
         Box::pin(async move {
             let (missed, mut fewest) = (committed.await.unwrap_or(Err(Failure::InDoubt))?, None::<usize>);
             for (homes, needed) in written {
@@ -335,6 +358,10 @@ impl State {
             Ok(fewest)
         })
     }
+}
+
+fn highest_w<T>(written: &[(T, u8)]) -> u8 {
+    written.iter().map(|(_, w)| *w).max().unwrap_or(0)
 }
 
 /// Applies the workspace of a single node in one atomic batch.

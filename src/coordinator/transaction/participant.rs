@@ -4,17 +4,18 @@
 //! - A lock or vote is logged before the response is sent, and restored after a restart.
 //! - Every group that is open here holds an epoch guard, so garbage collection and ring changes wait until it has ended.
 //! - A node that has missed a group's writes keeps the lock until it has [caught up](super::recovery).
-//! - A node that has lost data may have lost locks and votes too. It abstains until the next round of
-//!   [causal stability](crate::dynamo::stability) is complete, because all earlier groups have ended by then.
+//! - A node that has lost data may have lost locks and votes too. It [abstains](super::abstention) until all earlier
+//!   groups have ended.
 //!
 //! # Format
 //! The `Meta` keyspace holds a [`Note`] under `transaction/`, the group's timestamp and executor, and a number (all
 //! big-endian). Number 0 is the vote or outcome, and each later one has the keys of one lock request.
 
-use super::calls::{Calls, Respond, STRAGGLER_WAIT, homes_of};
+use super::calls::{Calls, Respond, homes_of};
 use super::drafts::HostedDrafts;
 use super::locks::Lock;
 use crate::coordinator::Coordinator;
+use crate::domain::causality::Hlc;
 use crate::domain::causality::NodeTag;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::{StorageKey, Token};
@@ -36,6 +37,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::sync::Arc;
+use std::sync::OnceLock;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -44,6 +46,9 @@ use tokio::time::{Instant, timeout};
 
 /// How long a lock request waits before it reports that it is queued.
 pub const QUEUE_WAIT: Duration = Duration::from_millis(50);
+
+/// The number of failed recoveries after which a group counts as stuck. A single one may only have lost to another node's.
+const STUCK_AFTER: u32 = 2;
 
 const PREFIX: &[u8] = b"transaction/";
 
@@ -66,6 +71,16 @@ pub struct Participant {
     /// Notified when the first group is opened.
     pub(super) opened: Notify,
     pub(super) abstains: AtomicBool,
+    /// For each executor, a timestamp from after this node lost its data. It is set once all earlier groups have ended.
+    pub(super) horizons: OnceLock<BTreeMap<NodeTag, Hlc>>,
+}
+
+impl Participant {
+    /// Whether the group that holds a key here has defeated several attempts to recover it.
+    pub(super) fn is_stuck(&self, key: Token) -> bool {
+        let holds = |entry: &Entry| entry.locks.get(&key).is_some_and(|lock| !lock.is_queued());
+        self.state.lock().groups.values().any(|entry| entry.failed_recoveries >= STUCK_AFTER && holds(entry))
+    }
 }
 
 #[derive(Default)]
@@ -90,6 +105,8 @@ pub(super) struct Entry {
     pub(super) has_ended: bool,
     /// Whether a task is [resolving](super::recovery) it.
     pub(super) is_being_resolved: bool,
+    /// How many such attempts in a row have failed.
+    pub(super) failed_recoveries: u32,
     _epoch: Option<EpochGuard>,
 }
 
@@ -102,9 +119,13 @@ impl Coordinator {
     pub(in crate::coordinator) fn serve_transaction(self: &Arc<Self>, request: Request, respond: Respond) {
         let coordinator = self.clone();
         match request {
-            Request::Lock(..) | Request::Vote(..) if self.participant.abstains.load(Relaxed) => {
+            Request::Vote(group, ..) if self.abstains_from(group.id) => respond(Response::Abstained),
+            Request::Lock(group, keys, _) if self.abstains_from(group.id) => {
+                // This node may become the first home of the keys while the group is still running.
+                self.queue(self.open_group(&mut self.participant.state.lock(), &group), &keys);
                 respond(Response::Abstained)
             }
+            Request::ListGroups => respond(self.list_groups()),
             Request::Lock(group, keys, may_wait) => self.lock(group, keys, may_wait, respond),
             Request::Vote(group, ballot, decision) => self.vote(group, ballot, decision, respond),
             Request::Release(group, ending) => self.release(&group, ending),
@@ -125,6 +146,24 @@ impl Coordinator {
         }
     }
 
+    /// The horizons after which this node takes part in groups, if it has rebuilt its lost data and may do so.
+    fn horizons(&self) -> Option<&BTreeMap<NodeTag, Hlc>> {
+        self.participant.horizons.get().filter(|_| !self.replica.is_rebuilding())
+    }
+
+    fn abstains_from(&self, id: GroupId) -> bool {
+        self.participant.abstains.load(Relaxed) && !self.horizons().is_some_and(|horizons| id.is_after(horizons))
+    }
+
+    fn list_groups(&self) -> Response {
+        let Ok(now) = self.replica.clock.timestamp(self.now_ms(), Hlc(0)) else { return Response::Refused };
+        // In this order: an executor opens a group that is in doubt before it stops running it.
+        let mut groups: Vec<GroupId> = self.executor.running.lock().iter().copied().collect();
+        groups.extend(self.participant.state.lock().groups.keys());
+        groups.sort_unstable();
+        Response::Groups(now, groups)
+    }
+
     /// The entry of a group, which is opened if necessary.
     pub(super) fn open_group<'a>(&self, state: &'a mut State, group: &Group) -> &'a mut Entry {
         if state.groups.is_empty() {
@@ -139,6 +178,7 @@ impl Coordinator {
             heard: Instant::now(),
             has_ended: false,
             is_being_resolved: false,
+            failed_recoveries: 0,
             _epoch: (!is_broken(Mutation::LockWithoutEpoch)).then(|| self.replica.in_flight.enter()),
         });
         entry.group.needs_fsync |= group.needs_fsync;
@@ -264,6 +304,7 @@ impl Coordinator {
             self.participant.abstains.store(false, Relaxed);
             self.forget_notes([ABSTAINS].into_iter());
         }
+        self.first_homes.set_abstains(self.participant.abstains.load(Relaxed) && self.horizons().is_none());
     }
 
     /// Takes up the locks and votes from before a restart. Call it before anything else uses the coordinator.
@@ -299,6 +340,7 @@ impl Coordinator {
         }
         if abstains && !is_broken(Mutation::VotesAfterLoss) {
             self.participant.abstains.store(true, Relaxed);
+            self.first_homes.set_abstains(true);
             self.log(ABSTAINS, &Note::Abstains, true, Response::Done, Box::new(drop));
         }
         Ok(())
@@ -313,7 +355,7 @@ impl Coordinator {
         if view.nodes.len() == 1 {
             return self.locks.is_locked(key.token()).then_some(view.own().tag);
         }
-        let mut calls = Calls::new(self, view, STRAGGLER_WAIT);
+        let mut calls = Calls::new(self, view, self.straggler_wait());
         homes_of(view, key)
             .all()
             .filter(|_| key.is_storable())

@@ -46,7 +46,7 @@ impl Coordinator {
                 for entry in state.groups.values_mut() {
                     let is_up =
                         view.index_of_tag(entry.group.id.executor).is_some_and(|at| view.nodes[at].is_reachable());
-                    if entry.heard.elapsed() >= if is_up { SILENCE_MAX } else { 2 * TICK } {
+                    if entry.heard.elapsed() >= if is_up { self.silence_max() } else { 2 * TICK } {
                         self.start_resolving(entry);
                     }
                 }
@@ -59,6 +59,10 @@ impl Coordinator {
         }
     }
 
+    fn silence_max(&self) -> Duration {
+        SILENCE_MAX + 3 * self.membership.round_trip()
+    }
+
     /// Starts one attempt to close a group at this node, unless one is running.
     pub(super) fn start_resolving(self: &Arc<Self>, entry: &mut Entry) {
         if std::mem::replace(&mut entry.is_being_resolved, true) {
@@ -66,28 +70,31 @@ impl Coordinator {
         }
         let (coordinator, group) = (self.clone(), entry.group.clone());
         spawn(async move {
-            let _ = catch_panic(coordinator.resolve(&group)).await;
+            let is_running = catch_panic(coordinator.resolve(&group)).await.unwrap_or(false);
             if let Some(entry) = coordinator.participant.state.lock().groups.get_mut(&group.id) {
                 (entry.is_being_resolved, entry.heard) = (false, Instant::now());
+                entry.failed_recoveries = if is_running { 0 } else { entry.failed_recoveries.saturating_add(1) };
             }
         });
     }
 
-    async fn resolve(self: &Arc<Self>, group: &Group) {
+    /// Returns whether the executor is still running the group.
+    async fn resolve(self: &Arc<Self>, group: &Group) -> bool {
         let (_epoch, view) = (self.replica.in_flight.enter(), self.view());
         let keys_if_ended = || {
             let state = self.participant.state.lock();
             state.groups.get(&group.id).map(|entry| entry.has_ended.then(|| entry.keys.clone()))
         };
         if keys_if_ended() == Some(None) {
-            let ask = |executor| self.call(&view, executor as u16, Request::IsRunning(group.id), SILENCE_MAX);
+            let ask = |executor| self.call(&view, executor as u16, Request::IsRunning(group.id), self.silence_max());
             if let Some(response) = view.index_of_tag(group.id.executor).map(ask)
                 && response.await == Response::Done
             {
-                return;
+                return true;
             }
             if is_broken(Mutation::LocksExpire) {
-                return self.close_group(&mut self.participant.state.lock(), group.id);
+                self.close_group(&mut self.participant.state.lock(), group.id);
+                return false;
             }
         }
         if keys_if_ended() == Some(None) {
@@ -98,6 +105,7 @@ impl Coordinator {
         {
             self.close_group(&mut self.participant.state.lock(), group.id);
         }
+        false
     }
 
     /// Decides a group's outcome, applies its writes and releases it. Returns whether it was committed, or `None` if too

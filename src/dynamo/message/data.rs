@@ -2,7 +2,7 @@
 //! ([`crate::util::codec`]).
 //!
 //! ```text
-//! request   0 (data), 0 (replicate) or 9 (put), then until the end:
+//! request   0 (data), 0 (replicate), 9 (put) or 18 (put, locked), then until the end:
 //!             u8 0 read     key piece, digest of the requester's copy (16; all ones: none, see `ONE_OF_SEVERAL`;
 //!                           as returned by `looking`: values are not wanted)
 //!             u8 1 write    key piece, object piece, flag sync, u64 home (0: the receiver is itself a home node),
@@ -233,9 +233,9 @@ impl Requests {
         self.count
     }
 
-    /// The body of a frame whose writes are puts. See [`RequestKind::Put`].
-    pub fn into_body_of_puts(mut self) -> Body {
-        self.body.end()[1] = RequestKind::Put as u8;
+    /// The body of a coordinator's frame, which is of kind [`RequestKind::Put`] or [`RequestKind::PutLocked`].
+    pub fn into_body_as(mut self, kind: RequestKind) -> Body {
+        self.body.end()[1] = kind as u8;
         self.into_body()
     }
 
@@ -333,6 +333,8 @@ pub enum Refusal {
     Lacks = 8,
     /// It knows more than the asker, who is to read it.
     Ahead = 9,
+    /// A transaction has held the key for too long.
+    Locked = 10,
 }
 
 impl Response {
@@ -379,6 +381,7 @@ impl Response {
                 7 => Refusal::Behind,
                 8 => Refusal::Lacks,
                 9 => Refusal::Ahead,
+                10 => Refusal::Locked,
                 _ => Refusal::Malformed,
             }),
             BEHIND => Response::Behind(Hlc(reader.u64()?)),

@@ -33,21 +33,25 @@ pub enum RequestKind {
     Put = 9,
     /// What differs of a long collection: [`super::reconcile`].
     Reconcile = 10,
-    /// A node's status, and a lease: [`super::probe`]. Release 36286b7 does not know it.
+    /// A node's status, and a lease: [`super::probe`].
     Probe = 11,
-    /// A step of a transaction: [`super::transaction`]. Release 36286b7 does not know it.
+    /// A step of a transaction: [`super::transaction`].
     Transaction = 12,
-    /// A request about cached or running scripts: [`super::script`]. Release 36286b7 does not know it.
+    /// A request about cached or running scripts: [`super::script`].
     Script = 13,
-    /// A subscription to changes, or a report of them: [`super::interest`]. Release 36286b7 does not know it.
+    /// A subscription to changes, or a report of them: [`super::interest`].
     Interest = 14,
-    /// Fsyncs the log at once. The response is a byte 1 if that succeeded. Release 36286b7 does not know it.
+    /// Fsyncs the log at once. The response is a byte 1 if that succeeded.
     Fsync = 15,
-    /// A request for a node's status: [`super::status`]. Release 36286b7 does not know it.
+    /// A request for a node's status: [`super::status`].
     Status = 16,
+    /// Like [`RequestKind::Forward`], from a transaction that holds the locks of the keys.
+    ForwardLocked = 17,
+    /// Like [`RequestKind::Put`], from a transaction that holds the locks of the keys.
+    PutLocked = 18,
 }
 
-const ALL: [RequestKind; 17] = [
+const ALL: [RequestKind; 19] = [
     RequestKind::Replicate,
     RequestKind::Forward,
     RequestKind::Count,
@@ -65,6 +69,8 @@ const ALL: [RequestKind; 17] = [
     RequestKind::Interest,
     RequestKind::Fsync,
     RequestKind::Status,
+    RequestKind::ForwardLocked,
+    RequestKind::PutLocked,
 ];
 
 impl RequestKind {

@@ -260,7 +260,7 @@ fn put_put(out: &mut Vec<u8>, put: &Put) {
     put.expiry.iter().for_each(|at| put_u64(out, *at));
     put.id.iter().for_each(|id| put_bytes(out, id));
     match &put.basis {
-        Basis::Local => put_u8(out, 0),
+        Basis::Local | Basis::Covering(_) => put_u8(out, 0),
         Basis::Given(context) => {
             put_u8(out, 1);
             put_context(out, context);
@@ -307,7 +307,7 @@ fn read_operation(reader: &mut Reader<'_>) -> Result<Operation, Damaged> {
         }
         _ => return Err(Damaged::Malformed("act")),
     };
-    Ok(Operation { key, kind, r, w, is_for_write: false })
+    Ok(Operation { key, kind, r, w, local: Default::default() })
 }
 
 fn read_counted(reader: &mut Reader<'_>) -> Result<Counted, Damaged> {
@@ -453,7 +453,7 @@ mod tests {
         let key = StorageKey::new(1, b"key").unwrap();
         let operations: Vec<Operation> = acts
             .into_iter()
-            .map(|kind| Operation { key: key.clone(), kind, r: None, w: Some(2), is_for_write: false })
+            .map(|kind| Operation { key: key.clone(), kind, r: None, w: Some(2), local: Default::default() })
             .collect();
         let body = Bytes::from(request_body(operations.iter()));
         let read = read_request(&body.slice(2..)).unwrap();

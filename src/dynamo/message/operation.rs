@@ -9,6 +9,7 @@ use crate::domain::object::counter::{Amounts, Entry, Numbers};
 use crate::domain::object::indexed::listing::Listing;
 use crate::domain::object::value::Metadata;
 use crate::domain::object::watch_version::WatchVersion;
+use crate::domain::update;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
@@ -27,16 +28,20 @@ pub struct Operation {
     pub r: Option<u8>,
     /// W for this operation; `None`: the database's.
     pub w: Option<u8>,
-    /// Whether this is a read from which a command decides what to write. It is not sent to other nodes.
-    pub is_for_write: bool,
+    /// The options that only the client's node needs. They are not sent to other nodes.
+    pub local: LocalOptions,
+}
+
+/// How the client's node runs an [`Operation`].
+#[derive(Clone, Copy, Debug, Default)]
+pub struct LocalOptions {
+    /// The operations of a batch that have the same number belong to one command, and must happen at one moment.
+    pub joint: Option<std::num::NonZeroU32>,
+    /// Whether fallback nodes alone may answer the read. That suits `DYN.*` commands, whose context says what they saw.
+    pub allows_fallbacks: bool,
 }
 
 impl Operation {
-    /// Whether it runs at the key's [first home](crate::dynamo::first_home), or has to read that node's copy.
-    pub fn needs_first_home(&self) -> bool {
-        self.is_for_write || self.kind.depends_on_state()
-    }
-
     /// Appends the amounts or commands of a later operation to this one, if both can run as one. Returns their
     /// positions, for [`Outcome::take_part`].
     pub fn absorb(&mut self, later: &mut Operation) -> Option<Range<usize>> {
@@ -48,6 +53,7 @@ impl Operation {
             (OperationKind::Increment(amounts), OperationKind::Increment(more)) => amounts.extend_from_slice(more),
             (OperationKind::Edit(edit), OperationKind::Edit(more)) => match (&mut edit.work, &mut more.work) {
                 (Work::Run(requests), Work::Run(more)) => requests.append(more),
+                (Work::Update(requests), Work::Update(more)) => requests.append(more),
                 _ => return None,
             },
             _ => return None,
@@ -120,8 +126,10 @@ pub enum Work {
         /// What was seen.
         seen: Context,
     },
-    /// Set the key's expiry. If the key holds a string, a node of release 36286b7 answers [`Outcome::Raced`].
+    /// Sets the key's expiry.
     Expire(NewExpiry),
+    /// Runs commands that replace, delete or expire the key as a whole. Each sees the result of the earlier ones.
+    Update(Vec<update::Request>),
 }
 
 /// When a collection is to expire.
@@ -174,7 +182,7 @@ impl Work {
     /// The result of this work, given the replies of its commands and whether it changed the key.
     pub fn result(&self, replies: Vec<EncodedReply>, is_changed: bool) -> EditResult {
         match self {
-            Work::Run(_) => EditResult::Replies(replies),
+            Work::Run(_) | Work::Update(_) => EditResult::Replies(replies),
             _ if is_changed => EditResult::Changed,
             _ => EditResult::Unchanged,
         }
@@ -190,7 +198,7 @@ impl Edit {
     /// Whether it may be done by the index of a long collection: it changes members or their expiry, or removes or replaces all.
     pub fn goes_by_index(&self) -> bool {
         match &self.work {
-            Work::Run(_) | Work::Expire(_) | Work::Settle { .. } => true,
+            Work::Run(_) | Work::Update(_) | Work::Expire(_) | Work::Settle { .. } => true,
             work if work.deletes() || work.replaces() => true,
             Work::Write { writes, expiry, if_absent } => {
                 expiry.is_none() && !if_absent && writes.iter().all(|write| matches!(write, Write::Change(..)))
@@ -204,6 +212,7 @@ impl Edit {
             Work::Run(requests) => requests.iter().all(|request| request.frees_space),
             Work::Write { writes, .. } => writes.iter().all(Write::frees_space),
             Work::Settle { .. } => false,
+            Work::Update(requests) => requests.iter().all(|request| request.frees_space),
             Work::Expire(expiry) => *expiry != NewExpiry::Never,
         }
     }
@@ -215,6 +224,7 @@ impl Edit {
             Work::Write { writes, .. } => writes.iter().map(Write::bytes).sum(),
             Work::Settle { member, .. } => member.name.len() + member.value.len(),
             Work::Expire(_) => 0,
+            Work::Update(requests) => requests.iter().flat_map(|request| &request.arguments).map(Bytes::len).sum(),
         }
     }
 }
@@ -241,20 +251,43 @@ impl OperationKind {
             OperationKind::Ask(request) => std::slice::from_mut(request),
             OperationKind::Edit(edit) => match &mut edit.work {
                 Work::Run(requests) => requests,
-                Work::Write { .. } | Work::Settle { .. } | Work::Expire(_) => &mut [],
+                Work::Write { .. } | Work::Settle { .. } | Work::Expire(_) | Work::Update(_) => &mut [],
             },
             _ => &mut [],
         }
     }
 
-    /// Whether it is a write whose effect or reply depends on the key's current state. Such writes run at the key's
-    /// [first home](crate::dynamo::first_home). A write with a client's context depends only on that context.
-    pub fn depends_on_state(&self) -> bool {
+    /// Whether it is a Redis write, which runs at the key's [first home](crate::dynamo::first_home). The writes of `DYN.SET`
+    /// and `DYN.DEL` run at any home node.
+    pub fn needs_first_home(&self) -> bool {
         match self {
-            OperationKind::Put(put) => put.basis.may_race(),
+            OperationKind::Put(put) => put.basis.may_race() || self.overwrites(),
             OperationKind::Edit(edit) => !matches!(edit.work, Work::Settle { .. }),
             kind => !kind.is_read(),
         }
+    }
+
+    /// Whether it is a plain `SET`, which needs to know the key's versions but none of their values.
+    pub fn overwrites(&self) -> bool {
+        matches!(self, OperationKind::Put(Put { value: Some(_), basis: Basis::Local | Basis::Covering(_), .. }))
+    }
+
+    /// Whether it is a write that still has its intended effect when it is merged with a state that it has not seen.
+    pub fn merges(&self) -> bool {
+        match self {
+            OperationKind::Put(put) => !put.basis.may_race(),
+            OperationKind::Edit(edit) => match &edit.work {
+                Work::Run(requests) => requests.iter().all(|request| request.merges),
+                work => matches!(work, Work::Settle { .. }),
+            },
+            _ => false,
+        }
+    }
+
+    /// Its commands, if it is a [`Work::Update`].
+    pub fn updates(&self) -> Option<&[update::Request]> {
+        let OperationKind::Edit(edit) = self else { return None };
+        if let Work::Update(requests) = &edit.work { Some(requests) } else { None }
     }
 
     /// About how many bytes it writes.
@@ -280,6 +313,7 @@ impl OperationKind {
             OperationKind::Increment(amounts) => amounts.len(),
             OperationKind::Edit(edit) => match &edit.work {
                 Work::Run(requests) => requests.len(),
+                Work::Update(requests) => requests.len(),
                 Work::Write { .. } | Work::Settle { .. } | Work::Expire(_) => 1,
             },
             _ => 1,
@@ -317,6 +351,8 @@ pub struct Put {
 pub enum Basis {
     /// Everything its coordinator holds: plain SET.
     Local,
+    /// Everything its coordinator holds, and these versions that it has found at other replicas.
+    Covering(Box<Context>),
     /// What the client's context names.
     Given(Box<Context>),
     /// Nothing: the value becomes a new sibling.
@@ -342,11 +378,6 @@ impl Basis {
     /// [`Basis::Seen`].
     pub fn seen(object: Object) -> Basis {
         Basis::Seen(Box::new(object))
-    }
-
-    /// The same of what an [`OperationKind::GetString`] has read. One member that may stand for all cannot be compared with them: those go that its context covers.
-    pub fn seen_string(object: Object, now_ms: u64) -> Basis {
-        if object.may_stand_for_more(now_ms) { Basis::given(object.context) } else { Basis::seen(object) }
     }
 }
 
@@ -399,6 +430,12 @@ impl Outcome {
     /// That of commands which have changed nothing.
     pub fn told(told: Vec<EncodedReply>) -> Outcome {
         Outcome::Edited(Box::new(Edited { result: EditResult::Replies(told), context: Context::new(), entry: None }))
+    }
+}
+
+impl From<Failure> for Outcome {
+    fn from(failure: Failure) -> Outcome {
+        if failure == Failure::Deferred { Outcome::Deferred } else { Outcome::Failed(failure) }
     }
 }
 
@@ -536,6 +573,12 @@ pub enum Failure {
     TransactionTooLarge,
     /// A script of a transaction was killed or exceeded a limit; nothing was applied.
     ScriptStopped,
-    /// A script needs transactions, which the node at this address does not know; nothing was applied.
+    /// The node at this address runs a release that lacks the command; nothing was applied.
     OutdatedNode(String),
+    /// The first home has no memory for a forwarded write yet; nothing was applied. The sender tries again.
+    Deferred,
+    /// A transaction that was writing in parts failed for this reason. It never leaves its node.
+    Interrupted(Box<Failure>),
+    /// Too few home nodes responded to know the key's value; nothing was applied.
+    ValueUnknown,
 }

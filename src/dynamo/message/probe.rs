@@ -30,6 +30,8 @@ pub struct Probe {
     pub status: Status,
     /// Nodes that are slow to answer the sender. The receiver probes them too, so that both timeouts run in parallel.
     pub suspects: Vec<NodeTag>,
+    /// For how many milliseconds the sender will rely on the lease. Release 0bff53c1 neither sends nor reads it.
+    pub lease_ms: u64,
 }
 
 /// The response to a [`Probe`].
@@ -49,7 +51,8 @@ impl Probe {
 
     /// Reads a request without its first two bytes.
     pub fn read(body: &[u8]) -> Result<Probe, Damaged> {
-        postcard::from_bytes(body).map_err(|_| Damaged::Malformed("probe"))
+        let ((status, suspects), rest) = postcard::take_from_bytes(body).map_err(|_| Damaged::Malformed("probe"))?;
+        Ok(Probe { status, suspects, lease_ms: postcard::from_bytes(rest).unwrap_or_default() })
     }
 }
 

@@ -1,4 +1,4 @@
-//! The messages with which nodes share their script caches, encoded with postcard. Release 36286b7 does not know them.
+//! The messages with which nodes share their script caches, encoded with postcard.
 
 use super::data_plane::{DATA, RequestKind};
 use bytes::Bytes;

@@ -1,6 +1,6 @@
 //! The messages of [cluster transactions](crate::dynamo::transaction), encoded with postcard.
 //!
-//! Any request may be lost, delayed or repeated. Release 36286b7 does not know them.
+//! Any request may be lost, delayed or repeated.
 
 use super::change::Ballot;
 use super::data_plane::{DATA, RequestKind};
@@ -10,6 +10,7 @@ use crate::domain::object::summary::Summary;
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Identifies a group.
@@ -19,6 +20,13 @@ pub struct GroupId {
     pub timestamp: Hlc,
     /// The node that runs the group.
     pub executor: NodeTag,
+}
+
+impl GroupId {
+    /// Whether the group started after the timestamp that is listed for its executor.
+    pub fn is_after(&self, horizons: &BTreeMap<NodeTag, Hlc>) -> bool {
+        horizons.get(&self.executor).is_some_and(|horizon| self.timestamp > *horizon)
+    }
 }
 
 /// The information that any node needs in order to recover a group.
@@ -123,6 +131,8 @@ pub enum Request {
     IsRunning(GroupId),
     /// Asks which group holds the lock on a key.
     FindHolder(StorageKey),
+    /// Asks which groups the node runs or takes part in.
+    ListGroups,
 }
 
 /// The response to a [`Request`].
@@ -150,6 +160,8 @@ pub enum Response {
     Ended(bool),
     /// This group holds the lock.
     Holder(GroupId),
+    /// A timestamp below that of every group that the node will start, and the groups that are open there.
+    Groups(Hlc, Vec<GroupId>),
 }
 
 /// A node's copies of some keys.

@@ -81,8 +81,6 @@ pub struct Get<V = Bytes> {
     fallback_copies: Vec<(u16, Object<V>)>,
     used_fallbacks: bool,
     needs_home: bool,
-    /// A replica that is waited for even if R others have answered.
-    awaited: Option<u16>,
     me: u16,
 }
 
@@ -103,7 +101,7 @@ impl<V: Value> Get<V> {
             fallback_copies: Vec::new(),
             used_fallbacks: false,
             needs_home: false,
-            awaited: None,
+
             me,
         };
         let mut asks = Asks::new();
@@ -178,10 +176,16 @@ impl<V: Value> Get<V> {
         self.take(Some(copy));
     }
 
-    /// Whether any home has answered.
+    /// Whether any home node has responded.
     pub fn home_answered(&self) -> bool {
-        let answered = |(candidate, state): (&Candidate, &State)| candidate.home && matches!(state, State::Answered(_));
-        self.candidates.iter().zip(&self.states).any(answered)
+        self.home_answers() > 0
+    }
+
+    /// How many home nodes have responded.
+    pub fn home_answers(&self) -> usize {
+        let answered =
+            |(candidate, state): &(&Candidate, &State)| candidate.home && matches!(state, State::Answered(_));
+        self.candidates.iter().zip(&self.states).filter(answered).count()
     }
 
     /// Whether any copy of a fallback is in it.
@@ -192,11 +196,6 @@ impl<V: Value> Get<V> {
     /// From now on, answers from fallback nodes alone do not win the read.
     pub fn require_home(&mut self) {
         self.needs_home = true;
-    }
-
-    /// From now on, the read is not won before this replica has answered or failed, if it was asked.
-    pub fn wait_for(&mut self, node: u16) {
-        self.awaited = Some(node);
     }
 
     /// A replica is up but cannot show its copy. If it is a home node, writes went to it and not to a fallback node, so
@@ -248,9 +247,6 @@ impl<V: Value> Get<V> {
 
     /// How it stands.
     pub fn verdict(&self) -> Verdict {
-        if self.awaited.and_then(|node| self.position(node)).is_some_and(|at| self.states[at] == State::Asked) {
-            return Verdict::Pending;
-        }
         let answered = self.answers();
         if self.lacks_home() {
             let is_awaited = |(candidate, state): (&Candidate, &State)| candidate.home && *state == State::Asked;

@@ -2,6 +2,7 @@
 //! requests.
 
 use super::{CallError, Done, Link, end};
+use crate::peer::frame::PROGRESS_INTERVAL;
 use crate::peer::frame::{FrameError, FrameReader, Kind};
 use crate::peer::outbox::Outbox;
 use crate::peer::settings::PeerStats;
@@ -48,6 +49,7 @@ impl Link {
             let next = loop {
                 match reader.next(&mut buffer) {
                     Ok(Some(frame)) if frame.kind == Kind::Answer => answers.push((frame.id, frame.payload)),
+                    Ok(Some(frame)) if frame.kind == Kind::Progress => self.extend_deadline(frame.id),
                     Ok(Some(frame)) if frame.is_ack() => outbox.ack(),
                     Ok(Some(frame)) if frame.kind == Kind::Chunk => outbox.push_ack(frame.id),
                     Ok(Some(_)) => break Err(FrameError::Kind),
@@ -89,6 +91,12 @@ impl Link {
         }
         for (done, answer) in found {
             end(done, Ok(answer));
+        }
+    }
+
+    fn extend_deadline(&self, id: u64) {
+        if let Some(call) = self.state.lock().pending.get_mut(&id) {
+            call.deadline = Instant::now() + call.timeout.max(4 * PROGRESS_INTERVAL);
         }
     }
 

@@ -36,8 +36,11 @@ impl Link {
         let mut trouble = String::new();
         let mut was_up = false;
         loop {
+            let started = Instant::now();
             match dial(&self.settings, &self.address, Some(self.peer)).await {
                 Ok(line) => {
+                    // This overestimates the round trip, which is the safe side until there is a better sample.
+                    self.record_round_trip(started.elapsed());
                     trouble.clear();
                     PeerStats::add(&self.settings.stats.reconnects, usize::from(was_up));
                     was_up = true;
@@ -82,6 +85,7 @@ impl Link {
                 return Duration::ZERO;
             }
             state.outbox = Some(outbox.clone());
+            state.is_outdated = !line.hello.is_current();
             state.hello = Some(line.hello);
             state.unheard_since = None;
         }

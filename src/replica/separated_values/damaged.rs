@@ -21,7 +21,7 @@ impl DamagedValues {
         self.count.load(Ordering::Acquire) > 0 && self.keys.lock().contains(key)
     }
 
-    pub(super) fn add(&self, key: &StorageKey) {
+    pub(in crate::replica) fn add(&self, key: &StorageKey) {
         let mut keys = self.keys.lock();
         if keys.len() < DAMAGED_MAX {
             keys.insert(key.clone());

@@ -39,7 +39,11 @@ impl Replica {
         match kind {
             OperationKind::Put(put) => return self.put(batch, key, put, conflict, home, now_ms),
             OperationKind::Edit(edit) if uses_index() => {
-                if let Some(stored) = self.edit_indexed(batch, key, edit, now_ms) {
+                let stored = match kind.updates() {
+                    Some(requests) => self.update_indexed(batch, key, requests, now_ms),
+                    None => self.edit_indexed(batch, key, edit, now_ms),
+                };
+                if let Some(stored) = stored {
                     return stored;
                 }
             }
@@ -49,6 +53,10 @@ impl Replica {
             _ => {}
         }
         let reading = match others {
+            // An update compares only metadata with the other replicas, and has found this copy to be current.
+            OtherCopies::Unread if kind.updates().is_some() && home.is_none() && !self.is_incomplete(key) => {
+                Some(Reading::own(self.gc_watermark()))
+            }
             OtherCopies::Unread => None,
             OtherCopies::Read(reading) => Some(reading),
             OtherCopies::None => Some(Reading::own(self.gc_watermark())),

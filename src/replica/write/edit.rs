@@ -10,6 +10,7 @@
 //!   member is rewritten instead.
 
 use super::increment::Reading;
+use super::update::{unchanged, work_for};
 use super::{NotStored, Stored, Written};
 use crate::domain::causality::{Actor, Dot, Hlc, NodeTag};
 use crate::domain::collection::{EncodedReply, Evaluation, Evaluator, MEMBER_BYTES, Query, Request, Write};
@@ -22,6 +23,7 @@ use crate::domain::object::summary::Summary;
 use crate::domain::object::value::Held;
 use crate::domain::object::{Object, Sibling, paged_bytes_min};
 use crate::domain::policy::Conflict;
+use crate::domain::update::Evaluated;
 use crate::dynamo::message::operation::{self, Edit, EditResult, Failure, NewExpiry, Work};
 use crate::replica::Replica;
 use crate::replica::clock::FUTURE_MS_MAX;
@@ -139,9 +141,9 @@ impl Replica {
             made = Some(what);
             Ok(Some(record))
         });
-        if let (Ok(stored), Some(Made { result, entry, first, changes })) = (&mut stored, made) {
+        if let (Ok(stored), Some(Made { result, entry, first, changes, head })) = (&mut stored, made) {
             stored.edited = Some(Box::new(operation::Edited { result, context: stored.context.clone(), entry }));
-            (stored.first, stored.changes) = (first, changes);
+            (stored.first, stored.changes, stored.head) = (first, changes, head);
         }
         (stored, new)
     }
@@ -167,6 +169,15 @@ impl Replica {
         if edit.seen.as_ref().is_some_and(|seen| seen.is_touched(key, &object, now_ms)) {
             return Err(NotStored::Raced);
         }
+        let (replies, decided) = match &edit.work {
+            Work::Update(requests) => {
+                let Evaluated { replies, update } = self.evaluate_updates((key, &object), requests, now_ms)?;
+                let Some(work) = work_for(update) else { return Err(unchanged(replies)) };
+                (Some(replies), Some(work))
+            }
+            _ => (None, None),
+        };
+        let work = decided.as_ref().unwrap_or(&edit.work);
         let actor = self.actor(record.actor_epoch, now_ms, object.highest())?;
         // Others need not be sent the whole of a long collection.
         let before = (object.has_members() && object.encoded_bytes() >= paged_bytes_min()).then(|| object.clone());
@@ -180,7 +191,8 @@ impl Replica {
             is_changed: false,
             entry: None,
         };
-        let told = match &edit.work {
+        let told = match work {
+            Work::Update(_) => unreachable!("an update has been evaluated above"),
             Work::Run(requests) => {
                 let evaluator = self.evaluator.get().ok_or(NotStored::Raced)?;
                 requests
@@ -200,7 +212,7 @@ impl Replica {
                 editing.write(writes, *expiry)?.map_err(Full::failure)?;
                 if let Some(found) = found
                     && editing.is_changed
-                    && edit.work.deletes()
+                    && (work.deletes() || decided.is_some())
                     && !found.has_members()
                 {
                     crate::replica::inspection::note_minted(key, &editing.object.siblings[0], &found, None);
@@ -221,7 +233,7 @@ impl Replica {
             Work::Expire(expiry) => editing.expire(*expiry).map(|()| Vec::new())?,
         };
         let RecordEdit { object, first, is_changed, entry, .. } = editing;
-        let result = edit.work.result(told, is_changed);
+        let result = edit.work.result(replies.unwrap_or(told), is_changed);
         if !is_changed {
             return Err(NotStored::Unchanged(Box::new(operation::Edited {
                 result,
@@ -233,7 +245,14 @@ impl Replica {
             let delta = Delta::between(&before, &object)?;
             Some(encode_changes(&Summary::of(&before, key), &[delta]))
         });
-        let made = Made { result, entry, first: first.unwrap_or_default(), changes };
+        // A string has a single new timestamp, like that of a put.
+        let first = first.filter(|_| decided.is_none() || object.has_members()).unwrap_or_default();
+        let head = (matches!(work, Work::Expire(_)) && object.apart().next().is_some()).then(|| {
+            let mut head = Vec::new();
+            object.clone().into_metadata().encode(&mut head);
+            Bytes::from(head)
+        });
+        let made = Made { result, entry, first, changes, head };
         Ok((Record { actor_epoch: Some(actor.actor_epoch), object }, made))
     }
 }
@@ -253,6 +272,8 @@ pub(super) struct Made {
     first: Hlc,
     /// As of [`Stored::changes`].
     changes: Option<Bytes>,
+    /// See [`Stored::head`].
+    head: Option<Bytes>,
 }
 
 /// What is full.

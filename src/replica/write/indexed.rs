@@ -172,6 +172,7 @@ impl Replica {
         let told: Result<Vec<EncodedReply>, Stop> = match work {
             Work::Run(requests) => requests.iter().map(|request| editing.run(request, evaluator)).collect(),
             Work::Write { writes, .. } => editing.write(writes).map(|()| Vec::new()),
+            Work::Update(_) => Err(Stop::NeedsAll),
             Work::Expire(expiry) => editing.expire(*expiry).map(|()| Vec::new()),
             Work::Settle { kind, member, seen } => editing.settle((*kind, member), seen).map(|()| Vec::new()),
         };

@@ -16,6 +16,7 @@ use super::NotStored;
 use super::edit::Change;
 use super::increment::{Addition, Reading};
 use super::indexed::{IndexChanges, Stop};
+use super::update::{unchanged, work_for};
 use crate::domain::causality::Hlc;
 use crate::domain::collection::{AccessPattern, Request};
 use crate::domain::fault_injection::{Mutation, is_broken};
@@ -28,6 +29,7 @@ use crate::domain::object::summary::Summary;
 use crate::domain::object::value::{Held, Value};
 use crate::domain::object::{Object, paged_bytes_min};
 use crate::domain::policy::{Conflict, Policy};
+use crate::domain::update::{self, Evaluated};
 use crate::dynamo::message::operation::{
     Basis, Counted, Edit, EditResult, Edited, Failure, Operation, OperationKind, Outcome, Put, Work,
 };
@@ -200,9 +202,12 @@ impl Workspace {
         }
         self.needs_fsync |= policy.dw > 0;
         self.bytes += kind.written_bytes();
+        let counted = kind.updates().map(|_| draft.string_bytes() + kind.written_bytes());
         match draft.write(replica, key, kind, now_ms) {
             Ok(outcome) => {
                 draft.is_changed = true;
+                // An update can build a value that is much longer than its arguments.
+                self.bytes += counted.map_or(0, |counted| draft.string_bytes().saturating_sub(counted));
                 outcome
             }
             Err(NotStored::Unchanged(mut edited)) => {
@@ -211,7 +216,7 @@ impl Workspace {
                 Outcome::Edited(edited)
             }
             Err(NotStored::Raced | NotStored::Lacks) => Outcome::Raced,
-            Err(NotStored::Failed(failure)) => Outcome::Failed(failure),
+            Err(NotStored::Failed(failure)) => failure.into(),
         }
     }
 
@@ -272,6 +277,9 @@ impl Draft {
         kind: &OperationKind,
         now_ms: u64,
     ) -> Result<Outcome, NotStored> {
+        if let Some(requests) = kind.updates() {
+            return self.update(replica, key, requests, now_ms);
+        }
         if let OperationKind::Edit(edit) = kind
             && edit.goes_by_index()
             && !edit.work.deletes()
@@ -325,6 +333,48 @@ impl Draft {
         match context {
             Some(context) => Ok(Outcome::Edited(edited(context))),
             None => Err(NotStored::Unchanged(edited(Default::default()))),
+        }
+    }
+
+    fn update(
+        &mut self,
+        replica: &Replica,
+        key: &StorageKey,
+        requests: &[update::Request],
+        now_ms: u64,
+    ) -> Result<Outcome, NotStored> {
+        let Evaluated { replies, update } = match &self.form {
+            Form::Paged(paged) if !paged.indexed.is_over(now_ms) => {
+                replica.evaluate_on_paged(paged.indexed.expiry(), requests)
+            }
+            Form::Paged(paged) => replica.evaluate_updates(
+                (key, &paged.indexed.record().ok_or(Failure::Damaged)?.object),
+                requests,
+                now_ms,
+            ),
+            Form::Decoded(Record { object, .. })
+                if object.apart().next().is_some() && requests.iter().any(|request| request.needs_value) =>
+            {
+                let object = with_values(replica, key, object.clone(), self.conflict).ok_or(Failure::Damaged)?;
+                replica.evaluate_updates((key, &object.into_held()), requests, now_ms)
+            }
+            Form::Decoded(Record { object, .. }) => replica.evaluate_updates((key, object), requests, now_ms),
+        }?;
+        let Some(work) = work_for(update) else { return Err(unchanged(replies)) };
+        match self.write(replica, key, &Edit::kind(work), now_ms) {
+            Ok(Outcome::Edited(edited)) => {
+                Ok(Outcome::Edited(Box::new(Edited { result: EditResult::Replies(replies), ..*edited })))
+            }
+            Err(NotStored::Unchanged(_)) => Err(unchanged(replies)),
+            other => other,
+        }
+    }
+
+    /// The length of the string that the draft will write.
+    fn string_bytes(&self) -> usize {
+        match &self.form {
+            Form::Decoded(Record { object, .. }) if self.is_changed && !object.has_members() => object.value_bytes(),
+            _ => 0,
         }
     }
 
@@ -435,7 +485,7 @@ impl Paged {
             OperationKind::Put(Put { basis, id: None, .. }) => match basis {
                 Basis::Given(context) => indexed.unseen_by(context),
                 Basis::Nothing => None,
-                Basis::Local | Basis::Seen(_) | Basis::GotMetadata(_) => Some(indexed.past()),
+                Basis::Local | Basis::Covering(_) | Basis::Seen(_) | Basis::GotMetadata(_) => Some(indexed.past()),
             },
             OperationKind::Edit(edit) if edit.work.deletes() => indexed.part(&[]),
             OperationKind::Edit(edit) if edit.work.replaces() && !indexed.may_have_passed_register(now_ms) => {

@@ -67,13 +67,7 @@ fn turn_on(context: &mut CommandContext, mut options: Options, is_broadcast: boo
     options.prefixes.extend_from_slice(old_prefixes);
     options.prefixes.sort();
     options.prefixes.dedup();
-    let view = server.coordinator.view();
-    if let Some(node) = view.nodes.iter().find(|node| node.link.as_ref().is_some_and(|link| link.is_outdated())) {
-        return Err(Reply::error(format!(
-            "ERR the node at {} runs an older release, which has no key tracking; nothing was changed; finish the upgrade first",
-            node.address()
-        )));
-    }
+
     let new = || Box::new(Tracking::new(server.tracker.clone(), session.client.share()));
     session.acks.set_writer(session.tracking.get_or_insert_with(new).set_options(options));
     // The batch waits for the registration at the other nodes before it polls a waiting step.

@@ -72,6 +72,10 @@ section! {
         => counter("dynamis_transactions_aborted_total", "Transactions that ran but did not commit."),
     "transactions_unisolated": stats.transactions_unisolated.load(Relaxed)
         => counter("dynamis_transactions_unisolated_total", "Transactions that ran as plain commands for lack of a majority."),
+    "locks_overtaken": stats.locks_overtaken.load(Relaxed)
+        => counter("dynamis_locks_overtaken_total", "Plain batches that went ahead of a transaction that no majority could decide."),
+    "first_home_takeovers": server.coordinator.first_homes.takeovers.load(Relaxed)
+        => counter("dynamis_first_home_takeovers_total", "Times this node took over the writes of an unreachable or silent node."),
     "pops_put_back": server.coordinator.deliveries.put_back.load(Relaxed)
         => counter("dynamis_pops_put_back_total", "Blocking pops that were undone because their reply may not have been sent."),
     "transaction_groups": stats.transaction_groups.load(Relaxed)

@@ -10,11 +10,12 @@ use crate::command::arguments::has_option;
 use crate::command::collection::stream::event::Events;
 use crate::command::run::collection;
 use crate::command::run::collection::excerpt::Excerpt;
+use crate::command::run::update::Facts;
 use crate::command::step::{Operations, Outcomes, Step, Then};
 use crate::command::table::{Found, find};
 use crate::domain::collection::{Change, EncodedReply, Held, Kind, Query, Request, Write};
 use crate::domain::key::StorageKey;
-use crate::dynamo::message::operation::{EditResult, NewExpiry, Operation, OperationKind, Outcome, Work};
+use crate::dynamo::message::operation::{EditResult, Operation, OperationKind, Outcome, Work};
 use crate::resp::decode::{decode, is_null};
 use crate::resp::reply::Reply;
 use bytes::Bytes;
@@ -62,6 +63,8 @@ pub struct Traced {
 pub struct Trace {
     /// The keys, in the order in which the command came to them.
     pub keys: Vec<Traced>,
+    /// The position of each key in `keys`.
+    pub positions: foldhash::HashMap<StorageKey, usize>,
     /// Every read, and whether it found anything.
     pub reads: Vec<(StorageKey, bool)>,
     /// The events that a stream command has reported for its keys.
@@ -72,7 +75,7 @@ pub struct Trace {
 
 impl Trace {
     fn of(&mut self, key: &StorageKey) -> &mut Traced {
-        let at = self.keys.iter().position(|traced| traced.key == *key).unwrap_or_else(|| {
+        let at = *self.positions.entry(key.clone()).or_insert_with(|| {
             self.keys.push(Traced {
                 key: key.clone(),
                 members: None,
@@ -111,6 +114,18 @@ impl Trace {
         let holds = |members, expires| Written::Holds { members, expires, is_changed: true };
         let key = &plan.key;
         match (&plan.what, &mut *outcome) {
+            (What::Updates, outcome) => {
+                let Some(facts) = Facts::of(outcome) else { return };
+                self.read(key, facts.existed.then_some(&Held::String(Bytes::new())));
+                self.of(key).written = match facts {
+                    Facts { has_put: true, expires, .. } => Some(holds(1, expires)),
+                    Facts { has_deleted: true, .. } => Some(holds(0, false)),
+                    Facts { has_set_expiry: true, expires, .. } => {
+                        Some(if expires { Written::Expires } else { Written::Persists })
+                    }
+                    _ => None,
+                };
+            }
             (What::ReadsExcerpt, Outcome::Edited(edited)) => {
                 if let Ok(Excerpt { held, omitted }) = Excerpt::read(edited) {
                     self.read(key, Some(&held));
@@ -162,10 +177,7 @@ impl Trace {
                 let traced = self.of(key);
                 (traced.settled, traced.written) = (Some(*kind), Some(holds(1, false)));
             }
-            (What::Sets { .. }, Outcome::Edited(edited)) if edited.result == EditResult::Unchanged => {}
-            (What::Sets { expires }, Outcome::Written(_) | Outcome::Edited(_)) => {
-                self.of(key).written = Some(if *expires { Written::Expires } else { Written::Persists });
-            }
+
             (What::Writes(writes), Outcome::Edited(edited)) if edited.result == EditResult::Changed => {
                 let traced = self.of(key);
                 if writes.iter().any(|write| !matches!(write, Write::Change(..))) {
@@ -228,9 +240,7 @@ enum What {
     Adds,
     /// A member of this.
     Settles(Kind),
-    Sets {
-        expires: bool,
-    },
+    Updates,
     Writes(Vec<Write>),
 }
 
@@ -285,13 +295,13 @@ impl Plan {
             | OperationKind::Probe
             | OperationKind::Ask(_) => What::Reads,
             OperationKind::Put(put) => What::Puts { is_value: put.value.is_some(), expires: put.expiry.is_some() },
-            OperationKind::Expire { at, .. } => What::Sets { expires: at.is_some() },
+            OperationKind::Expire { .. } => What::Updates,
             OperationKind::Increment(_) => What::Adds,
             OperationKind::Edit(edit) => match &mut edit.work {
                 Work::Run(requests) => surround(requests),
                 Work::Write { writes, .. } => What::Writes(writes.clone()),
                 Work::Settle { kind, .. } => What::Settles(*kind),
-                Work::Expire(expiry) => What::Sets { expires: *expiry != NewExpiry::Never },
+                Work::Update(_) | Work::Expire(_) => What::Updates,
             },
         };
         Plan { key: operation.key.clone(), what }
@@ -321,7 +331,7 @@ fn surround(requests: &mut Vec<Request>) -> What {
         entry.command.key_places(&arguments).next().and_then(|place| arguments.get(place)).cloned().unwrap_or_default();
     let asks = |arguments: Vec<Bytes>| {
         let needs = collection::needs(&arguments);
-        Request { resp3: request.resp3, frees_space: true, ..Request::new(arguments, needs) }
+        Request { resp3: request.resp3, merges: true, frees_space: true, ..Request::new(arguments, needs) }
     };
     let counts = || asks(vec![Bytes::from_static(counting.as_bytes()), key.clone()]);
     let (before, after) = (counts(), counts());
@@ -383,7 +393,7 @@ pub fn listen(step: Step, trace: &Arc<Mutex<Trace>>, looks_first: bool) -> Step 
 /// Whether an operation tells by itself how many members there were.
 fn is_counted(operation: &Operation) -> bool {
     let OperationKind::Edit(edit) = &operation.kind else { return false };
-    let Work::Run(requests) = &edit.work else { return false };
+    let Work::Run(requests) = &edit.work else { return matches!(edit.work, Work::Update(_)) };
     let counted = |request: &Request| match find(&request.arguments) {
         Found::Command(entry) => entry.command.group.kind().is_some() || entry.command.writes_stream(),
         _ => false,
@@ -398,7 +408,7 @@ fn look_first(operations: Operations, then: Then, trace: &Arc<Mutex<Trace>>) -> 
         kind: OperationKind::Probe,
         r: operation.r,
         w: operation.w,
-        is_for_write: false,
+        local: Default::default(),
     };
     let looks: Operations = operations.iter().map(look).collect();
     let trace = trace.clone();

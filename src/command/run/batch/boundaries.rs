@@ -1,17 +1,18 @@
 //! Finds the places in a batch at which a transaction ends or starts, and ends or starts it.
 //!
 //! Three kinds of work begin at such a boundary: an [isolated](super::isolation) part of the batch, one attempt of a
-//! [blocking] command, and a run of consecutive scripts. The scripts run at the boundary itself. Their subcommands then
+//! [blocking] command, and a run of consecutive scripts. The scripts run at the boundary itself. Their commands then
 //! only collect the replies, and cannot be held back any more.
 
 use super::admit::admit;
 use super::blocking::{self, Attempt};
-use super::pending_reply::SubCommand;
 use super::{Batch, Presence, isolation};
 use crate::command::collection::blocking::Block;
 use crate::command::run::scheduler::Host;
 use crate::command::script;
 use crate::command::table::Entry;
+use crate::command::table::flag;
+use crate::coordinator::transaction::mode::TransactionKind;
 
 /// The most scripts of a pipeline that share a transaction.
 const SHARED_SCRIPTS_MAX: usize = 64;
@@ -20,12 +21,25 @@ impl<P: Presence + Sync> Batch<'_, P> {
     /// See [`Host::is_boundary`].
     pub(super) fn has_boundary_before(&self, next: usize) -> bool {
         let is_open = self.isolation.is_open() || matches!(self.attempt, Attempt::Running(..));
-        next >= self.isolation.end
-            && (is_open || self.starts_transaction(next) || self.block(next).is_some() || self.starts_scripts(next))
+        self.isolation.in_place_from == Some(next)
+            || (next >= self.isolation.end
+                && (is_open
+                    || self.starts_transaction(next)
+                    || self.block(next).is_some()
+                    || self.starts_scripts(next)))
     }
 
     /// See [`Host::cross_boundary`].
     pub(super) async fn cross_boundary_before(&mut self, next: usize) {
+        if self.isolation.in_place_from.take().is_some() {
+            if let Err(refusal) = self.isolation.continue_in_place().await {
+                // A flush would otherwise take effect although its transaction has failed.
+                for position in &self.order[next..self.isolation.end] {
+                    self.pending[*position].refusal = Some(Box::new(refusal.clone()));
+                }
+            }
+            return;
+        }
         if let Attempt::Running(position, line) = std::mem::take(&mut self.attempt) {
             let Batch { server, session, isolation, pending, .. } = self;
             self.attempt = blocking::finish(server, session, isolation, pending, (position, line)).await;
@@ -35,7 +49,7 @@ impl<P: Presence + Sync> Batch<'_, P> {
         if next >= self.count() || self.is_closing(next) || self.is_held(next) {
             return;
         }
-        let first = self.sub_commands[next].pending_reply;
+        let first = self.order[next];
         if self.starts_scripts(next) {
             return self.run_scripts(next).await;
         }
@@ -54,26 +68,34 @@ impl<P: Presence + Sync> Batch<'_, P> {
             return;
         }
         let is_shared = self.session.transaction.is_none() && !self.server.coordinator.is_single_node();
-        let most = if is_shared && self.block(next).is_none() { isolation::SHARED_MAX } else { 1 };
+        let kind = self.transaction_kind(next);
+        let only_reads = |number: usize| self.pending[self.order[number]].is(flag::READONLY);
+        let most = match is_shared && self.block(next).is_none() {
+            true if only_reads(next) => isolation::SHARED_READS_MAX,
+            true => isolation::SHARED_MAX,
+            false => 1,
+        };
         // A command that may run without isolation must not be refused together with one that may not.
         let joins = |number: usize| {
             self.starts_transaction(number)
-                && self.sub_commands[number].pending_reply == first + (number - next)
+                && self.order[number] == first + (number - next)
                 && self.block(number).is_none()
-                && self.needs_majority(number) == self.needs_majority(next)
+                && (self.transaction_kind(number), only_reads(number)) == (kind, only_reads(next))
         };
         let count = (next..next + most).take_while(|number| *number == next || joins(*number)).count();
         self.isolation.end = next + count;
-        let begun =
-            self.isolation.begin(&self.server.coordinator, self.session, (first..first + count, &self.requests)).await;
+        let begun = self
+            .isolation
+            .begin(&self.server.coordinator, self.session, kind, (first..first + count, &self.requests))
+            .await;
         self.pending[first..first + count].iter_mut().for_each(|one| one.refusal = begun.clone().err().map(Box::new));
         self.timings.read();
         self.now_ms();
     }
 
-    /// Whether a subcommand needs a transaction of its own.
+    /// Whether a command needs a transaction of its own.
     fn starts_transaction(&self, next: usize) -> bool {
-        let Some(SubCommand { pending_reply, .. }) = self.sub_commands.get(next) else { return false };
+        let Some(pending_reply) = self.order.get(next) else { return false };
         let (request, pending_reply) = (&self.requests[*pending_reply], &self.pending[*pending_reply]);
         pending_reply
             .found
@@ -82,20 +104,24 @@ impl<P: Presence + Sync> Batch<'_, P> {
             && !self.server.is_loading()
     }
 
-    fn needs_majority(&self, number: usize) -> bool {
-        self.pending[self.sub_commands[number].pending_reply].found.is_some_and(|entry| entry.command.needs_majority())
+    fn transaction_kind(&self, number: usize) -> Option<TransactionKind> {
+        let position = self.order[number];
+        self.pending[position]
+            .found?
+            .command
+            .transaction_kind(&self.requests[position].arguments, || self.server.coordinator.is_single_node())
     }
 
-    /// How a subcommand would wait if it found nothing.
+    /// How a command would wait if it found nothing.
     fn block(&self, next: usize) -> Option<(&'static Entry, Block)> {
-        let position = self.sub_commands.get(next)?.pending_reply;
+        let position = *self.order.get(next)?;
         let entry = self.pending[position].found.filter(|_| !self.pending[position].child)?;
         let block = blocking::wanted(self.session, entry, &self.requests[position].arguments)?;
         Some((entry, block))
     }
 
     fn is_script(&self, number: usize) -> bool {
-        let Some(SubCommand { pending_reply, .. }) = self.sub_commands.get(number) else { return false };
+        let Some(pending_reply) = self.order.get(number) else { return false };
         let pending_reply = &self.pending[*pending_reply];
         pending_reply.found.is_some_and(|entry| entry.command.runs_script()) && !pending_reply.child
     }
@@ -110,7 +136,7 @@ impl<P: Presence + Sync> Batch<'_, P> {
     }
 
     async fn run_scripts(&mut self, next: usize) {
-        let (first, mut count) = (self.sub_commands[next].pending_reply, 0);
+        let (first, mut count) = (self.order[next], 0);
         while count < SHARED_SCRIPTS_MAX && self.is_script(next + count) && !self.is_held(next + count) {
             let (pending_reply, arguments) =
                 (&mut self.pending[first + count], &self.requests[first + count].arguments);

@@ -42,8 +42,8 @@ pub fn only(server: &Server, session: &Session, requests: &[Request]) -> Option<
     };
     // A long hash is sent as it is read.
     let is_listed = path == FastPath::GetHash && requests.iter().any(is_paged);
-    let is_transaction =
-        path == FastPath::Edit && entry.command.needs_lock_in_cluster(&[]) && !server.coordinator.is_single_node();
+    let is_transaction = path == FastPath::Edit
+        && entry.command.transaction_kind(&requests[0].arguments, || server.coordinator.is_single_node()).is_some();
     (!server.keyspace_events.concerns(entry) && !is_listed && !is_transaction).then_some((entry, path))
 }
 
@@ -98,7 +98,12 @@ pub async fn run(
     // Not collected: that would not know how many there are.
     let mut operations = Vec::with_capacity(requests.len());
     operations.extend(requests.iter().map(|request| operation(session, request, path)));
-    let asker = Asker { acks: Some(&session.acks), read_budget: Some(&session.read_budget), takes_packed: true };
+    let asker = Asker {
+        acks: Some(&session.acks),
+        read_budget: Some(&session.read_budget),
+        takes_packed: true,
+        holds_locks: false,
+    };
     let (mut outcomes, Times { ended, waits, .. }) = server.coordinator.run_from(operations, asker, started).await;
     if session.read_budget.is_over() {
         let left_out = outcomes.iter().position(|outcome| matches!(outcome, Outcome::Deferred));
@@ -133,7 +138,7 @@ fn operation(session: &Session, request: &Request, path: FastPath) -> Operation 
         kind,
         r: session.r,
         w: session.w,
-        is_for_write: false,
+        local: Default::default(),
     }
 }
 

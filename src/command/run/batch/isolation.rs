@@ -1,5 +1,5 @@
 //! Runs parts of a batch as [transactions](crate::coordinator::transaction): an `EXEC` with its children, or a command
-//! that [is a transaction](crate::command::table::Command::is_transaction) by itself. In a cluster, consecutive commands
+//! that [is a transaction](crate::command::table::Command::transaction_kind) by itself. In a cluster, consecutive commands
 //! of that kind share one transaction, so that a pipeline of them does not pay the rounds for each.
 //!
 //! # Contract
@@ -11,20 +11,26 @@
 use super::pending_reply::PendingReply;
 use crate::command::arguments::database;
 use crate::command::failure;
+use crate::command::table::flag;
 use crate::command::table::{self, Entry, Found};
 use crate::coordinator::Coordinator;
-use crate::coordinator::transaction::open::{Commit, Work};
-use crate::coordinator::transaction::{Plan, Transaction};
+use crate::coordinator::transaction::mode::TransactionKind;
+use crate::coordinator::transaction::open::Commit;
+use crate::coordinator::transaction::{Transaction, TransactionOptions};
 use crate::domain::key::StorageKey;
 use crate::dynamo::transaction::queue::Sharing;
 use crate::resp::reply::Reply;
 use crate::resp::request::Request;
 use crate::session::Session;
+use std::cell::LazyCell;
 use std::ops::Range;
 use std::sync::Arc;
 
 /// The most commands of a pipeline that share a transaction.
 pub const SHARED_MAX: usize = 256;
+
+/// The limit for commands that only read. It is lower, because their replies can be large and are all kept until the commit.
+pub const SHARED_READS_MAX: usize = 8;
 
 /// The transactions of one batch.
 #[derive(Default)]
@@ -33,6 +39,8 @@ pub struct Isolation {
     open: Option<(Range<usize>, Transaction)>,
     /// The first subcommand after the latest transaction.
     pub end: usize,
+    /// The child of the open `EXEC` before which the transaction has to continue in place.
+    pub in_place_from: Option<usize>,
     /// The mutex only makes the batch `Sync`.
     commits: Vec<(Range<usize>, parking_lot::Mutex<Commit>)>,
 }
@@ -42,19 +50,21 @@ pub struct Isolation {
 pub fn is_wanted(coordinator: &Coordinator, session: &Session, entry: &Entry, request: &Request) -> bool {
     let is_transaction = match &session.transaction {
         Some(queue) => entry.command.runs_queue() && !queue.is_corrupted(),
-        // On a single node, the lock of the store already makes a write to one key atomic.
-        None => {
-            entry.command.is_transaction()
-                || (entry.command.needs_lock_in_cluster(&request.arguments) && !coordinator.is_single_node())
-        }
+        None => entry.command.transaction_kind(&request.arguments, || coordinator.is_single_node()).is_some(),
     };
     is_transaction && entry.command.takes(request.arguments.len()) && session.is_logged_in() && !session.is_script
 }
 
-/// What some commands need of their transaction; `None` if they need none.
-fn plan(coordinator: &Coordinator, session: &Session, requests: &[Request], mut keys: Vec<StorageKey>) -> Option<Plan> {
+/// The transaction for some commands; `None` if they use no keys. The `kind` of an `EXEC` follows from its commands.
+fn options(
+    coordinator: &Coordinator,
+    session: &Session,
+    requests: &[Request],
+    kind: Option<TransactionKind>,
+) -> Option<TransactionOptions> {
     let (databases, mut index) = (coordinator.databases(), session.database);
-    let (mut has_script, mut needs_majority, mut reads_store, mut writes_store) = (false, false, false, false);
+    let mut keys = if kind.is_none() { session.watches.keys() } else { Vec::new() };
+    let (mut has_script, mut needs_majority, mut writes, mut merges) = (false, false, false, keys.is_empty());
     for Request { arguments } in requests {
         let Found::Command(Entry { command, .. }) = table::find(arguments) else { continue };
         if command.name == "select" {
@@ -64,19 +74,19 @@ fn plan(coordinator: &Coordinator, session: &Session, requests: &[Request], mut 
         keys.extend(named.map(|key| StorageKey::any(databases.stored(index), key)));
         has_script |= command.runs_script();
         needs_majority |= command.needs_majority();
-        reads_store |= command.reads_store();
-        writes_store |= command.writes_store();
+        writes |= command.is(flag::WRITE);
+        merges &= !command.is(flag::WRITE | flag::READONLY) || command.merges(arguments);
     }
-    let (work, sharing) = match (has_script, writes_store) {
-        // Each script then runs as a transaction of its own.
-        (true, true) => return None,
-        (true, false) => (Work::CommandsWithScript, Sharing::SameKeys),
+    let kind = match kind {
+        _ if has_script => TransactionKind::CommandsWithScript,
         _ if keys.is_empty() => return None,
-        (false, false) if needs_majority && !coordinator.is_single_node() => (Work::StrictCommands, Sharing::Freely),
-        _ if reads_store || writes_store => (Work::CommandsInPlace, Sharing::Freely),
-        _ => (Work::Commands, Sharing::Freely),
+        Some(kind) => kind,
+        None if needs_majority && !coordinator.is_single_node() => TransactionKind::StrictCommands,
+        None if merges => TransactionKind::MergingCommands,
+        None => TransactionKind::Commands,
     };
-    Some(Plan { keys, work, quorums: (session.r, session.w), sharing })
+    let sharing = if has_script { Sharing::SameKeys } else { Sharing::Freely };
+    Some(TransactionOptions { keys, kind, quorums: (session.r, session.w), writes: writes || has_script, sharing })
 }
 
 impl Isolation {
@@ -90,14 +100,15 @@ impl Isolation {
         &mut self,
         coordinator: &Arc<Coordinator>,
         session: &Session,
+        kind: Option<TransactionKind>,
         (positions, requests): (Range<usize>, &[Request]),
     ) -> Result<(), Reply> {
-        let plan = match &session.transaction {
-            Some(queue) => plan(coordinator, session, queue.requests(), session.watches.keys()),
-            None => plan(coordinator, session, &requests[positions.clone()], Vec::new()),
+        let options = match &session.transaction {
+            Some(queue) => options(coordinator, session, queue.requests(), None),
+            None => options(coordinator, session, &requests[positions.clone()], kind),
         };
-        if let Some(plan) = plan {
-            let transaction = coordinator.begin(&session.acks, plan).await.map_err(failure::reply)?;
+        if let Some(options) = options {
+            let transaction = coordinator.begin(&session.acks, options).await.map_err(failure::reply)?;
             self.open = transaction.map(|transaction| (positions, transaction));
         }
         Ok(())
@@ -117,6 +128,31 @@ impl Isolation {
     /// Discards the open transaction, if there is one.
     pub fn abort(&mut self) {
         self.open = None;
+    }
+
+    /// The first command of an `EXEC` that cannot use the workspace: it changes the store directly, or reads it after a write.
+    /// Reads do not count beside a script, which must be able to fail without a trace.
+    pub fn first_in_place(&self, queue: &[Request]) -> Option<usize> {
+        self.open.as_ref()?;
+        let commands = || {
+            queue.iter().enumerate().filter_map(|(at, request)| match table::find(&request.arguments) {
+                Found::Command(entry) => Some((at, entry.command)),
+                _ => None,
+            })
+        };
+        let (mut has_written, has_script) =
+            (false, LazyCell::new(|| commands().any(|(_, command)| command.runs_script())));
+        let (at, _) = commands().find(|(_, command)| {
+            has_written |= command.is(flag::WRITE);
+            command.writes_store() || (has_written && command.reads_store() && !*has_script)
+        })?;
+        Some(at)
+    }
+
+    /// See [`Transaction::continue_in_place`].
+    pub async fn continue_in_place(&self) -> Result<(), Reply> {
+        let Some((_, transaction)) = &self.open else { return Ok(()) };
+        transaction.continue_in_place().await.map_err(failure::reply)
     }
 
     /// Whether there is a commit to wait for.

@@ -5,6 +5,7 @@
 //! so on).
 
 use crate::command::observe::stats::Stats;
+use crate::command::run::update::Facts;
 use crate::command::step::Outcomes;
 use crate::command::table::{Entry, flag};
 use crate::dynamo::message::operation::Outcome;
@@ -28,6 +29,9 @@ impl Lookups {
             Outcome::Got(object) => Some(object.live(now_ms).next().is_some()),
             Outcome::GotMetadata(head) => Some(head.live(now_ms).next().is_some()),
             Outcome::Listed(_) => Some(true),
+            Outcome::Edited(_) if entry.command.update.is_some() => {
+                Some(Facts::of(outcome).is_none_or(|facts| facts.existed))
+            }
             // It was judged by an index.
             Outcome::Edited(_) if entry.command.is(flag::READONLY) => Some(true),
             _ => None,

@@ -1,15 +1,13 @@
 //! The pending reply of a request in its batch.
 //!
-//! Contract: a reply is complete once all subcommands of its request have replied. Their counts are added, and the most
-//! severe error wins. The reply slots of the client's requests come first, followed by those of each `EXEC`'s queued
-//! commands, in the order of the `EXEC`s.
+//! The reply slots of the client's requests come first, followed by those of each `EXEC`'s queued commands, in the order of
+//! the `EXEC`s.
 
 use crate::command::acl::check::Denied;
 use crate::command::cluster::redirect;
-use crate::command::failure;
 use crate::command::observe::executed::Executed;
 use crate::command::run::timings::{Reading, Timings};
-use crate::command::table::{self, Entry, Found, flag};
+use crate::command::table::{self, Entry, Found};
 use crate::domain::allowance::Claim;
 use crate::resp::encode::Protocol;
 use crate::resp::reply::Reply;
@@ -30,10 +28,6 @@ pub struct ClientReply {
 /// A request's place among the answers.
 pub struct PendingReply {
     pub found: Option<&'static Entry>,
-    /// Units not answered yet.
-    pub left: usize,
-    /// What the units' integers add up to.
-    pub sum: i64,
     pub reply: Option<Reply>,
     /// The memory of the reply.
     pub claim: Claim,
@@ -75,8 +69,7 @@ impl PendingReply {
         };
         PendingReply {
             found,
-            left: 0,
-            sum: 0,
+
             reply: None,
             claim: Claim::default(),
             protocol,
@@ -120,7 +113,7 @@ impl PendingReply {
 
     /// Whether its answer can be handed over before the others': it is complete by itself.
     pub fn is_whole(&self) -> bool {
-        self.left == 0 && self.reply.is_some() && self.children.is_none()
+        self.reply.is_some() && self.children.is_none()
     }
 
     /// Its answer, of which nothing is kept but whether it was an error.
@@ -140,54 +133,9 @@ impl PendingReply {
     }
 
     fn take_answer(&mut self) -> Option<ClientReply> {
-        let reply = match self.reply.take().filter(|_| !self.silent)? {
-            Reply::Error(line) if self.sum > 0 && !self.found.is_some_and(|entry| entry.command.is(flag::READONLY)) => {
-                failure::of_another_key(self.sum, &line)
-            }
-            reply => reply,
-        };
+        let reply = self.reply.take().filter(|_| !self.silent)?;
         Some(ClientReply { reply, protocol: self.protocol, after: self.after })
     }
-
-    /// Takes a unit's answer; `part`: of one key among others. The first error in doubt speaks, or else the first.
-    pub fn take(&mut self, reply: Reply, part: bool) {
-        self.left -= 1;
-        if let (Reply::Integer(count), true) = (&reply, part) {
-            self.sum += count;
-        }
-        let doubtful = |reply: &Reply| matches!(reply, Reply::Error(line) if failure::is_in_doubt(line));
-        match (&reply, &self.reply) {
-            (_, Some(Reply::Error(_))) if !doubtful(&reply) || self.reply.as_ref().is_some_and(doubtful) => {}
-            (Reply::Integer(_), _) if part => self.reply = Some(Reply::Integer(self.sum)),
-            _ => self.reply = Some(reply),
-        }
-    }
-}
-
-/// What begins on its own: a request, or one key of a request whose counts add up.
-#[derive(Clone, Copy)]
-pub struct SubCommand {
-    pub pending_reply: usize,
-    /// The key's place among the words; 0: all of the request.
-    pub argument: usize,
-}
-
-/// Gives a request of so many words its slot, and the units it begins as.
-pub fn add_request(
-    pending: &mut Vec<PendingReply>,
-    sub_commands: &mut Vec<SubCommand>,
-    mut added: PendingReply,
-    arguments: usize,
-) {
-    let pending_reply = pending.len();
-    if added.refusal.is_none() && arguments > 2 && added.found.is_some_and(|entry| entry.command.adds_up()) {
-        added.left = arguments - 1;
-        sub_commands.extend((1..arguments).map(|argument| SubCommand { pending_reply, argument }));
-    } else {
-        added.left = 1;
-        sub_commands.push(SubCommand { pending_reply, argument: 0 });
-    }
-    pending.push(added);
 }
 
 /// The requests that ran and are not counted yet, the commands of a transaction before its EXEC; `asked`: the slots of those

@@ -69,11 +69,11 @@ fn key(number: u8) -> StorageKey {
 
 fn put(number: u8, value: u64, basis: Basis) -> Operation {
     let put = Put { value: Some(Bytes::from(value.to_string())), expiry: None, basis, id: None };
-    Operation { key: key(number), kind: OperationKind::Put(put), r: None, w: None, is_for_write: false }
+    Operation { key: key(number), kind: OperationKind::Put(put), r: None, w: None, local: Default::default() }
 }
 
 fn get(number: u8) -> Operation {
-    Operation { key: key(number), kind: OperationKind::Get, r: None, w: None, is_for_write: false }
+    Operation { key: key(number), kind: OperationKind::Get, r: None, w: None, local: Default::default() }
 }
 
 /// What a read saw: the fake store answers with the value as an HLC in a context of one entry.
@@ -157,7 +157,7 @@ impl Host for Fake {
             }
             Order::Add(to, amount) => {
                 let kind = OperationKind::Increment([amount.into()].into_iter().collect());
-                let operation = Operation { key: key(to), kind, r: None, w: None, is_for_write: false };
+                let operation = Operation { key: key(to), kind, r: None, w: None, local: Default::default() };
                 let then = Then::Plain(|outcomes, _| Reply::Integer(after(&outcomes[0])));
                 (Step::Ask([operation].into_iter().collect(), then), false)
             }

@@ -8,6 +8,7 @@ use crate::coordinator::request::read_op::Purpose;
 use crate::coordinator::request::route::first_reachable_home;
 use crate::domain::causality::Hlc;
 use crate::dynamo::message::data::{Refusal, Response};
+use crate::dynamo::message::operation::Failure;
 use crate::dynamo::message::operation::{Operation, OperationKind, Outcome};
 use crate::dynamo::quorum::{Verdict, put};
 use crate::storage::commit::store::Committed;
@@ -78,12 +79,16 @@ impl Op {
 
     /// A replica has answered.
     pub fn answered(&mut self, node: u16, answer: Response, at: u32, ctx: &Ctx<'_>, outbound: &mut Outbound) {
-        if let OpState::Get(read_op) = &mut self.state
-            && !matches!(answer, Response::Same)
-        {
-            read_op.decode_own(&self.key, ctx);
+        match &mut self.state {
+            _ if matches!(answer, Response::Same) => {}
+            OpState::Get(read_op) => read_op.decode_own(&self.key, ctx),
+            OpState::GetMetadata(read_op) => read_op.decode_own(&self.key, ctx),
+            _ => {}
         }
         match (&mut self.state, answer) {
+            (OpState::Get(_) | OpState::GetMetadata(_), Response::Refused(Refusal::Locked)) => {
+                self.conclude(Outcome::Failed(Failure::Busy))
+            }
             (OpState::Put { machine, .. }, Response::Applied { durable }) => {
                 let sends = machine.applied(node, durable);
                 self.send(&sends, at, ctx, outbound);
@@ -170,9 +175,9 @@ impl Op {
         let (kind, node) = match purpose {
             Purpose::Read(kind @ (OperationKind::Ask(_) | OperationKind::Probe)) => (kind, if_behind.or(first)),
             Purpose::Read(kind) => (kind, if_behind),
-            Purpose::Write(_) => (OperationKind::Get, None),
+            Purpose::Write(_) | Purpose::Confirm(_) => (OperationKind::Get, None),
         };
-        let operation = Operation { key: self.key.clone(), kind, r: Some(r), w: None, is_for_write: false };
+        let operation = Operation { key: self.key.clone(), kind, r: Some(r), w: None, local: Default::default() };
         let node = node.unwrap_or(refuser);
         self.state = OpState::away(operation, node, ctx);
         outbound.hand_on(node, at);

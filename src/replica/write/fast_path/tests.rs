@@ -112,7 +112,7 @@ fn on_histories(compare: impl Fn(&mut Twins, &[Object]) -> usize) {
     proptest!(ProptestConfig::with_cases(150), |(states in states(), settled in moment(), flushed in moment())| {
         let [fast, general] = [replica_behind(), replica_behind()];
         for replica in [&fast, &general] {
-            replica.set_evaluator(Evaluator { evaluate_stream: |_, _, _| unreachable!(), evaluate, tell: |_, _| None, needs: |_| AccessPattern::All });
+            replica.set_evaluator(Evaluator { update: |_, _, _| unreachable!(), evaluate_stream: |_, _, _| unreachable!(), evaluate, tell: |_, _| None, needs: |_| AccessPattern::All });
             replica.raise_gc_watermark(settled);
             replica.apply_flush(&FlushVectors::from([(0, FlushVector::from_iter([(NodeTag(6), flushed)]))]));
         }
@@ -183,6 +183,7 @@ fn an_edit_writes_the_same_bytes() {
 fn an_edit_takes_in_a_record_that_was_read_and_is_not_here_any_more() {
     let (mut twins, mut home) = (Twins { fast: replica_behind(), general: replica_behind(), keys: 0 }, Home::new(6));
     twins.fast.set_evaluator(Evaluator {
+        update: |_, _, _| unreachable!(),
         evaluate_stream: |_, _, _| unreachable!(),
         evaluate,
         tell: |_, _| None,

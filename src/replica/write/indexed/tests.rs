@@ -36,6 +36,7 @@ fn evaluate(request: &Request, selection: &crate::domain::collection::Selection,
 }
 
 const EVALUATOR: Evaluator = Evaluator {
+    update: |_, _, _| unreachable!(),
     evaluate_stream: |_, _, _| unreachable!(),
     evaluate,
     tell: |_, _| None,

@@ -49,6 +49,7 @@ pub(in crate::replica::write) fn committed<T>(replica: &Arc<Replica>, write: imp
 fn holding(object: &Object) -> Arc<Replica> {
     let replica = replica();
     replica.set_evaluator(Evaluator {
+        update: |_, _, _| unreachable!(),
         evaluate_stream: |_, _, _| unreachable!(),
         evaluate: |_, _, _| panic!("no command is run"),
         tell: |_, _| None,

@@ -100,6 +100,6 @@ fn operation(session: &Session, requests: &[Request], (entry, path): (&Entry, Fa
         kind,
         r: session.r,
         w: session.w,
-        is_for_write: false,
+        local: Default::default(),
     }
 }

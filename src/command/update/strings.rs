@@ -1,0 +1,145 @@
+//! The commands that read a string and then write it. Those that modify the value keep its expiry, and never let it grow
+//! beyond `proto-max-bulk-len`.
+
+use super::{Updated, string};
+use crate::command::arguments::{Lifetime, integer, is, syntax_error};
+use crate::command::string::long_double::LongDouble;
+use crate::domain::update::{KeyState, Request, Update};
+use crate::resp::reply::Reply;
+use bytes::Bytes;
+
+/// When SET writes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Condition {
+    #[default]
+    None,
+    IfAbsent,
+    IfPresent,
+}
+
+/// The options of `SET`.
+#[derive(Debug, Default)]
+pub struct SetOptions {
+    condition: Condition,
+    get: bool,
+    /// The expiry option.
+    pub lifetime: Lifetime,
+}
+
+impl SetOptions {
+    /// Parses the arguments after the value.
+    pub fn read(arguments: &[Bytes]) -> Result<SetOptions, Reply> {
+        let (mut options, mut at) = (SetOptions::default(), 0);
+        while let Some(argument) = arguments.get(at) {
+            if is(argument, "NX") && options.condition != Condition::IfPresent {
+                options.condition = Condition::IfAbsent;
+                at += 1;
+            } else if is(argument, "XX") && options.condition != Condition::IfAbsent {
+                options.condition = Condition::IfPresent;
+                at += 1;
+            } else if is(argument, "GET") {
+                options.get = true;
+                at += 1;
+            } else {
+                at += options.lifetime.take(arguments, at).ok_or_else(syntax_error)?;
+            }
+        }
+        if options.lifetime == Lifetime::Persist { Err(syntax_error()) } else { Ok(options) }
+    }
+
+    /// Whether the key's state affects the write or the reply.
+    pub fn depends_on_key(&self) -> bool {
+        self.condition != Condition::None || self.get || self.lifetime == Lifetime::Keep
+    }
+}
+
+/// `SET` with `NX`, `XX`, `GET` or `KEEPTTL`.
+pub fn set(request: &Request, state: &KeyState, now_ms: u64) -> Updated {
+    let options = SetOptions::read(&request.arguments[3..])?;
+    let expiry =
+        if options.lifetime == Lifetime::Keep { state.expiry } else { options.lifetime.moment(now_ms, "set")? };
+    let old = if options.get { string(state)?.map_or(Reply::Null, Reply::Bulk) } else { Reply::Null };
+    Ok(match (options.condition, state.exists()) {
+        (Condition::IfAbsent, true) | (Condition::IfPresent, false) => (old, Update::Keep),
+        _ => (if options.get { old } else { Reply::Ok }, Update::Put(request.arguments[2].clone(), expiry)),
+    })
+}
+
+/// `SETNX key value`: 1 if the key was absent and is written, and otherwise 0.
+pub fn setnx(request: &Request, state: &KeyState, _now_ms: u64) -> Updated {
+    Ok(match state.exists() {
+        true => (Reply::Integer(0), Update::Keep),
+        false => (Reply::Integer(1), Update::Put(request.arguments[2].clone(), None)),
+    })
+}
+
+/// `GETSET key value`: the old value or nil. The new one does not expire.
+pub fn getset(request: &Request, state: &KeyState, _now_ms: u64) -> Updated {
+    Ok((string(state)?.map_or(Reply::Null, Reply::Bulk), Update::Put(request.arguments[2].clone(), None)))
+}
+
+/// `GETDEL key`: the deleted value or nil.
+pub fn getdel(_request: &Request, state: &KeyState, _now_ms: u64) -> Updated {
+    Ok(string(state)?.map_or((Reply::Null, Update::Keep), |value| (Reply::Bulk(value), Update::Delete)))
+}
+
+/// `GETEX key [EX s|PX ms|EXAT s|PXAT ms|PERSIST]`: the value or nil.
+pub fn getex(request: &Request, state: &KeyState, now_ms: u64) -> Updated {
+    let (mut lifetime, mut at) = (Lifetime::default(), 2);
+    while at < request.arguments.len() {
+        at += lifetime.take(&request.arguments, at).ok_or_else(syntax_error)?;
+    }
+    if lifetime == Lifetime::Keep {
+        return Err(syntax_error());
+    }
+    // As in Redis, a missing key returns nil even if the amount is invalid.
+    let Some(value) = string(state)? else { return Ok((Reply::Null, Update::Keep)) };
+    let update = match lifetime.moment(now_ms, "getex")? {
+        Some(at) if at <= now_ms => Update::Delete,
+        Some(at) => Update::Expire(Some(at)),
+        None if lifetime == Lifetime::Persist && state.expiry.is_some() => Update::Expire(None),
+        None => Update::Keep,
+    };
+    Ok((Reply::Bulk(value), update))
+}
+
+/// `INCRBYFLOAT key increment`: the new number, as text.
+pub fn incrbyfloat(request: &Request, state: &KeyState, _now_ms: u64) -> Updated {
+    let number = |text: &[u8]| LongDouble::parse(text).ok_or_else(|| Reply::error("ERR value is not a valid float"));
+    let sum = number(string(state)?.as_deref().unwrap_or(b"0"))?.plus(number(&request.arguments[2])?);
+    let text = Bytes::from(sum.ok_or_else(|| Reply::error("ERR increment would produce NaN or Infinity"))?.text());
+    Ok((Reply::Bulk(text.clone()), Update::Put(text, state.expiry)))
+}
+
+/// `APPEND key value`: the new length.
+pub fn append(request: &Request, state: &KeyState, _now_ms: u64) -> Updated {
+    let tail = &request.arguments[2];
+    // As in Redis, only the parser checks the length of a new value.
+    let Some(old) = string(state)? else {
+        return Ok((Reply::Integer(tail.len() as i64), Update::Put(tail.clone(), None)));
+    };
+    write_at(request, state, &old, old.len() as u64, tail)
+}
+
+/// `SETRANGE key offset value`: the new length. A gap is filled with zeros.
+pub fn setrange(request: &Request, state: &KeyState, _now_ms: u64) -> Updated {
+    let offset =
+        u64::try_from(integer(&request.arguments[2])?).map_err(|_| Reply::error("ERR offset is out of range"))?;
+    let (old, patch) = (string(state)?.unwrap_or_default(), &request.arguments[3]);
+    if patch.is_empty() {
+        return Ok((Reply::Integer(old.len() as i64), Update::Keep));
+    }
+    write_at(request, state, &old, offset, patch)
+}
+
+fn write_at(request: &Request, state: &KeyState, old: &[u8], offset: u64, patch: &[u8]) -> Updated {
+    let end = offset.checked_add(patch.len() as u64).filter(|end| *end <= request.value_bytes_max);
+    let end = end.ok_or_else(|| Reply::error("ERR string exceeds maximum allowed size (proto-max-bulk-len)"))? as usize;
+    let length = old.len().max(end);
+    let claim = request.allowance.claim(length)?;
+    let mut value = Vec::with_capacity(length);
+    value.extend_from_slice(old);
+    value.resize(length, 0);
+    value[offset as usize..end].copy_from_slice(patch);
+    Ok((Reply::Integer(length as i64), Update::Put(claim.cover(value.into()), state.expiry)))
+}

@@ -1,0 +1,32 @@
+//! The `best-effort` policy of a database, which prefers a possibly wrong answer to an error while home nodes are down.
+//!
+//! Nodes need not agree on it at every moment, so it is kept in the shared registers rather than in the cluster state.
+
+use super::Coordinator;
+use crate::config::BestEffort;
+use crate::domain::policy::Policy;
+use crate::dynamo::transaction::homes::majority;
+
+/// The name of the register that holds the setting of a stored database.
+pub fn register_name(database: u8) -> String {
+    format!("best-effort/{database}")
+}
+
+impl Coordinator {
+    /// The setting of a stored database.
+    pub fn best_effort(&self, database: u8) -> BestEffort {
+        match self.registers.get().get(&register_name(database)) {
+            Some("yes") => BestEffort::Yes,
+            Some("no") => BestEffort::No,
+            _ => BestEffort::Auto,
+        }
+    }
+
+    /// Whether a request with these quorums continues where it would otherwise be refused.
+    pub(super) fn is_best_effort(&self, database: u8, policy: Policy) -> bool {
+        match self.best_effort(database) {
+            BestEffort::Auto => usize::from(policy.r.min(policy.w)) < majority(policy.n.into()),
+            setting => setting == BestEffort::Yes,
+        }
+    }
+}

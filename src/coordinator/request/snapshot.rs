@@ -1,0 +1,80 @@
+//! Snapshot reads in a cluster, for commands such as `MGET` that read several keys in one round.
+//!
+//! This is a *double collect*. The keys are read, and then their versions are read again. If none has changed, all the
+//! values were current at the moment between the two rounds. Only after a conflict are the keys locked and read again.
+
+use super::route::policy;
+use super::waits::Times;
+use crate::coordinator::{Asker, Coordinator};
+use crate::domain::key::StorageKey;
+use crate::domain::object::digest::Digest;
+use crate::dynamo::message::operation::Failure;
+use crate::dynamo::message::operation::{Operation, OperationKind, Outcome};
+use foldhash::HashSet;
+use std::sync::Arc;
+
+impl Coordinator {
+    /// Runs a batch that has [joint](crate::dynamo::message::operation::LocalOptions::joint) operations.
+    pub(super) async fn run_with_snapshots(
+        self: &Arc<Self>,
+        operations: Vec<Operation>,
+        asker: Asker<'_>,
+    ) -> (Vec<Outcome>, Times) {
+        let reads = operations.iter().enumerate().filter(|(_, operation)| operation.kind.is_read());
+        let reads: Vec<(usize, Operation)> = reads.map(|(at, operation)| (at, operation.clone())).collect();
+        let (mut outcomes, mut times) = self.run_in_slices(operations, asker).await;
+
+        let (view, mut checked, mut probes) = (self.view(), Vec::new(), Vec::new());
+        for (at, read) in &reads {
+            if read.local.joint.is_some()
+                && policy(&view, read).quorums_overlap()
+                && let Some(version) = version(&read.key, &outcomes[*at])
+            {
+                checked.push((*at, read, version));
+                probes.push(Operation { kind: OperationKind::Probe, ..read.clone() });
+            }
+        }
+        let (probed, more) = self.run_in_slices(probes, asker).await;
+        times = times.and(more);
+        let mut conflicts = HashSet::default();
+        for ((at, read, before), outcome) in checked.into_iter().zip(probed) {
+            match version(&read.key, &outcome) {
+                Some(after) => conflicts.extend((after != before).then_some(read.local.joint)),
+                // Only fallback nodes have this key, so it could not be locked either.
+                None if matches!(outcome, Outcome::Failed(Failure::ValueUnknown)) => {}
+                None => outcomes[at] = outcome,
+            }
+        }
+        let (positions, repeated) = to_repeat(&reads, |read| conflicts.contains(&read.local.joint));
+        if !repeated.is_empty()
+            && let Ok((again, more)) = self.run_isolated(repeated, asker).await
+        {
+            positions.into_iter().zip(again).for_each(|(at, outcome)| outcomes[at] = outcome);
+            times = times.and(more);
+        }
+        (outcomes, times)
+    }
+}
+
+fn version(key: &StorageKey, outcome: &Outcome) -> Option<Digest> {
+    match outcome {
+        Outcome::Got(object) => Some(object.digest(key)),
+        Outcome::GotMetadata(metadata) => Some(metadata.digest(key)),
+        _ => None,
+    }
+}
+
+/// The reads of the commands that had a conflict, with their positions. Later commands on the same keys are included,
+/// because they would otherwise return older values.
+fn to_repeat(reads: &[(usize, Operation)], has_conflict: impl Fn(&Operation) -> bool) -> (Vec<usize>, Vec<Operation>) {
+    let (mut keys, mut repeated) = (HashSet::default(), (Vec::new(), Vec::new()));
+    for command in
+        reads.chunk_by(|(_, one), (_, next)| one.local.joint.is_some() && one.local.joint == next.local.joint)
+    {
+        if command.iter().any(|(_, read)| has_conflict(read) || keys.contains(&read.key)) {
+            keys.extend(command.iter().map(|(_, read)| &read.key));
+            repeated.extend(command.iter().cloned());
+        }
+    }
+    repeated
+}

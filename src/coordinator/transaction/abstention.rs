@@ -1,0 +1,56 @@
+//! Decides when a node that has lost data may take part in transactions again.
+//!
+//! The node may have lost locks and votes, so it abstains until every group from before the loss has ended. A round of
+//! [causal stability](crate::dynamo::stability) proves that, but needs every node for as long as the rebuild takes. The
+//! node therefore also asks the others directly. They have to respond only just after its start, and may fail
+//! afterwards.
+//!
+//! Until the round completes, the node still abstains from the earlier groups, whose messages may be in transit.
+
+use super::calls::Calls;
+use crate::coordinator::Coordinator;
+use crate::domain::causality::{Hlc, NodeTag};
+use crate::dynamo::message::transaction::{GroupId, Request, Response};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+use tokio::time::sleep;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// A group can move from a node that has not been asked yet to one that has, so one survey is not enough.
+const CLEAN_SURVEYS: usize = 2;
+
+impl Coordinator {
+    /// Waits until the groups from before this node lost its data have ended, and records that.
+    pub(in crate::coordinator) async fn await_earlier_groups(self: &Arc<Self>) {
+        let (mut horizons, mut clean_surveys) = (BTreeMap::new(), 0);
+        while self.participant.abstains.load(Relaxed) {
+            clean_surveys = if self.survey_groups(&mut horizons).await { clean_surveys + 1 } else { 0 };
+            if clean_surveys == CLEAN_SURVEYS {
+                self.participant.horizons.get_or_init(|| horizons);
+                return;
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Returns whether every node has responded, and none has a group that is older than its executor's first response.
+    async fn survey_groups(self: &Arc<Self>, horizons: &mut BTreeMap<NodeTag, Hlc>) -> bool {
+        let view = self.view();
+        let nodes = || (0..).zip(&view.nodes).filter(|(_, node)| !node.is_dead);
+        if view.cluster_id == 0 || self.membership.has_outdated_node() || !nodes().all(|(_, node)| node.is_reachable())
+        {
+            return false;
+        }
+        let (mut calls, mut open) = (Calls::new(self, &view, self.request_timeout()), Vec::<GroupId>::new());
+        nodes().for_each(|(at, _)| calls.send(at, Request::ListGroups));
+        while !calls.pending.is_empty() {
+            let Some((from, Response::Groups(now, groups))) = calls.next().await else { return false };
+            horizons.entry(view.nodes[usize::from(from)].tag).or_insert(now);
+            open.extend(groups);
+        }
+        open.iter().all(|id| id.is_after(horizons))
+    }
+}

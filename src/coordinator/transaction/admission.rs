@@ -1,0 +1,106 @@
+//! Makes plain commands wait for the transactions that hold their keys at this node.
+//!
+//! # Contract
+//! - A plain command never overtakes a transaction that is running, or that a majority can still decide. It fails with
+//!   `BUSY` after [`Coordinator::lock_wait_max`].
+//! - If no majority is left to decide, it goes ahead, so that a network partition does not block writes.
+//! - On a single node, a batch with a command on several keys has those keys to itself.
+
+use super::calls::homes_of;
+use super::locks::Pass;
+use crate::coordinator::{Asker, Coordinator};
+use crate::domain::fault_injection::{Mutation, is_broken};
+use crate::domain::key::StorageKey;
+use crate::dynamo::lock_table::Owner;
+use crate::dynamo::message::operation::{Failure, Operation};
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+use tokio::time::{Instant, timeout};
+
+/// The longest wait for a lock on a network without delay.
+const WAIT_MAX: Duration = Duration::from_secs(5);
+
+/// How often a waiting command checks whether the transactions before it can still be decided.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+impl Coordinator {
+    /// The longest wait for a lock. Each transaction in the queue needs several round trips.
+    pub fn lock_wait_max(&self) -> Duration {
+        WAIT_MAX + 50 * self.membership.round_trip()
+    }
+
+    /// Waits until a batch may use its keys.
+    #[inline]
+    pub(in crate::coordinator) async fn admit(
+        &self,
+        operations: &[Operation],
+        asker: Asker<'_>,
+    ) -> Result<Pass<'_>, Failure> {
+        match self.try_admit(operations.iter(), asker) {
+            Some(pass) => Ok(pass),
+            None => Box::pin(self.wait_for_admission(operations.iter().collect())).await,
+        }
+    }
+
+    /// Admits a batch if it need not wait.
+    #[inline]
+    pub(in crate::coordinator) fn try_admit<'a>(
+        &self,
+        operations: impl Iterator<Item = &'a Operation> + Clone,
+        asker: Asker<'_>,
+    ) -> Option<Pass<'_>> {
+        if asker.holds_locks {
+            return Some(Pass::default());
+        }
+        if self.needs_exclusion(operations.clone()) {
+            return self.locks.try_exclusive();
+        }
+        let waits = |operation: &&Operation| match operation.kind.is_read() {
+            true => !is_broken(Mutation::PlainReadIgnoresLock),
+            false => !is_broken(Mutation::PlainWriteIgnoresLock),
+        };
+        self.locks.try_pass(operations.filter(waits).map(|operation| operation.key.token()))
+    }
+
+    /// Queues a batch that [`Coordinator::try_admit`] has not admitted.
+    pub(in crate::coordinator) async fn wait_for_admission(
+        &self,
+        operations: Vec<&Operation>,
+    ) -> Result<Pass<'static>, Failure> {
+        if self.needs_exclusion(operations.iter().copied()) {
+            let keys = operations.iter().map(|operation| operation.key.token()).collect();
+            return self.locks.acquire(Owner::Transaction, keys, self.lock_wait_max()).await.map(Pass::from);
+        }
+        let keys = operations.iter().map(|operation| operation.key.clone()).collect();
+        self.wait_for_pass(keys).await
+    }
+
+    fn needs_exclusion<'a>(&self, mut operations: impl Iterator<Item = &'a Operation>) -> bool {
+        operations.any(|operation| operation.local.joint.is_some()) && self.is_single_node()
+    }
+
+    /// Waits for the transactions that have asked for these keys so far.
+    pub(in crate::coordinator) async fn wait_for_pass(&self, keys: Vec<StorageKey>) -> Result<Pass<'static>, Failure> {
+        let lock = self.locks.request(Owner::Plain, keys.iter().map(StorageKey::token).collect());
+        let deadline = Instant::now() + self.lock_wait_max();
+        while !self.are_undecidable(&keys) {
+            if timeout(POLL_INTERVAL, lock.granted()).await.is_ok() {
+                return Ok(lock.into());
+            }
+            if Instant::now() >= deadline {
+                self.locks.timeouts.fetch_add(1, Relaxed);
+                return Err(Failure::Busy);
+            }
+        }
+        self.stats.locks_overtaken.fetch_add(1, Relaxed);
+        Ok(Pass::default())
+    }
+
+    /// Whether some of the keys are locked, and all of those by transactions that no majority is left to decide.
+    fn are_undecidable(&self, keys: &[StorageKey]) -> bool {
+        let view = self.view();
+        let has_majority = |key| homes_of(&view, key).has_majority(|node| view.nodes[usize::from(node)].is_reachable());
+        let mut locked = keys.iter().filter(|key| self.locks.is_locked(key.token())).peekable();
+        locked.peek().is_some() && locked.all(|key| !has_majority(key) || self.participant.is_stuck(key.token()))
+    }
+}

@@ -1,0 +1,113 @@
+//! Decides whether commands run isolated, run as plain commands, or are refused. This is a pure function.
+//!
+//! | Kind | Without a majority of each key's home nodes |
+//! |---|---|
+//! | [`TransactionKind::MultiKey`] | runs key by key |
+//! | [`TransactionKind::MergingCommands`] | runs as plain commands |
+//! | [`TransactionKind::Commands`] | is refused, unless the database is best-effort |
+//! | any other | is refused |
+
+use crate::dynamo::message::operation::Failure;
+use std::time::Duration;
+
+/// The kind of commands that a transaction runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TransactionKind {
+    /// Commands such as `MSET` or `SUNIONSTORE`, which need locks only because they use several keys.
+    MultiKey,
+    /// An `EXEC` without `WATCH` whose writes all merge. Client libraries wrap their pipelines in this way.
+    MergingCommands,
+    /// Any other `EXEC`, or a command on which applications build locks and queues, such as `SET NX` or `LMOVE`.
+    Commands,
+    /// Commands of which one must not run without isolation in a cluster: a stream write or a blocking pop.
+    StrictCommands,
+    /// An `EXEC` that contains a script.
+    CommandsWithScript,
+    /// One script, which can start again with more keys.
+    Script,
+    /// The first attempt of one or more scripts. In a cluster, it may read a state that never existed, and then fails.
+    OptimisticScripts,
+}
+
+impl TransactionKind {
+    /// Whether it is refused if it does not fit into a workspace.
+    pub fn needs_workspace(self) -> bool {
+        !matches!(self, Self::MultiKey | Self::MergingCommands | Self::Commands)
+    }
+
+    /// How long it waits for an undeclared key. It holds other keys meanwhile, so the wait may be a deadlock. A script
+    /// gives up early, because it can start again.
+    pub(super) fn patience(self) -> Duration {
+        Duration::from_millis(if matches!(self, Self::Script | Self::OptimisticScripts) { 20 } else { 2000 })
+    }
+}
+
+/// The facts about a transaction's keys in a cluster.
+#[derive(Clone, Debug, Default)]
+pub struct Facts {
+    /// Whether R + W > N for every key.
+    pub quorums_overlap: bool,
+    /// Why the keys cannot be locked, if too few of their home nodes are available.
+    pub no_majority: Option<Failure>,
+    /// Whether plain commands may succeed without that majority.
+    pub has_plain_quorums: bool,
+    /// Whether every key is in a best-effort database.
+    pub is_best_effort: bool,
+}
+
+/// How the commands run.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Mode {
+    /// As plain commands, because their quorums promise no order.
+    Plain,
+    /// With their keys locked.
+    Isolated,
+    /// As plain commands for lack of a majority. The text says why that is allowed.
+    Downgraded(&'static str),
+    /// Not at all.
+    Refused(Failure),
+}
+
+/// Chooses the mode.
+pub fn mode(kind: TransactionKind, facts: Facts) -> Mode {
+    match (kind, facts.no_majority) {
+        (TransactionKind::MultiKey, _) if !facts.quorums_overlap => Mode::Plain,
+        (_, None) => Mode::Isolated,
+        (TransactionKind::MultiKey, _) => Mode::Downgraded("it can run key by key"),
+        (TransactionKind::MergingCommands, _) if facts.has_plain_quorums => Mode::Downgraded("all its writes merge"),
+        (TransactionKind::Commands, _) if facts.has_plain_quorums && facts.is_best_effort => {
+            Mode::Downgraded("its database is best-effort")
+        }
+        (_, Some(failure)) => Mode::Refused(failure),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::TransactionKind::*;
+    use super::*;
+
+    const KINDS: [TransactionKind; 6] =
+        [MultiKey, MergingCommands, Commands, StrictCommands, CommandsWithScript, Script];
+
+    /// The initial of each kind's mode.
+    fn modes(facts: Facts) -> String {
+        KINDS.iter().map(|kind| format!("{:?}", mode(*kind, facts.clone())).remove(0)).collect()
+    }
+
+    #[test]
+    fn transactions_are_isolated_whatever_the_quorums() {
+        assert_eq!(modes(Facts { quorums_overlap: true, ..Facts::default() }), "IIIIII");
+        assert_eq!(modes(Facts { is_best_effort: true, ..Facts::default() }), "PIIIII");
+    }
+
+    #[test]
+    fn only_the_listed_kinds_run_without_a_majority() {
+        let no_majority = Some(Failure::NoReplicas { reachable: 1, needed: 2 });
+        let strict = Facts { quorums_overlap: true, no_majority, ..Facts::default() };
+        let sloppy = Facts { has_plain_quorums: true, ..strict.clone() };
+        assert_eq!(modes(strict), "DRRRRR");
+        assert_eq!(modes(sloppy.clone()), "DDRRRR");
+        assert_eq!(modes(Facts { is_best_effort: true, ..sloppy }), "DDDRRR");
+    }
+}

@@ -1,0 +1,110 @@
+//! Updates: commands that read a key and then replace, delete or expire it as a whole, such as `APPEND`, `DEL` and
+//! `EXPIRE`.
+//!
+//! Such a command is a pure function from a [`KeyState`] to a reply and an [`Update`]. It is sent to the key's first
+//! home node, which evaluates and applies it in one step, so it cannot lose a race. Consecutive commands on one key
+//! [combine](evaluate_all) into a single write.
+
+use super::allowance::{Allowance, Refused};
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+/// One command, as it is sent to the node that evaluates it.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Request {
+    /// The command's name, its key, and its other arguments.
+    pub arguments: Vec<Bytes>,
+    /// Whether the client speaks RESP3.
+    pub resp3: bool,
+    /// Whether the command needs the bytes of a string.
+    pub needs_value: bool,
+    /// Whether a node with a full disk accepts the command.
+    pub frees_space: bool,
+    /// The longest value that the command may build: `proto-max-bulk-len` of the client's node.
+    pub value_bytes_max: u64,
+    /// Where the command claims memory. The node that evaluates it sets this.
+    #[serde(skip)]
+    pub allowance: Allowance,
+}
+
+/// A key as a command sees it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct KeyState {
+    /// Its value.
+    pub content: Content,
+    /// When it expires, in Unix milliseconds.
+    pub expiry: Option<u64>,
+}
+
+/// The value of a key.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum Content {
+    /// The key does not exist.
+    #[default]
+    Absent,
+    /// A string. It may be left empty unless a command [needs it](Request::needs_value).
+    String(Bytes),
+    /// A collection of any kind.
+    Collection,
+}
+
+/// The change that a command makes. Times are in Unix milliseconds.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Update {
+    /// Leaves the key unchanged.
+    Keep,
+    /// Replaces the key with a string that has this expiry.
+    Put(Bytes, Option<u64>),
+    /// Deletes the key.
+    Delete,
+    /// Sets or removes the expiry of an existing key.
+    Expire(Option<u64>),
+}
+
+/// Evaluates a command at a time in Unix milliseconds. Returns its encoded result, or an error line.
+pub type Evaluate = fn(&Request, &KeyState, u64) -> Result<(Bytes, Update), String>;
+
+/// The result of several commands.
+#[derive(Debug)]
+pub struct Evaluated {
+    /// The encoded result or the error line of each command.
+    pub replies: Vec<Result<Bytes, String>>,
+    /// Their combined effect.
+    pub update: Update,
+}
+
+impl KeyState {
+    /// Whether the key exists.
+    pub fn exists(&self) -> bool {
+        self.content != Content::Absent
+    }
+}
+
+/// Evaluates commands in order. Returns `None` if they have to wait for memory.
+pub fn evaluate_all(evaluate: Evaluate, requests: &[Request], mut state: KeyState, now_ms: u64) -> Option<Evaluated> {
+    let (mut replies, mut combined) = (Vec::with_capacity(requests.len()), Update::Keep);
+    let had_expiry = state.expiry.is_some();
+    for request in requests {
+        let (reply, update) = match evaluate(request, &state, now_ms) {
+            Ok((reply, update)) => (Ok(reply), update),
+            Err(line) if line == Refused::Deferred.line() => return None,
+            Err(line) => (Err(line), Update::Keep),
+        };
+        replies.push(reply);
+        match &update {
+            Update::Keep => continue,
+            Update::Put(value, expiry) => state = KeyState { content: Content::String(value.clone()), expiry: *expiry },
+            Update::Delete => state = KeyState::default(),
+            Update::Expire(expiry) => state.expiry = *expiry,
+        }
+        if state.expiry.is_some_and(|at| at <= now_ms) {
+            state = KeyState::default();
+        }
+        combined = match (combined, update) {
+            (Update::Put(value, _), Update::Expire(expiry)) => Update::Put(value, expiry),
+            (_, Update::Expire(None)) if !had_expiry => Update::Keep,
+            (_, update) => update,
+        };
+    }
+    Some(Evaluated { replies, update: combined })
+}

@@ -1,0 +1,111 @@
+//! Evaluates [updates](crate::domain::update) on this node's copy of a key.
+//!
+//! # Contract
+//! - A large string is read from its blob file only if a command needs its bytes.
+//! - The members of a paged collection are never read. The update becomes an edit that works on the index.
+
+use super::{NotStored, Stored};
+use crate::domain::allowance::Refused;
+use crate::domain::causality::Context;
+use crate::domain::collection::{self, EncodedReply, Write};
+use crate::domain::key::StorageKey;
+use crate::domain::object::Object;
+use crate::domain::object::value::{Held, Value};
+use crate::domain::update::{Content, Evaluated, KeyState, Request, Update, evaluate_all};
+use crate::dynamo::message::operation::{Edit, EditResult, Edited, Failure, NewExpiry, Work};
+use crate::replica::Replica;
+use crate::storage::commit::batch::Batch;
+
+/// The edit that makes an update, unless it changes nothing.
+pub fn work_for(update: Update) -> Option<Work> {
+    Some(match update {
+        Update::Keep => return None,
+        Update::Put(value, expiry) => {
+            Work::Write { writes: vec![Write::Replace(collection::Held::String(value))], expiry, if_absent: false }
+        }
+        Update::Delete => Work::deletion(),
+        Update::Expire(at) => Work::Expire(at.map_or(NewExpiry::Never, NewExpiry::At)),
+    })
+}
+
+/// The result of commands that have changed nothing, which the empty context shows.
+pub(super) fn unchanged(replies: Vec<EncodedReply>) -> NotStored {
+    NotStored::Unchanged(Box::new(Edited {
+        result: EditResult::Replies(replies),
+        context: Context::new(),
+        entry: None,
+    }))
+}
+
+impl Replica {
+    /// Evaluates commands on a decoded copy.
+    pub fn evaluate_updates(
+        &self,
+        (key, object): (&StorageKey, &Object<Held>),
+        requests: &[Request],
+        now_ms: u64,
+    ) -> Result<Evaluated, Failure> {
+        let reader = requests.iter().find(|request| request.needs_value);
+        let mut _claim = None;
+        let content = match (object.shown(now_ms).map(|shown| (shown.kind(), &shown.value)), reader) {
+            (None, _) => Content::Absent,
+            (Some((Some(_), _)), _) => Content::Collection,
+            (Some((None, Some(value @ Held::BlobRef(blob)))), Some(reader)) => {
+                _claim = Some(reader.allowance.claim(value.bytes()).map_err(no_memory)?);
+                let value = self.store.value(blob).map_err(|error| Failure::Storage(error.to_string()))?;
+                Content::String(value.ok_or_else(|| {
+                    self.damaged_values.add(key);
+                    Failure::Damaged
+                })?)
+            }
+            _ => match object.held(now_ms) {
+                collection::Held::String(value) => Content::String(value),
+                _ => Content::Absent,
+            },
+        };
+        self.evaluate_on(KeyState { content, expiry: object.expiry(now_ms) }, requests, now_ms)
+    }
+
+    /// Evaluates commands on a paged collection that has this expiry.
+    pub(super) fn evaluate_on_paged(&self, expiry: Option<u64>, requests: &[Request]) -> Result<Evaluated, Failure> {
+        // With an older reading of the clock, a repeated `EXPIRE` could shorten the expiry, which rewrites every member.
+        self.evaluate_on(KeyState { content: Content::Collection, expiry }, requests, self.clock.now_ms())
+    }
+
+    fn evaluate_on(&self, state: KeyState, requests: &[Request], now_ms: u64) -> Result<Evaluated, Failure> {
+        let evaluator = self.evaluator.get().ok_or(Failure::NotHome)?;
+        evaluate_all(evaluator.update, requests, state, now_ms).ok_or(Failure::Deferred)
+    }
+
+    /// Updates a paged collection. Returns `None` if the whole record is needed, and nothing was changed.
+    pub(super) fn update_indexed(
+        &self,
+        batch: &mut Batch,
+        key: &StorageKey,
+        requests: &[Request],
+        now_ms: u64,
+    ) -> Option<Result<Stored, NotStored>> {
+        if !self.has_index(key) {
+            return None;
+        }
+        // The commands depend only on the expiry, so other threads may change members until the edit takes the key's lock.
+        let _only_update = self.paged_updates[key.token().0 as usize % self.paged_updates.len()].lock();
+        let expiry = self.probe_indexed(key)?.expiry(now_ms);
+        let Evaluated { replies, update } = match self.evaluate_on_paged(expiry, requests) {
+            Ok(evaluated) => evaluated,
+            Err(failure) => return Some(Err(failure.into())),
+        };
+        let Some(work) = work_for(update) else { return Some(Err(unchanged(replies))) };
+        let edit = Edit { work, seen: None, is_atomic: true };
+        Some(self.edit_indexed(batch, key, &edit, now_ms)?.map(|mut stored| {
+            if let Some(edited) = &mut stored.edited {
+                edited.result = EditResult::Replies(replies);
+            }
+            stored
+        }))
+    }
+}
+
+fn no_memory(refused: Refused) -> Failure {
+    if refused == Refused::Deferred { Failure::Deferred } else { Failure::NoMemory }
+}
