@@ -122,7 +122,7 @@ pub enum OpenError {
     },
     /// A file without which the node cannot run under its identity is missing or damaged.
     #[error(
-        "{} cannot be used: {why}; no data was discarded; keep this directory, and see \"When a node does not start\" in docs/durability.md",
+        "{} cannot be used: {why}; no data was discarded; keep this directory, and see \"When a node does not start\" in docs/recovery.md",
         path.display()
     )]
     Unreadable {
@@ -134,7 +134,7 @@ pub enum OpenError {
     /// A file of the engine is provably not what was written: a checksum fails, the file is cut short, or it is missing
     /// although another file refers to it. Only this error justifies setting the engine's directory aside.
     #[error(
-        "{} is corrupted: {why}; keep this directory, and see \"When a node does not start\" in docs/durability.md",
+        "{} is corrupted: {why}; keep this directory, and see \"When a node does not start\" in docs/recovery.md",
         path.display()
     )]
     Corrupt {
@@ -145,7 +145,7 @@ pub enum OpenError {
     },
     /// The engine failed for a reason that is neither an I/O error nor proof of corruption, such as a panic.
     #[error(
-        "the storage engine cannot open {}: {why}; no data was discarded; keep this directory, and see \"When a node does not start\" in docs/durability.md",
+        "the storage engine cannot open {}: {why}; no data was discarded; keep this directory, and see \"When a node does not start\" in docs/recovery.md",
         path.display()
     )]
     Engine {

@@ -1,4 +1,4 @@
-//! A store that was set aside can be put back, by the steps in docs/durability.md.
+//! A store that was set aside can be put back, by the steps in docs/recovery.md.
 
 use crate::harness::cluster::{Cluster, VIEW_SECONDS};
 use crate::harness::{info, wait};
