@@ -28,3 +28,6 @@ fn string(state: &KeyState) -> Result<Option<Bytes>, Reply> {
         Content::Collection => Err(Reply::error(WRONG_TYPE)),
     }
 }
+
+#[cfg(test)]
+mod tests;

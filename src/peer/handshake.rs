@@ -328,10 +328,11 @@ mod tests {
     }
 
     #[test]
-    fn the_hello_extends_that_of_release_36286b7_and_later_levels_are_accepted() {
-        assert_eq!(hello_bytes(&identity(2), [2; 16]), released_hello(&encode(&0x7fffu32)));
+    fn the_hello_extends_that_of_release_0bff53c1_and_later_levels_are_accepted() {
+        assert_eq!(hello_bytes(&identity(2), [2; 16]), released_hello(&encode(&0xffffu32)));
         let is_current = |level: u32| read_hello(&identity(1), &released_hello(&encode(&level))).unwrap().is_current();
-        assert_eq!([0x3fff, 0x7fff, 0xffff].map(is_current), [false, true, true]);
+        assert_eq!([0x7fff, 0xffff, 0x1ffff].map(is_current), [false, true, true]);
+        assert!(read_hello(&identity(1), &released_hello(&encode(&0x3fffu32))).is_err());
     }
 
     #[test]

@@ -476,3 +476,17 @@ async fn address_can_be_called_without_a_known_node_id() {
     let gone = ask_address(&ours, &address, b"who".to_vec(), SOON).await;
     assert!(matches!(gone, Err(AskError::Dial(DialError::Io(_)))), "{gone:?}");
 }
+
+#[tokio::test]
+async fn progress_frames_extend_only_their_own_call() {
+    let (node, link, _changes) = pair(settings(identity(1))).await;
+    let ask = || link.ask(b"?".to_vec(), Duration::from_secs(1));
+    let respond = async {
+        until(|| !node.echo.kept.lock().is_empty()).await;
+        let mut responder = node.echo.kept.lock().remove(0);
+        // The first call has to outlast a later one with the same timeout.
+        assert!(responder.with_progress(timeout(SOON, ask())).await.unwrap().is_err());
+        responder.send(b"done".to_vec());
+    };
+    assert_eq!(tokio::join!(ask(), respond).0, Ok(Bytes::from_static(b"done")));
+}

@@ -298,6 +298,13 @@ pub mod trial {
         }
     }
 
+    /// Expects an edit and acknowledges it. Returns its work and the resulting reply.
+    pub fn edits(step: Step) -> (super::Work, Reply) {
+        let (operation, then) = asks(step);
+        let OperationKind::Edit(edit) = operation.kind else { panic!("{operation:?}") };
+        (edit.work, replies(then.run(smallvec![Outcome::told(Vec::new())], NOW_MS)))
+    }
+
     /// Expects a step that replies.
     pub fn replies(step: Step) -> Reply {
         match step {

@@ -238,17 +238,21 @@ mod tests {
 
     #[test]
     fn a_policy_is_changed_where_it_is_named() {
-        let next = changed(Policy::default(), &arguments("w 3 Sloppy NO conflict newest DW 1 r 1 n 4")).unwrap();
+        let (next, best_effort) =
+            changed(Policy::default(), &arguments("w 3 Sloppy NO conflict newest DW 1 r 1 n 4")).unwrap();
         let expected = Policy { n: 4, r: 1, w: 3, dw: 1, sloppy: false, conflict: Conflict::Newest };
-        assert_eq!(next, expected);
-        assert_eq!(changed(next, &arguments("sloppy yes")), Ok(Policy { sloppy: true, ..expected }));
+        assert_eq!((next, best_effort), (expected, None));
+        assert_eq!(
+            changed(next, &arguments("sloppy yes best-effort NO")),
+            Ok((Policy { sloppy: true, ..expected }, Some(BestEffort::No)))
+        );
     }
 
     #[test]
     fn a_policy_that_contradicts_itself_is_refused_as_a_whole() {
         let refused = changed(Policy::default(), &arguments("n 1"));
         assert_eq!(refused, Err(Reply::error("ERR r (2) must not exceed n (1); nothing was changed")));
-        for text in ["n", "n 1 r", "x 1", "sloppy maybe", "conflict oldest"] {
+        for text in ["n", "n 1 r", "x 1", "sloppy maybe", "conflict oldest", "best-effort maybe"] {
             assert_eq!(changed(Policy::default(), &arguments(text)), Err(syntax_error()), "{text}");
         }
         for text in ["n 256", "n -1", "w x", "n 0", "dw 3"] {
@@ -267,9 +271,9 @@ mod tests {
 
     #[test]
     fn a_shown_policy_names_every_setting() {
-        let Reply::Map(entries) = shown(&Policy::default()) else { panic!("no map") };
+        let Reply::Map(entries) = shown(&Policy::default(), BestEffort::Auto) else { panic!("no map") };
         let names: Vec<Reply> = entries.iter().map(|(name, _)| name.clone()).collect();
-        assert_eq!(names, ["n", "r", "w", "dw", "sloppy", "conflict"].map(Reply::text));
+        assert_eq!(names, ["n", "r", "w", "dw", "sloppy", "conflict", "best-effort"].map(Reply::text));
     }
 
     #[test]

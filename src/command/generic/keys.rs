@@ -61,66 +61,11 @@ fn count_live(outcomes: Outcomes, now_ms: u64) -> Reply {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::arguments::target::trial::{
-        NOW_MS, after_get, arguments, asks_many, feed, object, one, replies, target_named, writes,
-    };
-    use crate::domain::causality::Context;
-    use crate::dynamo::message::operation::Failure;
+    use crate::command::arguments::target::trial::{NOW_MS, one};
+    use crate::dynamo::message::operation::Outcome;
 
     fn seen(object: Object) -> Outcome {
         Outcome::GotMetadata(Box::new(object.into_metadata()))
-    }
-
-    fn del_of(keys: &[&str]) -> Step {
-        del_at(keys.iter().map(|key| target_named(key)).collect())
-    }
-
-    #[test]
-    fn one_key_is_deleted_only_as_it_was_seen() {
-        let (put, reply) = writes(after_get(del_of(&["a"]), one("v")));
-        assert_eq!((reply, put.value), (Reply::Integer(1), None));
-        assert!(matches!(put.basis, Basis::GotMetadata(head) if *head == one("v").into_metadata()));
-    }
-
-    #[test]
-    fn keys_that_hold_nothing_are_not_written() {
-        for absent in [Object::default(), object(&[(1, None, None)]), object(&[(1, Some("v"), Some(NOW_MS))])] {
-            assert_eq!(replies(after_get(del_of(&["a"]), absent)), Reply::Integer(0));
-        }
-    }
-
-    #[test]
-    fn a_key_named_twice_is_one_key() {
-        let arguments = arguments("b a b a");
-        assert!(distinct(&arguments).eq([&arguments[0], &arguments[1]]));
-    }
-
-    #[test]
-    fn several_keys_are_deleted_by_edits_and_only_live_ones_count() {
-        let got = [seen(one("v")), seen(Object::default()), seen(one("w"))];
-        let (puts, then) = asks_many(feed(del_of(&["a", "b", "c"]), got));
-        let keys: Vec<&[u8]> = puts.iter().map(|put| put.key.user_key()).collect();
-        assert_eq!(keys, [b"a", b"c"]);
-        for operation in &puts {
-            assert!(matches!(&operation.kind, OperationKind::Edit(edit) if edit.work.deletes()), "{operation:?}");
-        }
-        let written = || Outcome::Written(Context::new());
-        assert_eq!(replies(then.run(smallvec![written(), written()], NOW_MS)), Reply::Integer(2));
-    }
-
-    #[test]
-    fn a_key_that_cannot_be_read_stops_the_whole_command() {
-        let short = Failure::ReadShort { answered: 1, needed: 2 };
-        let step = feed(del_of(&["a", "b"]), [seen(one("v")), Outcome::Failed(short.clone())]);
-        assert_eq!(replies(step), failure::reply_to_read(short));
-    }
-
-    #[test]
-    fn a_delete_in_doubt_is_no_count() {
-        let unsure = Failure::WriteUnsure { acknowledged: 1, needed: 2 };
-        let step = feed(del_of(&["a", "b"]), [seen(one("v")), seen(one("v"))]);
-        let answer = replies(feed(step, [Outcome::Written(Context::new()), Outcome::Failed(unsure)]));
-        assert!(matches!(answer, Reply::Error(line) if line.starts_with("NOQUORUM ") && line.contains("1 of 2 keys")));
     }
 
     #[test]

@@ -67,9 +67,8 @@ fn counted(mut outcomes: Outcomes, _now_ms: u64) -> Reply {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::arguments::target::trial::{NOW_MS, after_get, dot, object, one, replies, target, writes};
+    use crate::command::arguments::target::trial::dot;
     use crate::domain::causality::Context;
-    use crate::domain::object::Object;
     use crate::domain::object::counter::Entry;
     use crate::dynamo::message::operation::Counted;
 
@@ -96,29 +95,5 @@ mod tests {
         assert_eq!(decrement(b"-9223372036854775807"), Ok(i64::MAX));
         assert_eq!(decrement(b"-9223372036854775808"), Err(Reply::error("ERR decrement would overflow")));
         assert_eq!(decrement(b"x"), Err(Reply::error("ERR value is not an integer or out of range")));
-    }
-
-    fn float(held: Object, amount: &str) -> Step {
-        after_get(add_float(target(), Bytes::copy_from_slice(amount.as_bytes())), held)
-    }
-
-    #[test]
-    fn a_float_is_written_as_it_was_read_and_keeps_its_expiry() {
-        let (put, reply) = writes(float(object(&[(1, Some("10.5"), Some(NOW_MS + 5))]), "0.1"));
-        assert_eq!((put.value, put.expiry), (Some(Bytes::from("10.6")), Some(NOW_MS + 5)));
-        assert!(matches!(put.basis, Basis::Seen(_)));
-        assert_eq!(reply, Reply::Bulk(Bytes::from("10.6")));
-        let (put, _) = writes(float(Object::default(), "3"));
-        assert_eq!((put.value, put.expiry), (Some(Bytes::from("3")), None));
-    }
-
-    #[test]
-    fn what_is_no_float_is_not_written() {
-        let no_float = Reply::error("ERR value is not a valid float");
-        for (held, amount) in [("abc", "1"), ("1", "abc"), ("", "1"), ("1", " 1")] {
-            assert_eq!(replies(float(one(held), amount)), no_float, "{held} {amount}");
-        }
-        let endless = Reply::error("ERR increment would produce NaN or Infinity");
-        assert_eq!(replies(float(one("1"), "inf")), endless);
     }
 }

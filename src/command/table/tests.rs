@@ -1,4 +1,5 @@
 use super::*;
+use crate::coordinator::transaction::mode::TransactionKind;
 use std::collections::HashSet;
 
 fn arguments(text: &str) -> Vec<Bytes> {
@@ -110,15 +111,45 @@ fn keys_stand_where_they_should() {
 }
 
 #[test]
-fn only_deletes_are_split_by_key() {
-    let split: Vec<&str> =
-        table().entries.iter().filter(|entry| entry.command.adds_up()).map(|entry| &*entry.name).collect();
-    assert_eq!(split, ["del", "unlink"]);
-}
-
-#[test]
 fn categories_follow_from_the_flags() {
     let of = |name: &str| table().whole_name(name.as_bytes()).unwrap().command.category_names();
     assert_eq!(of("get"), ["string", "read", "fast"]);
     assert_eq!(of("config|set"), ["admin", "dangerous", "slow"]);
+}
+
+fn row(text: &str) -> &'static Command {
+    let Found::Command(entry) = find(&arguments(text)) else { panic!("unknown command: {text}") };
+    entry.command
+}
+
+#[test]
+fn transaction_kind_depends_on_the_request_and_the_number_of_nodes() {
+    let [multi_key, commands, strict] =
+        [TransactionKind::MultiKey, TransactionKind::Commands, TransactionKind::StrictCommands].map(Some);
+    for (requests, on_single_node, in_cluster) in [
+        ("get a|set a nx|set a 1 xx|del a|mset a 1|mget a b|exists a b|sort a alpha|rename a b c", None, None),
+        ("mset a 1 b 2|del a b|unlink a b", None, multi_key),
+        ("sunion a b|sunionstore a a b|copy a b|bitop not a b|sort a by w*|sort a store b", multi_key, multi_key),
+        ("set a 1 nx|setnx a 1|hsetnx a f 1", None, commands),
+        ("rename a b|move a 1|msetnx a 1|lmove a b left left|smove a b m", commands, commands),
+        ("xadd a * f 1", None, strict),
+        ("blpop a 0", commands, strict),
+    ] {
+        for text in requests.split('|') {
+            let kinds = [true, false].map(|is_single| row(text).transaction_kind(&arguments(text), || is_single));
+            assert_eq!(kinds, [on_single_node, in_cluster], "{text}");
+        }
+    }
+}
+
+#[test]
+fn only_unconditional_writes_merge() {
+    for (requests, merges) in [
+        ("set a nx|set a 1 ex 5|mset a 1|hset a f 1|sadd a m|rpush a m|zadd a ch 1 nx|dyn.set a 1", true),
+        ("set a 1 nx|set a 1 ex 5 get|set a 1 keepttl|zadd a ch gt 1 m|geoadd a xx 0 0 m|incr a|del a|lpop a", false),
+    ] {
+        for text in requests.split('|') {
+            assert_eq!(row(text).merges(&arguments(text)), merges, "{text}");
+        }
+    }
 }

@@ -149,19 +149,20 @@ mod tests {
         let key = (0..=u8::MAX).map(|at| StorageKey::new(0, &[at]).unwrap()).find(|key| list(key)[place] == 0).unwrap();
         let nodes = list(&key);
         let kind = match command {
-            "set" => OperationKind::Put(Put { value: None, expiry: None, basis: Basis::Local, id: None }),
+            "set" | "set R 1" => {
+                OperationKind::Put(Put { value: Some("v".into()), expiry: None, basis: Basis::Local, id: None })
+            }
             "set nx" => {
                 OperationKind::Put(Put { value: None, expiry: None, basis: Basis::Seen(Box::default()), id: None })
             }
             "incr" => OperationKind::Increment([1].into_iter().collect()),
             _ => OperationKind::GetString,
         };
-        let (r, is_for_write) = (command.ends_with("R 1").then_some(1), command.starts_with("getset"));
-        let operation = Operation { key, kind, r, w: Some(3), is_for_write };
+        let r = command.ends_with("R 1").then_some(1);
+        let operation = Operation { key, kind, r, w: Some(3), local: Default::default() };
         let place = |node: u16| nodes.iter().position(|other| *other == node).unwrap();
         match plan(&operation, facts(&nodes), &view, forwarding, &[]) {
             Plan::ReadLocal => "local".to_owned(),
-            Plan::Read(Readers { including: Some(node), .. }) => format!("read with {}", place(node)),
             Plan::Read(Readers { if_behind: Some(first), .. }) => format!("read or to {}", place(first)),
             Plan::Read(_) => "read".to_owned(),
             Plan::Write(_) => "write".to_owned(),
@@ -176,8 +177,8 @@ mod tests {
         use Forwarding::{Never, Once};
         type Facts = fn(&[u16]) -> KeyFacts;
         let plain: Facts = |_| KeyFacts::default();
-        let runs: Facts = |nodes| KeyFacts { first_home: Some(FirstHome::Runs(nodes[0])), ..KeyFacts::default() };
-        let is_read: Facts = |nodes| KeyFacts { first_home: Some(FirstHome::IsRead(nodes[0])), ..KeyFacts::default() };
+        let runs: Facts = |nodes| KeyFacts { first_home: Some(nodes[0]), ..KeyFacts::default() };
+        let current: Facts = |nodes| KeyFacts { first_home: Some(nodes[0]), is_current: true, ..KeyFacts::default() };
         let follows: Facts = |nodes| KeyFacts { followed: Some(nodes[2]), ..KeyFacts::default() };
         let paged: Facts = |_| KeyFacts { uses_index: true, ..KeyFacts::default() };
         let quiet: Facts = |_| KeyFacts { uses_index: true, is_quiet: true, ..KeyFacts::default() };
@@ -189,7 +190,9 @@ mod tests {
             (0, "set", unable, Once, "to 1"),
             (1, "set", follows, Once, "to 2"),
             (1, "set", runs, Once, "to 0"),
-            (0, "set", runs, Once, "write"),
+            (0, "set", runs, Once, "read, write"),
+            (0, "set", current, Once, "write"),
+            (0, "set R 1", runs, Once, "write"),
             (0, "set nx", runs, Once, "read, write"),
             (0, "incr", runs, Once, "read, write"),
             (1, "incr", runs, Once, "to 0"),
@@ -198,15 +201,12 @@ mod tests {
             (1, "get", plain, Once, "read"),
             (4, "get", plain, Once, "read"),
             (1, "get", runs, Once, "to 0"),
-            (1, "get", is_read, Once, "read"),
             (1, "get R 1", plain, Once, "local"),
             (4, "get R 1", plain, Once, "read"),
             (1, "get", paged, Once, "to 0"),
             (1, "get", quiet, Once, "read or to 0"),
             (0, "get", paged, Once, "read"),
             (1, "get", paged, Never, "read"),
-            (1, "getset", is_read, Once, "read with 0"),
-            (1, "getset R 1", is_read, Once, "read with 0"),
         ] {
             assert_eq!(planned(place, command, facts, forwarding), expected, "{command} at {place}");
         }

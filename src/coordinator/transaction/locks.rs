@@ -188,3 +188,34 @@ impl Drop for Lock {
         self.locks.transactions.fetch_sub(usize::from(is_transaction), SeqCst);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_exclusive_pass_is_refused_while_any_key_is_in_use() {
+        let locks = Arc::new(Locks::default());
+        let pass = locks.try_pass([Token(1)].into_iter()).unwrap();
+        assert!(locks.try_exclusive().is_none());
+        drop(pass);
+        for owner in [Owner::Plain, Owner::Transaction] {
+            let _lock = locks.request(owner, vec![Token(1)]);
+            assert!(locks.try_exclusive().is_none());
+        }
+        assert!(locks.try_exclusive().is_some());
+    }
+
+    #[tokio::test]
+    async fn an_exclusive_pass_keeps_others_out_until_it_is_dropped() {
+        let locks = Arc::new(Locks::default());
+        let acquire = || locks.acquire(Owner::Transaction, vec![Token(1)], Duration::from_millis(5));
+        let pass = locks.try_exclusive().unwrap();
+        assert!(locks.try_exclusive().is_none());
+        assert!(locks.try_pass([Token(1)].into_iter()).is_none());
+        assert_eq!(acquire().await.err(), Some(Failure::Busy));
+        drop(pass);
+        assert!(locks.try_pass([Token(1)].into_iter()).is_some());
+        assert!(acquire().await.is_ok());
+    }
+}

@@ -15,6 +15,8 @@ enum Message {
 struct World {
     random: StdRng,
     now: Duration,
+    /// The least delay of a message.
+    latency: Duration,
     nodes: Vec<Leases>,
     /// Each node's ring. Ring `r` puts node `r % 3` first.
     rings: [u64; 3],
@@ -36,6 +38,7 @@ impl World {
         World {
             random: StdRng::seed_from_u64(seed),
             now: Duration::ZERO,
+            latency: Duration::ZERO,
             nodes: (0..3).map(|node| Leases::new(tag(node), 1, TIMEOUT)).collect(),
             rings: [0; 3],
             available: [true; 3],
@@ -48,7 +51,7 @@ impl World {
 
     fn send(&mut self, from: usize, to: usize, message: Message) {
         let delay = STEP * self.random.random_range(0..3u32) * self.random.random_range(0..4u32);
-        self.messages.push((self.now + delay, from, to, message));
+        self.messages.push((self.now + self.latency + delay, from, to, message));
     }
 
     fn choose(&mut self, node: usize, cannot_wait: bool) -> Choice {
@@ -195,4 +198,65 @@ fn a_home_whose_link_has_never_been_up_is_given_time_to_connect() {
     assert_eq!(leases.choose(&homes, &[], Duration::ZERO, false), Choice::Wait);
     assert_eq!(leases.choose(&homes, &[], TIMEOUT, false), Choice::At(tag(1)));
     assert_eq!(leases.choose(&homes[..1], &[], TIMEOUT, false), Choice::Anywhere);
+}
+
+fn reachable_homes() -> [Home; 3] {
+    [0, 1, 2].map(|node| Home { tag: tag(node), is_reachable: true, is_connecting: false, is_leaving: false })
+}
+
+#[test]
+fn links_slower_than_the_timeout_keep_one_first_home() {
+    let round_trip = Duration::from_millis(300);
+    let mut world = World { latency: round_trip / 2, ..World::new(0) };
+    for (node, leases) in world.nodes.iter_mut().enumerate() {
+        (1..3).for_each(|offset| leases.set_round_trip(tag((node + offset) % 3), round_trip, Duration::ZERO));
+    }
+    for node in 0..3 {
+        world.settle(node);
+    }
+    for node in (0..3).cycle().take(5_000) {
+        assert_eq!(world.settle(node).0, Choice::At(tag(0)));
+        world.step();
+    }
+    assert!(world.nodes.iter_mut().all(|leases| leases.take_takeovers().is_empty()));
+}
+
+#[test]
+fn a_peer_is_not_skipped_before_its_requested_lease_ends() {
+    let mut leases = Leases::new(tag(1), 1, TIMEOUT);
+    let probe = Probe { status: Status::default(), suspects: Vec::new(), lease_ms: 900 };
+    assert!(leases.probed(tag(0), true, &probe, Duration::ZERO).is_granted);
+    assert!(!leases.waited(tag(0), 899 * STEP));
+    assert!(leases.waited(tag(0), STEP));
+}
+
+#[test]
+fn any_node_may_be_first_until_an_earlier_one_responds() {
+    for (available, first) in [([true; 3], 0), ([false, true, true], 1), ([false; 3], 0)] {
+        let mut world = World { available, ..World::new(0) };
+        let candidates = |world: &mut World| {
+            [0, 1, 2].map(|node| world.nodes[2].may_be_first(tag(node), &reachable_homes(), world.now))
+        };
+        assert_eq!(candidates(&mut world), [true; 3]);
+        world.settle(2);
+        assert_eq!(candidates(&mut world), [0, 1, 2].map(|node| node == first), "{available:?}");
+    }
+}
+
+#[test]
+fn each_takeover_is_reported_once_and_cannot_be_reentered_after_it_ends() {
+    let mut world = World::new(0);
+    for _ in 0..2 {
+        world.stopped = Some(0);
+        (0..300).for_each(|_| world.step());
+        assert_eq!([1, 1, 2].map(|node| world.settle(node).0), [Choice::At(tag(1)); 3]);
+        assert_eq!([1, 2].map(|node| world.nodes[node].take_takeovers()), [vec![tag(0)], vec![]]);
+        let generation = world.nodes[1].generation;
+        assert_eq!(world.nodes[1].reenter(generation), Some(generation));
+        world.nodes[1].leave(generation);
+
+        world.stopped = None;
+        assert_eq!(world.settle(0).0, Choice::At(tag(0)));
+        assert_eq!(world.nodes[1].reenter(generation), None);
+    }
 }

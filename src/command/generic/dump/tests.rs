@@ -1,5 +1,6 @@
 use super::*;
-use crate::command::arguments::target::trial::{NOW_MS, after_get, object, one, replies, target, writes};
+use crate::command::arguments::target::trial::{NOW_MS, after_get, edits, object, one, replies, target, writes};
+use crate::domain::collection::Write;
 use crate::domain::object::Object;
 use crate::dynamo::message::operation::OperationKind;
 
@@ -19,9 +20,10 @@ fn without_replace_it_looks_first_and_what_is_there_speaks_before_the_parcel() {
     let busy = Reply::error("BUSYKEY Target key name already exists.");
     assert_eq!(replies(after_get(restore_of(&[b"restore", b"k", b"-1", b"nonsense"]), one("w"))), busy);
     let deleted = object(&[(1, None, None)]);
-    let (put, reply) = writes(after_get(restore_of(&[b"restore", b"k", b"5", &dumped()]), deleted.clone()));
-    assert_eq!((put.value, put.expiry, reply), (Some("v".into()), Some(NOW_MS + 5), Reply::Ok));
-    assert!(matches!(put.basis, Basis::Seen(seen) if *seen == deleted));
+    let (work, reply) = edits(after_get(restore_of(&[b"restore", b"k", b"5", &dumped()]), deleted));
+    let Work::Write { writes, expiry, if_absent: true } = work else { panic!("{work:?}") };
+    assert_eq!((expiry, reply), (Some(NOW_MS + 5), Reply::Ok));
+    assert!(matches!(&writes[..], [Write::Replace(Held::String(value))] if value == "v"));
 }
 
 #[test]
@@ -35,9 +37,8 @@ fn a_lifetime_that_is_over_leaves_nothing() {
     let past = [b"restore", &b"k"[..], b"1", &dumped(), b"absttl"];
     assert_eq!(replies(after_get(restore_of(&past), Object::default())), Reply::Ok);
     let replacing: Vec<&[u8]> = past.into_iter().chain([&b"replace"[..]]).collect();
-    let (put, reply) = writes(after_get(restore_of(&replacing), one("w")));
-    assert_eq!((put.value, reply), (None, Reply::Ok));
-    assert_eq!(replies(after_get(restore_of(&replacing), Object::default())), Reply::Ok);
+    let (work, reply) = edits(restore_of(&replacing));
+    assert_eq!((work.deletes(), reply), (true, Reply::Ok));
 }
 
 #[test]

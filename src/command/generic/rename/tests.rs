@@ -37,11 +37,11 @@ fn line(step: Step) -> String {
 }
 
 #[test]
-fn the_new_key_is_written_before_the_old_one_goes_each_as_it_was_seen() {
+fn the_new_key_is_written_before_the_old_one_is_deleted() {
     let old = object(&[(1, Some("v"), Some(NOW_MS + 5))]);
     let (key, put, step) = after_put(begun(transfer(true, true), old.clone(), one("w")), written(7));
     assert_eq!((&key[..], put.value, put.expiry), (&b"new"[..], Some("v".into()), Some(NOW_MS + 5)));
-    assert!(matches!(put.basis, Basis::Seen(seen) if *seen == one("w")));
+    assert!(matches!(put.basis, Basis::Local));
     let (key, put, step) = after_put(step, written(8));
     assert_eq!((&key[..], put.value), (&b"old"[..], None));
     assert!(matches!(put.basis, Basis::Seen(seen) if *seen == old));

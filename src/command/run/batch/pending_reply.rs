@@ -191,32 +191,6 @@ mod tests {
         text.split(' ').map(|argument| Bytes::copy_from_slice(argument.as_bytes())).collect()
     }
 
-    /// What `del a b c` answers when its parts answer so.
-    fn del(parts: &[Reply]) -> Reply {
-        let request = Request { arguments: arguments("del a b c").into() };
-        let mut pending_reply =
-            PendingReply { left: parts.len(), ..PendingReply::of(&request, Protocol::Resp2, |_| None) };
-        parts.iter().for_each(|part| pending_reply.take(part.clone(), true));
-        assert_eq!(pending_reply.left, 0);
-        pending_reply.answer().unwrap().reply
-    }
-
-    #[test]
-    fn a_key_that_failed_does_not_deny_those_that_were_deleted() {
-        let refused = Reply::error("NOREPLICAS too few; nothing was changed; try again");
-        let unsure = Reply::error("NOQUORUM 1 of 2; the write may still take effect; read");
-        let (none, one) = (Reply::Integer(0), Reply::Integer(1));
-        assert_eq!(del(&[one.clone(), none.clone(), one.clone()]), Reply::Integer(2));
-        assert_eq!(del(&[none.clone(), refused.clone(), none.clone()]), refused, "nothing was changed indeed");
-        assert_eq!(del(&[refused.clone(), unsure.clone(), none.clone()]), unsure, "the one in doubt speaks");
-        assert_eq!(del(&[unsure.clone(), refused.clone(), none]), unsure);
-        for parts in [[one.clone(), refused.clone(), one.clone()], [refused, one.clone(), one]] {
-            let Reply::Error(line) = del(&parts) else { panic!("an error must be told") };
-            let told = "NOQUORUM 2 keys of this command were changed and remain changed; another key failed: NOREPLICAS too few; ";
-            assert!(line.starts_with(told), "{line}");
-        }
-    }
-
     /// What an EXEC answers whose commands are these and answered so.
     fn exec(children: &[(&str, Option<Reply>)]) -> Option<Reply> {
         let pending_reply = |line: &str, reply| {

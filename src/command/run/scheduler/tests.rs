@@ -3,8 +3,9 @@ use crate::domain::causality::{Actor, Context, Dot, Hlc, NodeTag};
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
 use crate::domain::object::counter::{Entry, Numbers};
-use crate::dynamo::message::operation::{Basis, Counted, Put};
-use bytes::Bytes;
+use crate::domain::update::Request;
+use crate::dynamo::message::operation::{Basis, Counted, Edit, Put};
+use bytes::{Buf, Bytes};
 use parking_lot::Mutex;
 use proptest::prelude::*;
 use std::collections::BTreeMap;
@@ -20,6 +21,12 @@ enum Order {
     Set(u8, u8),
     /// Reads keys, then writes the sum of what it saw, plus one, to all of them.
     Bump(Vec<u8>),
+    /// Writes a key for which other clients wait.
+    Signal(u8, u8),
+    /// Reads several keys at one moment, and returns their sum.
+    Sum(Vec<u8>),
+    /// An update that adds one to a key and returns the result.
+    Update(u8),
     /// Adds to a key.
     Add(u8, i8),
     /// Reads two keys, writes the first one's value to the second, then 0 to the first; tells the value.
@@ -58,6 +65,9 @@ struct Fake {
     started: Arc<Semaphore>,
     races_left: Mutex<u32>,
     answers: Vec<Option<Reply>>,
+    /// The joint number of each operation that has run, or 0.
+    joints: Vec<u32>,
+    is_single_node: bool,
     closing: bool,
     /// How many held commands may go on.
     released: usize,
@@ -88,6 +98,7 @@ fn seen(outcome: &Outcome) -> u64 {
 fn after(outcome: &Outcome) -> i64 {
     match outcome {
         Outcome::Counted(counted) => counted.numbers[0].unwrap(),
+        Outcome::Edited(edited) => edited.result.replies()[0].clone().unwrap().get_i64(),
         other => panic!("{other:?}"),
     }
 }
@@ -113,6 +124,8 @@ impl Fake {
             started: Arc::new(Semaphore::new(0)),
             races_left: Mutex::default(),
             answers,
+            joints: Vec::new(),
+            is_single_node: false,
             closing: false,
             released: 0,
         }
@@ -126,6 +139,18 @@ impl Fake {
 impl Host for Fake {
     fn count(&self) -> usize {
         self.orders.len()
+    }
+
+    fn is_signal(&self, number: usize) -> bool {
+        matches!(self.orders[number], Order::Signal(..))
+    }
+
+    fn can_join_round(&self) -> bool {
+        self.is_single_node
+    }
+
+    fn is_joint(&self, number: usize) -> bool {
+        matches!(self.orders[number], Order::Sum(_))
     }
 
     fn is_boundary(&self, _next: usize) -> bool {
@@ -143,7 +168,16 @@ impl Host for Fake {
                 let then = Then::Plain(|outcomes, _| Reply::Integer(seen(&outcomes[0]) as i64));
                 (Step::Ask([get(from)].into_iter().collect(), then), true)
             }
-            Order::Set(to, value) => {
+            Order::Sum(keys) => {
+                let then = Then::Plain(|outcomes, _| Reply::Integer(outcomes.iter().map(seen).sum::<u64>() as i64));
+                (Step::Ask(keys.into_iter().map(get).collect(), then), true)
+            }
+            Order::Update(to) => {
+                let operation = Operation { kind: Edit::kind(Work::Update(vec![Request::default()])), ..get(to) };
+                let then = Then::Plain(|outcomes, _| Reply::Integer(after(&outcomes[0])));
+                (Step::Ask([operation].into_iter().collect(), then), false)
+            }
+            Order::Set(to, value) | Order::Signal(to, value) => {
                 (Step::Ask([put(to, value.into(), Basis::Local)].into_iter().collect(), ok), false)
             }
             Order::Bump(keys) => {
@@ -258,6 +292,7 @@ impl Host for Fake {
 
     async fn run(&mut self, operations: Vec<Operation>) -> Vec<Outcome> {
         self.rounds.lock().push(operations.len());
+        self.joints.extend(operations.iter().map(|operation| operation.local.joint.map_or(0, NonZeroU32::get)));
         let mut store = self.store.lock();
         let mut write = |operation: Operation| match operation.kind {
             OperationKind::Put(put) if matches!(put.basis, Basis::Seen(_)) && *self.races_left.lock() > 0 => {
@@ -281,7 +316,14 @@ impl Host for Fake {
                 };
                 counted(amounts.into_iter().map(add).collect())
             }
-            kind => unreachable!("{kind:?}"),
+            kind => {
+                let number = store.entry(operation.key.as_bytes().to_vec()).or_default();
+                let update = |_| {
+                    *number += 1;
+                    Ok(Bytes::copy_from_slice(&number.to_be_bytes()))
+                };
+                Outcome::told(kind.updates().unwrap().iter().map(update).collect())
+            }
         };
         let late = |operation: Operation| match operation.kind {
             OperationKind::Get => Err(operation.key),
@@ -450,14 +492,53 @@ async fn at_what_is_held_up_the_rounds_end() {
     assert_eq!(fake.done(), ["Some(Integer(0))", "Some(Ok)", "Some(Integer(1))", "Some(Integer(1))"]);
 }
 
+/// Checks the replies, and returns the size of each round and the joint number of each operation.
+async fn schedule(orders: &[Order], is_single_node: bool) -> (Vec<usize>, Vec<u32>) {
+    let mut fake = Fake { is_single_node, ..Fake::new(orders.to_vec()) };
+    assert_eq!(run(&mut fake).await, Ended::Done);
+    assert_eq!(fake.answers, one_by_one(orders));
+    (fake.rounds.lock().clone(), fake.joints)
+}
+
+#[tokio::test]
+async fn a_signal_waits_only_for_earlier_writes_of_data() {
+    use Order::{Bump, Get, Set, Signal};
+    assert_eq!(schedule(&[Set(1, 1), Signal(0, 1), Set(2, 1), Set(3, 1), Signal(0, 2)], false).await.0, [3, 2]);
+    assert_eq!(schedule(&[Bump(vec![1]), Signal(0, 1)], false).await.0, [1, 1, 1]);
+    assert_eq!(schedule(&[Get(1), Signal(0, 1), Signal(2, 1), Set(3, 1)], false).await.0, [4]);
+    assert_eq!(schedule(&[Signal(0, 1), Set(0, 2), Signal(1, 1)], false).await.0, [3]);
+}
+
+#[tokio::test]
+async fn on_a_single_node_a_signal_joins_the_last_round_of_its_data() {
+    use Order::{Bump, Set, Signal};
+    assert_eq!(schedule(&[Set(1, 1), Signal(0, 1)], true).await, (vec![2], vec![u32::MAX, 0]));
+    assert_eq!(schedule(&[Bump(vec![1]), Signal(0, 1)], true).await.0, [1, 2]);
+}
+
+#[tokio::test]
+async fn each_command_on_several_keys_has_its_own_joint_number() {
+    let orders = [vec![1, 2], vec![1], vec![2, 3]].map(Order::Sum);
+    assert_eq!(schedule(&orders, false).await, (vec![5], vec![1, 1, 0, 3, 3]));
+}
+
+#[tokio::test]
+async fn consecutive_updates_of_a_key_become_one_operation() {
+    use Order::{Add, Get, Update};
+    assert_eq!(schedule(&[Update(1), Update(2), Update(1)], false).await.0, [2]);
+    assert_eq!(schedule(&[Update(1), Get(1), Update(1), Add(1, 5)], false).await.0, [1, 1, 1, 1]);
+}
+
 /// The commands run one after the other.
 fn one_by_one(orders: &[Order]) -> Vec<Option<Reply>> {
-    let mut store = BTreeMap::new();
+    let mut store = BTreeMap::<u8, i64>::new();
     let mut answers = Vec::new();
     for order in orders {
         answers.push(Some(match order {
             Order::Get(key) => Reply::Integer(store.get(key).copied().unwrap_or(0)),
-            Order::Set(key, value) => {
+            Order::Sum(keys) => Reply::Integer(keys.iter().map(|key| store.get(key).copied().unwrap_or(0)).sum()),
+            Order::Update(key) => Reply::Integer(*store.entry(*key).and_modify(|number| *number += 1).or_insert(1)),
+            Order::Set(key, value) | Order::Signal(key, value) => {
                 store.insert(*key, i64::from(*value));
                 Reply::Ok
             }
@@ -507,6 +588,9 @@ fn any_order() -> impl Strategy<Value = Order> {
         (0u8..4, 0u8..4).prop_map(|(from, to)| Order::Move(from, to)),
         (0u8..4, 0u8..4, 0u8..3).prop_map(|(first, second, value)| Order::Claim(first, second, value)),
         (0u8..4, 0u8..4).prop_map(|(first, second)| Order::Look(first, second)),
+        (0u8..4, any::<u8>()).prop_map(|(key, value)| Order::Signal(key, value)),
+        proptest::collection::vec(0u8..4, 1..3).prop_map(Order::Sum),
+        (0u8..4).prop_map(Order::Update),
         Just(Order::Now),
         Just(Order::Wait),
     ]

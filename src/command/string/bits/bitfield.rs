@@ -46,16 +46,13 @@ fn read(target: Target, operations: Vec<FieldOperation>) -> Step {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::arguments::target::trial::{
-        NOW_MS, after_get, arguments, object, one, replies, target, writes,
-    };
-    use crate::domain::object::Object;
-    use crate::dynamo::message::operation::Basis;
+    use crate::command::arguments::syntax_error;
+    use crate::command::arguments::target::trial::{after_get, arguments, one, replies, target};
 
     const LIMIT: u64 = 512 << 20;
 
     fn step(text: &str) -> Step {
-        or_reply(operations(&arguments(text), LIMIT).and_then(|operations| bitfield_at(target(), operations)))
+        or_reply(operations(&arguments(text), LIMIT).and_then(|operations| bitfield_ro_at(target(), operations)))
     }
 
     fn numbers(reply: Reply) -> Vec<Option<i64>> {
@@ -66,22 +63,6 @@ mod tests {
             other => panic!("{other:?}"),
         };
         replies.into_iter().map(number).collect()
-    }
-
-    #[test]
-    fn operations_run_in_order_on_one_reading_and_are_written_once() {
-        let before = object(&[(1, Some("\0"), Some(NOW_MS + 9))]);
-        let text = "SET u8 0 255 INCRBY u8 0 1 OVERFLOW SAT INCRBY i5 #2 100 GET i5 10 OVERFLOW FAIL SET u2 0 4";
-        let (put, reply) = writes(after_get(step(text), before));
-        assert_eq!(numbers(reply), [Some(0), Some(0), Some(15), Some(15), None]);
-        assert_eq!((&put.value.unwrap()[..], put.expiry), (&[0, 0b0001_1110][..], Some(NOW_MS + 9)));
-        assert!(matches!(put.basis, Basis::Seen(_)));
-    }
-
-    #[test]
-    fn a_negative_value_for_an_unsigned_field_is_a_very_large_one() {
-        let (put, reply) = writes(after_get(step("OVERFLOW SAT SET u8 0 -1"), Object::default()));
-        assert_eq!((numbers(reply), put.value.unwrap()), (vec![Some(0)], Bytes::from_static(b"\xff")));
     }
 
     #[test]

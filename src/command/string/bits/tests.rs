@@ -1,14 +1,10 @@
 use super::*;
 use crate::command::arguments::target::trial::{
-    NOW_MS, after_get, arguments, feed, object, one, replies, target, target_named, writes,
+    NOW_MS, after_get, arguments, edits, feed, object, one, replies, target, target_named, writes,
 };
 use crate::dynamo::message::operation::Outcome;
 
 const LIMIT: u64 = 512 << 20;
-
-fn setbit_of(text: &str) -> Step {
-    or_reply(setbit_at(target(), &arguments(text), LIMIT))
-}
 
 fn count(text: &str, old: Object) -> Reply {
     replies(after_get(bitcount_at(target(), arguments(text)[2..].to_vec()), old))
@@ -19,27 +15,8 @@ fn position(text: &str, old: Object) -> Reply {
 }
 
 #[test]
-fn setbit_tells_what_was_keeps_the_expiry_and_writes_what_it_saw() {
-    let before = object(&[(1, Some("a"), Some(NOW_MS + 5))]);
-    let (put, reply) = writes(after_get(setbit_of("setbit k 1 0"), before.clone()));
-    assert_eq!((put.value.unwrap(), put.expiry, reply), ("!".into(), Some(NOW_MS + 5), Reply::Integer(1)));
-    assert!(matches!(put.basis, Basis::Seen(seen) if *seen == before));
-    let (put, reply) = writes(after_get(setbit_of("setbit k 15 1"), Object::default()));
-    assert_eq!((put.value.unwrap(), reply), (Bytes::from_static(b"\0\x01"), Reply::Integer(0)));
-}
-
-#[test]
-fn a_bit_that_already_is_so_is_written_all_the_same() {
-    assert_eq!(writes(after_get(setbit_of("setbit k 1 1"), one("a"))).0.value.unwrap(), "a");
-}
-
-#[test]
-fn wrong_offsets_and_bits_ask_nothing() {
+fn getbit_checks_its_offset() {
     let wrong_offset = Reply::error("ERR bit offset is not an integer or out of range");
-    for text in ["setbit k -1 1", "setbit k x 9", "setbit k #1 1", "setbit k 4294967296 1"] {
-        assert_eq!(replies(setbit_of(text)), wrong_offset, "{text}");
-    }
-    assert_eq!(replies(setbit_of("setbit k 0 2")), Reply::error("ERR bit is not an integer or out of range"));
     assert_eq!(replies(or_reply(getbit_at(target(), &arguments("getbit k x"), LIMIT))), wrong_offset);
     let step = or_reply(getbit_at(target(), &arguments("getbit k 4294967295"), LIMIT));
     assert_eq!(replies(after_get(step, one("a"))), Reply::Integer(0));
@@ -85,10 +62,10 @@ fn a_joined_row_replaces_what_was_at_its_place_and_has_no_expiry() {
     };
     let (put, reply) = writes(step(vec![there.clone(), one("a"), one("bc")]));
     assert_eq!((put.value.unwrap(), put.expiry, reply), ("cc".into(), None, Reply::Integer(2)));
-    assert!(matches!(put.basis, Basis::Seen(seen) if *seen == there));
+    assert!(matches!(put.basis, Basis::Local));
     let nothing = Object::default;
-    let (put, reply) = writes(step(vec![there, nothing(), nothing()]));
-    assert_eq!((put.value, reply), (None, Reply::Integer(0)));
+    let (work, reply) = edits(step(vec![there, nothing(), nothing()]));
+    assert_eq!((work.deletes(), reply), (true, Reply::Integer(0)));
     assert_eq!(replies(step(vec![nothing(), nothing(), nothing()])), Reply::Integer(0));
 }
 
