@@ -222,7 +222,8 @@ fn values_of_the_wrong_type_are_refused() {
 
 #[test]
 fn combined_updates_wait_for_memory() {
-    assert!(evaluate_all(|_, _, _| Err(Refused::Deferred.line()), &[request("append k v")], ABSENT, NOW_MS).is_none());
+    let defer = |_: &Request, _: &KeyState, _| Err(Refused::Deferred.line().to_owned());
+    assert!(evaluate_all(defer, &[request("append k v")], ABSENT, NOW_MS).is_none());
 }
 
 fn apply(state: KeyState, update: Update) -> KeyState {
