@@ -88,7 +88,8 @@ fn msetnx_reports_failed_writes() {
     assert_eq!(writes(msetnx_of(&[("a", "1")], [Object::default()])).1, Reply::Integer(1));
     let refused = Failure::NoReplicas { reachable: 1, needed: 2 };
     let step = msetnx_of(&[("a", "1")], [Object::default()]);
-    assert_eq!(replies(feed(step, [Outcome::Failed(refused.clone())])), failure::reply(refused.clone()));
+    let expected = failure::reply_to_many(std::slice::from_ref(&refused), 0, 1).unwrap();
+    assert_eq!(replies(feed(step, [Outcome::Failed(refused.clone())])), expected);
     let step = msetnx_of(&[("a", "1"), ("b", "2")], [Object::default(), Object::default()]);
     let step = feed(step, [Outcome::Written(Context::new()), Outcome::Failed(refused)]);
     let Reply::Error(line) = replies(step) else { panic!("no error") };
