@@ -162,7 +162,14 @@ impl Key<'_> {
             let value = event.value.as_deref().map(String::from_utf8_lossy);
             shown.zip(value).is_some_and(|(shown, value)| shown.contains(&*value))
         };
-        later.dot != event.dot && (later.replaced.contains(&event.dot) || shown())
+        (later.dot != event.dot && (later.replaced.contains(&event.dot) || shown()))
+            || (had_seen(later, event) && self.is_plain_set(later))
+    }
+
+    /// Whether an event comes from `SET`, which also replaces the versions that its first home finds at other replicas.
+    fn is_plain_set(&self, event: &Minted) -> bool {
+        let has_value = |write: &Written| write.value.as_deref().map(str::as_bytes) == event.value.as_deref();
+        self.writes.iter().any(|write| has_value(write) && write.words.starts_with("SET "))
     }
 
     /// Values that are there although a write that was acknowledged had seen them.

@@ -1,9 +1,10 @@
 //! Simulated clients that write unique values and record the replies.
 
+use crate::availability::{self, MergingWrite, PROBES};
 use crate::connection::Connection;
 use crate::counting::{AMOUNTS, Addition, COUNTERS};
 use crate::faults::Plan;
-use crate::gathering::{Gathered, SETS};
+use crate::gathering::{ADDITIONS, Gathered, SETS};
 use crate::resp::Value;
 use crate::serializability::{KEYS, Transaction};
 use rand::rngs::StdRng;
@@ -61,6 +62,10 @@ pub struct History {
     pub gathered: RefCell<Vec<Gathered>>,
     /// Every transaction that was sent, and the plain commands on their keys.
     pub transactions: RefCell<Vec<Transaction>>,
+    /// The result of checking each reply to a probe.
+    pub probes: RefCell<Vec<Result<(), String>>>,
+    /// The writes that must stay available during a network partition.
+    pub merging_writes: RefCell<Vec<MergingWrite>>,
     /// Reads that were answered.
     pub reads: Cell<u64>,
     next_value: Cell<u64>,
@@ -82,14 +87,18 @@ impl History {
 
 /// Runs the clients of a plan until they are stopped.
 pub async fn run(plan: Rc<Plan>, history: Rc<History>) -> turmoil::Result {
-    for number in 0..plan.clients + plan.counting + plan.gathering + plan.transacting {
+    let roles = [
+        (Role::Strings, plan.clients),
+        (Role::Counters, plan.counting),
+        (Role::Sets, plan.gathering),
+        (Role::Transactions, plan.transacting),
+        (Role::Probes, plan.probing),
+    ];
+    for (number, role) in roles.into_iter().flat_map(|(role, count)| std::iter::repeat_n(role, count)).enumerate() {
         history.running.set(history.running.get() + 1);
         let random = StdRng::seed_from_u64(plan.seed.wrapping_mul(1_000) + number as u64);
-        let counts = (plan.clients..plan.clients + plan.counting).contains(&number);
-        let transacts = number >= plan.clients + plan.counting + plan.gathering;
-        let gathers = number >= plan.clients + plan.counting && !transacts;
         let (plan, history) = (plan.clone(), history.clone());
-        let client = Client { plan, history, random, counts, gathers, transacts, at: None, contexts: Vec::new() };
+        let client = Client { plan, history, random, role, start_ms: now_ms(), at: None, contexts: Vec::new() };
         tokio::task::spawn_local(client.run());
     }
     while !history.is_over() {
@@ -98,16 +107,22 @@ pub async fn run(plan: Rc<Plan>, history: Rc<History>) -> turmoil::Result {
     Ok(())
 }
 
+/// The kind of requests that a client sends.
+#[derive(Clone, Copy, PartialEq)]
+enum Role {
+    Strings,
+    Counters,
+    Sets,
+    Transactions,
+    Probes,
+}
+
 struct Client {
     plan: Rc<Plan>,
     history: Rc<History>,
     random: StdRng,
-    /// Whether it does nothing but add to counters.
-    counts: bool,
-    /// Whether it does nothing but put members into sets and take them out.
-    gathers: bool,
-    /// Whether it does nothing but run transactions, and plain commands on their keys.
-    transacts: bool,
+    role: Role,
+    start_ms: u64,
     at: Option<(usize, Connection)>,
     /// Contexts it was given and has not used: key, context.
     contexts: Vec<(String, String)>,
@@ -116,19 +131,19 @@ struct Client {
 impl Client {
     async fn run(mut self) {
         while !self.history.stopped.get() {
-            if self.counts {
-                self.count().await;
-            } else if self.transacts {
-                self.transact().await;
-            } else if self.gathers {
-                self.gather().await;
-            } else {
-                let key = format!("k{}", self.random.random_range(0..self.plan.keys));
-                self.step(key).await;
+            match self.role {
+                Role::Strings => {
+                    let key = format!("k{}", self.random.random_range(0..self.plan.keys));
+                    self.step(key).await;
+                }
+                Role::Counters => self.count().await,
+                Role::Sets => self.gather().await,
+                Role::Transactions => self.transact().await,
+                Role::Probes => self.probe().await,
             }
             let rest_ms = self.random.random_range(0..60);
             sleep(Duration::from_millis(rest_ms)).await;
-            if self.random.random_bool(if self.plan.blind > 0 { 0.5 } else { 0.05 }) {
+            if self.random.random_bool(if self.plan.blind > 0 || self.role == Role::Probes { 0.5 } else { 0.05 }) {
                 self.at = None;
             }
         }
@@ -183,16 +198,35 @@ impl Client {
             self.history.gathered.borrow_mut()[at].removed = Some(outcome);
             return;
         }
-        let (key, member) = (format!("s{}", self.random.random_range(0..SETS)), self.new_value());
-        let at = self.history.gathered.borrow().len();
-        let one = Gathered { key: key.clone(), member: member.clone(), added: in_flight, removed: None };
-        self.history.gathered.borrow_mut().push(one);
-        let (_, outcome) = self.outcome(&words(&["SADD", &key, &member])).await;
-        self.history.gathered.borrow_mut()[at].added = outcome;
+        let key = format!("s{}", self.random.random_range(0..SETS));
+        let at = self.add_member(&["SADD", &key, "?"]).await;
         if at.is_multiple_of(3) {
             // Longer than any run, and now and then shorter than before.
             self.ask(&words(&["EXPIRE", &key, if at.is_multiple_of(5) { "100000" } else { "200000" }])).await;
         }
+    }
+
+    /// Sends a command with a new member in place of `?`, and returns the member's position in the history.
+    async fn add_member(&mut self, command: &[&str]) -> usize {
+        let (member, at) = (self.new_value(), self.history.gathered.borrow().len());
+        let command: Vec<String> = command.iter().map(|argument| argument.replace('?', &member)).collect();
+        let added = Outcome::Unsure("under way".to_owned());
+        self.history.gathered.borrow_mut().push(Gathered { key: command[1].clone(), member, added, removed: None });
+        let (_, outcome) = self.outcome(&command).await;
+        self.history.gathered.borrow_mut()[at].added = outcome;
+        at
+    }
+
+    /// Probes a permanent key, and adds a member to a collection.
+    async fn probe(&mut self) {
+        let probe = PROBES[self.random.random_range(0..PROBES.len())];
+        if let Asked::Replied(node, reply) = self.ask(&words(probe.0)).await {
+            let checked = availability::check_probe(probe, &reply);
+            let at_ms = now_ms() - self.start_ms;
+            self.history.probes.borrow_mut().push(checked.map_err(|why| format!("n{node} at {at_ms} ms: {why}")));
+        }
+        let addition = ADDITIONS[self.random.random_range(0..ADDITIONS.len())];
+        self.add_member(addition).await;
     }
 
     /// Reads some keys and appends a new token to some of them, in a transaction or with one plain command.
@@ -300,7 +334,7 @@ impl Client {
             Value::Error(line) => Outcome::Refused(line),
             Value::Bulk(_) => Outcome::Acknowledged(Some(reply.text())),
             // DEL deletes nothing where it finds nothing.
-            Value::Integer(0) if !self.counts => Outcome::Refused("nothing to delete".to_owned()),
+            Value::Integer(0) if self.role != Role::Counters => Outcome::Refused("nothing to delete".to_owned()),
             _ => Outcome::Acknowledged(None),
         };
         (node, outcome)
@@ -347,7 +381,15 @@ impl Client {
                 }
             }
         };
-        match timeout(PATIENCE, connection.ask_all(commands)).await {
+        let from_ms = now_ms() - self.start_ms;
+        let result = timeout(PATIENCE, connection.ask_all(commands)).await;
+        if availability::merges(&commands[0]) {
+            let has_succeeded = matches!(&result, Ok(Ok(reply)) if !reply.is_error());
+            let error = (!has_succeeded).then(|| format!("{commands:?}: {result:?}"));
+            let time_ms = (from_ms, now_ms() - self.start_ms);
+            self.history.merging_writes.borrow_mut().push(MergingWrite { node, time_ms, error });
+        }
+        match result {
             Ok(Ok(reply)) => {
                 self.at = Some((node, connection));
                 Asked::Replied(node, reply)

@@ -93,6 +93,8 @@ pub struct Plan {
     pub gathering: usize,
     /// How many more run transactions.
     pub transacting: usize,
+    /// The number of additional clients that probe the permanent keys and add to collections of every type.
+    pub probing: usize,
     /// How many of a hundred of their writes are `DYN.SET` without a context, beside what they do anyway.
     pub blind: u32,
     /// How many of a hundred of their requests are `SET`s and `DEL`s, half each, beside what they do anyway.
@@ -127,6 +129,7 @@ impl Plan {
             counting: if seed % COUNTING_EACH == COUNTING_EACH - 1 { 3 } else { 0 },
             gathering: if seed % GATHERING_EACH == GATHERING_EACH - 3 { 3 } else { 0 },
             transacting: if has_transactions(seed) { 6 } else { 0 },
+            probing: usize::from(seed.is_multiple_of(2)),
             blind: 0,
             deletes: 0,
             exchange_ms: pick(random, &[500, 500, 2_500]),
@@ -138,12 +141,21 @@ impl Plan {
             moves: Vec::new(),
         };
         match random.random_range(0..10) {
-            // Transactions promise nothing after a power cut that loses their log, nor if they fall back to plain commands.
+            // Default settings and a long network partition. Half of these seeds have transactions.
+            _ if matches!(seed % (2 * TRANSACTING_EACH), 6 | 12) => {
+                (plan.nodes, plan.clients, plan.appendfsync, plan.sloppy) = (plan.nodes.max(4), 2, "everysec", true);
+                plan.split(random);
+                if has_transactions(seed) {
+                    plan.interrupt(random);
+                }
+            }
             _ if has_transactions(seed) => {
-                (plan.clients, plan.appendfsync, plan.sloppy) = (1, "always", false);
+                plan.clients = 1;
                 match random.random_range(0..6) {
                     0 => return Plan { doubled: 0, ..plan },
                     1 => {
+                        // Transactions guarantee nothing after a power failure that loses their log.
+                        plan.appendfsync = "always";
                         plan.cut(random);
                         plan.end(random, 5_000);
                     }
@@ -184,6 +196,10 @@ impl Plan {
             // Of two copies one burns: whoever forgot the other now would lose what was acknowledged.
             plan.faults.retain(|planned| !matches!(&planned.fault, Fault::Down(_, end) if *end != End::Stopped));
         }
+        // R = 1 makes a database best-effort, and its transactions and reads then guarantee less.
+        if plan.moves.iter().any(|(_, what)| matches!(what, Move::Quorums(..))) {
+            plan.settings.extend(seed.is_multiple_of(2).then_some(("best-effort", "no")));
+        }
         plan.faults.sort_by_key(|planned| planned.at_ms);
         plan
     }
@@ -205,6 +221,14 @@ impl Plan {
             self.faults.push(Planned { at_ms, until_ms, fault });
             at_ms = until_ms + random.random_range(0..2_500);
         }
+    }
+
+    /// Separates two machines from the others for long enough that both sides detect it.
+    fn split(&mut self, random: &mut StdRng) {
+        let ((a, b), at_ms) = (self.pair(random), random.random_range(500..1_000));
+        let until_ms = at_ms + random.random_range(5_000..6_500);
+        self.faults.push(Planned { at_ms, until_ms, fault: Fault::Split(vec![a, b]) });
+        self.load_ms = self.load_ms.max(until_ms + 3_000);
     }
 
     /// The same two machines alone for seconds, and among the others for a moment.
@@ -254,7 +278,8 @@ impl Plan {
 
     /// Many short crashes and network faults, so that some hit a transaction between two of its rounds.
     fn interrupt(&mut self, random: &mut StdRng) {
-        let (mut at_ms, mut up_at_ms) = (random.random_range(300..1_000), vec![0; self.nodes]);
+        let healed_ms = self.faults.last().map_or(0, |planned| planned.until_ms);
+        let (mut at_ms, mut up_at_ms) = (healed_ms + random.random_range(300..1_000), vec![0; self.nodes]);
         while at_ms < self.load_ms {
             let ((a, b), until_ms) = (self.pair(random), at_ms + random.random_range(100..1_500));
             let fault = match random.random_range(0..5) {

@@ -13,6 +13,12 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Sets in a run that gathers.
 pub const SETS: usize = 3;
 
+/// A collection of each type, given as the command that adds to it. `?` stands for the member, which is never removed.
+pub const ADDITIONS: [&[&str]; 4] =
+    [&["SADD", "tags", "?"], &["HSET", "cart", "?", "1"], &["ZADD", "ranks", "1", "?"], &["RPUSH", LIST, "?"]];
+
+const LIST: &str = "jobs";
+
 /// A member, as its client knows it.
 #[derive(Clone, Debug)]
 pub struct Gathered {
@@ -44,14 +50,17 @@ pub fn names() -> impl Iterator<Item = String> {
 
 /// Every member that is missing, or should be.
 pub fn faults(copies: &BTreeMap<StorageKey, Object>, gathered: &[Gathered]) -> Vec<String> {
-    let members = |copy: &Object| match copy.held(0) {
+    let members = |key: &StorageKey, copy: &Object| match copy.held(0) {
         Held::Collection(collection) => {
-            collection.members.iter().map(|member| String::from_utf8_lossy(&member.name).into_owned()).collect()
+            let is_list = key.user_key() == LIST.as_bytes();
+            let members =
+                collection.members.iter().map(|member| if is_list { &member.value[..] } else { &member.name[..] });
+            members.map(|member| String::from_utf8_lossy(member).into_owned()).collect()
         }
         _ => BTreeSet::new(),
     };
     let held: BTreeMap<String, BTreeSet<String>> =
-        copies.iter().map(|(key, copy)| (crate::checker::shown(key), members(copy))).collect();
+        copies.iter().map(|(key, copy)| (crate::checker::shown(key), members(key, copy))).collect();
     let fault = |one: &Gathered| {
         let is_in = held.get(&one.key)?.contains(&one.member);
         let belongs = one.belongs().filter(|belongs| *belongs != is_in)?;

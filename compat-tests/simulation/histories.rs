@@ -1,6 +1,7 @@
 //! Scripted histories for rules that random histories rarely exercise. Each history would violate a guarantee without
 //! its rule.
 
+use crate::availability::{PERMANENT, PROBES, check_probe};
 use crate::faults::{End, Fault, Plan};
 use crate::resp::Value;
 use crate::run::Run;
@@ -17,6 +18,8 @@ pub const HISTORIES: &[(Mutation, History)] = &[
     (Mutation::ConfirmedTooEarly, a_read_that_began_before_a_deletion_was_settled),
     (Mutation::HintGoesUnacknowledged, a_home_that_is_away_while_its_only_copies_are_kept_for_it),
     (Mutation::OldCopiesTaken, a_read_repair_that_outlives_the_tombstone),
+    (Mutation::OverwritesUnread, a_set_runs_at_a_first_home_that_missed_a_write),
+    (Mutation::FallbacksReportAbsent, two_fallback_nodes_are_cut_off_from_all_home_nodes),
 ];
 
 /// Runs a history, with a rule broken or with all of them.
@@ -165,4 +168,52 @@ fn a_read_repair_that_outlives_the_tombstone() -> Result<(), String> {
         Value::Nil => Ok(()),
         shown => Err(format!("the deleted key has come back: {shown:?}")),
     }
+}
+
+/// A cluster with default quorums, in which periodic anti-entropy repairs nothing.
+fn with_defaults(nodes: usize) -> Result<Run, String> {
+    Run::new(Plan {
+        nodes,
+        appendfsync: "everysec",
+        sloppy: true,
+        exchange_ms: 3_600_000,
+        doubled: 0,
+        faults: Vec::new(),
+        ..Plan::draw(0)
+    })
+}
+
+/// If the second `SET` left the first value as a sibling, that value would return when the second one expires.
+fn a_set_runs_at_a_first_home_that_missed_a_write() -> Result<(), String> {
+    let mut run = with_defaults(3)?;
+    let homes = run.preference_list("k");
+    run.begin(&Fault::Cut(homes[0], homes[1]));
+    run.pass(4_000)?;
+    run.ask(homes[1], &["SET", "k", "old"])?;
+    run.ask(homes[0], &["SET", "k", "new", "PX", "200"])?;
+    run.pass(500)?;
+    match run.ask(homes[2], &["GET", "k"])? {
+        Value::Nil => Ok(()),
+        value => Err(format!("a replaced value has returned: {value:?}")),
+    }
+}
+
+/// The two nodes make a sloppy quorum, but neither has the key.
+fn two_fallback_nodes_are_cut_off_from_all_home_nodes() -> Result<(), String> {
+    let mut run = with_defaults(5)?;
+    run.store_permanent_keys()?;
+    for key in PERMANENT.map(|command| command[1]) {
+        let fallbacks = run.preference_list(key).split_off(3);
+        let partition = Fault::Split(fallbacks.clone());
+        run.begin(&partition);
+        // The first round runs before the nodes have detected the partition, and the second one afterwards.
+        for _ in 0..2 {
+            let sent = PROBES.map(|probe| (probe, run.send(fallbacks[0], probe.0)));
+            run.pass(3_000)?;
+            sent.iter().try_for_each(|(probe, reply)| check_probe(*probe, &run.reply(reply)?))?;
+        }
+        run.end(&partition);
+        run.pass(2_000)?;
+    }
+    PROBES.into_iter().try_for_each(|probe| check_probe(probe, &run.ask(0, probe.0)?))
 }

@@ -14,6 +14,7 @@
 //! | `DYNAMIS_MUTATION` | deliberately breaks a rule; the value names a `Mutation` |
 //! | `SIMULATION_LOG` | a filter such as `debug`; prints the nodes' logs with node names and the simulated time |
 
+mod availability;
 mod checker;
 mod clients;
 mod collection_histories;
@@ -70,6 +71,8 @@ const CAUGHT_BY: &[(Mutation, &[u64])] = &[
     (Mutation::CountsUnderOldName, &[63, 127, 223, 415, 447, 479]),
     (Mutation::CountsReplaced, &[7, 15, 23]),
     (Mutation::ChangesAppliedUnseen, &[13, 21, 37, 45, 53, 61]),
+    (Mutation::FallbacksReportAbsent, &[6, 12, 28, 54, 60, 76]),
+    (Mutation::RunsWithoutMajority, &[12, 28, 60, 76]),
 ];
 
 fn variable(name: &str) -> Option<u64> {
@@ -119,6 +122,8 @@ struct Tally {
     held: usize,
     acknowledged: usize,
     unsure: usize,
+    probes: usize,
+    partitioned_writes: usize,
     reaped: u64,
     healed_ms: u64,
     failed: BTreeSet<u64>,
@@ -148,6 +153,8 @@ fn hold_all(
                     tally.held += 1;
                     tally.acknowledged += summary.acknowledged;
                     tally.unsure += summary.unsure;
+                    tally.probes += summary.probes;
+                    tally.partitioned_writes += summary.partitioned_writes;
                     tally.reaped += summary.reaped;
                     tally.healed_ms = tally.healed_ms.max(summary.healed_ms);
                 }
@@ -178,11 +185,13 @@ fn seeds_keep_every_promise() {
     let goes_on = |seed: u64| until.map_or(seed < from + count, |until| Instant::now() < until);
     let tell = |seed: u64, why: &str| eprintln!("seed {seed}: {why}\n{}", command(seed));
     let tally = hold_all(from, mutation, goes_on, tell);
-    let Tally { held, acknowledged, unsure, reaped, healed_ms, failed } = tally;
+    let Tally { held, acknowledged, unsure, probes, partitioned_writes, reaped, healed_ms, failed } = tally;
     println!("{held} seeds held: {acknowledged} writes acknowledged, {unsure} unsure");
     println!("{reaped} tombstones were reaped, all was healed within {healed_ms} ms");
+    println!("{probes} probes were checked, and {partitioned_writes} writes had to succeed in a network partition");
     let commands: Vec<String> = failed.iter().map(|seed| command(*seed)).collect();
     assert!(failed.is_empty(), "seeds that broke a promise: {failed:?}\n{}", commands.join("\n"));
+    assert!(held < SEEDS as usize || probes.min(partitioned_writes) >= 100, "the seeds hardly test availability");
 }
 
 /// That is what this seed plans.
@@ -211,10 +220,12 @@ fn command(seed: u64) -> String {
 /// A rule broken on purpose is noticed, by these seeds among others; else nothing that holds would say anything.
 #[test]
 fn every_broken_rule_is_noticed() {
-    for (mutation, seeds) in CAUGHT_BY {
-        let caught = seeds.iter().any(|seed| hold(*seed, Some(*mutation)).is_err());
+    let only = mutation();
+    for (mutation, seeds) in CAUGHT_BY.iter().filter(|(rule, _)| only.is_none_or(|only| only == *rule)) {
+        let caught = seeds.iter().find(|seed| hold(**seed, Some(*mutation)).is_err());
+        println!("{mutation:?} is detected by the known seed {caught:?}");
         assert!(
-            caught || is_noticed_by_others(*mutation),
+            caught.is_some() || is_noticed_by_others(*mutation),
             "{mutation:?} went unnoticed, not only by the seeds {seeds:?}"
         );
     }

@@ -7,10 +7,11 @@ use crate::faults::{CLIENTS, End, Fault, Plan};
 use crate::machine::{Machine, name};
 use crate::moves::{self, Asked, Move};
 use crate::resp::Value;
-use crate::{counting, gathering, serializability};
+use crate::{availability, counting, gathering, serializability};
 use dynamis::domain::fault_injection::{Mutation, mutate};
 use dynamis::domain::key::StorageKey;
 use dynamis::runtime::env::simulation;
+use dynamis::storage::engine::Engine;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use std::cell::RefCell;
@@ -40,6 +41,10 @@ pub struct Summary {
     pub acknowledged: usize,
     /// Writes that may have been made.
     pub unsure: usize,
+    /// The number of replies to probes of the permanent keys.
+    pub probes: usize,
+    /// The number of writes that had to succeed during a network partition.
+    pub partitioned_writes: usize,
     /// Reads that were answered.
     pub reads: u64,
     /// Tombstones that nodes running at the end have deleted.
@@ -125,7 +130,25 @@ impl Run {
         Ok(run)
     }
 
+    /// Stores the permanent keys on the disks of all their home nodes.
+    pub fn store_permanent_keys(&mut self) -> Result<(), String> {
+        availability::PERMANENT.iter().try_for_each(|command| self.ask(0, command).map(drop))?;
+        self.pass(50)?;
+        self.machines.iter().try_for_each(|machine| machine.disk.sync().map_err(|error| error.to_string()))
+    }
+
+    /// The machines of all nodes in a key's preference list. The first N are its home nodes.
+    pub fn preference_list(&self, key: &str) -> Vec<usize> {
+        let view = self.machines[0].node.borrow().as_ref().expect("the node is running").view();
+        let token = StorageKey::new(0, key.as_bytes()).expect("a short name").token();
+        let machine = |at: &u16| (0..self.machines.len()).find(|node| name(*node) == view.nodes[usize::from(*at)].host);
+        view.ring.preference(view.ring.partitions().of(token)).iter().filter_map(machine).collect()
+    }
+
     fn carry_out(mut self) -> Result<Summary, String> {
+        if self.plan.probing > 0 {
+            self.store_permanent_keys()?;
+        }
         let (plan, history) = (self.plan.clone(), self.history.clone());
         self.sim.client(CLIENTS_NAME, clients::run(plan.clone(), history.clone()));
         self.has_clients = true;
@@ -217,7 +240,8 @@ impl Run {
     }
 
     fn sets(&self) -> Vec<StorageKey> {
-        let names = gathering::names().filter(|_| self.plan.gathering > 0);
+        let probed = gathering::ADDITIONS.iter().filter(|_| self.plan.probing > 0).map(|command| command[1].to_owned());
+        let names = gathering::names().filter(|_| self.plan.gathering > 0).chain(probed);
         names.map(|name| StorageKey::new(0, name.as_bytes()).expect("a short name")).collect()
     }
 
@@ -450,6 +474,8 @@ impl Run {
             self.plan.faults.is_empty() && self.plan.moves.is_empty(),
         );
         faults.extend(serializability::faults(&transacted, &self.history.transactions.borrow(), is_healthy));
+        faults.extend(self.history.probes.borrow().iter().find_map(|checked| checked.clone().err()));
+        faults.extend(availability::faults(&self.plan, &self.history.merging_writes.borrow()));
         faults.extend(checker::wrong_sums(&self.machines));
         if faults.is_empty() { Ok(()) } else { Err(faults.join("\n\n")) }
     }
@@ -480,10 +506,13 @@ impl Run {
                 .chain(transactions.iter().map(|one| &one.outcome))
         };
         let ended = |wanted: fn(&clients::Outcome) -> bool| all().filter(|outcome| wanted(outcome)).count();
+        let merging = self.history.merging_writes.borrow();
         Summary {
             digest: hash.finish(),
             acknowledged: ended(|outcome| matches!(outcome, clients::Outcome::Acknowledged(_))),
             unsure: ended(|outcome| matches!(outcome, clients::Outcome::Unsure(_))),
+            probes: self.history.probes.borrow().len(),
+            partitioned_writes: merging.iter().filter(|write| availability::must_succeed(&self.plan, write)).count(),
             reads: self.history.reads.get(),
             reaped: self.reaped(),
             healed_ms,

@@ -5,7 +5,7 @@
 
 use crate::checker;
 use crate::faults::{End, Fault, Plan};
-use crate::histories::History;
+use crate::histories::{History, hold};
 use crate::machine::name;
 use crate::run::{Awaited, Run};
 use crate::serializability::{self, Transaction};
@@ -49,6 +49,8 @@ pub const HISTORIES: &[(Mutation, History)] = &[
     (Mutation::UnlocksWithoutCatchUp, a_home_is_cut_off_from_the_writes),
     (Mutation::LockWithoutEpoch, a_home_restarts_with_a_lock),
     (Mutation::VotesAfterLoss, an_acceptor_loses_its_disk),
+    (Mutation::RunsWithoutMajority, both_sides_of_a_partition_have_a_sloppy_quorum),
+    (Mutation::PlainWriteIgnoresLock, the_first_home_returns_while_a_transaction_holds_its_key),
 ];
 
 /// A run, and what its clients have sent.
@@ -70,7 +72,7 @@ impl Script {
         let plan = Plan {
             nodes,
             appendfsync: "always",
-            sloppy: false,
+            sloppy: true,
             exchange_ms: 3_600_000,
             doubled: 0,
             faults,
@@ -426,4 +428,72 @@ fn an_acceptor_loses_its_disk() -> Result<(), String> {
     script.pass(2 * NOTICED_MS)?;
     script.commit(C, LIST)?;
     script.check(false)
+}
+
+/// One home node and one fallback node could run the commands, but must refuse the transaction.
+fn both_sides_of_a_partition_have_a_sloppy_quorum() -> Result<(), String> {
+    let mut script = Script::new(4, &[])?;
+    let nodes = script.run.preference_list(ONE[0]);
+    script.commit(A, ONE)?;
+    script.pass(100)?;
+    let partition = Fault::Split(nodes[2..].to_vec());
+    script.run.begin(&partition);
+    script.pass(NOTICED_MS)?;
+    script.commit(nodes[0], ONE)?;
+    script.write(nodes[2], ONE);
+    script.await_last()?;
+    script.run.end(&partition);
+    script.check(false)
+}
+
+/// The first home has no lock for the transaction, so only the replicas that it reads can make its writes wait.
+fn the_first_home_returns_while_a_transaction_holds_its_key() -> Result<(), String> {
+    let mut script = Script::new(3, &[])?;
+    let [first, executor, acceptor] = script.run.preference_list(LIST[0])[..] else { unreachable!("three nodes") };
+    script.slow_down(&[(executor, acceptor)], 300);
+    for delay_ms in [0, 200, 400] {
+        script.kill(first);
+        script.pass(NOTICED_MS)?;
+        let transaction = script.sent.len();
+        script.write(executor, LIST);
+        script.until_logged(executor, false)?;
+        script.pass(delay_ms)?;
+        script.start(first);
+        script.until("the restart", |script| script.node(first).is_some())?;
+        script.until_logged(executor, true)?;
+        for appends in [true, false, true, false] {
+            script.send(first, LIST, (true, appends));
+            script.pass(100)?;
+        }
+        script.until("the replies", |script| script.awaited.is_empty())?;
+        if let Some(failed) = script.sent[transaction..].iter().find(|sent| !sent.is_acknowledged()) {
+            return Err(format!("a request failed: {failed:?}"));
+        }
+    }
+    script.check(true)
+}
+
+/// C fails soon after B has restarted with an empty disk, so A has a majority only if B votes.
+#[test]
+fn a_rebuilt_node_votes_while_another_node_is_down() {
+    let history = || {
+        let mut script = Script::new(3, &[])?;
+        script.commit(A, BOTH)?;
+        script.pass(1_000)?;
+        script.run.begin(&Fault::Down(B, End::Wiped));
+        script.start(B);
+        let sees_all = |own: Arc<Coordinator>| own.view().nodes.iter().all(|node| node.is_reachable());
+        script.until("the links", |script| script.node(B).is_some_and(sees_all))?;
+        script.pass(200)?;
+        script.until("the rebuild", |script| script.node(B).is_some_and(|own| !own.replica().is_rebuilding()))?;
+        script.kill(C);
+        script.pass(NOTICED_MS)?;
+        script.commit(A, BOTH)?;
+        script.commit(B, BOTH)?;
+        // B deletes this note after a round of causal stability, which would let it vote in any case.
+        let note = script.run.machines[B].disk.get(Keyspace::Meta, b"transaction/");
+        note.ok().flatten().ok_or("setup failed: C was killed too late")?;
+        script.check(false)
+    };
+    assert_eq!(crate::watched(|| hold(history, None)), Ok(()));
 }
