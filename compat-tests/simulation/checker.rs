@@ -17,7 +17,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 
-/// Where the machines disagree, or are not done yet; none: all homes of all keys hold the same.
+/// Describes a difference between replicas, or unfinished background work. Returns `None` once the cluster has
+/// converged.
 pub fn unsettled(machines: &[Rc<Machine>], keys: &[StorageKey]) -> Option<String> {
     let mut nodes = Vec::new();
     let members = machines.iter().filter(|machine| !machine.gone.get()).count();
@@ -35,7 +36,7 @@ pub fn unsettled(machines: &[Rc<Machine>], keys: &[StorageKey]) -> Option<String
             return Some(format!("n{number} still keeps {hints:?} copies for others: {homes:?} {kept:?}"));
         }
         if node.replica().is_rebuilding() || node.replica().is_backfilling() {
-            return Some(format!("n{number} is still filling up or counting"));
+            return Some(format!("n{number} is still rebuilding or backfilling"));
         }
         if node.open_groups() > 0 {
             return Some(format!("n{number} still holds the locks or votes of {} groups", node.open_groups()));
@@ -61,7 +62,7 @@ pub fn unsettled(machines: &[Rc<Machine>], keys: &[StorageKey]) -> Option<String
     None
 }
 
-/// What every home of a key holds, once they all hold the same.
+/// The final object of each key. The cluster must have converged.
 pub fn copies(machines: &[Rc<Machine>], keys: &[StorageKey]) -> BTreeMap<StorageKey, Object> {
     let nodes: Vec<_> = machines.iter().filter_map(|machine| machine.node.borrow().clone()).collect();
     let held = |key: &StorageKey| {
@@ -74,7 +75,7 @@ pub fn copies(machines: &[Rc<Machine>], keys: &[StorageKey]) -> BTreeMap<Storage
     keys.iter().map(|key| (key.clone(), held(key))).collect()
 }
 
-/// Every promise that was broken, in words.
+/// Describes every violated guarantee.
 pub fn faults(copies: &BTreeMap<StorageKey, Object>, history: &History) -> Vec<String> {
     let mut faults = Vec::new();
     let minted = all_minted();
@@ -89,8 +90,8 @@ pub fn faults(copies: &BTreeMap<StorageKey, Object>, history: &History) -> Vec<S
             shown: &shown_with,
         };
         key.lost(&mut faults);
-        key.risen(&mut faults);
-        key.made_up(&mut faults);
+        key.resurrected(&mut faults);
+        key.fabricated(&mut faults);
     }
     for (key, value) in history.seen.borrow().iter() {
         if !writes.iter().any(|write| write.key == *key && write.value.as_ref() == Some(value)) {
@@ -100,19 +101,19 @@ pub fn faults(copies: &BTreeMap<StorageKey, Object>, history: &History) -> Vec<S
     faults
 }
 
-/// Nodes whose key counts or trees are not what their records add up to, however often they crashed while counting.
+/// Describes the nodes whose key counts or Merkle trees do not match their records. No crash may cause that.
 pub fn wrong_sums(machines: &[Rc<Machine>]) -> Vec<String> {
     let nodes = machines.iter().filter_map(|machine| machine.node.borrow().clone());
     let wrong = |(number, node): (usize, Arc<Coordinator>)| Some((number, node.replica().wrong_sums()?));
-    nodes.enumerate().filter_map(wrong).map(|(number, why)| format!("n{number} counts wrongly: {why}")).collect()
+    nodes.enumerate().filter_map(wrong).map(|(number, why)| format!("n{number} has wrong summaries: {why}")).collect()
 }
 
-/// The name of a key as clients say it.
+/// The name that clients use for a key.
 pub fn shown(key: &StorageKey) -> String {
     String::from_utf8_lossy(key.user_key()).into_owned()
 }
 
-/// One key and all that is known of it.
+/// A key's final object and its history.
 struct Key<'a> {
     name: &'a str,
     copy: &'a Object,
@@ -122,24 +123,25 @@ struct Key<'a> {
 }
 
 impl Key<'_> {
-    /// Acknowledged values that are neither there nor overwritten by a write that had seen them.
+    /// Reports acknowledged values that are missing although no write that had seen them replaced them.
     fn lost(&self, faults: &mut Vec<String>) {
         let accounted = self.accounted();
         for write in self.writes.iter().filter(|write| matches!(write.outcome, Outcome::Acknowledged(_))) {
             let Some(value) = &write.value else { continue };
             let mut events = self.events_of(value).peekable();
             if events.peek().is_none() {
-                faults.push(format!("{}: {value} was acknowledged and never named by any replica", self.name));
+                faults.push(format!("{}: {value} was acknowledged but no replica assigned it a dot", self.name));
             } else if !events.any(|event| accounted.contains(&event.dot)) {
                 faults.push(format!("{}: LOST {write:?}\n{}", self.name, self.story()));
             }
         }
     }
 
-    /// The events that are there, or were overwritten (by an event that is accounted for, by a delete), or may expire.
+    /// The events that are not lost: those that are present, are deletes, may expire, or were replaced by another such
+    /// event.
     fn accounted(&self) -> BTreeSet<Dot> {
         let mut events = self.minted.clone();
-        // Whoever has seen an event is later than it.
+        // A write has a higher dot than every event that it has seen.
         events.sort_by_key(|event| std::cmp::Reverse(event.dot));
         let mut accounted: BTreeSet<Dot> = BTreeSet::new();
         for (at, event) in events.iter().enumerate() {
@@ -153,9 +155,9 @@ impl Key<'_> {
         accounted
     }
 
-    /// Whether a write replaced another knowingly: where it was named, or because its client had been shown the other. That
-    /// a context covers it is not enough: the context may say so wrongly. (What was covered and not shown had been replaced
-    /// by something else, which accounts for it.)
+    /// Whether a write legitimately replaced another, because its coordinator or its client had seen that one. It is
+    /// not enough that a client's context covers the event, because the context may be wrong. An event that was covered
+    /// but not returned to the client had already been replaced by another write, which accounts for it.
     fn replaced(&self, later: &Minted, event: &Minted) -> bool {
         let shown = || {
             let shown = later.given.as_ref().and_then(|given| self.shown.get(&token::encode(given)));
@@ -172,19 +174,23 @@ impl Key<'_> {
         self.writes.iter().any(|write| has_value(write) && write.words.starts_with("SET "))
     }
 
-    /// Values that are there although a write that was acknowledged had seen them.
-    fn risen(&self, faults: &mut Vec<String>) {
+    /// Reports values that are present although an acknowledged write replaced them.
+    fn resurrected(&self, faults: &mut Vec<String>) {
         let live = self.copy.siblings.iter().filter(|sibling| sibling.value.is_some());
         for event in live.filter_map(|sibling| self.minted.iter().find(|event| event.dot == sibling.dot)) {
             let by = self.minted.iter().find(|later| had_seen(later, event) && self.is_acknowledged(later));
             if let Some(by) = by {
-                faults.push(format!("{}: RISEN {event:?}\nwhich {by:?} had overwritten\n{}", self.name, self.story()));
+                faults.push(format!(
+                    "{}: RESURRECTED {event:?}\nwhich {by:?} had overwritten\n{}",
+                    self.name,
+                    self.story()
+                ));
             }
         }
     }
 
-    /// Values that nobody wrote, or that were refused.
-    fn made_up(&self, faults: &mut Vec<String>) {
+    /// Reports values that no client wrote, or whose writes were refused.
+    fn fabricated(&self, faults: &mut Vec<String>) {
         for value in self.copy.siblings.iter().filter_map(|sibling| sibling.value.as_ref()) {
             let value = String::from_utf8_lossy(value);
             let mut writes = self.writes.iter().filter(|write| write.value.as_deref() == Some(&*value)).peekable();
@@ -200,12 +206,12 @@ impl Key<'_> {
         self.minted.iter().filter(move |event| event.value.as_deref() == Some(value.as_bytes()))
     }
 
-    /// Whether the write that made this event was acknowledged under exactly this name.
+    /// Whether the write was acknowledged with exactly this event's dot.
     fn is_acknowledged(&self, event: &Minted) -> bool {
         let acknowledged = |write: &&&Written| matches!(write.outcome, Outcome::Acknowledged(_));
         match &event.value {
             Some(value) => {
-                // A request id may have been given several names; which of them was acknowledged is not known.
+                // A retried request may have received several dots, and we cannot tell which one was acknowledged.
                 let single = self.minted.iter().filter(|other| other.value == event.value).count() == 1;
                 let value = String::from_utf8_lossy(value);
                 let mut writes = self.writes.iter().filter(acknowledged);
@@ -223,14 +229,14 @@ impl Key<'_> {
     }
 }
 
-/// Whether a write covers another, as it was named or as its client said.
+/// Whether a write covers another, through its coordinator's copy or through its context.
 fn had_seen(later: &Minted, event: &Minted) -> bool {
     let given = || later.given.as_ref().is_some_and(|given| given.covers(&event.dot));
     later.dot != event.dot && (later.replaced.contains(&event.dot) || given())
 }
 
-/// The name of an acknowledged `DYN.` write: of all that its context names it is the latest, for a dot is stamped above
-/// everything in the object.
+/// The dot of an acknowledged `DYN.*` write. It is the highest in the returned context, because a new dot is higher
+/// than everything in the object.
 fn named(write: &Written) -> Option<Dot> {
     let Outcome::Acknowledged(Some(context)) = &write.outcome else { return None };
     let context = token::decode(context.as_bytes()).expect("a context that a node gave");

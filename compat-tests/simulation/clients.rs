@@ -15,8 +15,8 @@ use std::rc::Rc;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
-/// Longer than a coordinator takes to make up its mind.
-const PATIENCE: Duration = Duration::from_millis(2_500);
+/// How long a client waits for a reply. This is longer than a coordinator's request timeout.
+const REPLY_TIMEOUT: Duration = Duration::from_millis(2_500);
 
 /// The port for clients on every machine.
 pub const PORT: u16 = 6379;
@@ -24,41 +24,41 @@ pub const PORT: u16 = 6379;
 /// How a request ended.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Outcome {
-    /// It was done; what came with that (a context, or nothing).
+    /// The request succeeded, and may have returned a context.
     Acknowledged(Option<String>),
     /// The node says that nothing was changed.
     Refused(String),
-    /// It may have been done, or may yet be.
+    /// The request may have taken effect, or may still do so.
     Unsure(String),
 }
 
-/// A write, as its client knows it.
+/// A client's record of a write.
 #[derive(Clone, Debug)]
 pub struct Written {
     /// The key.
     pub key: String,
-    /// The value; none: a delete.
+    /// The value, or `None` for a delete.
     pub value: Option<String>,
     /// How it ended.
     pub outcome: Outcome,
-    /// The words that were sent, for people.
+    /// The command and the node that received it.
     pub words: String,
-    /// From when to when, in simulated milliseconds.
+    /// The start and end, in simulated milliseconds.
     pub time_ms: (u64, u64),
 }
 
-/// What all clients remember.
+/// The combined records of all clients.
 #[derive(Default)]
 pub struct History {
     /// Every write that was sent.
     pub writes: RefCell<Vec<Written>>,
-    /// Every value that a read showed: key and value.
+    /// The key and value of everything that a read returned.
     pub seen: RefCell<Vec<(String, String)>>,
-    /// What was shown together with each context.
+    /// The values that were returned with each context.
     pub shown: RefCell<BTreeMap<String, BTreeSet<String>>>,
-    /// Everything that was to be added to counters.
+    /// Every increment that was sent.
     pub additions: RefCell<Vec<Addition>>,
-    /// Everything that was to be put into sets.
+    /// Every member that a client tried to add to a collection.
     pub gathered: RefCell<Vec<Gathered>>,
     /// Every transaction that was sent, and the plain commands on their keys.
     pub transactions: RefCell<Vec<Transaction>>,
@@ -74,7 +74,7 @@ pub struct History {
 }
 
 impl History {
-    /// No client begins anything any more.
+    /// Makes the clients stop after their current requests.
     pub fn stop(&self) {
         self.stopped.set(true);
     }
@@ -124,7 +124,7 @@ struct Client {
     role: Role,
     start_ms: u64,
     at: Option<(usize, Connection)>,
-    /// Contexts it was given and has not used: key, context.
+    /// The keys and contexts that the client has read and saved for a later write.
     contexts: Vec<(String, String)>,
 }
 
@@ -150,7 +150,7 @@ impl Client {
         self.history.running.set(self.history.running.get() - 1);
     }
 
-    /// One thing a client does with a key.
+    /// Performs one random operation on a key.
     async fn step(&mut self, key: String) {
         if self.random.random_range(0..100) < self.plan.blind {
             return self.write(&key, true, |key, value| words(&["DYN.SET", key, value])).await;
@@ -164,14 +164,14 @@ impl Client {
         match self.random.random_range(0..100) {
             0..18 => self.write(&key, true, |key, value| words(&["SET", key, value])).await,
             18..30 => self.write(&key, true, |key, value| words(&["DYN.SET", key, value])).await,
-            30..50 => self.answer(&key, true).await,
-            50..60 => self.insist(&key).await,
+            30..50 => self.read_then_write(&key, true).await,
+            50..60 => self.write_with_retries(&key).await,
             60..66 => self.write(&key, false, |key, _| words(&["DEL", key])).await,
-            66..80 => self.answer(&key, false).await,
+            66..80 => self.read_then_write(&key, false).await,
             80..84 => self.write(&key, false, |key, _| words(&["DYN.DEL", key])).await,
-            84..87 => self.answer_late(&key).await,
+            84..87 => self.write_with_old_context(&key).await,
             87..94 => self.get(&key).await,
-            _ => self.mortal(&format!("ttl-{key}")).await,
+            _ => self.write_with_ttl(&format!("ttl-{key}")).await,
         }
     }
 
@@ -186,7 +186,7 @@ impl Client {
         self.history.additions.borrow_mut()[at].outcome = outcome;
     }
 
-    /// Puts a new member into a set, or takes out one that is known to be there.
+    /// Adds a new member to a set, or removes one whose addition was acknowledged.
     async fn gather(&mut self) {
         let is_there = |one: &Gathered| matches!(one.added, Outcome::Acknowledged(_)) && one.removed.is_none();
         let there = self.history.gathered.borrow().iter().position(is_there);
@@ -201,7 +201,7 @@ impl Client {
         let key = format!("s{}", self.random.random_range(0..SETS));
         let at = self.add_member(&["SADD", &key, "?"]).await;
         if at.is_multiple_of(3) {
-            // Longer than any run, and now and then shorter than before.
+            // The TTL outlasts any run, and is sometimes shorter than the previous one.
             self.ask(&words(&["EXPIRE", &key, if at.is_multiple_of(5) { "100000" } else { "200000" }])).await;
         }
     }
@@ -250,8 +250,8 @@ impl Client {
         }
     }
 
-    /// Reads, and answers what it has read.
-    async fn answer(&mut self, key: &str, with_value: bool) {
+    /// Reads a key, and then writes it with the context of that read.
+    async fn read_then_write(&mut self, key: &str, with_value: bool) {
         let Some(context) = self.read(key).await else { return };
         if self.random.random_bool(0.1) {
             return self.contexts.push((key.to_owned(), context));
@@ -259,8 +259,8 @@ impl Client {
         self.write_with(key, with_value, &context).await;
     }
 
-    /// Answers something it has read long ago.
-    async fn answer_late(&mut self, key: &str) {
+    /// Writes a key with a context that was saved earlier.
+    async fn write_with_old_context(&mut self, key: &str) {
         let Some(at) = self.contexts.iter().position(|(of, _)| of == key) else { return };
         let (_, context) = self.contexts.swap_remove(at);
         let with_value = self.random.random_bool(0.7);
@@ -275,8 +275,8 @@ impl Client {
         }
     }
 
-    /// Writes under a request id, again and again until the answer is sure.
-    async fn insist(&mut self, key: &str) {
+    /// Writes with a request ID, and makes up to three attempts while the outcome is unknown.
+    async fn write_with_retries(&mut self, key: &str) {
         let value = self.new_value();
         let words = words(&["DYN.SET", key, &value, "ID", &value]);
         for _ in 0..3 {
@@ -288,8 +288,8 @@ impl Client {
         }
     }
 
-    /// Writes what will expire, or changes when it does.
-    async fn mortal(&mut self, key: &str) {
+    /// Writes a value with a TTL, or changes the TTL.
+    async fn write_with_ttl(&mut self, key: &str) {
         let ms = self.random.random_range(200..6_000).to_string();
         match self.random.random_range(0..4) {
             0 | 1 => self.write(key, true, |key, value| words(&["SET", key, value, "PX", &ms])).await,
@@ -306,7 +306,7 @@ impl Client {
 
     async fn sent(&mut self, key: &str, value: Option<&String>, words: &[String]) -> Outcome {
         let from_ms = now_ms();
-        // Known before it is sent: whoever reads it meanwhile must find it written by somebody.
+        // Record the write first, because another client may read its value before the reply arrives.
         let at = self.history.writes.borrow().len();
         self.history.writes.borrow_mut().push(Written {
             key: key.to_owned(),
@@ -333,7 +333,7 @@ impl Client {
             Value::Error(line) if line.starts_with("NOQUORUM") => Outcome::Unsure(line),
             Value::Error(line) => Outcome::Refused(line),
             Value::Bulk(_) => Outcome::Acknowledged(Some(reply.text())),
-            // DEL deletes nothing where it finds nothing.
+            // A reply of zero means that the command changed nothing.
             Value::Integer(0) if self.role != Role::Counters => Outcome::Refused("nothing to delete".to_owned()),
             _ => Outcome::Acknowledged(None),
         };
@@ -346,19 +346,19 @@ impl Client {
         self.history.seen.borrow_mut().push((key.to_owned(), value.text()));
     }
 
-    /// The context of what a key holds.
+    /// Reads a key's siblings and returns their context.
     async fn read(&mut self, key: &str) -> Option<String> {
         let Asked::Replied(_, Value::Array(parts)) = self.ask(&words(&["DYN.GET", key])).await else { return None };
         self.history.reads.set(self.history.reads.get() + 1);
         let context = match &parts[..] {
             [context @ Value::Bulk(_), Value::Array(_)] => context.text(),
             [Value::Nil, Value::Array(_)] => return None,
-            _ => panic!("{parts:?} answers DYN.GET"),
+            _ => panic!("DYN.GET returned {parts:?}"),
         };
         let mut shown = self.history.shown.borrow_mut();
         let shown = shown.entry(context.clone()).or_default();
         for value in parts[1].items() {
-            assert!(matches!(value, Value::Bulk(_)), "{value:?} is no value");
+            assert!(matches!(value, Value::Bulk(_)), "{value:?} is not a value");
             self.history.seen.borrow_mut().push((key.to_owned(), value.text()));
             shown.insert(value.text());
         }
@@ -382,7 +382,7 @@ impl Client {
             }
         };
         let from_ms = now_ms() - self.start_ms;
-        let result = timeout(PATIENCE, connection.ask_all(commands)).await;
+        let result = timeout(REPLY_TIMEOUT, connection.ask_all(commands)).await;
         if availability::merges(&commands[0]) {
             let has_succeeded = matches!(&result, Ok(Ok(reply)) if !reply.is_error());
             let error = (!has_succeeded).then(|| format!("{commands:?}: {result:?}"));

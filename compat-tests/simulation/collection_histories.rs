@@ -11,42 +11,42 @@ const A: usize = 0;
 const B: usize = 1;
 const C: usize = 2;
 
-/// By then nodes have found each other again, and compared their copies.
+/// The time within which nodes reconnect and finish anti-entropy.
 const HEALED_MS: u64 = 10_000;
 
-/// The rules, each with the history that needs it.
+/// Mutations, each with a history that detects it.
 pub const HISTORIES: &[(Mutation, History)] = &[
     (Mutation::RemovesUnread, a_removal_at_a_home_that_has_missed_the_member),
     (Mutation::RemovalUnstamped, a_home_that_misses_a_removal_for_long),
     (Mutation::ReapsByTimer, a_home_that_misses_a_removal_for_long),
     (Mutation::RemovalWithoutTombstone, a_home_that_hears_of_a_removal_before_the_member),
-    (Mutation::CutForgetsContext, a_home_that_misses_a_removal_before_a_cut),
+    (Mutation::CutForgetsContext, a_home_misses_a_removal_before_pages_are_rewritten),
     (Mutation::LostPageIsEmpty, a_home_whose_disk_loses_a_page),
-    (Mutation::QuietCopyUnconfirmed, a_home_that_takes_a_long_collection_for_quiet),
-    (Mutation::ExpiryOnlyForSeen, an_addition_beside_an_expiry),
-    (Mutation::PassedExpiryUnwritten, a_next_life_that_knows_nothing_of_an_expired_member),
-    (Mutation::FutureExpiryWritten, an_old_copy_that_meets_the_next_life_first),
-    (Mutation::PassedExpiryEndsNewMembers, an_addition_by_who_never_heard_of_the_expired_key),
-    (Mutation::NewMemberHasOwnExpiry, an_addition_under_an_expiry_that_one_home_alone_has),
-    (Mutation::ExpiryOutlivesKey, a_key_that_is_deleted_and_written_anew),
-    (Mutation::ExpiryAlwaysLazy, a_home_in_whose_copy_a_sliding_expiry_passes),
+    (Mutation::QuietCopyUnconfirmed, a_stale_large_collection_looks_idle),
+    (Mutation::ExpiryOnlyForSeen, an_addition_races_with_an_expiry),
+    (Mutation::PassedExpiryUnwritten, a_recreated_key_has_not_seen_an_expired_member),
+    (Mutation::FutureExpiryWritten, an_old_copy_merges_with_the_recreated_key_first),
+    (Mutation::PassedExpiryEndsNewMembers, an_addition_at_a_node_that_missed_the_expired_key),
+    (Mutation::NewMemberHasOwnExpiry, only_one_home_has_an_addition_to_an_expiring_key),
+    (Mutation::ExpiryOutlivesKey, a_key_is_deleted_and_recreated),
+    (Mutation::ExpiryAlwaysLazy, a_home_misses_the_renewal_of_an_expiry),
     (Mutation::NewestMemberAlone, a_removal_that_has_seen_the_newer_of_two_values),
 ];
 
 enum Step {
-    /// A command at a node, and time for it to reach the others.
+    /// Runs a command at a node, and waits for it to replicate.
     Ask(usize, &'static str),
-    /// From now on this node, and no other, is cut off.
+    /// Cuts this node off, and reconnects any other.
     Cut(usize),
     Heal,
     Stop(usize),
     Start(usize),
     Pass(u64),
-    /// The fields of a node's own copy.
+    /// Asserts that a node's own copy has these fields.
     Shows(usize, &'static str),
 }
 
-/// Plays steps where each node answers alone. In the end all is healed, and every copy has these fields.
+/// Runs steps with R = W = 1, heals the network, and checks that every copy has the fields `in_the_end`.
 fn play(steps: &[Step], in_the_end: &'static str) -> Result<(), String> {
     let (mut run, mut cut) = (three(&[("r", "1"), ("w", "1"), ("conflict", "newest")])?, None);
     let end = [Heal, Shows(A, in_the_end), Shows(B, in_the_end), Shows(C, in_the_end)];
@@ -75,13 +75,14 @@ fn play(steps: &[Step], in_the_end: &'static str) -> Result<(), String> {
 }
 
 fn fields(run: &mut Run, node: usize, key: &str) -> Result<Vec<String>, String> {
-    let Value::Array(told) = run.ask(node, &["HKEYS", key])? else { return Err("no array".to_owned()) };
-    let mut names: Vec<String> = told.iter().filter(|field| matches!(field, Value::Bulk(_))).map(Value::text).collect();
+    let Value::Array(reply) = run.ask(node, &["HKEYS", key])? else { return Err("no array".to_owned()) };
+    let mut names: Vec<String> =
+        reply.iter().filter(|field| matches!(field, Value::Bulk(_))).map(Value::text).collect();
     names.sort();
     Ok(names)
 }
 
-/// R = W = 2. What B sends to A is held up; of some keys A is the first home.
+/// R = W = 2. B's messages to A are delayed, and A is the first home of some of the keys.
 fn a_removal_at_a_home_that_has_missed_the_member() -> Result<(), String> {
     let mut run = three(&[])?;
     run.begin(&Fault::Hold(A, B));
@@ -95,7 +96,7 @@ fn a_removal_at_a_home_that_has_missed_the_member() -> Result<(), String> {
     Ok(())
 }
 
-/// Time is settled only where something waits for it to pass.
+/// The key `waits` is needed because an idle cluster advances its watermarks only while a key is waiting to expire.
 fn a_home_that_misses_a_removal_for_long() -> Result<(), String> {
     play(
         &[Ask(A, "HSET k f 1"), Ask(A, "SET waits v EX 1"), Pass(10_000), Cut(C), Ask(A, "HDEL k f"), Pass(20_000)],
@@ -107,8 +108,8 @@ fn a_home_that_hears_of_a_removal_before_the_member() -> Result<(), String> {
     play(&[Cut(A), Ask(B, "HSET k f 1"), Stop(C), Ask(B, "HDEL k f"), Heal, Cut(B), Start(C), Shows(A, "")], "")
 }
 
-/// B writes f, and nothing else. A's next write takes the tombstone away, so only the context says that f is gone.
-fn a_home_that_misses_a_removal_before_a_cut() -> Result<(), String> {
+/// B writes only `f`. A's next write after the removal drops the tombstone, so only the context says that `f` is gone.
+fn a_home_misses_a_removal_before_pages_are_rewritten() -> Result<(), String> {
     play(
         &[
             Cut(B),
@@ -119,7 +120,7 @@ fn a_home_that_misses_a_removal_before_a_cut() -> Result<(), String> {
             Ask(A, "HDEL k f"),
             Ask(A, "HSET k a 2"),
             Ask(A, "HINCRBY k b 1"),
-            // So many changes are not left in deltas.
+            // These changes are too many to stay in deltas, so the pages are rewritten.
             Ask(A, "HSET k a 3 b 3 c 3 d 3 e 3 g 3 h 3 i 3 j 3 a 4 b 4 c 4 d 4 e 4 g 4 h 4 i 4 j 4"),
             Ask(A, "HSET k a 5 b 5 c 5 d 5 e 5 g 5 h 5 i 5 j 5"),
             Ask(A, "HSET k a 6 b 6 c 6 d 6 e 6 g 6 h 6 i 6 j 6"),
@@ -130,8 +131,8 @@ fn a_home_that_misses_a_removal_before_a_cut() -> Result<(), String> {
     )
 }
 
-/// R = W = 2. A is away while fields are removed; of some keys it is not the first home.
-fn a_home_that_takes_a_long_collection_for_quiet() -> Result<(), String> {
+/// R = W = 2. A is down while fields are removed, and some of the keys have another first home.
+fn a_stale_large_collection_looks_idle() -> Result<(), String> {
     let (mut run, away) = (three(&[])?, Fault::Down(A, End::Stopped));
     let keys: Vec<String> = (0..12).map(|key| format!("k{key}")).collect();
     for key in &keys {
@@ -148,14 +149,15 @@ fn a_home_that_takes_a_long_collection_for_quiet() -> Result<(), String> {
     let reads = keys.iter().flat_map(|key| [(vec!["EXISTS", key], 1), (vec!["HLEN", key], 9)]);
     for (line, wanted) in reads.chain(keys.iter().map(|key| (vec!["HSETNX", key, "f", "2"], 1))) {
         match run.ask(A, &line)? {
-            Value::Integer(told) if told == wanted => {}
-            told => return Err(format!("{line:?}: {told:?}")),
+            Value::Integer(reply) if reply == wanted => {}
+            reply => return Err(format!("{line:?}: {reply:?}")),
         }
     }
     Ok(())
 }
 
-/// R = W = 2. Each home in turn loses one: a write that needs it is taken all the same, and a read that finds the loss may fail once.
+/// R = W = 2. Each home node in turn loses a page. A write that needs the page still succeeds, and the read that
+/// discovers the loss may fail once.
 fn a_home_whose_disk_loses_a_page() -> Result<(), String> {
     let (mut run, all) = (three(&[])?, "a b c d e f g h i j".split(' ').collect::<Vec<_>>());
     let write: Vec<&str> = ["HSET", "k"].into_iter().chain(all.iter().flat_map(|field| [field, "1"])).collect();
@@ -168,10 +170,10 @@ fn a_home_whose_disk_loses_a_page() -> Result<(), String> {
         run.ask(node, &["COPY", "k", "copy", "REPLACE"])?;
         run.ask(node, &["RENAME", "copy", "k"])?;
         if fields(&mut run, node, "k")? != all {
-            return Err(format!("what lay in a lost page of n{node} is gone"));
+            return Err(format!("the fields in the lost page of n{node} were not repaired"));
         }
     }
-    // Who cannot overwrite its own copy leaves that to another home.
+    // A node that cannot overwrite its own copy forwards the write to another home node.
     lose_page(&mut run, A, &write)?;
     run.ask(A, &["SET", "k", "text"])?;
     match run.ask(A, &["GET", "k"])? {
@@ -180,7 +182,7 @@ fn a_home_whose_disk_loses_a_page() -> Result<(), String> {
     }
 }
 
-/// Writes until there are pages, and starts a node again without one of them.
+/// Writes until the collection has pages, and restarts a node without one of them.
 fn lose_page(run: &mut Run, node: usize, write: &[&str]) -> Result<(), String> {
     (0..3).try_for_each(|_| run.ask(node, write).map(drop))?;
     run.pass(5_000)?;
@@ -194,15 +196,15 @@ fn lose_page(run: &mut Run, node: usize, write: &[&str]) -> Result<(), String> {
     run.pass(3_000)
 }
 
-fn an_addition_beside_an_expiry() -> Result<(), String> {
+fn an_addition_races_with_an_expiry() -> Result<(), String> {
     play(&[Ask(A, "HSET k f 1"), Cut(B), Ask(B, "HSET k g 1"), Ask(A, "EXPIRE k 15"), Heal, Shows(A, "f g")], "")
 }
 
-fn a_next_life_that_knows_nothing_of_an_expired_member() -> Result<(), String> {
+fn a_recreated_key_has_not_seen_an_expired_member() -> Result<(), String> {
     play(&[Cut(C), Ask(C, "HSET k f 1"), Ask(A, "HSET k g 1"), Ask(A, "EXPIRE k 5"), Cut(B), Ask(B, "HSET k h 1")], "h")
 }
 
-fn an_old_copy_that_meets_the_next_life_first() -> Result<(), String> {
+fn an_old_copy_merges_with_the_recreated_key_first() -> Result<(), String> {
     play(
         &[
             Cut(A),
@@ -220,11 +222,11 @@ fn an_old_copy_that_meets_the_next_life_first() -> Result<(), String> {
     )
 }
 
-fn an_addition_by_who_never_heard_of_the_expired_key() -> Result<(), String> {
+fn an_addition_at_a_node_that_missed_the_expired_key() -> Result<(), String> {
     play(&[Cut(B), Ask(A, "HSET k g 1"), Ask(A, "EXPIRE k 1"), Pass(5_000), Ask(B, "HSET k f 1")], "f")
 }
 
-fn an_addition_under_an_expiry_that_one_home_alone_has() -> Result<(), String> {
+fn only_one_home_has_an_addition_to_an_expiring_key() -> Result<(), String> {
     play(
         &[
             Ask(A, "HSET k g 1"),
@@ -238,12 +240,12 @@ fn an_addition_under_an_expiry_that_one_home_alone_has() -> Result<(), String> {
     )
 }
 
-fn a_key_that_is_deleted_and_written_anew() -> Result<(), String> {
+fn a_key_is_deleted_and_recreated() -> Result<(), String> {
     play(&[Ask(A, "HSET k g 1"), Ask(A, "EXPIRE k 5"), Ask(A, "DEL k"), Ask(A, "HSET k f 1")], "f")
 }
 
-/// So many fields make a long collection here.
-fn a_home_in_whose_copy_a_sliding_expiry_passes() -> Result<(), String> {
+/// In the simulation, nine fields make a large collection.
+fn a_home_misses_the_renewal_of_an_expiry() -> Result<(), String> {
     play(
         &[
             Ask(A, "HSET k a 1 b 1 c 1 d 1 e 1 f 1 g 1 h 1 i 1"),

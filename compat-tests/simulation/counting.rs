@@ -9,18 +9,18 @@ use dynamis::domain::key::StorageKey;
 use dynamis::domain::object::Object;
 use std::collections::BTreeMap;
 
-/// Counters in a run that counts.
+/// The number of counters in a run that has any.
 pub const COUNTERS: usize = 3;
 
-/// Added at a time, from to.
+/// The range of a single increment.
 pub const AMOUNTS: std::ops::RangeInclusive<i64> = -3..=9;
 
-/// An addition, as its client knows it.
+/// A client's record of an increment.
 #[derive(Clone, Debug)]
 pub struct Addition {
     /// The counter.
     pub key: String,
-    /// What was to be added.
+    /// The amount to add.
     pub amount: i64,
     /// How it ended.
     pub outcome: Outcome,
@@ -31,7 +31,7 @@ pub fn names() -> impl Iterator<Item = String> {
     (0..COUNTERS).map(|number| format!("n{number}"))
 }
 
-/// Every counter that says more or less than it may.
+/// Describes every counter whose value is outside its possible range.
 pub fn faults(copies: &BTreeMap<StorageKey, Object>, additions: &[Addition]) -> Vec<String> {
     let fault = |(key, copy): (&StorageKey, &Object)| {
         let name = crate::checker::shown(key);

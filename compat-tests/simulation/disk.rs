@@ -7,22 +7,22 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
 use std::sync::Mutex;
 
-/// How many commits can be taken back at most.
+/// The length to which the undo log is trimmed. Unsynced commits are always kept.
 const LOG_COMMITS: usize = 400;
 
-/// An engine that outlives its node. Commits go in order; a crash takes the last ones back, never with gaps.
+/// A storage engine that outlives its node. A crash undoes a suffix of its commits.
 #[derive(Default)]
 pub struct Disk(Mutex<State>);
 
 #[derive(Default)]
 struct State {
     spaces: [BTreeMap<Bytes, Bytes>; 3],
-    /// What undoes each of the last commits, and whether it has been synced.
+    /// The undo writes of each recent commit, and whether it has been synced.
     log: VecDeque<(Vec<Write>, bool)>,
 }
 
 impl State {
-    /// Makes one change and gives what undoes it.
+    /// Applies a write and returns the write that undoes it.
     fn apply(&mut self, write: &Write) -> Write {
         let space = &mut self.spaces[write.space.index()];
         let old = match write.value() {
@@ -32,7 +32,7 @@ impl State {
         Write::new(write.space, write.key(), old)
     }
 
-    fn take_back(&mut self) {
+    fn undo_last_commit(&mut self) {
         let (undo, _) = self.log.pop_back().unwrap_or_default();
         undo.iter().rev().for_each(|write| drop(self.apply(write)));
     }
@@ -59,24 +59,24 @@ impl Disk {
             if state.log.back().is_none_or(|(_, synced)| *synced) {
                 break;
             }
-            state.take_back();
+            state.undo_last_commit();
         }
-        // What is left is on the platter now.
+        // The commits that survive a crash are durable.
         state.sync();
     }
 
-    /// Loses the last commits whether they were synced or not, and says nothing.
+    /// Silently loses the last commits, even if they were synced.
     pub fn truncate(&self, commits: usize) {
         let mut state = self.state();
         for _ in 0..commits.min(state.log.len()) {
-            state.take_back();
+            state.undo_last_commit();
         }
         state.sync();
     }
 
-    /// Loses one page of members, and says nothing. Whether there was one.
+    /// Silently loses one page of a large collection. Returns whether there was one.
     pub fn lose_page(&self) -> bool {
-        /// How such a page begins.
+        /// The first byte of a page of members.
         const MEMBERS: u8 = 5;
         let objects = &mut self.state().spaces[Keyspace::Objects.index()];
         let page = objects.iter().find(|(_, value)| value.first() == Some(&MEMBERS)).map(|(key, _)| key.clone());

@@ -12,50 +12,50 @@ use rand::{RngExt, SeedableRng};
 /// The number that stands for the machine the clients run on.
 pub const CLIENTS: usize = usize::MAX;
 
-/// A log may lag behind by a second, and the sync takes its time: so far apart may two machines forget.
+/// The minimum time between two machines losing unsynced data. A log may lag by a second, and the fsync takes time too.
 const BETWEEN_LOSSES_MS: u64 = 2_000;
 
-/// One seed in so many has clients that count.
+/// The interval between seeds whose clients increment counters.
 const COUNTING_EACH: u64 = 8;
 
-/// The same for sets.
+/// The interval between seeds whose clients add to and remove from sets.
 const GATHERING_EACH: u64 = 8;
 
-/// The same for transactions.
+/// The interval between seeds whose clients run transactions.
 const TRANSACTING_EACH: u64 = 8;
 
-/// One in so many has machines forget what they have counted; clients count there, too.
+/// The interval between seeds in which crashes lose increments. All these seeds have counters.
 const FORGETTING_COUNTS_EACH: u64 = 4 * COUNTING_EACH;
 
-/// How a machine's software ends.
+/// How a node goes down.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum End {
-    /// As an operator stops it.
+    /// It shuts down cleanly.
     Stopped,
-    /// Killed; of the commits not synced this share is lost.
+    /// It is killed, and loses up to this fraction of its unsynced commits.
     Crashed(f64),
-    /// Killed, and its disk is empty.
+    /// It is killed, and its disk is erased.
     Wiped,
-    /// Killed, and its disk silently loses so many commits, synced ones too.
+    /// It is killed, and its disk silently loses this many commits, even synced ones.
     Truncated(usize),
 }
 
-/// What goes wrong.
+/// A failure of the network, a node or a clock.
 #[derive(Clone, Debug)]
 pub enum Fault {
-    /// Nothing passes between two machines; what was on its way is lost.
+    /// All messages between two machines are dropped, including those in transit.
     Cut(usize, usize),
-    /// Nothing passes from one to the other.
+    /// All messages from the first machine to the second are dropped.
     CutOneWay(usize, usize),
-    /// Nothing passes between these and the others.
+    /// A network partition separates these machines from the others.
     Split(Vec<usize>),
-    /// What passes between two is held up until the end of the fault.
+    /// Messages between two machines are delayed until the fault ends.
     Hold(usize, usize),
-    /// Everything between two takes so many milliseconds.
+    /// The link between two machines has this latency in milliseconds.
     Slow(usize, usize, u64),
-    /// A machine's software ends, and is started again at the end of the fault.
+    /// A node goes down, and restarts when the fault ends.
     Down(usize, End),
-    /// A machine's clock is wrong by so many milliseconds, for good (another jump may follow).
+    /// A machine's clock gets this offset in milliseconds, and keeps it until the next jump or the final heal.
     Jump(usize, i64),
 }
 
@@ -66,11 +66,11 @@ pub struct Planned {
     pub at_ms: u64,
     /// When it ends.
     pub until_ms: u64,
-    /// What it is.
+    /// The fault to inject.
     pub fault: Fault,
 }
 
-/// A run before it begins.
+/// The settings, load and faults of a run.
 #[derive(Clone, Debug)]
 pub struct Plan {
     /// The seed it was drawn from.
@@ -79,37 +79,37 @@ pub struct Plan {
     pub nodes: usize,
     /// `appendfsync`.
     pub appendfsync: &'static str,
-    /// Whether fallbacks count.
+    /// Whether quorums are sloppy.
     pub sloppy: bool,
-    /// How many clients write.
+    /// The number of clients that read and write strings.
     pub clients: usize,
-    /// On how many keys.
+    /// The number of keys that those clients use.
     pub keys: usize,
-    /// How long they do.
+    /// How long the clients run.
     pub load_ms: u64,
-    /// How many more add to counters.
+    /// The number of additional clients that increment counters.
     pub counting: usize,
-    /// How many more put members into sets and take them out.
+    /// The number of additional clients that add to and remove from sets.
     pub gathering: usize,
-    /// How many more run transactions.
+    /// The number of additional clients that run transactions.
     pub transacting: usize,
     /// The number of additional clients that probe the permanent keys and add to collections of every type.
     pub probing: usize,
-    /// How many of a hundred of their writes are `DYN.SET` without a context, beside what they do anyway.
+    /// The percentage of string operations that are replaced by a `DYN.SET` without a context.
     pub blind: u32,
-    /// How many of a hundred of their requests are `SET`s and `DEL`s, half each, beside what they do anyway.
+    /// The percentage of string operations that are replaced by `SET` or `DEL`, in equal shares.
     pub deletes: u32,
     /// `exchange-interval-ms`.
     pub exchange_ms: u64,
-    /// One frame in so many is sent twice; zero: none.
+    /// A frame is duplicated with a probability of one in this number. Zero disables duplication.
     pub doubled: u64,
-    /// What goes wrong meanwhile, in order.
+    /// The faults, in the order in which they begin.
     pub faults: Vec<Planned>,
     /// Other settings of the nodes.
     pub settings: Vec<(&'static str, &'static str)>,
-    /// How many machines run no node in the beginning, and join.
+    /// The number of additional machines that join during the run.
     pub newcomers: usize,
-    /// How the ring changes meanwhile.
+    /// The ring changes during the run.
     pub moves: Vec<moves::Planned>,
 }
 
@@ -125,7 +125,7 @@ impl Plan {
             sloppy: random.random_bool(0.8),
             clients: random.random_range(2..=5),
             keys: random.random_range(3..=16),
-            // Some runs count; the others are as they would be without.
+            // These choices draw no random numbers, so they do not affect the rest of the plan.
             counting: if seed % COUNTING_EACH == COUNTING_EACH - 1 { 3 } else { 0 },
             gathering: if seed % GATHERING_EACH == GATHERING_EACH - 3 { 3 } else { 0 },
             transacting: if has_transactions(seed) { 6 } else { 0 },
@@ -162,24 +162,24 @@ impl Plan {
                     _ => plan.interrupt(random),
                 }
             }
-            // A machine forgets what it counted, and counts on before anybody has told it.
+            // A node loses increments, and takes new ones before it has been repaired.
             _ if seed % FORGETTING_COUNTS_EACH == FORGETTING_COUNTS_EACH - 1 => {
                 (plan.nodes, plan.appendfsync, plan.exchange_ms) = (3, "everysec", 15_000);
                 plan.forget_counts(random);
             }
-            // Two machines of five lose the three others again and again: what both take in is kept for homes only.
+            // Two of five nodes are repeatedly cut off, so some writes exist only as hinted copies.
             0 | 1 => {
                 plan.nodes = 5;
                 plan.flap(random);
                 plan.end(random, 2_500);
             }
-            // Machines forget and are back before anybody has told them, while clients write without reading.
+            // Nodes lose writes and restart before they are repaired, while clients write without reading.
             2 | 3 => {
                 (plan.keys, plan.blind, plan.exchange_ms) = (random.random_range(4..=20), 90, 2_500);
                 (plan.nodes, plan.appendfsync) = (pick(random, &[3, 3, 4]), "everysec");
                 plan.end(random, 250);
             }
-            // What one machine missed or forgot has been deleted and settled long before anybody compares.
+            // A node misses or loses deletes, and anti-entropy runs much later than garbage collection could.
             4 | 5 => {
                 (plan.keys, plan.deletes, plan.exchange_ms) = (random.random_range(10..=40), 90, 15_000);
                 (plan.nodes, plan.appendfsync) = (pick(random, &[3, 3, 4]), "everysec");
@@ -193,7 +193,7 @@ impl Plan {
         plan.jump(random);
         (plan.newcomers, plan.moves) = moves::draw(&plan);
         if plan.moves.iter().any(|(_, what)| matches!(what, Move::Burn(_))) {
-            // Of two copies one burns: whoever forgot the other now would lose what was acknowledged.
+            // One of a write's two copies may be destroyed, so no crash may lose the other.
             plan.faults.retain(|planned| !matches!(&planned.fault, Fault::Down(_, end) if *end != End::Stopped));
         }
         // R = 1 makes a database best-effort, and its transactions and reads then guarantee less.
@@ -204,7 +204,7 @@ impl Plan {
         plan
     }
 
-    /// Faults of the network, one after the other.
+    /// Plans a sequence of network faults.
     fn cut(&mut self, random: &mut StdRng) {
         let mut at_ms = random.random_range(500..3_000);
         while at_ms < self.load_ms {
@@ -231,7 +231,7 @@ impl Plan {
         self.load_ms = self.load_ms.max(until_ms + 3_000);
     }
 
-    /// The same two machines alone for seconds, and among the others for a moment.
+    /// Repeatedly cuts the same two machines off for seconds, and reconnects them briefly.
     fn flap(&mut self, random: &mut StdRng) {
         let (a, b) = self.pair(random);
         let mut at_ms = random.random_range(500..2_000);
@@ -242,8 +242,8 @@ impl Plan {
         }
     }
 
-    /// One machine after the other forgets what it counted with a second one, and then counts with the third, who has heard nothing
-    /// of it.
+    /// Repeatedly makes a node lose the increments that it shared with a second node. It then forms a quorum with the
+    /// third, which has not seen them.
     fn forget_counts(&mut self, random: &mut StdRng) {
         let mut at_ms = random.random_range(500..1_500);
         while at_ms < self.load_ms {
@@ -261,7 +261,7 @@ impl Plan {
         }
     }
 
-    /// One machine after the other is alone for a while, or forgets the last second; between that all is quiet.
+    /// Cuts off one node at a time or makes it lose its unsynced commits, with long pauses between the faults.
     fn miss(&mut self, random: &mut StdRng) {
         let mut at_ms = random.random_range(1_500..3_000);
         while at_ms < self.load_ms {
@@ -309,7 +309,7 @@ impl Plan {
         }
     }
 
-    /// Ends of nodes, which are away for at most so long.
+    /// Plans shutdowns and crashes, each of which lasts less than `away_ms_max`.
     fn end(&mut self, random: &mut StdRng, away_ms_max: u64) {
         let mut at_ms = random.random_range(500..4_000);
         let mut up_at_ms = vec![0; self.nodes];
@@ -328,7 +328,7 @@ impl Plan {
                 _ => End::Crashed(pick(random, &[0.0, 0.5, 1.0, 1.0])),
             };
             let until_ms = at_ms + random.random_range(20..away_ms_max);
-            // Whoever lost its disk now would take with it what another has forgotten.
+            // After one node has lost writes, a failing disk could destroy their only remaining copy.
             whole &= end == End::Stopped || (self.appendfsync == "always" && matches!(end, End::Crashed(_)));
             if up_at_ms[node] <= at_ms {
                 self.faults.push(Planned { at_ms, until_ms, fault: Fault::Down(node, end) });

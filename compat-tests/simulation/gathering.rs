@@ -10,7 +10,7 @@ use dynamis::domain::key::StorageKey;
 use dynamis::domain::object::Object;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Sets in a run that gathers.
+/// The number of sets from which clients also remove members.
 pub const SETS: usize = 3;
 
 /// A collection of each type, given as the command that adds to it. `?` stands for the member, which is never removed.
@@ -19,21 +19,21 @@ pub const ADDITIONS: [&[&str]; 4] =
 
 const LIST: &str = "jobs";
 
-/// A member, as its client knows it.
+/// A client's record of a member.
 #[derive(Clone, Debug)]
 pub struct Gathered {
-    /// The set.
+    /// The key of the collection.
     pub key: String,
-    /// Its name: nobody else has it.
+    /// The member, which is unique in the run.
     pub member: String,
-    /// How putting it in ended.
+    /// The outcome of adding it.
     pub added: Outcome,
-    /// How taking it out ended, if that was tried.
+    /// The outcome of removing it, if a client tried to.
     pub removed: Option<Outcome>,
 }
 
 impl Gathered {
-    /// Whether it must be in there, or must not; none: it may.
+    /// Whether the member must be present or absent. Returns `None` if both are allowed.
     fn belongs(&self) -> Option<bool> {
         match (&self.added, &self.removed) {
             (_, Some(Outcome::Acknowledged(_))) | (Outcome::Refused(_), _) => Some(false),
@@ -48,7 +48,7 @@ pub fn names() -> impl Iterator<Item = String> {
     (0..SETS).map(|number| format!("s{number}"))
 }
 
-/// Every member that is missing, or should be.
+/// Describes every member that is wrongly absent or wrongly present.
 pub fn faults(copies: &BTreeMap<StorageKey, Object>, gathered: &[Gathered]) -> Vec<String> {
     let members = |key: &StorageKey, copy: &Object| match copy.held(0) {
         Held::Collection(collection) => {
@@ -67,6 +67,6 @@ pub fn faults(copies: &BTreeMap<StorageKey, Object>, gathered: &[Gathered]) -> V
         Some(format!("{}: {} {}: {one:?}", one.key, one.member, if belongs { "is lost" } else { "has come back" }))
     };
     let is_any = gathered.is_empty() || gathered.iter().any(|one| matches!(one.added, Outcome::Acknowledged(_)));
-    let nobody = (!is_any).then(|| format!("no set took any of {} members: {:?}", gathered.len(), gathered[0]));
+    let nobody = (!is_any).then(|| format!("none of {} additions was acknowledged: {:?}", gathered.len(), gathered[0]));
     gathered.iter().filter_map(fault).chain(nobody).collect()
 }

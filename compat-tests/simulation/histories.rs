@@ -9,28 +9,28 @@ use dynamis::domain::fault_injection::{Mutation, mutate};
 use dynamis::runtime::env::simulation;
 use std::sync::atomic::Ordering;
 
-/// A history. An error tells which promise was broken.
+/// A scripted history. An error describes the guarantee that was violated.
 pub type History = fn() -> Result<(), String>;
 
-/// The rules, each with the history that needs it.
+/// Mutations, each with a history that detects it.
 pub const HISTORIES: &[(Mutation, History)] = &[
-    (Mutation::StableTimestampsAccepted, a_clock_that_has_forgotten_how_far_it_was),
-    (Mutation::ConfirmedTooEarly, a_read_that_began_before_a_deletion_was_settled),
-    (Mutation::HintGoesUnacknowledged, a_home_that_is_away_while_its_only_copies_are_kept_for_it),
+    (Mutation::StableTimestampsAccepted, a_node_restarts_with_an_old_clock_lease),
+    (Mutation::ConfirmedTooEarly, a_read_outlasts_the_collection_of_a_tombstone),
+    (Mutation::HintGoesUnacknowledged, hinted_copies_are_the_only_copies),
     (Mutation::OldCopiesTaken, a_read_repair_that_outlives_the_tombstone),
     (Mutation::OverwritesUnread, a_set_runs_at_a_first_home_that_missed_a_write),
     (Mutation::FallbacksReportAbsent, two_fallback_nodes_are_cut_off_from_all_home_nodes),
 ];
 
-/// Runs a history, with a rule broken or with all of them.
-pub fn hold(history: History, mutation: Option<Mutation>) -> Result<(), String> {
+/// Runs a history, optionally with a mutation.
+pub fn run_history(history: History, mutation: Option<Mutation>) -> Result<(), String> {
     mutate(mutation);
     let held = history();
     simulation::leave();
     held
 }
 
-/// Three nodes; nothing goes wrong by itself.
+/// Starts three nodes without any planned faults.
 pub fn three(settings: &[(&'static str, &'static str)]) -> Result<Run, String> {
     let plan = Plan {
         nodes: 3,
@@ -45,10 +45,9 @@ pub fn three(settings: &[(&'static str, &'static str)]) -> Result<Run, String> {
     Run::new(plan)
 }
 
-/// An operator puts an old copy of a node's clock file in its place, and the machine's clock is behind. What the node writes
-/// then would be stamped long before what all have settled; a deletion among it would be forgotten as soon as it was made,
-/// whoever had missed it.
-fn a_clock_that_has_forgotten_how_far_it_was() -> Result<(), String> {
+/// An operator restores an old clock lease file on a machine whose clock is behind. The node's new timestamps would
+/// then be causally stable already, so a tombstone would be collected at once, even if a replica had missed it.
+fn a_node_restarts_with_an_old_clock_lease() -> Result<(), String> {
     let mut run = three(&[("max-clock-drift-ms", "3600000")])?;
     let (old, away) = (0, 2);
     let lease = run.machines[old].lease();
@@ -79,22 +78,22 @@ fn a_clock_that_has_forgotten_how_far_it_was() -> Result<(), String> {
     for node in 0..3 {
         let shown = run.ask(node, &["GET", "k"])?;
         if shown != Value::Nil {
-            return Err(format!("n{node} shows what was deleted: {shown:?}"));
+            return Err(format!("n{node} returned a deleted value: {shown:?}"));
         }
     }
     Ok(())
 }
 
-/// B has missed a deletion when it begins to read, and waits for C, whom it cannot reach. Meanwhile B gets the tombstone, all have
-/// it on disk, and A forgets it. Then B turns to A, who has nothing.
-fn a_read_that_began_before_a_deletion_was_settled() -> Result<(), String> {
-    // Reads last longer than it takes to settle something; clocks may be as wrong as these are.
+/// B has missed a delete when it starts a read, and waits for C, which it cannot reach. Meanwhile B receives the
+/// tombstone, all nodes fsync it, and A collects it. B then asks A, which has nothing.
+fn a_read_outlasts_the_collection_of_a_tombstone() -> Result<(), String> {
+    // The timeout lets a read outlast garbage collection, and the drift limit allows the clock offsets below.
     let mut run =
         three(&[("request-timeout-ms", "60000"), ("hedge-percentile", "0"), ("max-clock-drift-ms", "120000")])?;
     let (a, b, c) = (0, 1, 2);
     [b, c].iter().for_each(|fast| run.machines[*fast].host.set_skew_ms(20_000));
     let keys: Vec<String> = (0..8).map(|key| format!("k{key}")).collect();
-    // Time itself is settled only where something waits for it to pass.
+    // An idle cluster advances its watermarks only while a key is waiting to expire.
     run.ask(a, &["SET", "waits", "v", "EX", "3000"])?;
     for key in &keys {
         run.ask(a, &["SET", key, "deleted"])?;
@@ -111,14 +110,14 @@ fn a_read_that_began_before_a_deletion_was_settled() -> Result<(), String> {
     for (key, read) in keys.iter().zip(&reads) {
         let shown = run.reply(read)?;
         if matches!(shown, Value::Bulk(_)) {
-            return Err(format!("{key} was deleted before it was read, and shown: {shown:?}"));
+            return Err(format!("{key} was deleted, but a later read returned it: {shown:?}"));
         }
     }
     Ok(())
 }
 
-/// Every key has one home. While one is away others keep what belongs there; nobody else has it.
-fn a_home_that_is_away_while_its_only_copies_are_kept_for_it() -> Result<(), String> {
+/// With N = 1, the hinted copies at the fallback nodes are the only copies while the home node is down.
+fn hinted_copies_are_the_only_copies() -> Result<(), String> {
     let mut run = three(&[("n", "1"), ("r", "1"), ("w", "1"), ("sloppy", "yes")])?;
     let away = 2;
     let down = Fault::Down(away, End::Stopped);
@@ -158,9 +157,9 @@ fn a_read_repair_that_outlives_the_tombstone() -> Result<(), String> {
     run.begin(&Fault::Hold(b, c));
     run.end(&Fault::Hold(a, c));
     run.ask(a, &["DYN.DEL", "k"])?;
-    let node = run.machines[c].node.borrow().clone().expect("it serves");
+    let node = run.machines[c].node.borrow().clone().expect("the node is running");
     if !run.wait(4_500, |_| node.replica().stats.tombstones_reaped.load(Ordering::Relaxed) > 0)? {
-        return Err("the history has not come about: the tombstone was not collected".to_owned());
+        return Err("setup failed: the tombstone was not collected".to_owned());
     }
     run.end(&Fault::Hold(b, c));
     run.pass(2_000)?;

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 /// One machine.
 pub struct Machine {
-    /// Its clock and dice.
+    /// Its clock and random number generator.
     pub host: Arc<Host>,
     /// Its disk.
     pub disk: Arc<Disk>,
@@ -24,7 +24,7 @@ pub struct Machine {
     pub node: RefCell<Option<Arc<Coordinator>>>,
     life: RefCell<Weak<Coordinator>>,
     stopping: Cell<bool>,
-    /// Whether its software is still to be started for the first time.
+    /// Whether the first start of its node is being held back.
     pub waits: Cell<bool>,
     /// Whether it has left its cluster, or will never run again.
     pub gone: Cell<bool>,
@@ -40,7 +40,7 @@ pub fn name(node: usize) -> String {
 impl Machine {
     /// A new machine with an empty disk.
     pub fn new(number: usize, plan: &Plan) -> Rc<Machine> {
-        // What lies there is fsynced, by contract; memory makes that cheap.
+        // The node fsyncs the files in this directory, which is cheap in memory.
         let place = if std::path::Path::new("/dev/shm").is_dir() { "/dev/shm".into() } else { std::env::temp_dir() };
         let dir = tempfile::tempdir_in(place).expect("a temporary directory can be made");
         let mut config = Config::default();
@@ -75,7 +75,7 @@ impl Machine {
         })
     }
 
-    /// One life of its software.
+    /// Runs the node from one start until it stops.
     pub async fn live(self: Rc<Machine>) -> turmoil::Result {
         simulation::enter(&self.host);
         self.stopping.set(false);
@@ -84,7 +84,7 @@ impl Machine {
         }
         let engine = EngineChoice::Given(self.disk.clone());
         let node = match Node::start_on(engine, self.config.clone(), None, &BTreeSet::new(), None).await {
-            // It was let go while it was down, or before it had its place.
+            // The node was removed while it was down, or before it had joined the ring.
             Err(StartError::ToldToStop) => {
                 self.gone.set(true);
                 return Ok(());
@@ -108,32 +108,32 @@ impl Machine {
         Ok(())
     }
 
-    /// How far its clock has stamped at most, as its disk has it.
+    /// The contents of the clock lease file, which bounds the timestamps that the node has issued.
     pub fn lease(&self) -> Vec<u8> {
-        std::fs::read(self.dir.path().join("lease")).expect("a node has one")
+        std::fs::read(self.dir.path().join("lease")).expect("the lease file exists")
     }
 
-    /// Somebody has put an old copy of that in its place. Not while its software runs.
+    /// Replaces the clock lease file. The node must be down.
     pub fn set_lease(&self, lease: &[u8]) {
-        std::fs::write(self.dir.path().join("lease"), lease).expect("it was there before");
+        std::fs::write(self.dir.path().join("lease"), lease).expect("the lease file is writable");
     }
 
-    /// Asks its software to stop.
+    /// Asks the node to shut down.
     pub fn stop(&self) {
         self.stopping.set(true);
     }
 
-    /// Whether its software serves, and nobody has asked it to stop.
+    /// Whether the node is serving and has not been asked to stop.
     pub fn is_up(&self) -> bool {
         self.node.borrow().is_some() && !self.stopping.get()
     }
 
-    /// Kills its software; `crash` ends its tasks.
+    /// Kills the node. `crash` must end its tasks.
     pub fn kill(&self, crash: impl FnOnce()) {
         *self.node.borrow_mut() = None;
         crash();
         let Some(life) = self.life.take().upgrade() else { return };
         life.view().nodes.iter().filter_map(|node| node.link.as_ref()).for_each(|link| link.forget());
-        assert_eq!(Arc::strong_count(&life), 1, "something of a killed node is still there");
+        assert_eq!(Arc::strong_count(&life), 1, "a killed node is still referenced");
     }
 }

@@ -45,20 +45,20 @@ use std::time::{Duration, Instant};
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt;
 
-/// How many seeds run when nobody says otherwise.
+/// The default number of seeds.
 const SEEDS: u64 = 80;
 
-/// How many are tried for each rule that is broken on purpose.
+/// The number of seeds that `compat-tests/soak --mutations` tries for each mutation.
 const MUTATED_SEEDS: u64 = 100;
 
-/// How many are looked through for one that notices a broken rule, when those that are known to no longer do: whatever changes what
-/// nodes say to each other changes every history.
+/// The number of seeds to search when the known ones no longer detect a mutation. Any change to the messages between
+/// nodes changes every history.
 const SEARCHED_SEEDS: u64 = 1000;
 
-/// How many run at a time.
+/// The number of simulations that run in parallel.
 const THREADS: usize = 2;
 
-/// Each rule that can be broken, and seeds that notice. `compat-tests/soak --mutations` looks for more.
+/// Mutations, each with seeds that detect it. `compat-tests/soak --mutations` finds more.
 const CAUGHT_BY: &[(Mutation, &[u64])] = &[
     (Mutation::MergeDropsSibling, &[0, 1, 2]),
     (Mutation::PutIsMerge, &[0, 1, 2]),
@@ -87,12 +87,12 @@ fn mutation() -> Option<Mutation> {
 }
 
 /// Runs a seed.
-fn hold(seed: u64, mutation: Option<Mutation>) -> Result<Summary, String> {
-    watched(|| run::run(Plan::draw(seed), mutation))
+fn run_seed(seed: u64, mutation: Option<Mutation>) -> Result<Summary, String> {
+    with_logging(|| run::run(Plan::draw(seed), mutation))
 }
 
-/// Runs a history, and says what its nodes say if that is wanted; a panic of a node counts as a broken promise.
-fn watched<T>(run: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
+/// Runs a history, and prints the nodes' logs if `SIMULATION_LOG` is set. A panic in a node counts as a violation.
+fn with_logging<T>(run: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
     let quiet = || catch_unwind(AssertUnwindSafe(run));
     let result = match std::env::var("SIMULATION_LOG") {
         Ok(filter) => tracing::subscriber::with_default(log(&filter), quiet),
@@ -116,7 +116,7 @@ fn log(filter: &str) -> impl tracing::Subscriber {
     tracing_subscriber::registry().with(filter).with(lines)
 }
 
-/// What several seeds amounted to.
+/// The totals of several seeds.
 #[derive(Default)]
 struct Tally {
     held: usize,
@@ -129,24 +129,24 @@ struct Tally {
     failed: BTreeSet<u64>,
 }
 
-/// Runs seeds from one on, while `goes_on`; some at a time. `tell` hears of each that breaks a promise, at once.
-fn hold_all(
+/// Runs seeds in parallel, starting at `from`, while `should_run` accepts them. Calls `report` as soon as one fails.
+fn run_seeds(
     from: u64,
     mutation: Option<Mutation>,
-    goes_on: impl Fn(u64) -> bool + Sync,
-    tell: impl Fn(u64, &str) + Sync,
+    should_run: impl Fn(u64) -> bool + Sync,
+    report: impl Fn(u64, &str) + Sync,
 ) -> Tally {
     let (next, tally) = (AtomicU64::new(from), Mutex::new(Tally::default()));
     let work = || {
         loop {
             let seed = next.fetch_add(1, Ordering::Relaxed);
-            if !goes_on(seed) {
+            if !should_run(seed) {
                 return;
             }
             if std::env::var_os("SIMULATION_TRANSACTIONS").is_some() && !faults::has_transactions(seed) {
                 continue;
             }
-            let result = hold(seed, mutation);
+            let result = run_seed(seed, mutation);
             let mut tally = tally.lock().unwrap();
             match result {
                 Ok(summary) => {
@@ -159,7 +159,7 @@ fn hold_all(
                     tally.healed_ms = tally.healed_ms.max(summary.healed_ms);
                 }
                 Err(why) => {
-                    tell(seed, &why);
+                    report(seed, &why);
                     tally.failed.insert(seed);
                 }
             }
@@ -169,8 +169,8 @@ fn hold_all(
     tally.into_inner().unwrap()
 }
 
-/// Whatever fails, nothing acknowledged is lost, nothing deleted comes back, and all copies become the same; and what
-/// was added to a counter is in it, once.
+/// Under any faults, no acknowledged write is lost, no deleted value returns, all replicas converge, and every
+/// increment counts exactly once.
 #[test]
 fn seeds_keep_every_promise() {
     let mutation = mutation();
@@ -182,9 +182,9 @@ fn seeds_keep_every_promise() {
         println!("{:#?}", Plan::draw(from));
     }
     let until = variable("SIMULATION_SECONDS").map(|seconds| Instant::now() + Duration::from_secs(seconds));
-    let goes_on = |seed: u64| until.map_or(seed < from + count, |until| Instant::now() < until);
-    let tell = |seed: u64, why: &str| eprintln!("seed {seed}: {why}\n{}", command(seed));
-    let tally = hold_all(from, mutation, goes_on, tell);
+    let should_run = |seed: u64| until.map_or(seed < from + count, |until| Instant::now() < until);
+    let report = |seed: u64, why: &str| eprintln!("seed {seed}: {why}\n{}", command(seed));
+    let tally = run_seeds(from, mutation, should_run, report);
     let Tally { held, acknowledged, unsure, probes, partitioned_writes, reaped, healed_ms, failed } = tally;
     println!("{held} seeds held: {acknowledged} writes acknowledged, {unsure} unsure");
     println!("{reaped} tombstones were reaped, all was healed within {healed_ms} ms");
@@ -194,20 +194,20 @@ fn seeds_keep_every_promise() {
     assert!(held < SEEDS as usize || probes.min(partitioned_writes) >= 100, "the seeds hardly test availability");
 }
 
-/// That is what this seed plans.
+/// The plan of this seed contains that combination of faults.
 #[test]
-fn a_member_whose_log_is_cut_short_while_it_hands_over_still_leaves() {
-    assert_eq!(hold(880_142, None).err(), None);
+fn a_node_still_leaves_if_its_log_is_truncated_during_handoff() {
+    assert_eq!(run_seed(880_142, None).err(), None);
 }
 
-/// What `compat-tests/soak --mutations` shows.
+/// Prints the report of `compat-tests/soak --mutations`.
 #[test]
 #[ignore = "it takes minutes and shows what every_broken_rule_is_noticed proves: compat-tests/soak --mutations"]
 fn which_seeds_notice_each_broken_rule() {
     let from = variable("SIMULATION_FROM").unwrap_or(0);
     let count = variable("SIMULATION_SEEDS").unwrap_or(MUTATED_SEEDS);
     for mutation in Mutation::ALL {
-        let noticed = hold_all(from, Some(mutation), |seed| seed < from + count, |_, _| {}).failed;
+        let noticed = run_seeds(from, Some(mutation), |seed| seed < from + count, |_, _| {}).failed;
         println!("{mutation:?}: noticed by {} of {count} seeds: {:?}", noticed.len(), noticed);
     }
 }
@@ -217,32 +217,32 @@ fn command(seed: u64) -> String {
     format!("{mutation}SIMULATION_SEED={seed} cargo test --features simulation --test simulation -- seeds --nocapture")
 }
 
-/// A rule broken on purpose is noticed, by these seeds among others; else nothing that holds would say anything.
+/// A passing seed means something only if the checkers detect injected bugs.
 #[test]
 fn every_broken_rule_is_noticed() {
     let only = mutation();
     for (mutation, seeds) in CAUGHT_BY.iter().filter(|(rule, _)| only.is_none_or(|only| only == *rule)) {
-        let caught = seeds.iter().find(|seed| hold(**seed, Some(*mutation)).is_err());
+        let caught = seeds.iter().find(|seed| run_seed(**seed, Some(*mutation)).is_err());
         println!("{mutation:?} is detected by the known seed {caught:?}");
         assert!(
-            caught.is_some() || is_noticed_by_others(*mutation),
-            "{mutation:?} went unnoticed, not only by the seeds {seeds:?}"
+            caught.is_some() || is_detected_by_other_seeds(*mutation),
+            "{mutation:?} was detected neither by the seeds {seeds:?} nor by the search"
         );
     }
 }
 
-fn is_noticed_by_others(mutation: Mutation) -> bool {
+fn is_detected_by_other_seeds(mutation: Mutation) -> bool {
     let found = AtomicBool::new(false);
-    let goes_on = |seed: u64| seed < SEARCHED_SEEDS && !found.load(Ordering::Relaxed);
-    let tell = |seed: u64, why: &str| {
-        eprintln!("{mutation:?} is noticed by seed {seed}, which belongs into CAUGHT_BY: {why}");
+    let should_run = |seed: u64| seed < SEARCHED_SEEDS && !found.load(Ordering::Relaxed);
+    let report = |seed: u64, why: &str| {
+        eprintln!("{mutation:?} is noticed by seed {seed}, which belongs in CAUGHT_BY: {why}");
         found.store(true, Ordering::Relaxed);
     };
-    hold_all(0, Some(mutation), goes_on, tell);
+    run_seeds(0, Some(mutation), should_run, report);
     found.into_inner()
 }
 
-fn written_by_hand() -> impl Iterator<Item = &'static (Mutation, histories::History)> {
+fn scripted_histories() -> impl Iterator<Item = &'static (Mutation, histories::History)> {
     histories::HISTORIES
         .iter()
         .chain(ring_histories::HISTORIES)
@@ -250,18 +250,18 @@ fn written_by_hand() -> impl Iterator<Item = &'static (Mutation, histories::Hist
         .chain(transaction_histories::HISTORIES)
 }
 
-/// The same for rules that random histories hardly ever need. `DYNAMIS_MUTATION` names the only one that is looked at.
+/// Each scripted history must pass without its mutation and fail with it. `DYNAMIS_MUTATION` selects one mutation.
 #[test]
 fn histories_written_by_hand_need_their_rules() {
     let only = mutation();
-    let wanted: Vec<_> = written_by_hand().filter(|(rule, _)| only.is_none_or(|only| only == *rule)).collect();
+    let wanted: Vec<_> = scripted_histories().filter(|(rule, _)| only.is_none_or(|only| only == *rule)).collect();
     let (next, faults) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
     let work = || {
         while let Some((rule, history)) = wanted.get(next.fetch_add(1, Ordering::Relaxed)) {
-            if let Err(why) = watched(|| histories::hold(*history, None)) {
-                faults.lock().unwrap().push(format!("{rule:?} is kept, and yet: {why}"));
+            if let Err(why) = with_logging(|| histories::run_history(*history, None)) {
+                faults.lock().unwrap().push(format!("{rule:?} is off, but its history failed: {why}"));
             }
-            match watched(|| histories::hold(*history, Some(*rule))) {
+            match with_logging(|| histories::run_history(*history, Some(*rule))) {
                 Ok(()) => faults.lock().unwrap().push(format!("{rule:?} went unnoticed")),
                 Err(why) => println!("{rule:?} is noticed: {why}"),
             }
@@ -273,16 +273,15 @@ fn histories_written_by_hand_need_their_rules() {
 }
 
 #[test]
-fn every_rule_has_seeds_or_a_history_that_need_it() {
+fn every_mutation_has_seeds_or_a_scripted_history() {
     let has_seeds = |rule: &Mutation| CAUGHT_BY.iter().any(|(caught, _)| caught == rule);
-    let has_history = |rule: &Mutation| written_by_hand().any(|(needed, _)| needed == rule);
+    let has_history = |rule: &Mutation| scripted_histories().any(|(needed, _)| needed == rule);
     let unproven: Vec<_> = Mutation::ALL.into_iter().filter(|rule| !has_seeds(rule) && !has_history(rule)).collect();
     assert_eq!(unproven, []);
 }
 
-/// A third of the seeds changes the ring while everything else goes wrong, and every kind of change is among them.
 #[test]
-fn the_ring_changes_in_every_way_and_in_a_third_of_the_seeds() {
+fn a_third_of_the_seeds_change_the_ring_and_cover_every_kind_of_change() {
     let plans: Vec<Plan> = (0..SEEDS).map(Plan::draw).collect();
     let moving = plans.iter().filter(|plan| !plan.moves.is_empty()).count();
     assert!(3 * moving >= plans.len(), "{moving} of {} seeds", plans.len());
@@ -294,10 +293,10 @@ fn the_ring_changes_in_every_way_and_in_a_third_of_the_seeds() {
     assert_eq!(kinds.iter().map(String::as_str).collect::<Vec<_>>(), ["Burn", "Join", "Leave", "Quorums", "Weigh"]);
 }
 
-/// One seed, one history: else a failing seed could not be looked into.
+/// A failing seed can be debugged only if it is reproducible.
 #[test]
 fn one_seed_gives_one_history() {
     for seed in [1, 2, 7] {
-        assert_eq!(hold(seed, None), hold(seed, None), "seed {seed} went two ways");
+        assert_eq!(run_seed(seed, None), run_seed(seed, None), "seed {seed} produced two different histories");
     }
 }

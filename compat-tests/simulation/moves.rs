@@ -16,31 +16,31 @@ use std::rc::Rc;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
-/// One seed in so many changes the ring; and one in [`MORE_EACH`], which makes it more than a third.
+/// The interval between seeds that change the ring.
 const MOVING_EACH: u64 = 3;
 
-/// See [`MOVING_EACH`].
+/// The interval between further such seeds, which bring their share above a third.
 const MORE_EACH: u64 = 12;
 
-/// What an operator asks for.
+/// A ring change that an operator requests.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Move {
     /// A machine is started for the first time, and finds the cluster by its seeds.
     Join(usize),
-    /// A member is to leave.
+    /// A node leaves the cluster.
     Leave(usize),
-    /// A member is to carry so much.
+    /// A node gets this weight.
     Weigh(usize, u32),
-    /// Database 0 gets other quorums: N, R, W.
+    /// Database 0 gets new values of N, R and W.
     Quorums(u8, u8, u8),
-    /// A machine burns down, and is declared dead.
+    /// A machine is destroyed, and its node is declared dead.
     Burn(usize),
 }
 
-/// When, in milliseconds from the start of the clients.
+/// A ring change and its time, in milliseconds from the start of the clients.
 pub type Planned = (u64, Move);
 
-/// Plans changes for some seeds; gives how many machines join.
+/// Returns the number of machines that join, and the ring changes. Most seeds have none.
 pub fn draw(plan: &Plan) -> (usize, Vec<Planned>) {
     if plan.seed % MOVING_EACH != MOVING_EACH - 1 && plan.seed % MORE_EACH != MORE_EACH - 2 {
         return (0, Vec::new());
@@ -49,7 +49,7 @@ pub fn draw(plan: &Plan) -> (usize, Vec<Planned>) {
     let (first, second) = (random.random_range(300..3_000), random.random_range(300..5_000));
     let newcomer = plan.nodes;
     let member = random.random_range(0..plan.nodes);
-    // Each kind in its turn, so that a few seeds have all of them.
+    // The kinds alternate, so that a short range of seeds has them all.
     match plan.seed / MOVING_EACH % 8 {
         0 => (1, vec![(first, Move::Join(newcomer))]),
         1 => (0, vec![(first, Move::Quorums(3, 1, 3)), (second + 2_000, Move::Quorums(3, 2, 2))]),
@@ -61,17 +61,18 @@ pub fn draw(plan: &Plan) -> (usize, Vec<Planned>) {
     }
 }
 
-/// A request that is made until it is granted.
+/// An operator's request, which is retried until a node accepts it.
 pub struct Asked(Rc<Cell<bool>>);
 
 impl Asked {
-    /// Whether somebody has said yes.
+    /// Whether a node has accepted the request.
     pub fn is_granted(&self) -> bool {
         self.0.get()
     }
 }
 
-/// The words by which an operator asks for a move; `None` if nobody is asked, or the member's name is not known yet.
+/// The command that requests a change. Returns `None` for a join, or if the command needs the ID of a node that is
+/// down.
 pub fn words(machines: &[Rc<Machine>], what: Move) -> Option<Vec<String>> {
     let id = |machine: usize| Some(machines[machine].node.borrow().as_ref()?.view().own().id.to_string());
     let words = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect::<Vec<_>>();
@@ -86,10 +87,10 @@ pub fn words(machines: &[Rc<Machine>], what: Move) -> Option<Vec<String>> {
     }
 }
 
-/// Asks one of `nodes` after the other, for ever if need be.
+/// Sends a command to each of `nodes` in turn until one accepts it.
 pub fn ask(sim: &mut turmoil::Sim<'static>, number: usize, nodes: Vec<usize>, words: Vec<String>) -> Asked {
     let granted = Rc::new(Cell::new(false));
-    let told = granted.clone();
+    let flag = granted.clone();
     sim.client(format!("operator{number}"), async move {
         loop {
             for node in &nodes {
@@ -98,7 +99,7 @@ pub fn ask(sim: &mut turmoil::Sim<'static>, number: usize, nodes: Vec<usize>, wo
                     connection.ask(&words).await.ok()
                 };
                 if let Ok(Some(Value::Simple(_))) = timeout(Duration::from_secs(5), asking).await {
-                    told.set(true);
+                    flag.set(true);
                     return Ok(());
                 }
                 sleep(Duration::from_millis(200)).await;

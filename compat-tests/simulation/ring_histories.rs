@@ -20,45 +20,45 @@ use dynamis::storage::engine::{Engine, Keyspace, Write};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// The rules, each with the history that needs it.
+/// Mutations, each with a history that detects it.
 pub const HISTORIES: &[(Mutation, History)] = &[
-    (Mutation::ChangeWithoutVote, each_half_of_a_cut_is_asked_for_something),
-    (Mutation::DropDesiredState, who_was_asked_dies),
-    (Mutation::CancelLate, a_change_is_taken_back_after_the_switch),
+    (Mutation::ChangeWithoutVote, both_sides_of_a_partition_request_a_change),
+    (Mutation::DropDesiredState, a_node_dies_after_accepting_a_change),
+    (Mutation::CancelLate, a_change_is_cancelled_after_the_switch),
     (Mutation::WriteToOneRing, two_old_homes_have_not_heard_of_the_switch),
     (Mutation::LocksInOneRing, each_ring_has_a_majority_of_its_own),
-    (Mutation::ReadOnceCopied, a_change_is_taken_back_and_a_reader_does_not_hear),
-    (Mutation::KnowsTooEarly, a_write_takes_longer_than_the_ring_is_old),
+    (Mutation::ReadOnceCopied, a_reader_misses_the_cancellation_of_a_change),
+    (Mutation::KnowsTooEarly, a_write_outlasts_its_ring),
     (Mutation::ReadWhileCopying, an_old_home_reads_with_one_that_has_copied_nothing),
     (Mutation::CopyBeforeAllKnow, a_member_has_not_heard_that_there_are_new_homes),
     (Mutation::CopyFromOne, one_old_home_has_missed_everything),
     (Mutation::CompleteBeforeSync, a_new_home_loses_power_once_it_is_complete),
-    (Mutation::CompleteForEver, a_node_is_a_home_again_after_it_was_none),
-    (Mutation::StaysWithoutComparing, one_copy_is_enough_to_read_from_now_on),
-    (Mutation::StaleCopiesStay, a_new_home_has_long_kept_what_was_deleted),
+    (Mutation::CompleteForEver, a_former_home_becomes_a_home_again),
+    (Mutation::StaysWithoutComparing, the_read_quorum_drops_to_one),
+    (Mutation::StaleCopiesStay, a_new_home_has_a_stale_copy_of_a_deleted_key),
     (Mutation::StableBeforeAllKnow, two_old_homes_have_not_heard_of_the_switch),
     (Mutation::HandsOverToOne, a_former_home_has_what_a_home_missed),
     (Mutation::DeletesUnasked, a_former_home_reaches_the_homes_and_too_few_others),
-    (Mutation::UnplacedServes, who_has_left_is_asked_to_write),
+    (Mutation::UnplacedServes, a_node_receives_a_write_after_leaving),
     (Mutation::DeadMayReturn, copies_of_a_dead_member_are_still_on_their_way),
-    (Mutation::TwoDeadAtOnce, two_are_said_to_be_dead_who_live_behind_a_cut),
-    (Mutation::WatermarksRiseInChange, much_is_deleted_while_a_new_home_copies),
+    (Mutation::TwoDeadAtOnce, two_partitioned_nodes_are_forgotten_at_once),
+    (Mutation::WatermarksRiseInChange, keys_are_deleted_while_a_new_home_copies),
     (Mutation::NewcomerTimestampsLow, the_clock_of_a_newcomer_is_behind),
 ];
 
-/// Keys that lie there before anything changes; enough that every kind of move has some.
+/// The number of keys stored before a change. It is enough for some to move in every possible way.
 const KEYS: usize = 120;
 
-/// With that weight a node becomes a home of nearly everything.
+/// A weight that makes a node a home node of nearly every key.
 const HEAVY: u32 = 20;
 
-/// Longer than any change takes that nothing holds up.
+/// An upper bound on the duration of a ring change that is not blocked.
 const CHANGE_MS: u64 = 20_000;
 
-/// Longer than a coordinator takes to make up its mind.
+/// How long a client waits for a reply. This is longer than a coordinator's request timeout.
 const REPLY_MS: u64 = 5_000;
 
-/// Where a key is kept: the machines, in the order of preference.
+/// A key's home nodes in the old and the new ring, in preference order.
 #[derive(Clone, Debug)]
 struct Place {
     key: String,
@@ -67,7 +67,7 @@ struct Place {
     new: Vec<usize>,
 }
 
-/// A cluster in which nothing goes wrong by itself; homes are compared only when somebody waits for it.
+/// Starts a cluster without planned faults, in which anti-entropy runs only on demand.
 fn cluster(nodes: usize, newcomers: usize, settings: &[(&'static str, &'static str)]) -> Result<Run, String> {
     let is_set = |name: &str| settings.iter().find(|(set, _)| *set == name).map(|(_, value)| *value);
     Run::new(Plan {
@@ -84,7 +84,7 @@ fn cluster(nodes: usize, newcomers: usize, settings: &[(&'static str, &'static s
     })
 }
 
-/// The same, and it holds every key.
+/// Starts a [`cluster`] and stores all the keys.
 fn filled(nodes: usize, settings: &[(&'static str, &'static str)]) -> Result<Run, String> {
     let mut run = cluster(nodes, 0, settings)?;
     set_all(&mut run, "old")?;
@@ -102,14 +102,14 @@ fn storage_key(name: &str) -> StorageKey {
 }
 
 fn node(run: &Run, node: usize) -> Arc<Coordinator> {
-    run.machines[node].node.borrow().clone().expect("it serves")
+    run.machines[node].node.borrow().clone().expect("the node is running")
 }
 
 fn id(run: &Run, member: usize) -> NodeId {
     node(run, member).view().own().id
 }
 
-/// The machines in the order in which it is their turn to propose something.
+/// The machines in the order in which they may propose a ring change.
 fn by_id(run: &Run) -> Vec<usize> {
     let mut nodes: Vec<usize> = (0..run.machines.len()).collect();
     nodes.sort_by_key(|node| id(run, *node));
@@ -120,7 +120,7 @@ fn all_but(run: &Run, these: &[usize]) -> Vec<usize> {
     (0..run.machines.len()).filter(|node| !these.contains(node)).collect()
 }
 
-/// Which ring a node goes by, and how far the change is there; `None`: it does not run.
+/// The version and phase of a node's ring, or `None` if the node is down.
 fn ring(run: &Run, node: usize) -> Option<(u64, Phase)> {
     run.machines[node].node.borrow().as_ref().map(|node| (node.view().version, node.view().phase))
 }
@@ -129,24 +129,24 @@ fn is_in(run: &Run, node: usize, phase: Phase) -> bool {
     ring(run, node).is_some_and(|(version, now)| version > 0 && now == phase)
 }
 
-/// Whether a node has heard from all that they go by the ring that it goes by.
+/// Whether a node has heard that all nodes use its ring.
 fn hears_that_all_know(run: &Run, of: usize) -> bool {
     let node = node(run, of);
     let change = node.membership().change();
     change.version == node.view().version && change.all_know
 }
 
-/// The same, and that all new homes are complete in the first change.
+/// Whether a node has heard that all nodes know the first change, and that all new home nodes have finished copying.
 fn hears_that_all_is_copied(run: &Run, of: usize) -> bool {
     let change = node(run, of).membership().change();
     change.version == 1 && change.all_know && change.progress.values().all(|progress| progress.complete)
 }
 
-/// Where each key is kept now, and will be once a wish for a member is fulfilled.
-fn places(run: &Run, member: usize, wish: RequestedPosition) -> Vec<Place> {
+/// The home nodes of each key, now and after a node has moved to the requested position.
+fn places(run: &Run, member: usize, position: RequestedPosition) -> Vec<Place> {
     let view = node(run, 0).view();
     let mut desired_state = DesiredState::default();
-    desired_state.place(id(run, member), wish);
+    desired_state.place(id(run, member), position);
     let ids: Vec<NodeId> = view.nodes.iter().map(|node| node.id).collect();
     let next = view.configuration.ring.with(&desired_state, &BTreeSet::new(), None).ring(view.founded, &ids);
     let machine = |index: &u16| {
@@ -164,7 +164,7 @@ fn places(run: &Run, member: usize, wish: RequestedPosition) -> Vec<Place> {
     (0..KEYS).map(place).collect()
 }
 
-/// The keys that a node becomes a home of when it gets heavy.
+/// The keys that a node gains when its weight becomes [`HEAVY`].
 fn gained(run: &Run, by: usize) -> Vec<Place> {
     let places = places(run, by, RequestedPosition::Own { zone: String::new(), weight: HEAVY });
     places.into_iter().filter(|place| !place.old.contains(&by) && place.new.contains(&by)).collect()
@@ -174,35 +174,35 @@ fn weigh(run: &mut Run, node: usize, weight: u32) -> Result<(), String> {
     run.ask(node, &["CONFIG", "SET", "weight", &weight.to_string()]).map(drop)
 }
 
-/// Waits until something holds that every run of this history comes to, whatever rule is broken.
+/// Waits for a state that the history must reach with or without a mutation.
 fn reach(run: &mut Run, what: &str, holds: impl Fn(&Run) -> bool) -> Result<(), String> {
     match run.wait(CHANGE_MS, holds)? {
         true => Ok(()),
-        false => Err(format!("the history has not come about: {what}")),
+        false => Err(format!("setup failed while waiting until {what}")),
     }
 }
 
-/// Waits until a member goes by the next ring, and gives the first that does: nobody else has heard of it.
+/// Returns the first node that enters a phase, before any other node has heard of it.
 fn first_in(run: &mut Run, phase: Phase) -> Result<usize, String> {
     let first = |run: &Run| (0..run.machines.len()).find(|node| is_in(run, *node, phase));
-    reach(run, &format!("nobody comes to {phase:?}"), |run| first(run).is_some())?;
+    reach(run, &format!("a node enters {phase:?}"), |run| first(run).is_some())?;
     Ok(first(run).expect("there is one"))
 }
 
-/// Waits until all go by one stable ring that is later than this one.
+/// Waits until all nodes use a stable ring whose version is higher than `after`.
 fn settle(run: &mut Run, after: u64) -> Result<(), String> {
-    reach(run, "the ring does not come to rest", |run| {
+    reach(run, "the ring becomes stable", |run| {
         (0..run.machines.len())
             .all(|node| ring(run, node).is_some_and(|(version, phase)| version > after && phase == Phase::Stable))
     })
 }
 
-/// Sets a key; whether that was acknowledged.
+/// Sets a key, and returns whether the write was acknowledged.
 fn set(run: &mut Run, at: usize, key: &str, value: &str) -> Result<bool, String> {
     Ok(matches!(run.attempt(at, &["SET", key, value], REPLY_MS)?, Some(Value::Simple(_))))
 }
 
-/// A read shows this, or fails.
+/// Checks that a read either returns the expected value or fails.
 fn shows(run: &mut Run, at: usize, key: &str, wanted: Option<&str>) -> Result<(), String> {
     match run.attempt(at, &["GET", key], REPLY_MS)? {
         Some(shown @ (Value::Bulk(_) | Value::Nil))
@@ -214,7 +214,7 @@ fn shows(run: &mut Run, at: usize, key: &str, wanted: Option<&str>) -> Result<()
     }
 }
 
-/// What lies on a machine's disk of a key.
+/// A key's record on a machine's disk.
 fn on_disk(run: &Run, machine: usize, key: &str) -> Option<bytes::Bytes> {
     run.machines[machine].disk.get(Keyspace::Objects, storage_key(key).as_bytes()).expect("this disk does not fail")
 }
@@ -228,8 +228,8 @@ fn no_such_key<T>() -> Result<T, String> {
     Err("no key moves as this history needs it: choose another seed".to_owned())
 }
 
-/// Two of four members are not enough to change anything. Once the cut is healed both wishes become one change.
-fn each_half_of_a_cut_is_asked_for_something() -> Result<(), String> {
+/// Two of four nodes cannot change the ring. After the partition heals, both requests become one change.
+fn both_sides_of_a_partition_request_a_change() -> Result<(), String> {
     let mut run = filled(4, &[])?;
     let cut = Fault::Split(vec![0, 1]);
     run.begin(&cut);
@@ -237,19 +237,19 @@ fn each_half_of_a_cut_is_asked_for_something() -> Result<(), String> {
     weigh(&mut run, 3, 2)?;
     run.pass(4_000)?;
     if let Some(alone) = (0..4).find(|node| ring(&run, *node).is_some_and(|(version, _)| version > 0)) {
-        return Err(format!("n{alone} goes by a ring that half of the members know nothing of"));
+        return Err(format!("n{alone} uses a ring that half of the nodes do not know"));
     }
     run.end(&cut);
-    reach(&mut run, "both wishes are fulfilled", |run| {
+    reach(&mut run, "both weights have changed", |run| {
         let weight = |of: usize| node(run, of).view().nodes.iter().map(|node| node.weight).sum::<u32>();
         (0..4).all(|node| is_in(run, node, Phase::Stable) && weight(node) == 6)
     })
 }
 
-/// What an operator was told is noted outlives who has noted it.
-fn who_was_asked_dies() -> Result<(), String> {
+/// An acknowledged request must survive the node that accepted it.
+fn a_node_dies_after_accepting_a_change() -> Result<(), String> {
     let mut run = filled(3, &[])?;
-    // Whose turn to propose anything comes last.
+    // This node is the last to propose a change.
     let asked = by_id(&run)[2];
     weigh(&mut run, asked, 2)?;
     run.pass(300)?;
@@ -259,13 +259,13 @@ fn who_was_asked_dies() -> Result<(), String> {
         .wait(CHANGE_MS / 2, |run| others.iter().all(|node| ring(run, *node).is_some_and(|(version, _)| version > 0)))?
     {
         true => Ok(()),
-        false => Err("nobody else knows what was asked for".to_owned()),
+        false => Err("the requested change was lost".to_owned()),
     }
 }
 
-/// Somebody has not heard of the switch yet, so the change cannot end. It is too late to take it back: who reads by the new ring
-/// would miss what is written to the old one.
-fn a_change_is_taken_back_after_the_switch() -> Result<(), String> {
+/// One node has not heard of the switch, so the change cannot end. It is too late to cancel it, because reads that use
+/// the new ring would miss writes to the old one.
+fn a_change_is_cancelled_after_the_switch() -> Result<(), String> {
     let (mut run, heavy) = (filled(4, &[])?, 0);
     weigh(&mut run, heavy, HEAVY)?;
     let first = first_in(&mut run, Phase::Switched)?;
@@ -278,12 +278,12 @@ fn a_change_is_taken_back_after_the_switch() -> Result<(), String> {
     let view = node(&run, first).view();
     match view.nodes.iter().any(|node| node.weight == HEAVY) {
         true => Ok(()),
-        false => Err("a change was taken back after reads had moved".to_owned()),
+        false => Err("a change was cancelled after reads had moved".to_owned()),
     }
 }
 
-/// Two of three old homes still read by the old ring, and can reach nobody else. What is written to new homes alone is hidden from
-/// them: also once those who know of the switch are done with the old ring.
+/// Two of three old home nodes still read from the old ring, and are cut off. They would miss a write that went only to
+/// the new home nodes, so the other nodes must keep writing to both rings.
 fn two_old_homes_have_not_heard_of_the_switch() -> Result<(), String> {
     let (mut run, key, [heavy, unaware]) = cut_at_the_switch()?;
     if set(&mut run, heavy, &key, "new")? {
@@ -292,7 +292,7 @@ fn two_old_homes_have_not_heard_of_the_switch() -> Result<(), String> {
     Ok(())
 }
 
-/// After the same cut, a transaction on each side would replace the same value.
+/// With a partition at the switch, a transaction on each side would replace the same value.
 fn each_ring_has_a_majority_of_its_own() -> Result<(), String> {
     let (mut run, key, sides) = cut_at_the_switch()?;
     let commands = [&["MULTI"][..], &["GETSET", &key, "new"], &["EXEC"]]
@@ -324,11 +324,11 @@ fn cut_at_the_switch() -> Result<(Run, String, [usize; 2]), String> {
     Ok((run, key, [heavy, unaware[0]]))
 }
 
-/// All is copied, and nobody has voted about the switch yet. The reader and the new home are cut off; the others take the change
-/// back, and write to the old ring alone.
-fn a_change_is_taken_back_and_a_reader_does_not_hear() -> Result<(), String> {
+/// All data is copied, but the switch has not been voted on. The reader and the new home node are cut off. The others
+/// cancel the change, and write only to the old ring.
+fn a_reader_misses_the_cancellation_of_a_change() -> Result<(), String> {
     let mut run = filled(5, &[])?;
-    // Whose turn comes first: the others leave it some time.
+    // This node is the first to propose a change, so the others wait for it for a while.
     let reader = by_id(&run)[0];
     let heavy = by_id(&run)[4];
     let gained = gained(&run, heavy);
@@ -339,17 +339,17 @@ fn a_change_is_taken_back_and_a_reader_does_not_hear() -> Result<(), String> {
     run.begin(&Fault::Split(vec![reader, heavy]));
     let others = all_but(&run, &[reader, heavy]);
     run.ask(others[0], &["DYN.CANCEL"])?;
-    reach(&mut run, "the change is taken back", |run| others.iter().all(|node| is_in(run, *node, Phase::Stable)))?;
+    reach(&mut run, "the change is cancelled", |run| others.iter().all(|node| is_in(run, *node, Phase::Stable)))?;
     let writer = *place.old.iter().find(|home| others.contains(home)).expect("two of three");
     if !set(&mut run, writer, &place.key, "new")? {
-        return Err("two of three homes do not take a write".to_owned());
+        return Err("a write failed although two home nodes were reachable".to_owned());
     }
     shows(&mut run, reader, &place.key, Some("new"))
 }
 
-/// A write that goes by the old ring alone waits for its second home. As long as it may be acknowledged nobody may copy, so its
-/// coordinator does not say that it knows the next ring.
-fn a_write_takes_longer_than_the_ring_is_old() -> Result<(), String> {
+/// A write that uses only the old ring waits for its second replica. Copying must not start while it can still be
+/// acknowledged, so its coordinator must not report that it knows the next ring.
+fn a_write_outlasts_its_ring() -> Result<(), String> {
     let mut run = filled(5, &[("request-timeout-ms", "60000")])?;
     let heavy = 0;
     let Some(place) = gained(&run, heavy).first().cloned() else { return no_such_key() };
@@ -365,12 +365,13 @@ fn a_write_takes_longer_than_the_ring_is_old() -> Result<(), String> {
     let change = node(&run, writes).membership().change();
     let knows = change.progress.get(&own).is_some_and(|progress| progress.knows);
     match knows && written.borrow().is_none() {
-        true => Err("a member says that it knows a ring while a write goes by the one before".to_owned()),
+        true => Err("a node confirmed the new ring while a write was using the old one".to_owned()),
         false => Ok(()),
     }
 }
 
-/// An old home that has missed a write can reach nobody but a new home, which has missed it, too, and has copied nothing.
+/// An old home node has missed a write. It can reach only a new home node, which has also missed it and has copied
+/// nothing.
 fn an_old_home_reads_with_one_that_has_copied_nothing() -> Result<(), String> {
     let (mut run, heavy) = (filled(5, &[("sloppy", "yes")])?, 0);
     let leaves = |place: &Place| {
@@ -384,14 +385,14 @@ fn an_old_home_reads_with_one_that_has_copied_nothing() -> Result<(), String> {
     run.begin(&Fault::Split(vec![reader, heavy]));
     let writer = *place.old.iter().find(|home| **home != reader).expect("two more");
     if !set(&mut run, writer, &place.key, "new")? {
-        return Err("two homes of either ring do not take a write".to_owned());
+        return Err("a write failed although both rings had a quorum".to_owned());
     }
-    // By now it has noticed that it reaches nobody else.
+    // Let the reader detect the partition.
     run.pass(3_000)?;
     shows(&mut run, reader, &place.key, Some("new"))
 }
 
-/// As long as one member may write to the old ring alone, what a new home copies may be out of date as soon as it has it.
+/// While any node may still write only to the old ring, the data that a new home node copies may be stale at once.
 fn a_member_has_not_heard_that_there_are_new_homes() -> Result<(), String> {
     let (mut run, heavy) = (filled(5, &[])?, 0);
     let gained = gained(&run, heavy);
@@ -399,7 +400,7 @@ fn a_member_has_not_heard_that_there_are_new_homes() -> Result<(), String> {
     let first = first_in(&mut run, Phase::Transfer)?;
     let unaware = all_but(&run, &[heavy, first])[0];
     run.begin(&Fault::Split(vec![unaware]));
-    // Streams from a member that does not answer take their time.
+    // A transfer from an unresponsive node takes a while to time out.
     run.wait(CHANGE_MS, |run| gained.iter().any(|place| on_disk(run, heavy, &place.key).is_some()))?;
     match gained.iter().find(|place| on_disk(&run, heavy, &place.key).is_some()) {
         Some(place) => Err(format!("n{heavy} copies {} and n{unaware} writes without it", place.key)),
@@ -407,8 +408,8 @@ fn a_member_has_not_heard_that_there_are_new_homes() -> Result<(), String> {
     }
 }
 
-/// Everything was written anew while one of the old homes was away. A new home that copies from that one alone misses what all have
-/// acknowledged.
+/// Every key was overwritten while one old home node was cut off. A new home node that copied only from that node would
+/// miss acknowledged writes.
 fn one_old_home_has_missed_everything() -> Result<(), String> {
     let (mut run, heavy) = (filled(5, &[])?, 0);
     let gained = gained(&run, heavy);
@@ -430,7 +431,7 @@ fn one_old_home_has_missed_everything() -> Result<(), String> {
     }
 }
 
-/// Once it says that it is complete others let go of their copies.
+/// Once the new home node reports that it is complete, the former ones may delete their copies.
 fn a_new_home_loses_power_once_it_is_complete() -> Result<(), String> {
     let (mut run, heavy) = (filled(4, &[("appendfsync", "no")])?, 0);
     let gained = gained(&run, heavy);
@@ -443,51 +444,53 @@ fn a_new_home_loses_power_once_it_is_complete() -> Result<(), String> {
     }
 }
 
-/// One copy is read, and all three are written. A node was a home, is none while everything is written anew, and becomes one again.
-fn a_node_is_a_home_again_after_it_was_none() -> Result<(), String> {
+/// R = 1 and W = 3. A node stops being a home node, misses an overwrite of every key, and becomes a home node again.
+fn a_former_home_becomes_a_home_again() -> Result<(), String> {
     let (mut run, heavy) = (filled(4, &[("r", "1"), ("w", "3")])?, 0);
     for weight in [HEAVY, 1] {
-        let (before, _) = ring(&run, heavy).expect("it runs");
+        let (before, _) = ring(&run, heavy).expect("the node is running");
         weigh(&mut run, heavy, weight)?;
         settle(&mut run, before + 2)?;
     }
     set_all(&mut run, "new")?;
     let Some(place) = gained(&run, heavy).first().cloned() else { return no_such_key() };
     weigh(&mut run, heavy, HEAVY)?;
-    reach(&mut run, "it is read from", |run| is_in(run, heavy, Phase::Switched))?;
+    reach(&mut run, "the new home serves reads", |run| is_in(run, heavy, Phase::Switched))?;
     shows(&mut run, heavy, &place.key, Some("new"))
 }
 
-/// Of three homes two were written and two read; from now on three are written and one is read. One has missed a write.
-fn one_copy_is_enough_to_read_from_now_on() -> Result<(), String> {
+/// The quorums change from R = W = 2 to R = 1 and W = 3, after one replica has missed a write.
+fn the_read_quorum_drops_to_one() -> Result<(), String> {
     let mut run = filled(3, &[])?;
     let (missed, writer, asked) = (0, 1, 2);
     run.begin(&Fault::Cut(missed, writer));
     if !set(&mut run, writer, "k0", "new")? {
-        return Err("two of three homes do not take a write".to_owned());
+        return Err("a write failed although two home nodes were reachable".to_owned());
     }
     run.send(asked, &["DYN.DATABASE", "0", "N", "3", "R", "1", "W", "3"]);
     run.wait(CHANGE_MS / 2, |run| is_in(run, missed, Phase::Switched))?;
     shows(&mut run, missed, "k0", Some("new"))
 }
 
-/// A key was deleted, and all have forgotten it but a disk on which an old record has come back. Then that node becomes a home.
-fn a_new_home_has_long_kept_what_was_deleted() -> Result<(), String> {
+/// A key's tombstone has been collected, but an old record reappears on another node's disk. That node then becomes a
+/// home node.
+fn a_new_home_has_a_stale_copy_of_a_deleted_key() -> Result<(), String> {
     let (mut run, heavy) = (filled(4, &[("r", "1"), ("w", "3"), ("exchange-interval-ms", "500")])?, 0);
     let Some(place) = gained(&run, heavy).first().cloned() else { return no_such_key() };
     let record = on_disk(&run, place.old[0], &place.key).expect("it is a home");
     run.ask(place.old[0], &["DEL", &place.key])?;
-    reach(&mut run, "the deletion is forgotten", |run| {
+    reach(&mut run, "the tombstone is collected", |run| {
         place.old.iter().all(|home| on_disk(run, *home, &place.key).is_none())
     })?;
     let old = Write::put(Keyspace::Objects, storage_key(&place.key).as_bytes(), &record);
     run.machines[heavy].disk.commit(&[old], true).expect("this disk does not fail");
     weigh(&mut run, heavy, HEAVY)?;
-    reach(&mut run, "it is read from", |run| is_in(run, heavy, Phase::Switched))?;
+    reach(&mut run, "the new home serves reads", |run| is_in(run, heavy, Phase::Switched))?;
     shows(&mut run, heavy, &place.key, None)
 }
 
-/// A leaver has a write that one of the homes has missed, and cannot get from the others. It goes when that home has it, too.
+/// A leaving node has a write that one home node has missed and cannot get from the others. It must keep its copy until
+/// that node has the write.
 fn a_former_home_has_what_a_home_missed() -> Result<(), String> {
     let (mut run, leaver) = (filled(5, &[])?, 0);
     let places = places(&run, leaver, RequestedPosition::None);
@@ -508,22 +511,23 @@ fn a_former_home_has_what_a_home_missed() -> Result<(), String> {
     run.begin(&Fault::Cut(has, missed));
     run.begin(&Fault::Cut(new, missed));
     if !set(&mut run, has, &key, "new")? {
-        return Err("two homes of either ring do not take a write".to_owned());
+        return Err("a write failed although both rings had a quorum".to_owned());
     }
-    reach(&mut run, "the leaver lets go", |run| on_disk(run, leaver, &key).is_none())?;
+    reach(&mut run, "the leaving node deletes its copy", |run| on_disk(run, leaver, &key).is_none())?;
     match holds(&run, missed, &key, "new") {
         true => Ok(()),
         false => Err(format!("n{leaver} has deleted {key}, which n{missed} has missed")),
     }
 }
 
-/// A leaver reaches both homes of what it keeps. But half of the members may have gone on to another ring meanwhile, with other homes.
+/// A leaving node can reach both home nodes of its data. However, the nodes that it cannot reach may have moved to a
+/// later ring with other home nodes.
 fn a_former_home_reaches_the_homes_and_too_few_others() -> Result<(), String> {
     let (mut run, leaver) = (cluster(5, 0, &[("n", "2"), ("r", "1"), ("w", "2")])?, 0);
     let places = places(&run, leaver, RequestedPosition::None);
     let Some(place) = places.iter().find(|place| place.old.contains(&leaver)).cloned() else { return no_such_key() };
     if !set(&mut run, place.old[0], &place.key, "kept")? {
-        return Err("both homes do not take a write".to_owned());
+        return Err("a write failed although both home nodes were reachable".to_owned());
     }
     let leaving = id(&run, leaver).to_string();
     run.ask(place.new[0], &["DYN.LEAVE", &leaving])?;
@@ -538,14 +542,14 @@ fn a_former_home_reaches_the_homes_and_too_few_others() -> Result<(), String> {
     }
 }
 
-/// A leaver that has no place any more is cut off with one other. What it took in now would go with it.
-fn who_has_left_is_asked_to_write() -> Result<(), String> {
+/// A node that has left the ring is cut off with one other node. Any copy that it accepted now would leave with it.
+fn a_node_receives_a_write_after_leaving() -> Result<(), String> {
     let (mut run, leaver) = (filled(5, &[("sloppy", "yes")])?, 0);
     let places = places(&run, leaver, RequestedPosition::None);
     let Some(place) = places.first().cloned() else { return no_such_key() };
     let leaving = id(&run, leaver).to_string();
     run.ask(place.new[0], &["DYN.LEAVE", &leaving])?;
-    reach(&mut run, "it has no place", |run| is_in(run, leaver, Phase::Stable))?;
+    reach(&mut run, "the node has left the ring", |run| is_in(run, leaver, Phase::Stable))?;
     let other = all_but(&run, &[&place.new[..], &[leaver]].concat())[0];
     run.begin(&Fault::Split(vec![leaver, other]));
     run.pass(5_000)?;
@@ -555,7 +559,7 @@ fn who_has_left_is_asked_to_write() -> Result<(), String> {
     }
 }
 
-/// What a member has sent arrives after the others have declared it dead, and have gone on without it.
+/// A node's messages arrive after the others have declared it dead.
 fn copies_of_a_dead_member_are_still_on_their_way() -> Result<(), String> {
     let (mut run, dead) = (filled(4, &[])?, 3);
     let places = places(&run, dead, RequestedPosition::None);
@@ -564,7 +568,7 @@ fn copies_of_a_dead_member_are_still_on_their_way() -> Result<(), String> {
     others.iter().for_each(|other| run.begin(&Fault::Hold(*other, dead)));
     run.send(dead, &["DYN.SET", &place.key, "lonely", "W", "1"]);
     let forgotten = id(&run, dead);
-    reach(&mut run, "the others hold it to be away", |run| {
+    reach(&mut run, "the others mark the node as down", |run| {
         others.iter().all(|other| {
             let view = node(run, *other).view();
             view.index_of(&forgotten).is_some_and(|at| !view.nodes[at].is_reachable())
@@ -582,9 +586,9 @@ fn copies_of_a_dead_member_are_still_on_their_way() -> Result<(), String> {
     }
 }
 
-/// Two of three homes live behind a cut, and take writes. On the other side each of them is said to be dead, to two nodes at once. Only
-/// one of them may be declared so: the other one has what both have taken.
-fn two_are_said_to_be_dead_who_live_behind_a_cut() -> Result<(), String> {
+/// Two of three home nodes are cut off, and accept a write. On the other side, two nodes are each asked at the same
+/// time to forget one of them. Only one may be declared dead, so that the other keeps the write.
+fn two_partitioned_nodes_are_forgotten_at_once() -> Result<(), String> {
     let mut run = filled(5, &[])?;
     let Some(place) = places(&run, 0, RequestedPosition::None).first().cloned() else { return no_such_key() };
     let [one, two, reads] = place.old[..] else { return no_such_key() };
@@ -592,10 +596,10 @@ fn two_are_said_to_be_dead_who_live_behind_a_cut() -> Result<(), String> {
     let cut = Fault::Split(vec![one, two]);
     run.begin(&cut);
     if !set(&mut run, one, &place.key, "new")? {
-        return Err("two of three homes do not take a write".to_owned());
+        return Err("a write failed although two home nodes were reachable".to_owned());
     }
     let dead = [id(&run, one), id(&run, two)];
-    reach(&mut run, "the others hold them to be away", |run| {
+    reach(&mut run, "the others mark both nodes as down", |run| {
         others.iter().all(|other| {
             let view = node(run, *other).view();
             dead.iter().all(|dead| view.index_of(dead).is_some_and(|at| !view.nodes[at].is_reachable()))
@@ -607,10 +611,10 @@ fn two_are_said_to_be_dead_who_live_behind_a_cut() -> Result<(), String> {
         others.iter().zip(dead).map(|(at, id)| run.send(*at, &["CLUSTER", "FORGET", &id.to_string()])).collect();
     run.pass(30)?;
     run.end(&apart);
-    for told in &forgetting {
-        let reply = run.reply(told)?;
+    for awaited in &forgetting {
+        let reply = run.reply(awaited)?;
         if !matches!(reply, Value::Simple(_)) {
-            return Err(format!("the history has not come about: {reply:?}"));
+            return Err(format!("setup failed: {reply:?}"));
         }
     }
     run.pass(4_000)?;
@@ -621,52 +625,58 @@ fn two_are_said_to_be_dead_who_live_behind_a_cut() -> Result<(), String> {
             return Ok(());
         }
     }
-    Err(format!("{} was acknowledged by two who were both declared dead, and is lost", place.key))
+    Err(format!("{} was acknowledged by two nodes that were both declared dead, and is lost", place.key))
 }
 
-/// Who declared a member dead may have missed what only that one held watermarks down for. So they stand still until the ring is stable.
-fn much_is_deleted_while_a_new_home_copies() -> Result<(), String> {
+/// A node that is declared dead may have been the only one to hold the watermarks back for a missed write. They must
+/// therefore not advance until the ring is stable.
+fn keys_are_deleted_while_a_new_home_copies() -> Result<(), String> {
     let slow =
         [("background-bytes-per-s-max", "65536"), ("request-timeout-ms", "60000"), ("exchange-interval-ms", "500")];
     let (mut run, heavy) = (cluster(4, 0, &slow)?, 0);
     set_all(&mut run, &"old".repeat(4_000))?;
     weigh(&mut run, heavy, HEAVY)?;
     let others = all_but(&run, &[heavy]);
-    reach(&mut run, "all copy", |run| is_in(run, others[0], Phase::Transfer) && hears_that_all_know(run, others[0]))?;
+    reach(&mut run, "the transfer starts", |run| {
+        is_in(run, others[0], Phase::Transfer) && hears_that_all_know(run, others[0])
+    })?;
     run.pass(500)?;
     let watermark = |run: &Run| node(run, others[0]).stability().status().cluster_watermark;
     let before = watermark(&run);
-    // For as long as it lasts: homes have to compare before any watermark could rise, and share their budget with the copying.
+    // Continue for the whole transfer. A watermark could rise only after anti-entropy, which shares its bandwidth with
+    // the copying.
     for round in 0..200 {
         let key = format!("deleted{round}");
         run.ask(others[0], &["SET", &key, "v"])?;
         run.ask(others[0], &["DEL", &key])?;
         run.pass(700)?;
         match is_in(&run, others[0], Phase::Transfer) {
-            false if round < 12 => return Err("the history has not come about: all is copied already".to_owned()),
+            false if round < 12 => return Err("setup failed: all is copied already".to_owned()),
             false => break,
-            true if watermark(&run) > before => return Err("watermarks have risen while the ring changed".to_owned()),
+            true if watermark(&run) > before => {
+                return Err("watermarks have resurrected while the ring changed".to_owned());
+            }
             true => {}
         }
     }
     Ok(())
 }
 
-/// What a newcomer writes first is later than all that is settled, or it would be taken for old.
+/// A new node's first timestamp must be above the cluster's watermark, or the write would be treated as obsolete.
 fn the_clock_of_a_newcomer_is_behind() -> Result<(), String> {
     let (mut run, newcomer) = (cluster(3, 1, &[("max-clock-drift-ms", "3600000")])?, 3);
     run.machines[newcomer].host.set_skew_ms(-60_000);
-    // Time itself is settled only where something waits for it to pass.
+    // An idle cluster advances its watermarks only while a key is waiting to expire.
     run.ask(0, &["SET", "waits", "v", "EX", "3000"])?;
     run.pass(6_000)?;
     run.machines[newcomer].waits.set(false);
-    reach(&mut run, "it has its place", |run| is_in(run, newcomer, Phase::Stable))?;
+    reach(&mut run, "the node has joined the ring", |run| is_in(run, newcomer, Phase::Stable))?;
     let settled = node(&run, 0).stability().status().cluster_watermark;
     let own = id(&run, newcomer).tag();
     (0..KEYS).try_for_each(|key| run.ask(newcomer, &["SET", &format!("k{key}"), "v"]).map(drop))?;
     let first = all_minted().into_iter().find(|event| event.dot.actor.node == own);
     match first.is_some_and(|first| first.dot.hlc <= settled) {
-        true => Err("the first write of a newcomer lies in a past that is settled".to_owned()),
+        true => Err("the first write of a newcomer is not above the watermark".to_owned()),
         false => Ok(()),
     }
 }

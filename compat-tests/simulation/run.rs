@@ -23,23 +23,23 @@ use turmoil::Sim;
 /// Simulated time advances in steps of this length.
 const TICK: Duration = Duration::from_millis(1);
 
-/// How long all homes may take to hold the same once everything is healed.
+/// The time within which all replicas must converge after the faults have healed.
 const HEALED_MS_MAX: u64 = 60_000;
 
-/// How long nothing may change any more after that.
+/// How long the run continues after convergence before it is checked again.
 const QUIET_MS: u64 = 3_000;
 
 /// The name of the machine that the clients run on.
 const CLIENTS_NAME: &str = "clients";
 
-/// What a run amounted to.
+/// The statistics of a run.
 #[derive(Debug, PartialEq)]
 pub struct Summary {
     /// A hash of everything the clients saw and everything that was left.
     pub digest: u64,
     /// Writes that were acknowledged.
     pub acknowledged: usize,
-    /// Writes that may have been made.
+    /// Writes whose outcome is unknown.
     pub unsure: usize,
     /// The number of replies to probes of the permanent keys.
     pub probes: usize,
@@ -49,20 +49,20 @@ pub struct Summary {
     pub reads: u64,
     /// Tombstones that nodes running at the end have deleted.
     pub reaped: u64,
-    /// Simulated milliseconds from the last fault until all homes held the same.
+    /// The simulated milliseconds from the end of the faults until all replicas converged.
     pub healed_ms: u64,
 }
 
-/// Carries out the run of a seed. An error tells which promise was broken.
+/// Runs a plan. An error describes the guarantee that was violated.
 pub fn run(plan: Plan, mutation: Option<Mutation>) -> Result<Summary, String> {
     mutate(mutation);
     simulation::double_one_in(plan.doubled);
-    let result = Run::new(plan).and_then(Run::carry_out);
+    let result = Run::new(plan).and_then(Run::execute);
     simulation::leave();
     result
 }
 
-/// A run under way.
+/// A running simulation.
 pub struct Run {
     plan: Rc<Plan>,
     sim: Sim<'static>,
@@ -72,19 +72,19 @@ pub struct Run {
     random: StdRng,
     now_ms: u64,
     has_clients: bool,
-    /// The fault of the network that goes on; there is one at a time.
+    /// The current network fault. A plan has only one at a time.
     network: Option<Fault>,
-    /// How many commands were sent by hand.
+    /// The number of requests that [`Run::send_all`] has sent.
     commands: usize,
-    /// What operators have asked for.
+    /// The requests of the simulated operators.
     asked: Vec<Asked>,
 }
 
-/// The reply to a command, once it has come.
+/// The reply to a command, once it has arrived.
 pub type Awaited = Rc<RefCell<Option<Value>>>;
 
 impl Run {
-    /// Nodes that have formed a cluster.
+    /// Starts the nodes and waits until they have formed a cluster.
     pub fn new(plan: Plan) -> Result<Run, String> {
         dynamis::util::simulated::simulate();
         let epoch = SystemTime::UNIX_EPOCH + Duration::from_secs(1_800_000_000);
@@ -145,7 +145,7 @@ impl Run {
         view.ring.preference(view.ring.partitions().of(token)).iter().filter_map(machine).collect()
     }
 
-    fn carry_out(mut self) -> Result<Summary, String> {
+    fn execute(mut self) -> Result<Summary, String> {
         if self.plan.probing > 0 {
             self.store_permanent_keys()?;
         }
@@ -172,22 +172,22 @@ impl Run {
             self.step()?;
             self.make(&mut moves, start_ms);
             if self.now_ms - start_ms > plan.load_ms + HEALED_MS_MAX {
-                return Err(format!("nobody could be asked for {moves:?}"));
+                return Err(format!("could not request {moves:?}"));
             }
         }
         self.history.stop();
         self.heal();
-        self.until(HEALED_MS_MAX, "operators are refused", |run| {
+        self.until(HEALED_MS_MAX, "the ring changes were not accepted", |run| {
             run.asked.iter().all(Asked::is_granted).then_some(()).ok_or_else(String::new)
         })?;
-        self.until(10_000, "the clients do not end", |run| {
+        self.until(10_000, "the clients did not stop", |run| {
             run.history.is_over().then_some(()).ok_or_else(String::new)
         })?;
         let (keys, counters) = (self.keys(), self.counters());
         let all: Vec<StorageKey> =
             keys.iter().chain(&counters).chain(&self.sets()).chain(&self.transacted()).cloned().collect();
         let healed_at_ms = self.now_ms;
-        self.until(HEALED_MS_MAX, "not all homes came to hold the same", |run| {
+        self.until(HEALED_MS_MAX, "the replicas did not converge", |run| {
             checker::unsettled(&run.machines, &all).map_or(Ok(()), Err)
         })?;
         let healed_ms = self.now_ms - healed_at_ms;
@@ -196,15 +196,15 @@ impl Run {
         while self.now_ms < quiet_until_ms {
             self.step()?;
         }
-        // A frame that comes twice may have left a hint once more.
-        self.until(HEALED_MS_MAX, "homes that held the same came to differ again, and did not agree", |run| {
+        // A duplicated frame may have created another hint.
+        self.until(HEALED_MS_MAX, "the replicas diverged again and did not converge", |run| {
             checker::unsettled(&run.machines, &all).map_or(Ok(()), Err)
         })?;
         self.check(&keys, &counters)?;
         Ok(self.summary(&all, healed_ms))
     }
 
-    /// Makes the changes of the ring whose time has come, as far as they can be asked for now.
+    /// Starts the next ring change that is due, if it can be requested now.
     fn make(&mut self, moves: &mut Vec<moves::Planned>, start_ms: u64) {
         let now_ms = self.now_ms - start_ms;
         let Some(at) = moves.iter().position(|(at_ms, _)| *at_ms <= now_ms) else { return };
@@ -250,7 +250,7 @@ impl Run {
         names.map(|name| StorageKey::new(0, name.as_bytes()).expect("a short name")).collect()
     }
 
-    /// Lets so much time go by.
+    /// Advances the simulated time.
     pub fn pass(&mut self, ms: u64) -> Result<(), String> {
         let until_ms = self.now_ms + ms;
         while self.now_ms < until_ms {
@@ -259,32 +259,32 @@ impl Run {
         Ok(())
     }
 
-    /// Sends a command, by a client of its own, and waits for nothing.
+    /// Sends a command from a new client, without waiting for the reply.
     pub fn send(&mut self, node: usize, words: &[&str]) -> Awaited {
         self.send_all(node, vec![words.iter().map(|word| (*word).to_owned()).collect()])
     }
 
-    /// The same for a pipeline. The reply is that to its last command.
+    /// Sends a pipeline from a new client. The result receives the reply to the last command.
     pub fn send_all(&mut self, node: usize, commands: Vec<Vec<String>>) -> Awaited {
         self.commands += 1;
         let reply = Awaited::default();
-        let told = reply.clone();
+        let slot = reply.clone();
         self.sim.client(format!("client{}", self.commands), async move {
             let asked = async { Connection::open((name(node), PORT)).await?.ask_all(&commands).await };
-            *told.borrow_mut() = Some(asked.await.unwrap_or_else(|error| Value::Error(format!("no reply: {error}"))));
+            *slot.borrow_mut() = Some(asked.await.unwrap_or_else(|error| Value::Error(format!("no reply: {error}"))));
             Ok(())
         });
         reply
     }
 
-    /// Sends a command and waits for its reply for so long; `None`: there was none.
+    /// Sends a command and waits for its reply. Returns `None` if there is none within `ms_max`.
     pub fn attempt(&mut self, node: usize, words: &[&str], ms_max: u64) -> Result<Option<Value>, String> {
         let awaited = self.send(node, words);
         self.wait(ms_max, |_| awaited.borrow().is_some())?;
         Ok(awaited.borrow_mut().take())
     }
 
-    /// Lets time go by until something holds, or for so long; whether it holds. It is looked each millisecond.
+    /// Polls a condition every millisecond for at most `ms_max`, and returns whether it became true.
     pub fn wait(&mut self, ms_max: u64, holds: impl Fn(&Run) -> bool) -> Result<bool, String> {
         let until_ms = self.now_ms + ms_max;
         while !holds(self) {
@@ -299,7 +299,7 @@ impl Run {
     /// Waits for a reply.
     pub fn reply(&mut self, awaited: &Awaited) -> Result<Value, String> {
         self.until(100_000, "no reply", |_| awaited.borrow().is_some().then_some(()).ok_or_else(String::new))?;
-        Ok(awaited.borrow_mut().take().expect("it has come"))
+        Ok(awaited.borrow_mut().take().expect("the reply has arrived"))
     }
 
     /// Sends a command and waits for its reply.
@@ -316,7 +316,7 @@ impl Run {
         self.sim.step().map(drop).map_err(|error| format!("a node did not start, or a client failed: {error}"))
     }
 
-    /// Goes on until something holds.
+    /// Polls a condition every 50 ms, and fails if it is not met within `ms_max`.
     fn until(
         &mut self,
         ms_max: u64,
@@ -336,7 +336,7 @@ impl Run {
         }
     }
 
-    /// A fault begins.
+    /// Injects a fault.
     pub fn begin(&mut self, fault: &Fault) {
         if !matches!(fault, Fault::Down(..) | Fault::Jump(..)) {
             self.network = Some(fault.clone());
@@ -355,7 +355,7 @@ impl Run {
         }
     }
 
-    /// A fault ends.
+    /// Heals a fault.
     pub fn end(&mut self, fault: &Fault) {
         if !matches!(fault, Fault::Down(..) | Fault::Jump(..)) {
             self.network = None;
@@ -388,8 +388,8 @@ impl Run {
         }
     }
 
-    /// A cut loses what simulated connections do not send again, so they are dead for ever. A kernel sends it again, or
-    /// gives the connection up in the end; here it does so when the cut ends.
+    /// Resets the connections that crossed a network partition. Simulated connections never retransmit, so they would
+    /// otherwise hang forever, whereas a kernel would retransmit or time out.
     fn break_links(&self, crosses: impl Fn(usize, usize) -> bool) {
         for (from, machine) in self.machines.iter().enumerate() {
             let Some(node) = machine.node.borrow().clone() else { continue };
@@ -403,7 +403,7 @@ impl Run {
     }
 
     fn kill(&mut self, node: usize, end: End) {
-        self.darkened(node, |run| {
+        self.while_disconnected(node, |run| {
             let (machine, sim) = (&run.machines[node], &mut run.sim);
             machine.kill(|| sim.crash(name(node)));
         });
@@ -420,21 +420,21 @@ impl Run {
         }
     }
 
-    /// Starts a machine's software, killing what still stops.
+    /// Starts a machine's node. If the previous process is still shutting down, it is killed first.
     fn start(&mut self, node: usize) {
         if self.machines[node].is_up() || self.machines[node].gone.get() {
             return;
         }
-        self.darkened(node, |run| {
+        self.while_disconnected(node, |run| {
             let (machine, sim) = (&run.machines[node], &mut run.sim);
-            // Unlike a crash, this also ends the tasks that software has left behind which has stopped by itself.
+            // Unlike `crash`, `bounce` also ends the tasks that a cleanly stopped node has left behind.
             machine.kill(|| sim.bounce(name(node)));
         });
     }
 
-    /// Ends a machine's tasks as a power cut does: without a last word on any connection. (In which order tokio drops the
-    /// tasks of a runtime is not the seed's to say; so nothing may come of it.)
-    fn darkened(&mut self, node: usize, act: impl FnOnce(&mut Run)) {
+    /// Disconnects a machine while `act` ends its tasks, so that it sends nothing more, as in a power failure. The seed
+    /// does not control the order in which Tokio drops tasks, so that order must have no visible effect.
+    fn while_disconnected(&mut self, node: usize, act: impl FnOnce(&mut Run)) {
         let others = (0..self.machines.len()).filter(|other| *other != node).map(machine);
         let others: Vec<String> = others.chain(self.has_clients.then(|| machine(CLIENTS))).collect();
         others.iter().for_each(|other| self.sim.partition(name(node), other.as_str()));

@@ -17,10 +17,10 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Lists, which soon grow into paged collections, and strings.
 pub const KEYS: [&str; 6] = ["list0", "list1", "list2", "text0", "text1", "text2"];
 
-/// A transaction or a plain command, as its client knows it.
+/// A client's record of a transaction or a plain command.
 #[derive(Clone, Debug)]
 pub struct Transaction {
-    /// What it appends.
+    /// The unique value that it appends.
     token: String,
     is_plain: bool,
     /// Its keys, and whether it appends to each.
@@ -42,7 +42,7 @@ fn split(text: &[u8]) -> Vec<String> {
 }
 
 impl Transaction {
-    /// One that has no keys yet.
+    /// Creates a transaction without keys.
     pub fn new(token: String, is_plain: bool, now_ms: u64) -> Transaction {
         let outcome = Outcome::Unsure("no reply".to_owned());
         Transaction { token, is_plain, keys: Vec::new(), reads: Vec::new(), outcome, time_ms: (now_ms, u64::MAX) }
@@ -53,7 +53,7 @@ impl Transaction {
         self.keys.push((key, appends && (is_list(key) || !self.is_plain)));
     }
 
-    /// What its client sends.
+    /// The commands that its client sends.
     pub fn commands(&self) -> Vec<Vec<String>> {
         let read =
             |(key, _): &(&str, bool)| if is_list(key) { format!("LRANGE {key} 0 -1") } else { format!("GET {key}") };
@@ -70,7 +70,7 @@ impl Transaction {
         lines.iter().map(|line| line.split(' ').map(str::to_owned).collect()).collect()
     }
 
-    /// Takes the reply.
+    /// Records the reply.
     pub fn end(&mut self, reply: Value, now_ms: u64) {
         let replies = match reply {
             Value::Error(line) if line.starts_with("NOQUORUM") || line.starts_with("no reply") => {
@@ -82,7 +82,7 @@ impl Transaction {
             reply => reply.items().to_vec(),
         };
         if let Some(error) = replies.iter().find(|reply| reply.is_error()) {
-            // Only a queued command of a node that is still loading is refused by itself.
+            // Commands within `EXEC` fail only while the node is loading, and then they all do.
             assert!(replies.iter().all(Value::is_error), "{self:?} has partly failed: {replies:?}");
             return self.outcome = Outcome::Refused(error.to_string());
         }
@@ -114,7 +114,7 @@ impl Transaction {
     }
 }
 
-/// Every promise that was broken. `is_healthy` says that the run had no faults.
+/// Describes every violated guarantee. `is_healthy` says that the run had no faults.
 pub fn faults(copies: &BTreeMap<StorageKey, Object>, all: &[Transaction], is_healthy: bool) -> Vec<String> {
     let mut faults = Vec::new();
     let mut contents: BTreeMap<String, Vec<String>> = BTreeMap::new();

@@ -5,7 +5,7 @@
 
 use crate::checker;
 use crate::faults::{End, Fault, Plan};
-use crate::histories::{History, hold};
+use crate::histories::{History, run_history};
 use crate::machine::name;
 use crate::run::{Awaited, Run};
 use crate::serializability::{self, Transaction};
@@ -25,10 +25,10 @@ const ONE: &[&str] = &["text0"];
 const BOTH: &[&str] = &["text0", "text1"];
 const LIST: &[&str] = &["list0"];
 
-/// By then, nodes have noticed a fault and recovered what they can.
+/// The time within which nodes detect a fault and recover what they can.
 const NOTICED_MS: u64 = 4_000;
 
-/// The rules, each with the history that needs it.
+/// Mutations, each with a history that detects it.
 pub const HISTORIES: &[(Mutation, History)] = &[
     (Mutation::LocksAtOneHome, the_other_homes_are_locked_for_a_stalled_group),
     (Mutation::LocksSkipSlowHomes, plain_writes_at_a_distant_home),
@@ -103,7 +103,7 @@ impl Script {
         self.sent
             .last()
             .filter(|last| !last.is_acknowledged())
-            .map_or(Ok(()), |last| Err(format!("it has failed: {last:?}")))
+            .map_or(Ok(()), |last| Err(format!("the transaction failed: {last:?}")))
     }
 
     fn await_last(&mut self) -> Result<(), String> {
@@ -128,7 +128,7 @@ impl Script {
             }
             self.pass(1)?;
         }
-        Err(format!("waited in vain for {what}"))
+        Err(format!("timed out waiting for {what}"))
     }
 
     fn node(&self, node: usize) -> Option<Arc<Coordinator>> {
@@ -142,7 +142,7 @@ impl Script {
             .expect("this disk does not fail")
     }
 
-    /// Waits until a node has logged a vote, or else a lock.
+    /// Waits until a node has logged a vote if `is_vote` is set, and a lock otherwise.
     fn until_logged(&mut self, node: usize, is_vote: bool) -> Result<(), String> {
         self.until("a note in the log", |script| {
             let mut is_found = false;
@@ -213,7 +213,7 @@ fn the_other_homes_are_locked_for_a_stalled_group() -> Result<(), String> {
     script.check(false)
 }
 
-/// Whichever node is the first home of the list, it is once the distant one.
+/// Each node is the distant one in turn, so one round has a distant first home.
 fn plain_writes_at_a_distant_home() -> Result<(), String> {
     let mut script = Script::new(3, &[])?;
     for distant in [A, B, C] {
@@ -408,7 +408,7 @@ fn a_home_restarts_with_a_lock() -> Result<(), String> {
 /// A and B commit, and A applies the one key of which it is a home node. C has only the lock, and B forgets its vote.
 fn an_acceptor_loses_its_disk() -> Result<(), String> {
     let mut script = Script::new(4, &[])?;
-    let view = script.node(A).expect("it serves").view();
+    let view = script.node(A).expect("the node is running").view();
     let lacking = |node: usize| {
         let homes = |key: &String| view.ring.homes(view.ring.partitions().of(storage_key(key).token()), 3);
         let is_remote = |key: &String| homes(key).iter().all(|home| view.nodes[usize::from(*home)].host != name(node));
@@ -495,5 +495,5 @@ fn a_rebuilt_node_votes_while_another_node_is_down() {
         note.ok().flatten().ok_or("setup failed: C was killed too late")?;
         script.check(false)
     };
-    assert_eq!(crate::watched(|| hold(history, None)), Ok(()));
+    assert_eq!(crate::with_logging(|| run_history(history, None)), Ok(()));
 }

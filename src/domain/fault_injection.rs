@@ -7,104 +7,104 @@
 use crate::util::simulated::is_simulated;
 use std::cell::Cell;
 
-/// A rule to be broken on purpose, to see that the simulation notices.
+/// A deliberate bug that the simulation must detect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mutation {
     /// Merging keeps only the newest of concurrent siblings.
     MergeDropsSibling,
     /// A put with a context is computed as a merge.
     PutIsMerge,
-    /// An actor is continued after an unclean stop.
+    /// A node reuses its actor after a crash.
     ActorSurvivesCrash,
-    /// A hint goes whatever became of the copy on its way to the home.
+    /// A hint is deleted even if the home node has not acknowledged the copy.
     HintGoesUnacknowledged,
-    /// No hint is noted for a copy kept for a home that is away.
+    /// A fallback node stores a copy without a hint.
     HintForgotten,
-    /// A comparison overlooks some leaves of the trees.
+    /// Anti-entropy skips some leaves of the Merkle trees.
     ExchangeSkipsLeaves,
-    /// The past is forgotten after some time, whoever has missed it.
+    /// Tombstones are collected after a fixed time, even if a replica has missed them.
     ReapsByTimer,
-    /// Copies older than something forgotten are taken for news.
+    /// A replica accepts copies that are older than a collected tombstone.
     OldCopiesTaken,
-    /// A word is given as soon as the clock is read: whoever missed something, whatever is under way or not fsynced.
+    /// A node announces its clock as its watermark, regardless of missed, in-flight or unsynced writes.
     WatermarkWithoutWaiting,
-    /// Words go on after a change of lives without the homes having compared.
+    /// Watermarks advance after a restart without a round of anti-entropy.
     RoundSkipped,
-    /// Adding goes on in the name of before an unclean stop.
+    /// A node keeps adding to its old counter entry after a crash.
     CountsUnderOldName,
-    /// A copy that arrives replaces what was added to the one that is here.
+    /// An incoming copy of a counter replaces the local increments.
     CountsReplaced,
-    /// A new write may be stamped in a past that is settled: nobody refuses it, and no clock passes what others have settled.
+    /// Replicas accept new writes with causally stable timestamps, and clocks do not advance past the watermark.
     StableTimestampsAccepted,
-    /// A member confirms that it has everything on disk while requests run there that may not have seen it.
+    /// A node confirms that a watermark is durable while it still runs requests that may have missed earlier writes.
     ConfirmedTooEarly,
-    /// Whoever sees wishes takes the next configuration for decided (rule 1).
+    /// A node adopts the next ring configuration without a vote (rule 1 of ring changes).
     ChangeWithoutVote,
-    /// A wish is not told to others (2).
+    /// A requested change is not gossiped (rule 2).
     DropDesiredState,
-    /// A change is cancelled after the switch, too (3).
+    /// A change can be cancelled after the switch (rule 3).
     CancelLate,
-    /// While the ring changes W of the ring that is read are enough (4).
+    /// During a ring change, a write needs a quorum only in the ring that serves reads (rule 4).
     WriteToOneRing,
-    /// Whoever hears that all new homes are complete reads by the next ring (5).
+    /// A node reads from the next ring as soon as it hears that all new home nodes are complete (rule 5).
     ReadOnceCopied,
-    /// A ring is said to be known while requests by an older one run (6).
+    /// A node reports that it knows a ring while its requests still use an older one (rule 6).
     KnowsTooEarly,
-    /// A new home answers reads before it has copied (7).
+    /// A new home node serves reads before it has copied its data (rule 7).
     ReadWhileCopying,
-    /// New homes copy before all members write to them (8).
+    /// New home nodes start copying before all nodes write to them (rule 8).
     CopyBeforeAllKnow,
-    /// A new home takes what a single old home holds (9).
+    /// A new home node copies from only one old home node (rule 9).
     CopyFromOne,
-    /// A new home is complete before its copies are on its disk (10).
+    /// A new home node reports that it is complete before it has fsynced its copies (rule 10).
     CompleteBeforeSync,
-    /// Who was complete by one version of the ring is so by every later one (11).
+    /// A node that was complete in one version of the ring counts as complete in all later ones (rule 11).
     CompleteForEver,
-    /// Homes that stay are complete whatever the quorums were (12).
+    /// The remaining home nodes count as complete even if the quorums change (rule 12).
     StaysWithoutComparing,
-    /// What a new home held of old, and others have forgotten, stays (13).
+    /// A new home node keeps its stale copies of keys whose tombstones have been collected (rule 13).
     StaleCopiesStay,
-    /// Writes to the old ring end while some still read by it (14).
+    /// Writes to the old ring stop while some nodes still read from it (rule 14).
     StableBeforeAllKnow,
-    /// A former home deletes once a single home has its copies (15).
+    /// A former home node deletes its copies as soon as one home node has them (rule 15).
     HandsOverToOne,
-    /// Copies that were given away go though the ring may be an old one (16).
+    /// A former home node deletes its copies without confirming that its ring is the latest (rule 16).
     DeletesUnasked,
-    /// Who is in no ring coordinates writes (17).
+    /// A node that is in no ring coordinates writes (rule 17).
     UnplacedServes,
-    /// What a dead member sends is taken (18).
+    /// Messages from a node that was declared dead are accepted (rule 18).
     DeadMayReturn,
-    /// A second member is declared dead before all know of the first (19).
+    /// A second node is declared dead before all nodes know of the first (rule 19).
     TwoDeadAtOnce,
-    /// Watermarks rise while the ring changes (20).
+    /// Watermarks advance during a ring change (rule 20).
     WatermarksRiseInChange,
-    /// A newcomer stamps by its own clock alone (21).
+    /// A new node takes its timestamps only from its own clock (rule 21).
     NewcomerTimestampsLow,
-    /// Changes of a long collection are applied by a replica that has not seen what they were made to.
+    /// A replica applies a delta to a large collection without having the delta's base.
     ChangesAppliedUnseen,
-    /// A collection that is cut into pages keeps of its context only what its siblings say.
+    /// A collection that is split into pages keeps only its siblings' dots as its context.
     CutForgetsContext,
-    /// A page that is missing counts as one without members.
+    /// A missing page is treated as empty.
     LostPageIsEmpty,
-    /// A home answers by its copy of a quiet long collection, and asks nobody whether it has missed something.
+    /// A home node reads an idle large collection without comparing its copy with other replicas.
     QuietCopyUnconfirmed,
-    /// Members are changed after reading one home alone.
+    /// An edit reads only one replica before it changes members.
     RemovesUnread,
-    /// The removal of a member has no stamp of its own.
+    /// The removal of a member has no timestamp of its own.
     RemovalUnstamped,
-    /// It has one, and leaves no tombstone.
+    /// The removal of a member leaves no tombstone.
     RemovalWithoutTombstone,
-    /// An expiry holds only for the members that it has read.
+    /// An expiry applies only to the members that its command read.
     ExpiryOnlyForSeen,
-    /// An expiry that has passed is not written into the members that it has ended.
+    /// An expiry that has passed is not recorded in the expired members.
     PassedExpiryUnwritten,
-    /// One that has not passed is written into the members of every copy.
+    /// An expiry that has not passed yet is recorded in the members of every copy.
     FutureExpiryWritten,
-    /// One that has passed also ends members that were written later.
+    /// An expiry that has passed also removes members that were written later.
     PassedExpiryEndsNewMembers,
-    /// A new member does not take over the expiry of the others.
+    /// A new member does not inherit the collection's expiry.
     NewMemberHasOwnExpiry,
-    /// A key that begins anew keeps its expiry.
+    /// A key that is deleted and recreated keeps its expiry.
     ExpiryOutlivesKey,
     /// An index never writes an expiry into the members.
     ExpiryAlwaysLazy,
@@ -136,7 +136,7 @@ pub enum Mutation {
     ReadsWithoutCommit,
     /// A draft is made without catching up with the other home nodes.
     DraftFromStaleCopy,
-    /// Changes are committed even if only one node has what they were made to.
+    /// A delta is committed even if only one node has its base.
     ChangesOnLoneCopy,
     /// A transaction writes under the actor of a node.
     TransactionUnderOwnActor,
@@ -159,7 +159,7 @@ pub enum Mutation {
 }
 
 impl Mutation {
-    /// All of them.
+    /// Every mutation.
     pub const ALL: [Mutation; 73] = [
         Mutation::MergeDropsSibling,
         Mutation::PutIsMerge,
@@ -241,12 +241,12 @@ thread_local! {
     static MUTATION: Cell<Option<Mutation>> = const { Cell::new(None) };
 }
 
-/// From now on this rule is broken on this thread.
+/// Sets the active mutation of this thread.
 pub fn mutate(mutation: Option<Mutation>) {
     MUTATION.set(mutation);
 }
 
-/// Whether this rule is to be broken.
+/// Whether this mutation is active.
 #[inline]
 pub fn is_broken(mutation: Mutation) -> bool {
     is_simulated() && MUTATION.get() == Some(mutation)
