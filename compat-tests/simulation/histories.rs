@@ -6,6 +6,7 @@ use crate::faults::{End, Fault, Plan};
 use crate::resp::Value;
 use crate::run::Run;
 use dynamis::domain::fault_injection::{Mutation, mutate};
+use dynamis::domain::key::StorageKey;
 use dynamis::runtime::env::simulation;
 use std::sync::atomic::Ordering;
 
@@ -18,6 +19,8 @@ pub const HISTORIES: &[(Mutation, History)] = &[
     (Mutation::ConfirmedTooEarly, a_read_outlasts_the_collection_of_a_tombstone),
     (Mutation::HintGoesUnacknowledged, hinted_copies_are_the_only_copies),
     (Mutation::OldCopiesTaken, a_read_repair_that_outlives_the_tombstone),
+    (Mutation::RoundSkipped, a_replica_loses_a_delete_in_a_crash),
+    (Mutation::WatermarkWithoutWaiting, a_replica_misses_a_delete_in_a_partition),
     (Mutation::OverwritesUnread, a_set_runs_at_a_first_home_that_missed_a_write),
     (Mutation::FallbacksReportAbsent, two_fallback_nodes_are_cut_off_from_all_home_nodes),
 ];
@@ -67,7 +70,7 @@ fn a_node_restarts_with_an_old_clock_lease() -> Result<(), String> {
     while !run.machines[old].is_up() {
         run.pass(10)?;
     }
-    run.ask(old, &["SET", "k", "deleted"])?;
+    run.ask(old, &["DYN.SET", "k", "deleted"])?;
     run.pass(1_000)?;
     let cut = Fault::Split(vec![away]);
     run.begin(&cut);
@@ -142,8 +145,8 @@ fn hinted_copies_are_the_only_copies() -> Result<(), String> {
     Ok(())
 }
 
-/// B's read repair for C is held up in the network while A deletes the key and C collects the tombstone. The clocks of B and C
-/// are ahead, so their watermarks are past the deletion although they cannot reach each other.
+/// B's read repair for C is held up in the network while A deletes the key and C collects the tombstone. The clocks of
+/// B and C are ahead, so their watermarks are past the deletion although they cannot reach each other.
 fn a_read_repair_that_outlives_the_tombstone() -> Result<(), String> {
     let mut run = three(&[("max-clock-drift-ms", "120000")])?;
     let (a, b, c) = (0, 1, 2);
@@ -152,8 +155,10 @@ fn a_read_repair_that_outlives_the_tombstone() -> Result<(), String> {
     run.pass(6_000)?;
     run.begin(&Fault::Hold(a, c));
     run.begin(&Fault::Slow(b, c, 100));
-    run.ask(a, &["SET", "k", "deleted"])?;
-    run.ask(b, &["DYN.GET", "k", "R", "3"])?;
+    run.ask(a, &["DYN.SET", "k", "deleted"])?;
+    // The read takes one round trip, and its repair is then halfway to C.
+    run.send(b, &["DYN.GET", "k", "R", "3"]);
+    run.pass(250)?;
     run.begin(&Fault::Hold(b, c));
     run.end(&Fault::Hold(a, c));
     run.ask(a, &["DYN.DEL", "k"])?;
@@ -215,4 +220,50 @@ fn two_fallback_nodes_are_cut_off_from_all_home_nodes() -> Result<(), String> {
         run.pass(2_000)?;
     }
     PROBES.into_iter().try_for_each(|probe| check_probe(probe, &run.ask(0, probe.0)?))
+}
+
+fn a_replica_loses_a_delete_in_a_crash() -> Result<(), String> {
+    check_missed_delete(|run, replica| {
+        // A background fsync may save the tombstone just before the crash, so retry until none has.
+        for _ in 0..10 {
+            run.ask(0, &["SET", "k", "deleted"])?;
+            run.pass(1_130)?;
+            run.attempt(0, &["DYN.DEL", "k", "W", "3"], 1_000)?;
+            if run.machines[replica].disk.unsynced() > 0 {
+                break;
+            }
+        }
+        let crash = Fault::Down(replica, End::Crashed(0.0));
+        run.machines[replica].disk.lose_unsynced(usize::MAX);
+        run.begin(&crash);
+        run.end(&crash);
+        Ok(())
+    })
+}
+
+fn a_replica_misses_a_delete_in_a_partition() -> Result<(), String> {
+    check_missed_delete(|run, replica| {
+        let cut = Fault::Cut(0, replica);
+        run.begin(&cut);
+        run.ask(0, &["DYN.DEL", "k"])?;
+        run.end(&cut);
+        Ok(())
+    })
+}
+
+/// Checks that a tombstone is not collected before it has reached the replica that `delete` leaves without it.
+fn check_missed_delete(delete: fn(&mut Run, usize) -> Result<(), String>) -> Result<(), String> {
+    let (mut run, replica) = (with_defaults(3)?, 2);
+    let node = |run: &Run, node: usize| run.machines[node].node.borrow().clone().expect("the node is running");
+    run.ask(0, &["SET", "k", "deleted"])?;
+    run.pass(3_000)?;
+    delete(&mut run, replica)?;
+    if !run.wait(10_000, |run| node(run, 0).replica().stats.tombstones_reaped.load(Ordering::Relaxed) > 0)? {
+        // Keeping the tombstone is always safe.
+        return Ok(());
+    }
+    match node(&run, replica).local(&StorageKey::new(0, b"k").expect("a short name")) {
+        Ok(copy) if copy.shown_value(0).is_none() => Ok(()),
+        copy => Err(format!("the tombstone was collected while n{replica} had {copy:?}")),
+    }
 }

@@ -356,7 +356,7 @@ fn a_write_outlasts_its_ring() -> Result<(), String> {
     let [writes, late, later] = place.old[..] else { return no_such_key() };
     run.begin(&Fault::Hold(writes, late));
     run.begin(&Fault::Hold(writes, later));
-    let written = run.send(writes, &["SET", &place.key, "new"]);
+    let written = run.send(writes, &["DYN.SET", &place.key, "new"]);
     run.pass(50)?;
     weigh(&mut run, heavy, HEAVY)?;
     reach(&mut run, "the writer hears of the next ring", |run| is_in(run, writes, Phase::Transfer))?;
@@ -462,7 +462,7 @@ fn a_former_home_becomes_a_home_again() -> Result<(), String> {
 /// The quorums change from R = W = 2 to R = 1 and W = 3, after one replica has missed a write.
 fn the_read_quorum_drops_to_one() -> Result<(), String> {
     let mut run = filled(3, &[])?;
-    let (missed, writer, asked) = (0, 1, 2);
+    let [writer, missed, asked] = run.preference_list("k0")[..] else { unreachable!("three nodes") };
     run.begin(&Fault::Cut(missed, writer));
     if !set(&mut run, writer, "k0", "new")? {
         return Err("a write failed although two home nodes were reachable".to_owned());
@@ -634,7 +634,7 @@ fn keys_are_deleted_while_a_new_home_copies() -> Result<(), String> {
     let slow =
         [("background-bytes-per-s-max", "65536"), ("request-timeout-ms", "60000"), ("exchange-interval-ms", "500")];
     let (mut run, heavy) = (cluster(4, 0, &slow)?, 0);
-    set_all(&mut run, &"old".repeat(4_000))?;
+    set_all(&mut run, &"old".repeat(6_000))?;
     weigh(&mut run, heavy, HEAVY)?;
     let others = all_but(&run, &[heavy]);
     reach(&mut run, "the transfer starts", |run| {
@@ -654,7 +654,7 @@ fn keys_are_deleted_while_a_new_home_copies() -> Result<(), String> {
             false if round < 12 => return Err("setup failed: all is copied already".to_owned()),
             false => break,
             true if watermark(&run) > before => {
-                return Err("watermarks have resurrected while the ring changed".to_owned());
+                return Err("watermarks have risen while the ring changed".to_owned());
             }
             true => {}
         }
@@ -673,7 +673,7 @@ fn the_clock_of_a_newcomer_is_behind() -> Result<(), String> {
     reach(&mut run, "the node has joined the ring", |run| is_in(run, newcomer, Phase::Stable))?;
     let settled = node(&run, 0).stability().status().cluster_watermark;
     let own = id(&run, newcomer).tag();
-    (0..KEYS).try_for_each(|key| run.ask(newcomer, &["SET", &format!("k{key}"), "v"]).map(drop))?;
+    (0..KEYS).try_for_each(|key| run.ask(newcomer, &["DYN.SET", &format!("k{key}"), "v"]).map(drop))?;
     let first = all_minted().into_iter().find(|event| event.dot.actor.node == own);
     match first.is_some_and(|first| first.dot.hlc <= settled) {
         true => Err("the first write of a newcomer is not above the watermark".to_owned()),

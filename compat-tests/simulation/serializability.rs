@@ -27,6 +27,8 @@ pub struct Transaction {
     keys: Vec<(&'static str, bool)>,
     /// The tokens that it has found in each key.
     reads: Vec<Vec<String>>,
+    /// The length of the list after a plain push, according to its reply.
+    length: Option<i64>,
     /// How it ended.
     pub outcome: Outcome,
     /// When it was sent and when it was acknowledged.
@@ -45,7 +47,15 @@ impl Transaction {
     /// Creates a transaction without keys.
     pub fn new(token: String, is_plain: bool, now_ms: u64) -> Transaction {
         let outcome = Outcome::Unsure("no reply".to_owned());
-        Transaction { token, is_plain, keys: Vec::new(), reads: Vec::new(), outcome, time_ms: (now_ms, u64::MAX) }
+        Transaction {
+            token,
+            is_plain,
+            keys: Vec::new(),
+            reads: Vec::new(),
+            length: None,
+            outcome,
+            time_ms: (now_ms, u64::MAX),
+        }
     }
 
     /// Adds a key. A plain command only reads a string, because concurrent `APPEND`s would become siblings.
@@ -77,7 +87,10 @@ impl Transaction {
                 return self.outcome = Outcome::Unsure(line);
             }
             Value::Error(line) => return self.outcome = Outcome::Refused(line),
-            _ if self.is_plain && self.keys[0].1 => Vec::new(),
+            reply if self.is_plain && self.keys[0].1 => {
+                self.length = Some(reply.integer());
+                Vec::new()
+            }
             reply if self.is_plain => vec![reply],
             reply => reply.items().to_vec(),
         };
@@ -154,24 +167,27 @@ pub fn faults(copies: &BTreeMap<StorageKey, Object>, all: &[Transaction], is_hea
 /// Checks that some serial order explains all reads.
 fn order(contents: &BTreeMap<String, Vec<String>>, all: &[Transaction], is_healthy: bool) -> Result<(), String> {
     let numbers: BTreeMap<&String, usize> = all.iter().enumerate().map(|(at, one)| (&one.token, at)).collect();
-    let writers = |tokens: &[String], with_plain: bool| -> Vec<usize> {
-        tokens.iter().map(|token| numbers[token]).filter(|at| with_plain || !all[*at].is_plain).collect()
+    let writers = |tokens: &[String]| -> Vec<usize> {
+        tokens.iter().map(|token| numbers[token]).filter(|at| is_healthy || !all[*at].is_plain).collect()
     };
     let mut later: Vec<BTreeSet<usize>> = vec![BTreeSet::new(); all.len()];
     for tokens in contents.values() {
-        writers(tokens, is_healthy).windows(2).for_each(|pair| _ = later[pair[0]].insert(pair[1]));
+        writers(tokens).windows(2).for_each(|pair| _ = later[pair[0]].insert(pair[1]));
     }
     let takes_part = |one: &Transaction| is_healthy || !one.is_plain;
     for (at, one) in all.iter().enumerate().filter(|(_, one)| takes_part(one)) {
         for ((key, _), read) in one.keys.iter().zip(&one.reads) {
-            // Two plain commands need not be ordered like transactions.
-            let with_plain = is_healthy && !one.is_plain;
-            let (read, last) = (writers(read, with_plain), writers(&contents[*key], with_plain));
+            let (read, last) = (writers(read), writers(&contents[*key]));
             if !last.starts_with(&read) || (last.contains(&at) && last.get(read.len()) != Some(&at)) {
                 return Err(format!("{key} was read as {read:?} by {at}, but ends as {last:?}: {}", one.shown()));
             }
             read.last().inspect(|before| _ = later[**before].insert(at));
             later[at].extend(last.get(read.len()).filter(|next| **next != at));
+        }
+        if let Some(length) = one.length
+            && contents[one.keys[0].0].get(length as usize - 1) != Some(&one.token)
+        {
+            return Err(format!("a push returned {length}, but its element has another position: {}", one.shown()));
         }
         let began_after = |other: &usize| takes_part(&all[*other]) && all[*other].time_ms.0 > one.time_ms.1;
         later[at].extend((0..all.len()).filter(began_after));

@@ -34,7 +34,7 @@ pub const HISTORIES: &[(Mutation, History)] = &[
     (Mutation::LocksSkipSlowHomes, plain_writes_at_a_distant_home),
     (Mutation::PlainWriteIgnoresLock, plain_writes_at_a_distant_home),
     (Mutation::PlainReadIgnoresLock, reads_while_the_writes_are_on_their_way),
-    (Mutation::LocksNotLogged, the_executor_dies_with_the_only_copy_and_the_acceptor_restarts),
+    (Mutation::LocksNotLogged, the_executor_dies_with_the_only_vote_and_the_acceptor_restarts),
     (Mutation::VotesNotLogged, the_executor_dies_with_the_only_copy_and_the_acceptor_restarts),
     (Mutation::LocksExpire, the_executor_dies_with_the_only_copy_and_the_acceptor_restarts),
     (Mutation::RecoveryIgnoresWrites, the_executor_dies_with_the_only_copy_and_the_acceptor_restarts),
@@ -44,7 +44,7 @@ pub const HISTORIES: &[(Mutation, History)] = &[
     (Mutation::ReadsWithoutCommit, a_reader_loses_its_locks_while_it_catches_up),
     (Mutation::DraftFromStaleCopy, the_executor_has_missed_a_transaction),
     (Mutation::ChangesOnLoneCopy, the_executor_dies_with_the_only_copy_of_a_plain_write),
-    (Mutation::TransactionUnderOwnActor, plain_writes_overtake_a_slow_transaction),
+    (Mutation::TransactionUnderOwnActor, a_plain_write_overtakes_an_undecided_transaction),
     (Mutation::UnlocksBeforeApply, transactions_queue_for_one_key),
     (Mutation::UnlocksWithoutCatchUp, a_home_is_cut_off_from_the_writes),
     (Mutation::LockWithoutEpoch, a_home_restarts_with_a_lock),
@@ -99,11 +99,16 @@ impl Script {
     /// Runs a transaction, which must succeed.
     fn commit(&mut self, node: usize, keys: &[&'static str]) -> Result<(), String> {
         self.write(node, keys);
+        self.await_success()
+    }
+
+    /// Waits for the last request, which must succeed.
+    fn await_success(&mut self) -> Result<(), String> {
         self.await_last()?;
         self.sent
             .last()
             .filter(|last| !last.is_acknowledged())
-            .map_or(Ok(()), |last| Err(format!("the transaction failed: {last:?}")))
+            .map_or(Ok(()), |last| Err(format!("the request failed: {last:?}")))
     }
 
     fn await_last(&mut self) -> Result<(), String> {
@@ -199,17 +204,39 @@ impl Script {
     }
 }
 
-/// A is still running its group, but cannot reach C. C can lock only itself, and must not go ahead.
+/// The executor is still running its group, but cannot reach the first home. That node can lock only its own copy, and
+/// must not go ahead.
 fn the_other_homes_are_locked_for_a_stalled_group() -> Result<(), String> {
     let mut script = Script::new(3, &[("request-timeout-ms", "5000")])?;
-    script.run.begin(&Fault::Cut(A, C));
+    let [first, acceptor, executor] = script.run.preference_list(ONE[0])[..] else { unreachable!("three nodes") };
+    script.slow_down(&[(first, acceptor)], 1);
+    script.slow_down(&[(executor, acceptor)], 300);
+    script.run.begin(&Fault::Cut(executor, first));
     script.pass(NOTICED_MS)?;
-    script.slow_down(&[(A, B)], 180);
+    script.write(executor, BOTH);
+    script.until_logged(acceptor, false)?;
+    script.write(first, ONE);
+    script.pass(NOTICED_MS)?;
+    script.run.end(&Fault::Cut(executor, first));
+    script.check(false)
+}
+
+/// B has only the lock. If it forgot that, the key could change before A returns and commits its outdated draft.
+fn the_executor_dies_with_the_only_vote_and_the_acceptor_restarts() -> Result<(), String> {
+    let mut script = Script::new(3, &[])?;
+    script.kill(C);
+    script.pass(NOTICED_MS)?;
+    script.slow_down(&[(A, B)], 30);
     script.write(A, BOTH);
-    script.until_logged(B, false)?;
-    script.write(C, ONE);
+    script.until_logged(A, true)?;
+    script.pass(15)?;
+    [A, B].into_iter().for_each(|node| script.kill(node));
+    [B, C].into_iter().for_each(|node| script.start(node));
     script.pass(NOTICED_MS)?;
-    script.run.end(&Fault::Cut(A, C));
+    script.commit(B, ONE)?;
+    // Without C, every recovery has to count A's vote.
+    script.kill(C);
+    script.start(A);
     script.check(false)
 }
 
@@ -349,18 +376,23 @@ fn the_executor_dies_with_the_only_copy_of_a_plain_write() -> Result<(), String>
     script.check(false)
 }
 
-/// The plain write gives up waiting, and is stored between the transaction's draft and its commit.
-fn plain_writes_overtake_a_slow_transaction() -> Result<(), String> {
-    let mut script = Script::new(3, &[("request-timeout-ms", "5000"), ("first-home-timeout-ms", "5000")])?;
-    script.slow_down(&[(A, B), (A, C), (B, C)], 150);
-    for (node, delay_ms) in
-        [A, B, C].into_iter().flat_map(|node| [0, 150, 300, 450, 600].map(|delay_ms| (node, delay_ms)))
-    {
-        script.send(node, LIST, (true, true));
-        script.pass(delay_ms)?;
-        script.write(node, LIST);
-        script.pass(2_000)?;
-    }
+/// The executor is cut off with a fallback node before it learns of its commit. It has no majority to decide, so a
+/// plain write goes ahead there. Both writes must survive the heal.
+fn a_plain_write_overtakes_an_undecided_transaction() -> Result<(), String> {
+    let mut script = Script::new(4, &[])?;
+    let [first, second, third, fallback] = script.run.preference_list(LIST[0])[..] else { unreachable!("four nodes") };
+    script.send(first, LIST, (true, true));
+    script.await_last()?;
+    script.slow_down(&[(first, second), (first, third)], 30);
+    script.write(first, LIST);
+    script.until_logged(second, true)?;
+    let partition = Fault::Split(vec![first, fallback]);
+    script.run.begin(&partition);
+    script.pass(NOTICED_MS)?;
+    script.send(first, LIST, (true, true));
+    script.await_success()?;
+    script.commit(second, LIST)?;
+    script.run.end(&partition);
     script.check(false)
 }
 
@@ -432,7 +464,7 @@ fn an_acceptor_loses_its_disk() -> Result<(), String> {
 
 /// One home node and one fallback node could run the commands, but must refuse the transaction.
 fn both_sides_of_a_partition_have_a_sloppy_quorum() -> Result<(), String> {
-    let mut script = Script::new(4, &[])?;
+    let mut script = Script::new(4, &[("exchange-interval-ms", "500")])?;
     let nodes = script.run.preference_list(ONE[0]);
     script.commit(A, ONE)?;
     script.pass(100)?;
@@ -448,9 +480,12 @@ fn both_sides_of_a_partition_have_a_sloppy_quorum() -> Result<(), String> {
 
 /// The first home has no lock for the transaction, so only the replicas that it reads can make its writes wait.
 fn the_first_home_returns_while_a_transaction_holds_its_key() -> Result<(), String> {
-    let mut script = Script::new(3, &[])?;
+    let mut script = Script::new(3, &[("exchange-interval-ms", "500")])?;
     let [first, executor, acceptor] = script.run.preference_list(LIST[0])[..] else { unreachable!("three nodes") };
     script.slow_down(&[(executor, acceptor)], 300);
+    // Otherwise the returning node would vote, and the transaction would end at once.
+    let cut = Fault::Cut(executor, first);
+    script.run.begin(&cut);
     for delay_ms in [0, 200, 400] {
         script.kill(first);
         script.pass(NOTICED_MS)?;
@@ -470,6 +505,7 @@ fn the_first_home_returns_while_a_transaction_holds_its_key() -> Result<(), Stri
             return Err(format!("a request failed: {failed:?}"));
         }
     }
+    script.run.end(&cut);
     script.check(true)
 }
 
