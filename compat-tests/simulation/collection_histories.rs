@@ -1,7 +1,7 @@
 //! Scripted histories that test the rules of collections. A, B and C are the home nodes of the hash `k`.
 
 use crate::faults::{End, Fault};
-use crate::histories::{History, three};
+use crate::histories::{History, three, with_defaults};
 use crate::resp::Value;
 use crate::run::Run;
 use Step::{Ask, Cut, Heal, Pass, Shows, Start, Stop};
@@ -82,18 +82,17 @@ fn fields(run: &mut Run, node: usize, key: &str) -> Result<Vec<String>, String> 
     Ok(names)
 }
 
-/// R = W = 2. B's messages to A are delayed, and A is the first home of some of the keys.
+/// R = W = 2. The second home node adds a field while it cannot reach the first.
 fn a_removal_at_a_home_that_has_missed_the_member() -> Result<(), String> {
-    let mut run = three(&[])?;
-    run.begin(&Fault::Hold(A, B));
-    run.pass(HEALED_MS)?;
-    for key in (0..12).map(|key| format!("k{key}")) {
-        run.ask(B, &["HSET", &key, "f", "1"])?;
-        if run.ask(C, &["HDEL", &key, "f"])? != Value::Integer(1) {
-            return Err(format!("{key}: an acknowledged field was not removed"));
-        }
+    let mut run = with_defaults(3)?;
+    let homes = run.preference_list("k");
+    run.begin(&Fault::Cut(homes[0], homes[1]));
+    run.pass(4_000)?;
+    run.ask(homes[1], &["HSET", "k", "f", "1"])?;
+    match run.ask(homes[0], &["HDEL", "k", "f"])? {
+        Value::Integer(1) => Ok(()),
+        _ => Err("an acknowledged field was not removed".to_owned()),
     }
-    Ok(())
 }
 
 /// The key `waits` is needed because an idle cluster advances its watermarks only while a key is waiting to expire.

@@ -175,7 +175,7 @@ fn a_read_repair_that_outlives_the_tombstone() -> Result<(), String> {
 }
 
 /// A cluster with default quorums, in which periodic anti-entropy repairs nothing.
-fn with_defaults(nodes: usize) -> Result<Run, String> {
+pub fn with_defaults(nodes: usize) -> Result<Run, String> {
     Run::new(Plan {
         nodes,
         appendfsync: "everysec",

@@ -55,6 +55,9 @@ const MUTATED_SEEDS: u64 = 100;
 /// nodes changes every history.
 const SEARCHED_SEEDS: u64 = 1000;
 
+/// The number of network timings to try for a scripted history, because some mutations have to win a race.
+const TIMINGS_MAX: u64 = 20;
+
 /// The number of simulations that run in parallel.
 const THREADS: usize = 2;
 
@@ -248,6 +251,19 @@ fn scripted_histories() -> impl Iterator<Item = &'static (Mutation, histories::H
         .chain(transaction_histories::HISTORIES)
 }
 
+/// Looks for a timing with which a history fails because of its mutation. It must never fail without the mutation.
+fn check_history(mutation: Mutation, history: histories::History) -> Result<String, String> {
+    for timing in 0..TIMINGS_MAX {
+        run::TIMING.set(timing);
+        let run = |mutation| with_logging(|| histories::run_history(history, mutation));
+        run(None).map_err(|why| format!("is off, but its history failed with timing {timing}: {why}"))?;
+        if let Err(why) = run(Some(mutation)) {
+            return Ok(format!("is detected with timing {timing}: {why}"));
+        }
+    }
+    Err("went unnoticed".to_owned())
+}
+
 /// Each scripted history must pass without its mutation and fail with it. `DYNAMIS_MUTATION` selects one mutation.
 #[test]
 fn histories_written_by_hand_need_their_rules() {
@@ -256,12 +272,9 @@ fn histories_written_by_hand_need_their_rules() {
     let (next, faults) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
     let work = || {
         while let Some((rule, history)) = wanted.get(next.fetch_add(1, Ordering::Relaxed)) {
-            if let Err(why) = with_logging(|| histories::run_history(*history, None)) {
-                faults.lock().unwrap().push(format!("{rule:?} is off, but its history failed: {why}"));
-            }
-            match with_logging(|| histories::run_history(*history, Some(*rule))) {
-                Ok(()) => faults.lock().unwrap().push(format!("{rule:?} went unnoticed")),
-                Err(why) => println!("{rule:?} is noticed: {why}"),
+            match check_history(*rule, *history) {
+                Ok(report) => println!("{rule:?} {report}"),
+                Err(why) => faults.lock().unwrap().push(format!("{rule:?} {why}")),
             }
         }
     };

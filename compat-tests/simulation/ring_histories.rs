@@ -510,9 +510,9 @@ fn a_former_home_has_what_a_home_missed() -> Result<(), String> {
     first_in(&mut run, Phase::Switched)?;
     run.begin(&Fault::Cut(has, missed));
     run.begin(&Fault::Cut(new, missed));
-    if !set(&mut run, has, &key, "new")? {
-        return Err("a write failed although both rings had a quorum".to_owned());
-    }
+    // `SET` could wait for a takeover until the change has ended, and would then bypass the leaving node.
+    run.send(has, &["DYN.SET", &key, "new"]);
+    reach(&mut run, "the leaving node has the write", |run| holds(run, leaver, &key, "new"))?;
     reach(&mut run, "the leaving node deletes its copy", |run| on_disk(run, leaver, &key).is_none())?;
     match holds(&run, missed, &key, "new") {
         true => Ok(()),

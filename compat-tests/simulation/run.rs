@@ -14,7 +14,7 @@ use dynamis::runtime::env::simulation;
 use dynamis::storage::engine::Engine;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::rc::Rc;
 use std::time::{Duration, SystemTime};
@@ -31,6 +31,11 @@ const QUIET_MS: u64 = 3_000;
 
 /// The name of the machine that the clients run on.
 const CLIENTS_NAME: &str = "clients";
+
+thread_local! {
+    /// An offset to the network's seed, which gives the same scripted history different message latencies.
+    pub static TIMING: Cell<u64> = const { Cell::new(0) };
+}
 
 /// The statistics of a run.
 #[derive(Debug, PartialEq)]
@@ -89,7 +94,7 @@ impl Run {
         dynamis::util::simulated::simulate();
         let epoch = SystemTime::UNIX_EPOCH + Duration::from_secs(1_800_000_000);
         let mut sim = turmoil::Builder::new()
-            .rng_seed(plan.seed)
+            .rng_seed(plan.seed + TIMING.get())
             .epoch(epoch)
             .tick_duration(TICK)
             .tcp_capacity(1 << 14)

@@ -213,10 +213,12 @@ fn the_other_homes_are_locked_for_a_stalled_group() -> Result<(), String> {
     script.slow_down(&[(executor, acceptor)], 300);
     script.run.begin(&Fault::Cut(executor, first));
     script.pass(NOTICED_MS)?;
-    script.write(executor, BOTH);
-    script.until_logged(acceptor, false)?;
-    script.write(first, ONE);
-    script.pass(NOTICED_MS)?;
+    for delay_ms in [350, 650, 950] {
+        script.write(executor, BOTH);
+        script.pass(delay_ms)?;
+        script.write(first, ONE);
+        script.pass(NOTICED_MS)?;
+    }
     script.run.end(&Fault::Cut(executor, first));
     script.check(false)
 }
