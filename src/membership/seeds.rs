@@ -112,7 +112,9 @@ impl SeedClient {
     }
 
     async fn exchange_state(&self, seed: &str) {
-        let command = match self.ask(seed).await.0 {
+        // This node may have joined since it started, and must not look like a new node to another cluster.
+        let Some(cluster_id) = self.membership.upgrade().map(|membership| membership.view().cluster_id) else { return };
+        let command = match self.ask_as_member_of(seed, Some(cluster_id).filter(|id| *id != 0)).await.0 {
             SeedResponse::Admitted(state) => Command::Merge(None, state),
             SeedResponse::Refused(refusal) => Command::Foreign(refusal),
             _ => return,
@@ -139,18 +141,21 @@ impl SeedClient {
         let own = view.own();
         let host = self.peers.own_address.found().unwrap_or_else(|| own.host.clone());
         let (cluster_port, announced) = (own.cluster_port, own.announced.clone());
-        let me = JoinRequest { cluster_id: Some(view.cluster_id).filter(|id| *id != 0), ..self.me.clone() };
-        AnnouncedAddress { host, cluster_port, announced, is_found_out: false }.put_into(me)
+        AnnouncedAddress { host, cluster_port, announced, is_found_out: false }.put_into(self.me.clone())
     }
 
     /// Asks one seed; also says in a sentence what became of it.
     pub(super) async fn ask(&self, seed: &str) -> (SeedResponse, String) {
+        self.ask_as_member_of(seed, self.me.cluster_id).await
+    }
+
+    async fn ask_as_member_of(&self, seed: &str, cluster_id: Option<u64>) -> (SeedResponse, String) {
         let own_address = &self.peers.own_address;
         if own_address.is_wanted() && own_address.found().is_none() {
             // What comes of it the question shows; the way there shows where this node is.
             drop(identify(&self.peers, seed).await);
         }
-        let joiner = self.me_now();
+        let joiner = JoinRequest { cluster_id, ..self.me_now() };
         if self.instead_of.is_none() {
             let (answer, sentence) = self.put(seed, Control::Join(joiner.clone())).await;
             if answer != SeedResponse::Refused(Refusal::HoldsData) {
