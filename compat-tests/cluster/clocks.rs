@@ -100,7 +100,8 @@ fn two_that_differ_name_each_other() {
         });
         assert_eq!(info::number(&cluster, at, "clock_correction_ms"), 0, "nobody is corrected");
     }
-    cluster.connect(0).done("SET k fast");
+    // DYN.SET takes its timestamp from the client's node, whichever node is the key's first home.
+    cluster.connect(0).done("DYN.SET k fast");
     // It has to stamp an hour ahead of its own clock, and has not persisted its lease so far when it is asked first.
     wait::until("the other overwrites it", 5, || !cluster.connect(1).run("SET k later").is_error());
     assert_eq!(cluster.connect(0).run("GET k").text(), "later", "who has seen the other's write still wins");

@@ -167,6 +167,8 @@ fn network(cluster: &Cluster) -> &crate::harness::network::Network {
 #[test]
 fn counters_begun_on_both_sides_of_a_cut_add_up() {
     let Some(cluster) = Cluster::start_apart(5, &[]) else { return };
+    // By default, the side without a read quorum of home nodes refuses to start from zero.
+    cluster.set_policy(0, 0, "BEST-EFFORT yes");
     let sides = [vec![0, 1], vec![2, 3, 4]];
     network(&cluster).cut(&sides[0], &sides[1]);
     for side in &sides {

@@ -55,10 +55,14 @@ fn during(cluster: &Cluster, suffer: impl FnOnce()) -> [Seen; 2] {
     })
 }
 
-/// Nobody was refused anything, nobody waited long, and lamps went on and off a few times at most.
+/// Checks that no client waited long and that nodes were rarely marked down. The only errors allowed are for writes that
+/// were on their way to the first home when its link failed.
 fn assert_calm(cluster: &Cluster, seen: &[Seen], falls_max: usize) {
     for seen in seen {
-        assert!(seen.errors.is_empty() && seen.commands > 500, "{seen:?}");
+        let is_in_doubt = |error: &String| error.starts_with("SET ") && error.contains("forwarded to did not answer");
+        assert!(seen.errors.iter().all(is_in_doubt), "{seen:?}");
+        // Each of these takes a request timeout, which is one second.
+        assert!(seen.errors.len() as u64 <= SUFFERING.as_secs() && seen.commands > 500, "{seen:?}");
         assert!(seen.gap < Duration::from_secs(2), "{seen:?}");
     }
     for at in 0..3 {

@@ -29,7 +29,7 @@ fn strict_quorums() {
     matrix(false);
 }
 
-/// The same, sloppy: the first N healthy nodes count, so a key is served when enough nodes are up, whosever homes.
+/// With sloppy quorums and `best-effort`, a key is served whenever enough nodes are up, even if none is a home node.
 #[test]
 fn sloppy_quorums() {
     matrix(true);
@@ -94,7 +94,7 @@ fn cells(cluster: &Cluster, sloppy: bool) -> Vec<Cell> {
     for (database, (n, r, w)) in policies.enumerate() {
         let database = u8::try_from(database).expect("fourteen policies fit sixteen databases");
         let sloppy = if sloppy { "yes" } else { "no" };
-        cluster.set_policy(0, database, &format!("N {n} R {r} W {w} SLOPPY {sloppy}"));
+        cluster.set_policy(0, database, &format!("N {n} R {r} W {w} SLOPPY {sloppy} BEST-EFFORT {sloppy}"));
         let keys = (0..KEYS).map(|at| {
             let key = format!("key:{at}");
             let homes = cluster.homes(0, database, &key);
@@ -144,18 +144,19 @@ fn tried(
 #[test]
 fn a_write_in_doubt_says_so() {
     let cluster = Cluster::start(3, &[("request-timeout-ms", "1200"), ("sloppy", "no")]);
-    let mut connection = cluster.connect(0);
+    let homes = cluster.homes(0, 0, "k");
+    let mut connection = cluster.connect(homes[0]);
     connection.done("DYN.QUORUM W 3");
     connection.done("SET k before");
-    cluster.nodes[2].freeze();
+    cluster.nodes[homes[2]].freeze();
     let begun = Instant::now();
     let reply = connection.run("SET k after");
     let took = begun.elapsed();
     let text = reply.error();
     assert!(text.starts_with("NOQUORUM 2 of 3 replicas acknowledged; the write may still take effect"), "{text}");
     assert!(took < Duration::from_secs(5), "{took:?} for a timeout of 1.2 s");
-    assert_eq!(cluster.connect(1).run("GET k").text(), "after", "it did take effect here");
-    cluster.nodes[2].thaw();
+    assert_eq!(cluster.connect(homes[1]).run("GET k").text(), "after", "it did take effect here");
+    cluster.nodes[homes[2]].thaw();
     cluster.wait_until_reachable(0, &[0, 1, 2]);
     wait::until("all three take part again", 20, || connection.run("SET k again").to_string() == "+OK");
 }
@@ -180,9 +181,11 @@ fn a_frozen_node_does_not_slow_the_others_quorum() {
     let cluster = Cluster::start(3, &[("request-timeout-ms", TIMEOUT_MS)]);
     let mut connection = cluster.connect(0);
     connection.done("SET k v");
+    // A write that has been sent to a frozen first home stays in doubt.
+    let keys: Vec<u32> = (0..).filter(|at| cluster.homes(0, 0, &format!("frozen:{at}"))[0] != 2).take(50).collect();
     cluster.nodes[2].freeze();
     let begun = Instant::now();
-    for at in 0..50 {
+    for at in keys {
         assert_eq!(connection.run(&format!("SET frozen:{at} v")).to_string(), "+OK");
         assert_eq!(connection.run(&format!("GET frozen:{at}")).text(), "v");
     }

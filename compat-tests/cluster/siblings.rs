@@ -83,6 +83,8 @@ fn writes_on_both_sides_of_a_cut_come_back_as_siblings() {
     let network = cluster.network.as_ref().expect("it was started with one");
     cluster.connect(0).done("SET k before");
     network.cut(&[0], &[1, 2]);
+    cluster.wait_until_reachable(0, &[0]);
+    (1..3).for_each(|at| cluster.wait_until_reachable(at, &[1, 2]));
     lone(&cluster, 0).done("SET k left");
     lone(&cluster, 1).done("SET k right");
     assert_eq!(lone(&cluster, 0).run("GET k").text(), "left");
@@ -125,6 +127,8 @@ fn newest_keeps_the_later_one() {
     let network = cluster.network.as_ref().expect("it was started with one");
     cluster.connect(0).done("SET k before");
     network.cut(&[0], &[1, 2]);
+    cluster.wait_until_reachable(0, &[0]);
+    (1..3).for_each(|at| cluster.wait_until_reachable(at, &[1, 2]));
     lone(&cluster, 0).done("SET k earlier");
     // The clocks of both sides are this machine's: two milliseconds make the order sure.
     std::thread::sleep(std::time::Duration::from_millis(2));

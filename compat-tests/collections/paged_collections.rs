@@ -193,31 +193,23 @@ fn very_long_collections_are_renamed_copied_and_stored() {
 }
 
 #[test]
-fn a_rename_whose_chunks_fail_says_so_and_keeps_its_source() {
+fn no_client_sees_part_of_a_rename_in_chunks() {
     let cluster = Cluster::start(3, &[("request-timeout-ms", "15000")]);
-    let (mut renaming, mut other) = (cluster.connect(0), cluster.connect(0));
-    // Another client overwrites the first chunks with a string. Retry if the rename finishes first.
-    let interrupted = (0..10).find_map(|_| {
-        other.done("DEL new");
-        for start in (0..MANY).step_by(1000) {
-            let numbers: Vec<String> = (start..start + 1000).map(|number| number.to_string()).collect();
-            other.done(&format!("SADD old {}", numbers.join(" ")));
+    let (mut renaming, mut other) = (cluster.connect(0), cluster.connect(1));
+    for start in (0..MANY).step_by(1000) {
+        let numbers: Vec<String> = (start..start + 1000).map(|number| number.to_string()).collect();
+        other.done(&format!("SADD old {}", numbers.join(" ")));
+    }
+    renaming.send(&["RENAME", "old", "new"]).unwrap();
+    let deadline = Instant::now() + Duration::from_secs(60);
+    let first_seen = loop {
+        assert!(Instant::now() < deadline, "the destination never appeared");
+        match other.run("SCARD new") {
+            reply if reply.is_error() => assert!(reply.error().starts_with("BUSY "), "{reply}"),
+            reply if reply.integer() > 0 => break reply.integer(),
+            _ => {}
         }
-        renaming.send(&["RENAME", "old", "new"]).unwrap();
-        let over = Instant::now() + Duration::from_secs(60);
-        while other.done("EXISTS new").integer() == 0 {
-            assert!(Instant::now() < over, "no chunk was written");
-        }
-        other.done("SET new text");
-        Some(renaming.receive().unwrap()).filter(Value::is_error)
-    });
-    let told = interrupted.expect("one of the renames is interrupted");
-    let line = told.error();
-    assert!(line.starts_with("NOQUORUM ") && line.contains("another kind of value"), "{line}");
-    assert!(line.contains("may hold only some of the members; delete the destination and repeat"), "{line}");
-    assert_eq!(other.done("SCARD old").integer(), MANY as i64);
-
-    other.done("DEL new");
-    other.done("RENAME old new");
-    assert_eq!((other.done("SCARD new").integer(), other.done("EXISTS old").integer()), (MANY as i64, 0));
+    };
+    assert_eq!((first_seen, other.done("EXISTS old").integer()), (MANY as i64, 0));
+    assert_eq!(renaming.receive().unwrap().to_string(), "+OK");
 }

@@ -23,7 +23,7 @@ const WRITES_PER_PHASE: usize = 400;
 const STOPS: usize = 5;
 
 /// Kills one of three nodes under load. Every acknowledged write is readable from the other two immediately, and from
-/// all three after the restart. With R=W=2, clients of the other two see no errors.
+/// all three after the restart. Clients of the other two get errors only for writes that the dead node was running.
 #[test]
 fn a_killed_node_takes_no_acknowledged_write_with_it() {
     let mut cluster = Cluster::start(3, &[]);
@@ -32,7 +32,8 @@ fn a_killed_node_takes_no_acknowledged_write_with_it() {
     cluster.nodes[2].kill9();
     load.wait_for(WRITES_PER_PHASE);
     let results = load.stop();
-    assert_eq!(results.errors_of(&[0, 1]), [""; 0], "clients of the surviving nodes saw errors");
+    let errors = results.errors_of(&[0, 1]);
+    assert!(errors.iter().all(|error| error.contains("forwarded to did not answer")), "{errors:?}");
     assert!(results.acknowledged.len() >= 2 * WRITES_PER_PHASE);
     for at in [0, 1] {
         assert_eq!(results.missing_at(&cluster, at), [""; 0], "node {at}, with one of three dead");

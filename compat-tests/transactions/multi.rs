@@ -211,12 +211,12 @@ fn a_missed_quorum_aborts_a_transaction_unless_it_runs_as_plain_commands() {
     let got = replies(&mut connection, &["MULTI", "SET l 1", "EXEC"]);
     assert!(got[2].starts_with("-EXECABORT "), "{}", got[2]);
 
-    // The quorums of database 1 do not overlap, so these run as plain commands.
+    // The quorums of database 1 do not overlap, but the key in database 0 still needs isolation.
     let got =
         replies(&mut connection, &["MULTI", "SET k 2", "SELECT 1", "SET k 2", "GET k", "SELECT 0", "GET k", "EXEC"]);
-    let refused =
-        "[-NOREPLICAS Not enough good replicas to write. 1 of 2 needed replicas can be reached; nothing was changed";
-    assert!(got[7].starts_with(refused) && got[7].contains(", +OK, +OK, \"2\", +OK, -NOREPLICAS "), "{}", got[7]);
+    assert!(got[7].starts_with(start), "{}", got[7]);
+    let got = replies(&mut connection, &["SELECT 1", "MULTI", "SET k 2", "GET k", "EXEC"]);
+    assert_eq!(got[4], "[+OK, \"2\"]");
 }
 
 /// A node dies while clients run transactions at the others: every EXEC is answered with an array, and a command that was

@@ -148,7 +148,7 @@ fn a_long_script_holds_only_its_keys_and_is_killed_through_any_node() {
     let holder = cluster.connect(0).done("CLUSTER MYID");
     wait::until("the script holds its key", 10, || *other.done("DYN.EXPLAIN held").field("locked-by") == holder);
     assert_eq!(eval(&mut cluster.connect(0), "return redis.call('INCR', KEYS[1])", &["free"]).integer(), 1);
-    assert_eq!(other.done("GET held"), Value::Nil);
+    assert!(other.run("GET held").error().starts_with("BUSY "));
     wait::until("the script can be killed", 10, || !other.run("SCRIPT KILL").is_error());
     assert!(slow.receive().unwrap().error().contains("killed by user"));
     assert_eq!(eval(&mut other, "return redis.call('GET', KEYS[1])", &["held"]), Value::Nil);
