@@ -206,7 +206,7 @@ settings! {
         first_home_timeout_ms("first-home-timeout-ms"): u64 = "200", "ms", Range::Between(20, 60_000), mutable,
             "How long a key's first home may be silent before the next home node takes over its writes. A lower value \
              fails over sooner when a node hangs, but a node that only stalls for this long may then run a command at \
-             the same time as its successor. Keep it above four times the round-trip time between nodes. A write \
+             the same time as its successor. Three measured round trips between nodes are added to this. A write \
              never waits for more than half of request-timeout-ms. Use the same value on every node.";
         script_timeout_ms("script-timeout-ms"): u64 = "30000", "ms", Range::Between(100, 86_400_000), mutable,
             "How long a Lua script may run before it is stopped. It then returns an error and changes nothing. A script \
@@ -429,7 +429,7 @@ settings! {
              Names are resolved again on each attempt. If the list is empty, the node founds a cluster of one. Give \
              all nodes of a new cluster the same list: the first seed founds the cluster once all the others have \
              responded that they have none. List at least three, so that a seed that loses its directory cannot found \
-             a second cluster. It is ignored once the node is a member.";
+             a second cluster. It is also used to find nodes whose addresses have changed.";
         replace("replace"): String = "", "", Range::Word(0, 40), at_start,
             "The id of a dead node whose place in the ring this node takes when it first joins. It gets the same \
              partitions, and no other data moves. If this is empty, the node gets a new place. It is ignored once the \

@@ -9,8 +9,8 @@
 //! - The members of a list or stream are ordered by name, and a small set of integers is in
 //!   [ascending order](sort_integer_set). All other members are ordered by their last write.
 
-use super::update;
 use crate::domain::allowance::Allowance;
+use crate::domain::update;
 use crate::util::codec::integer::parse_integer;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize, Serializer};

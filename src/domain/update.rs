@@ -5,7 +5,7 @@
 //! home node, which evaluates and applies it in one step, so it cannot lose a race. Consecutive commands on one key
 //! [combine](evaluate_all) into a single write.
 
-use super::allowance::{Allowance, Refused};
+use crate::domain::allowance::{Allowance, Refused};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 

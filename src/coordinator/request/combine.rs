@@ -102,9 +102,9 @@ impl Coordinator {
     pub(super) fn join_group(self: &Arc<Self>, mut operation: Operation) -> Result<Member, (Operation, Round<'_>)> {
         let mut keys = self.busy_keys.0.lock();
         let busy = keys.entry(operation.key.clone()).or_default();
+        // During a failure, a write that merges must not be refused together with one that does not.
         if let Some(group) = busy.group.as_mut().filter(|group| group.members.len() < MEMBERS_MAX)
-// During a failure, a write that merges must not be refused together with one that does not.
-&& group.operation.kind.merges() == operation.kind.merges()
+            && group.operation.kind.merges() == operation.kind.merges()
             && let Some(part) = group.operation.absorb(&mut operation)
         {
             let (member, ran) = oneshot::channel();
