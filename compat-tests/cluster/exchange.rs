@@ -210,6 +210,7 @@ fn a_wiped_node_fills_up_and_serves() {
     const KEYS: usize = 2000;
     let mut cluster = three(KEYS);
     cluster.nodes[2].kill9();
+    cluster.wait_until_reachable(0, &[0, 1]);
     std::fs::remove_dir_all(cluster.nodes[2].dir.join("objects")).expect("the engine's folder can be removed");
     set(&mut cluster.connect(0), 0..100, "new");
     cluster.nodes[2].restart();

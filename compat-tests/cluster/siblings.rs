@@ -26,6 +26,13 @@ fn lone(cluster: &Cluster, at: usize) -> Connection {
     connection
 }
 
+/// Cuts node 0 off and waits until all nodes have noticed, so that no write is forwarded across the partition.
+fn isolate_first_node(cluster: &Cluster) {
+    cluster.network.as_ref().expect("the cluster has a simulated network").cut(&[0], &[1, 2]);
+    cluster.wait_until_reachable(0, &[0]);
+    (1..3).for_each(|at| cluster.wait_until_reachable(at, &[1, 2]));
+}
+
 /// Two DYN.SETs that saw nothing make two siblings; one context covers both; GET shows one of them, the same everywhere;
 /// a DYN.SET with that context leaves one.
 #[test]
@@ -82,9 +89,7 @@ fn writes_on_both_sides_of_a_cut_come_back_as_siblings() {
     let Some(cluster) = Cluster::start_apart(3, &[]) else { return };
     let network = cluster.network.as_ref().expect("it was started with one");
     cluster.connect(0).done("SET k before");
-    network.cut(&[0], &[1, 2]);
-    cluster.wait_until_reachable(0, &[0]);
-    (1..3).for_each(|at| cluster.wait_until_reachable(at, &[1, 2]));
+    isolate_first_node(&cluster);
     lone(&cluster, 0).done("SET k left");
     lone(&cluster, 1).done("SET k right");
     assert_eq!(lone(&cluster, 0).run("GET k").text(), "left");
@@ -109,7 +114,7 @@ fn a_write_beside_a_delete_stays() {
     let Some(cluster) = Cluster::start_apart(3, &[]) else { return };
     let network = cluster.network.as_ref().expect("it was started with one");
     cluster.connect(0).done("SET k before");
-    network.cut(&[0], &[1, 2]);
+    isolate_first_node(&cluster);
     assert_eq!(lone(&cluster, 0).run("DEL k").integer(), 1);
     assert_eq!(lone(&cluster, 0).run("GET k"), Value::Nil);
     lone(&cluster, 1).done("SET k kept");
@@ -126,9 +131,7 @@ fn newest_keeps_the_later_one() {
     cluster.set_policy(0, 0, "CONFLICT newest");
     let network = cluster.network.as_ref().expect("it was started with one");
     cluster.connect(0).done("SET k before");
-    network.cut(&[0], &[1, 2]);
-    cluster.wait_until_reachable(0, &[0]);
-    (1..3).for_each(|at| cluster.wait_until_reachable(at, &[1, 2]));
+    isolate_first_node(&cluster);
     lone(&cluster, 0).done("SET k earlier");
     // The clocks of both sides are this machine's: two milliseconds make the order sure.
     std::thread::sleep(std::time::Duration::from_millis(2));

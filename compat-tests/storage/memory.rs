@@ -140,8 +140,9 @@ fn an_idle_client_with_an_unconfirmed_write_holds_no_memory() {
     let read = overdrawing_read(&mut cluster.connect(0));
     let mut idle = cluster.connect(0);
     idle.done("DYN.QUORUM R 1");
+    let key = (0..).map(|at| format!("small:{at}")).find(|key| cluster.homes(0, 0, key)[0] == 0).expect("a key");
     cluster.nodes[2].freeze();
-    idle.done("SET small v");
+    idle.done(&format!("SET {key} v"));
     cluster.nodes[2].thaw();
     assert_all_found(&idle.done(&read));
     wait::until("all memory is free", 10, || info(&cluster, 0, "large_values_bytes") == 0);

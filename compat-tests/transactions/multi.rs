@@ -329,6 +329,7 @@ fn a_wait_can_be_ended() {
     let (mut waits, mut operator) = (cluster.connect(0), cluster.connect(0));
     let id = waits.done("CLIENT ID").integer();
     cluster.nodes[2].kill9();
+    cluster.wait_until_reachable(0, &[0, 1]);
     waits.done("SET k 1");
     for (how, answer) in [("", ":1"), (" TIMEOUT", ":1"), (" ERROR", "-UNBLOCKED client unblocked via CLIENT UNBLOCK")]
     {

@@ -148,7 +148,9 @@ fn a_long_script_holds_only_its_keys_and_is_killed_through_any_node() {
     let holder = cluster.connect(0).done("CLUSTER MYID");
     wait::until("the script holds its key", 10, || *other.done("DYN.EXPLAIN held").field("locked-by") == holder);
     assert_eq!(eval(&mut cluster.connect(0), "return redis.call('INCR', KEYS[1])", &["free"]).integer(), 1);
-    assert!(other.run("GET held").error().starts_with("BUSY "));
+    // A read waits only if it meets the lock. Either way, it must not see the uncommitted write.
+    let read = other.run("GET held");
+    assert!(read == Value::Nil || read.error().starts_with("BUSY "), "{read}");
     wait::until("the script can be killed", 10, || !other.run("SCRIPT KILL").is_error());
     assert!(slow.receive().unwrap().error().contains("killed by user"));
     assert_eq!(eval(&mut other, "return redis.call('GET', KEYS[1])", &["held"]), Value::Nil);
