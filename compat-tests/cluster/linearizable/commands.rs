@@ -202,7 +202,8 @@ const STREAM: &[&str] = &[
     "XADD $key $new-id field $value",
     "XADD $key MAXLEN 4 $new-id field $value",
     "XADD $key NOMKSTREAM $new-id field $value",
-    "XDEL $key $id",
+    // Only the oldest entry is deleted. Redis 7.0 lets XSETID go below a deleted ID, whereas Dynamis refuses that.
+    "XDEL $key 0-1",
     "XTRIM $key MAXLEN 2",
     "XSETID $key $id",
     "XGROUP CREATE $key group 0 MKSTREAM",
