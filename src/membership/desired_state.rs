@@ -32,7 +32,7 @@ impl Membership {
     }
 }
 
-/// How long the caller waits for a quorum change before it is told that the change continues in the background.
+/// How long the caller waits for a quorum change. After that, the change continues in the background.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Membership {

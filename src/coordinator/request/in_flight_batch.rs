@@ -243,7 +243,7 @@ impl InFlightBatch {
         *deadline = (*deadline).max(now + self.coordinator.request_timeout() / 2 + time_to_move(bytes as u64));
     }
 
-    /// Whether a peer is told not to wait for locks. The previous release has no such request, but waits only briefly.
+    /// Whether to ask a peer not to wait for locks. The previous release has no such request, but waits only briefly.
     fn bypasses_locks_at(&self, node: u16) -> bool {
         self.holds_locks && self.view.nodes[usize::from(node)].link.as_ref().is_some_and(|link| !link.is_outdated())
     }
