@@ -14,6 +14,8 @@ COPY --from=build /source/target/release/dynamis-server /usr/local/bin/
 COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/
 USER 999:999
 VOLUME /data
+# The subcommands restore and import keep their checkpoints in the working directory.
+WORKDIR /data
 # Clients, cluster clients, other nodes, metrics.
 EXPOSE 6379 7379 16379 9121
 ENTRYPOINT ["dynamis-server", "--dir", "/data", "--bind", "* -::*", "--admin-port", "9121", "--admin-bind", "* -::*"]

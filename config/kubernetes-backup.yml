@@ -1,4 +1,5 @@
-# Backs up the cluster of kubernetes.yml to S3 every day, and then deletes all but the newest 30 backups.
+# Backs up the cluster of kubernetes.yml to S3 every day, verifies the new backup, and then deletes all but the newest 30.
+# While the bucket is full, it deletes the older half of the backups, but keeps 2.
 #
 # Set the image and the repository below. The secret dynamis-backup holds the AWS_* variables; for a provider other than AWS,
 # add AWS_ENDPOINT to it. Then:
@@ -17,7 +18,7 @@ spec:
   concurrencyPolicy: Forbid
   jobTemplate:
     spec:
-      # A retry continues the interrupted backup. It waits until the previous pod has exited, so the two never overlap.
+      # A retry reuses an interrupted backup's files and replaces damaged ones. It waits until the previous pod has exited.
       backoffLimit: 3
       podReplacementPolicy: Failed
       template:
@@ -34,8 +35,9 @@ spec:
                 - sh
                 - -ec
                 - |
-                  # Status 3 means that the backup is complete but degraded, for example because a node was down.
-                  dynamis-server backup create "$REPOSITORY" --from redis://dynamis:6379 || [ $? -eq 3 ]
+                  # Status 3 means that the backup is complete but degraded.
+                  dynamis-server backup create "$REPOSITORY" --from redis://dynamis:6379 --keep-if-full 2 || [ $? -eq 3 ]
+                  dynamis-server backup verify "$REPOSITORY" --newest
                   dynamis-server backup prune "$REPOSITORY" --keep 30
               env:
                 - name: REPOSITORY

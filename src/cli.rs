@@ -47,12 +47,21 @@ use std::ffi::OsString;
 use std::path::Path;
 use std::process::ExitCode;
 
+/// The node's flags that the container image's entry point puts before all other arguments. A subcommand ignores them.
+const ENTRY_POINT_FLAGS: [&str; 4] = ["--dir", "--bind", "--admin-port", "--admin-bind"];
+
 /// Runs the subcommand that the arguments start with. Returns `None` if they start with none.
 pub fn run(arguments: &[OsString]) -> Option<ExitCode> {
     let command = arguments::command();
+    let (program, mut arguments) = arguments.split_first()?;
+    while let [flag, _value, rest @ ..] = arguments
+        && ENTRY_POINT_FLAGS.iter().any(|known| flag == known)
+    {
+        arguments = rest;
+    }
     // A configuration file may have any name.
-    arguments.get(1).filter(|name| command.find_subcommand(name).is_some() && !Path::new(name).is_file())?;
-    let matches = match command.try_get_matches_from(arguments) {
+    arguments.first().filter(|name| command.find_subcommand(name).is_some() && !Path::new(name).is_file())?;
+    let matches = match command.try_get_matches_from(std::iter::once(program).chain(arguments)) {
         Ok(matches) => matches,
         Err(error) => {
             // A reader such as `head` may close the pipe early.
@@ -73,9 +82,9 @@ fn dispatch(matches: &ArgMatches) -> Result<Summary, String> {
     match matches.subcommand() {
         Some(("backup", matches)) => match matches.subcommand() {
             Some(("create", options)) => backup::create::run(options),
-            Some(("list", options)) => backup::upkeep::list(options),
-            Some(("verify", options)) => backup::upkeep::verify(options),
-            Some(("prune", options)) => backup::upkeep::prune(options),
+            Some(("list", options)) => backup::list::run(options),
+            Some(("verify", options)) => backup::verify::run(options),
+            Some(("prune", options)) => backup::prune::run(options),
             _ => unreachable!("clap requires a subcommand"),
         },
         Some(("restore", options)) => backup::restore::run(options),

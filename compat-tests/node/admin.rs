@@ -10,10 +10,11 @@ use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 
 /// The fields of `INFO dynamo` that have no metric, because they are settings or are not numeric.
-const NO_METRICS: [&str; 7] = [
+const NO_METRICS: [&str; 8] = [
     "node_id",
     "cluster_name",
     "cluster_id",
+    "restored_from",
     "ring_phase",
     "cluster_watermark_held_by",
     "exchange_interval_ms",

@@ -82,8 +82,26 @@ def kubernetes_job(lab: Lab, node_labels: dict[str, str]) -> Job:
     return Job("kubernetes-backup.yml", [shlex.join(container["command"])], environment, {0}, repository)
 
 
+def check_recovery(lab: Lab, job: Job) -> None:
+    """The job must report a damaged file once, and must keep taking backups on a disk that holds fewer than it keeps."""
+    # compat-tests/harness/disk.rs unmounts disks with this name whose process is gone.
+    run("mount", "-t", "tmpfs", "-o", f"uid={lab.user},mode=700", f"dydisk-{os.getpid()}", str(job.repository))
+    try:
+        assert not (failure := job.failure(lab, {})), failure
+        disk = os.statvfs(job.repository)
+        run("mount", "-o", f"remount,size={(disk.f_blocks - disk.f_bfree) * disk.f_frsize * 7 // 2}", str(job.repository))
+        segment = min(job.repository.glob("data/*/*.rdb.lz4"))
+        segment.write_bytes(segment.read_bytes()[::-1])
+        assert segment.name in (job.failure(lab, {}) or ""), f"{job.name} has not noticed a damaged file"
+        for edits in [{}, *[{"backup create": "backup create --full"}] * 3]:
+            assert not (failure := job.failure(lab, edits)), f"{job.name} has not recovered: {failure}"
+        assert not segment.exists(), "the disk has never been full"
+    finally:
+        run("umount", "--lazy", str(job.repository))
+
+
 def check(lab: Lab, node_labels: dict[str, str]) -> None:
-    """Runs both jobs on a healthy cluster, with an unknown user, and after stopping the last node.
+    """Runs both jobs on a healthy cluster, with an unknown user, with a damaged or full repository, and after stopping the last node.
 
     The lab's folder must contain dynamis-server, and the name of the clients' service must resolve.
     """
@@ -107,6 +125,7 @@ def check(lab: Lab, node_labels: dict[str, str]) -> None:
     for job in jobs:
         failure = job.failure(lab, {"redis://": "redis://nobody@"})
         assert "WRONGPASS" in (failure or ""), f"{job.name} should fail when its login is refused, but the result was: {failure}"
+        check_recovery(lab, job)
     lab.nodes[-1].kill(signal.SIGTERM)
     # These edits shorten the wait for the stopped node, and give prune something to delete.
     succeed({"backup create": "backup create --timeout 3", "--keep 30": "--keep 1"}, degraded=True)

@@ -74,9 +74,20 @@ pub fn command() -> Command {
     let backup = Command::new("backup").about("Take and manage backups").subcommand_required(true).subcommands([
         in_repository("create", "Back up a running cluster")
             .args(connecting("from", "30"))
-            .arg(flag("full", "Do not build on the previous backup")),
+            .arg(flag("full", "Do not build on the previous backup"))
+            .arg(flag("new-cluster", "Let this cluster take over the repository of another one"))
+            .arg(
+                option(
+                    "keep-if-full",
+                    "N",
+                    "If the storage is full, DELETE old backups and retry, but keep at least N",
+                )
+                .value_parser(value_parser!(u32).range(1..)),
+            ),
         in_repository("list", "List the backups"),
-        in_repository("verify", "Read and check every file").arg(option("id", "ID", "Only this backup")),
+        in_repository("verify", "Read and check every file")
+            .arg(option("id", "ID", "Only this backup"))
+            .arg(flag("newest", "Only the newest backup").conflicts_with("id")),
         in_repository("prune", "Delete old backups").arg(
             option("keep", "N", "How many of the newest backups to keep")
                 .value_parser(value_parser!(u32).range(1..))

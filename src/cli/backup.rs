@@ -5,17 +5,25 @@
 //! an index of its keys and their digests. An increment stores the keys whose digests differ from the earlier runs, and
 //! marks the missing ones as deleted. A restore merges the runs, and the newest entry of each key wins.
 
+mod names;
+mod store;
 mod directory;
 #[cfg(feature = "s3")]
 mod s3;
-mod store;
+mod lease;
 mod manifest;
 mod repository;
+mod damage;
+mod lineage;
 pub mod index;
 mod segment;
+mod salvage;
 mod merge;
 mod settings;
 mod part;
+mod plan;
+pub(super) mod prune;
 pub(super) mod create;
 pub(super) mod restore;
-pub(super) mod upkeep;
+pub(super) mod list;
+pub(super) mod verify;

@@ -259,6 +259,7 @@ const HANDLERS: &[(&str, Handler)] = &[
     ("dyn.dump", dynamis::backup::dump),
     ("dyn.stable", dynamis::backup::stable),
     ("dyn.backedup", dynamis::backup::backed_up),
+    ("dyn.restoredfrom", dynamis::backup::restored_from),
     ("dyn.explain", dynamis::cluster::explain),
     ("dyn.quorum", dynamis::policy::quorums),
     ("dyn.database", dynamis::policy::database),

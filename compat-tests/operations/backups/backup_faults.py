@@ -176,14 +176,18 @@ def one_copy(stage: Stage) -> None:
     writers.check(restored(stage), unchanged)
 
 
-def full_disk(stage: Stage) -> None:
+def mount_repository(stage: Stage, size: int) -> None:
     if os.geteuid() != 0:
         raise Skipped("mounting a small file system needs root")
-    cluster, unchanged = filled(stage)
     stage.repository.mkdir()
     # compat-tests/harness/disk.rs unmounts disks with this name whose process is gone.
-    run("mount", "-t", "tmpfs", "-o", f"size={KEYS * data.VALUE_BYTES // 2}", f"dydisk-{os.getpid()}", str(stage.repository))
+    run("mount", "-t", "tmpfs", "-o", f"size={size}", f"dydisk-{os.getpid()}", str(stage.repository))
     stage.callback(run, "umount", "--lazy", str(stage.repository))
+
+
+def full_disk(stage: Stage) -> None:
+    mount_repository(stage, KEYS * data.VALUE_BYTES // 2)
+    cluster, unchanged = filled(stage)
     writers = Writers(cluster)
     error = backup(cluster, *SLOWLY).error()
     assert "No space left" in error, error
@@ -201,10 +205,11 @@ def backup_killed(stage: Stage) -> None:
     assert_no_backup(stage)
     [progress] = stage.repository.glob("unfinished/*.toml")
     saved = {file: file.stat().st_mtime_ns for file in stage.repository.glob("data/*/*.rdb.lz4")}
+    writers.begin()
     summary = backup(cluster).summary()
     writers.stop()
-    expect(summary, resumed=True, id=progress.stem, keys=len(unchanged) + len(writers.lowest))
-    manifest = (stage.repository / "backups" / progress.name).read_text()
+    expect(summary, resumed=True, kind="full", keys=len(unchanged) + len(writers.lowest))
+    manifest = (stage.repository / f"backups/{summary['id']}.toml").read_text()
     kept = [file for file in saved if file.name.removesuffix(".rdb.lz4") in manifest and file.stat().st_mtime_ns == saved[file]]
     assert kept, "the second run has saved everything again"
     assert not progress.exists()

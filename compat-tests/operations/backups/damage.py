@@ -1,6 +1,7 @@
-"""Damaged RDB files and repositories must be noticed before anything from them is written."""
+"""Damaged RDB files and repositories must be noticed, and nothing may be loaded from a damaged file."""
 
 import re
+from pathlib import Path
 
 from operations.backups import contents, data, real_servers
 from operations.backups.subcommands import (
@@ -70,4 +71,52 @@ def damaged_repository(stage: Stage) -> None:
     expect(manage(stage, "verify", "--id", summary["id"]).summary(), keys=200)
 
 
-SCENARIOS = [damaged_files, damaged_repository]
+def spoil(file: Path) -> None:
+    """A second call repairs the file."""
+    file.write_bytes(flip(file.read_bytes(), 30))
+
+
+def salvage(stage: Stage) -> None:
+    """Damages the files of an increment that has changed, added and deleted one key each."""
+    source, target = Cluster(stage, 1), Cluster(stage, 1)
+    connection = source.connect()
+    data.write_strings(connection, 200)
+    connection("MSET", "{a}changed", "old", "{a}deleted", "old")
+    full, old = backup(source).summary()["id"], contents.read(connection)
+    connection.pipeline([("MSET", "{a}changed", "new", "{a}added", "new"), ("DEL", "{a}deleted")])
+    increment, new = backup(source).summary()["id"], contents.read(connection)
+    [segment], [index] = (stage.repository.glob(f"data/{increment}/*.{kind}.lz4") for kind in ("rdb", "index"))
+
+    def check(status: int, expected: contents.Contents) -> dict:
+        target.connect()("FLUSHALL")
+        summary = restore(target).summary(status)
+        contents.assert_same(contents.read(target.connect()), expected, f"the restore with the summary {summary}")
+        return summary
+
+    spoil(index)
+    assert "up to 1 deleted keys have come back" in check(1, old | new)["other_losses"][0]
+    spoil(segment)
+    assert "up to 2 keys are missing or have older values" in check(1, old)["other_losses"][0]
+    spoil(index)
+    summary = check(1, {place: entry for place, entry in new.items() if not place[1].startswith(b"{a}")})
+    expect(summary, missing=2, other_losses=[], damaged_files=[str(segment.relative_to(stage.repository))])
+    assert sorted(re.findall('key "(.*)"', (stage.folder / summary["report"]).read_text())) == ["{a}added", "{a}changed"]
+
+    assert segment.name in manage(stage, "verify", "--newest").error()
+    manage(stage, "prune", "--keep", 1).summary()
+    assert {each["id"]: each["damaged"] for each in manage(stage, "list").summary()["backups"]} == {full: False, increment: True}
+    expect(backup(source).summary(), kind="incremental", keys_written=2, keys_deleted=1)
+    expect(manage(stage, "verify", "--newest").summary(), backups=1)
+
+    # A backup finds a damaged index without the help of `verify`, and a manifest has a copy.
+    spoil(min(stage.repository.glob(f"data/{full}/*.index.lz4")))
+    summary = backup(source).summary()
+    assert 0 < summary["keys_written"] < 50, summary
+    spoil(manifest := stage.repository / f"backups/{summary['id']}.toml")
+    assert manifest.name in manage(stage, "verify", "--newest").error()
+    expect(manage(stage, "prune", "--keep", 1).summary(), backups_deleted=3)
+    assert not list(stage.repository.glob("damaged/*"))
+    check(0, new)
+
+
+SCENARIOS = [damaged_files, damaged_repository, salvage]

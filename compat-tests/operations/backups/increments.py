@@ -14,7 +14,6 @@ from operations.lab import wait_until
 from operations.stage import Stage
 
 CHAIN_STEPS = 14
-DAY_S = 86_400
 
 
 def repository_bytes(stage: Stage) -> int:
@@ -86,18 +85,13 @@ def change(connection: Connection, model: contents.Contents, generator: random.R
         model[place] = Entry("string", value)
 
 
-def prune(stage: Stage, backups: dict[str, contents.Contents], keep: int, after_days: bool) -> None:
-    if after_days:
-        for file in data_files(stage):
-            os.utime(file, (time.time() - 2 * DAY_S,) * 2)
-    recent = {file for file in data_files(stage) if file.stat().st_mtime > time.time() - DAY_S}
+def prune(stage: Stage, backups: dict[str, contents.Contents], keep: int) -> None:
     dropped = list(backups)[:-keep]
     expect(manage(stage, "prune", "--keep", keep).summary(), backups_deleted=len(dropped))
     for name in dropped:
         del backups[name]
     manifests = "".join(file.read_text() for file in stage.repository.glob("backups/*.toml"))
-    assert recent <= data_files(stage), "prune has deleted a file that is less than a day old"
-    unused = [file for file in data_files(stage) - recent if file.name.split(".")[0] not in manifests]
+    unused = [file for file in data_files(stage) if file.name.split(".")[0] not in manifests]
     assert not unused, f"prune has kept {unused}"
 
 
@@ -121,13 +115,13 @@ def chains(stage: Stage) -> str:
             backups[summary["id"]] = dict(model)
             kinds.append(summary["kind"])
             if generator.random() < 0.4:
-                prune(stage, backups, generator.randint(1, 4), after_days=generator.random() < 0.7)
+                prune(stage, backups, generator.randint(1, 4))
             assert [each["id"] for each in manage(stage, "list").summary()["backups"]] == list(backups)
             expect(manage(stage, "verify").summary(), backups=len(backups))
             check(generator.choice(list(backups)))
         # A last full backup leaves the whole chain for prune to delete.
         backups[backup(source, "--full").summary()["id"]] = dict(model)
-        prune(stage, backups, 1, after_days=True)
+        prune(stage, backups, 1)
         check(*backups)
         assert "incremental" in kinds
     except AssertionError as error:

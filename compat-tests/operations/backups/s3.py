@@ -1,8 +1,11 @@
 """Repositories on an S3 server."""
 
+import signal
+
 from operations.backups import contents, data
 from operations.backups.backup_faults import SLOWLY, filled
 from operations.backups.garage import Garage
+from operations.backups.mock_s3 import MockS3
 from operations.backups.subcommands import Subcommand, expect
 from operations.backups.writers import Writers
 from operations.cluster import Cluster
@@ -54,4 +57,50 @@ def s3_stopped(stage: Stage) -> None:
     writers.check(contents.read(target.connect()), unchanged)
 
 
-SCENARIOS = [s3, s3_stopped]
+def s3_lock(stage: Stage) -> None:
+    """A live run keeps its lock. A stalled one loses it, and must not finish its backup afterwards."""
+    storage, (cluster, _) = MockS3(stage), filled(stage, 1, 500)
+    running = storage.start("backup create", *cluster.urls("--from"), "--rate", "5kb")
+    running.run_until("the backup has begun", lambda: storage.names("unfinished/"))
+    assert "is using" in storage.start("backup create", *cluster.urls("--from")).error()
+    running.process.send_signal(signal.SIGSTOP)
+    storage.expire_locks()
+    summary = storage.start("backup create", *cluster.urls("--from")).summary()
+    running.process.send_signal(signal.SIGCONT)
+    assert "taken over" in running.error()
+    assert storage.names("backups/") == [f"backups/{summary['id']}.toml"] and not storage.names("locks/")
+
+
+def s3_faults(stage: Stage) -> None:
+    storage, (cluster, _) = MockS3(stage), filled(stage, 1, 500)
+    for _ in range(3):
+        storage.start("backup create", *cluster.urls("--from"), "--full").summary()
+    # The bucket is too full even for a lock.
+    storage.capacity = storage.used_bytes()
+    assert "QuotaExceeded" in storage.start("backup create", *cluster.urls("--from")).error()
+    storage.start("backup create", *cluster.urls("--from"), "--full", "--keep-if-full", 1).summary()
+
+    # By default, the S3 library gives up after ten retries.
+    storage.refusals, storage.truncations = 11, 1
+    expect(storage.start("backup verify").summary(), backups=2)
+
+    storage.forbidden_prefix = "data/"
+    assert "Nothing was written" in storage.start("restore", *cluster.urls("--to")).error()
+    assert "AccessDenied" in storage.start("backup verify").error()
+    assert not storage.names("damaged/"), "a refused request counts as damage"
+
+
+def s3_settings(stage: Stage) -> None:
+    storage = MockS3(stage)
+    address = f"127.0.0.1:{storage.server_port}"
+    endpoints = [address, f" http://{address}", f"http://{address}/a b", f"http://{address}00000", f"http://{address}\n"]
+    names = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN", "AWS_REGION"]
+    for name, value in [*(("AWS_ENDPOINT", each) for each in endpoints), *((each, "dummy\n") for each in names)]:
+        error = storage.start("backup list", **{name: value}).error()
+        assert name in error and "dummy" not in error, error
+    for bucket in ("", "my bucket", "bucket?"):
+        assert "bucket's name" in storage.start("backup list", bucket=bucket).error()
+    expect(storage.start("backup list").summary(), backups=[])
+
+
+SCENARIOS = [s3, s3_stopped, s3_lock, s3_faults, s3_settings]

@@ -342,6 +342,7 @@ const ROWS: &[Row] = &[
     row("dyn.dump", &["DYN.DUMP $key"]).told(Told::Type).not_redis(OURS),
     row("dyn.scan", &["DYN.SCAN 0", "DYN.SCAN x"]).told(Told::Type).not_redis(OURS),
     row("dyn.backedup", &["DYN.BACKEDUP x"]).not_redis(OURS),
+    row("dyn.restoredfrom", &["DYN.RESTOREDFROM x"]).not_redis(OURS),
     row("dyn.background|client", &["DYN.BACKGROUND CLIENT"]).not_redis(OURS),
     row("dyn.quorum", &["DYN.QUORUM", "DYN.QUORUM R 2 W 2", "DYN.QUORUM R 3", "DYN.QUORUM W 3"]).not_redis(OURS),
     row("dyn.database", &["DYN.DATABASE $db", "DYN.DATABASE $db R 2 W 2"]).not_redis(OURS),

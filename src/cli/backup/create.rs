@@ -1,13 +1,13 @@
-//! `backup create`: starts or continues a backup, has a few threads read its parts, and writes the manifest last.
+//! `backup create`: locks the repository, has a few threads read the parts, and writes the manifest last.
 
-use super::manifest::{FORMAT, Manifest, Part, RANGES, Segment, format_time};
+use super::manifest::{Manifest, Part, Segment};
+use super::names::{BACKUPS, COPIES, DATA, UNFINISHED, manifest_name};
 use super::part::{self, Shared};
-use super::repository::{BACKUPS, DATA, DAY_MS, Repository, UNFINISHED};
-use super::settings;
+use super::repository::Repository;
+use super::{plan, prune, settings};
 use crate::cli::arguments;
 use crate::cli::cluster::Cluster;
 use crate::cli::progress::{Progress, Summary, notice, seconds};
-use crate::domain::key::DATABASES;
 use crate::runtime::env::wall_ms;
 use clap::ArgMatches;
 use indicatif::HumanBytes;
@@ -18,9 +18,6 @@ use std::time::{Duration, Instant};
 /// The number of parts that are read concurrently.
 const THREADS: usize = 4;
 
-/// The maximum number of increments per full backup, because a restore holds one segment of each in memory.
-const INCREMENTS_MAX: u32 = 24;
-
 /// How often the databases may be flushed or swapped during one backup.
 const ROUNDS_MAX: usize = 10;
 
@@ -29,19 +26,14 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Runs the subcommand.
 pub fn run(options: &ArgMatches) -> Result<Summary, String> {
-    let (started, repository, mut cluster) =
+    let (started, mut repository, mut cluster) =
         (Instant::now(), Repository::open(options)?, arguments::cluster(options, "from")?);
-    let (mut manifest, is_resumed) = begin(&repository, &mut cluster, options.get_flag("full"))?;
-    complete(&repository, &mut cluster, &mut manifest)
-        .map_err(|error| format!("{error}\nThe backup is not complete, and the earlier ones are unchanged. Run the same command again to continue."))?;
+    let (manifest, is_resumed) = attempt_until_it_fits(&mut repository, &mut cluster, options)?;
     let age_ms = wall_ms().saturating_sub(manifest.started_ms).to_string();
-    if let Err(error) = repository
-        .delete(&format!("{UNFINISHED}/{}.toml", manifest.id))
-        .and(cluster.call(0, &["DYN.BACKEDUP", &age_ms]))
-    {
+    if let Err(error) = delete_progress_files(&repository).and(cluster.call(0, &["DYN.BACKEDUP", &age_ms])) {
         notice(&format!("the backup is complete, but: {error}"));
     }
-    let sum = |figure: fn(&Segment) -> u64| manifest.segments_of(&manifest.id).map(figure).sum::<u64>();
+    let sum = |figure: fn(&Segment) -> u64| manifest.own_segments().map(figure).sum::<u64>();
     let (written, deleted, bytes) = (sum(|segment| segment.keys), sum(|segment| segment.deleted), sum(Segment::bytes));
     let (id, kind, keys, seconds) = (&manifest.id, manifest.kind(), manifest.keys(), seconds(started));
     let mut text = format!(
@@ -52,89 +44,73 @@ pub fn run(options: &ArgMatches) -> Result<Summary, String> {
     let fields = json!({
         "id": id, "kind": kind, "resumed": is_resumed, "degraded": manifest.degraded.is_some(), "keys": keys,
         "keys_written": written, "keys_deleted": deleted, "bytes_written": bytes, "seconds": seconds,
+        "degraded_reason": manifest.degraded,
     });
     Ok(Summary { text, fields, status: if manifest.degraded.is_some() { 3 } else { 0 } })
 }
 
-/// The backup to work on, and whether an earlier run has started it.
-fn begin(repository: &Repository, cluster: &mut Cluster, is_full: bool) -> Result<(Manifest, bool), String> {
-    let (newest, unfinished, data) =
-        (repository.ids(BACKUPS)?.pop(), repository.ids(UNFINISHED)?.pop(), repository.list(DATA)?);
-    let started_ms = wall_ms();
-    if cluster.members_down() > 0 {
-        notice(&format!("a node is down; waiting up to {} s for it", cluster.timeout.as_secs()));
+/// With `--keep-if-full`, deletes the older half of the backups whenever the storage is full, down to that minimum.
+fn attempt_until_it_fits(
+    repository: &mut Repository,
+    cluster: &mut Cluster,
+    options: &ArgMatches,
+) -> Result<(Manifest, bool), String> {
+    let (kept_min, mut kept) = (options.get_one("keep-if-full").copied().unwrap_or(u32::MAX), u32::MAX);
+    loop {
+        let error = match attempt(repository, cluster, options) {
+            Err(error) if repository.is_full() && kept > kept_min => error,
+            result => return result,
+        };
+        kept = (kept.min(repository.ids(BACKUPS)?.len() as u32) / 2).max(kept_min);
+        let cause = error.lines().next().unwrap_or_default();
+        notice(&format!("{cause}; deleting all but the newest {kept} backups, and trying again"));
+        notice(&prune::keep_newest(repository, kept)?.text);
     }
-    let degraded = cluster.wait_until_stable(cluster.timeout)?.err();
-    degraded.iter().for_each(|why| notice(&format!("the backup will be degraded: {why}")));
-    let cluster_id = cluster.info("cluster_id").to_owned();
-    let usable = |folder, id: &String| {
-        let manifest = repository
-            .manifest(folder, id)
-            .and_then(|manifest| repository.check_files(&manifest, &data).map(|()| manifest));
-        let manifest = manifest.inspect_err(|error| notice(&format!("not building on the backup {id}: {error}")));
-        manifest.ok().filter(|manifest| manifest.cluster_id == cluster_id)
-    };
-    let can_continue = |manifest: &Manifest| {
-        started_ms < manifest.started_ms + DAY_MS
-            && (manifest.degraded.is_none() || degraded.is_some())
-            && (!is_full || manifest.base == manifest.id)
-    };
-    if let Some(manifest) =
-        unfinished.filter(|id| Some(id) > newest.as_ref()).and_then(|id| usable(UNFINISHED, &id)).filter(can_continue)
-    {
-        notice(&format!("continuing the backup {}", manifest.id));
-        return Ok((manifest, true));
-    }
-    let id = format_time(started_ms, "%Y%m%d-%H%M%S-%3f");
-    if let Some(newest) = newest.as_ref().filter(|newest| **newest >= id) {
-        return Err(format!(
-            "the repository has the backup {newest}, which is not older than this one; check this machine's clock"
-        ));
-    }
-    let previous = newest.filter(|_| !is_full).and_then(|id| usable(BACKUPS, &id)).filter(takes_increment);
-    let earlier = |database, range| {
-        previous
-            .iter()
-            .flat_map(|previous| &previous.parts)
-            .find(|part| (part.database, part.range) == (database, range))
-    };
-    let mut parts: Vec<Part> = (0..DATABASES)
-        .flat_map(|database| (0..RANGES).map(move |range| (database, range)))
-        .map(|(database, range)| {
-            earlier(database, range).cloned().unwrap_or(Part { database, range, ..Part::default() })
-        })
-        .collect();
-    parts.iter_mut().for_each(|part| part.restart(&id));
-    let (base, increments) = previous.map_or((id.clone(), 0), |previous| (previous.base, previous.increments + 1));
-    let (cluster_name, settings) = (cluster.info("cluster_name").to_owned(), settings::read(cluster)?);
-    Ok((
-        Manifest {
-            format: FORMAT,
-            id,
-            base,
-            increments,
-            cluster_name,
-            cluster_id,
-            started_ms,
-            finished_ms: 0,
-            degraded,
-            settings,
-            parts,
-        },
-        false,
-    ))
 }
 
-/// Whether the increments of a backup are still few, and smaller than half its base.
-fn takes_increment(previous: &Manifest) -> bool {
-    let base_bytes: u64 = previous.segments_of(&previous.base).map(Segment::bytes).sum();
-    previous.increments < INCREMENTS_MAX
-        && 2 * (previous.segments().map(Segment::bytes).sum::<u64>() - base_bytes) < base_bytes
+/// Takes a backup. Returns its manifest, and whether it has reused the files of an interrupted one.
+fn attempt(
+    repository: &mut Repository,
+    cluster: &mut Cluster,
+    options: &ArgMatches,
+) -> Result<(Manifest, bool), String> {
+    repository.lock()?;
+    let (mut manifest, is_resumed) = plan::begin(repository, cluster, options)?;
+    let Err(error) = complete(repository, cluster, &mut manifest) else { return Ok((manifest, is_resumed)) };
+    let remedy = if repository.is_full() {
+        // Keeping the files would leave the storage full for every program that uses it.
+        prune::discard(repository, &manifest).unwrap_or_else(|error| notice(&error));
+        "Free some space, for example with `backup prune`, and run the same command again."
+    } else {
+        "Run the same command again to continue."
+    };
+    Err(format!("{error}\nThe backup is not complete, and the earlier ones are unchanged. {remedy}"))
 }
 
 fn complete(repository: &Repository, cluster: &mut Cluster, manifest: &mut Manifest) -> Result<(), String> {
     repository.save(UNFINISHED, manifest)?;
-    let progress = Progress::new("backing up", cluster.key_count()?.saturating_sub(manifest.keys()));
+    capture(repository, cluster, manifest)?;
+    manifest.parts.retain(|part| !part.segments.is_empty());
+    manifest.finished_ms = wall_ms();
+    repository.save(COPIES, manifest)?;
+    repository.check_files(manifest, &repository.list(DATA)?)?;
+    repository.save(BACKUPS, manifest)
+}
+
+fn delete_progress_files(repository: &Repository) -> Result<(), String> {
+    repository.ids(UNFINISHED)?.iter().try_for_each(|id| repository.delete(&manifest_name(UNFINISHED, id)))
+}
+
+/// Reads the cluster's settings and keys into the backup.
+fn capture(repository: &Repository, cluster: &mut Cluster, manifest: &mut Manifest) -> Result<(), String> {
+    if cluster.members_down() > 0 {
+        notice(&format!("a node is down; waiting up to {} s for it", cluster.timeout.as_secs()));
+    }
+    if let Err(why) = cluster.wait_until_stable(cluster.timeout)? {
+        manifest.degrade(&why);
+    }
+    manifest.settings = settings::read(cluster)?;
+    let progress = Progress::new("backing up", cluster.key_count()?);
     for _ in 0..ROUNDS_MAX {
         // The first error is the one to report.
         read_parts(repository, cluster, manifest, &progress)
@@ -146,10 +122,7 @@ fn complete(repository: &Repository, cluster: &mut Cluster, manifest: &mut Manif
             .iter_mut()
             .filter(|part| part.generation.as_ref() != generations.get(usize::from(part.database)));
         if stale.map(|part| part.restart(&manifest.id)).count() == 0 {
-            manifest.parts.retain(|part| !part.segments.is_empty());
-            manifest.finished_ms = wall_ms();
-            repository.check_files(manifest, &repository.list(DATA)?)?;
-            return repository.save(BACKUPS, manifest);
+            return Ok(());
         }
         notice("a database was flushed or swapped; reading it again");
     }

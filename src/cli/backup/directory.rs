@@ -1,14 +1,19 @@
 //! A repository in a directory. Only its owner can read the files, because they hold all data and the password hashes.
 
+use super::names::is_id;
 use super::store::{Store, Stored};
 use crate::runtime::env::random_u64;
 use bytes::Bytes;
+use rustix::io::Errno;
 use std::collections::BTreeMap;
-use std::fs::{self, File};
+use std::fs::{self, File, TryLockError};
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 use std::time::UNIX_EPOCH;
+
+/// The file that a run locks. It is empty and never deleted, so locking it needs no disk space.
+const LOCK: &str = "dynamis.lock";
 
 /// A repository at this path.
 pub struct Directory(pub PathBuf);
@@ -18,15 +23,24 @@ fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     result.map(Some).or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(None) } else { Err(error) })
 }
 
-impl Store for Directory {
-    fn get(&self, name: &str, bytes_max: u64) -> io::Result<Bytes> {
+/// Gives an error the kind that [`Store`] promises.
+fn classified(error: io::Error) -> io::Error {
+    match Errno::from_io_error(&error) {
+        Some(Errno::DQUOT) => io::Error::new(ErrorKind::StorageFull, error),
+        Some(Errno::IO | Errno::BADMSG) => io::Error::new(ErrorKind::InvalidData, error),
+        _ => error,
+    }
+}
+
+impl Directory {
+    fn read(&self, name: &str, bytes_max: u64) -> io::Result<Bytes> {
         let file = File::open(self.0.join(name))?;
         let mut bytes = Vec::with_capacity(file.metadata()?.len().min(bytes_max) as usize + 1);
         file.take(bytes_max.saturating_add(1)).read_to_end(&mut bytes)?;
         Ok(bytes.into())
     }
 
-    fn put(&self, name: &str, bytes: Bytes) -> io::Result<()> {
+    fn write(&self, name: &str, bytes: Bytes) -> io::Result<()> {
         let (path, temporary) = (self.0.join(name), self.0.join(format!("{name}.{:x}.new", random_u64())));
         let folders = || path.ancestors().skip(1).take(name.split('/').count());
         folders().take(1).try_for_each(fs::create_dir_all)?;
@@ -38,12 +52,44 @@ impl Store for Directory {
         folders().try_for_each(|folder| File::open(folder)?.sync_all())
     }
 
+    fn open_lock(&self) -> io::Result<File> {
+        fs::create_dir_all(&self.0)?;
+        let path = self.0.join(LOCK);
+        // Only NFS needs write access for a lock, so a file that root has created does not lock the owner out.
+        File::options().create(true).append(true).open(&path).or_else(|error| File::open(&path).map_err(|_| error))
+    }
+}
+
+impl Store for Directory {
+    fn lock(&self) -> io::Result<Option<File>> {
+        let file = self.open_lock().map_err(classified)?;
+        match file.try_lock() {
+            Ok(()) => Ok(Some(file)),
+            Err(TryLockError::Error(error))
+                if matches!(Errno::from_io_error(&error), Some(Errno::NOLCK | Errno::NOSYS | Errno::OPNOTSUPP)) =>
+            {
+                Ok(None)
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    fn get(&self, name: &str, bytes_max: u64) -> io::Result<Bytes> {
+        self.read(name, bytes_max).map_err(classified)
+    }
+
+    fn put(&self, name: &str, bytes: Bytes) -> io::Result<()> {
+        self.write(name, bytes).map_err(classified)
+    }
+
     fn list(&self, folder: &str) -> io::Result<BTreeMap<String, Stored>> {
         let mut files = BTreeMap::new();
         for entry in unless_missing(fs::read_dir(self.0.join(folder)))?.into_iter().flatten() {
             let entry = entry?;
             let name = format!("{folder}/{}", entry.file_name().to_string_lossy());
             match unless_missing(entry.metadata())? {
+                // Another program's folder may be huge or unreadable.
+                Some(facts) if facts.is_dir() && !is_id(&entry.file_name().to_string_lossy()) => {}
                 Some(facts) if facts.is_dir() => files.append(&mut self.list(&name)?),
                 Some(facts) => {
                     let modified_ms =

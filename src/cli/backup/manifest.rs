@@ -3,10 +3,14 @@
 //!
 //! It is TOML. The first line is a comment with the SHA-256 hash of the rest.
 
+use super::names::DAMAGED;
+use super::store::Stored;
+use crate::cli::progress::notice;
 use crate::domain::key::{DATABASES, SLOTS, Slots};
 use chrono::DateTime;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
+use std::collections::{BTreeMap, BTreeSet};
 
 pub const FORMAT: u32 = 1;
 
@@ -22,12 +26,18 @@ pub struct Manifest {
     pub base: String,
     /// The number of increments since then.
     pub increments: u32,
+    /// The IDs of the interrupted runs whose segments it has taken over.
+    #[serde(default)]
+    pub interrupted: BTreeSet<String>,
     pub cluster_name: String,
     pub cluster_id: String,
+    /// Whether the repository had admitted the cluster. Release 0bff53c1 did not check that.
+    #[serde(default)]
+    pub is_cluster_checked: bool,
     /// In Unix milliseconds.
     pub started_ms: u64,
     pub finished_ms: u64,
-    /// Why it may miss writes that were on fewer than a majority of their home nodes.
+    /// Why it falls short of what a backup promises.
     pub degraded: Option<String>,
     pub settings: Settings,
     pub parts: Vec<Part>,
@@ -111,6 +121,11 @@ impl Segment {
         }
     }
 
+    /// The name of the file that marks this segment as damaged.
+    pub fn damage_mark(&self) -> String {
+        format!("{DAMAGED}/{}.{}", self.backup, self.index_hash)
+    }
+
     pub fn bytes(&self) -> u64 {
         self.data_bytes + self.index_bytes
     }
@@ -134,9 +149,26 @@ impl Manifest {
         self.parts.iter().flat_map(|part| &part.segments)
     }
 
-    /// The segments that one backup has written.
-    pub fn segments_of<'a>(&'a self, backup: &'a str) -> impl Iterator<Item = &'a Segment> {
-        self.segments().filter(move |segment| segment.backup == backup)
+    /// Whether the files under an ID were added by this backup, as opposed to an earlier complete one.
+    pub fn owns(&self, id: &str) -> bool {
+        self.id == id || self.interrupted.contains(id)
+    }
+
+    /// The segments that this backup has added.
+    pub fn own_segments(&self) -> impl Iterator<Item = &Segment> {
+        self.segments().filter(|segment| self.owns(&segment.backup))
+    }
+
+    /// Whether one of its segments is marked as damaged.
+    pub fn is_marked(&self, marks: &BTreeMap<String, Stored>) -> bool {
+        self.segments().any(|segment| marks.contains_key(&segment.damage_mark()))
+    }
+
+    /// Records and prints a reason why the backup is degraded.
+    pub fn degrade(&mut self, why: &str) {
+        notice(&format!("the backup will be degraded: {why}"));
+        self.degraded =
+            Some(self.degraded.take().map_or_else(|| why.to_owned(), |earlier| format!("{earlier}; {why}")));
     }
 
     pub fn files(&self) -> impl Iterator<Item = Needed<'_>> {

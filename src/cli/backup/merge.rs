@@ -1,12 +1,14 @@
 //! Merges the runs of a part into its live keys, in storage order. It holds one segment of each run.
 
+use super::damage::Damage;
 use super::manifest::Segment;
 use super::repository::Repository;
-use super::segment::{Entry, SegmentReader};
+use super::salvage::{self, Entries};
+use super::segment::Entry;
 
 struct Run<'a> {
     segments: &'a [Segment],
-    reader: Option<SegmentReader<'a>>,
+    reader: Option<Entries<'a>>,
     head: Option<Entry>,
 }
 
@@ -14,6 +16,7 @@ struct Run<'a> {
 pub struct Merge<'a> {
     repository: &'a Repository,
     reads_data: bool,
+    damage: Option<&'a Damage>,
     /// The newest comes first.
     runs: Vec<Run<'a>>,
 }
@@ -26,7 +29,12 @@ impl<'a> Merge<'a> {
             reader: None,
             head: None,
         });
-        Merge { repository, reads_data, runs: runs.collect() }
+        Merge { repository, reads_data, damage: None, runs: runs.collect() }
+    }
+
+    /// Starts a merge of all files that are not damaged. An entry has no record if its newest value is lost.
+    pub fn salvaging(repository: &'a Repository, segments: &'a [Segment], damage: &'a Damage) -> Merge<'a> {
+        Merge { damage: Some(damage), ..Merge::new(repository, segments, true) }
     }
 
     /// The next key that has not been deleted.
@@ -51,13 +59,14 @@ impl<'a> Merge<'a> {
                 let reader = match &mut run.reader {
                     Some(reader) => reader,
                     None => match run.segments.split_off_first() {
-                        Some(segment) => {
-                            run.reader.insert(SegmentReader::open(self.repository, segment, self.reads_data)?)
-                        }
+                        Some(segment) => run.reader.insert(match self.damage {
+                            Some(damage) => salvage::remaining(self.repository, segment, damage)?,
+                            None => salvage::indexed(self.repository, segment, self.reads_data)?,
+                        }),
                         None => break,
                     },
                 };
-                run.head = reader.next_entry()?;
+                run.head = reader.next().transpose()?;
                 if run.head.is_none() {
                     run.reader = None;
                 }

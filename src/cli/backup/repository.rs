@@ -1,48 +1,113 @@
 //! A repository: finds manifests, and reads files only if they match their hashes. Every error names its file.
 
 use super::directory::Directory;
+use super::lease::Lease;
 use super::manifest::{Manifest, Needed, hash, is_plain};
+use super::names::{BACKUPS, COPIES, is_id, manifest_name};
 use super::store::{Store, Stored};
 use crate::cli::arguments::text;
+use crate::cli::progress::notice;
 use bytes::Bytes;
 use clap::ArgMatches;
 use std::collections::BTreeMap;
 use std::fmt::Display;
-
-/// The folders of the complete backups' manifests, of the progress files, and of the segments.
-pub const BACKUPS: &str = "backups";
-pub const UNFINISHED: &str = "unfinished";
-pub const DATA: &str = "data";
-
-/// An unfinished backup can be resumed for this long, and files younger than this are never pruned.
-pub const DAY_MS: u64 = 24 * 3600 * 1000;
+use std::fs::File;
+use std::io::{self, ErrorKind};
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 
 /// The largest manifest, which is enough for tens of terabytes.
 const MANIFEST_BYTES_MAX: u64 = 1 << 30;
 
+/// Why a file could not be read.
+pub enum ReadError {
+    /// The file is missing, or its contents are wrong.
+    Damaged(String),
+    /// The storage has failed or refused the request, and the file may be intact.
+    Unavailable(String),
+}
+
+impl From<ReadError> for String {
+    fn from((ReadError::Damaged(error) | ReadError::Unavailable(error)): ReadError) -> String {
+        error
+    }
+}
+
+impl From<String> for ReadError {
+    fn from(error: String) -> ReadError {
+        ReadError::Unavailable(error)
+    }
+}
+
 /// An open repository.
 pub struct Repository {
     place: String,
-    store: Box<dyn Store>,
+    store: Arc<dyn Store>,
+    /// A locked repository has either a locked file or a lease.
+    locked_file: Option<File>,
+    lease: Option<Lease>,
+    is_full: AtomicBool,
 }
 
 impl Repository {
     /// Opens the repository that the command line names.
     pub fn open(options: &ArgMatches) -> Result<Repository, String> {
         let place = text(options, "repository").unwrap_or_default();
-        let store: Box<dyn Store> = match place.split_once("://") {
+        let store: Arc<dyn Store> = match place.split_once("://") {
             #[cfg(feature = "s3")]
             Some(("s3", bucket)) => {
-                Box::new(super::s3::S3::open(bucket).map_err(|error| format!("cannot use {place}: {error}"))?)
+                Arc::new(super::s3::S3::open(bucket).map_err(|error| format!("cannot use {place}: {error}"))?)
             }
             #[cfg(not(feature = "s3"))]
             Some(("s3", _)) => {
                 return Err("this program was built without the feature s3".to_owned());
             }
-            None if !place.is_empty() => Box::new(Directory(place.into())),
+            None if !place.is_empty() => Arc::new(Directory(place.into())),
             _ => return Err("a repository must be a directory or s3://bucket/prefix".to_owned()),
         };
-        Ok(Repository { place: place.trim_end_matches('/').to_owned(), store })
+        Ok(Repository {
+            place: place.trim_end_matches('/').to_owned(),
+            store,
+            locked_file: None,
+            lease: None,
+            is_full: AtomicBool::new(false),
+        })
+    }
+
+    /// Keeps other runs from changing the repository until it is dropped.
+    pub fn lock(&mut self) -> Result<(), String> {
+        *self.is_full.get_mut() = false;
+        if self.locked_file.is_some() || self.lease.is_some() {
+            return Ok(());
+        }
+        let locked = self.store.lock().and_then(|file| match file {
+            Some(file) => Ok((Some(file), None)),
+            None => Ok((None, Some(Lease::acquire(&self.store)?))),
+        });
+        (self.locked_file, self.lease) = self.note_if_full(locked).map_err(|error| match error.kind() {
+            ErrorKind::WouldBlock => format!(
+                "another `backup create` or `backup prune` is using {}\nNothing was changed. Try again when it has ended.",
+                self.place
+            ),
+            _ => format!("cannot lock {}: {error}", self.place),
+        })?;
+        Ok(())
+    }
+
+    /// Whether the storage has run out of space since the last call of [`Repository::lock`].
+    pub fn is_full(&self) -> bool {
+        self.is_full.load(Relaxed)
+    }
+
+    fn note_if_full<T>(&self, result: io::Result<T>) -> io::Result<T> {
+        result.inspect_err(|error| _ = self.is_full.fetch_or(error.kind() == ErrorKind::StorageFull, Relaxed))
+    }
+
+    /// Changes a file, unless this run has lost its lease.
+    fn change(&self, action: &str, name: &str, change: impl FnOnce() -> io::Result<()>) -> Result<(), String> {
+        let changed = self.lease.iter().try_for_each(Lease::check).and_then(|()| change());
+        self.note_if_full(changed).map_err(|error| self.failed(action, name, &error))
     }
 
     /// An error about a file.
@@ -55,22 +120,35 @@ impl Repository {
     }
 
     pub fn put(&self, name: &str, bytes: Vec<u8>) -> Result<(), String> {
-        self.store.put(name, bytes.into()).map_err(|error| self.failed("write", name, &error))
+        self.change("write", name, || self.store.put(name, bytes.into()))
     }
 
     pub fn delete(&self, name: &str) -> Result<(), String> {
-        self.store.delete(name).map_err(|error| self.failed("delete", name, &error))
+        self.change("delete", name, || self.store.delete(name))
+    }
+
+    fn read(&self, name: &str, bytes_max: u64) -> Result<Bytes, ReadError> {
+        self.store.get(name, bytes_max).map_err(|error| match error.kind() {
+            ErrorKind::NotFound => ReadError::Damaged(self.failed("read", name, &"it is missing")),
+            ErrorKind::InvalidData => ReadError::Damaged(self.failed("read", name, &error)),
+            _ => ReadError::Unavailable(self.failed("read", name, &error)),
+        })
     }
 
     /// Reads a file, and checks its size and its hash.
-    pub fn get(&self, Needed { name, hash: expected, bytes: size }: &Needed<'_>) -> Result<Bytes, String> {
-        let bytes = self.store.get(name, *size).map_err(|error| self.failed("read", name, &error))?;
+    pub fn get(&self, file: &Needed<'_>) -> Result<Bytes, String> {
+        Ok(self.try_get(file)?)
+    }
+
+    /// Reads and checks a file, with an error that tells damage from an outage.
+    pub fn try_get(&self, Needed { name, hash: expected, bytes: size }: &Needed<'_>) -> Result<Bytes, ReadError> {
+        let bytes = self.read(name, *size)?;
         let problem = match bytes.len() as u64 {
             length if length != *size => format!("it should end at offset {size}, but does not"),
             _ if hash(&bytes) != *expected => format!("it is damaged somewhere between the offsets 0 and {size}"),
             _ => return Ok(bytes),
         };
-        Err(self.failed("read", name, &problem))
+        Err(ReadError::Damaged(self.failed("read", name, &problem)))
     }
 
     /// Checks that `data` lists every file of the manifest with the expected size.
@@ -84,16 +162,22 @@ impl Repository {
         })
     }
 
+    /// The files in a folder that could be manifests, by their names without the extension.
+    pub fn manifests(&self, folder: &str) -> Result<BTreeMap<String, Stored>, String> {
+        let stem = |name: &str| Some(name.get(folder.len() + 1..)?.strip_suffix(".toml")?.to_owned());
+        let files = self.list(folder)?.into_iter().filter_map(|(name, stored)| Some((stem(&name)?, stored)));
+        Ok(files.filter(|(stem, _)| is_plain(stem)).collect())
+    }
+
     /// The IDs of the manifests in a folder, oldest first.
     pub fn ids(&self, folder: &str) -> Result<Vec<String>, String> {
-        let id = |name: String| Some(name[folder.len() + 1..].strip_suffix(".toml")?.to_owned());
-        Ok(self.list(folder)?.into_keys().filter_map(id).filter(|id| is_plain(id)).collect())
+        Ok(self.manifests(folder)?.into_keys().filter(|id| is_id(id)).collect())
     }
 
     /// The IDs of the complete backups, or only the one that is asked for. There is at least one.
     pub fn chosen(&self, id: Option<&str>) -> Result<Vec<String>, String> {
-        let mut ids = self.ids(BACKUPS)?;
-        ids.retain(|other| id.is_none_or(|id| id == other));
+        let mut ids: Vec<String> = self.manifests(BACKUPS)?.into_keys().collect();
+        ids.retain(|other| id.map_or(is_id(other), |id| id == other));
         match id {
             _ if !ids.is_empty() => Ok(ids),
             Some(id) => Err(format!("{} has no backup {id}; `backup list` shows the IDs", self.place)),
@@ -101,13 +185,24 @@ impl Repository {
         }
     }
 
-    pub fn manifest(&self, folder: &str, id: &str) -> Result<Manifest, String> {
-        let name = format!("{folder}/{id}.toml");
-        let bytes = self.store.get(&name, MANIFEST_BYTES_MAX).map_err(|error| self.failed("read", &name, &error))?;
-        Manifest::decode(&bytes).map_err(|problem| self.failed("read", &name, &problem))
+    pub fn manifest(&self, folder: &str, id: &str) -> Result<Manifest, ReadError> {
+        let name = manifest_name(folder, id);
+        let bytes = self.read(&name, MANIFEST_BYTES_MAX)?;
+        Manifest::decode(&bytes).map_err(|problem| ReadError::Damaged(self.failed("read", &name, &problem)))
+    }
+
+    /// The manifest of a complete backup, or its copy if it is damaged.
+    pub fn backup(&self, id: &str) -> Result<Manifest, ReadError> {
+        match self.manifest(BACKUPS, id) {
+            Err(ReadError::Damaged(error)) => match self.manifest(COPIES, id) {
+                Err(ReadError::Damaged(_)) => Err(ReadError::Damaged(error)),
+                copy => copy.inspect(|_| notice(&format!("{error}; using its copy"))),
+            },
+            read => read,
+        }
     }
 
     pub fn save(&self, folder: &str, manifest: &Manifest) -> Result<(), String> {
-        self.put(&format!("{folder}/{}.toml", manifest.id), manifest.encode()?)
+        self.put(&manifest_name(folder, &manifest.id), manifest.encode()?)
     }
 }

@@ -1,8 +1,12 @@
 //! `restore`: loads a backup into a running cluster. The policies come first and the users last.
+//!
+//! It checks all files before it writes anything, and then loads whatever the damaged ones leave of the backup.
 
+use super::damage::Damage;
+use super::lineage::Lineage;
 use super::manifest::{Manifest, Part};
 use super::merge::Merge;
-use super::repository::{BACKUPS, DATA, Repository};
+use super::repository::Repository;
 use super::settings;
 use crate::cli::arguments::{self, text};
 use crate::cli::loader::{Loader, interrupted, steps};
@@ -16,19 +20,28 @@ use std::time::Instant;
 pub fn run(options: &ArgMatches) -> Result<Summary, String> {
     let (started, repository, selection) = (Instant::now(), Repository::open(options)?, arguments::selection(options)?);
     let id = repository.chosen(text(options, "id"))?.pop().unwrap_or_default();
-    let unusable = |error| format!("{error}\nNothing was written. Choose another backup with --id.");
-    let mut manifest = repository.manifest(BACKUPS, &id).map_err(unusable)?;
+    let unusable = |error: String| format!("{error}\nNothing was written. Choose another backup with --id.");
+    let mut manifest = repository.backup(&id).map_err(|error| unusable(error.into()))?;
+    if text(options, "id").is_none() && !manifest.is_cluster_checked {
+        Lineage::read(&repository)?.check_newest().map_err(unusable)?;
+    }
     manifest.parts.retain(|part| selection.target(part.database.into()).is_some());
-    repository.check_files(&manifest, &repository.list(DATA)?).map_err(unusable)?;
+    let cluster = arguments::cluster(options, "to")?;
+    let damage =
+        Damage::find(&repository, manifest.files()).map_err(|error| format!("{error}\nNothing was written."))?;
+    damage.0.values().for_each(|error| notice(&format!("{error}; restoring the other files")));
     manifest.degraded.iter().for_each(|why| notice(&format!("the backup {id} is degraded: {why}")));
 
-    let input = format!("restore {id} {} {selection:?}", manifest.cluster_id);
-    let mut loader = Loader::open(arguments::cluster(options, "to")?, options, &input)?;
+    // Once a file has been repaired, a checkpoint must not skip the keys that were missing.
+    let mut input = format!("restore {id} {} {selection:?}", manifest.cluster_id);
+    input.extend(damage.0.keys().map(String::as_str));
+    let mut loader = Loader::open(cluster, options, &input)?;
     if selection.is_everything() && !loader.checkpoint.was_empty && loader.cluster.key_count()? == 0 {
         loader.checkpoint.record("empty", 1)?;
     }
     let overwrites = options.get_flag("settings");
     let has_settings = overwrites || loader.checkpoint.was_empty;
+    let mut missing = 0;
     let mut load = || {
         if has_settings {
             settings::restore_policies(&mut loader, &manifest.settings, &selection)?;
@@ -36,7 +49,13 @@ pub fn run(options: &ArgMatches) -> Result<Summary, String> {
         if selection.is_everything() {
             settings::restore_functions(&mut loader, &manifest.settings)?;
         }
-        restore_keys(&mut loader, &repository, &manifest, &selection)?;
+        missing = restore_keys(&mut loader, &repository, &manifest, &selection, &damage)?;
+        if selection.is_everything()
+            && damage.0.is_empty()
+            && let Err(error) = loader.cluster.call(0, &["DYN.RESTOREDFROM", &manifest.cluster_id])
+        {
+            notice(&format!("{error}; this cluster's first backup into the repository may need --new-cluster"));
+        }
         if has_settings { settings::restore_users(&mut loader.cluster, &manifest.settings, overwrites) } else { Ok(()) }
     };
     load().map_err(interrupted)?;
@@ -44,26 +63,55 @@ pub fn run(options: &ArgMatches) -> Result<Summary, String> {
     let mut summary = loader.finish(started)?;
     (summary.fields["id"], summary.fields["settings"]) = (json!(id), json!(has_settings));
     let what = if has_settings { "with" } else { "without" };
-    summary.text = format!("Restored the backup {id}, {what} its policies and users.\n{}", summary.text);
+    let extent = if damage.0.is_empty() { "the" } else { "the intact files of the" };
+    summary.text = format!("Restored {extent} backup {id}, {what} its policies and users.\n{}", summary.text);
+    report_shortfalls(&mut summary, &manifest, &damage, missing);
     Ok(summary)
 }
 
+/// Adds to the summary whether the backup was degraded, and what its damaged files have cost.
+fn report_shortfalls(summary: &mut Summary, manifest: &Manifest, damage: &Damage, missing: u64) {
+    let mut losses = Vec::new();
+    for part in &manifest.parts {
+        let place = format!("In slots {} to {} of database {}", part.slots().first, part.slots().last, part.database);
+        let unnamed = part.segments.iter().filter_map(|segment| damage.unnamed_loss(segment));
+        losses.extend(unnamed.map(|loss| format!("{place}, {loss}.")));
+    }
+    manifest.degraded.iter().for_each(|why| summary.text += &format!("\nThe backup is degraded: {why}."));
+    if !damage.0.is_empty() {
+        summary.status = 1;
+        summary.text += &format!("\n{} files are damaged, and {missing} keys are known to be missing.", damage.0.len());
+        losses.iter().for_each(|loss| summary.text += &format!("\n{loss}"));
+        summary.text += "\n`backup verify` shows which backups are intact, and --id restores one of them.";
+    }
+    summary.fields["degraded"] = json!(manifest.degraded.is_some());
+    summary.fields["damaged_files"] = json!(Vec::from_iter(damage.0.keys()));
+    (summary.fields["missing"], summary.fields["other_losses"]) = (json!(missing), json!(losses));
+}
+
+/// Returns the number of selected keys whose values are in damaged files.
 fn restore_keys(
     loader: &mut Loader,
     repository: &Repository,
     manifest: &Manifest,
     selection: &Selection,
-) -> Result<(), String> {
-    let progress = Progress::new("restoring", manifest.keys());
+    damage: &Damage,
+) -> Result<u64, String> {
+    let (progress, mut missing) = (Progress::new("restoring", manifest.keys()), 0);
     for Part { database, segments, .. } in &manifest.parts {
         let Some(target) = selection.target((*database).into()) else { continue };
-        let mut entries = Merge::new(repository, segments, true);
-        while let Some(record) = entries.next_entry()?.and_then(|entry| entry.record) {
-            progress.add(1, steps::bytes(&record) as u64, 1);
-            if selection.matches(&record.key) {
-                loader.add(target as u8, record)?;
+        let mut entries = Merge::salvaging(repository, segments, damage);
+        while let Some(entry) = entries.next_entry()? {
+            progress.add(1, entry.record.as_ref().map_or(0, steps::bytes) as u64, 1);
+            match entry.record {
+                _ if !selection.matches(&entry.key.name) => {}
+                Some(record) => loader.add(target as u8, record)?,
+                None => {
+                    missing += 1;
+                    loader.skip(target as u8, &entry.key.name, "its file is damaged")?;
+                }
             }
         }
     }
-    loader.settle()
+    loader.settle().map(|()| missing)
 }

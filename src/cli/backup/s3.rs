@@ -1,15 +1,19 @@
 //! A repository in S3-compatible storage, which the standard `AWS_*` variables configure.
 
+mod variables;
+
 use super::store::{Store, Stored};
 use crate::runtime::tls::ciphers::default_provider;
 use bytes::Bytes;
 use futures_util::TryStreamExt;
-use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
+use object_store::aws::{AmazonS3, AmazonS3ConfigKey};
+use object_store::client::{HttpError, HttpErrorKind};
 use object_store::path::Path;
-use object_store::{ClientConfigKey, ObjectStore, ObjectStoreExt, RetryConfig};
+use object_store::{BackoffConfig, ClientConfigKey, ObjectStore, ObjectStoreExt, RetryConfig};
 use std::collections::BTreeMap;
-use std::io;
-use std::time::Duration;
+use std::error::Error;
+use std::io::{self, ErrorKind};
+use std::time::{Duration, Instant};
 use tokio::runtime::{Builder, Runtime};
 
 /// How long one request may take. A file with the largest key has 512 MiB.
@@ -17,6 +21,12 @@ const REQUEST_TIMEOUT: &str = "10m";
 
 /// How long a failed request is retried.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The longest pause between two attempts.
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(3);
+
+/// S3 has no standard error for a full bucket. These are the words of Ceph, MinIO and Garage.
+const FULL: [&str; 3] = ["QuotaExceeded", "507 Insufficient Storage", "quota is reached"];
 
 /// A prefix in a bucket.
 pub struct S3 {
@@ -26,11 +36,26 @@ pub struct S3 {
     runtime: Runtime,
 }
 
-/// The library's message leaves out the cause, such as a refused connection.
+fn causes(error: &object_store::Error) -> impl Iterator<Item = &(dyn Error + 'static)> {
+    std::iter::successors(Some(error as &(dyn Error + 'static)), |&error| error.source())
+}
+
 fn failed(error: object_store::Error) -> io::Error {
-    let cause = std::iter::successors(Some(&error as &dyn std::error::Error), |error| error.source()).last();
-    let (text, cause) = (error.to_string(), cause.map(ToString::to_string).unwrap_or_default());
-    io::Error::other(if text.contains(&cause) { text } else { format!("{text}: {cause}") })
+    // The library's message leaves out the cause, such as a refused connection.
+    let (text, cause) = (error.to_string(), causes(&error).last().map(ToString::to_string).unwrap_or_default());
+    let kind = match error {
+        object_store::Error::NotFound { .. } => ErrorKind::NotFound,
+        _ if FULL.iter().any(|words| cause.contains(words)) => ErrorKind::StorageFull,
+        _ if text.contains("AccessDenied") => ErrorKind::PermissionDenied,
+        _ => ErrorKind::Other,
+    };
+    io::Error::new(kind, if text.contains(&cause) { text } else { format!("{text}: {cause}") })
+}
+
+fn is_broken_connection(error: &object_store::Error) -> bool {
+    causes(error)
+        .filter_map(|cause| cause.downcast_ref::<HttpError>())
+        .any(|http| http.kind() != HttpErrorKind::Unknown)
 }
 
 impl S3 {
@@ -40,16 +65,31 @@ impl S3 {
         let prefix = Path::parse(prefix).map_err(io::Error::other)?.to_string();
         // This fails only if a provider is installed already.
         let _ = default_provider().install_default();
-        let builder = AmazonS3Builder::from_env()
-            .with_bucket_name(bucket)
+        let backoff = BackoffConfig { max_backoff: RETRY_DELAY_MAX, ..BackoffConfig::default() };
+        let builder = variables::configure(bucket)
+            .map_err(io::Error::other)?
             .with_config(AmazonS3ConfigKey::Client(ClientConfigKey::Timeout), REQUEST_TIMEOUT)
-            .with_retry(RetryConfig { retry_timeout: RETRY_TIMEOUT, ..RetryConfig::default() });
+            .with_retry(RetryConfig { retry_timeout: RETRY_TIMEOUT, max_retries: usize::MAX, backoff });
         let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
         Ok(S3 {
             bucket: builder.build().map_err(failed)?,
             prefix: if prefix.is_empty() { prefix } else { prefix + "/" },
             runtime,
         })
+    }
+
+    /// Sends an idempotent request. The library retries most failures, but not a connection that breaks during a
+    /// listing or a deletion.
+    fn send<T>(&self, request: impl AsyncFn() -> object_store::Result<T>) -> io::Result<T> {
+        let started = Instant::now();
+        loop {
+            match self.runtime.block_on(request()) {
+                Err(error) if is_broken_connection(&error) && started.elapsed() < RETRY_TIMEOUT => {
+                    std::thread::sleep(RETRY_DELAY_MAX);
+                }
+                result => return result.map_err(failed),
+            }
+        }
     }
 
     fn path(&self, name: &str) -> io::Result<Path> {
@@ -59,29 +99,35 @@ impl S3 {
 
 impl Store for S3 {
     fn get(&self, name: &str, bytes_max: u64) -> io::Result<Bytes> {
-        let object = self.runtime.block_on(self.bucket.get(&self.path(name)?)).map_err(failed)?;
-        if object.meta.size > bytes_max {
-            return Err(io::Error::other(format!("it continues beyond offset {bytes_max}, where it should end")));
-        }
-        self.runtime.block_on(object.bytes()).map_err(failed)
+        let path = self.path(name)?;
+        let bytes = self.send(async || {
+            let object = self.bucket.get(&path).await?;
+            if object.meta.size > bytes_max { Ok(None) } else { object.bytes().await.map(Some) }
+        })?;
+        let too_long = || format!("it continues beyond offset {bytes_max}, where it should end");
+        bytes.ok_or_else(|| io::Error::new(ErrorKind::InvalidData, too_long()))
     }
 
     fn put(&self, name: &str, bytes: Bytes) -> io::Result<()> {
-        self.runtime.block_on(self.bucket.put(&self.path(name)?, bytes.into())).map(drop).map_err(failed)
+        let path = self.path(name)?;
+        self.send(async || self.bucket.put(&path, bytes.clone().into()).await).map(drop)
     }
 
     fn list(&self, folder: &str) -> io::Result<BTreeMap<String, Stored>> {
-        let listing = self.bucket.list(Some(&self.path(folder)?)).map_ok(|object| {
+        let path = self.path(folder)?;
+        let entry = |object: object_store::ObjectMeta| {
             let name = object.location.as_ref().strip_prefix(&self.prefix).unwrap_or_default().to_owned();
             (name, Stored { bytes: object.size, modified_ms: object.last_modified.timestamp_millis().unsigned_abs() })
-        });
-        self.runtime.block_on(listing.try_collect()).map_err(failed)
+        };
+        self.send(async || self.bucket.list(Some(&path)).map_ok(entry).try_collect().await)
     }
 
     fn delete(&self, name: &str) -> io::Result<()> {
-        match self.runtime.block_on(self.bucket.delete(&self.path(name)?)) {
-            Err(object_store::Error::NotFound { .. }) => Ok(()),
-            deleted => deleted.map_err(failed),
+        let path = self.path(name)?;
+        match self.send(async || self.bucket.delete(&path).await) {
+            // Some servers report a missing file inside the response to a bulk deletion.
+            Err(error) if error.kind() == ErrorKind::NotFound || error.to_string().contains("NoSuchKey") => Ok(()),
+            deleted => deleted,
         }
     }
 }

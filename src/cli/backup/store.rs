@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use std::collections::BTreeMap;
+use std::fs::File;
 use std::io;
 
 /// The metadata of a stored file.
@@ -13,14 +14,24 @@ pub struct Stored {
 }
 
 /// A directory or a bucket. Names are relative paths.
-pub trait Store: Sync {
+///
+/// The kind of an error is `NotFound` for a missing file, `InvalidData` for a damaged one, and `StorageFull` if a disk
+/// or a quota is exhausted.
+pub trait Store: Send + Sync {
+    /// Locks the repository until the returned file is closed. Returns `None` if the storage has no file locks.
+    ///
+    /// It fails with `WouldBlock` if another run holds the lock, and with `StorageFull` only if none does.
+    fn lock(&self) -> io::Result<Option<File>> {
+        Ok(None)
+    }
+
     /// Reads a file. If it exceeds `bytes_max`, the result may be truncated just past that limit.
     fn get(&self, name: &str, bytes_max: u64) -> io::Result<Bytes>;
 
     /// Stores a file atomically and durably.
     fn put(&self, name: &str, bytes: Bytes) -> io::Result<()>;
 
-    /// The files at any depth below a folder, which need not exist.
+    /// The files in a folder, which need not exist, and in its backups' subfolders.
     fn list(&self, folder: &str) -> io::Result<BTreeMap<String, Stored>>;
 
     /// Deletes a file, which need not exist.

@@ -26,6 +26,9 @@ use std::time::Duration;
 /// The shared register with the start of the last complete backup, in Unix milliseconds.
 const LAST_BACKUP: &str = "last-backup";
 
+/// The shared register with the ID of the cluster whose backup was last restored into this one.
+const RESTORED_FROM: &str = "restored-from";
+
 /// One `DYN.SCAN` that finds no key ends after this many steps.
 const STEPS_MAX: usize = 16;
 
@@ -145,14 +148,30 @@ pub fn stable(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
 
 /// `DYN.BACKEDUP age-ms`: records that a backup which began this long ago is complete.
 pub fn backed_up(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    let (coordinator, now_ms) = (context.server.coordinator.clone(), context.now_ms);
     or_reply(integer(&arguments[1]).map(|age_ms| {
-        let (started_ms, by) = (now_ms.saturating_sub(age_ms.max(0).unsigned_abs()), coordinator.view().own().tag);
-        Step::Wait(Box::pin(async move {
-            let changed = coordinator
-                .registers
-                .change(|registers| registers.set(LAST_BACKUP, Some(started_ms.to_string()), now_ms, by));
-            failure::of_all_nodes(changed.await, "record of the backup", "recorded")
-        }))
+        let started_ms = context.now_ms.saturating_sub(age_ms.max(0).unsigned_abs());
+        set_register(context, LAST_BACKUP, started_ms.to_string(), "record of the backup")
+    }))
+}
+
+/// The ID of the cluster whose backup was last restored into this one, or an empty string.
+pub fn origin(server: &Server) -> String {
+    server.coordinator.registers.get().get(RESTORED_FROM).unwrap_or_default().to_owned()
+}
+
+/// `DYN.RESTOREDFROM cluster-id`: records that a whole backup of that cluster has been restored into this one.
+pub fn restored_from(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    match str::from_utf8(&arguments[1]).ok().and_then(|id| u64::from_str_radix(id, 16).ok()) {
+        Some(id) => set_register(context, RESTORED_FROM, format!("{id:016x}"), "record of the restore"),
+        None => done(Reply::error("ERR a cluster ID consists of up to 16 hexadecimal digits")),
+    }
+}
+
+fn set_register(context: &CommandContext, name: &'static str, value: String, noun: &'static str) -> Step {
+    let (coordinator, now_ms) = (context.server.coordinator.clone(), context.now_ms);
+    let by = coordinator.view().own().tag;
+    Step::Wait(Box::pin(async move {
+        let changed = coordinator.registers.change(|registers| registers.set(name, Some(value), now_ms, by));
+        failure::of_all_nodes(changed.await, noun, "recorded")
     }))
 }

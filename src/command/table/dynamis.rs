@@ -73,6 +73,9 @@ pub(super) const COMMANDS: &[Command] = &[
     command("dyn.backedup", 2, ADMIN, Group::Dynamis)
         .help(SINCE, "Records that a backup which began this long ago is complete.")
         .takes_arguments(&[integer("age-ms")]),
+    command("dyn.restoredfrom", 2, ADMIN, Group::Dynamis)
+        .help(SINCE, "Records that a whole backup of another cluster has been restored into this one.")
+        .takes_arguments(&[string("cluster-id")]),
     command("dyn.explain", -2, READONLY, Group::Dynamis)
         .one_key(&["RO", "access"])
         .tips(&["nondeterministic_output"])

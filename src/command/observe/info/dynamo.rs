@@ -3,7 +3,7 @@
 use super::metric::{counter, gauge};
 use super::section::{line, section};
 use crate::command::Server;
-use crate::command::dynamis::backup::last_backup_age_s;
+use crate::command::dynamis::backup::{last_backup_age_s, origin};
 use crate::command::observe::background;
 use crate::domain::ring_config::Phase;
 use crate::repair::stability;
@@ -30,6 +30,7 @@ section! {
     "node_id": view.nodes[view.me].id,
     "cluster_name": view.cluster_name,
     "cluster_id": format!("{:016x}", view.cluster_id),
+    "restored_from": origin(server),
     "members": view.nodes.len()
         => gauge("dynamis_members", "Nodes in the cluster."),
     "members_up": members.members_up
