@@ -62,6 +62,7 @@ mod collections {
     mod lengths;
     mod long_collections;
     mod paged_collections;
+    mod pieces;
     mod repaired_collections;
     mod streams;
 }

@@ -27,6 +27,7 @@ mod arguments;
 mod side;
 mod source;
 mod difference;
+mod dump;
 mod pass;
 mod compare;
 mod loader;

@@ -6,7 +6,7 @@
 //! - [`handoff`] delivers the copies that this node accepted for unreachable home nodes, and then deletes them.
 //! - [`hint_limits`] bounds the hints for such copies, and finds the copies whose hints were dropped.
 //! - [`exchange`] is anti-entropy: home nodes continuously compare their replicas and repair the differences.
-//! - [`reconcile`] does so within one large collection.
+//! - [`reconcile`] does so within one large collection, and [`pieces`] transfers all of one.
 //! - [`flush_purge`] reclaims the space of flushed databases.
 //! - [`backfill`] recounts the records after an unclean shutdown, while the node serves clients.
 //! - [`transfer`] copies partitions to this node, or hands them over, when the ring changes.
@@ -18,6 +18,7 @@ mod homes;
 pub mod backfill;
 pub mod stability;
 pub mod reconcile;
+pub mod pieces;
 pub mod exchange;
 pub mod rebuild;
 pub mod handoff;

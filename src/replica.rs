@@ -23,6 +23,8 @@ pub mod flush;
 pub mod hints;
 mod inspection;
 mod index_loader;
+pub mod loans;
+mod lend;
 mod read_indexed;
 pub mod serve;
 pub mod repair_lock;
@@ -144,6 +146,8 @@ pub struct Replica {
     pub trees: Trees,
     /// Who compares with this node now.
     pub repair_lock: RepairLock,
+    /// The collections that are being sent or received in pieces.
+    pub loans: loans::Loans,
     /// What work in the background draws from.
     pub throttle: RepairThrottle,
     /// Requests and copies that are under way from here.
@@ -194,6 +198,7 @@ impl Replica {
             suspects: Suspects::default(),
             trees: Trees::default(),
             repair_lock: RepairLock::default(),
+            loans: loans::Loans::default(),
             throttle: RepairThrottle::default(),
             in_flight: InFlightEpochs::default(),
             gc_candidates: GcCandidates::default(),

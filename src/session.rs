@@ -14,6 +14,7 @@ pub mod push_queue;
 pub mod subscriptions;
 pub mod client;
 pub mod clients;
+pub mod dump;
 pub mod pause;
 pub mod tracking;
 pub mod transaction;
@@ -150,6 +151,8 @@ pub struct Session {
     pub tracking: Option<Box<Tracking>>,
     /// The state of `REPLCONF` and `SYNC`.
     pub export: Export,
+    /// The record that it is reading with `DYN.DUMP … CURSOR`.
+    pub dump: Option<dump::Dump>,
 }
 
 impl Session {
@@ -201,6 +204,7 @@ impl Session {
             is_script: false,
             tracking: None,
             export: Export::default(),
+            dump: None,
         }
     }
 

@@ -147,7 +147,8 @@ pub fn files(bytes: &[u8]) {
         let Some(Item::Key { record: again, .. }) = again else { panic!("{again:?}") };
         // The output format does not store the active times of a stream's consumers.
         let is_exact = !matches!(&record.held, Held::Collection(all) if all.kind.name() == "stream")
-            && record.held != Held::Nothing;
+            && record.held != Held::Nothing
+            && record.rest.members == 0;
         assert!(again.key == record.key && (!is_exact || again == record));
     }
 }

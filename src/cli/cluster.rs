@@ -63,10 +63,13 @@ struct Node {
 /// The connections of one thread.
 pub struct Cluster {
     nodes: Vec<Node>,
-    current: usize,
+    /// The number of the node in use.
+    pub current: usize,
     /// How long to wait for nodes that are down.
     pub timeout: Duration,
     pub pace: Arc<Pace>,
+    /// Whether a node of the previous release has refused `DYN.DUMP … SMALL`.
+    pub dumps_whole: bool,
     id: Arc<OnceLock<String>>,
     /// The N of each database that has been selected.
     replicas: [u8; DATABASES as usize],
@@ -101,7 +104,16 @@ impl Cluster {
     fn of(endpoints: Vec<Endpoint>, timeout: Duration, pace: Arc<Pace>, id: Arc<OnceLock<String>>) -> Cluster {
         let nodes =
             endpoints.into_iter().map(|endpoint| Node { endpoint, connection: None, failed_at: None }).collect();
-        Cluster { nodes, current: 0, timeout, pace, id, replicas: Default::default(), info: Default::default() }
+        Cluster {
+            nodes,
+            current: 0,
+            timeout,
+            pace,
+            dumps_whole: false,
+            id,
+            replicas: Default::default(),
+            info: Default::default(),
+        }
     }
 
     /// A client of the same nodes without connections, which starts at the node with this number.

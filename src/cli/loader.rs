@@ -4,11 +4,12 @@
 //! - Without `--replace`, the loader writes only keys that do not exist.
 //! - A key whose write is in doubt is set aside, and written again after `DYN.STABLE`.
 //! - The checkpoint advances only after `DYN.STABLE`, and success is reported only after it.
-//! - A key that takes several requests is noted in the checkpoint first, and is replaced when it is repeated. Otherwise
+//! - A key that takes several requests is [listed in the cluster](unfinished) first, and any later run replaces it. Otherwise
 //!   half a collection would pass for a client's value, and be kept.
 
 mod checkpoint;
 pub mod steps;
+pub mod unfinished;
 pub mod writer;
 
 use super::cluster::{Cluster, Patience, STABLE_SOON};
@@ -26,6 +27,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use steps::Outcome;
+use unfinished::Unfinished;
 use xxhash_rust::xxh3::xxh3_64;
 
 /// The maximum number of keys and bytes in one pipeline. Its replies must fit into the socket's buffer, because they
@@ -61,6 +63,7 @@ struct Counts {
 pub struct Loader {
     pub cluster: Cluster,
     pub checkpoint: Checkpoint,
+    unfinished: Unfinished,
     replaces: bool,
     /// The number of the next key.
     next: u64,
@@ -86,6 +89,7 @@ impl Loader {
         let identity = xxh3_64(format!("{input} {replaces} {:?}", cluster.generations()?).as_bytes());
         let checkpoint = Checkpoint::open(folder.join(format!("dynamis-{identity:016x}.checkpoint")))?;
         let mut loader = Loader {
+            unfinished: Unfinished::read(&mut cluster)?,
             cluster,
             counts: Counts { failed: checkpoint.failed, ..Counts::default() },
             checkpoint,
@@ -99,6 +103,9 @@ impl Loader {
         if loader.checkpoint.is_resumed {
             let Checkpoint { position, path, .. } = &loader.checkpoint;
             notice(&format!("continuing after key {position}; to start from the beginning, delete {}", path.display()));
+        }
+        if loader.checkpoint.is_resumed || loader.unfinished.count() > 0 {
+            // The last write of the earlier run may still be in doubt.
             loader.cluster.require_stable()?;
         }
         Ok(loader)
@@ -112,10 +119,18 @@ impl Loader {
 
     /// Loads the next key.
     pub fn add(&mut self, database: u8, record: Record) -> Result<(), String> {
-        let Some(number) = self.take_number() else { return Ok(()) };
+        let number = self.next;
+        // Another run may have begun to replace a key that is before this checkpoint.
+        if self.take_number().is_none() && !self.unfinished.contains(database, &record.key) {
+            return Ok(());
+        }
+        let key = record.key.clone();
         match steps::unexpired(record, wall_ms()) {
             Some(record) => self.enqueue(Pending { number, database, record, was_in_doubt: false })?,
-            None => self.counts.expired += 1,
+            None => {
+                self.unfinished.complete(database, &key);
+                self.counts.expired += 1;
+            }
         }
         if self.aside.1 >= ASIDE_BYTES_MAX {
             self.settle()?;
@@ -167,7 +182,7 @@ impl Loader {
     }
 
     fn enqueue(&mut self, pending: Pending) -> Result<(), String> {
-        if !steps::is_atomic(&pending.record) {
+        if !steps::is_atomic(&pending.record) || self.unfinished.contains(pending.database, &pending.record.key) {
             let outcome = self.write_in_steps(&pending)?;
             return self.count(pending, outcome);
         }
@@ -180,7 +195,8 @@ impl Loader {
     }
 
     fn write_in_steps(&mut self, Pending { number, database, record, .. }: &Pending) -> Result<Outcome, String> {
-        let replaces = self.replaces || self.checkpoint.begun.contains(number);
+        let replaces =
+            self.replaces || self.checkpoint.begun.contains(number) || self.unfinished.contains(*database, &record.key);
         if !replaces {
             // Check before recording the key as begun. Otherwise, a run after a crash would replace the existing key.
             self.cluster.wait_for_majority(*database)?;
@@ -189,6 +205,7 @@ impl Loader {
             }
             self.checkpoint.record("begun", *number)?;
         }
+        self.unfinished.begin(&mut self.cluster, *database, &record.key)?;
         writer::write_in_steps(&mut self.cluster, *database, record, replaces)
     }
 
@@ -201,6 +218,9 @@ impl Loader {
     }
 
     fn count(&mut self, pending: Pending, outcome: Outcome) -> Result<(), String> {
+        if matches!(outcome, Outcome::Written | Outcome::Exists) {
+            self.unfinished.complete(pending.database, &pending.record.key);
+        }
         match outcome {
             Outcome::Exists if !pending.was_in_doubt => self.counts.existing += 1,
             Outcome::Written | Outcome::Exists => self.counts.written += 1,
@@ -227,6 +247,9 @@ impl Loader {
         let (aside, _) = std::mem::take(&mut self.aside);
         if !aside.is_empty() {
             return aside.into_iter().try_for_each(|pending| self.enqueue(pending)).map(|()| false);
+        }
+        if self.unfinished.remove_completed(&mut self.cluster)? {
+            self.cluster.require_stable()?;
         }
         self.checkpoint.record("failed", self.counts.failed)?;
         self.checkpoint.record("position", self.next.max(self.checkpoint.position)).map(|()| true)
@@ -262,6 +285,11 @@ impl Loader {
             (failed, "were refused"),
         ];
         others.iter().filter(|(count, _)| **count > 0).for_each(|(count, what)| text += &format!(" {count} {what}."));
+        if let count @ 1.. = self.unfinished.count() {
+            fields["incomplete"] = json!(count);
+            text +=
+                &format!("\n{count} keys are incomplete. In each database, the set {} lists them.", unfinished::SET);
+        }
         if skipped + failed > 0 {
             fields["report"] = json!(self.report_path().to_string_lossy());
             text += &format!("\n{} lists the skipped and refused ones.", self.report_path().display());

@@ -2,6 +2,7 @@
 
 use super::cluster::{Cluster, Patience, is_transient};
 use super::connection::{Shapes, encode};
+use super::dump::Dumped;
 use super::progress::shown;
 use crate::command::rdb::file_reader::{Unsupported, read_record};
 use crate::command::rdb::record::Record;
@@ -10,6 +11,7 @@ use crate::domain::key::DATABASES;
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 use std::collections::BTreeSet;
+use std::io::BufReader;
 
 /// The maximum size of one pipeline. Its requests must fit into the socket's buffer, because replies are read only
 /// after all requests have been sent.
@@ -30,7 +32,8 @@ pub struct Value {
 
 impl Value {
     pub fn absent(key: &Bytes) -> Value {
-        let record = Record { key: key.clone(), held: Held::Nothing, expiry: None, older: Vec::new() };
+        let record =
+            Record { key: key.clone(), held: Held::Nothing, expiry: None, older: Vec::new(), rest: Default::default() };
         Value { record, unsupported: None, is_approximate: false }
     }
 
@@ -86,9 +89,29 @@ impl Cluster {
         keys: &[Bytes],
         visit: &mut dyn FnMut(Value) -> Result<(), String>,
     ) -> Result<(), String> {
+        self.read_values(database, keys, false, visit)
+    }
+
+    /// Like [`Cluster::read_each`], but a large collection has most of its members in its [spool](Record::rest).
+    pub fn read_each_spooled(
+        &mut self,
+        database: u8,
+        keys: &[Bytes],
+        visit: &mut dyn FnMut(Value) -> Result<(), String>,
+    ) -> Result<(), String> {
+        self.read_values(database, keys, true, visit)
+    }
+
+    fn read_values(
+        &mut self,
+        database: u8,
+        keys: &[Bytes],
+        spools: bool,
+        visit: &mut dyn FnMut(Value) -> Result<(), String>,
+    ) -> Result<(), String> {
         let mut patience = Patience::new(self.timeout);
         for mut keys in pipelines(keys) {
-            while let Err(error) = self.read_pipeline(database, &mut keys, visit)? {
+            while let Err(error) = self.read_pipeline(database, &mut keys, spools, visit)? {
                 patience.wait(&format!("cannot read the key {} from {}", shown(&keys[0]), self.fail_over(&error)))?;
             }
             patience.renew();
@@ -101,26 +124,24 @@ impl Cluster {
         &mut self,
         database: u8,
         keys: &mut &[Bytes],
+        spools: bool,
         visit: &mut dyn FnMut(Value) -> Result<(), String>,
     ) -> Result<Result<(), String>, String> {
-        let (connection, mut requests) = (self.connection(database)?, Vec::new());
-        keys.iter().for_each(|key| encode(&mut requests, &[b"DYN.DUMP", key]));
-        if let Err(error) = connection.send(&requests) {
+        if let Err(error) = self.request_dumps(database, keys.iter())? {
             return Ok(Err(error.to_string()));
         }
         while let [key, rest @ ..] = *keys {
             let failed = |why: &dyn std::fmt::Display| format!("cannot read the key {}: {why}", shown(key));
-            visit(match connection.receive() {
-                Err(error) => return Ok(Err(error.to_string())),
-                Ok(Reply::Error(line)) if is_transient(&line) => return Ok(Err(line)),
-                Ok(Reply::Error(line)) => return Err(failed(&line)),
-                Ok(Reply::Null) => Value::absent(key),
-                Ok(reply) => {
-                    let encoded = reply.items().get(1).map(Shapes::bulk).unwrap_or_default();
-                    let (record, unsupported) = read_record(&encoded).map_err(|error| failed(&error))?;
-                    Value { record, unsupported, is_approximate: false }
-                }
-            })?;
+            let (record, unsupported) = match self.receive_dump(database, key).map_err(|error| failed(&error))? {
+                Dumped::Failed(error) => return Ok(Err(error)),
+                Dumped::Absent => (Value::absent(key).record, None),
+                Dumped::Small(_, record) => read_record(&record[..], false).map_err(|error| failed(&error))?,
+                Dumped::Large(_, record) => match read_record(BufReader::new(record), spools) {
+                    Ok(read) => read,
+                    Err(error) => return Ok(Err(error.to_string())),
+                },
+            };
+            visit(Value { record, unsupported, is_approximate: false })?;
             *keys = rest;
         }
         Ok(Ok(()))

@@ -5,12 +5,11 @@ use crate::command::rdb::record::Record;
 use crate::coordinator::request::oversized::SENT_BYTES_MAX;
 use crate::domain::collection::{Held, Kind};
 use crate::domain::key::KEY_BYTES_MAX;
+use crate::domain::object::edit::STEP_BYTES;
+use crate::domain::object::encode::member_bytes;
 use crate::replica::write::edit::{COLLECTION_BYTES_MAX, COLLECTION_MEMBERS_MAX};
 use crate::runtime::env::wall_ms;
 use clap::ArgMatches;
-
-/// The approximate storage overhead of each collection member.
-const MEMBER_BYTES: usize = 32;
 
 /// The kinds that `--skip` names.
 #[derive(Debug, Default)]
@@ -32,9 +31,10 @@ impl<'a> Skipped<'a> {
             Held::String(value) => value.len() > SENT_BYTES_MAX,
             Held::Collection(all) if all.kind == Kind::Stream && self.contains("streams") => return Some("streams"),
             Held::Collection(all) => {
-                let bytes: usize =
-                    all.members.iter().map(|member| member.name.len() + member.value.len() + MEMBER_BYTES).sum();
-                all.members.len() > COLLECTION_MEMBERS_MAX || bytes > COLLECTION_BYTES_MAX
+                let count = all.members.len() + record.rest.members;
+                let bytes: usize = all.members.iter().map(|member| member.name.len() + member.value.len()).sum();
+                let overhead = member_bytes(if all.kind == Kind::List { STEP_BYTES } else { 0 }, 0);
+                count > COLLECTION_MEMBERS_MAX || bytes + record.rest.bytes + count * overhead > COLLECTION_BYTES_MAX
             }
         };
         match unsupported {

@@ -21,6 +21,7 @@ pub mod cluster;
 mod field;
 mod options;
 pub mod policy;
+pub mod restore;
 pub mod ring;
 
 use crate::command::CommandContext;

@@ -257,6 +257,8 @@ const HANDLERS: &[(&str, Handler)] = &[
     ("dyn.del", dynamis::del),
     ("dyn.scan", dynamis::backup::scan),
     ("dyn.dump", dynamis::backup::dump),
+    ("dyn.restore", dynamis::restore::restore),
+    ("dyn.restoring", dynamis::restore::restoring),
     ("dyn.stable", dynamis::backup::stable),
     ("dyn.backedup", dynamis::backup::backed_up),
     ("dyn.explain", dynamis::cluster::explain),

@@ -4,14 +4,17 @@
 //! RDB file is a sequence of records: [`file_writer`] writes those of backups and exports, and [`file_reader`] reads
 //! those of any Redis version.
 
+mod chunks;
 mod containers;
 pub mod file_reader;
 pub mod file_writer;
 mod input;
+pub mod large_record;
 pub mod libraries;
 pub mod lzf;
 pub mod payload;
 mod reader;
 pub mod record;
+pub mod spool;
 mod stream;
 mod writer;

@@ -24,6 +24,7 @@ use crate::dynamo::message::transaction;
 use crate::peer::handshake::Hello;
 use crate::peer::listener::{Responder, Service};
 use crate::repair::exchange::serve;
+use crate::repair::pieces;
 use crate::repair::{rebuild, reconcile};
 use crate::replica::serve::Terms;
 use crate::runtime::env::{boxed, spawn, spawn_blocking};
@@ -109,9 +110,13 @@ fn not_yet(body: &Bytes, answer: Responder) {
             answer.send(Vec::new())
         }
         Some(RequestKind::Fsync | RequestKind::Status) => answer.send(Vec::new()),
-        Some(RequestKind::Count | RequestKind::Keys | RequestKind::Reconcile | RequestKind::Rebuild) => {
-            answer.send(Vec::new())
-        }
+        Some(
+            RequestKind::Count
+            | RequestKind::Keys
+            | RequestKind::Pieces
+            | RequestKind::Reconcile
+            | RequestKind::Rebuild,
+        ) => answer.send(Vec::new()),
         _ => {}
     }
 }
@@ -217,6 +222,7 @@ fn serve(
         takes_hints: view.is_in_ring(view.me),
         is_copying: copies.then_some(&is_copying),
         read_bytes_max: coordinator.memory.request_bytes_max(),
+        refuses_large: are_puts && answer.is_caller_current(),
     };
     let served = coordinator.clone();
     let runtime = tokio::runtime::Handle::current();
@@ -271,7 +277,14 @@ fn data(coordinator: Arc<Coordinator>, from: NodeId, body: Bytes, answer: Respon
         }),
         Some(RequestKind::Rebuild) => RebuildRequest::read(&rest).map(|request| {
             spawn(async move {
-                let page = rebuild::serve(&coordinator.membership, coordinator.replica.clone(), from, request).await;
+                let page = rebuild::serve(
+                    &coordinator.membership,
+                    coordinator.replica.clone(),
+                    from,
+                    request,
+                    answer.is_caller_current(),
+                )
+                .await;
                 // Nothing is no page: whoever asked turns to another home at once.
                 answer.send_copies(page.unwrap_or_default()).await;
             });
@@ -285,10 +298,22 @@ fn data(coordinator: Arc<Coordinator>, from: NodeId, body: Bytes, answer: Respon
         }),
         Some(RequestKind::Reconcile) => ReconcileRequest::read(&rest).map(|request| {
             spawn(async move {
-                let body = reconcile::serve(&coordinator.replica, &coordinator.view(), from, request).await;
+                let (view, mut answer) = (coordinator.view(), answer);
+                let body = answer.with_progress(reconcile::serve(&coordinator.replica, &view, from, request)).await;
                 answer.send_copies(body.unwrap_or_default()).await;
             });
         }),
+        Some(RequestKind::Pieces) => {
+            transaction::decode(&rest).ok_or(Damaged::Malformed("request for pieces")).map(|request| {
+                spawn(async move {
+                    let (view, mut answer) = (coordinator.view(), answer);
+                    let body = answer
+                        .with_progress(Box::pin(pieces::serve::serve(&coordinator.replica, &view, from, request)))
+                        .await;
+                    answer.send_copies(body.unwrap_or_default()).await;
+                });
+            })
+        }
         Some(RequestKind::Durable) => {
             spawn(async move {
                 if coordinator.stability.make_durable(from).await {

@@ -244,6 +244,8 @@ pub enum AccessPattern {
     Version,
     /// None, but an object with all siblings of the member that its third word names.
     Siblings,
+    /// All, unless the collection moves in [pieces](super::object::indexed::pieces). The reply is then empty.
+    AllIfSmall,
     /// Sorted set: those that its words name, any other one, and those whose scores lie in the ranges that follow from these.
     #[serde(skip)]
     Ranges(FindRanges),

@@ -12,6 +12,7 @@ pub mod data_plane;
 pub mod exchange;
 pub mod rebuild;
 pub mod reconcile;
+pub mod pieces;
 pub mod forward;
 pub mod interest;
 pub mod keys;

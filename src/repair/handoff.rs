@@ -15,10 +15,12 @@ use crate::domain::causality::{Hlc, NodeTag};
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::dynamo::handoff::{End, Handoff, Page, Settings};
 use crate::dynamo::message::data::{Refusal, Requests, Response, read_responses};
+use crate::dynamo::message::pieces::Offer;
 use crate::membership::Membership;
 use crate::membership::view::View;
 use crate::peer::link::CallError;
 use crate::repair::homes::{homes, is_home, is_reachable};
+use crate::repair::pieces;
 use crate::repair::{hint_limits, time_to_merge};
 use crate::replica::Replica;
 use crate::replica::hints::{HintedCopy, HintedPage};
@@ -135,7 +137,8 @@ async fn deliver_page(membership: Arc<Membership>, replica: Arc<Replica>, page: 
     };
     replica.throttle.take(Task::Handoff, kept.iter().map(HintedCopy::bytes).sum()).await;
     let view = membership.view();
-    let sent = send(&view, &kept).await;
+    let mut sent = send(&view, &kept).await;
+    send_large(&replica, &view, &kept, &mut sent).await;
     let sent = match is_broken(Mutation::HintGoesUnacknowledged) {
         true => Sent { taken: vec![true; sent.taken.len()], failed: false, broke_off: false, ..sent },
         false => sent,
@@ -233,6 +236,20 @@ async fn send(view: &View, kept: &[HintedCopy]) -> Sent {
         }
     }
     sent
+}
+
+/// Delivers the collections that [`send`] has left out because they move in pieces.
+async fn send_large(replica: &Arc<Replica>, view: &View, kept: &[HintedCopy], sent: &mut Sent) {
+    for (at, copy) in kept.iter().enumerate().filter(|(_, copy)| copy.large_bytes.is_some()) {
+        for node in targets(view, copy).into_iter().map(|node| &view.nodes[node]) {
+            match node.link.as_ref().filter(|_| node.is_reachable()) {
+                Some(link) if pieces::send::send(replica, link, &copy.key, Offer::HandOver).await.is_ok() => {
+                    sent.bytes += copy.bytes()
+                }
+                _ => (sent.taken[at], sent.failed) = (false, true),
+            }
+        }
+    }
 }
 
 /// Returns the recipients of a copy: the node in its hint or, if that is not a home node of the key, all home nodes.

@@ -4,16 +4,22 @@
 //! # Contract
 //! - When [`pull`] succeeds, this node has committed everything that the other node held when it started. [`push`]
 //!   gives the same guarantee in the other direction.
-//! - If a difference cannot be used (there is no index, the key has expired, or no home node is complete), the caller
-//!   is notified and transfers the whole collection.
+//! - If a difference cannot be used (there is no index, the key has expired, the copies differ too much, or no home node
+//!   is complete), the caller is notified and [transfers](super::pieces) all members.
 //! - Work that visits every member of the collection runs on a thread that serves no clients.
 
-use crate::domain::causality::{Actor, Hlc, NodeId};
+use crate::domain::causality::{Context, Hlc, NodeId};
 use crate::domain::key::StorageKey;
+use crate::domain::object::indexed::difference::{Difference, Outline};
+use crate::domain::object::indexed::pieces::whole_bytes_max;
+use crate::domain::object::paged_bytes_min;
+use crate::domain::policy::Conflict;
 use crate::dynamo::message::reconcile::{ReconcileRequest, TAKEN, difference_body, read_difference, request_body};
 use crate::membership::view::View;
 use crate::peer::link::{CallError, Link};
 use crate::replica::Replica;
+use crate::replica::write::difference::is_large_share;
+use crate::replica::write::piecewise::{Arrival, PiecewiseMerge};
 use crate::runtime::env::spawn_blocking;
 use crate::storage::commit::batch::Batch;
 use std::sync::Arc;
@@ -24,16 +30,30 @@ use tokio::sync::oneshot;
 /// The response timeout. The other node may have to read the collection from its disk first.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// A difference that would take more memory is not sent to a node that can fetch the collection in pieces.
+fn difference_bytes_max() -> usize {
+    16 * whole_bytes_max()
+}
+
+/// Whether applying a difference in place would take too much memory. Each changed member may be in another page.
+fn is_wide(asked: &Outline, Difference { differs, part, .. }: &Difference, own_bytes: usize) -> bool {
+    let buckets = differs.iter().filter(|differs| **differs).count();
+    let scattered = part.siblings.iter().filter(|one| one.kind().is_some_and(|kind| !kind.is_ordered()));
+    let pages = buckets + scattered.filter(|one| !asked.context.covers(&one.dot)).count();
+    let bytes = part.encoded_bytes().max(own_bytes / differs.len().max(1) * buckets);
+    own_bytes + bytes > whole_bytes_max()
+        && (pages * paged_bytes_min() > difference_bytes_max() || is_large_share(bytes, own_bytes))
+}
+
 /// The result of a pull.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct Pulled {
     /// Whether the local copy changed.
     pub is_changed: bool,
     /// Whether the local copy now equals the other node's.
     pub is_same: bool,
-    /// Whether the other node had seen all causally stable writes of the local copy. If so, it holds every stable
-    /// member that remains here.
-    pub knows_settled: bool,
+    /// The context of the other node's copy. That copy held every sibling that this context covers and that remains here.
+    pub context: Context,
 }
 
 /// Merges another home node's copy into the local one. Returns `None` if the collection must be sent in full.
@@ -52,13 +72,18 @@ pub async fn pull(replica: &Arc<Replica>, link: &Link, key: &StorageKey) -> Resu
     let (sender, receiver) = oneshot::channel();
     let pulled = run_blocking(replica, key, move |replica, key| {
         let difference = read_difference(&answer).ok()?;
-        let (theirs, seen, mut batch) = (difference.summary.digest, difference.part.context.clone(), Batch::new());
-        let merged = replica.merge_difference(&mut batch, key, (&outline, difference), gc_watermark, None);
+        let (theirs, context, mut batch) = (difference.summary.digest, difference.part.context.clone(), Batch::new());
+        let merged = if is_wide(&outline, &difference, replica.paged_bytes(key)) {
+            // The conflict rule does not apply to members.
+            let arrival = Arrival { gc_watermark, drops_forgotten: false, conflict: Conflict::Siblings, home: None };
+            let merged = PiecewiseMerge::merge_difference(replica, &mut batch, key, (&outline, difference), arrival);
+            merged.ok().and_then(|()| Some(replica.describe(key).ok()?.0))
+        } else {
+            replica.merge_difference(&mut batch, key, (&outline, difference), gc_watermark, None)
+        };
         replica.submit(batch, false, move |result| drop(sender.send(result)));
-        let own = merged?;
-        let is_seen = |(actor, hlc): &(Actor, Hlc)| seen.get(actor).is_some_and(|at| at >= gc_watermark.min(*hlc));
-        let knows_settled = own.seen.entries().iter().all(is_seen);
-        Some(Pulled { is_changed: own.digest != outline.summary.digest, is_same: own.digest == theirs, knows_settled })
+        let own = merged?.digest;
+        Some(Pulled { is_changed: own != outline.summary.digest, is_same: own == theirs, context })
     });
     let pulled = pulled.await;
     let is_committed = matches!(receiver.await, Ok(Ok(_)));
@@ -77,13 +102,14 @@ pub async fn serve(replica: &Arc<Replica>, view: &View, from: NodeId, request: R
     if !view.ring.homes(view.ring.partitions().of(key.token()), n).contains(&(view.me as u16)) {
         return None;
     }
+    let link = view.nodes[view.index_of(&from)?].link.as_ref()?;
     let Some(outline) = outline else {
-        let link = view.nodes[view.index_of(&from)?].link.as_ref()?;
         return pull(replica, link, &key).await.ok()?.map(|_| TAKEN.to_vec());
     };
+    let bytes_max = if link.is_outdated() { usize::MAX } else { difference_bytes_max() };
     replica.load_index(&key).await;
     run_blocking(replica, &key, move |replica, key| {
-        Some(difference_body(&replica.snapshot_indexed(key)?.difference(key, &outline)?))
+        Some(difference_body(&replica.snapshot_indexed(key)?.difference_within(key, &outline, bytes_max)?))
     })
     .await
 }

@@ -24,6 +24,7 @@ use super::write::keyed;
 use crate::domain::key::{DATABASES, SLOTS, StorageKey};
 use crate::domain::object::Object;
 use crate::domain::object::flush::{FlushVector, FlushVectors};
+use crate::domain::object::indexed::Indexed;
 use crate::domain::object::indexed::root::writes_in;
 use crate::domain::object::record::Record;
 use crate::dynamo::message::control::Reached;
@@ -216,6 +217,11 @@ impl Replica {
 
     /// Removes the flushed siblings from one record.
     fn drop_flushed_in(&self, batch: &mut Batch, key: &StorageKey) -> Result<(), StorageError> {
+        // Another database may have been flushed, and a large collection need not be read to find that out.
+        let is_spared = |indexed: &Indexed| self.flushes.spares(key.database(), indexed.lowest());
+        if self.has_index(key) && self.store.read_indexed(key.as_bytes(), is_spared)? == Some(true) {
+            return Ok(());
+        }
         self.store.update(batch, key.as_bytes(), |old| {
             let Some(Ok(record)) = old.as_ref().map(Record::decode) else { return ((), None) };
             let mut object = record.object.clone();

@@ -56,12 +56,14 @@ pub struct HintedCopy {
     object: Option<Bytes>,
     /// The digest and context of a large collection. They are compared with its index to detect changes.
     version: Option<(Digest, Context)>,
+    /// The size of a collection that is delivered in pieces. Its record has not been read.
+    pub large_bytes: Option<usize>,
 }
 
 impl HintedCopy {
     /// Creates a hinted copy from a key's current record.
     pub fn new(home: NodeTag, key: StorageKey, record: Option<Bytes>) -> HintedCopy {
-        HintedCopy { home, key, record, object: None, version: None }
+        HintedCopy { home, key, record, object: None, version: None, large_bytes: None }
     }
 
     /// The number of bytes to transfer.
@@ -70,7 +72,7 @@ impl HintedCopy {
     }
 
     fn copy_bytes(&self) -> usize {
-        self.record.as_ref().map_or(0, whole_bytes)
+        self.large_bytes.unwrap_or_else(|| self.record.as_ref().map_or(0, whole_bytes))
     }
 
     /// The encoded object, or `None` if it no longer exists.
@@ -197,6 +199,11 @@ impl Replica {
                 page.damaged = true;
                 continue;
             };
+            if let Some(kept) = self.large_hinted_copy(home, &key) {
+                bytes += kept.bytes() as usize;
+                page.kept.push(kept);
+                continue;
+            }
             let record = self.store.get(key.as_bytes())?;
             let decoded = record.as_ref().map(Record::decode).transpose();
             let Ok(decoded) = decoded.map_err(|damage| self.note_damage(&key, &damage)) else {
@@ -220,6 +227,13 @@ impl Replica {
             page.last = looked.checked_sub(1).map(|last| names[last].0.clone());
         }
         Ok(page)
+    }
+
+    /// Describes a hinted collection that is delivered in pieces. Returns `None` for any other key.
+    fn large_hinted_copy(&self, home: NodeTag, key: &StorageKey) -> Option<HintedCopy> {
+        let indexed = self.lend(key).filter(|indexed| !indexed.is_over(self.clock.now_ms()))?;
+        let version = Some((indexed.summary(key).digest, indexed.context().clone()));
+        Some(HintedCopy { version, large_bytes: Some(indexed.bytes()), ..HintedCopy::new(home, key.clone(), None) })
     }
 
     /// Returns the names and values of a home node's hints, starting after the hint named `after`.
@@ -280,7 +294,7 @@ impl Replica {
         if same {
             self.store.put_meta(&mut batch, Keyspace::Hints, name(kept.home, &kept.key), None);
             self.hints.usage.release(kept.home, kept.copy_bytes());
-            self.stats.hints_delivered.fetch_add(u64::from(kept.record.is_some()), Ordering::Relaxed);
+            self.stats.hints_delivered.fetch_add(u64::from(kept.copy_bytes() > 0), Ordering::Relaxed);
         }
         self.submit(batch, false, done);
         drop(held);

@@ -13,6 +13,7 @@ use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
 use crate::domain::object::indexed::Indexed;
 use crate::domain::object::indexed::listing::Listing;
+use crate::domain::object::indexed::pieces::whole_bytes_max;
 use crate::domain::object::summary::Summary;
 use crate::domain::object::value::{Metadata, Value};
 use crate::dynamo::message::data::{Refusal, Response};
@@ -115,6 +116,7 @@ pub(super) fn answer(
 ) -> Option<EncodedReply> {
     match request.needs {
         AccessPattern::Version => Some(Ok(indexed.watch_version(key).encoded())),
+        AccessPattern::AllIfSmall => (indexed.bytes() > whole_bytes_max()).then(|| Ok(Default::default())),
         AccessPattern::Siblings => {
             let mut told = Vec::new();
             indexed.part_with(BTreeSet::from([&request.arguments.get(2)?[..]]))?.encode(&mut told);

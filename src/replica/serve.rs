@@ -45,12 +45,14 @@ pub struct Terms<'a> {
     pub is_copying: Option<&'a dyn Fn(&StorageKey) -> bool>,
     /// The memory that the copies read for one frame may take. Further reads of the frame are refused.
     pub read_bytes_max: u64,
+    /// Whether a collection that exceeds that limit on its own gets [`Refusal::Large`].
+    pub refuses_large: bool,
 }
 
 impl<'a> Terms<'a> {
     /// Those of a node whose place is not about to change.
     pub fn of(policies: &'a [Policy; 16]) -> Terms<'a> {
-        Terms { policies, takes_hints: true, is_copying: None, read_bytes_max: u64::MAX }
+        Terms { policies, takes_hints: true, is_copying: None, read_bytes_max: u64::MAX, refuses_large: false }
     }
 }
 
@@ -80,7 +82,9 @@ impl Replica {
             );
             let answer = match request {
                 // The coordinator treats this as a copy that exists but cannot be read, and never as an absent key.
-                Request::Read { .. } if read_bytes > terms.read_bytes_max => Response::Refused(Refusal::Rebuilding),
+                Request::Read { .. } | Request::ReadSmall { .. } if read_bytes > terms.read_bytes_max => {
+                    Response::Refused(Refusal::Rebuilding)
+                }
                 Request::Write { key, object, home: None, gc_watermark, .. }
                     if are_puts && self.merge_packed(&mut batch, key, (object, *gc_watermark), *now_ms) =>
                 {
@@ -124,6 +128,7 @@ impl Replica {
             Request::Read { key, known } => {
                 self.paged_bytes(key) > inline_collection_bytes_max() && !self.refuses_paged_copy(key, *known)
             }
+            Request::ReadSmall { key, .. } => self.index_state(key) != IndexState::None,
             Request::Compare { .. } | Request::WriteMetadata { .. } | Request::WriteChanges { .. } => false,
         }
     }
@@ -131,7 +136,7 @@ impl Replica {
     fn serve_one(&self, batch: &mut Batch, request: &Request, are_puts: bool, terms: Terms<'_>) -> Response {
         let policies = terms.policies;
         match request {
-            Request::Read { key, .. } | Request::Compare { key, .. }
+            Request::Read { key, .. } | Request::ReadSmall { key, .. } | Request::Compare { key, .. }
                 if terms.is_copying.is_some_and(|is_copying| is_copying(key)) =>
             {
                 Response::Refused(Refusal::Rebuilding)
@@ -145,10 +150,18 @@ impl Replica {
                 Response::Refused(Refusal::Unwritable)
             }
             Request::Read { key, known } if self.refuses_paged_copy(key, *known) => Response::Refused(Refusal::Long),
-            Request::Read { key, known } if self.is_same_packed(key, *known) || self.is_same_by_index(key, *known) => {
+            Request::Read { key, known } | Request::ReadSmall { key, known }
+                if self.is_same_packed(key, *known) || self.is_same_by_index(key, *known) =>
+            {
                 Response::Same
             }
-            Request::Read { key, known } => {
+            Request::ReadSmall { key, .. } if !self.is_incomplete(key) && self.moves_in_pieces(key) => {
+                Response::Refused(Refusal::Large)
+            }
+            Request::Read { key, .. } if terms.refuses_large && self.exceeds(key, terms.read_bytes_max) => {
+                Response::Refused(Refusal::Large)
+            }
+            Request::Read { key, known } | Request::ReadSmall { key, known } => {
                 self.peek_as_home(key).map_or_else(Response::Refused, |copy| self.tell(key, copy, *known))
             }
             Request::Compare { key, known } => self.compare(key, known),
@@ -180,7 +193,15 @@ impl Replica {
         }
     }
 
-    /// Whether who has no copy asks for a long collection: that is refused without a look at its members.
+    /// Whether reading a collection whole would take more than `bytes_max` of memory.
+    fn exceeds(&self, key: &StorageKey, bytes_max: u64) -> bool {
+        self.paged_bytes(key) > inline_collection_bytes_max()
+            && !self.is_incomplete(key)
+            && self.moves_in_pieces(key)
+            && self.decoded_bytes(key) as u64 > bytes_max
+    }
+
+    /// Whether a node without a copy asks for a large collection. That is refused without reading its members.
     fn refuses_paged_copy(&self, key: &StorageKey, known: Digest) -> bool {
         (known == ONE_OF_SEVERAL || known == looking(ONE_OF_SEVERAL))
             && !self.is_incomplete(key)

@@ -23,6 +23,12 @@ impl Replica {
     pub async fn write_back(self: Arc<Self>) {
         loop {
             sleep(PAUSE).await;
+            self.loans.end_idle();
+            if self.store.may_have_abandoned_pages() {
+                let store = self.store.clone();
+                // After an error, the next pass tries again.
+                drop(spawn_blocking(move || store.remove_abandoned_pages()).await);
+            }
             for key in self.store.take_dirty_keys() {
                 for _ in 0..BATCHES_MAX {
                     if !self.write_back_some(key.clone()).await {

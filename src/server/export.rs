@@ -12,11 +12,12 @@ use crate::command::Server;
 use crate::command::dynamis::backup::generation;
 use crate::command::failure;
 use crate::command::rdb::file_writer::FileWriter;
+use crate::command::rdb::large_record;
 use crate::command::rdb::record::Record;
 use crate::command::run::batch::ClientReply;
 use crate::coordinator::scan::Scan;
 use crate::domain::key::{DATABASES, StorageKey};
-use crate::dynamo::message::operation::{Failure, MAJORITY_OF_HOMES, Operation, OperationKind, Outcome};
+use crate::dynamo::message::operation::{Failure, MAJORITY_OF_HOMES, Operation, Outcome};
 use crate::dynamo::scan::slot_ranges::SlotRanges;
 use crate::resp::reply::Reply;
 use crate::runtime::env::random_bytes;
@@ -139,26 +140,28 @@ impl Export<'_> {
         }
         let read = |key: &StorageKey| Operation {
             key: key.clone(),
-            kind: OperationKind::Get,
+            kind: large_record::read_if_small(coordinator, key),
             r: Some(MAJORITY_OF_HOMES),
             w: None,
             local: Default::default(),
         };
         let (outcomes, _) = coordinator.run_timed(keys.iter().map(read).collect(), acks, read_budget).await;
         let (now_ms, asked, mut again, mut failure) = (coordinator.now_ms(), keys.len(), Vec::new(), None);
+        let mut large = Vec::new();
         for (key, outcome) in keys.into_iter().zip(outcomes) {
             if let Outcome::Got(object) = outcome {
                 let record = Record::of(Bytes::copy_from_slice(key.user_key()), &object, now_ms);
                 record.iter().for_each(|record| record.encode(&mut self.file.out));
+                continue;
+            } else if let Outcome::Edited(_) = outcome {
+                large.push(key);
                 continue;
             } else if let Outcome::Failed(failed) = outcome {
                 failure = Some(failed);
             }
             again.push(key);
         }
-        let piece = self.file.take();
-        coordinator.replica().throttle.take(Task::Export, piece.len() as u64).await;
-        self.send(piece).await?;
+        self.flush().await?;
         let has_progressed = again.len() < asked;
         if has_progressed {
             self.failing_since = None;
@@ -171,7 +174,37 @@ impl Export<'_> {
         if let Some(failed) = failure {
             self.wait_after(failed).await?;
         }
+        for key in large {
+            self.send_large(&key).await?;
+        }
         Ok(again)
+    }
+
+    /// Sends the record of a large collection. It cannot be read again once a part of it has been sent.
+    async fn send_large(&mut self, key: &StorageKey) -> Result<(), String> {
+        let (mut pieces, mut piece) = loop {
+            let mut pieces = large_record::start(&self.server.coordinator, key);
+            match pieces.recv().await {
+                Some(first) => break (pieces, first),
+                None => self.wait_after(Failure::ValueUnknown).await?,
+            }
+        };
+        self.failing_since = None;
+        loop {
+            self.file.out.extend_from_slice(&piece.bytes);
+            self.flush().await?;
+            if piece.is_last {
+                return Ok(());
+            }
+            piece = pieces.recv().await.ok_or(large_record::INTERRUPTED)?;
+        }
+    }
+
+    /// Sends the buffered part of the file.
+    async fn flush(&mut self) -> Result<(), String> {
+        let piece = self.file.take();
+        self.server.coordinator.replica().throttle.take(Task::Export, piece.len() as u64).await;
+        self.send(piece).await
     }
 
     /// Waits before a retry, unless reads have failed for too long.

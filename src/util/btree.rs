@@ -21,6 +21,7 @@ mod node;
 mod page;
 mod pager;
 
+pub use bulk_load::BulkLoader;
 pub use entry::{Entry, Key};
 pub use page::{Unwritten, entries_in};
 pub use pager::{Pages, Size};
@@ -72,6 +73,18 @@ impl<T: Entry> RankedMap<T> {
     /// Visits the entries in `ranks` without caching their pages. Returns `None` if a page could not be read.
     pub fn visit(&self, ranks: Range<usize>, mut see: impl FnMut(u64, &T)) -> Option<()> {
         self.root.visit(ranks, &self.pager, &mut see)
+    }
+
+    /// [Visits](RankedMap::visit) the entries from rank `from` on, until `see` returns false.
+    pub fn visit_while(&self, from: usize, mut see: impl FnMut(u64, &T) -> bool) -> Option<()> {
+        // The steps double, so at most as many entries are read in vain as were wanted.
+        let (mut rank, mut continues) = (from, true);
+        while continues && rank < self.len() {
+            let end = rank + (rank - from).max(2);
+            self.visit(rank..end, |number, entry| continues = continues && see(number, entry))?;
+            rank = end;
+        }
+        Some(())
     }
 
     /// [Visits](RankedMap::visit) all entries in key order.

@@ -340,6 +340,8 @@ const ROWS: &[Row] = &[
     row("dyn.del", &["DYN.DEL $key"]).told(Told::Type).not_redis(OURS),
     row("dyn.explain", &["DYN.EXPLAIN $key"]).told(Told::Type).not_redis(OURS),
     row("dyn.dump", &["DYN.DUMP $key"]).told(Told::Type).not_redis(OURS),
+    row("dyn.restore", &["DYN.RESTORE $key name value"]).not_redis(OURS),
+    row("dyn.restoring", &["DYN.RESTORING"]).not_redis(OURS),
     row("dyn.scan", &["DYN.SCAN 0", "DYN.SCAN x"]).told(Told::Type).not_redis(OURS),
     row("dyn.backedup", &["DYN.BACKEDUP x"]).not_redis(OURS),
     row("dyn.background|client", &["DYN.BACKGROUND CLIENT"]).not_redis(OURS),

@@ -13,6 +13,9 @@ pub const FORMAT: u32 = 1;
 /// The number of slot ranges in a database.
 pub const RANGES: u8 = 16;
 
+/// The format of a manifest with [chunks](Segment::chunks). Earlier releases refuse it, instead of pruning those files.
+const FORMAT_WITH_CHUNKS: u32 = 2;
+
 /// A backup.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Manifest {
@@ -70,6 +73,22 @@ pub struct Segment {
     pub index_bytes: u64,
     pub keys: u64,
     pub deleted: u64,
+    /// If a large key has made the RDB file too long, the earlier parts of that file. `data_hash` names the last part.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub chunks: Vec<Chunk>,
+}
+
+/// A part of a segment's RDB file.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Chunk {
+    pub hash: String,
+    pub bytes: u64,
+}
+
+impl Chunk {
+    pub fn file(&self, backup: &str) -> Needed<'_> {
+        Needed { name: format!("data/{backup}/{}.rdb.lz4", self.hash), hash: &self.hash, bytes: self.bytes }
+    }
 }
 
 /// A file that a backup needs.
@@ -111,8 +130,17 @@ impl Segment {
         }
     }
 
+    /// The parts of the RDB file, in order.
+    pub fn data_files(&self) -> impl Iterator<Item = Needed<'_>> {
+        self.chunks.iter().map(|chunk| chunk.file(&self.backup)).chain([self.data()])
+    }
+
+    pub fn files(&self) -> impl Iterator<Item = Needed<'_>> {
+        self.data_files().chain([self.index()])
+    }
+
     pub fn bytes(&self) -> u64 {
-        self.data_bytes + self.index_bytes
+        self.files().map(|file| file.bytes).sum()
     }
 }
 
@@ -140,7 +168,7 @@ impl Manifest {
     }
 
     pub fn files(&self) -> impl Iterator<Item = Needed<'_>> {
-        self.segments().flat_map(|segment| [segment.data(), segment.index()])
+        self.segments().flat_map(Segment::files)
     }
 
     pub fn keys(&self) -> u64 {
@@ -152,7 +180,9 @@ impl Manifest {
     }
 
     pub fn encode(&self) -> Result<Vec<u8>, String> {
-        let text = toml::to_string(self).map_err(|error| error.to_string())?;
+        let has_chunks = self.segments().any(|segment| !segment.chunks.is_empty());
+        let format = if has_chunks { FORMAT_WITH_CHUNKS } else { self.format };
+        let text = toml::to_string(&Manifest { format, ..self.clone() }).map_err(|error| error.to_string())?;
         Ok(format!("# {}\n{text}", hash(text.as_bytes())).into_bytes())
     }
 
@@ -166,15 +196,15 @@ impl Manifest {
         let (_, text) = parts
             .filter(|(stated, text)| *stated == hash(text.as_bytes()))
             .ok_or("it does not match the hash at offset 2")?;
-        if toml::from_str::<Header>(text).is_ok_and(|header| header.format > FORMAT) {
+        if toml::from_str::<Header>(text).is_ok_and(|header| header.format > FORMAT_WITH_CHUNKS) {
             return Err("it was written by a later release of Dynamis".to_owned());
         }
         let manifest: Manifest = toml::from_str(text).map_err(|error| error.message().to_owned())?;
         let is_sound = is_plain(&manifest.id)
             && manifest.parts.iter().all(|part| part.database < DATABASES && part.range < RANGES)
-            && manifest.segments().all(|segment| {
-                [&segment.backup, &segment.data_hash, &segment.index_hash].iter().all(|name| is_plain(name))
-            });
+            && manifest
+                .segments()
+                .all(|segment| is_plain(&segment.backup) && segment.files().all(|file| is_plain(file.hash)));
         if is_sound { Ok(manifest) } else { Err("it names a file or a database that cannot exist".to_owned()) }
     }
 }

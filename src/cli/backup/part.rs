@@ -12,6 +12,7 @@ use super::repository::Repository;
 use super::segment::{Entry, SegmentWriter};
 use crate::cli::cluster::{Cluster, Patience, is_transient};
 use crate::cli::connection::{Shapes, encode};
+use crate::cli::dump::Dumped;
 use crate::cli::progress::{Progress, shown};
 use crate::command::dynamis::backup::cursor_at;
 use crate::dynamo::scan::Position;
@@ -145,10 +146,9 @@ impl Run<'_> {
 
     /// Runs steps until a read fails. The inner error is one after which a retry may succeed.
     fn take_steps(&mut self, steps: &mut VecDeque<(Key, Step)>) -> Result<Result<(), String>, String> {
-        let (database, mut requests) = (self.part.database, Vec::new());
+        let database = self.part.database;
         let fetched = steps.iter().filter(|(_, step)| matches!(step, Step::Fetch(_)));
-        fetched.for_each(|(key, _)| encode(&mut requests, &[b"DYN.DUMP", &key.name]));
-        if let Err(error) = self.cluster.connection(database)?.send(&requests) {
+        if let Err(error) = self.cluster.request_dumps(database, fetched.map(|(key, _)| &key.name))? {
             return Ok(Err(error.to_string()));
         }
         let (mut keys, mut bytes) = (0, 0);
@@ -161,12 +161,9 @@ impl Run<'_> {
             match step {
                 Step::Keep => self.part.keys += 1,
                 Step::Delete => self.segment.delete(key),
-                Step::Fetch(before) => match self.cluster.connection(database)?.receive() {
-                    Err(error) => return Ok(Err(error.to_string())),
-                    Ok(Reply::Error(line)) if is_transient(&line) => return Ok(Err(line)),
-                    Ok(Reply::Error(line)) => return Err(format!("cannot read the key {}: {line}", shown(&key.name))),
-                    Ok(Reply::Null) => before.iter().for_each(|_| self.segment.delete(key)),
-                    Ok(reply) => bytes += self.add(key, before.as_ref(), &reply)?,
+                Step::Fetch(before) => match self.fetch(key, before.as_ref())? {
+                    Ok(read) => bytes += read,
+                    Err(error) => return Ok(Err(error)),
                 },
             }
             (self.last_token, keys, bytes) =
@@ -181,17 +178,32 @@ impl Run<'_> {
         Ok(Ok(()))
     }
 
-    /// Adds the reply of `DYN.DUMP`, and returns its size.
-    fn add(&mut self, key: &Key, before: Option<&Digest>, reply: &Reply) -> Result<usize, String> {
-        let (Some(digest), Some(Reply::Bulk(record))) = (reply.items().first().and_then(digest), reply.items().get(1))
-        else {
-            return Err("the reply to DYN.DUMP is malformed".to_owned());
+    /// Adds the next reply of `DYN.DUMP`, and returns the number of bytes that the rate limit has yet to be charged.
+    fn fetch(&mut self, key: &Key, before: Option<&Digest>) -> Result<Result<usize, String>, String> {
+        let failed = |why: &dyn std::fmt::Display| format!("cannot read the key {}: {why}", shown(&key.name));
+        let if_changed = |digest: &[u8]| match Digest::try_from(digest) {
+            Ok(digest) => Ok((before != Some(&digest)).then_some(digest)),
+            Err(_) => Err(failed(&"its digest is malformed")),
         };
-        if before != Some(&digest) {
-            self.segment.add(key, &digest, record);
+        match self.cluster.receive_dump(self.part.database, &key.name).map_err(|error| failed(&error))? {
+            Dumped::Failed(error) => return Ok(Err(error)),
+            Dumped::Absent => before.iter().for_each(|_| self.segment.delete(key)),
+            Dumped::Small(digest, record) => {
+                if_changed(&digest)?.iter().for_each(|digest| self.segment.add(key, digest, &record));
+                self.part.keys += 1;
+                return Ok(Ok(record.len()));
+            }
+            Dumped::Large(digest, mut record) => {
+                if let Some(digest) = if_changed(&digest)? {
+                    match self.segment.add_large(key, &digest, &mut record, self.shared.repository, self.shared.id)? {
+                        Ok(bytes) => self.shared.progress.add(0, bytes, 0),
+                        Err(error) => return Ok(Err(error.to_string())),
+                    }
+                }
+                self.part.keys += 1;
+            }
         }
-        self.part.keys += 1;
-        Ok(record.len())
+        Ok(Ok(0))
     }
 
     /// Stores the segment. `next` is the token at which the part continues.

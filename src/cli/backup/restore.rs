@@ -5,6 +5,7 @@ use super::merge::Merge;
 use super::repository::{BACKUPS, DATA, Repository};
 use super::settings;
 use crate::cli::arguments::{self, text};
+use crate::cli::loader::unfinished::{is_restoring, set_restoring};
 use crate::cli::loader::{Loader, interrupted, steps};
 use crate::cli::progress::{Progress, Summary, notice};
 use crate::cli::selection::Selection;
@@ -24,7 +25,11 @@ pub fn run(options: &ArgMatches) -> Result<Summary, String> {
 
     let input = format!("restore {id} {} {selection:?}", manifest.cluster_id);
     let mut loader = Loader::open(arguments::cluster(options, "to")?, options, &input)?;
-    if selection.is_everything() && !loader.checkpoint.was_empty && loader.cluster.key_count()? == 0 {
+    if selection.is_everything()
+        && !loader.checkpoint.was_empty
+        && (loader.cluster.key_count()? == 0 || is_restoring(&mut loader.cluster, &id)?)
+    {
+        set_restoring(&mut loader.cluster, &id)?;
         loader.checkpoint.record("empty", 1)?;
     }
     let overwrites = options.get_flag("settings");
@@ -40,6 +45,10 @@ pub fn run(options: &ArgMatches) -> Result<Summary, String> {
         if has_settings { settings::restore_users(&mut loader.cluster, &manifest.settings, overwrites) } else { Ok(()) }
     };
     load().map_err(interrupted)?;
+    if loader.checkpoint.was_empty {
+        // The restore is complete even if its user can no longer log in.
+        let _ = set_restoring(&mut loader.cluster, "");
+    }
 
     let mut summary = loader.finish(started)?;
     (summary.fields["id"], summary.fields["settings"]) = (json!(id), json!(has_settings));

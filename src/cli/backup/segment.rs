@@ -1,14 +1,14 @@
-//! Writes and reads one segment. Both of its files are LZ4 frames, and are held in memory in that form.
+//! Writes and reads one segment. Each of its files is an LZ4 frame, and is held in memory in that form.
 
 use super::index::{self, Digest, Key};
-use super::manifest::{Segment, hash};
+use super::manifest::{Chunk, Needed, Segment, hash};
 use super::repository::Repository;
 use crate::command::rdb::file_reader::{FileReader, Item};
 use crate::command::rdb::file_writer::FileWriter;
 use crate::command::rdb::record::Record;
 use bytes::Bytes;
 use lz4_flex::frame::{BlockSize, FrameDecoder, FrameEncoder, FrameInfo};
-use std::io::{Cursor, Write};
+use std::io::{self, BufRead, Cursor, Read, Write};
 
 /// A segment ends at the next token once its records, or its index, have this size.
 const DATA_BYTES_MAX: usize = 16 << 20;
@@ -25,6 +25,8 @@ fn compress(bytes: Vec<u8>) -> Result<Vec<u8>, String> {
 /// A segment that is being filled.
 pub struct SegmentWriter {
     data: FileWriter,
+    /// The parts of the RDB file that have already been stored.
+    chunks: Vec<Chunk>,
     index: Vec<u8>,
     keys: u64,
     deleted: u64,
@@ -34,7 +36,7 @@ impl SegmentWriter {
     pub fn new(database: u8) -> SegmentWriter {
         let mut data = FileWriter::default();
         data.select(database);
-        SegmentWriter { data, index: Vec::new(), keys: 0, deleted: 0 }
+        SegmentWriter { data, chunks: Vec::new(), index: Vec::new(), keys: 0, deleted: 0 }
     }
 
     /// Adds a key with its encoded record.
@@ -46,13 +48,47 @@ impl SegmentWriter {
         self.keys += 1;
     }
 
+    /// Adds a key whose record may not fit into memory, and returns its size. The inner error comes from `record`, and
+    /// leaves the segment as it was.
+    pub fn add_large(
+        &mut self,
+        key: &Key,
+        digest: &Digest,
+        record: &mut dyn Read,
+        repository: &Repository,
+        backup: &str,
+    ) -> Result<io::Result<u64>, String> {
+        let (length, chunks, mut before, mut total) = (self.data.out.len(), self.chunks.len(), None, 0);
+        loop {
+            let space = DATA_BYTES_MAX.saturating_sub(self.data.out.len());
+            match record.take(space as u64).read_to_end(&mut self.data.out) {
+                Ok(read) if read < space => {
+                    self.add(key, digest, &[]);
+                    return Ok(Ok((total + read) as u64));
+                }
+                Ok(read) => total += read,
+                Err(error) => {
+                    before.into_iter().for_each(|data| self.data = data);
+                    self.data.out.truncate(length);
+                    self.chunks.truncate(chunks);
+                    return Ok(Err(error));
+                }
+            }
+            before.get_or_insert_with(|| self.data.truncated(length));
+            let bytes = compress(self.data.take())?;
+            let chunk = Chunk { hash: hash(&bytes), bytes: bytes.len() as u64 };
+            repository.put(&chunk.file(backup).name, bytes)?;
+            self.chunks.push(chunk);
+        }
+    }
+
     pub fn delete(&mut self, key: &Key) {
         index::encode(&mut self.index, key, None);
         self.deleted += 1;
     }
 
     pub fn is_full(&self) -> bool {
-        self.data.out.len() >= DATA_BYTES_MAX || self.index.len() >= INDEX_BYTES_MAX
+        !self.chunks.is_empty() || self.data.out.len() >= DATA_BYTES_MAX || self.index.len() >= INDEX_BYTES_MAX
     }
 
     /// Stores the segment, unless it is empty.
@@ -69,10 +105,52 @@ impl SegmentWriter {
             index_bytes: index.len() as u64,
             keys: self.keys,
             deleted: self.deleted,
+            chunks: self.chunks,
         };
         repository.put(&segment.data().name, data)?;
         repository.put(&segment.index().name, index)?;
         Ok(Some(segment))
+    }
+}
+
+/// The RDB file of a segment. It holds one part at a time.
+pub struct Data<'a> {
+    repository: &'a Repository,
+    current: Decoder,
+    later: std::vec::IntoIter<Needed<'a>>,
+}
+
+fn decoder(repository: &Repository, file: &Needed<'_>) -> Result<Decoder, String> {
+    repository.get(file).map(|bytes| FrameDecoder::new(Cursor::new(bytes)))
+}
+
+/// Opens the RDB file of a segment.
+pub fn open_data<'a>(repository: &'a Repository, segment: &'a Segment) -> Result<FileReader<Data<'a>>, String> {
+    let mut files: Vec<_> = segment.data_files().collect();
+    let first = files.remove(0);
+    let data = Data { repository, current: decoder(repository, &first)?, later: files.into_iter() };
+    FileReader::open(data).map_err(|error| repository.failed("read", &first.name, &error))
+}
+
+impl BufRead for Data<'_> {
+    fn fill_buf(&mut self) -> io::Result<&[u8]> {
+        while self.current.fill_buf()?.is_empty()
+            && let Some(file) = self.later.next()
+        {
+            self.current = decoder(self.repository, &file).map_err(io::Error::other)?;
+        }
+        self.current.fill_buf()
+    }
+
+    fn consume(&mut self, bytes: usize) {
+        self.current.consume(bytes);
+    }
+}
+
+impl Read for Data<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.fill_buf()?;
+        self.current.read(buffer)
     }
 }
 
@@ -90,7 +168,7 @@ pub struct SegmentReader<'a> {
     repository: &'a Repository,
     segment: &'a Segment,
     index: Decoder,
-    data: Option<FileReader<Decoder>>,
+    data: Option<FileReader<Data<'a>>>,
     /// The numbers of live and deleted keys read so far.
     counts: (u64, u64),
 }
@@ -101,16 +179,11 @@ impl<'a> SegmentReader<'a> {
         segment: &'a Segment,
         reads_data: bool,
     ) -> Result<SegmentReader<'a>, String> {
-        let decoder = |file| repository.get(&file).map(|bytes| FrameDecoder::new(Cursor::new(bytes)));
-        let data = || {
-            FileReader::open(decoder(segment.data())?)
-                .map_err(|error| repository.failed("read", &segment.data().name, &error))
-        };
         Ok(SegmentReader {
             repository,
             segment,
-            index: decoder(segment.index())?,
-            data: reads_data.then(data).transpose()?,
+            index: decoder(repository, &segment.index())?,
+            data: reads_data.then(|| open_data(repository, segment)).transpose()?,
             counts: (0, 0),
         })
     }

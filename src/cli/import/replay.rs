@@ -118,7 +118,7 @@ impl Replayed {
         for index in 0..DATABASES {
             let (database, mut cursor) = (u64::from(index), Cursor::default());
             while let Some(keys) = node.page(database, &mut cursor)? {
-                node.read_each(index, &keys, &mut |Value { record, unsupported, .. }| {
+                node.read_each_spooled(index, &keys, &mut |Value { record, unsupported, .. }| {
                     let noted = lacking.remove(&(database, record.key.clone()));
                     // A key that the node could not take exists only if it has been written again since.
                     let unsupported =
@@ -158,7 +158,8 @@ impl Replay<'_> {
                     steps::requests(&record, true, &mut |request| {
                         result = self.push(request, offset);
                         result.is_ok()
-                    });
+                    })
+                    .map_err(|problem| Unreadable { offset, problem })?;
                 }
                 result
             }

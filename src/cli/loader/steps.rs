@@ -12,11 +12,14 @@ use crate::command::rdb::record::{Older, Record};
 use crate::domain::collection::{Collection, Held, Kind, Member, score};
 use crate::resp::reply::Reply;
 use bytes::Bytes;
+use std::borrow::Cow;
 use std::collections::HashMap;
 
 /// The maximum number of members in one piece, and the size at which a piece ends.
 const PIECE_MEMBERS_MAX: usize = 8192;
 const PIECE_BYTES_MAX: usize = 1 << 20;
+/// Later pieces have fewer members, because the node may have to load a page for each of them.
+const ADDED_MEMBERS_MAX: usize = 2048;
 
 /// The result of one request.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -73,7 +76,7 @@ pub fn bytes(record: &Record) -> usize {
         Held::String(value) => value.len(),
         Held::Collection(collection) => collection.members.iter().map(member_bytes).sum(),
     };
-    record.key.len() + value + record.older.iter().map(|older| older.value.len()).sum::<usize>()
+    record.key.len() + value + record.rest.bytes + record.older.iter().map(|older| older.value.len()).sum::<usize>()
 }
 
 /// The number of members in the next piece.
@@ -86,26 +89,27 @@ fn piece_length(members: &[Member]) -> usize {
         .count()
 }
 
-/// Whether a record can be written atomically. A large stream cannot: it takes one request, but is stored in chunks.
+/// Whether a record can be written with one request.
 pub fn is_atomic(record: &Record) -> bool {
     record.older.is_empty()
+        && record.rest.members == 0
         && !matches!(&record.held, Held::Collection(all) if piece_length(&all.members) < all.members.len())
 }
 
 /// Passes each request to `send` until it returns false. Unless `replaces` is set, the first request fails if the key
-/// exists.
-pub fn requests(record: &Record, replaces: bool, send: &mut dyn FnMut(&[&[u8]]) -> bool) {
-    // Stopping early is the caller's choice, not an error.
-    let _ = match &record.held {
-        Held::Nothing => send(&[b"DEL", &record.key]),
-        Held::String(value) => string_requests(record, value, replaces, send),
-        Held::Collection(collection) => collection_requests(record, collection, replaces, send),
-    };
+/// exists. An error means that the record's spool could not be read.
+pub fn requests(record: &Record, replaces: bool, send: &mut dyn FnMut(&[&[u8]]) -> bool) -> Result<(), String> {
+    match &record.held {
+        Held::Nothing => _ = send(&[b"DEL", &record.key]),
+        Held::String(value) => _ = string_requests(record, value, replaces, send),
+        Held::Collection(collection) => collection_requests(record, collection, replaces, send)?,
+    }
+    Ok(())
 }
 
 /// Appends the one request of an [atomic](is_atomic) record.
 pub fn encode_atomic(out: &mut Vec<u8>, record: &Record, replaces: bool) {
-    requests(record, replaces, &mut |request| (encode(out, request), true).1);
+    requests(record, replaces, &mut |request| (encode(out, request), true).1).expect("an atomic record has no spool");
 }
 
 /// `RESTORE` cannot carry the largest string, because its payload is longer than the value.
@@ -131,7 +135,7 @@ fn collection_requests(
     collection: &Collection,
     replaces: bool,
     send: &mut dyn FnMut(&[&[u8]]) -> bool,
-) -> bool {
+) -> Result<(), String> {
     let (key, kind, expiry) = (&record.key[..], collection.kind, record.expiry.unwrap_or(0).to_string());
     let mut restore = |collection: &Collection| {
         let payload = pack_collection(collection);
@@ -143,8 +147,9 @@ fn collection_requests(
             .concat(),
         )
     };
-    if kind == Kind::Stream || is_atomic(record) {
-        return restore(collection);
+    if is_atomic(record) {
+        restore(collection);
+        return Ok(());
     }
     let mut older = HashMap::<&Bytes, Vec<&Bytes>>::new();
     record.older.iter().for_each(|Older { name, value, .. }| older.entry(name).or_default().push(value));
@@ -152,22 +157,32 @@ fn collection_requests(
         value: older.get(&member.name).map_or(&member.value, |values| values[0]).clone(),
         name: member.name.clone(),
     };
-    let (first, mut rest) = collection.members.split_at(piece_length(&collection.members));
+    // A part of a stream is not a valid stream, so a stream starts empty.
+    let (first, rest) =
+        collection.members.split_at(if kind == Kind::Stream { 0 } else { piece_length(&collection.members) });
     if !restore(&Collection { kind, members: first.iter().map(oldest).collect() }) {
-        return false;
+        return Ok(());
     }
-    while let Some(piece) = rest.split_off(..piece_length(rest)).filter(|piece| !piece.is_empty()) {
-        if !send_piece(key, kind, piece.iter().map(oldest), send) {
-            return false;
+    let has_older = |member: &&Member| older.contains_key(&member.name);
+    let mut newest: Vec<Member> = first.iter().filter(has_older).cloned().collect();
+    for members in [Ok(Cow::from(rest))].into_iter().chain(record.rest.pieces().map(|piece| piece.map(Cow::from))) {
+        let members = members?;
+        newest.extend(members.iter().filter(has_older).cloned());
+        let cost = |member: &Member| member_bytes(member) + PIECE_BYTES_MAX / ADDED_MEMBERS_MAX;
+        if !runs(&members, PIECE_BYTES_MAX, cost).all(|piece| send_piece(key, kind, piece.iter().map(oldest), send)) {
+            return Ok(());
         }
     }
-    let later = collection.members.iter().filter_map(|member| Some((member, older.get(&member.name)?)));
-    let mut later = later.flat_map(|(member, older)| {
-        older[1..].iter().copied().chain([&member.value]).map(|value| (&member.name, value))
+    let mut later = newest.iter().flat_map(|member| {
+        older[&member.name][1..].iter().copied().chain([&member.value]).map(|value| (&member.name, value))
     });
-    later.all(|(name, value)| send(&[b"DYN.SET", key, b"FIELD", name, &value_text(kind, value)]))
+    if later.all(|(name, value)| send(&[b"DYN.SET", key, b"FIELD", name, &value_text(kind, value)]))
+        && record.expiry.is_some()
+    {
         // If the key has expired meanwhile, the later requests have created it again.
-        && (record.expiry.is_none() || send(&[b"PEXPIREAT", key, expiry.as_bytes()]))
+        send(&[b"PEXPIREAT", key, expiry.as_bytes()]);
+    }
+    Ok(())
 }
 
 /// Calls `send` with the requests that change and remove members of a hash, set or sorted set, and set its expiry time.
@@ -195,7 +210,7 @@ pub fn edit(
         };
 }
 
-/// Adds members to a hash, a set, a sorted set or the tail of a list.
+/// Adds members to a hash, a set, a sorted set, a stream or the tail of a list.
 fn send_piece(
     key: &[u8],
     kind: Kind,
@@ -205,17 +220,18 @@ fn send_piece(
     let mut items = Vec::new();
     for Member { name, value } in members {
         match kind {
-            Kind::Hash => items.extend([name, value]),
+            Kind::Hash | Kind::Stream => items.extend([name, value]),
             Kind::SortedSet => items.extend([value_text(kind, &value), name]),
             Kind::Set => items.push(name),
-            Kind::List | Kind::Stream => items.push(value),
+            Kind::List => items.push(value),
         }
     }
     let command: &[u8] = match kind {
         Kind::Hash => b"HSET",
         Kind::SortedSet => b"ZADD",
         Kind::Set => b"SADD",
-        Kind::List | Kind::Stream => b"RPUSH",
+        Kind::List => b"RPUSH",
+        Kind::Stream => b"DYN.RESTORE",
     };
     send(&[command, key].into_iter().chain(items.iter().map(|item| &item[..])).collect::<Vec<_>>())
 }

@@ -62,7 +62,9 @@ pub fn write_batch(
 
 /// Writes any record, one request at a time. The outcome is that of the first request that was not written.
 pub fn write_in_steps(cluster: &mut Cluster, database: u8, record: &Record, replaces: bool) -> Result<Outcome, String> {
-    write_each(cluster, database, |send| steps::requests(record, replaces, send))
+    let mut read = Ok(());
+    let outcome = write_each(cluster, database, |send| read = steps::requests(record, replaces, send));
+    read.and(outcome)
 }
 
 /// Sends the requests that `requests` produces one at a time, until one is not written.

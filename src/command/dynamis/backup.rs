@@ -4,20 +4,22 @@
 //! `DYN.SCAN` and `DYN.DUMP` read a majority of the home nodes, whatever the policy says. Fallback nodes never count,
 //! because they would report a key as absent whose home nodes are down.
 
-use crate::command::arguments::target::{Target, or_reply};
+use crate::command::arguments::target::{Target, got_one, or_reply, told};
 use crate::command::arguments::{integer, is, syntax_error};
 use crate::command::generic::scan::cover;
+use crate::command::rdb::large_record;
 use crate::command::rdb::record::Record;
-use crate::command::step::Step;
+use crate::command::step::{Outcomes, Step, Then};
 use crate::command::{CommandContext, Server, done, failure};
 use crate::coordinator::scan::Scan;
-use crate::domain::key::{SLOTS, Slots};
+use crate::domain::key::{SLOTS, Slots, StorageKey};
 use crate::domain::object::digest::Digest;
-use crate::dynamo::message::operation::MAJORITY_OF_HOMES;
+use crate::dynamo::message::operation::{Failure, MAJORITY_OF_HOMES, OperationKind, Outcome};
 use crate::dynamo::scan::Position;
 use crate::dynamo::scan::merge::Found;
 use crate::dynamo::scan::slot_ranges::SlotRanges;
 use crate::resp::reply::Reply;
+use crate::session::dump::{Dump, RecordPiece};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
@@ -109,20 +111,66 @@ fn scan_from(context: &CommandContext, arguments: &[Bytes]) -> Result<Step, Repl
     })))
 }
 
-/// `DYN.DUMP key`: the key's digest and its [`Record`], from one read; or nil.
+/// `DYN.DUMP key [SMALL | CURSOR cursor]`: the key's digest and its [`Record`], from one read; or nil.
 pub fn dump(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    or_reply(Target::named(context, &arguments[1]).map(|mut target| {
-        target.r = Some(MAJORITY_OF_HOMES);
-        let (name, key, allowance) = (arguments[1].clone(), target.key().clone(), target.allowance.clone());
-        target.get(move |object, now_ms| {
-            let bytes = object.encoded_bytes();
-            let claim = allowance.claim(bytes)?;
-            let Some(record) = Record::of(name, &object, now_ms) else { return Ok(done(Reply::Null)) };
-            let mut encoded = Vec::with_capacity(bytes + record.key.len());
-            record.encode(&mut encoded);
-            Ok(done(Reply::Array(vec![digest_reply(object.digest(&key)), Reply::Bulk(claim.cover(encoded.into()))])))
-        })
+    or_reply(Target::named(context, &arguments[1]).and_then(|target| match &arguments[2..] {
+        [] => Ok(dump_whole(target, OperationKind::Get)),
+        [option] if is(option, "SMALL") => {
+            let read = large_record::read_if_small(&context.server.coordinator, target.key());
+            Ok(dump_whole(target, read))
+        }
+        [option, cursor] if is(option, "CURSOR") => dump_piece(context, target.key(), integer(cursor)?),
+        _ => Err(syntax_error()),
     }))
+}
+
+fn dump_whole(mut target: Target, read: OperationKind) -> Step {
+    target.r = Some(MAJORITY_OF_HOMES);
+    let (key, allowance) = (target.key().clone(), target.allowance.clone());
+    let reply = move |outcomes: Outcomes, now_ms| {
+        if let [Outcome::Edited(_)] = outcomes[..] {
+            return Ok(Reply::Status("LARGE".to_owned()));
+        }
+        let object = got_one(outcomes)?;
+        let bytes = object.encoded_bytes();
+        let claim = allowance.claim(bytes)?;
+        let Some(record) = Record::of(Bytes::copy_from_slice(key.user_key()), &object, now_ms) else {
+            return Ok(Reply::Null);
+        };
+        let mut encoded = Vec::with_capacity(bytes + record.key.len());
+        record.encode(&mut encoded);
+        Ok(Reply::Array(vec![digest_reply(object.digest(&key)), Reply::Bulk(claim.cover(encoded.into()))]))
+    };
+    Step::Ask(
+        [target.operation(read)].into(),
+        Then::With(Box::new(|outcomes, now_ms| done(told(reply(outcomes, now_ms))))),
+    )
+}
+
+/// Returns the digest, the next bytes of the record, and the next cursor, which is 0 at the end.
+fn dump_piece(context: &mut CommandContext, key: &StorageKey, cursor: i64) -> Result<Step, Reply> {
+    if cursor == 0 {
+        context.session.dump = Some(Dump { key: key.clone(), cursor, pieces: Default::default() });
+    }
+    let dump = context.session.dump.as_mut().filter(|dump| dump.key == *key && dump.cursor == cursor);
+    let dump = dump.ok_or_else(|| Reply::error("ERR invalid cursor"))?;
+    dump.cursor += 1;
+    let (pieces, coordinator, key) = (dump.pieces.clone(), context.server.coordinator.clone(), key.clone());
+    Ok(Step::Wait(Box::pin(async move {
+        if let Some(slots) = coordinator.replica().fenced(&key) {
+            return failure::reply_to_read(Failure::DataLost { slots });
+        }
+        // The read starts only now, so that it sees the connection's earlier writes.
+        match pieces.lock().await.get_or_insert_with(|| large_record::start(&coordinator, &key)).recv().await {
+            None => Reply::error(format!("TRYAGAIN {}; start again from cursor 0", large_record::INTERRUPTED)),
+            Some(piece) if piece.bytes.is_empty() && cursor == 0 => Reply::Null,
+            Some(RecordPiece { digest, bytes, is_last }) => Reply::Array(vec![
+                digest_reply(digest),
+                Reply::Bulk(bytes),
+                Reply::Integer(if is_last { 0 } else { cursor + 1 }),
+            ]),
+        }
+    })))
 }
 
 /// `DYN.STABLE timeout-ms`: waits until every earlier write is on the disks of all its home nodes.

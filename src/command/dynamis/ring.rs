@@ -19,6 +19,7 @@ use crate::domain::ring_config::{MemberList, Phase, Quorums};
 use crate::dynamo::gossip::change::Waiting;
 use crate::dynamo::gossip::state::address;
 use crate::dynamo::message::change::Progress;
+use crate::dynamo::message::rebuild::IN_PIECES;
 use crate::membership::NotDone;
 use crate::membership::change_state::ChangeStatus;
 use crate::membership::ring_request::RingRequest;
@@ -377,9 +378,16 @@ fn bytes_per_key(replica: &Replica, partitions: Partitions, keys: &[u64]) -> u64
     let (mut count, mut bytes) = (0, 0);
     for at in held.iter().step_by(held.len().div_ceil(SAMPLED_PARTITIONS).max(1)) {
         let (from, to) = partitions.range(Partition(*at as u16));
-        let Ok(page) = replica.page(&from, to.as_ref().map(|to| to.as_slice())) else { continue };
+        let Ok(page) = replica.page(&from, to.as_ref().map(|to| to.as_slice()), true) else { continue };
         count += page.objects.len() as u64;
-        bytes += page.objects.iter().map(|(key, object)| (key.as_bytes().len() + object.len()) as u64).sum::<u64>();
+        bytes += page
+            .objects
+            .iter()
+            .map(|(key, object)| {
+                (key.as_bytes().len() + if *object == IN_PIECES { replica.paged_bytes(key) } else { object.len() })
+                    as u64
+            })
+            .sum::<u64>();
     }
     bytes.checked_div(count).unwrap_or_default()
 }

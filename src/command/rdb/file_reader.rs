@@ -2,18 +2,22 @@
 //!
 //! # Contract
 //! - Every value is decoded, so a file that has been read to its end is known to be sound.
-//! - Memory depends on the largest key, and not on the size of the file.
+//! - A large collection is decoded in chunks and [spooled](super::spool). Memory depends only on the largest string, and
+//!   on the pending entries of a stream, whose owners RDB lists separately.
 //! - A newer version is read as long as all its types are known. A checksum of zero means that there is none.
 //! - Nothing after the checksum is read, so an append-only file can continue there.
 
+use super::chunks::Chunks;
 use super::file_writer::{END, SELECT};
 use super::input::{Input, invalid};
 use super::libraries::LIBRARY;
 use super::payload::{self, REDIS_VERSION_MAX, VALKEY_VERSION};
 use super::reader::{Limits, open_string};
 use super::record::{AUXILIARY, EXPIRY_MS, Older, Record, SIBLINGS, open_siblings};
+use super::spool::Spool;
 use crate::domain::allowance::{Account, Allowance, Claim, Refused};
 use crate::domain::collection::Held;
+use crate::runtime::env::wall_ms;
 use bytes::Bytes;
 use std::io::{self, BufRead, ErrorKind};
 use std::sync::Arc;
@@ -22,6 +26,14 @@ use std::sync::atomic::Ordering::Relaxed;
 
 /// A value is not decoded beyond this size, which is more than the largest collection needs.
 const DECODED_BYTES_MAX: u64 = 2 << 30;
+
+/// A chunk of a collection ends at this size. It is small, because a compressed list can expand a thousandfold.
+const CHUNK_BYTES: usize = 32 << 10;
+/// A collection is not spooled beyond this size, which is more than any node stores.
+const SPOOLED_BYTES_MAX: usize = 1 << 30;
+
+/// A value, the rest of its members, and what is missing from it.
+type Decoded = (Held, Spool, Option<Unsupported>);
 
 /// Why a file cannot be read.
 #[derive(Debug, thiserror::Error)]
@@ -42,7 +54,8 @@ pub enum Unsupported {
     Array,
     /// It is too large to decode.
     Oversized,
-    /// It is a hash with these expiry times of its fields, in Unix milliseconds.
+    /// It is a hash with these expiry times of its fields, in Unix milliseconds. A hash that was read in chunks has no
+    /// times here, and has already lost its expired fields.
     FieldExpiry(Vec<Option<u64>>),
 }
 
@@ -73,6 +86,8 @@ pub struct FileReader<R> {
     /// Where the latest item starts.
     start: u64,
     budget: Arc<Budget>,
+    /// A collection that is larger than this is read in chunks.
+    chunk_bytes: usize,
 }
 
 /// Counts the decoded bytes of one item.
@@ -99,9 +114,11 @@ fn unreadable(offset: u64, error: &io::Error) -> Unreadable {
     }
 }
 
-/// Decodes one [`Record`].
-pub fn read_record(bytes: &[u8]) -> io::Result<(Record, Option<Unsupported>)> {
-    match FileReader::headless(Input::new(bytes), REDIS_VERSION_MAX, false).read()? {
+/// Decodes one [`Record`]. Unless `spools` is set, all its members stay in memory.
+pub fn read_record(source: impl BufRead, spools: bool) -> io::Result<(Record, Option<Unsupported>)> {
+    let chunk_bytes = if spools { CHUNK_BYTES } else { usize::MAX };
+    let mut reader = FileReader { chunk_bytes, ..FileReader::headless(Input::new(source), REDIS_VERSION_MAX, false) };
+    match reader.read()? {
         Some(Item::Key { record, unsupported, .. }) => Ok((record, unsupported)),
         _ => Err(invalid("it is not a record")),
     }
@@ -123,7 +140,7 @@ pub fn read_payload(key: Bytes, payload: &[u8], expiry: Option<u64>) -> io::Resu
 
 impl<R: BufRead> FileReader<R> {
     fn headless(input: Input<R>, version: u16, is_valkey: bool) -> FileReader<R> {
-        FileReader { input, version, is_valkey, database: 0, start: 0, budget: Arc::default() }
+        FileReader { input, version, is_valkey, database: 0, start: 0, budget: Arc::default(), chunk_bytes: usize::MAX }
     }
 
     /// Reads the header.
@@ -133,7 +150,9 @@ impl<R: BufRead> FileReader<R> {
         let is_valkey = header.starts_with(b"VALKEY");
         let digits = std::str::from_utf8(&header[if is_valkey { 6 } else { 5 }..]).ok();
         match digits.and_then(|digits| digits.parse().ok()).filter(|_| has_magic(&header)) {
-            Some(version @ 1..) => Ok(FileReader::headless(input, version, is_valkey)),
+            Some(version @ 1..) => {
+                Ok(FileReader { chunk_bytes: CHUNK_BYTES, ..FileReader::headless(input, version, is_valkey) })
+            }
             _ => Err(Unreadable { offset: 0, problem: "it does not start like an RDB file".to_owned() }),
         }
     }
@@ -250,8 +269,21 @@ impl<R: BufRead> FileReader<R> {
         expiry: Option<u64>,
         older: Option<Vec<Older>>,
     ) -> io::Result<(Record, Option<Unsupported>)> {
-        self.input.value(number, self.is_valkey)?;
         let what = || format!("the value of the key \"{}\"", key[..key.len().min(200)].escape_ascii());
+        let count = self.input.value_start(number, self.is_valkey)?.unwrap_or(0);
+        let read = self.input.items(number, count, self.chunk_bytes)?;
+        let is_chunked = read < count || (payload::holds_stream(&[number]) && self.chunk_bytes < usize::MAX);
+        let decoded = if is_chunked { self.in_chunks(number, read, count, &what)? } else { self.whole(number, &what)? };
+        let oversized = (Held::Nothing, Spool::default(), Some(Unsupported::Oversized));
+        let (held, rest, unsupported) = decoded.filter(|_| older.is_some()).unwrap_or(oversized);
+        Ok((Record { key, held, expiry, older: older.unwrap_or_default(), rest }, unsupported))
+    }
+
+    /// Decodes a value whose items have all been read. Returns `None` if it is too large.
+    fn whole(&mut self, number: u8, what: &dyn Fn() -> String) -> io::Result<Option<Decoded>> {
+        if payload::holds_stream(&[number]) {
+            self.input.stream_end(number)?;
+        }
         let open = |bytes: &mut Bytes, limits: &mut Limits<'_>| match (number, &bytes[..]) {
             // Redis skips the empty collections that some of its releases have saved.
             (1..=5 | 14 | 18, [0]) => Some((Held::Nothing, Vec::new())),
@@ -260,13 +292,43 @@ impl<R: BufRead> FileReader<R> {
         let (held, unsupported) = match number {
             7 => (Held::Nothing, Some(Unsupported::Module)),
             28 => (Held::Nothing, Some(Unsupported::Array)),
-            _ => match self.decode(what, open)?.filter(|_| older.is_some()) {
+            _ => match self.decode(what, open)? {
                 Some((held, times)) if times.iter().all(Option::is_none) => (held, None),
                 Some((held, times)) => (held, Some(Unsupported::FieldExpiry(times))),
-                None => (Held::Nothing, Some(Unsupported::Oversized)),
+                None => return Ok(None),
             },
         };
-        Ok((Record { key, held, expiry, older: older.unwrap_or_default() }, unsupported))
+        Ok(Some((held, Spool::default(), unsupported)))
+    }
+
+    /// Decodes a collection of `count` items, of which the first `read` are buffered. Returns `None` if it is too large.
+    fn in_chunks(
+        &mut self,
+        number: u8,
+        mut read: u64,
+        mut count: u64,
+        what: &dyn Fn() -> String,
+    ) -> io::Result<Option<Decoded>> {
+        let (mut chunks, mut fits) = (Chunks::new(number, wall_ms()), true);
+        loop {
+            self.budget.0.store(0, Relaxed);
+            fits = fits
+                && chunks.spooled_bytes() <= SPOOLED_BYTES_MAX
+                && self.decode(what, |bytes, limits| chunks.add(read, bytes, limits))?.is_some();
+            self.input.discard();
+            count -= read;
+            if count == 0 {
+                break;
+            }
+            read = self.input.items(number, count, self.chunk_bytes)?;
+        }
+        if payload::holds_stream(&[number]) {
+            self.input.stream_end(number)?;
+            fits = fits && self.decode(what, |bytes, limits| chunks.end_stream(bytes, limits))?.is_some();
+        }
+        let unsupported = chunks.has_field_expiry.then(|| Unsupported::FieldExpiry(Vec::new()));
+        let (held, rest) = chunks.finish();
+        Ok(fits.then_some((held, rest, unsupported)))
     }
 }
 

@@ -37,6 +37,11 @@ impl FileWriter {
         put_raw_string(&mut self.out, source);
     }
 
+    /// A copy of the writer with only the first `length` bytes of `out`.
+    pub fn truncated(&self, length: usize) -> FileWriter {
+        FileWriter { out: self.out[..length].to_vec(), checksum: self.checksum.clone() }
+    }
+
     /// Takes the next piece of the file.
     pub fn take(&mut self) -> Vec<u8> {
         self.checksum.update(&self.out);

@@ -140,31 +140,47 @@ impl<R: BufRead> Input<R> {
         }
     }
 
-    /// Reads a value of type `number`.
-    pub(super) fn value(&mut self, number: u8, is_valkey: bool) -> io::Result<()> {
+    /// Reads the start of a value of type `number`. If the value continues with a list of items, returns their number.
+    /// Otherwise it has read the whole value.
+    pub(super) fn value_start(&mut self, number: u8, is_valkey: bool) -> io::Result<Option<u64>> {
         match (number, is_valkey) {
-            (0 | 9..=13 | 16 | 17 | 20, _) => self.parts("S"),
-            (1 | 2 | 14, _) => self.list("S"),
-            (3, _) => self.repeat(|input| {
-                input.parts("S")?;
-                let [length] = input.array()?;
-                input.bytes(if length < 253 { length.into() } else { 0 })
-            }),
-            (4, _) => self.list("SS"),
-            (5, _) => self.list("S8"),
-            (7, _) => self.parts("L").and_then(|()| self.module_items()),
-            (18, _) => self.list("LS"),
-            (15 | 19 | 21, _) | (26 | 27, false) => self.stream(number),
-            (22, true) => self.list("SS8"),
-            (24, false) => self.parts("8").and_then(|()| self.list("LSS")),
-            (25, false) => self.parts("8S"),
-            (28, false) => self.redis_array(),
-            _ => Err(invalid(format!("a value has the type {number}, which Dynamis can neither read nor skip"))),
+            (1..=5 | 14 | 15 | 18 | 19 | 21, _) | (26 | 27, false) | (22, true) => return self.length().map(Some),
+            (24, false) => return self.parts("8").and_then(|()| self.length()).map(Some),
+            (0 | 9..=13 | 16 | 17 | 20, _) => self.parts("S")?,
+            (7, _) => self.parts("L").and_then(|()| self.module_items())?,
+            (25, false) => self.parts("8S")?,
+            (28, false) => self.redis_array()?,
+            _ => {
+                return Err(invalid(format!("a value has the type {number}, which Dynamis can neither read nor skip")));
+            }
         }
+        Ok(None)
     }
 
-    fn stream(&mut self, number: u8) -> io::Result<()> {
-        self.list("SS")?;
+    /// Reads up to `count` items of a value, but stops once `bytes_max` bytes are buffered. Returns how many it has read.
+    pub(super) fn items(&mut self, number: u8, count: u64, bytes_max: usize) -> io::Result<u64> {
+        let mut read = 0;
+        while read < count && self.kept.len() < bytes_max {
+            self.parts(match number {
+                1..=3 | 14 => "S",
+                5 => "S8",
+                18 => "LS",
+                22 => "SS8",
+                24 => "LSS",
+                _ => "SS",
+            })?;
+            if number == 3
+                && let [length @ ..253] = self.array()?
+            {
+                self.bytes(length.into())?;
+            }
+            read += 1;
+        }
+        Ok(read)
+    }
+
+    /// Reads the part of a stream that follows its nodes.
+    pub(super) fn stream_end(&mut self, number: u8) -> io::Result<()> {
         self.parts(if number >= 19 { "LLLLLLLL" } else { "LLL" })?;
         self.repeat(|group| {
             group.parts(if number >= 19 { "SLLL" } else { "SLL" })?;

@@ -56,7 +56,7 @@ const TYPE_HASH: u8 = 4;
 const TYPE_SORTED_SET: u8 = 5;
 const TYPE_SORTED_SET_OF_TEXT: u8 = 3;
 const TYPE_VALKEY_EXPIRING_HASH: u8 = 22;
-const TYPE_EXPIRING_HASH: u8 = 24;
+pub(super) const TYPE_EXPIRING_HASH: u8 = 24;
 const TYPE_EXPIRING_LISTPACK: u8 = 25;
 
 const EXPIRING_HASH: &str = "hash with field expiry";
@@ -127,8 +127,13 @@ pub(super) fn put_collection(out: &mut Vec<u8>, collection: &Collection) {
         return stream::pack(out, &collection.members);
     }
     put_length(out, collection.members.len() as u64);
-    for Member { name, value } in &collection.members {
-        match collection.kind {
+    put_members(out, collection.kind, &collection.members);
+}
+
+/// Appends members of any collection but a stream.
+pub(super) fn put_members(out: &mut Vec<u8>, kind: Kind, members: &[Member]) {
+    for Member { name, value } in members {
+        match kind {
             Kind::List => put_string(out, value),
             Kind::Set => put_string(out, name),
             Kind::Hash | Kind::Stream => {

@@ -12,6 +12,7 @@
 
 use super::payload::{put_collection, put_string, type_of};
 use super::reader::{Limits, open_string, take, take_length};
+use super::spool::Spool;
 use super::writer::{put_length, put_raw_string};
 use crate::domain::allowance::Allowance;
 use crate::domain::collection::{Held, Kind};
@@ -46,6 +47,8 @@ pub struct Record {
     pub expiry: Option<u64>,
     /// The other siblings, oldest first.
     pub older: Vec<Older>,
+    /// The members that follow those in `held`, if a large collection was read from a file.
+    pub rest: Spool,
 }
 
 impl Record {
@@ -77,11 +80,21 @@ impl Record {
             }
             Held::Collection(_) => {}
         }
-        Some(Record { key, held, expiry, older })
+        Some(Record { key, held, expiry, older, rest: Spool::default() })
     }
 
-    /// Appends the encoded record to `out`.
+    /// Appends the encoded record to `out`, without its [`rest`](Record::rest).
     pub fn encode(&self, out: &mut Vec<u8>) {
+        self.encode_start(out);
+        match &self.held {
+            Held::Nothing => put_string(out, &[]),
+            Held::String(value) => put_string(out, value),
+            Held::Collection(collection) => put_collection(out, collection),
+        }
+    }
+
+    /// Appends everything that precedes the value.
+    pub(super) fn encode_start(&self, out: &mut Vec<u8>) {
         if !self.older.is_empty() {
             let mut siblings = vec![SIBLINGS_FORMAT];
             for Older { name, value, expiry } in &self.older {
@@ -99,11 +112,6 @@ impl Record {
         }
         out.push(type_of(&self.held));
         put_raw_string(out, &self.key);
-        match &self.held {
-            Held::Nothing => put_string(out, &[]),
-            Held::String(value) => put_string(out, value),
-            Held::Collection(collection) => put_collection(out, collection),
-        }
     }
 }
 

@@ -22,7 +22,7 @@ use crate::command::arguments::parse_integer;
 use crate::command::collection::stream::id::Id;
 use crate::command::collection::stream::lag::Progress;
 use crate::command::collection::stream::layout::{
-    Consumer, Fields, Group, Header, NODE_ENTRIES, Pending, Stream, first, known,
+    Consumer, Fields, Group, Header, NODE_ENTRIES, Pending, Stream, known,
 };
 use crate::domain::allowance::Allowance;
 use crate::domain::collection::{Change, Collection, Kind, Member};
@@ -48,17 +48,27 @@ pub fn pack(out: &mut Vec<u8>, members: &[Member]) {
     let stream = Stream::open(&members, Allowance::default().meter());
     let ranks = stream.entry_ranks();
     put_length(out, ranks.len().div_ceil(NODE_ENTRIES) as u64);
-    for start in ranks.clone().step_by(NODE_ENTRIES) {
-        let entries = stream.entries(first(start..ranks.end, NODE_ENTRIES));
-        put_node(out, &entries.map(|(id, fields)| (id, fields.items().collect())).collect::<Vec<_>>());
-    }
-    put_length(out, ranks.len() as u64);
-    for id in [stream.header.last_id, stream.first_id(), stream.header.max_deleted_id] {
-        put_id(out, id);
-    }
-    put_length(out, stream.header.entries_added);
+    put_nodes(out, &members[ranks.clone()]);
+    put_counters(out, stream.header, stream.first_id(), ranks.len());
     put_length(out, stream.group_count() as u64);
     stream.groups().for_each(|(name, group)| put_group(out, &stream, &name, group));
+}
+
+/// Appends the nodes that hold these entries.
+pub(super) fn put_nodes(out: &mut Vec<u8>, entries: &[Member]) {
+    for node in entries.chunks(NODE_ENTRIES) {
+        let entries = Stream::open(&node, Allowance::default().meter()).entries(0..node.len());
+        put_node(out, &entries.map(|(id, fields)| (id, fields.items().collect())).collect::<Vec<_>>());
+    }
+}
+
+/// Appends everything between the nodes and the number of groups.
+pub(super) fn put_counters(out: &mut Vec<u8>, header: Header, first_id: Id, length: usize) {
+    put_length(out, length as u64);
+    for id in [header.last_id, first_id, header.max_deleted_id] {
+        put_id(out, id);
+    }
+    put_length(out, header.entries_added);
 }
 
 fn put_id(out: &mut Vec<u8>, id: Id) {
@@ -89,22 +99,34 @@ fn put_node(out: &mut Vec<u8>, entries: &[(Id, Vec<Bytes>)]) {
     put_raw_string(out, &node.finish());
 }
 
-fn put_group(out: &mut Vec<u8>, stream: &Stream<'_>, name: &[u8], group: Group) {
+pub(super) fn put_group_start(out: &mut Vec<u8>, name: &[u8], group: Group) {
     put_raw_string(out, name);
     put_id(out, group.last_id);
     put_length(out, group.entries_read.unwrap_or(u64::MAX));
+}
+
+pub(super) fn put_pending(out: &mut Vec<u8>, id: Id, pending: &Pending) {
+    out.extend_from_slice(&id.0.to_be_bytes());
+    out.extend_from_slice(&pending.delivered_ms.to_le_bytes());
+    put_length(out, pending.deliveries);
+}
+
+pub(super) fn put_consumer_start(out: &mut Vec<u8>, name: &[u8], times: Consumer) {
+    put_raw_string(out, name);
+    out.extend_from_slice(&times.seen_ms.to_le_bytes());
+}
+
+fn put_group(out: &mut Vec<u8>, stream: &Stream<'_>, name: &[u8], group: Group) {
+    put_group_start(out, name, group);
     let (ranks, mut owned) = (stream.all_pending_ranks(name, None), HashMap::<Bytes, Vec<Id>>::new());
     put_length(out, ranks.len() as u64);
     for (id, pending) in stream.pending_at(name, ranks) {
-        out.extend_from_slice(&id.0.to_be_bytes());
-        out.extend_from_slice(&pending.delivered_ms.to_le_bytes());
-        put_length(out, pending.deliveries);
+        put_pending(out, id, &pending);
         owned.entry(pending.consumer).or_default().push(id);
     }
     put_length(out, stream.consumer_count(name) as u64);
     for (consumer, times) in stream.consumers(name) {
-        put_raw_string(out, &consumer);
-        out.extend_from_slice(&times.seen_ms.to_le_bytes());
+        put_consumer_start(out, &consumer, times);
         let ids = owned.remove(&consumer).unwrap_or_default();
         put_length(out, ids.len() as u64);
         ids.iter().for_each(|id| out.extend_from_slice(&id.0.to_be_bytes()));
@@ -113,30 +135,81 @@ fn put_group(out: &mut Vec<u8>, stream: &Stream<'_>, name: &[u8], group: Group) 
 
 /// Reads a stream of type `number`; `None` if it is malformed or contradicts itself.
 pub fn open(number: u8, bytes: &mut Bytes, limits: &mut Limits<'_>) -> Option<Collection> {
-    let no_members: &[Member] = &[];
-    let mut stream = Stream::open(&no_members, Allowance::default().meter());
-    let mut progress = Progress::default();
-    for _ in 0..take_length(bytes)? {
-        open_node(&mut stream, &mut progress, bytes, limits)?;
+    let mut decoder = Decoder::default();
+    let mut members = decoder.nodes(bytes, limits)?;
+    decoder.finish(number, bytes, limits, &mut |more| members.extend(more))?;
+    members.sort_by(|one, other| one.name.cmp(&other.name));
+    Some(Collection { kind: Kind::Stream, members })
+}
+
+/// Reads a stream in steps: first its nodes, and then the rest. It produces the members in no particular order.
+#[derive(Default)]
+pub(super) struct Decoder {
+    /// The counters of the entries so far.
+    progress: Progress,
+}
+
+impl Decoder {
+    /// Reads a length and that many nodes, and returns their entries.
+    pub(super) fn nodes(&mut self, bytes: &mut Bytes, limits: &mut Limits<'_>) -> Option<Vec<Member>> {
+        let mut stream = empty_stream();
+        stream.header = self.progress.header;
+        for _ in 0..take_length(bytes)? {
+            open_node(&mut stream, &mut self.progress, bytes, limits)?;
+        }
+        self.progress.header = stream.header;
+        // The header comes first, and is not final yet.
+        Some(written(stream).skip(1).collect())
     }
-    let (stated_length, last_id) = (take_length(bytes)?, take_id(bytes)?);
-    let (mut max_deleted_id, mut entries_added) = (Id::MIN, progress.length);
-    if number >= TYPE_WITH_COUNTERS {
-        take_id(bytes)?;
-        (max_deleted_id, entries_added) = (take_id(bytes)?, take_length(bytes)?);
+
+    /// Reads everything after the nodes, and passes the members to `emit`.
+    pub(super) fn finish(
+        self,
+        number: u8,
+        bytes: &mut Bytes,
+        limits: &mut Limits<'_>,
+        emit: &mut dyn FnMut(Vec<Member>),
+    ) -> Option<()> {
+        let (mut stream, mut progress) = (empty_stream(), self.progress);
+        let (stated_length, last_id) = (take_length(bytes)?, take_id(bytes)?);
+        let (mut max_deleted_id, mut entries_added) = (Id::MIN, progress.length);
+        if number >= TYPE_WITH_COUNTERS {
+            take_id(bytes)?;
+            (max_deleted_id, entries_added) = (take_id(bytes)?, take_length(bytes)?);
+        }
+        // Early releases of Redis 5 miscounted the entries after a trim.
+        if (stated_length != progress.length && number != TYPE_FIRST) || last_id < progress.header.last_id {
+            return None;
+        }
+        stream.header = Header { last_id, max_deleted_id, entries_added };
+        progress.header = stream.header;
+        stream.touch();
+        for _ in 0..take_length(bytes)? {
+            open_group(&mut stream, &progress, number, bytes, limits, emit)?;
+        }
+        emit(written(stream).collect());
+        Some(())
     }
-    // Early releases of Redis 5 miscounted the entries after a trim.
-    if (stated_length != progress.length && number != TYPE_FIRST) || last_id < stream.header.last_id {
-        return None;
-    }
-    stream.header = Header { last_id, max_deleted_id, entries_added };
-    progress.header = stream.header;
-    stream.touch();
-    for _ in 0..take_length(bytes)? {
-        open_group(&mut stream, &progress, number, bytes, limits)?;
-    }
-    let member = |change| if let Change::Put(member) = change { Some(member) } else { None };
-    Some(Collection { kind: Kind::Stream, members: stream.finish().0.into_iter().filter_map(member).collect() })
+}
+
+fn empty_stream() -> Stream<'static> {
+    const NO_MEMBERS: &[Member] = &[];
+    Stream::open(&NO_MEMBERS, Allowance::default().meter())
+}
+
+fn written(stream: Stream<'_>) -> impl Iterator<Item = Member> {
+    stream
+        .finish()
+        .0
+        .into_iter()
+        .filter_map(|change| if let Change::Put(member) = change { Some(member) } else { None })
+}
+
+/// The two members that record a pending entry.
+fn pending_members(group: &[u8], id: Id, pending: &Pending) -> Option<Vec<Member>> {
+    let mut stream = empty_stream();
+    stream.put_pending(group, id, pending).ok()?;
+    Some(written(stream).skip(1).collect())
 }
 
 fn take_id(bytes: &mut Bytes) -> Option<Id> {
@@ -197,6 +270,7 @@ fn open_group(
     number: u8,
     bytes: &mut Bytes,
     limits: &mut Limits<'_>,
+    emit: &mut dyn FnMut(Vec<Member>),
 ) -> Option<()> {
     let (name, last_id) = (open_string(bytes, limits)?, take_id(bytes)?);
     let entries_read =
@@ -218,7 +292,7 @@ fn open_group(
             let id = Id(u128::from_be_bytes(take(bytes)?));
             let (delivered_ms, deliveries) = unowned.remove(&id)?;
             limits.meter.add(2 * (name.len() + consumer.len())).ok()?;
-            stream.put_pending(&name, id, &Pending { delivered_ms, deliveries, consumer: consumer.clone() }).ok()?;
+            emit(pending_members(&name, id, &Pending { delivered_ms, deliveries, consumer: consumer.clone() })?);
         }
     }
     for _ in 0..if number >= TYPE_WITH_RELEASED { take_length(bytes)? } else { 0 } {
@@ -231,7 +305,7 @@ fn open_group(
             .consumer(&name, b"")
             .is_none()
             .then(|| stream.put_consumer(&name, b"", Consumer { seen_ms: 0, active_ms: None }));
-        stream.put_pending(&name, id, &Pending { delivered_ms: 0, deliveries, consumer: Bytes::new() }).ok()?;
+        emit(pending_members(&name, id, &Pending { delivered_ms: 0, deliveries, consumer: Bytes::new() })?);
     }
     unowned.is_empty().then_some(())
 }

@@ -61,12 +61,24 @@ pub(super) const COMMANDS: &[Command] = &[
             block("slots", &[integer("first"), integer("last")]).after("SLOTS").optional(),
             integer("count").after("COUNT").optional(),
         ]),
-    command("dyn.dump", 2, READONLY, Group::Dynamis)
+    command("dyn.dump", -2, READONLY, Group::Dynamis)
         .one_key(&["RO", "access"])
         .tips(&["nondeterministic_output"])
         .costs("O(N) in the length of the value")
         .help(SINCE, "Returns a key's digest and its RDB record, from a majority of its home nodes.")
-        .takes_arguments(&[KEY]),
+        .takes_arguments(&[
+            KEY,
+            one_of("mode", &[token("small", "SMALL"), integer("cursor").after("CURSOR")]).optional(),
+        ]),
+    command("dyn.restore", -4, WRITE | DENYOOM, Group::Dynamis)
+        .one_key(&["RW", "update"])
+        .categories(&["dangerous"])
+        .costs("O(N) in the number of records")
+        .help(SINCE, "Adds a piece to a stream that is being restored.")
+        .takes_arguments(&[KEY, block("record", &[string("name"), string("value")]).multiple()]),
+    command("dyn.restoring", -1, ADMIN, Group::Dynamis)
+        .help(SINCE, "Returns or sets the ID of the backup that is being restored into an empty cluster.")
+        .takes_arguments(&[string("backup-id").optional()]),
     command("dyn.stable", 2, NO_MULTI, Group::Dynamis)
         .help(SINCE, "Waits until every earlier write is on the disks of all its home nodes.")
         .takes_arguments(&[integer("timeout-ms")]),

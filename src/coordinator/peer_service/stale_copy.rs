@@ -18,6 +18,7 @@ use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
 use crate::dynamo::message::data::{Refusal, Response};
 use crate::membership::view::View;
+use crate::repair::pieces::fetch::from_all_homes;
 use crate::replica::serve::OldCopy;
 use crate::storage::commit::batch::Batch;
 use std::sync::Arc;
@@ -44,12 +45,8 @@ impl Coordinator {
         let OldCopy { key, mut object, sync, is_put, .. } = copy;
         let view = self.view();
         let conflict = view.policies[usize::from(key.database())].conflict;
-        let gc_watermark = self.replica.gc_watermark().max(Hlc(1));
-        let mut batch = Batch::new();
-        for theirs in self.ask_other_homes(&view, &key).await? {
-            self.replica.merge(&mut batch, &key, theirs, gc_watermark, conflict, None)?;
-        }
-        let held = self.replica.read(&key)?;
+        from_all_homes(&self.replica, &view, &key).await.map_err(|_| Refusal::Old)?;
+        let (mut batch, (_, held)) = (Batch::new(), self.replica.describe(&key)?);
         let written = object.newest();
         let forgotten = object.drop_forgotten(self.replica.gc_watermark(), &held);
         if is_put && object.newest() < written {
@@ -63,24 +60,5 @@ impl Coordinator {
             Ok(Ok(committed)) => Ok(committed.durable),
             _ => Err(Refusal::Storage),
         }
-    }
-
-    /// What every other home of the key holds.
-    async fn ask_other_homes(&self, view: &View, key: &StorageKey) -> Result<Vec<Object>, Refusal> {
-        let n = usize::from(view.policies[usize::from(key.database())].n);
-        let homes = view.ring.homes(view.ring.partitions().of(key.token()), n);
-        let is_home = homes.iter().any(|home| usize::from(*home) == view.me);
-        if !is_home && !route::is_other_home(view, key) {
-            return Err(Refusal::Old);
-        }
-        let mut held = Vec::new();
-        for home in homes.iter().map(|home| &view.nodes[usize::from(*home)]).filter(|home| home.link.is_some()) {
-            if !home.is_reachable() {
-                return Err(Refusal::Old);
-            }
-            let copy = copy_at(home, key, self.request_timeout()).await.map_err(|_| Refusal::Old)?;
-            held.extend((copy != Object::default()).then_some(copy));
-        }
-        Ok(held)
     }
 }

@@ -1,6 +1,6 @@
 //! Catch-up for large collections: updates this node from a home node that is ahead, or updates a home node that has
-//! missed a change. One transfer serves all the operations that need it. It sends the [difference](reconcile) if
-//! possible, and otherwise the whole collection.
+//! missed a change. One transfer serves all the operations that need it. It sends the difference if possible,
+//! and otherwise [all members](crate::repair::pieces).
 //!
 //! # Contract
 //! - A missing change is nearly always in transit, because writes to one key can overtake each other. Catch-up
@@ -16,7 +16,10 @@ use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
 use crate::domain::object::digest::Digest;
 use crate::dynamo::message::data::{Requests, Response, read_responses};
+use crate::dynamo::message::pieces::Offer;
 use crate::membership::view::{Node, View};
+use crate::repair::pieces::fetch::Fetch;
+use crate::repair::pieces::send::send;
 use crate::repair::reconcile;
 use crate::replica::write::edit::COLLECTION_BYTES_MAX;
 use crate::runtime::env::spawn_blocking;
@@ -120,57 +123,20 @@ impl Coordinator {
         let leader = match self.catch_ups.join((node.tag, waiting.key.clone(), waiting.lagging)) {
             Ok(leader) => leader,
             Err(ended) => {
-                // An error says that it has ended.
-                let _ = ended.acquire().await;
+                // A transfer may take minutes, and the operations that wait for it must not pile up.
+                let _ = tokio::time::timeout(2 * self.request_timeout(), ended.acquire()).await;
                 return CaughtUp::Perhaps;
             }
         };
         let Ok(_permit) = self.catch_ups.permits.acquire().await else { return CaughtUp::Failed };
-        let is_done = match waiting.lagging {
-            Lagging::Own => self.fetch(view, node, &waiting.key).await,
-            Lagging::Other(home) => self.push(node, &waiting.key, home).await,
+        let (Some(link), key) = (&node.link, &waiting.key) else { return CaughtUp::Failed };
+        let conflict = view.policies[usize::from(key.database())].conflict;
+        let transferred = match waiting.lagging {
+            Lagging::Own => Box::pin(Fetch::new(&self.replica, link, key, conflict).any()).await,
+            Lagging::Other(home) => Box::pin(send(&self.replica, link, key, Offer::CatchUp(home))).await,
         };
         drop(leader);
-        if is_done.is_some() { CaughtUp::Fully } else { CaughtUp::Failed }
-    }
-
-    /// Merges what a home holds into this node's copy.
-    async fn fetch(&self, view: &View, node: &Node, key: &StorageKey) -> Option<()> {
-        if reconcile::pull(&self.replica, node.link.as_ref()?, key).await.ok()?.is_some() {
-            return Some(());
-        }
-        // From before the home is asked: what it says is as good as read at it.
-        let gc_watermark = self.replica.gc_watermark().max(Hlc(1));
-        let mut object = copy_at(node, key, self.time_for(COLLECTION_BYTES_MAX)).await.ok()?;
-        if object.is_empty() {
-            return Some(());
-        }
-        let conflict = view.policies[usize::from(key.database())].conflict;
-        let (replica, key) = (self.replica.clone(), key.clone());
-        let merged = spawn_blocking(move || {
-            replica.drop_flushed_siblings(key.database(), &mut object);
-            let mut batch = Batch::new();
-            let merged = replica.merge(&mut batch, &key, object, gc_watermark, conflict, None);
-            replica.submit(batch, false, |_| {});
-            merged
-        });
-        merged.await.ok()?.ok()
-    }
-
-    /// Has a node take in what this one holds.
-    async fn push(&self, node: &Node, key: &StorageKey, home: Option<NodeTag>) -> Option<()> {
-        if home.is_none() && reconcile::push(node.link.as_ref()?, key).await.ok()? {
-            return Some(());
-        }
-        let gc_watermark = self.replica.gc_watermark_sent();
-        let (replica, read) = (self.replica.clone(), key.clone());
-        let object = spawn_blocking(move || replica.object_now(&read)).await.ok()??;
-        let mut requests = Requests::default();
-        requests.write(key, &object, false, home, gc_watermark);
-        match ask(node, requests, self.time_for(object.len())).await.ok()? {
-            Response::Applied { .. } => Some(()),
-            _ => None,
-        }
+        if transferred.is_ok() { CaughtUp::Fully } else { CaughtUp::Failed }
     }
 }
 

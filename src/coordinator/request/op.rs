@@ -42,6 +42,8 @@ pub struct Op {
     timestamps_left: u8,
     /// How many more catch-ups it may wait for.
     catch_ups_left: u8,
+    /// Whether it starts over after a catch-up, because a replica has refused to send its copy whole.
+    starts_over: bool,
 }
 
 /// The progress of an operation.
@@ -105,7 +107,15 @@ const CATCH_UPS_MAX: u8 = 8;
 impl Op {
     /// An operation under way.
     pub fn new(key: StorageKey, state: OpState) -> Op {
-        Op { key, state, ended: None, decided: false, timestamps_left: TIMESTAMPS_MAX, catch_ups_left: CATCH_UPS_MAX }
+        Op {
+            key,
+            state,
+            ended: None,
+            decided: false,
+            timestamps_left: TIMESTAMPS_MAX,
+            catch_ups_left: CATCH_UPS_MAX,
+            starts_over: false,
+        }
     }
 
     /// A write that has a new timestamp.

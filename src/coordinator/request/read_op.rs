@@ -231,6 +231,18 @@ impl<V: ReadValue> ReadOp<V> {
         Operation { key: key.clone(), kind, r: Some(self.policy.r), w: Some(self.policy.w), local }
     }
 
+    /// Takes the operation in order to plan it again. Returns `None` if it has already run, or is about to continue.
+    pub fn take_operation(&mut self, key: &StorageKey) -> Option<Box<Operation>> {
+        if self.machine.verdict() != Verdict::Pending || matches!(self.purpose, Purpose::Confirm(_)) {
+            return None;
+        }
+        match self.purpose.take() {
+            Purpose::Read(kind) => Some(Box::new(self.again(key, kind))),
+            Purpose::Write(operation) => Some(operation),
+            Purpose::Confirm(_) => None,
+        }
+    }
+
     /// Whether a read that has reached its quorum has heard from enough home nodes to act on the result.
     fn knows_value(&mut self, key: &StorageKey, ctx: &Ctx<'_>) -> bool {
         let homes = self.machine.home_answers();

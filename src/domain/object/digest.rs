@@ -39,7 +39,7 @@ impl<V> Object<V> {
     }
 
     /// The sum of the siblings' digests. A sum can be updated for one sibling without visiting the others.
-    pub(super) fn digests(&self) -> u128 {
+    pub fn digests(&self) -> u128 {
         self.siblings.iter().fold(0, |sum, sibling| sum.wrapping_add(sibling.digest()))
     }
 }

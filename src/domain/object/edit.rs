@@ -30,7 +30,7 @@ use std::collections::HashMap;
 pub const POSITION_BYTES_MAX: usize = 4096;
 
 /// One step of a position: a moment, and who.
-const STEP_BYTES: usize = 16;
+pub const STEP_BYTES: usize = 16;
 
 /// Where positions begin: what is pushed at the end lies above it, at the head below.
 pub(super) const MIDDLE: u64 = 1 << 63;

@@ -561,6 +561,8 @@ mod expiry;
 mod gc;
 pub mod in_place;
 pub mod listing;
+pub mod pieces;
+pub mod builder;
 pub mod root;
 mod selection;
 

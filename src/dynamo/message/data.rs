@@ -11,6 +11,7 @@
 //!             u8 2 metadata like write, with metadata (values replaced by their `Length`) instead of the object
 //!             u8 3 changes  like write, with changes (`encode_changes`) instead of the object
 //!             u8 4 compare  key piece, `Summary` of the requester's copy; the response is same or refused
+//!             u8 5 small    like read, but a collection that moves in pieces is refused
 //! responses one for each request, in order:
 //!             u8 0 same     the replica has what the requester has
 //!             u8 1 object   piece (an empty object if the replica holds nothing)
@@ -36,6 +37,7 @@ const WRITE: u8 = 1;
 const WRITE_METADATA: u8 = 2;
 const WRITE_CHANGES: u8 = 3;
 const COMPARE: u8 = 4;
+const READ_SMALL: u8 = 5;
 
 const SAME: u8 = 0;
 const OBJECT: u8 = 1;
@@ -82,6 +84,13 @@ pub enum Request {
         /// The key.
         key: StorageKey,
         /// The digest of what the asker has.
+        known: Digest,
+    },
+    /// Like [`Request::Read`], but a collection that moves in [pieces](super::pieces) gets [`Refusal::Large`].
+    ReadSmall {
+        /// The key.
+        key: StorageKey,
+        /// The digest of the requester's copy.
         known: Digest,
     },
     /// Merge this into what you hold, if you hold the values that it names: then they need not travel.
@@ -137,7 +146,7 @@ impl Request {
     /// The key it is about.
     pub fn key(&self) -> &StorageKey {
         match self {
-            Request::Read { key, .. } | Request::Compare { key, .. } => key,
+            Request::Read { key, .. } | Request::ReadSmall { key, .. } | Request::Compare { key, .. } => key,
             Request::Write { key, .. } | Request::WriteMetadata { key, .. } | Request::WriteChanges { key, .. } => key,
         }
     }
@@ -161,8 +170,17 @@ impl Default for Requests {
 impl Requests {
     /// Appends a read.
     pub fn read(&mut self, key: &StorageKey, known: Digest) {
+        self.put_read(READ, key, known);
+    }
+
+    /// Appends a [`Request::ReadSmall`], or a plain read for a node of the previous release.
+    pub fn read_small(&mut self, key: &StorageKey, known: Digest, is_outdated: bool) {
+        self.put_read(if is_outdated { READ } else { READ_SMALL }, key, known);
+    }
+
+    fn put_read(&mut self, kind: u8, key: &StorageKey, known: Digest) {
         let out = self.body.end();
-        put_u8(out, READ);
+        put_u8(out, kind);
         put_bytes(out, key.as_bytes());
         out.extend_from_slice(&known.0.to_le_bytes());
         self.count += 1;
@@ -254,6 +272,7 @@ pub fn read_requests(body: &Bytes) -> Result<Vec<Request>, Damaged> {
         let key = read_key(&mut reader)?;
         requests.push(match kind {
             READ => Request::Read { key, known: Digest(u128::from_le_bytes(reader.array()?)) },
+            READ_SMALL => Request::ReadSmall { key, known: Digest(u128::from_le_bytes(reader.array()?)) },
             WRITE => {
                 let object = reader.shared()?;
                 let sync = reader.flag()?;
@@ -335,6 +354,8 @@ pub enum Refusal {
     Ahead = 9,
     /// A transaction has held the key for too long.
     Locked = 10,
+    /// Its copy differs, and has to be fetched in [pieces](super::pieces).
+    Large = 11,
 }
 
 impl Response {
@@ -382,6 +403,7 @@ impl Response {
                 8 => Refusal::Lacks,
                 9 => Refusal::Ahead,
                 10 => Refusal::Locked,
+                11 => Refusal::Large,
                 _ => Refusal::Malformed,
             }),
             BEHIND => Response::Behind(Hlc(reader.u64()?)),

@@ -33,6 +33,8 @@ pub enum RequestKind {
     Put = 9,
     /// What differs of a long collection: [`super::reconcile`].
     Reconcile = 10,
+    /// A step in the transfer of a large collection: [`super::pieces`].
+    Pieces = 26,
     /// A node's status, and a lease: [`super::probe`].
     Probe = 11,
     /// A step of a transaction: [`super::transaction`].
@@ -51,7 +53,7 @@ pub enum RequestKind {
     PutLocked = 18,
 }
 
-const ALL: [RequestKind; 19] = [
+const ALL: [RequestKind; 20] = [
     RequestKind::Replicate,
     RequestKind::Forward,
     RequestKind::Count,
@@ -63,6 +65,7 @@ const ALL: [RequestKind; 19] = [
     RequestKind::Keys,
     RequestKind::Put,
     RequestKind::Reconcile,
+    RequestKind::Pieces,
     RequestKind::Probe,
     RequestKind::Transaction,
     RequestKind::Script,

@@ -15,6 +15,9 @@ use bytes::Bytes;
 /// Bytes of keys and objects after which a page ends.
 pub const PAGE_BYTES: usize = 1 << 20;
 
+/// Stands for the object of a collection that has to be fetched in [pieces](super::pieces).
+pub const IN_PIECES: Bytes = Bytes::from_static(&[u8::MAX]);
+
 /// Asks for a page.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RebuildRequest {
@@ -61,6 +64,12 @@ pub struct Page {
 }
 
 impl Page {
+    /// Removes the collections that are listed as [`IN_PIECES`], and returns their keys.
+    pub fn take_large(&mut self) -> Vec<StorageKey> {
+        let large = self.objects.extract_if(.., |(_, object)| *object == IN_PIECES);
+        large.map(|(key, _)| key).collect()
+    }
+
     /// The body.
     pub fn into_body(self) -> Vec<u8> {
         let mut out = Vec::with_capacity(PAGE_BYTES);

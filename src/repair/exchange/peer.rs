@@ -33,6 +33,8 @@ pub(in crate::repair) enum Broken {
          changed"
     )]
     Moot,
+    #[error("could not transfer a large collection: {0}")]
+    Pieces(#[from] crate::repair::pieces::borrow::Failed),
     #[error("this node is stopping")]
     Stopping(#[from] tokio::task::JoinError),
 }

@@ -9,6 +9,9 @@ use crate::domain::object::digest::Digest;
 use crate::domain::object::summary::Summary;
 use crate::domain::policy::Conflict;
 use crate::dynamo::message::data::{Refusal, Requests, Response, read_responses};
+use crate::dynamo::message::pieces::Offer;
+use crate::repair::pieces::fetch::Fetch;
+use crate::repair::pieces::send::send;
 use crate::repair::{ASKED_MAX, reconcile};
 use crate::replica::Replica;
 use crate::runtime::env::spawn_blocking;
@@ -27,12 +30,32 @@ struct Differing {
     gc_watermark: Hlc,
 }
 
+/// A local copy that the peer needs.
+enum Outgoing {
+    /// The encoded object.
+    Whole(Bytes),
+    InPieces,
+}
+
+impl Outgoing {
+    /// Returns `None` if the key is missing or damaged.
+    fn read(replica: &Replica, key: &StorageKey) -> Option<Outgoing> {
+        if replica.moves_in_pieces(key) {
+            return Some(Outgoing::InPieces);
+        }
+        let object = replica.read(key).ok().filter(|object| !object.is_empty())?;
+        let mut bytes = Vec::with_capacity(object.encoded_bytes());
+        object.encode(&mut bytes);
+        Some(Outgoing::Whole(bytes.into()))
+    }
+}
+
 /// The result of a merge: the copies to send to the peer, and how many keys changed locally.
 struct Merged {
     batch: Batch,
     changed: u64,
-    /// For each copy to send: its key, the encoded object, and whether the key also changed locally.
-    give: Vec<(StorageKey, Bytes, bool)>,
+    /// For each copy to send: its key, its contents, and whether the key also changed locally.
+    give: Vec<(StorageKey, Outgoing, bool)>,
     /// The GC watermark to send with those copies.
     gc_watermark: Hlc,
 }
@@ -63,7 +86,7 @@ pub(super) async fn repair_keys(peer: &Peer<'_>, keys: Vec<StorageKey>) -> Resul
 async fn repair_large(peer: &Peer<'_>, key: &StorageKey) -> Result<Option<bool>, Broken> {
     Ok(match reconcile::pull(peer.replica, peer.link, key).await? {
         Some(pulled) if pulled.is_same || peer.direction == Direction::Take => Some(pulled.is_changed),
-        Some(_) => reconcile::push(peer.link, key).await?.then_some(true),
+        Some(_) => send(peer.replica, peer.link, key, Offer::CatchUp(None)).await.map(|()| Some(true))?,
         None => None,
     })
 }
@@ -72,7 +95,21 @@ async fn repair_whole(peer: &Peer<'_>, keys: Vec<StorageKey>) -> Result<u64, Bro
     if keys.is_empty() {
         return Ok(0);
     }
-    let differing = reread(peer, keys).await?;
+    let (differing, large) = reread(peer, keys).await?;
+    let mut repaired = repair_differing(peer, differing).await?;
+    for key in &large {
+        let fetch = Fetch::new(peer.replica, peer.link, key, peer.conflict);
+        let pulled = Fetch { moved: Some(&peer.replica.stats.exchange_bytes), ..fetch }.in_pieces().await?;
+        let gives = !pulled.is_same && peer.direction != Direction::Take;
+        if gives {
+            send(peer.replica, peer.link, key, Offer::CatchUp(None)).await?;
+        }
+        repaired += u64::from(pulled.is_changed || gives);
+    }
+    Ok(repaired)
+}
+
+async fn repair_differing(peer: &Peer<'_>, differing: Vec<Differing>) -> Result<u64, Broken> {
     if differing.is_empty() {
         return Ok(0);
     }
@@ -94,12 +131,7 @@ async fn repair_whole(peer: &Peer<'_>, keys: Vec<StorageKey>) -> Result<u64, Bro
 pub(super) async fn give_keys(peer: &Peer<'_>, keys: Vec<StorageKey>) -> Result<u64, Broken> {
     let _epoch = peer.replica.in_flight.enter();
     let replica = peer.replica.clone();
-    let held = move |key: StorageKey| {
-        let object = replica.read(&key).ok().filter(|object| !object.is_empty())?;
-        let mut bytes = Vec::with_capacity(object.encoded_bytes());
-        object.encode(&mut bytes);
-        Some((key, Bytes::from(bytes), false))
-    };
+    let held = move |key: StorageKey| Outgoing::read(&replica, &key).map(|copy| (key, copy, false));
     let held = spawn_blocking(move || keys.into_iter().filter_map(held).collect::<Vec<_>>()).await?;
     give(peer, held, Hlc(0), true).await
 }
@@ -120,8 +152,9 @@ async fn without_busy_collections(peer: &Peer<'_>, keys: Vec<StorageKey>) -> Vec
     keys.into_iter().zip(before).filter_map(if_unchanged).collect()
 }
 
-/// Rereads the keys on both nodes, and returns those that still differ.
-async fn reread(peer: &Peer<'_>, keys: Vec<StorageKey>) -> Result<Vec<Differing>, Broken> {
+/// Rereads the keys on both nodes, and returns those that still differ. Those that the peer would send in pieces are
+/// returned separately.
+async fn reread(peer: &Peer<'_>, keys: Vec<StorageKey>) -> Result<(Vec<Differing>, Vec<StorageKey>), Broken> {
     let replica = peer.replica.clone();
     let gc_watermark = replica.gc_watermark().max(Hlc(1));
     let known = spawn_blocking(move || {
@@ -134,13 +167,14 @@ async fn reread(peer: &Peer<'_>, keys: Vec<StorageKey>) -> Result<Vec<Differing>
     });
     let known = known.await?;
     let mut requests = Requests::default();
-    known.iter().for_each(|(key, digest)| requests.read(key, *digest));
+    known.iter().for_each(|(key, digest)| requests.read_small(key, *digest, peer.link.is_outdated()));
     let (answers, count) = (peer.ask_for_copies(requests.into_body()).await?, known.len());
     let answers = spawn_blocking(move || read_responses(&answers, count)).await??;
-    let mut differing = Vec::new();
+    let (mut differing, mut large) = (Vec::new(), Vec::new());
     for ((key, _), answer) in known.into_iter().zip(answers) {
         match answer {
             Response::Same => {}
+            Response::Refused(Refusal::Large) => large.push(key),
             Response::Object(theirs) => differing.push(Differing { key, theirs: Some(theirs), gc_watermark }),
             Response::Refused(Refusal::Damaged) => differing.push(Differing { key, theirs: None, gc_watermark }),
             Response::Refused(_) | Response::Applied { .. } | Response::Behind(_) | Response::Metadata(_) => {
@@ -148,13 +182,12 @@ async fn reread(peer: &Peer<'_>, keys: Vec<StorageKey>) -> Result<Vec<Differing>
             }
         }
     }
-    Ok(differing)
+    Ok((differing, large))
 }
 
 /// The digest of this node's copy, and whether the copy is empty; `None` if it is damaged. A large collection is not read for this.
 fn own_digest(replica: &Replica, key: &StorageKey) -> Option<(Digest, bool)> {
-    let indexed = replica.summary_indexed(key, replica.clock.now_ms()).map(|summary| (summary.digest, false));
-    indexed.or_else(|| replica.peek(key).ok().map(|copy| (copy.digest(key), copy.is_empty())))
+    replica.describe(key).ok().map(|(summary, past)| (summary.digest, past.is_empty()))
 }
 
 /// Merges the peer's copies into the local ones.
@@ -179,7 +212,7 @@ fn merge(replica: &Arc<Replica>, differing: Vec<Differing>, conflict: Conflict) 
         merged.changed += u64::from(changed);
         if digest != Some(after)
             && !is_empty
-            && let Some(object) = replica.object_now(&key)
+            && let Some(object) = Outgoing::read(replica, &key)
         {
             merged.give.push((key, object, changed));
         }
@@ -191,7 +224,7 @@ fn merge(replica: &Arc<Replica>, differing: Vec<Differing>, conflict: Conflict) 
 /// excluding those that also changed locally.
 async fn give(
     peer: &Peer<'_>,
-    give: Vec<(StorageKey, Bytes, bool)>,
+    give: Vec<(StorageKey, Outgoing, bool)>,
     gc_watermark: Hlc,
     sync: bool,
 ) -> Result<u64, Broken> {
@@ -199,8 +232,15 @@ async fn give(
         return Ok(0);
     }
     let mut requests = Requests::default();
-    give.iter().for_each(|(key, object, _)| requests.write(key, object, sync, None, gc_watermark));
-    let answers = read_responses(&peer.ask(requests.into_body()).await?, give.len())?;
+    let offer = if sync { Offer::HandOver } else { Offer::CatchUp(None) };
+    for (key, copy, _) in &give {
+        match copy {
+            Outgoing::Whole(object) => requests.write(key, object, sync, None, gc_watermark),
+            Outgoing::InPieces => send(peer.replica, peer.link, key, offer).await?,
+        }
+    }
+    let count = requests.count();
+    let answers = read_responses(&peer.ask(requests.into_body()).await?, count)?;
     if !answers.iter().all(|answer| matches!(answer, Response::Applied { durable } if *durable || !sync)) {
         return Err(Broken::Refused);
     }

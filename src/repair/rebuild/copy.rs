@@ -12,7 +12,7 @@
 //!   kept.
 
 use super::verdict::Source;
-use crate::domain::causality::{Dot, Hlc};
+use crate::domain::causality::{Context, Dot, Hlc};
 use crate::domain::key::slot_set::{DatabaseMask, SlotSet};
 use crate::domain::key::{DATABASES, Partition, StorageKey, Token};
 use crate::domain::object::encode::for_each_dot;
@@ -21,11 +21,14 @@ use crate::dynamo::message::rebuild::{Page, RebuildRequest};
 use crate::membership::view::View;
 use crate::peer::link::Link;
 use crate::repair::COPIES_TIMEOUT;
+use crate::repair::pieces::borrow::Failed as NotFetched;
+use crate::repair::pieces::fetch::{Fetch, Trust};
 use crate::replica::Replica;
+use crate::replica::write::piecewise::NotMerged;
 use crate::runtime::env::spawn_blocking;
 use crate::runtime::throttle::task::Task;
 use crate::storage::commit::batch::Batch;
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use tokio::sync::oneshot;
 use xxhash_rust::xxh3::Xxh3;
@@ -61,6 +64,8 @@ pub struct Given {
     by: Vec<u16>,
     /// Hashes of the siblings, each with its key.
     siblings: HashSet<u128>,
+    /// The joined contexts of each large collection. A merge has removed every sibling that they cover and that was not held.
+    contexts: HashMap<StorageKey, Context>,
     /// The keys of damaged records, whose siblings are unknown.
     damaged: HashSet<StorageKey>,
     /// The highest GC watermark of this node and the nodes that it asked, each taken before that node read its copies.
@@ -110,7 +115,7 @@ pub async fn copy(
         let _epoch = replica.in_flight.enter();
         // This node's GC watermark does not advance during a rebuild, so nothing that it still needs is collected.
         let gc_watermark = replica.gc_watermark().max(Hlc(1));
-        let Some((page, bytes)) = request_page(link, wanted.partition, after.clone()).await else {
+        let Some((mut page, bytes)) = request_page(link, wanted.partition, after.clone()).await else {
             return Ok(Source::Down);
         };
         replica.throttle.take(Task::Rebuild, bytes as u64).await;
@@ -120,6 +125,22 @@ pub async fn copy(
             given.gc_watermark = given.gc_watermark.max(page.gc_watermark);
         }
         let next = page.objects.last().filter(|_| page.more).map(|(key, _)| key.clone());
+        for key in page.take_large().into_iter().filter(|key| wanted.slots.contains(key)) {
+            let trust = match page.rebuilding {
+                false => Trust::Home,
+                true if wanted.orphaned & (1 << key.database()) != 0 => Trust::LastCopy,
+                true => Trust::Unchecked,
+            };
+            let fetch = Fetch::new(replica, link, &key, wanted.view.policies[usize::from(key.database())].conflict);
+            match (Fetch { trust, doubts_own: true, task: Some(Task::Rebuild), ..fetch }).large().await {
+                Ok(pulled) if trust == Trust::Home => given.contexts.entry(key).or_default().join(&pulled.context),
+                Ok(_) => {}
+                Err(NotFetched::Local(NotMerged::Refused(Refusal::Old | Refusal::Rebuilding)))
+                    if trust == Trust::Unchecked => {}
+                Err(NotFetched::Link(_) | NotFetched::Remote) => return Ok(Source::Down),
+                Err(error) => return Err(Failed::Storage(error.to_string())),
+            }
+        }
         let (merger, wanted, mut noted) = (replica.clone(), wanted.clone(), std::mem::take(given));
         // Merge on a blocking thread, because one copy may have a million members.
         let merging = spawn_blocking(move || (merge(&merger, &wanted, page, gc_watermark, &mut noted), noted));
@@ -197,8 +218,11 @@ pub async fn drop_forgotten(
             let homes = view.ring.homes(partition, usize::from(view.policies[usize::from(key.database())].n));
             homes.iter().any(|home| usize::from(*home) == view.me) && homes.iter().any(|home| given.by.contains(home))
         };
-        let is_known =
-            |key: &StorageKey, dot: &Dot| given.siblings.contains(&hash(key, dot)) || given.damaged.contains(key);
+        let is_known = |key: &StorageKey, dot: &Dot| {
+            given.siblings.contains(&hash(key, dot))
+                || given.damaged.contains(key)
+                || given.contexts.get(key).is_some_and(|seen| seen.covers(dot))
+        };
         let may = |key: &StorageKey, dot: &Dot| is_rebuilt(key) && is_shared(key) && !is_known(key, dot);
         let keys = replica.settled(&from, to.as_ref().map(|to| to.as_slice()), given.gc_watermark, &may);
         let keys = keys.map_err(|error| Failed::Storage(error.to_string()))?;

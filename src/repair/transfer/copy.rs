@@ -14,6 +14,7 @@ use crate::membership::view::{Policies, View};
 use crate::peer::link::Link;
 use crate::repair::exchange::compare;
 use crate::repair::exchange::peer::Direction;
+use crate::repair::pieces::fetch::Fetch;
 use crate::repair::{ASKED_MAX, COPIES_TIMEOUT};
 use crate::replica::Replica;
 use crate::runtime::env::{boxed, spawn_blocking};
@@ -249,7 +250,7 @@ async fn stream(
             let answer = link.ask(page.into_body(), COPIES_TIMEOUT).await;
             let answer = answer.map_err(|error| format!("{}: {error}", node.address()))?;
             ctx.replica.throttle.take(Task::Transfer, answer.len() as u64).await;
-            let page = Page::read(&answer).map_err(|error| format!("{}: {error}", node.address()))?;
+            let mut page = Page::read(&answer).map_err(|error| format!("{}: {error}", node.address()))?;
             if page.rebuilding {
                 return Err(format!("{} has lost copies itself and is rebuilding", node.address()));
             }
@@ -257,8 +258,15 @@ async fn stream(
             let answer_bytes = answer.len() as u64;
             // The page then holds the last reference to the buffer, which is therefore freed before the commit.
             drop(answer);
+            let large = page.take_large();
             if store(ctx, &view, share.databases, page, gc_watermark).await? {
                 bytes.fetch_add(answer_bytes, Ordering::Relaxed);
+                for key in large.iter().filter(|key| share.databases >> key.database() & 1 == 1) {
+                    let fetch =
+                        Fetch::new(&ctx.replica, link, key, view.policies[usize::from(key.database())].conflict);
+                    let fetched = Fetch { task: Some(Task::Transfer), moved: Some(bytes), ..fetch }.large().await;
+                    fetched.map_err(|error| format!("{}: {error}", node.address()))?;
+                }
                 if !more || last.is_none() {
                     return Ok(());
                 }

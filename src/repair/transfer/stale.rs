@@ -10,17 +10,19 @@
 //! - All old home nodes that are not dead must respond, because a value's absence on only one of them proves nothing.
 
 use super::ctx::Ctx;
-use crate::domain::causality::Dot;
+use crate::domain::causality::{Context, Dot};
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::domain::object::digest::Digest;
 use crate::domain::object::record::inline_collection_bytes_max;
 use crate::dynamo::message::data::{Refusal, Requests, Response, read_responses};
 use crate::dynamo::transfer::Share;
+use crate::repair::COPIES_TIMEOUT;
+use crate::repair::pieces::fetch::Fetch;
 use crate::repair::reconcile;
 use crate::runtime::env::spawn_blocking;
 use crate::runtime::throttle::task::Task;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -43,18 +45,14 @@ pub(super) async fn drop_forgotten(ctx: &Ctx, share: &Share) -> Result<(), Strin
         replica.settled(&from, to.as_ref().map(|to| to.as_slice()), gc_watermark, &is_of_share)
     });
     let settled = settled.await.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
-    let mut unconfirmed = Vec::with_capacity(settled.len());
-    for key in settled {
-        if !is_held_elsewhere(ctx, share, &key).await {
-            unconfirmed.push(key);
-        }
-    }
-    for keys in unconfirmed.chunks(KEYS) {
+    for keys in settled.chunks(KEYS) {
         let known = Arc::new(known_elsewhere(ctx, share, keys).await?);
         let (replica, keys) = (ctx.replica.clone(), keys.to_vec());
         let forgetting = spawn_blocking(move || {
             let is_unknown = |key: &StorageKey, dot: &Dot| {
-                !known.whole.contains(key) && !known.siblings.contains(&(key.clone(), *dot))
+                !known.whole.contains(key)
+                    && !known.contexts.get(key).is_some_and(|seen| seen.covers(dot))
+                    && !known.siblings.contains(&(key.clone(), *dot))
             };
             replica.forget_stable(keys, gc_watermark, &is_unknown)
         });
@@ -69,34 +67,20 @@ pub(super) async fn drop_forgotten(ctx: &Ctx, share: &Share) -> Result<(), Strin
     Ok(())
 }
 
-/// Reconciles a large collection, and returns whether an old home node holds all of its causally stable members. A busy
-/// collection reaches a new home node with its next change, and its digests never match. Without this check, every old
-/// home node would have to send all members.
-async fn is_held_elsewhere(ctx: &Ctx, share: &Share, key: &StorageKey) -> bool {
-    if ctx.replica.paged_bytes(key) <= inline_collection_bytes_max() {
-        return false;
-    }
-    let view = ctx.view();
-    for link in share.sources.iter().filter_map(|source| view.nodes[view.index_of_tag(*source)?].link.as_ref()) {
-        if matches!(reconcile::pull(&ctx.replica, link, key).await, Ok(Some(pulled)) if pulled.knows_settled) {
-            return true;
-        }
-    }
-    false
-}
-
 /// The data that the old home nodes hold.
 #[derive(Default)]
 struct Known {
     /// Keys for which an old home node has an identical copy, or a damaged one.
     whole: BTreeSet<StorageKey>,
     siblings: BTreeSet<(StorageKey, Dot)>,
+    /// The joined contexts of each large collection. A merge has removed every sibling that they cover and that was not held.
+    contexts: BTreeMap<StorageKey, Context>,
 }
 
 async fn known_elsewhere(ctx: &Ctx, share: &Share, keys: &[StorageKey]) -> Result<Known, String> {
     let (replica, held) = (ctx.replica.clone(), keys.to_vec());
     let digests = spawn_blocking(move || {
-        let digest = |key: &StorageKey| replica.peek(key).map_or(Digest(0), |copy| copy.digest(key));
+        let digest = |key: &StorageKey| replica.describe(key).map_or(Digest(0), |(summary, _)| summary.digest);
         held.iter().map(digest).collect::<Vec<Digest>>()
     });
     let digests = digests.await.map_err(|error| error.to_string())?;
@@ -105,11 +89,14 @@ async fn known_elsewhere(ctx: &Ctx, share: &Share, keys: &[StorageKey]) -> Resul
         let Some(node) = view.index_of_tag(*source).map(|at| &view.nodes[at]) else { continue };
         let link = node.link.as_ref().ok_or("there is no link to the other node")?;
         let mut requests = Requests::default();
-        keys.iter().zip(&digests).for_each(|(key, digest)| requests.read(key, *digest));
+        keys.iter().zip(&digests).for_each(|(key, digest)| requests.read_small(key, *digest, link.is_outdated()));
         let failure = |why: &dyn std::fmt::Display| {
             format!("could not ask {} which values it has garbage-collected: {why}", node.address())
         };
-        let answer = link.ask(requests.into_body(), TIMEOUT).await.map_err(|error| failure(&error))?;
+        let answer = link
+            .ask(requests.into_body(), if link.is_outdated() { COPIES_TIMEOUT } else { TIMEOUT })
+            .await
+            .map_err(|error| failure(&error))?;
         let answers = read_responses(&answer, keys.len()).map_err(|error| failure(&error))?;
         ctx.replica.throttle.take(Task::Transfer, answer.len() as u64).await;
         for (key, answer) in keys.iter().zip(answers) {
@@ -117,6 +104,16 @@ async fn known_elsewhere(ctx: &Ctx, share: &Share, keys: &[StorageKey]) -> Resul
                 Response::Same | Response::Refused(Refusal::Damaged) => drop(known.whole.insert(key.clone())),
                 Response::Object(object) => {
                     known.siblings.extend(object.siblings.iter().map(|sibling| (key.clone(), sibling.dot)));
+                }
+                Response::Refused(Refusal::Large) => {
+                    let fetch =
+                        Fetch::new(&ctx.replica, link, key, view.policies[usize::from(key.database())].conflict);
+                    let pulled = Fetch { doubts_own: true, task: Some(Task::Transfer), ..fetch }.large().await;
+                    known
+                        .contexts
+                        .entry(key.clone())
+                        .or_default()
+                        .join(&pulled.map_err(|error| failure(&error))?.context);
                 }
                 _ => return Err(failure(&"it is rebuilding its own copies")),
             }

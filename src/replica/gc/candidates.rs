@@ -192,6 +192,9 @@ impl Replica {
         }
         let (mut batch, mut forgotten) = (Batch::freeing_space(), 0);
         for key in keys {
+            if self.lend(&key).and_then(|large| large.has_stable(gc_watermark, |dot| may(&key, dot))) == Some(false) {
+                continue;
+            }
             forgotten += self.store.edit(&mut batch, key.as_bytes(), |old| {
                 let Some(Ok(mut record)) = old.as_ref().map(Record::decode) else { return (0, Edit::Keep) };
                 let before = record.object.clone();

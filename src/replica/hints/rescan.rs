@@ -17,6 +17,7 @@ use crate::domain::key::StorageKey;
 use crate::domain::object::record::whole_bytes;
 use crate::replica::Replica;
 use crate::storage::commit::batch::Batch;
+use crate::storage::commit::paged::deltas::Skip;
 use crate::storage::engine::Keyspace;
 use crate::storage::error::StorageError;
 use bytes::Bytes;
@@ -163,9 +164,9 @@ impl Replica {
     ) -> Result<Rescanned, StorageError> {
         let from = after.map_or_else(Vec::new, |after| [&after[..], &[0]].concat());
         let (mut keys, mut bytes) = (Vec::new(), 0);
-        self.store.scan(Keyspace::Objects, &from, None, &mut |key, value| {
+        self.store.scan_objects(&from, None, Skip::All, &mut |key, value| {
             keys.push(Bytes::copy_from_slice(key));
-            bytes += (key.len() + value.len()) as u64;
+            bytes += (key.len() + value.map_or(0, <[u8]>::len)) as u64;
             if keys.len() < PAGE { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         })?;
         let mut last = keys.last().filter(|_| keys.len() == PAGE).cloned();
@@ -197,10 +198,10 @@ impl Replica {
     ) -> Result<(), StorageError> {
         // Hold the lock until the hint is submitted, so that a delivery either sees it or has already deleted the copy.
         let _held = self.hints.lock(key);
-        let Some(record) = self.store.get(key.as_bytes())? else { return Ok(()) };
+        let Some(record) = self.store.get_without_deltas(key.as_bytes())? else { return Ok(()) };
         if always || self.is_hinted(key, |_| true)? != Some(true) {
             let mut batch = Batch::new();
-            self.note_hint(&mut batch, key, Some(home), whole_bytes(&record), now_ms);
+            self.note_hint(&mut batch, key, Some(home), whole_bytes(&record).max(self.paged_bytes(key)), now_ms);
             self.submit(batch, false, drop);
         }
         Ok(())

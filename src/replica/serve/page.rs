@@ -2,27 +2,44 @@
 
 use crate::domain::key::StorageKey;
 use crate::domain::object::record::{Record, is_whole, object_bytes};
-use crate::dynamo::message::rebuild::{PAGE_BYTES, Page};
+use crate::dynamo::message::rebuild::{IN_PIECES, PAGE_BYTES, Page};
 use crate::replica::Replica;
-use crate::storage::engine::Keyspace;
+use crate::storage::commit::paged::deltas::Skip;
 use crate::storage::error::StorageError;
 use bytes::Bytes;
 use std::ops::ControlFlow;
 
 impl Replica {
-    /// The records from `from` (included) to `to` (excluded), until the page is full. Of a damaged one only the key: the other
-    /// homes have it, but nobody may take it for forgotten.
-    pub fn page(&self, from: &[u8], to: Option<&[u8]>) -> Result<Page, StorageError> {
+    /// Reads the records in `from..to` until the page is full. A damaged record is listed without its object, so that the
+    /// other node does not take it for garbage-collected. With `knows_pieces`, a large collection is listed as [`IN_PIECES`].
+    pub fn page(&self, from: &[u8], to: Option<&[u8]>, knows_pieces: bool) -> Result<Page, StorageError> {
         self.store.commit_barrier()?;
         let (mut page, mut bytes) = (Page { gc_watermark: self.gc_watermark(), ..Page::default() }, 0);
-        self.store.scan(Keyspace::Objects, from, to, &mut |key, value| {
+        let mut result = Ok(());
+        self.store.scan_objects(from, to, Skip::Slow, &mut |key, value| {
             if bytes >= PAGE_BYTES {
                 page.more = true;
                 return ControlFlow::Break(());
             }
-            let record = Bytes::copy_from_slice(value);
             let key = StorageKey::from_bytes(Bytes::copy_from_slice(key));
             if let Some(key) = key {
+                let record = match value {
+                    Some(value) => Bytes::copy_from_slice(value),
+                    None if knows_pieces && self.moves_in_pieces(&key) => {
+                        // The page ends here, so that an interruption does not repeat many such collections.
+                        bytes = PAGE_BYTES;
+                        page.objects.push((key, IN_PIECES));
+                        return ControlFlow::Continue(());
+                    }
+                    None => match self.store.get(key.as_bytes()) {
+                        Ok(Some(record)) => record,
+                        Ok(None) => return ControlFlow::Continue(()),
+                        Err(error) => {
+                            result = Err(error);
+                            return ControlFlow::Break(());
+                        }
+                    },
+                };
                 let sound = Record::decode(&record);
                 bytes += key.as_bytes().len() + record.len() + sound.as_ref().map_or(0, Record::blob_bytes);
                 let object =
@@ -31,7 +48,8 @@ impl Replica {
             }
             ControlFlow::Continue(())
         })?;
-        // Only now: a visitor must not read.
+        result?;
+        // Blob files must not be read during the scan.
         for (key, object) in page.objects.iter_mut().filter(|(_, object)| !is_whole(object)) {
             *object = self.object_now(key).unwrap_or_default();
         }

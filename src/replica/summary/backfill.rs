@@ -16,9 +16,11 @@ pub(in crate::replica) mod state;
 
 use super::slot_counter::KeyState;
 use crate::domain::key::{SLOTS, Slots, StorageKey};
+use crate::domain::object::Object;
 use crate::domain::object::record::Record;
+use crate::domain::object::value::Held;
 use crate::replica::Replica;
-use crate::storage::engine::Keyspace;
+use crate::storage::commit::paged::deltas::Skip;
 use crate::storage::error::StorageError;
 use crate::util::simulated::is_simulated;
 use bytes::Bytes;
@@ -176,35 +178,55 @@ impl Page<'_> {
         // These keys changed before the page was opened, but a scan may not see them yet.
         let uncommitted: HashSet<Bytes> = self.replica.store.changed_keys(from, to).into_iter().collect();
         for key in &uncommitted {
-            if let Some(record) = self.replica.store.get(key)? {
-                self.take(key, &record);
-            }
+            self.read_key(key)?;
         }
         let (mut end, mut looked, mut bytes) = (None, 0, 0);
-        self.replica.store.scan(Keyspace::Objects, from, to, &mut |key, record| {
+        let mut result = Ok(());
+        self.replica.store.scan_objects(from, to, Skip::Slow, &mut |key, record| {
             if looked >= page_keys() || bytes >= PAGE_BYTES {
                 end = Some(Bytes::copy_from_slice(key));
                 return ControlFlow::Break(());
             }
-            (looked, bytes) = (looked + 1, bytes + key.len() + record.len());
+            (looked, bytes) = (looked + 1, bytes + key.len() + record.map_or(0, <[u8]>::len));
             if uncommitted.is_empty() || !uncommitted.contains(key) {
-                self.take(key, &Bytes::copy_from_slice(record));
+                match record {
+                    Some(record) => self.take(key, &Bytes::copy_from_slice(record)),
+                    None => result = self.read_key(key).map(|read| bytes += read),
+                }
             }
-            ControlFlow::Continue(())
+            if result.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         })?;
+        result?;
         self.bytes += bytes as u64;
         Ok(end)
+    }
+
+    /// Counts the newest version of a key, and returns its size. A large collection is read one page at a time.
+    fn read_key(&mut self, name: &[u8]) -> Result<usize, StorageError> {
+        if let Some(key) = StorageKey::from_bytes(Bytes::copy_from_slice(name))
+            && let Some(snapshot) = self.replica.lend(&key)
+            && let Some(sample) = snapshot.sample()
+        {
+            self.count(&key, &sample, Share::with(&sample, snapshot.summary(&key).digest));
+            return Ok(snapshot.bytes());
+        }
+        let record = self.replica.store.get(name)?;
+        Ok(record.inspect(|record| self.take(name, record)).map_or(0, |record| record.len()))
     }
 
     /// A damaged record counts as absent.
     fn take(&mut self, key: &[u8], record: &Bytes) {
         let Some(key) = StorageKey::from_bytes(Bytes::copy_from_slice(key)) else { return };
         let Ok(Record { object, .. }) = Record::decode(record) else { return };
+        self.count(&key, &object, Share::of(&key, &object));
+    }
+
+    fn count(&mut self, key: &StorageKey, object: &Object<Held>, share: Share) {
         let replica = self.replica;
-        replica.flushes.seen.note(key.database(), &object, replica.tag);
+        replica.flushes.seen.note(key.database(), object, replica.tag);
         if object.may_have_garbage() {
-            replica.gc_candidates.note(&key, &object, replica.clock.drift_ms_max());
+            replica.gc_candidates.note(key, object, replica.clock.drift_ms_max());
         }
-        self.found.push((Bytes::copy_from_slice(key.as_bytes()), Share::of(&key, &object)));
+        self.found.push((Bytes::copy_from_slice(key.as_bytes()), share));
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! # Contract
 //! The result equals that of [`Replica::merge`] with the whole collection that the difference was computed from. A
-//! small difference is stored as one more delta. A [large](SHARE) one is stored as a new record, which is built without
+//! small difference is stored as one more delta. A [large](is_large_share) one is stored as a new record, which is built without
 //! holding the key's lock.
 
 use super::keyed;
@@ -18,8 +18,10 @@ use crate::replica::clock::wall_ms;
 use crate::storage::commit::batch::Batch;
 use crate::storage::key_value::KeyValue;
 
-/// A difference brings much that is slow, and has one in so many of the bytes that are held.
-const SHARE: usize = 16;
+/// Whether a difference of this size is cheaper to merge by rewriting the collection than by changing it in place.
+pub fn is_large_share(bytes: usize, collection_bytes: usize) -> bool {
+    bytes > inline_collection_bytes_max().max(collection_bytes / 16)
+}
 
 /// A difference, and by what it is taken in.
 #[derive(Clone)]
@@ -54,7 +56,7 @@ impl Replica {
             return None;
         }
         let (bytes, arriving) = (difference.part.encoded_bytes(), Arriving { asked, difference, gc_watermark, home });
-        let is_much = bytes > inline_collection_bytes_max().max(self.paged_bytes(key) / SHARE);
+        let is_much = is_large_share(bytes, self.paged_bytes(key));
         let made = is_much.then(|| self.made_beforehand(key, arriving.clone())).flatten();
         let _held = self.hints.hold(key, home);
         let summary = made.and_then(|made| self.store_made(batch, key, made)).or_else(|| {

@@ -42,16 +42,16 @@ enum Incoming {
     Metadata(Metadata),
 }
 
-/// By what a copy is taken in.
+/// The rules for merging one copy.
 #[derive(Clone, Copy)]
-struct Terms {
-    /// What was settled where and when it was read.
-    gc_watermark: Hlc,
-    /// Whether it was written just now, by the coordinator that sends it.
-    is_put: bool,
-    conflict: Conflict,
-    /// The home that this node stands in for.
-    home: Option<NodeTag>,
+pub(super) struct Terms {
+    /// The GC watermark of the copy's source when the copy was read.
+    pub(super) gc_watermark: Hlc,
+    /// Whether the coordinator that sends the copy has just written it.
+    pub(super) is_put: bool,
+    pub(super) conflict: Conflict,
+    /// The home node for which this node acts as a fallback node.
+    pub(super) home: Option<NodeTag>,
 }
 
 /// A record that a copy changes.
@@ -141,7 +141,7 @@ impl Replica {
     }
 
     /// Prepares for a copy, or refuses it.
-    fn begin_merge<V: Value>(
+    pub(super) fn begin_merge<V: Value>(
         &self,
         batch: &mut Batch,
         key: &StorageKey,

@@ -33,10 +33,15 @@ impl Store {
     ) -> Result<(), StorageError> {
         let mut from = Bytes::copy_from_slice(from);
         loop {
-            let mut long = None;
+            if to.is_some_and(|to| from[..] >= *to) {
+                return Ok(());
+            }
+            let (mut long, mut skipped) = (None, None);
             self.shared.engine.scan(Keyspace::Objects, &from, to, &mut |key, value| {
-                if record_of(key).is_some() {
-                    return ControlFlow::Continue(());
+                if let Some(owner) = record_of(key) {
+                    // Seek past the other pages, of which there may be very many.
+                    skipped = Some(key_after(owner));
+                    return ControlFlow::Break(());
                 }
                 if is_large_collection(value) {
                     let is_quick = is_root(value) || (skip == Skip::Slow && value.len() <= QUICK_BYTES_MAX);
@@ -45,6 +50,10 @@ impl Store {
                 }
                 visit(key, Some(value))
             })?;
+            if let Some(next) = skipped {
+                from = next;
+                continue;
+            }
             // The engine must not be called while it scans.
             let Some((key, layout)) = long else { return Ok(()) };
             let flow = match self.skips(skip, &key, layout)? {

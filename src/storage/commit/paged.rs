@@ -8,3 +8,4 @@ pub(super) mod indexes;
 pub(super) mod catalog;
 pub(super) mod whole;
 pub mod deltas;
+pub mod staging;

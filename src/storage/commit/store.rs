@@ -324,18 +324,19 @@ impl Store {
 
     /// Blocks until everything submitted so far is committed. Never call it in a `done`.
     pub fn commit_barrier(&self) -> Result<(), StorageError> {
-        self.wait(false)
+        self.wait(Batch::new(), false)
     }
 
     /// Blocks until everything submitted so far is fsynced. Never call it in a `done`.
     pub fn sync(&self) -> Result<(), StorageError> {
-        self.wait(true)
+        self.wait(Batch::new(), true)
     }
 
-    fn wait(&self, sync: bool) -> Result<(), StorageError> {
+    /// Submits a batch, and blocks until it is committed.
+    pub(super) fn wait(&self, batch: Batch, sync: bool) -> Result<(), StorageError> {
         let (told, receiver) = mpsc::sync_channel(1);
         let done = move |result: Result<Committed, StorageError>| drop(told.send(result.map(drop)));
-        self.committer.submit(Parts::default(), sync, Box::new(done));
+        self.submit(batch, sync, Box::new(done));
         if is_simulated() {
             self.committer.commit_waiting();
         }

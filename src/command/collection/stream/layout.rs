@@ -28,12 +28,12 @@ use bytes::{Buf, BufMut, Bytes};
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-const HEADER: u8 = 0;
-const GROUP: u8 = 1;
-const CONSUMER: u8 = 2;
-const PENDING: u8 = 3;
-const OWNED: u8 = 4;
-const ENTRY: u8 = 5;
+pub(in crate::command) const HEADER: u8 = 0;
+pub(in crate::command) const GROUP: u8 = 1;
+pub(in crate::command) const CONSUMER: u8 = 2;
+pub(in crate::command) const PENDING: u8 = 3;
+pub(in crate::command) const OWNED: u8 = 4;
+pub(in crate::command) const ENTRY: u8 = 5;
 
 const ID_BYTES: usize = 16;
 const UNKNOWN: u64 = u64::MAX;
@@ -47,6 +47,24 @@ pub type EvaluateStream = fn(&Call<'_>, &mut Stream<'_>) -> Result<Reply, Reply>
 /// Whether the member with this name holds a consumer's times.
 pub fn is_consumer(name: &[u8]) -> bool {
     name.first() == Some(&CONSUMER)
+}
+
+/// Whether a member has the layout of one of the records above.
+pub fn is_record(Member { name, value }: &Member) -> bool {
+    fn after_sized(bytes: &[u8]) -> Option<&[u8]> {
+        let (length, rest) = bytes.split_first_chunk()?;
+        rest.get(u32::from_be_bytes(*length) as usize..)
+    }
+    let is_id = |rest: Option<&[u8]>| rest.is_some_and(|id| id.len() == ID_BYTES);
+    let after_pairs = || std::iter::successors(Some(&value[..]), |rest| after_sized(after_sized(rest)?));
+    match (&name[..], value.len()) {
+        ([HEADER], 40) | ([GROUP, ..], 24) => true,
+        ([CONSUMER, rest @ ..], 16) => after_sized(rest).is_some(),
+        ([PENDING, rest @ ..], 16..) => is_id(after_sized(rest)),
+        ([OWNED, rest @ ..], 0) => is_id(after_sized(rest).and_then(after_sized)),
+        ([ENTRY, id @ ..], 1..) => is_id(Some(id)) && after_pairs().any(<[u8]>::is_empty),
+        _ => false,
+    }
 }
 
 /// The counters of a stream.
@@ -372,7 +390,7 @@ fn put_sized(out: &mut Vec<u8>, bytes: &[u8]) {
     out.put_slice(bytes);
 }
 
-fn prefix(tag: u8, names: &[&[u8]]) -> Vec<u8> {
+pub(in crate::command) fn prefix(tag: u8, names: &[&[u8]]) -> Vec<u8> {
     let mut prefix = vec![tag];
     names.iter().for_each(|name| put_sized(&mut prefix, name));
     prefix
@@ -386,7 +404,7 @@ fn consumer_name(group: &[u8], consumer: &[u8]) -> Bytes {
     [&prefix(CONSUMER, &[group])[..], consumer].concat().into()
 }
 
-fn id_of(name: &[u8]) -> Id {
+pub(in crate::command) fn id_of(name: &[u8]) -> Id {
     Id(name.last_chunk::<ID_BYTES>().map_or(0, |id| u128::from_be_bytes(*id)))
 }
 
@@ -403,14 +421,14 @@ pub fn known(number: u64) -> Option<u64> {
     (number != UNKNOWN).then_some(number)
 }
 
-fn group_of(mut value: Bytes) -> Group {
+pub(in crate::command) fn group_of(mut value: Bytes) -> Group {
     Group { last_id: take_id(&mut value), entries_read: known(take_number(&mut value)) }
 }
 
-fn consumer_of(mut value: Bytes) -> Consumer {
+pub(in crate::command) fn consumer_of(mut value: Bytes) -> Consumer {
     Consumer { seen_ms: take_number(&mut value), active_ms: known(take_number(&mut value)) }
 }
 
-fn pending_of(mut value: Bytes) -> Pending {
+pub(in crate::command) fn pending_of(mut value: Bytes) -> Pending {
     Pending { delivered_ms: take_number(&mut value), deliveries: take_number(&mut value), consumer: value }
 }

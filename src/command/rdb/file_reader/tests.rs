@@ -15,6 +15,7 @@ fn records() -> Vec<Record> {
         held: Held::Collection(Collection { kind, members: vec![Member { name: name.into(), value }] }),
         expiry: Some(NOW_MS),
         older: Vec::new(),
+        rest: Spool::default(),
     };
     vec![
         Record::of(Bytes::new(), &siblings, NOW_MS).unwrap(),
@@ -58,5 +59,28 @@ fn length_beyond_the_end_of_the_file_is_not_allocated() {
     let huge = [0x81, 0x7f, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff];
     for before in [&b"\x00\x01k"[..], b"\x04\x01k", b"\x00\x01k\xc3\x01", b"\xfa"] {
         assert_eq!(read(&[b"REDIS0009", before, &huge, b"\x00"].concat()).unwrap_err().offset, 9);
+    }
+}
+
+#[test]
+fn a_large_collection_is_spooled_in_order() {
+    for kind in [Kind::Hash, Kind::Set, Kind::SortedSet, Kind::List] {
+        let member = |number: u32| {
+            let text = Bytes::from(format!("{number:0500}"));
+            match kind {
+                Kind::List => Member { name: Bytes::new(), value: text },
+                Kind::Set => Member { name: text, value: Bytes::new() },
+                _ => Member { name: text, value: score_bytes(number.into()) },
+            }
+        };
+        let (members, mut writer): (Vec<_>, _) = ((0..10_000).map(member).collect(), FileWriter::default());
+        let held = Held::Collection(Collection { kind, members: members.clone() });
+        Record { held, ..records().remove(1) }.encode(&mut writer.out);
+        let items = read(&writer.finish()).unwrap();
+        let [Item::Key { record: Record { held: Held::Collection(first), rest, .. }, .. }] = &items[..] else {
+            panic!("no {kind:?}")
+        };
+        assert!(first.members.len() < rest.members);
+        assert!(first.members.iter().cloned().chain(rest.pieces().flat_map(Result::unwrap)).eq(members), "{kind:?}");
     }
 }

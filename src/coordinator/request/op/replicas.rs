@@ -1,12 +1,14 @@
 //! The exchange between an operation and its replicas: sends copies of a write, and handles each response.
 
-use super::{CATCH_UPS_MAX, Op, OpState};
-use crate::coordinator::request::catch_up::{CaughtUp, Lagging, Waiting};
+use super::{CATCH_UPS_MAX, Ended, Op, OpState};
+use crate::coordinator::request::catch_up::{CaughtUp, Lagging, RETRY_DELAYS, Waiting};
 use crate::coordinator::request::ctx::Ctx;
 use crate::coordinator::request::outbound::{Behind, Outbound, UNPLACED};
 use crate::coordinator::request::read_op::Purpose;
-use crate::coordinator::request::route::first_reachable_home;
+use crate::coordinator::request::route::{first_reachable_home, homes};
 use crate::domain::causality::Hlc;
+use crate::domain::key::StorageKey;
+use crate::domain::object::indexed::pieces::whole_bytes_max;
 use crate::dynamo::message::data::{Refusal, Response};
 use crate::dynamo::message::operation::Failure;
 use crate::dynamo::message::operation::{Operation, OperationKind, Outcome};
@@ -103,6 +105,10 @@ impl Op {
                         outbound.catch_ups.push(Waiting { at, node, key: self.key.clone(), lagging, waited });
                         self.catch_ups_left -= 1;
                     }
+                    // Only a catch-up can transfer a collection of this size.
+                    Some(_) if sends_changes && ctx.coordinator.replica.paged_bytes(&self.key) > whole_bytes_max() => {
+                        self.failed(node, false, at, ctx, outbound)
+                    }
                     _ => self.send_copies(again.as_slice(), true, at, ctx, outbound),
                 }
             }
@@ -119,6 +125,13 @@ impl Op {
                     self.catch_ups_left -= 1;
                 }
             },
+            (OpState::Get(_) | OpState::GetMetadata(_), Response::Refused(Refusal::Large))
+                if !self.decided && is_home(&self.key, ctx) =>
+            {
+                let (lagging, waited) = (Lagging::Own, RETRY_DELAYS.len() as u8);
+                outbound.catch_ups.push(Waiting { at, node, key: self.key.clone(), lagging, waited });
+                self.starts_over = true;
+            }
             (OpState::Get(read_op), Response::Same) => read_op.machine.answered(&self.key, node, read_op.own, None),
             (OpState::GetMetadata(read_op), Response::Same) => {
                 read_op.machine.answered(&self.key, node, read_op.own, None)
@@ -192,6 +205,20 @@ impl Op {
         ctx: &Ctx<'_>,
         outbound: &mut Outbound,
     ) {
+        if self.starts_over {
+            let operation = match &mut self.state {
+                OpState::Get(read_op) if !self.decided => read_op.take_operation(&self.key),
+                OpState::GetMetadata(read_op) if !self.decided => read_op.take_operation(&self.key),
+                _ => None,
+            };
+            match operation {
+                Some(operation) => {
+                    *self = Op::ended(self.key.clone(), Ended::Postponed(operation, Failure::ValueUnknown))
+                }
+                None => self.failed(waiting.node, false, at, ctx, outbound),
+            }
+            return;
+        }
         match &mut self.state {
             OpState::Get(read_op) => {
                 read_op.caught_up(&self.key, (waiting.node, caught_up), at, ctx, outbound);
@@ -239,4 +266,8 @@ impl Op {
             OpState::Forwarded { .. } | OpState::Continued(_) | OpState::Over => {}
         }
     }
+}
+
+fn is_home(key: &StorageKey, ctx: &Ctx<'_>) -> bool {
+    homes(ctx.view, key, ctx.view.policies[usize::from(key.database())].n).any(|home| usize::from(home) == ctx.view.me)
 }

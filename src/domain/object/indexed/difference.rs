@@ -11,12 +11,14 @@
 //! it.
 
 use super::Indexed;
+use super::entry::IndexEntry;
 use crate::domain::causality::{Context, Dot};
 use crate::domain::key::StorageKey;
 use crate::domain::object::delta::{Delta, Removed};
 use crate::domain::object::summary::Summary;
 use crate::domain::object::value::Held;
 use crate::domain::object::{Object, Sibling};
+use crate::util::btree::Entry;
 use xxhash_rust::xxh3::xxh3_64;
 
 /// The average number of members in a bucket. A bucket adds eight bytes to an outline, and is sent in full if one of
@@ -59,7 +61,7 @@ pub(super) fn add_to_bucket(sums: &mut [u64], context: &Context, dot: &Dot, dige
 }
 
 /// Whether a member may differ between the replicas: the requester has not seen it, or its bucket's sums differ.
-pub(super) fn is_disputed(dot: &Dot, asked: &Outline, differs: &[bool]) -> bool {
+pub fn is_disputed(dot: &Dot, asked: &Outline, differs: &[bool]) -> bool {
     !asked.context.covers(dot) || differs[bucket(dot, differs.len())]
 }
 
@@ -80,11 +82,16 @@ impl Indexed {
     /// Builds the response to an outline by visiting every member. Returns `None` if one copy had already expired when
     /// the other's expiry was extended.
     pub fn difference(&self, key: &StorageKey, asked: &Outline) -> Option<Difference> {
+        self.difference_within(key, asked, usize::MAX)
+    }
+
+    /// Like [`Indexed::difference`], but also returns `None` if the difference would take more than `bytes_max` of memory.
+    pub fn difference_within(&self, key: &StorageKey, asked: &Outline, bytes_max: usize) -> Option<Difference> {
         if !self.can_merge(asked.summary.newest) {
             return None;
         }
         let differs = asked.differs_from(&self.sums(&asked.context, asked.sums.len())?);
-        let disputed = self.disputed(asked, &differs)?;
+        let disputed = self.disputed(|dot| is_disputed(dot, asked, &differs), bytes_max)?;
         Some(self.difference_of(key, differs, disputed))
     }
 
@@ -116,7 +123,9 @@ impl Indexed {
         if !expires_alike || !own.includes(&asked.summary) || differs.len() != asked.sums.len() {
             return None;
         }
-        let disputed = self.disputed(asked, &differs)?;
+        // The other replica cannot have changed or removed a member that it has never seen.
+        let disputed =
+            self.disputed(|dot| part.context.covers(dot) && is_disputed(dot, asked, &differs), usize::MAX)?;
         self.merge_lifetime(part.lifetime)?;
         let (mut removed, mut is_news) = (Vec::new(), vec![true; part.siblings.len()]);
         for held in disputed {
@@ -144,8 +153,18 @@ impl Indexed {
         Some(sums)
     }
 
-    /// The members that may differ between the replicas.
-    fn disputed(&self, asked: &Outline, differs: &[bool]) -> Option<Vec<Sibling<Held>>> {
-        self.siblings_where(|dot| is_disputed(dot, asked, differs))
+    /// The members that may differ between the replicas, unless they take more than `bytes_max` of memory.
+    fn disputed(&self, may_differ: impl Fn(&Dot) -> bool, bytes_max: usize) -> Option<Vec<Sibling<Held>>> {
+        let mut siblings: Vec<_> = self.rivals.iter().filter(|rival| may_differ(&rival.dot)).cloned().collect();
+        let mut bytes = 0;
+        self.members.visit_while(0, |_, entry| {
+            if may_differ(&entry.dot) {
+                bytes += entry.encoded_bytes() + IndexEntry::MEMORY_BYTES;
+                // Copy the member, because it would otherwise keep its whole page in memory.
+                siblings.push(IndexEntry::of(&entry.sibling(self.kind)).sibling(self.kind));
+            }
+            bytes <= bytes_max
+        })?;
+        (bytes <= bytes_max).then_some(siblings)
     }
 }

@@ -64,6 +64,7 @@ impl Indexed {
             | AccessPattern::Each
             | AccessPattern::Elements
             | AccessPattern::Version
+            | AccessPattern::AllIfSmall
             | AccessPattern::Siblings => return None,
             AccessPattern::Number => {}
             AccessPattern::Named | AccessPattern::Paired { .. } => members = self.named(request.names()?),

@@ -46,6 +46,9 @@ fn removed_at_once() -> usize {
     if cfg!(test) || is_simulated() { 8 } else { 128 }
 }
 
+/// The most obsolete blocks and pages that stay on disk for the sake of a transfer.
+const SPARED_MAX: usize = 1 << 18;
+
 /// A collection is quiet, and can be written back, if it had fewer changes than this since the last check.
 const QUIET_CHANGES: u64 = 64;
 
@@ -167,13 +170,29 @@ impl Open {
         !self.obsolete.is_empty()
     }
 
+    /// Whether there are obsolete keys, and no transfer needs them.
+    pub(in crate::storage::commit) fn may_remove_obsolete(&self) -> bool {
+        self.has_obsolete() && (self.obsolete.len() > SPARED_MAX || !self.pages.is_in_transfer())
+    }
+
+    /// Takes a snapshot for a transfer. It does not keep the cached pages in memory.
+    pub(in crate::storage::commit) fn snapshot_for_transfer(&self) -> Indexed {
+        let mut snapshot = self.indexed.snapshot();
+        snapshot.keep_in(self.pages.pin_for_transfer());
+        snapshot.evict(snapshot.clean_bytes(), self.write_back.as_ref().map_or(u64::MAX, WriteBack::written));
+        snapshot
+    }
+
     /// Returns the next obsolete keys to remove, once the root and the earlier removals are committed.
     pub(in crate::storage::commit) fn take_obsolete(
         &mut self,
         key: &[u8],
         is_committed: IsCommitted<'_>,
     ) -> Vec<Bytes> {
-        if !self.has_obsolete() || !is_committed(key) || !self.removed.as_ref().is_none_or(|last| is_committed(last)) {
+        if !self.may_remove_obsolete()
+            || !is_committed(key)
+            || !self.removed.as_ref().is_none_or(|last| is_committed(last))
+        {
             return Vec::new();
         }
         let removed = self.obsolete.split_off(self.obsolete.len().saturating_sub(removed_at_once()));
@@ -292,7 +311,7 @@ impl Open {
         let WriteBack { root, layout, freed, .. } = write_back;
         let mut gone = self.keys_of(key, layout.first_block, freed);
         (self.layout, self.strays, self.obsolete) = (layout, Vec::new(), Vec::new());
-        if gone.len() <= removed_at_once() {
+        if gone.len() <= removed_at_once() && !self.pages.is_in_transfer() {
             return Written { root: Some((root, gone)), ..Written::default() };
         }
         // Removing all these keys in one commit would delay other writes.

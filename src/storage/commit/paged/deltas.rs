@@ -39,7 +39,7 @@ use std::sync::atomic::Ordering;
 impl Shared {
     /// Takes or loads a collection's index. Returns `None` if it is small or cannot be indexed. Requires the key's
     /// lock.
-    fn open(&self, key: &[u8]) -> Result<Option<Box<Open>>, StorageError> {
+    pub(super) fn open(&self, key: &[u8]) -> Result<Option<Box<Open>>, StorageError> {
         // Read the count first, because a commit that fails later may roll back data that the index is built from.
         let losses = self.counters.losses.load(Ordering::Acquire);
         match self.indexes.take(key) {
@@ -88,7 +88,7 @@ impl Shared {
     }
 
     /// Returns an index to the cache, unless one of its pages has failed. Requires the key's lock.
-    fn keep(&self, key: &[u8], open: Box<Open>) {
+    pub(super) fn keep(&self, key: &[u8], open: Box<Open>) {
         match open.pages.failure() {
             None => self.indexes.keep(key, open),
             Some(Failure::Damaged) => self.indexes.note_damage(key),
@@ -178,6 +178,16 @@ impl Store {
         let answer = Some(read(&open.indexed)).filter(|_| !open.indexed.has_failed());
         self.shared.keep(key, open);
         Ok(answer)
+    }
+
+    /// Takes a snapshot from which a large collection can be read in pieces. Returns `None` if the key has no index.
+    pub fn snapshot_for_transfer(&self, key: &[u8]) -> Result<Option<Indexed>, StorageError> {
+        self.load_index(key)?;
+        let _unchanged = self.shared.pending_writes.lock(key);
+        let Some(open) = self.shared.open(key)? else { return Ok(None) };
+        let snapshot = open.snapshot_for_transfer();
+        self.shared.keep(key, open);
+        Ok(Some(snapshot))
     }
 
     /// Builds a large collection's record from its cached index. On `None`, the caller must decode the stored record.
@@ -287,7 +297,7 @@ impl Store {
         let changing = shared.pending_writes.lock(key);
         let Some(mut open) = shared.open(key)? else { return Ok(false) };
         open.is_queued = false;
-        if !may_write || !(open.has_obsolete() || open.may_write_back()) {
+        if !may_write || !(open.may_remove_obsolete() || open.may_write_back()) {
             shared.keep(key, open);
             return Ok(false);
         }
@@ -297,12 +307,12 @@ impl Store {
             return Ok(false);
         }
         let before = open.layout;
-        let (is_committed, has_obsolete) = (shared.is_committed(open.losses), open.has_obsolete());
+        let (is_committed, has_obsolete) = (shared.is_committed(open.losses), open.may_remove_obsolete());
         let written = match has_obsolete {
             true => Written { removed: open.take_obsolete(key, &is_committed), ..Written::default() },
             false => open.write_back(key, piece_bytes(), &is_committed),
         };
-        let has_more = open.has_obsolete() || (!has_obsolete && written.root.is_none());
+        let has_more = open.may_remove_obsolete() || (!has_obsolete && written.root.is_none());
         self.put_written(batch, &changing, key, (&before, &open), written);
         shared.keep(key, open);
         Ok(has_more)

@@ -4,6 +4,8 @@
 //! - A reader takes a [pin](Pages::pin) under the key's lock. A writer calls [`PageStore::keep_for_readers`] under the
 //!   same lock before it removes pages.
 //! - The data retained for one reader never exceeds the size of the collection when that reader started.
+//! - A [transfer](PagesOf::pin_for_transfer) may take minutes, so write-backs leave its pages on disk. If the collection
+//!   is replaced meanwhile, the transfer retains only a bounded part of it, and fails when it needs more.
 
 use super::delta_chain::{page_key, page_number};
 use crate::storage::commit::pending_writes::PendingWrites;
@@ -13,15 +15,23 @@ use crate::util::btree::Pages;
 use bytes::Bytes;
 use foldhash::HashMap;
 use parking_lot::Mutex;
+use std::sync::atomic::AtomicBool;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock, Weak};
+
+/// The most memory that the removed pages of one transfer may take.
+const TRANSFER_BYTES_MAX: u64 = 16 << 20;
 
 /// The pages of all collections.
 pub(in crate::storage::commit) struct PageStore {
     engine: Arc<dyn Engine>,
     pending_writes: Arc<PendingWrites>,
     readers: Mutex<Vec<Weak<PagesOf>>>,
+    /// The names of the collections that are being [staged](super::staging).
+    pub(in crate::storage::commit) staged: Mutex<Vec<u64>>,
+    /// Whether there may be staged pages that nothing will use.
+    pub(in crate::storage::commit) has_abandoned: AtomicBool,
     /// The number of pages read.
     pub(in crate::storage::commit) read: AtomicU64,
     pub(in crate::storage::commit) written: AtomicU64,
@@ -46,6 +56,8 @@ pub(in crate::storage::commit) struct PagesOf {
     failure: Arc<OnceLock<Failure>>,
     /// In a pin, the pages that have been removed since it was taken.
     kept: Mutex<HashMap<u64, Result<Option<Bytes>, StorageError>>>,
+    /// In the pin of a transfer, the size of those pages.
+    transfer_bytes: Option<AtomicU64>,
 }
 
 impl PageStore {
@@ -53,13 +65,29 @@ impl PageStore {
         engine: Arc<dyn Engine>,
         pending_writes: Arc<PendingWrites>,
     ) -> Arc<PageStore> {
-        Arc::new(PageStore { engine, pending_writes, readers: Mutex::default(), read: 0.into(), written: 0.into() })
+        Arc::new(PageStore {
+            engine,
+            pending_writes,
+            readers: Mutex::default(),
+            staged: Mutex::default(),
+            has_abandoned: true.into(),
+            read: 0.into(),
+            written: 0.into(),
+        })
     }
 
     /// Returns the pages of the collection `name`, whose numbers are below `next`.
     pub(in crate::storage::commit) fn of(self: &Arc<Self>, key: &[u8], name: u64, next: u64) -> Arc<PagesOf> {
         let (store, key) = (self.clone(), Bytes::copy_from_slice(key));
-        Arc::new(PagesOf { store, key, name, next: next.into(), failure: Arc::default(), kept: Mutex::default() })
+        Arc::new(PagesOf {
+            store,
+            key,
+            name,
+            next: next.into(),
+            failure: Arc::default(),
+            transfer_bytes: None,
+            kept: Mutex::default(),
+        })
     }
 
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
@@ -74,9 +102,12 @@ impl PageStore {
         let readers: Vec<_> = readers.into_iter().filter(|reader| reader.key == key).collect();
         for page in removed {
             let mut bytes = None;
-            for reader in &readers {
+            for reader in readers.iter().filter(|reader| !reader.has_overflowed()) {
                 if let Some(number) = page_number(page, reader.name).filter(|own| *own < reader.next.load(Relaxed)) {
                     let bytes = bytes.get_or_insert_with(|| self.get(page)).clone();
+                    if let (Some(total), Ok(Some(page))) = (&reader.transfer_bytes, &bytes) {
+                        total.fetch_add(page.len() as u64, Relaxed);
+                    }
                     reader.kept.lock().entry(number).or_insert(bytes);
                 }
             }
@@ -92,6 +123,39 @@ impl PagesOf {
     pub(in crate::storage::commit) fn failure(&self) -> Option<&Failure> {
         self.failure.get()
     }
+
+    /// Like [`Pages::pin`], for a reader that sends the whole collection to another node or to a backup.
+    pub(in crate::storage::commit) fn pin_for_transfer(&self) -> Arc<dyn Pages> {
+        self.new_pin(Some(0.into()))
+    }
+
+    /// Whether a transfer is reading this collection.
+    pub(in crate::storage::commit) fn is_in_transfer(&self) -> bool {
+        let readers = self.store.readers.lock();
+        readers.iter().filter_map(Weak::upgrade).any(|pin| pin.transfer_bytes.is_some() && pin.name == self.name)
+    }
+
+    fn has_overflowed(&self) -> bool {
+        self.transfer_bytes.as_ref().is_some_and(|bytes| bytes.load(Relaxed) > TRANSFER_BYTES_MAX)
+    }
+
+    fn new_pin(&self, transfer_bytes: Option<AtomicU64>) -> Arc<dyn Pages> {
+        let pin = Arc::new(PagesOf {
+            store: self.store.clone(),
+            key: self.key.clone(),
+            name: self.name,
+            next: self.next.load(Relaxed).into(),
+            failure: self.failure.clone(),
+            kept: Mutex::default(),
+            transfer_bytes,
+        });
+        let mut readers = self.store.readers.lock();
+        if readers.len() == readers.capacity() {
+            readers.retain(|reader| reader.strong_count() > 0);
+        }
+        readers.push(Arc::downgrade(&pin));
+        pin
+    }
 }
 
 impl Pages for PagesOf {
@@ -100,6 +164,9 @@ impl Pages for PagesOf {
         // Check the store first, because a page is added to `kept` before it is removed there.
         let stored = self.store.get(&self.key(number));
         let page = self.kept.lock().get(&number).cloned().unwrap_or(stored);
+        if matches!(page, Ok(None)) && self.has_overflowed() {
+            return None;
+        }
         let page = page.map_err(Failure::Unreadable).and_then(|page| page.ok_or(Failure::Damaged));
         page.map_err(|failure| self.failure.set(failure)).ok()
     }
@@ -109,20 +176,7 @@ impl Pages for PagesOf {
     }
 
     fn pin(&self) -> Arc<dyn Pages> {
-        let pin = Arc::new(PagesOf {
-            store: self.store.clone(),
-            key: self.key.clone(),
-            name: self.name,
-            next: self.next.load(Relaxed).into(),
-            failure: self.failure.clone(),
-            kept: Mutex::default(),
-        });
-        let mut readers = self.store.readers.lock();
-        if readers.len() == readers.capacity() {
-            readers.retain(|reader| reader.strong_count() > 0);
-        }
-        readers.push(Arc::downgrade(&pin));
-        pin
+        self.new_pin(None)
     }
 }
 

@@ -1,7 +1,7 @@
 //! Operations on a whole large collection: reads its record, pages and blocks as one record, or lists their keys for
 //! removal.
 
-use super::delta_chain::{Chain, Strays, block_key, key_after, record_of};
+use super::delta_chain::{Chain, Strays, block_key, key_after, page_number, record_of};
 use super::pages::{Failure, PagesOf};
 use crate::domain::object::delta;
 use crate::domain::object::indexed::Indexed;
@@ -150,6 +150,8 @@ impl Shared {
             ControlFlow::Continue(())
         })?;
         keys.retain(|behind| record_of(behind) == Some(key));
+        let staged = self.pages.staged.lock().clone();
+        keys.retain(|behind| staged.iter().all(|name| page_number(behind, *name).is_none()));
         keys.sort_unstable();
         keys.dedup();
         Ok(keys)

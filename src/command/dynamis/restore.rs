@@ -1,0 +1,46 @@
+//! The commands that `restore` and `import` need in addition to Redis's own.
+
+use crate::command::arguments::syntax_error;
+use crate::command::arguments::target::{Target, or_reply};
+use crate::command::collection::stream::layout::is_record;
+use crate::command::step::Step;
+use crate::command::{CommandContext, done, failure};
+use crate::domain::collection::{Change, Kind, Member, Write};
+use crate::dynamo::message::operation::{Edit, Work};
+use crate::resp::reply::Reply;
+use bytes::Bytes;
+
+/// The shared register with the ID of the backup that is being restored into a cluster that was empty.
+const RESTORING: &str = "restoring";
+const ID_BYTES_MAX: usize = 64;
+
+/// `DYN.RESTORE key name value [name value ...]`: adds records to a stream. Redis's commands cannot recreate all of a
+/// stream's state, such as a pending entry that was deleted, and `RESTORE` needs the whole stream at once.
+pub fn restore(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    let record = |pair: &[Bytes]| Some(Member { name: pair[0].clone(), value: pair.get(1)?.clone() }).filter(is_record);
+    let Some(changes) = arguments[2..].chunks(2).map(|pair| record(pair).map(Change::Put)).collect() else {
+        return done(Reply::error("ERR Bad data format: the arguments are not the records of a stream"));
+    };
+    let work = Work::Write { writes: vec![Write::Change(Kind::Stream, changes)], expiry: None, if_absent: false };
+    or_reply(Target::named(context, &arguments[1]).map(|target| {
+        target.clone().probe(move |found, now_ms| match found.shown(now_ms) {
+            Some(shown) if shown.kind() != Some(Kind::Stream) => Err(Reply::error(failure::WRONG_TYPE)),
+            _ => Ok(target.change(Edit::kind(work), Reply::Ok)),
+        })
+    }))
+}
+
+/// `DYN.RESTORING [backup-id]`: returns or sets the ID of an unfinished restore. An empty ID means that there is none.
+pub fn restoring(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    let (coordinator, now_ms) = (context.server.coordinator.clone(), context.now_ms);
+    let id = match &arguments[1..] {
+        [] => return done(Reply::text(coordinator.registers.get().get(RESTORING).unwrap_or_default().to_owned())),
+        [id] if id.len() <= ID_BYTES_MAX => String::from_utf8_lossy(id).into_owned(),
+        _ => return done(syntax_error()),
+    };
+    Step::Wait(Box::pin(async move {
+        let by = coordinator.view().own().tag;
+        let changed = coordinator.registers.change(|registers| registers.set(RESTORING, Some(id), now_ms, by));
+        failure::of_all_nodes(changed.await, "state of the restore", "recorded")
+    }))
+}

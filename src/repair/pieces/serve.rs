@@ -1,0 +1,62 @@
+//! Serves another node's requests to borrow a collection, or to fetch one from it.
+
+use super::borrow::{Failed, open_here};
+use super::fetch::{Fetch, Trust, from_all_homes};
+use crate::domain::causality::NodeId;
+use crate::dynamo::message::data::Refusal;
+use crate::dynamo::message::pieces::{Offer, PiecesRequest, opened_body};
+use crate::dynamo::message::reconcile::TAKEN;
+use crate::membership::view::View;
+use crate::replica::Replica;
+use crate::runtime::env::spawn_blocking;
+use crate::runtime::throttle::task::Task;
+use std::sync::Arc;
+
+/// Returns the response, or `None` if the request has failed.
+pub async fn serve(replica: &Arc<Replica>, view: &View, from: NodeId, request: PiecesRequest) -> Option<Vec<u8>> {
+    match request {
+        PiecesRequest::Open { key, is_whole } => {
+            let (lent, is_complete) = open_here(replica, &key, is_whole).await.ok()?;
+            let lent = lent.map(|snapshot| replica.loans.begin(snapshot));
+            spawn_blocking(move || opened_body(&lent, is_complete)).await.ok()
+        }
+        PiecesRequest::Read { loan, prefix, offset, is_throttled } => {
+            let snapshot = replica.loans.get(loan)?;
+            let body = spawn_blocking(move || Some(snapshot.piece(&prefix, offset)?.encode())).await.ok()??;
+            if is_throttled {
+                replica.throttle.take(Task::Transfer, body.len() as u64).await;
+            }
+            Some(body)
+        }
+        PiecesRequest::Close(loan) => {
+            replica.loans.end(loan);
+            Some(Vec::new())
+        }
+        PiecesRequest::Offer(key, offer) => {
+            let link = view.nodes[view.index_of(&from)?].link.as_ref()?;
+            let fetch = Fetch::new(replica, link, &key, view.policies[usize::from(key.database())].conflict);
+            let accepted = accept(fetch, view, offer).await;
+            accepted
+                .inspect_err(|error| tracing::debug!(%from, %error, "could not fetch an offered collection"))
+                .ok()?;
+            Some(TAKEN.to_vec())
+        }
+    }
+}
+
+async fn accept(fetch: Fetch<'_>, view: &View, offer: Offer) -> Result<(), Failed> {
+    match offer {
+        // A node that has left the ring would take the hinted copy with it.
+        Offer::CatchUp(Some(_)) if !view.is_in_ring(view.me) => Err(Refusal::Unwritable.into()),
+        Offer::CatchUp(home) => Fetch { home, ..fetch }.large().await.map(drop),
+        Offer::HandOver => {
+            let mut fetched = Fetch { trust: Trust::Unchecked, ..fetch }.in_pieces().await;
+            if fetched.as_ref().is_err_and(Failed::is_old) {
+                from_all_homes(fetch.replica, view, fetch.key).await?;
+                fetched = Fetch { trust: Trust::Stale, ..fetch }.in_pieces().await;
+            }
+            fetched?;
+            fetch.sync().await
+        }
+    }
+}

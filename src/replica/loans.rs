@@ -1,0 +1,83 @@
+//! Loans: snapshots of large collections that other nodes read in pieces. This module also limits how many collections
+//! this node borrows at a time.
+
+use crate::domain::key::StorageKey;
+use crate::domain::object::indexed::Indexed;
+use crate::runtime::env::random_u64;
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
+
+/// A further loan ends the one that has been idle longest.
+const LOANS_MAX: usize = 64;
+/// A loan ends when it has not been read for this long. A throttled borrower may wait a minute between two pieces.
+const IDLE_MAX: Duration = Duration::from_secs(120);
+/// The number of collections that this node receives at a time.
+const BORROWED_MAX: usize = 4;
+/// The number of collections that this node reads for backups and exports at a time.
+const DUMPS_MAX: usize = 8;
+const LANES: usize = 32;
+
+/// The loans of one node.
+pub struct Loans {
+    /// Each snapshot, and when it was last read.
+    lent: Mutex<BTreeMap<u64, (Arc<Indexed>, Instant)>>,
+    /// Striped locks against receiving one key twice at the same time.
+    lanes: [tokio::sync::Mutex<()>; LANES],
+    borrowed: Semaphore,
+    /// Each collection that a backup or an export reads holds one permit.
+    pub dumps: Semaphore,
+}
+
+impl Default for Loans {
+    fn default() -> Loans {
+        Loans {
+            lent: Mutex::default(),
+            lanes: Default::default(),
+            borrowed: Semaphore::new(BORROWED_MAX),
+            dumps: Semaphore::new(DUMPS_MAX),
+        }
+    }
+}
+
+impl Loans {
+    /// Starts a loan. Its ID is random, so that it means nothing to this node after a restart.
+    pub fn begin(&self, snapshot: Arc<Indexed>) -> u64 {
+        let (id, mut lent) = (random_u64(), self.lent.lock());
+        if lent.len() >= LOANS_MAX
+            && let Some((&idlest, _)) = lent.iter().min_by_key(|(_, (_, used))| *used)
+        {
+            lent.remove(&idlest);
+        }
+        lent.insert(id, (snapshot, Instant::now()));
+        id
+    }
+
+    /// Renews a loan, and returns its snapshot.
+    pub fn get(&self, id: u64) -> Option<Arc<Indexed>> {
+        let mut lent = self.lent.lock();
+        let (snapshot, used) = lent.get_mut(&id)?;
+        *used = Instant::now();
+        Some(snapshot.clone())
+    }
+
+    /// Ends a loan.
+    pub fn end(&self, id: u64) {
+        self.lent.lock().remove(&id);
+    }
+
+    /// Ends the loans whose borrowers have gone silent.
+    pub fn end_idle(&self) {
+        self.lent.lock().retain(|_, (_, used)| used.elapsed() < IDLE_MAX);
+    }
+
+    /// Waits until this node may receive a key. Returns a guard, and whether the key may have been received meanwhile.
+    pub async fn turn_to_borrow(&self, key: &StorageKey) -> (impl Send + '_, bool) {
+        let lane = &self.lanes[key.token().0 as usize % LANES];
+        let was_busy = lane.try_lock().is_err();
+        ((lane.lock().await, self.borrowed.acquire().await), was_busy)
+    }
+}
