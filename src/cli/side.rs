@@ -1,14 +1,13 @@
 //! One side of a comparison or a migration: a server whose keys can be listed and read.
 
-use super::cluster::{Cluster, Patience, is_transient};
-use super::connection::{Shapes, encode};
+use super::cluster::{Cluster, Patience};
+use super::connection::Shapes;
 use super::dump::Dumped;
 use super::progress::shown;
 use crate::command::rdb::file_reader::{Unsupported, read_record};
 use crate::command::rdb::record::Record;
 use crate::domain::collection::Held;
 use crate::domain::key::DATABASES;
-use crate::resp::reply::Reply;
 use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::io::BufReader;

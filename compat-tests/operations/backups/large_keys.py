@@ -1,7 +1,14 @@
 """Collections that are backed up, exported, restored and imported in pieces."""
 
 from operations.backups import contents, real_servers
-from operations.backups.subcommands import backup, expect, export, import_files, manage, restore
+from operations.backups.subcommands import (
+    backup,
+    expect,
+    export,
+    import_files,
+    manage,
+    restore,
+)
 from operations.cluster import Cluster
 from operations.connection import Connection
 from operations.stage import Stage

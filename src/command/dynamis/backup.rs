@@ -143,7 +143,7 @@ fn dump_whole(mut target: Target, read: OperationKind) -> Step {
     };
     Step::Ask(
         [target.operation(read)].into(),
-        Then::With(Box::new(|outcomes, now_ms| done(told(reply(outcomes, now_ms))))),
+        Then::With(Box::new(move |outcomes, now_ms| done(told(reply(outcomes, now_ms))))),
     )
 }
 

@@ -11,13 +11,8 @@
 //! - The sender waits for at most the request timeout, so the check of a frame has the same limit.
 
 use crate::coordinator::Coordinator;
-use crate::coordinator::request::catch_up::copy_at;
-use crate::coordinator::request::route;
 use crate::domain::causality::Hlc;
-use crate::domain::key::StorageKey;
-use crate::domain::object::Object;
 use crate::dynamo::message::data::{Refusal, Response};
-use crate::membership::view::View;
 use crate::repair::pieces::fetch::from_all_homes;
 use crate::replica::serve::OldCopy;
 use crate::storage::commit::batch::Batch;

@@ -11,7 +11,7 @@
 //!   transfer has ended, which may have started before its own request.
 
 use crate::coordinator::Coordinator;
-use crate::domain::causality::{Hlc, NodeTag};
+use crate::domain::causality::NodeTag;
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
 use crate::domain::object::digest::Digest;
@@ -20,10 +20,7 @@ use crate::dynamo::message::pieces::Offer;
 use crate::membership::view::{Node, View};
 use crate::repair::pieces::fetch::Fetch;
 use crate::repair::pieces::send::send;
-use crate::repair::reconcile;
-use crate::replica::write::edit::COLLECTION_BYTES_MAX;
 use crate::runtime::env::spawn_blocking;
-use crate::storage::commit::batch::Batch;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;

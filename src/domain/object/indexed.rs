@@ -40,6 +40,9 @@ use std::sync::Arc;
 /// The maximum number of rivals, which are siblings that share their name with a newer sibling.
 const RIVALS_MAX: usize = 64;
 
+/// The pages of a larger collection are checked before it is assembled, so that finding damage takes little memory.
+const CHECKED_BYTES_MIN: usize = 16 << 20;
+
 /// The index of a large collection.
 #[derive(Clone, Debug)]
 pub struct Indexed {
@@ -123,6 +126,9 @@ impl Indexed {
 
     /// Builds the equivalent record. Returns `None` if the index [has failed](Indexed::has_failed).
     pub fn record(&self) -> Option<Record> {
+        if self.bytes > CHECKED_BYTES_MIN {
+            self.members.for_each(|_| ())?;
+        }
         let mut siblings = Vec::with_capacity(self.len() + self.rivals.len() + self.tombstones.len());
         // Missing pages are detected at the end of this function.
         self.members.for_each(|entry| siblings.push(entry.sibling(self.kind)));

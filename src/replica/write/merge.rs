@@ -23,10 +23,13 @@ use crate::domain::object::digest::Digest;
 use crate::domain::object::indexed::Indexed;
 use crate::domain::object::indexed::difference::{Difference, Outline};
 use crate::domain::object::indexed::encoded::Encoded;
+use crate::domain::object::indexed::pieces::whole_bytes_max;
 use crate::domain::object::record::{Record, inline_collection_bytes_max, is_slow_collection};
+use crate::domain::object::summary::Summary;
 use crate::domain::object::value::{Held, Metadata, Value};
 use crate::domain::policy::Conflict;
 use crate::replica::clock::wall_ms;
+use crate::storage::error::StorageError;
 
 use crate::replica::{Refusal, Replica, refusal};
 use crate::storage::commit::batch::Batch;
@@ -121,6 +124,30 @@ impl Replica {
         self.merge_locked(batch, key, (Incoming::Metadata(head), bytes), terms)
     }
 
+    /// Accepts a copy without reading its members, if `includes_it` holds for the summary of the local copy. The batch
+    /// then waits for the local copy's commit, and adds a hint for `home`.
+    pub fn merge_included(
+        &self,
+        batch: &mut Batch,
+        key: &StorageKey,
+        home: Option<NodeTag>,
+        includes_it: impl Fn(&Summary) -> bool,
+    ) -> Result<bool, StorageError> {
+        let is_indexed = self.inspect_index(key, |_| ()).is_some();
+        let _held = self.hints.hold(key, home);
+        let own = match is_indexed {
+            true => self.store.edit_indexed(batch, key.as_bytes(), |own| Some((own.summary(key), Vec::new())))?,
+            false => self.store.update(batch, key.as_bytes(), |own| {
+                (own.and_then(|own| Record::decode(&own).ok()).map(|own| Summary::of(&own.object, key)), None)
+            })?,
+        };
+        let is_included = own.as_ref().is_some_and(includes_it);
+        if is_included {
+            self.note_hint(batch, key, home, self.paged_bytes(key), wall_ms());
+        }
+        Ok(is_included)
+    }
+
     fn merge_whole(&self, batch: &mut Batch, key: &StorageKey, object: Object, terms: Terms) -> Result<(), Refusal> {
         let bytes = object.encoded_bytes();
         if bytes <= inline_collection_bytes_max() || !object.has_members() {
@@ -212,7 +239,24 @@ impl Replica {
             if is_broken(Mutation::MergeDropsSibling) { Terms { conflict: Conflict::Newest, ..terms } } else { terms };
         let (bytes, copy) = (object.encoded_bytes(), object.into_held());
         let is_slow = bytes > inline_collection_bytes_max() && copy.has_members();
-        if self.has_index(key) && terms.home.is_none() && self.merge_over_index(batch, key, &copy, terms.conflict) {
+        let is_large = self.paged_bytes(key) > whole_bytes_max();
+        if is_large && !terms.is_put && !self.is_incomplete(key) {
+            let theirs = Summary::of(&copy, key);
+            if self.merge_included(batch, key, terms.home, |own| own.includes(&theirs) && !theirs.includes(own))
+                == Ok(true)
+            {
+                return Ok(());
+            }
+        }
+        // A copy from a node that has never seen this collection removes nothing, so a difference is much smaller.
+        let is_unseen =
+            |own: &Indexed| own.context().entries().iter().all(|(actor, _)| copy.context.get(actor).is_none());
+        let only_adds = is_large && copy.has_members() && self.inspect_index(key, is_unseen) == Some(true);
+        if self.has_index(key)
+            && terms.home.is_none()
+            && !only_adds
+            && self.merge_over_index(batch, key, &copy, terms.conflict)
+        {
             return Ok(());
         }
         if self.paged_bytes(key) > inline_collection_bytes_max() {

@@ -376,30 +376,6 @@ impl Replica {
         }
         self.merge(batch, key, copy, arrival.gc_watermark, arrival.conflict, arrival.home)
     }
-
-    /// Accepts a copy without reading its members, if `includes_it` holds for the summary of the local copy. The batch
-    /// then waits for the local copy's commit, and adds a hint for `home`.
-    pub fn merge_included(
-        &self,
-        batch: &mut Batch,
-        key: &StorageKey,
-        home: Option<NodeTag>,
-        includes_it: impl Fn(&Summary) -> bool,
-    ) -> Result<bool, StorageError> {
-        let is_indexed = self.inspect_index(key, |_| ()).is_some();
-        let _held = self.hints.hold(key, home);
-        let own = match is_indexed {
-            true => self.store.edit_indexed(batch, key.as_bytes(), |own| Some((own.summary(key), Vec::new())))?,
-            false => self.store.update(batch, key.as_bytes(), |own| {
-                (own.and_then(|own| Record::decode(&own).ok()).map(|own| Summary::of(&own.object, key)), None)
-            })?,
-        };
-        let is_included = own.as_ref().is_some_and(includes_it);
-        if is_included {
-            self.note_hint(batch, key, home, self.paged_bytes(key), wall_ms());
-        }
-        Ok(is_included)
-    }
 }
 
 #[cfg(test)]

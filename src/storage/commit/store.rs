@@ -39,7 +39,6 @@ use super::io_worker::THREADS;
 use super::paged::catalog;
 use super::paged::delta_chain;
 use super::paged::indexes::Skip;
-use super::parts::Parts;
 use super::recovery::OnReopened;
 pub use super::settings::{Committed, Done, Fsync, StoreSettings};
 use super::shared::Shared;
