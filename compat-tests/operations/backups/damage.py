@@ -1,5 +1,6 @@
 """Damaged RDB files and repositories must be noticed, and nothing may be loaded from a damaged file."""
 
+import random
 import re
 from pathlib import Path
 
@@ -119,4 +120,25 @@ def salvage(stage: Stage) -> None:
     check(0, new)
 
 
-SCENARIOS = [damaged_files, damaged_repository, salvage]
+def damaged_chunk(stage: Stage) -> None:
+    """A large key continues in a second file, whose damage must not cost the other keys of its segment."""
+    source, target = Cluster(stage, 1), Cluster(stage, 1)
+    connection = source.connect()
+    data.write_strings(connection, 100, "{a}")
+    others = contents.read(connection)
+    for _ in range(20):
+        connection("RPUSH", "{a}large", *(random.randbytes(1 << 14) for _ in range(64)))
+    backup(source).summary()
+    *_, last, first = sorted(stage.repository.glob("data/*/*.rdb.lz4"), key=lambda file: file.stat().st_size)
+    spoil(last)
+    expect(restore(target).summary(1), missing=1)
+    contents.assert_same(contents.read(target.connect()), others, "the restore without the large key")
+    spoil(last)
+    spoil(first)
+    assert first.name in manage(stage, "verify").error()
+    assert backup(source).summary()["keys_written"] > 1, "the large key was alone in its segment"
+    manage(stage, "prune", "--keep", 1).summary()
+    expect(manage(stage, "verify").summary(), keys=101)
+
+
+SCENARIOS = [damaged_files, damaged_repository, salvage, damaged_chunk]

@@ -29,10 +29,14 @@ impl Damage {
         self.0.contains_key(&file.name)
     }
 
+    pub fn includes_data_of(&self, segment: &Segment) -> bool {
+        segment.data_files().any(|file| self.includes(&file))
+    }
+
     /// Describes the losses in a segment that a restore cannot list by name, because the index is damaged.
     pub fn unnamed_loss(&self, segment: &Segment) -> Option<String> {
         let Segment { keys, deleted, .. } = *segment;
-        let stale = (self.includes(&segment.data()) && keys > 0)
+        let stale = (self.includes_data_of(segment) && keys > 0)
             .then(|| format!("up to {keys} keys are missing or have older values"));
         let revived = (deleted > 0).then(|| format!("up to {deleted} deleted keys have come back"));
         let losses: Vec<String> = stale.into_iter().chain(revived).collect();

@@ -87,7 +87,7 @@ fn drop_damaged(repository: &Repository, manifest: &mut Manifest) -> Result<(), 
     let is_damaged = |segment: &mut Segment| {
         marks.contains_key(&segment.damage_mark())
             || indexes.includes(&segment.index())
-            || data.get(&segment.data().name).is_none_or(|stored| stored.bytes != segment.data_bytes)
+            || segment.data_files().any(|file| data.get(&file.name).is_none_or(|stored| stored.bytes != file.bytes))
     };
     let count: usize = manifest.parts.iter_mut().map(|part| part.segments.extract_if(.., is_damaged).count()).sum();
     if count > 0 {

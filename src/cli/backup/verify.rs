@@ -51,7 +51,7 @@ pub fn run(options: &ArgMatches) -> Result<Summary, String> {
     }
     let sum = |figure: fn(&Segment) -> u64| verifier.intact.iter().map(figure).sum::<u64>();
     let (keys, bytes) = (sum(|segment| segment.keys), sum(Segment::bytes));
-    let (backups, files, seconds) = (ids.len(), 2 * verifier.intact.len(), seconds(started));
+    let (backups, files, seconds) = (ids.len(), sum(|segment| segment.files().count() as u64), seconds(started));
     let text =
         format!("Verified {backups} backups in {seconds} s: {files} files with {keys} keys and {}.", HumanBytes(bytes));
     Ok(Summary {
@@ -93,7 +93,7 @@ impl Verifier<'_> {
         let mut problems = Vec::new();
         if decode().is_err() {
             // Reading again tells damage from an outage of the storage.
-            problems.extend(Damage::find(self.repository, [segment.data(), segment.index()])?.0.into_values());
+            problems.extend(Damage::find(self.repository, segment.files())?.0.into_values());
             if problems.is_empty() {
                 problems.extend(decode().err());
             }
