@@ -106,8 +106,10 @@ fn await_operator() -> std::io::Result<Arc<AtomicBool>> {
 fn is_empty(copier: &mut Copier<'_>) -> Result<bool, String> {
     for database in copier.target.databases()?.into_iter().filter(|database| copier.selection.has_target(*database)) {
         let mut cursor = Cursor::default();
-        while let Some(keys) = copier.target.page(database, &mut cursor)? {
-            if keys.iter().any(|key| copier.selection.matches(key)) {
+        while let Some(mut keys) = copier.target.page(database, &mut cursor)? {
+            keys.retain(|key| copier.selection.matches(key));
+            // A scan also lists keys that have just been flushed.
+            if copier.target.has_any(database, &keys)? {
                 return Ok(false);
             }
         }

@@ -154,6 +154,18 @@ pub fn index(database: u64) -> Result<u8, String> {
     })
 }
 
+impl Cluster {
+    /// Whether at least one of the keys exists.
+    pub fn has_any(&mut self, database: u64, keys: &[Bytes]) -> Result<bool, String> {
+        for keys in pipelines(keys) {
+            if self.call(index(database)?, &[&[Bytes::from("EXISTS")], keys].concat())?.integer() > 0 {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+}
+
 impl Side for Cluster {
     fn databases(&mut self) -> Result<BTreeSet<u64>, String> {
         Ok((0..DATABASES.into()).collect())
