@@ -81,6 +81,16 @@ pub fn pipelines(keys: &[Bytes]) -> impl Iterator<Item = &[Bytes]> {
 }
 
 impl Cluster {
+    /// Whether at least one of the keys exists.
+    pub fn has_any(&mut self, database: u64, keys: &[Bytes]) -> Result<bool, String> {
+        for keys in pipelines(keys) {
+            if self.call(index(database)?, &[&[Bytes::from("EXISTS")], keys].concat())?.integer() > 0 {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     /// Passes the value of each key to `visit` as it arrives, so that only one is in memory.
     pub fn read_each(
         &mut self,
@@ -152,18 +162,6 @@ pub fn index(database: u64) -> Result<u8, String> {
     u8::try_from(database).ok().filter(|index| *index < DATABASES).ok_or_else(|| {
         format!("Dynamis has no database {database}; name each database to copy, for example --db 0 --db {database}:1")
     })
-}
-
-impl Cluster {
-    /// Whether at least one of the keys exists.
-    pub fn has_any(&mut self, database: u64, keys: &[Bytes]) -> Result<bool, String> {
-        for keys in pipelines(keys) {
-            if self.call(index(database)?, &[&[Bytes::from("EXISTS")], keys].concat())?.integer() > 0 {
-                return Ok(true);
-            }
-        }
-        Ok(false)
-    }
 }
 
 impl Side for Cluster {
