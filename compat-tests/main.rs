@@ -42,6 +42,7 @@ mod cluster {
     mod ring_change;
     mod siblings;
     mod slow;
+    mod snapshots;
     mod status;
     mod takeover;
     mod tombstone_gc;

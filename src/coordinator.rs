@@ -33,6 +33,8 @@ pub mod interest;
 pub mod pubsub;
 pub mod scan;
 pub mod scripts;
+pub mod snapshot;
+pub mod write_gate;
 mod stable;
 mod status;
 pub mod transaction;
@@ -69,6 +71,7 @@ use request::last_coordinators::LastCoordinators;
 use request::overdue::Overdue;
 use request::read_budget::ReadBudget;
 use scan::local_scans::LocalScans;
+use snapshot::state::Snapshots;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -76,6 +79,7 @@ use std::time::Duration;
 use transaction::executor::Executor;
 use transaction::locks::Locks;
 use transaction::participant::Participant;
+use write_gate::WriteGate;
 
 /// How often a client that waits for a peer's link looks whether that peer can still be reached.
 const HANGING_CHECK: Duration = Duration::from_millis(20);
@@ -172,6 +176,10 @@ pub struct Coordinator {
     pub memory: Arc<Memory>,
     /// Who may look through this node's keys now.
     local_scans: LocalScans,
+    /// The snapshots that this node holds for backups and exports.
+    pub snapshots: Snapshots,
+    /// Pauses writes while a snapshot is taken.
+    pub write_gate: WriteGate,
     /// Counters for INFO.
     pub stats: CoordinatorStats,
     /// What all members keep together beside the cluster state.
@@ -213,6 +221,8 @@ impl Coordinator {
             edits_in_order: ReentrantMutex::default(),
             memory,
             local_scans: LocalScans::default(),
+            snapshots: Snapshots::default(),
+            write_gate: WriteGate::default(),
             stats: CoordinatorStats::default(),
             registers,
         });

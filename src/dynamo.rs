@@ -10,6 +10,7 @@ pub mod first_home;
 pub mod lock_table;
 pub mod transaction;
 pub mod scan;
+pub mod snapshot;
 pub mod handoff;
 pub mod stability;
 pub mod transfer;

@@ -25,6 +25,7 @@ mod inspection;
 mod index_loader;
 mod read_indexed;
 pub mod serve;
+mod snapshot;
 pub mod repair_lock;
 pub mod strays;
 pub mod write;
@@ -36,7 +37,7 @@ pub(crate) mod tests;
 use crate::domain::causality::{Hlc, NodeTag};
 use crate::domain::collection::Evaluator;
 use crate::domain::fault_injection::{Mutation, is_broken};
-use crate::domain::key::StorageKey;
+use crate::domain::key::{DATABASES, StorageKey};
 use crate::domain::object::Object;
 use crate::dynamo::merkle::tree::Run;
 use crate::dynamo::message::data::Refusal;
@@ -142,6 +143,8 @@ pub struct Replica {
     paged_updates: [parking_lot::Mutex<()>; 32],
     /// What the copies add up to.
     pub trees: Trees,
+    /// In a snapshot, which has no Merkle trees, whether each database may have records.
+    snapshot_databases: Option<[bool; DATABASES as usize]>,
     /// Who compares with this node now.
     pub repair_lock: RepairLock,
     /// What work in the background draws from.
@@ -164,7 +167,7 @@ impl Replica {
     pub fn new(
         store: Arc<Store>,
         tag: NodeTag,
-        clock: NodeClock,
+        clock: impl Into<Arc<NodeClock>>,
         actor_epochs_valid_from: Hlc,
         siblings_max: u32,
     ) -> Replica {
@@ -174,7 +177,7 @@ impl Replica {
             slow_merges: SlowMerges::default(),
             paged_updates: Default::default(),
             tag,
-            clock: Arc::new(clock),
+            clock: clock.into(),
             actor_epochs_valid_from: AtomicU64::new(actor_epochs_valid_from.0),
             losses_seen: AtomicU64::new(0),
             failures_recounted: AtomicU64::new(0),
@@ -193,6 +196,7 @@ impl Replica {
             damaged_values: DamagedValues::default(),
             suspects: Suspects::default(),
             trees: Trees::default(),
+            snapshot_databases: None,
             repair_lock: RepairLock::default(),
             throttle: RepairThrottle::default(),
             in_flight: InFlightEpochs::default(),

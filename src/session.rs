@@ -214,6 +214,11 @@ impl Session {
         self.databases.stored(self.database)
     }
 
+    /// The database mapping for backup reads, which is that of the connection's snapshot if it has one.
+    pub fn backup_databases(&self) -> Databases {
+        self.acks.snapshot().map_or(self.databases, |snapshot| snapshot.layout.databases)
+    }
+
     /// Restores the scope of a restarted command, and returns the previous scope.
     pub fn swap_scope(&mut self, scope: Scope) -> Scope {
         let before = self.scope();
@@ -245,6 +250,7 @@ impl Session {
         self.end_transaction();
         self.watches.take();
         self.stop_tracking();
+        self.acks.set_snapshot(None);
         self.client.reset();
     }
 

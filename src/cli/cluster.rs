@@ -53,6 +53,13 @@ impl Patience {
     }
 }
 
+/// The snapshot that a backup reads.
+struct Snapshot {
+    id: String,
+    /// Why it can no longer be read. New connections then read the live data.
+    loss: OnceLock<String>,
+}
+
 struct Node {
     endpoint: Endpoint,
     /// The connection, and the database that it has selected.
@@ -68,6 +75,7 @@ pub struct Cluster {
     pub timeout: Duration,
     pub pace: Arc<Pace>,
     id: Arc<OnceLock<String>>,
+    snapshot: Option<Arc<Snapshot>>,
     /// The N of each database that has been selected.
     replicas: [u8; DATABASES as usize],
     /// The latest `INFO`, and when it was read.
@@ -76,6 +84,16 @@ pub struct Cluster {
 
 fn refused(line: String) -> io::Error {
     io::Error::new(if is_transient(&line) { ErrorKind::Other } else { ErrorKind::PermissionDenied }, line)
+}
+
+fn explain_refused_snapshot(line: &str) -> &str {
+    if line.starts_with("NOPERM") {
+        "the user may not take snapshots; add +dyn.snapshot to its ACL rules"
+    } else if line.starts_with("ERR unknown") {
+        "the node runs a release without snapshots; upgrade the cluster"
+    } else {
+        line.trim_start_matches("NOSNAPSHOT ")
+    }
 }
 
 fn call(connection: &mut Connection, arguments: &[&str]) -> io::Result<Reply> {
@@ -101,7 +119,16 @@ impl Cluster {
     fn of(endpoints: Vec<Endpoint>, timeout: Duration, pace: Arc<Pace>, id: Arc<OnceLock<String>>) -> Cluster {
         let nodes =
             endpoints.into_iter().map(|endpoint| Node { endpoint, connection: None, failed_at: None }).collect();
-        Cluster { nodes, current: 0, timeout, pace, id, replicas: Default::default(), info: Default::default() }
+        Cluster {
+            nodes,
+            current: 0,
+            timeout,
+            pace,
+            id,
+            snapshot: None,
+            replicas: Default::default(),
+            info: Default::default(),
+        }
     }
 
     /// A client of the same nodes without connections, which starts at the node with this number.
@@ -109,6 +136,7 @@ impl Cluster {
         let endpoints = self.nodes.iter().map(|node| node.endpoint.clone()).collect();
         Cluster {
             current: first % self.nodes.len(),
+            snapshot: self.snapshot.clone(),
             ..Cluster::of(endpoints, self.timeout, self.pace.clone(), self.id.clone())
         }
     }
@@ -169,6 +197,12 @@ impl Cluster {
             let id = call(connection, &["INFO", "dynamo"])?.info_fields().remove("cluster_id").unwrap_or_default();
             if *self.id.get_or_init(|| id.clone()) != id {
                 return Err(refused("it belongs to another cluster than the other nodes".to_owned()));
+            }
+            if let Some(snapshot) = self.snapshot.as_ref().filter(|snapshot| snapshot.loss.get().is_none())
+                && let Reply::Error(line) = connection.call(&["DYN.SNAPSHOT", "USE", &snapshot.id])?
+            {
+                let Some(why) = line.strip_prefix("NOSNAPSHOT ") else { return Err(refused(line)) };
+                snapshot.loss.get_or_init(|| why.to_owned());
             }
         }
         call(connection, &["SELECT", &index])?;
@@ -267,6 +301,40 @@ impl Cluster {
         let Err(why) = self.wait_until_stable(STABLE_SOON.min(self.timeout))? else { return Ok(()) };
         notice(&format!("waiting: {why}"));
         self.wait_until_stable(self.timeout)?
+    }
+
+    /// Takes a snapshot, which this client and its later duplicates then read. The inner error says why there is none.
+    pub fn take_snapshot(&mut self) -> Result<Result<(), String>, String> {
+        let mut patience = Patience::new(self.timeout);
+        let id = loop {
+            let why = match self.connection(self.selected())?.call(&["DYN.SNAPSHOT", "CREATE"]) {
+                Ok(Reply::Error(line)) if is_transient(&line) => self.fail_over(&line.trim_start_matches("TRYAGAIN ")),
+                Ok(Reply::Error(line)) => return Ok(Err(explain_refused_snapshot(&line).to_owned())),
+                Ok(id) => break id.to_text(),
+                Err(error) => self.fail_over(&error),
+            };
+            if let Err(why) = patience.wait(&why) {
+                return Ok(Err(why));
+            }
+        };
+        self.set_snapshot(Some(Arc::new(Snapshot { id, loss: OnceLock::new() })));
+        // An open connection keeps the snapshot alive.
+        self.connection(0).map(|_| Ok(()))
+    }
+
+    /// Releases the snapshot, if there is one. An error says why some reads have used the live data instead.
+    pub fn release_snapshot(&mut self) -> Result<(), String> {
+        let Some(snapshot) = self.set_snapshot(None) else { return Ok(()) };
+        // A failure is harmless, because the snapshot also expires.
+        let mut impatient = Cluster { timeout: Duration::ZERO, ..self.duplicate(self.current) };
+        drop(impatient.try_call(0, &["DYN.SNAPSHOT", "RELEASE", &snapshot.id]));
+        snapshot.loss.get().cloned().map_or(Ok(()), Err)
+    }
+
+    /// Closes all connections, because each selects its snapshot when it opens. Returns the previous snapshot.
+    fn set_snapshot(&mut self, snapshot: Option<Arc<Snapshot>>) -> Option<Arc<Snapshot>> {
+        self.nodes.iter_mut().for_each(|node| node.connection = None);
+        std::mem::replace(&mut self.snapshot, snapshot)
     }
 
     /// The generation of each database, which changes when it is flushed or swapped.

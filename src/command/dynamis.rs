@@ -22,6 +22,7 @@ mod field;
 mod options;
 pub mod policy;
 pub mod ring;
+pub mod snapshot;
 
 use crate::command::CommandContext;
 use crate::command::arguments::target::{Target, got_one, or_reply, string, told};

@@ -257,6 +257,7 @@ const HANDLERS: &[(&str, Handler)] = &[
     ("dyn.del", dynamis::del),
     ("dyn.scan", dynamis::backup::scan),
     ("dyn.dump", dynamis::backup::dump),
+    ("dyn.snapshot", dynamis::snapshot::snapshot),
     ("dyn.stable", dynamis::backup::stable),
     ("dyn.backedup", dynamis::backup::backed_up),
     ("dyn.explain", dynamis::cluster::explain),

@@ -108,7 +108,7 @@ fn not_yet(body: &Bytes, answer: Responder) {
         Some(RequestKind::Probe | RequestKind::Transaction | RequestKind::Script | RequestKind::Interest) => {
             answer.send(Vec::new())
         }
-        Some(RequestKind::Fsync | RequestKind::Status) => answer.send(Vec::new()),
+        Some(RequestKind::Fsync | RequestKind::Status | RequestKind::Snapshot) => answer.send(Vec::new()),
         Some(RequestKind::Count | RequestKind::Keys | RequestKind::Reconcile | RequestKind::Rebuild) => {
             answer.send(Vec::new())
         }
@@ -237,6 +237,18 @@ fn serve(
 fn data(coordinator: Arc<Coordinator>, from: NodeId, body: Bytes, answer: Responder) {
     let rest = body.slice(2..);
     let question = RequestKind::from_byte(body[1]);
+    if matches!(
+        question,
+        Some(
+            RequestKind::Put
+                | RequestKind::PutLocked
+                | RequestKind::Forward
+                | RequestKind::ForwardLocked
+                | RequestKind::Transaction
+        )
+    ) {
+        coordinator.write_gate.note_writer(from.tag());
+    }
     let read = match question {
         Some(RequestKind::Put) => {
             read_requests(&rest).map(|requests| replicate_when_unlocked(coordinator, requests, answer))
@@ -312,6 +324,16 @@ fn data(coordinator: Arc<Coordinator>, from: NodeId, body: Bytes, answer: Respon
             let request = transaction::decode(&rest).ok_or(Damaged::Malformed("step of a transaction"));
             let respond = move |response| answer.send(transaction::encode(&response));
             request.map(|request| coordinator.serve_transaction(request, Box::new(respond)))
+        }
+        Some(RequestKind::Snapshot) => {
+            let request = transaction::decode(&rest).ok_or(Damaged::Malformed("request about a snapshot"));
+            request.map(|(id, request)| {
+                let (serving, mut answer) = (coordinator.serve_snapshot(id, request), answer);
+                spawn(async move {
+                    let body = transaction::encode(&answer.with_progress(serving).await);
+                    answer.send_copies(body).await;
+                });
+            })
         }
         Some(RequestKind::Script) => {
             let request = transaction::decode(&rest).ok_or(Damaged::Malformed("request about scripts"));

@@ -16,6 +16,7 @@ mod range_quorum;
 
 use super::request::read_budget::ReadBudget;
 use super::request::route::Forwarding;
+use super::snapshot::state::Snapshot;
 use super::{Asker, Coordinator};
 use crate::domain::key::StorageKey;
 use crate::dynamo::message::keys::{KeysPage, KeysRequest};
@@ -48,6 +49,7 @@ pub struct Scan {
     at: Option<Position>,
     /// About how many partitions to ask next; `None` if what lies here says so.
     window: Option<usize>,
+    snapshot: Option<Arc<Snapshot>>,
 }
 
 /// What a step gave.
@@ -63,7 +65,7 @@ impl Scan {
     /// A scan from a token on through the slots it covers. `r`: how many copies are asked; `None`: as the database says.
     pub fn new(coordinator: &Arc<Coordinator>, database: u8, r: Option<u8>, cover: SlotRanges, from: u64) -> Scan {
         let coordinator = coordinator.clone();
-        Scan { coordinator, database, r, cover, at: Some(Position::token(from)), window: None }
+        Scan { coordinator, database, r, cover, at: Some(Position::token(from)), window: None, snapshot: None }
     }
 
     /// Begins with so many partitions at once.
@@ -75,6 +77,11 @@ impl Scan {
     /// Starts at a position, which may lie among the keys of one token.
     pub fn starting_at(self, position: Position) -> Scan {
         Scan { at: Some(position), ..self }
+    }
+
+    /// Makes [`Scan::list`] read a snapshot, if one is given.
+    pub fn in_snapshot(self, snapshot: Option<Arc<Snapshot>>) -> Scan {
+        Scan { snapshot, ..self }
     }
 
     /// Where it continues; `None` when it is over.
@@ -103,7 +110,7 @@ impl Scan {
         let Some(at) = self.at.clone() else { return Ok(Merged { until: None, keys: Vec::new(), looked: 0 }) };
         // Before the ring is looked at: nobody reads by an older one once all that began by it has ended.
         let _epoch = self.coordinator.replica.in_flight.enter();
-        let view = self.coordinator.view();
+        let view = self.snapshot.as_ref().map_or_else(|| self.coordinator.view(), |snapshot| snapshot.view.clone());
         let partitions = view.ring.partitions();
         let keys_max = u32::try_from(keys_max).unwrap_or(u32::MAX).clamp(PAGE_KEYS_MIN, PAGE_KEYS);
         let mut ahead = self.cover.ahead(&at, partitions).peekable();
@@ -118,10 +125,13 @@ impl Scan {
         };
         let end = ahead.peek().map(|next| Position::before(next.slots.range().0.to_vec().into()));
         let asked = partition_ranges.len();
-        let pages =
-            self.coordinator.pages(&view, self.database, self.r, &at, partition_ranges.clone(), keys_max).await?;
-        let replica = &self.coordinator.replica;
-        let merged = merge(pages, replica.flush_digest(self.database), replica.clock.now_ms());
+        let (coordinator, database) = (&self.coordinator, self.database);
+        coordinator.check_not_lost(database, &partition_ranges)?;
+        let pages = match &self.snapshot {
+            Some(snapshot) => coordinator.snapshot_pages(snapshot, database, &at, &partition_ranges, keys_max).await?,
+            None => coordinator.pages(&view, database, self.r, &at, partition_ranges.clone(), keys_max).await?,
+        };
+        let merged = merge(pages, coordinator.flush_digest(self.snapshot.as_deref(), database), coordinator.now_ms());
         let next = match &merged.until {
             Some(until) if *until <= at => return Err(Failure::ReadShort { answered: 0, needed: 1 }),
             Some(until) => Some(until.clone()),
@@ -194,6 +204,14 @@ impl Scan {
 }
 
 impl Coordinator {
+    /// The digest of a database's flush vector, in a snapshot or now.
+    pub fn flush_digest(&self, snapshot: Option<&Snapshot>, database: u8) -> u64 {
+        snapshot.map_or_else(
+            || self.replica.flush_digest(database),
+            |snapshot| snapshot.layout.flushes[usize::from(database)],
+        )
+    }
+
     /// Fails if data was lost in one of these ranges, and no operator has accepted that yet.
     fn check_not_lost(&self, database: u8, partition_ranges: &[PartitionRange]) -> Result<(), Failure> {
         let lost = self.replica.fenced_in(database, partition_ranges.iter().map(|range| range.slots));
@@ -210,7 +228,6 @@ impl Coordinator {
         partition_ranges: Vec<PartitionRange>,
         keys_max: u32,
     ) -> Result<Vec<NodePage>, Failure> {
-        self.check_not_lost(database, &partition_ranges)?;
         let deadline = Instant::now() + self.request_timeout();
         let ask = |question: RangeRequest, timeout| {
             let slots = joined(slots(&question, &partition_ranges).into_iter());

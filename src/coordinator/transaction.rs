@@ -174,7 +174,7 @@ impl Coordinator {
         // In this order: a ring change waits only for the epochs that were entered before it.
         let epoch = self.replica.in_flight.enter();
         let workspace = Some((Workspace::new(&self.replica), epoch));
-        Ok(self.is_single_node().then(|| Alone { declared, others: Default::default(), workspace }))
+        Ok(self.is_single_node().then(|| Alone { declared, others: Default::default(), workspace, commit_guard: None }))
     }
 
     async fn join_cluster_group(

@@ -19,6 +19,7 @@ pub mod operation;
 pub mod probe;
 pub mod publish;
 pub mod script;
+pub mod snapshot;
 pub mod stability;
 pub mod status;
 pub mod transaction;

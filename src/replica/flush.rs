@@ -35,6 +35,7 @@ use crate::util::codec::{Damaged, Reader, put_u8, put_u64};
 use bytes::Bytes;
 use highest_seen::HighestSeen;
 use std::ops::ControlFlow;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 /// The maximum number of records in one page of a purge.
@@ -63,6 +64,10 @@ impl Replica {
         let own = lines.values().map(|line| line.of(self.tag)).max().unwrap_or_default();
         self.flushes.own.store(own.0, Ordering::Relaxed);
         self.flushes.draw(lines);
+    }
+
+    pub(super) fn flush_vectors(&self) -> Arc<FlushVectors> {
+        self.flushes.lines.load_full()
     }
 
     /// Returns a function that encodes the highest timestamp seen from each node, as a

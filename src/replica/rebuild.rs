@@ -64,7 +64,11 @@ impl Replica {
         self.mark_incomplete(&SlotSet::of(&[Slots::ALL]));
     }
 
-    fn mark_incomplete(&self, lost: &SlotSet) {
+    pub(super) fn incomplete_slots(&self) -> SlotSet {
+        self.rebuild.incomplete.read(SlotSet::clone).unwrap_or_default()
+    }
+
+    pub(super) fn mark_incomplete(&self, lost: &SlotSet) {
         let mut pass = self.rebuild.pass.lock();
         pass.lost_since_start.add(lost);
         self.rebuild.incomplete.change(|slots| slots.add(lost));
@@ -136,7 +140,7 @@ impl Replica {
     pub fn begin_rebuild_pass(&self) -> SlotSet {
         let mut pass = self.rebuild.pass.lock();
         pass.lost_since_start = SlotSet::default();
-        self.rebuild.incomplete.read(SlotSet::clone).unwrap_or_default()
+        self.incomplete_slots()
     }
 
     /// Ends a rebuild pass: the slots in `rebuilt` answer reads again, unless they were lost again during the pass. Blocks for a

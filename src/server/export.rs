@@ -3,7 +3,8 @@
 //! The reply is `$EOF:`, a random mark and a line break, then the file, and then the mark again.
 //!
 //! # Contract
-//! - The file has the same guarantees as a backup, and contains each key at most once.
+//! - The file is a [snapshot](crate::coordinator::snapshot) of the cluster. If none can be taken, it has the guarantees
+//!   of a degraded backup. It contains each key at most once.
 //! - After any failure, the connection closes without the second mark, so a short file cannot pass for a complete one.
 //! - Keys are read only as fast as the client and the background budget allow.
 
@@ -31,7 +32,7 @@ use tokio::time::{Instant, sleep, timeout};
 /// How long an export waits for earlier writes to reach all their home nodes.
 const STABLE_WAIT: Duration = Duration::from_secs(10);
 
-/// How long an export retries reads that fail to reach a majority.
+/// How long an export retries a snapshot, or reads that fail to reach a majority.
 const RETRY_MAX: Duration = Duration::from_secs(30);
 
 /// How long the client may take to read one [piece](PIECE_BYTES).
@@ -53,6 +54,7 @@ struct Export<'a> {
 
 /// Exports the keys in some slots. The connection has to be closed afterwards.
 pub(super) async fn run(server: &Arc<Server>, session: &Session, writer: &mut ReplyWriter, slots: SlotRanges) {
+    session.acks.set_snapshot(None);
     let mut export = Export { server, session, writer, file: FileWriter::default(), failing_since: None };
     let result = match server.exports.try_acquire() {
         Ok(_permit) => export.send_file(slots).await,
@@ -64,6 +66,9 @@ pub(super) async fn run(server: &Arc<Server>, session: &Session, writer: &mut Re
                 .await
         }
     };
+    if let Some(snapshot) = session.acks.snapshot() {
+        server.coordinator.release_snapshot(snapshot.id).await;
+    }
     if let Err(why) = result {
         tracing::warn!(client = session.client.address, "an RDB export has failed: {why}");
     }
@@ -81,31 +86,53 @@ impl Export<'_> {
         Ok(())
     }
 
-    async fn send_file(&mut self, slots: SlotRanges) -> Result<(), String> {
-        let (server, coordinator) = (self.server, &self.server.coordinator);
-        self.session.acks.set_background();
-        let mut stable = pin!(coordinator.wait_until_stable(STABLE_WAIT));
-        // Clients treat empty lines as keepalives.
-        let stable = loop {
-            match timeout(Duration::from_secs(1), &mut stable).await {
-                Ok(stable) => break stable,
+    /// Sends empty lines, which clients treat as keepalives, until some work has finished.
+    async fn keep_alive<T>(&mut self, work: impl Future<Output = T>) -> Result<T, String> {
+        let mut work = pin!(work);
+        loop {
+            match timeout(Duration::from_secs(1), &mut work).await {
+                Ok(result) => return Ok(result),
                 Err(_) => self.send(b"\n".to_vec()).await?,
             }
-        };
-        if let Err(why) = stable {
+        }
+    }
+
+    /// Waits for earlier writes, and directs the connection's reads at a new snapshot if one can be taken.
+    async fn take_snapshot(&mut self) -> Result<(), String> {
+        let coordinator = &self.server.coordinator;
+        if let Err(why) = self.keep_alive(coordinator.wait_until_stable(STABLE_WAIT)).await? {
             tracing::warn!(
                 "an RDB export may miss writes that are on fewer than a majority of their home nodes, because {why}"
             );
         }
+        let deadline = Instant::now() + RETRY_MAX;
+        loop {
+            match self.keep_alive(coordinator.create_snapshot()).await? {
+                Ok(snapshot) => self.session.acks.set_snapshot(Some(snapshot)),
+                Err(obstacle) if !obstacle.is_lasting() && Instant::now() < deadline => continue,
+                Err(obstacle) => tracing::warn!("an RDB export is not from one point in time, because {obstacle}"),
+            }
+            return Ok(());
+        }
+    }
+
+    async fn send_file(&mut self, slots: SlotRanges) -> Result<(), String> {
+        let (server, coordinator) = (self.server, &self.server.coordinator);
+        self.session.acks.set_background();
+        if !self.session.export.omits_keys {
+            self.take_snapshot().await?;
+        }
         let mark: String = random_bytes::<20>().iter().map(|byte| format!("{byte:02x}")).collect();
         self.send(format!("$EOF:{mark}\r\n").into_bytes()).await?;
         server.functions().libraries.values().for_each(|library| self.file.add_library(&library.script.body));
-        let databases = coordinator.databases();
+        let snapshot = self.session.acks.snapshot();
+        let databases = snapshot.as_ref().map_or_else(|| coordinator.databases(), |snapshot| snapshot.layout.databases);
         for index in (0..DATABASES).filter(|_| !self.session.export.omits_keys) {
-            let (stored, before) = (databases.stored(index), generation(server, databases.stored(index)));
+            let (stored, before) = (databases.stored(index), generation(server, None, databases.stored(index)));
             self.file.select(index);
-            self.send_database(Scan::new(coordinator, stored, Some(MAJORITY_OF_HOMES), slots.clone(), 0)).await?;
-            if generation(server, coordinator.databases().stored(index)) != before {
+            let scan = Scan::new(coordinator, stored, Some(MAJORITY_OF_HOMES), slots.clone(), 0);
+            self.send_database(scan.in_snapshot(snapshot.clone())).await?;
+            if snapshot.is_none() && generation(server, None, coordinator.databases().stored(index)) != before {
                 return Err(format!("database {index} was flushed or swapped meanwhile; start the export again"));
             }
         }

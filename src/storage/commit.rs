@@ -23,4 +23,5 @@ mod inline_committer;
 pub mod batch;
 pub mod store;
 mod object_scan;
+mod snapshot;
 mod verify;

@@ -127,6 +127,20 @@ pub struct Background {
 /// Resolves when a read-ahead ends, whether or not it succeeded. The result is always an error and can be ignored.
 pub type Pending = tokio::sync::oneshot::Receiver<()>;
 
+/// The objects of an engine as of one commit. The engine keeps their disk space until this is dropped.
+pub trait ObjectSnapshot: Send + Sync {
+    /// The value of a key.
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StorageError>;
+
+    /// Visits the entries of a non-empty range, like [`Engine::scan`].
+    fn scan(&self, from: &[u8], to: Option<&[u8]>, visit: &mut Visit<'_>) -> Result<(), StorageError>;
+
+    /// Reads a blob that one of its records refers to. Returns `None` if the blob is damaged.
+    fn value(&self, _blob: &BlobRef) -> Result<Option<Bytes>, StorageError> {
+        Ok(None)
+    }
+}
+
 /// A storage engine. See the module for its contract.
 pub trait Engine: Send + Sync + 'static {
     /// The value of a key, as of the last commit.
@@ -194,6 +208,11 @@ pub trait Engine: Send + Sync + 'static {
 
     /// Visits the entries in `from..to` (unbounded if `to` is `None`) in key order, until the visitor stops.
     fn scan(&self, space: Keyspace, from: &[u8], to: Option<&[u8]>, visit: &mut Visit<'_>) -> Result<(), StorageError>;
+
+    /// Takes a snapshot of the objects, in a time that does not depend on their number. Reopening the engine ends it.
+    fn snapshot(&self) -> Result<Box<dyn ObjectSnapshot>, StorageError> {
+        Err(StorageError::Read { why: "this storage engine has no snapshots".to_owned() })
+    }
 
     /// Reads a blob that a [`Record`](crate::domain::object::record::Record) refers to. Returns `None` if it is
     /// damaged, or deleted because the record was replaced.

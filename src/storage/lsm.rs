@@ -39,7 +39,8 @@ mod fsync_failure;
 mod state;
 mod blob_gc;
 mod wal;
-mod merge;
+pub(super) mod merge;
+mod snapshot;
 mod write_delay;
 mod memtable_shard;
 mod read_ahead;
@@ -70,7 +71,7 @@ use super::damage_log;
 use super::data_dir::checksummed_file::{self, At, FileError};
 use super::data_dir::commit_id::{COMMIT_ID_KEY, CommitId};
 use super::data_dir::directories;
-use super::engine::{Background, Engine, Keyspace, Pending, Visit, Write, check_key};
+use super::engine::{Background, Engine, Keyspace, ObjectSnapshot, Pending, Visit, Write, check_key};
 use super::error::{OpenError, StorageError};
 use super::key_value::KeyValue;
 use blobs::Blobs;
@@ -484,6 +485,11 @@ impl Engine for DiskEngine {
 
     fn is_value_intact(&self, apart: &BlobRef) -> Result<bool, StorageError> {
         self.state.blobs.is_intact(apart).map_err(read_failed)
+    }
+
+    fn snapshot(&self) -> Result<Box<dyn ObjectSnapshot>, StorageError> {
+        let _no_commits = self.log.lock();
+        Ok(Box::new(snapshot::DiskSnapshot::of(&self.state)))
     }
 
     fn disk_bytes(&self) -> u64 {

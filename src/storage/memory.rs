@@ -10,17 +10,27 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
+use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use parking_lot::RwLock;
 
-use super::engine::{Engine, Keyspace, Visit, Write, check_key};
+use super::engine::{Engine, Keyspace, ObjectSnapshot, Visit, Write, check_key};
 use super::error::StorageError;
+use super::lsm::merge;
 
 /// A storage engine that keeps its data in memory.
 #[derive(Default)]
 pub struct MemoryEngine {
-    state: RwLock<State>,
+    state: Arc<RwLock<State>>,
+}
+
+/// The values that keys had when a snapshot was taken, for the keys that have changed since.
+type Originals = RwLock<BTreeMap<Bytes, Option<Bytes>>>;
+
+struct MemorySnapshot {
+    state: Arc<RwLock<State>>,
+    originals: Arc<Originals>,
 }
 
 #[derive(Default)]
@@ -31,6 +41,7 @@ struct State {
     refusing: bool,
     /// Whether a sync failed. Later syncs then make no commit durable until `secure` is called.
     forgotten: bool,
+    snapshots: Vec<Weak<Originals>>,
 }
 
 impl MemoryEngine {
@@ -42,7 +53,7 @@ impl MemoryEngine {
     /// An engine that remembers which commits are not synced. Without a sync now and then it grows with every commit.
     pub fn with_crashes() -> MemoryEngine {
         let state = State { undo: Some(VecDeque::new()), ..State::default() };
-        MemoryEngine { state: RwLock::new(state) }
+        MemoryEngine { state: Arc::new(RwLock::new(state)) }
     }
 
     /// Discards all but the first `kept` unsynced commits. Returns the number discarded.
@@ -80,6 +91,9 @@ impl State {
         };
         if let Some(old) = &old {
             self.bytes -= (write.key().len() + old.len()) as u64;
+        }
+        for originals in self.snapshots.iter().filter(|_| write.space == Keyspace::Objects).filter_map(Weak::upgrade) {
+            originals.write().entry(Bytes::copy_from_slice(write.key())).or_insert_with(|| old.clone());
         }
         Write::new(write.space, write.key(), old)
     }
@@ -150,8 +164,30 @@ impl Engine for MemoryEngine {
         Ok(())
     }
 
+    fn snapshot(&self) -> Result<Box<dyn ObjectSnapshot>, StorageError> {
+        let (originals, mut state) = (Arc::default(), self.state.write());
+        state.snapshots.retain(|snapshot| snapshot.strong_count() > 0);
+        state.snapshots.push(Arc::downgrade(&originals));
+        Ok(Box::new(MemorySnapshot { state: self.state.clone(), originals }))
+    }
+
     fn disk_bytes(&self) -> u64 {
         self.state.read().bytes
+    }
+}
+
+impl ObjectSnapshot for MemorySnapshot {
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        let (state, originals) = (self.state.read(), self.originals.read());
+        Ok(originals.get(key).cloned().unwrap_or_else(|| state.spaces[Keyspace::Objects.index()].get(key).cloned()))
+    }
+
+    fn scan(&self, from: &[u8], to: Option<&[u8]>, visit: &mut Visit<'_>) -> Result<(), StorageError> {
+        let bounds = (Bound::Included(from), to.map_or(Bound::Unbounded, Bound::Excluded));
+        let (state, originals) = (self.state.read(), self.originals.read());
+        let changed = originals.range::<[u8], _>(bounds).map(|(key, value)| (&key[..], value.as_deref()));
+        let current = state.spaces[Keyspace::Objects.index()].range::<[u8], _>(bounds).map(Ok);
+        merge::visit(vec![merge::layer(changed)], current, visit).map(drop)
     }
 }
 

@@ -20,7 +20,7 @@ use crate::domain::object::value::BlobRef;
 use crate::runtime::env::Instant;
 
 use super::damage::{LogDamage, ReportLoss, TableCheck};
-use super::engine::{Admit, Background, Engine, Keyspace, Pending, Visit, Write};
+use super::engine::{Admit, Background, Engine, Keyspace, ObjectSnapshot, Pending, Visit, Write};
 use super::error::StorageError;
 use super::key_value::KeyValue;
 
@@ -198,6 +198,10 @@ impl Engine for Reopenable {
 
     fn is_value_intact(&self, apart: &BlobRef) -> Result<bool, StorageError> {
         self.with(|engine| engine.is_value_intact(apart))
+    }
+
+    fn snapshot(&self) -> Result<Box<dyn ObjectSnapshot>, StorageError> {
+        self.with(|engine| engine.snapshot())
     }
 
     fn disk_bytes(&self) -> u64 {

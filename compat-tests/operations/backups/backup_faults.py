@@ -88,7 +88,7 @@ def node_down(stage: Stage) -> None:
     writers.begin()
     summary = backup(cluster, "--timeout", 5).summary(3)
     writers.stop()
-    expect(summary, degraded=True)
+    expect(summary, degraded=True, point_in_time=True)
     expect(manage(stage, "list").summary()["backups"][0], degraded=True)
     writers.check(restored(stage), unchanged)
 
@@ -135,20 +135,28 @@ def ring_change(stage: Stage) -> None:
     writers.check(restored(stage), unchanged)
 
 
-def swapdb(stage: Stage) -> None:
-    """The small database has been saved when it is swapped with the large one, so both must be read again."""
+def swapdb(stage: Stage, has_snapshot: bool = True) -> None:
+    """The small database has been saved when it is swapped with the large one, which must not affect the backup."""
     cluster = Cluster(stage, 3)
     data.write_strings(cluster.connect(database=1), 50, "small")
     data.write_strings(cluster.connect(database=2), KEYS, "large")
-    swapped = {(3 - database, key): entry for (database, key), entry in contents.read(cluster.connect()).items()}
+    before = contents.read(cluster.connect())
+    swapped = {(3 - database, key): entry for (database, key), entry in before.items()}
+    if not has_snapshot:
+        cluster.connect()("ACL", "SETUSER", "default", "-dyn.snapshot")
     writers = Writers(cluster)
     running = slow_backup(cluster)
     running.run_until("the large database is being saved", lambda: saved_bytes(stage) > KEYS * data.VALUE_BYTES // 8)
     cluster.connect(2)("SWAPDB", 1, 2)
     running.assert_running()
-    running.summary()
+    running.summary(0 if has_snapshot else 3)
     writers.stop()
-    writers.check(restored(stage), swapped)
+    writers.check(restored(stage), before if has_snapshot else swapped)
+
+
+def swapdb_degraded(stage: Stage) -> None:
+    """A backup without a snapshot must read both swapped databases again."""
+    swapdb(stage, has_snapshot=False)
 
 
 def saved_bytes(stage: Stage) -> int:
@@ -211,4 +219,4 @@ def backup_killed(stage: Stage) -> None:
     writers.check(restored(stage), unchanged)
 
 
-SCENARIOS = [healthy, node_killed, node_down, majority_down, ring_change, swapdb, one_copy, full_disk, backup_killed]
+SCENARIOS = [healthy, node_killed, node_down, majority_down, ring_change, swapdb, swapdb_degraded, one_copy, full_disk, backup_killed]

@@ -514,6 +514,7 @@ pub const LEFT_OUT: &[(&str, &str)] = &[
     ("psync", "MULTI refuses it; compat-tests/backups covers it"),
     ("replconf", "it only prepares a SYNC; compat-tests/backups covers it"),
     ("dyn.stable", "MULTI refuses it; compat-tests/backups covers it"),
+    ("dyn.snapshot", "MULTI refuses it; cluster/snapshots.rs covers it"),
     ("hello", "an EXEC is answered in the last protocol that its commands chose"),
     ("monitor", "it is answered with what all connections do"),
     ("subscribe", MESSAGES),

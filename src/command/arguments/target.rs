@@ -16,7 +16,7 @@ use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
 use crate::domain::object::value::Metadata;
 use crate::dynamo::message::operation::LocalOptions;
-use crate::dynamo::message::operation::{Basis, Edit, Operation, OperationKind, Outcome, Put, Work};
+use crate::dynamo::message::operation::{Basis, Edit, MAJORITY_OF_HOMES, Operation, OperationKind, Outcome, Put, Work};
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 use smallvec::smallvec;
@@ -65,6 +65,13 @@ impl Target {
         let target = Target::named(context, key);
         context.session.database = here;
         target
+    }
+
+    /// The target of a [backup read](Operation::is_backup_read).
+    pub fn for_backup(context: &mut CommandContext, key: &Bytes) -> Result<Target, Reply> {
+        let (target, session) = (Target::named(context, key)?, &context.session);
+        let key = target.key.in_database(session.backup_databases().stored(session.database));
+        Ok(Target { key, r: Some(MAJORITY_OF_HOMES), ..target })
     }
 
     /// The key, with its database.

@@ -2,7 +2,8 @@
 //!
 //! # Contract
 //! `DYN.SCAN` and `DYN.DUMP` read a majority of the home nodes, whatever the policy says. Fallback nodes never count,
-//! because they would report a key as absent whose home nodes are down.
+//! because they would report a key as absent whose home nodes are down. After [`DYN.SNAPSHOT`](super::snapshot), they
+//! read that snapshot.
 
 use crate::command::arguments::target::{Target, or_reply};
 use crate::command::arguments::{integer, is, syntax_error};
@@ -11,6 +12,7 @@ use crate::command::rdb::record::Record;
 use crate::command::step::Step;
 use crate::command::{CommandContext, Server, done, failure};
 use crate::coordinator::scan::Scan;
+use crate::coordinator::snapshot::state::Snapshot;
 use crate::domain::key::{SLOTS, Slots};
 use crate::domain::object::digest::Digest;
 use crate::dynamo::message::operation::MAJORITY_OF_HOMES;
@@ -38,9 +40,9 @@ pub fn cursor_at(position: &Position) -> String {
 }
 
 /// Identifies the contents of a database. It changes when the database is flushed or swapped.
-pub fn generation(server: &Server, stored: u8) -> String {
+pub fn generation(server: &Server, snapshot: Option<&Snapshot>, stored: u8) -> String {
     let coordinator = &server.coordinator;
-    format!("{:x}-{stored}-{:x}", coordinator.view().cluster_id, coordinator.replica().flush_digest(stored))
+    format!("{:x}-{stored}-{:x}", coordinator.view().cluster_id, coordinator.flush_digest(snapshot, stored))
 }
 
 /// The seconds since the last complete backup began.
@@ -83,8 +85,11 @@ fn scan_from(context: &CommandContext, arguments: &[Bytes]) -> Result<Step, Repl
             _ => return Err(syntax_error()),
         };
     }
-    let (server, stored) = (context.server.clone(), context.session.stored());
-    let mut scan = Scan::new(&server.coordinator, stored, Some(MAJORITY_OF_HOMES), slots, 0).starting_at(from);
+    let (server, snapshot) = (context.server.clone(), context.session.acks.snapshot());
+    let stored = context.session.backup_databases().stored(context.session.database);
+    let mut scan = Scan::new(&server.coordinator, stored, Some(MAJORITY_OF_HOMES), slots, 0)
+        .starting_at(from)
+        .in_snapshot(snapshot.clone());
     Ok(Step::Wait(Box::pin(async move {
         let mut keys = Vec::new();
         for _ in 0..STEPS_MAX {
@@ -103,7 +108,7 @@ fn scan_from(context: &CommandContext, arguments: &[Bytes]) -> Result<Step, Repl
         let cursor = scan.position().map_or_else(|| "0".to_owned(), cursor_at);
         Reply::Array(vec![
             Reply::text(cursor),
-            Reply::text(generation(&server, stored)),
+            Reply::text(generation(&server, snapshot.as_deref(), stored)),
             Reply::Array(listed.collect()),
         ])
     })))
@@ -111,8 +116,7 @@ fn scan_from(context: &CommandContext, arguments: &[Bytes]) -> Result<Step, Repl
 
 /// `DYN.DUMP key`: the key's digest and its [`Record`], from one read; or nil.
 pub fn dump(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    or_reply(Target::named(context, &arguments[1]).map(|mut target| {
-        target.r = Some(MAJORITY_OF_HOMES);
+    or_reply(Target::for_backup(context, &arguments[1]).map(|target| {
         let (name, key, allowance) = (arguments[1].clone(), target.key().clone(), target.allowance.clone());
         target.get(move |object, now_ms| {
             let bytes = object.encoded_bytes();

@@ -2,7 +2,7 @@
 
 use super::argument::{Argument, block, integer, key, one_of, string, token, unix_time};
 use super::build::command;
-use super::flag::{ADMIN, DENYOOM, FAST, LOADING, NO_MULTI, READONLY, SKIP_SLOWLOG, WRITE};
+use super::flag::{ADMIN, DENYOOM, FAST, LOADING, NO_MULTI, NOSCRIPT, READONLY, SKIP_SLOWLOG, WRITE};
 use super::{Command, Group};
 
 const KEY: Argument = key("key");
@@ -67,6 +67,13 @@ pub(super) const COMMANDS: &[Command] = &[
         .costs("O(N) in the length of the value")
         .help(SINCE, "Returns a key's digest and its RDB record, from a majority of its home nodes.")
         .takes_arguments(&[KEY]),
+    command("dyn.snapshot", -2, ADMIN | NO_MULTI | NOSCRIPT, Group::Dynamis)
+        .tips(&["nondeterministic_output"])
+        .help(SINCE, "Creates, selects or releases a snapshot of the cluster for DYN.SCAN and DYN.DUMP.")
+        .takes_arguments(&[one_of(
+            "action",
+            &[token("create", "CREATE"), string("use-id").after("USE"), string("release-id").after("RELEASE")],
+        )]),
     command("dyn.stable", 2, NO_MULTI, Group::Dynamis)
         .help(SINCE, "Waits until every earlier write is on the disks of all its home nodes.")
         .takes_arguments(&[integer("timeout-ms")]),

@@ -4,6 +4,7 @@
 //! that all N home nodes have acknowledged counts as N−1.
 
 use super::in_flight_batch::InFlightBatch;
+use crate::coordinator::snapshot::state::Snapshot;
 use crate::coordinator::transaction::open::Open;
 use crate::runtime::env::wall_ms;
 use parking_lot::Mutex;
@@ -32,6 +33,7 @@ pub struct AckLog {
     has_transaction: AtomicBool,
     writer: AtomicU64,
     is_background: AtomicBool,
+    snapshot: Mutex<Option<Arc<Snapshot>>>,
 }
 
 #[derive(Default)]
@@ -94,6 +96,16 @@ impl Log {
 }
 
 impl AckLog {
+    /// The snapshot that the connection's backup reads use.
+    pub fn snapshot(&self) -> Option<Arc<Snapshot>> {
+        self.snapshot.lock().clone()
+    }
+
+    /// Directs the connection's backup reads at a snapshot, or at the live data.
+    pub fn set_snapshot(&self, snapshot: Option<Arc<Snapshot>>) {
+        *self.snapshot.lock() = snapshot;
+    }
+
     /// Marks the connection as background work.
     pub fn set_background(&self) {
         self.is_background.store(true, Ordering::Relaxed);

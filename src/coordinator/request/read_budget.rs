@@ -95,7 +95,7 @@ impl ReadBudget {
     }
 
     /// Keeps what was read; `None` if it is left out.
-    pub(super) fn keep(&self, object: Object) -> Option<Object> {
+    pub(in crate::coordinator) fn keep(&self, object: Object) -> Option<Object> {
         match self.share(object.decoded_bytes()) {
             None => Some(object),
             Some(share) => Some(covered(object, share?)),

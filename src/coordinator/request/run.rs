@@ -62,6 +62,11 @@ impl Coordinator {
         read_budget: &Arc<ReadBudget>,
     ) -> (Vec<Outcome>, Times) {
         let asker = Asker { acks: Some(acks), read_budget: Some(read_budget), ..Asker::default() };
+        if operations.iter().any(Operation::is_backup_read)
+            && let Some(snapshot) = acks.snapshot()
+        {
+            return Box::pin(self.run_with_backup_reads(&snapshot, operations, asker, read_budget)).await;
+        }
         let mut _round = None;
         if operations.len() == 1
             && acks.writer() == 0
@@ -177,6 +182,19 @@ impl Coordinator {
             // The store or a link may have fallen behind while this batch waited.
             self.writable(Size::Long).await;
             begun = Instant::now();
+        }
+        // A transaction passes the gate when it commits.
+        let (mut _write, mut _commit) = (None, None);
+        if transaction.is_none() && operations.iter().any(|operation| !operation.kind.is_read()) {
+            if self.needs_exclusion(operations.iter()) {
+                _commit = Some(self.write_gate.commit().await);
+                begun = Instant::now();
+            } else if let Some(write) = self.write_gate.try_write() {
+                _write = Some(write);
+            } else {
+                _write = Some(self.write_gate.write().await);
+                begun = Instant::now();
+            }
         }
         let allowed = self.time_for(written);
         let writes = BatchWrites::of(self, &operations, asker.acks, transaction.as_deref());

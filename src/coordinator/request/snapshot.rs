@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 impl Coordinator {
     /// Runs a batch that has [joint](crate::dynamo::message::operation::LocalOptions::joint) operations.
-    pub(super) async fn run_with_snapshots(
+    pub(in crate::coordinator) async fn run_with_snapshots(
         self: &Arc<Self>,
         operations: Vec<Operation>,
         asker: Asker<'_>,

@@ -75,7 +75,10 @@ impl Coordinator {
         self.wait_for_pass(keys).await
     }
 
-    fn needs_exclusion<'a>(&self, mut operations: impl Iterator<Item = &'a Operation>) -> bool {
+    pub(in crate::coordinator) fn needs_exclusion<'a>(
+        &self,
+        mut operations: impl Iterator<Item = &'a Operation>,
+    ) -> bool {
         operations.any(|operation| operation.local.joint.is_some()) && self.is_single_node()
     }
 

@@ -23,6 +23,7 @@ use super::participant::QUEUE_WAIT;
 use crate::coordinator::Coordinator;
 use crate::coordinator::request::large_write_limiter::written_bytes;
 use crate::coordinator::request::read_budget::ReadBudget;
+use crate::coordinator::write_gate::CommitGuard;
 use crate::domain::causality::{Hlc, NodeTag};
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
@@ -113,6 +114,8 @@ pub struct RunningGroup {
     /// The view by which it locks and writes. A ring change waits for its epoch.
     pub view: Arc<View>,
     _epoch: EpochGuard,
+    /// Prevents snapshots from the start of its commit until it has ended, which includes any writes in place.
+    commit_guard: Option<CommitGuard>,
     /// It has no acceptors until its first key is locked.
     header: Group,
     keys: IndexMap<StorageKey, Locked, foldhash::fast::RandomState>,
@@ -156,6 +159,7 @@ impl RunningGroup {
             coordinator: coordinator.clone(),
             view,
             _epoch: epoch,
+            commit_guard: None,
             header: Group { id, acceptors: Arc::default(), needs_fsync: false },
             keys: IndexMap::default(),
             optimistic: IndexMap::default(),
@@ -474,6 +478,7 @@ impl RunningGroup {
         if let Some(outcome) = &self.outcome {
             return outcome.clone();
         }
+        self.commit_guard = Some(self.coordinator.write_gate.commit().await);
         // If this is cancelled, only a recovery may release the locks.
         self.outcome = Some(Err(Failure::InDoubt));
         let outcome = self.propose().await.map(Arc::from);

@@ -18,6 +18,7 @@ use crate::coordinator::request::large_write_limiter::written_bytes;
 use crate::coordinator::request::op::lone_failure;
 use crate::coordinator::request::read_budget::ReadBudget;
 use crate::coordinator::request::route::policy;
+use crate::coordinator::write_gate::CommitGuard;
 use crate::domain::causality::NodeTag;
 use crate::domain::key::{StorageKey, Token};
 use crate::dynamo::interest::Changes;
@@ -91,6 +92,8 @@ pub(super) struct Alone {
     pub(super) others: (Vec<Lock>, HashSet<Token>),
     /// Its writes so far, for which ring changes and garbage collection wait. `None` if they go directly to the store.
     pub(super) workspace: Option<(Workspace, EpochGuard)>,
+    /// Prevents snapshots while it writes in place.
+    pub(super) commit_guard: Option<CommitGuard>,
 }
 
 impl Open {
@@ -178,6 +181,9 @@ impl Open {
             return Ok(None);
         }
         coordinator.stats.transactions_in_place.fetch_add(1, Relaxed);
+        if let State::Alone(alone) = state {
+            alone.commit_guard = Some(coordinator.write_gate.commit().await);
+        }
         let result = match state {
             State::Member(turn, written) => {
                 let group = turn.group();

@@ -76,6 +76,12 @@ pub struct Participant {
 }
 
 impl Participant {
+    /// Whether this node has voted on a group that has not ended, and whose writes may therefore be partly applied.
+    pub(in crate::coordinator) fn has_open_votes(&self) -> bool {
+        let state = self.state.lock();
+        state.groups.iter().any(|(id, entry)| !entry.has_ended && state.votes.open.contains_key(id))
+    }
+
     /// Whether the group that holds a key here has defeated several attempts to recover it.
     pub(super) fn is_stuck(&self, key: Token) -> bool {
         let holds = |entry: &Entry| entry.locks.get(&key).is_some_and(|lock| !lock.is_queued());

@@ -98,6 +98,7 @@ impl Coordinator {
             }
         }
         if keys_if_ended() == Some(None) {
+            let _guard = self.write_gate.commit().await;
             self.recover(group).await;
         }
         if let Some(Some(keys)) = keys_if_ended()

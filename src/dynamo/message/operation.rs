@@ -42,6 +42,11 @@ pub struct LocalOptions {
 }
 
 impl Operation {
+    /// Whether it is a read of a backup or an export, which uses the connection's snapshot if there is one.
+    pub fn is_backup_read(&self) -> bool {
+        self.r == Some(MAJORITY_OF_HOMES) && self.kind.is_read()
+    }
+
     /// Appends the amounts or commands of a later operation to this one, if both can run as one. Returns their
     /// positions, for [`Outcome::take_part`].
     pub fn absorb(&mut self, later: &mut Operation) -> Option<Range<usize>> {

@@ -37,7 +37,10 @@ const VERSION: u8 = 1;
 impl Replica {
     /// Whether it is certain that no record of a database is stored here, not even a tombstone.
     pub fn has_never_held(&self, database: u8) -> bool {
-        !self.is_backfilling() && self.trees.databases[usize::from(database)].get().is_none()
+        match self.snapshot_databases {
+            Some(may_hold) => !may_hold[usize::from(database)],
+            None => !self.is_backfilling() && self.trees.databases[usize::from(database)].get().is_none(),
+        }
     }
 
     /// Encodes the trees for a clean shutdown: a version byte, the incarnation (u64), and then the number and tree of

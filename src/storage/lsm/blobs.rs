@@ -24,6 +24,7 @@
 //! - [`blob_gc`](super::blob_gc) decides when a blob is deleted. A reader detects that a blob has just been deleted,
 //!   and looks the key up again.
 //! - A file that could not be read to its end is never deleted as a whole.
+//! - While a snapshot [pins](Blobs::pin) a file, nothing in that file is deleted.
 
 use std::collections::{BTreeSet, HashSet};
 use std::fs::File;
@@ -31,6 +32,7 @@ use std::io::{self, Read, Seek, SeekFrom, Write as _};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -94,6 +96,11 @@ impl Weighter<BlobRef, Bytes> for Weight {
     }
 }
 
+/// Keeps the contents of the files that existed when it was created.
+pub(super) struct BlobPin {
+    files_below: u64,
+}
+
 /// The blob files of an engine.
 pub(super) struct Blobs {
     folder: PathBuf,
@@ -115,6 +122,8 @@ pub(super) struct Blobs {
     bytes: AtomicU64,
     /// When `bytes` is next counted afresh.
     recount_at: Mutex<Instant>,
+    /// Each pin, with the deletions that are waiting for it.
+    pins: Mutex<Vec<(Weak<BlobPin>, Vec<Gone>)>>,
 }
 
 impl Blobs {
@@ -146,7 +155,15 @@ impl Blobs {
             cache: Cache::with_weighter(32, cache_bytes, Weight),
             bytes: AtomicU64::new(bytes),
             recount_at: Mutex::new(Instant::now()),
+            pins: Mutex::default(),
         })
+    }
+
+    /// Postpones the deletion of all existing blobs until the result is dropped.
+    pub(super) fn pin(&self) -> Arc<BlobPin> {
+        let pin = Arc::new(BlobPin { files_below: self.next.load(Ordering::Relaxed) });
+        self.pins.lock().push((Arc::downgrade(&pin), Vec::new()));
+        pin
     }
 
     /// The directory of the files.
@@ -419,6 +436,8 @@ impl Blobs {
         named: &dyn Fn(&[u8], &Blob) -> Named,
     ) -> io::Result<bool> {
         self.forget_unwanted();
+        let unpinned: Vec<_> = self.pins.lock().extract_if(.., |(pin, _)| pin.strong_count() == 0).collect();
+        unpinned.into_iter().flat_map(|(_, postponed)| postponed).for_each(|gone| self.reclaim(gone));
         // The blobs of every file must be counted before any is deleted.
         if self.scan_old_files(newest, named)? {
             return Ok(true);
@@ -495,6 +514,12 @@ impl Blobs {
 
     /// Reclaims the space of a blob or file. If that fails, the next incarnation reclaims it.
     fn reclaim(&self, gone: Gone) {
+        let (Gone::File(file) | Gone::Blob(Blob { file, .. })) = gone;
+        for (pin, postponed) in self.pins.lock().iter_mut() {
+            if pin.upgrade().is_some_and(|pin| file < pin.files_below) {
+                return postponed.push(gone);
+            }
+        }
         let freed = match gone {
             Gone::File(number) => {
                 let path = path(&self.folder, number);

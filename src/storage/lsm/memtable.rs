@@ -9,6 +9,8 @@
 //!   record must therefore be durable in the log before the older one's log segment is deleted (see `state::flush`).
 //! - [`Memtable::remember`] caches a record read from the SSTables only if nothing near that key has changed since
 //!   [`Memtable::look`] returned its token.
+//! - A [snapshot](Memtable::snapshot) is copy-on-write. A shard's unflushed entries are copied when the shard is next
+//!   changed, or when the snapshot first reads it. The copies share their records with the memtable.
 //!
 //! # Ordering
 //! The first ten bits of a key select its shard. As a shard fills up, the following bits split it into buckets. A
@@ -16,9 +18,10 @@
 //! demand.
 
 use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
 
 use bytes::Bytes;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use smallvec::SmallVec;
 
 use super::memtable_shard::{Buckets, CLEAN, MemtableEntry, Place, SHARD_BITS, head, tidy};
@@ -54,6 +57,7 @@ pub(super) struct Memtable {
     spare_bytes: u64,
     /// The next shard to evict from.
     hand: AtomicUsize,
+    snapshots: Mutex<Vec<Weak<MemtableSnapshot>>>,
 }
 
 #[repr(align(64))]
@@ -78,11 +82,43 @@ impl Memtable {
             bytes_max,
             spare_bytes: table_bytes.min(bytes_max),
             hand: AtomicUsize::new(0),
+            snapshots: Mutex::default(),
         }
     }
 
     fn shard(&self, head: u64) -> &Mutex<Buckets> {
-        &self.shards[(head >> (64 - SHARD_BITS)) as usize].0
+        &self.shards[shard_of(head)].0
+    }
+
+    /// Takes a snapshot of the unflushed entries. Must not run concurrently with `apply`.
+    pub(super) fn snapshot(&self) -> Arc<MemtableSnapshot> {
+        let snapshot = Arc::new(MemtableSnapshot(self.shards.iter().map(|_| ShardCopy::default()).collect()));
+        {
+            let mut snapshots = self.snapshots.lock();
+            snapshots.retain(|other| other.strong_count() > 0);
+            snapshots.push(Arc::downgrade(&snapshot));
+        }
+        self.shards.iter().for_each(|Shard(buckets)| buckets.lock().is_shared = true);
+        snapshot
+    }
+
+    /// Locks a shard, and makes sure that every snapshot has its copy of it.
+    #[inline]
+    fn unshared(&self, shard: usize) -> MutexGuard<'_, Buckets> {
+        let mut buckets = self.shards[shard].0.lock();
+        if buckets.is_shared {
+            self.copy_to_snapshots(shard, &mut buckets);
+        }
+        buckets
+    }
+
+    #[cold]
+    fn copy_to_snapshots(&self, shard: usize, buckets: &mut Buckets) {
+        buckets.is_shared = false;
+        let unflushed = || buckets.buckets.iter().flatten().filter(|entry| entry.table != CLEAN);
+        for snapshot in self.snapshots.lock().iter().filter_map(Weak::upgrade) {
+            snapshot.0[shard].unsorted.lock().get_or_insert_with(|| unflushed().map(MemtableEntry::keyed).collect());
+        }
     }
 
     /// Returns a key's newest record (`None` if it is removed). On a miss, returns a token for [`Memtable::remember`].
@@ -133,7 +169,7 @@ impl Memtable {
             }
             let entry = MemtableEntry::new(keyed.clone(), table, true);
             added += entry.bytes();
-            let before = self.shard(entry.head).lock().put(entry);
+            let before = self.unshared(shard_of(entry.head)).put(entry);
             // Free the old entry outside the lock.
             if let Some(old) = before {
                 if !old.is_whole() {
@@ -230,8 +266,8 @@ impl Memtable {
     /// Marks the entries of `table` and all older tables as clean.
     pub(super) fn mark_flushed(&self, table: u32) {
         let mut buckets_most = 0;
-        for Shard(buckets) in &self.shards {
-            let mut buckets = buckets.lock();
+        for shard in 0..self.shards.len() {
+            let mut buckets = self.unshared(shard);
             buckets_most = buckets_most.max(buckets.buckets.len());
             let (mut gone, mut gone_bytes) = (0, 0);
             for bucket in &mut buckets.buckets {
@@ -279,6 +315,50 @@ impl Memtable {
             self.bytes.fetch_sub(freed, Ordering::Relaxed);
         }
     }
+}
+
+/// The entries that were unflushed at one moment, by shard.
+pub(super) struct MemtableSnapshot(Box<[ShardCopy]>);
+
+/// A writer only copies a shard's entries. The first reader sorts them.
+#[derive(Default)]
+struct ShardCopy {
+    /// `None` until the shard is copied, and empty once the entries have moved to `sorted`.
+    unsorted: Mutex<Option<Vec<KeyValue>>>,
+    sorted: OnceLock<Vec<KeyValue>>,
+}
+
+impl MemtableSnapshot {
+    /// Returns a key's record or tombstone. `source` is the memtable from which the snapshot was taken.
+    pub(super) fn get(&self, source: &Memtable, key: &[u8]) -> Option<&KeyValue> {
+        self.entries_from(source, shard_of(head(key)), key).first().filter(|entry| entry.key() == key)
+    }
+
+    /// Iterates over the entries in `from..to` (unbounded if `to` is `None`) in key order.
+    pub(super) fn range<'a>(
+        &'a self,
+        source: &'a Memtable,
+        from: &'a [u8],
+        to: Option<&'a [u8]>,
+    ) -> impl Iterator<Item = &'a KeyValue> {
+        (shard_of(head(from))..=shard_of(to.map_or(u64::MAX, head)))
+            .flat_map(move |shard| self.entries_from(source, shard, from))
+            .take_while(move |entry| to.is_none_or(|to| entry.key() < to))
+    }
+
+    fn entries_from(&self, source: &Memtable, shard: usize, from: &[u8]) -> &[KeyValue] {
+        let entries = self.0[shard].sorted.get_or_init(|| {
+            drop(source.unshared(shard));
+            let mut entries = self.0[shard].unsorted.lock().replace(Vec::new()).unwrap_or_default();
+            entries.sort_unstable_by(|one, other| one.key().cmp(other.key()));
+            entries
+        });
+        &entries[entries.partition_point(|entry| entry.key() < from)..]
+    }
+}
+
+fn shard_of(head: u64) -> usize {
+    (head >> (64 - SHARD_BITS)) as usize
 }
 
 /// Returns the smallest key with this head. Heads are padded with zeros, so trailing zeros are removed.

@@ -36,6 +36,8 @@ pub(super) struct Buckets {
     hand: u32,
     /// The number of key bits, after the shard's, that select the bucket.
     pub(super) bits: u8,
+    /// Whether a snapshot needs a copy of the unflushed entries before they change.
+    pub(super) is_shared: bool,
 }
 
 /// An entry. There are millions, so the fields of [`KeyValue`] are inlined to avoid padding.
@@ -161,7 +163,7 @@ pub(super) fn tidy(bucket: &mut HashTable<MemtableEntry>) {
 
 impl Buckets {
     pub(super) fn new() -> Buckets {
-        Buckets { buckets: smallvec![HashTable::new()], changes: 0, entries: 0, hand: 0, bits: 0 }
+        Buckets { buckets: smallvec![HashTable::new()], changes: 0, entries: 0, hand: 0, bits: 0, is_shared: false }
     }
 
     pub(super) fn bucket_of(&self, head: u64) -> usize {

@@ -7,16 +7,16 @@ use crate::storage::engine::Visit;
 use crate::storage::error::StorageError;
 
 /// An iterator over a memtable's entries.
-pub(super) type Layer<'a> = Peekable<Box<dyn Iterator<Item = (&'a [u8], Option<&'a [u8]>)> + 'a>>;
+pub(in crate::storage) type Layer<'a> = Peekable<Box<dyn Iterator<Item = (&'a [u8], Option<&'a [u8]>)> + 'a>>;
 
 /// Wraps sorted entries as a layer.
-pub(super) fn layer<'a>(entries: impl Iterator<Item = (&'a [u8], Option<&'a [u8]>)> + 'a) -> Layer<'a> {
+pub(in crate::storage) fn layer<'a>(entries: impl Iterator<Item = (&'a [u8], Option<&'a [u8]>)> + 'a) -> Layer<'a> {
     let entries: Box<dyn Iterator<Item = _>> = Box::new(entries);
     entries.peekable()
 }
 
 /// Visits the merged entries of `layers` (newest first) and `oldest`, skipping removed keys, until the visitor stops.
-pub(super) fn visit<K: AsRef<[u8]>, V: AsRef<[u8]>>(
+pub(in crate::storage) fn visit<K: AsRef<[u8]>, V: AsRef<[u8]>>(
     mut layers: Vec<Layer<'_>>,
     oldest: impl Iterator<Item = Result<(K, V), StorageError>>,
     visit: &mut Visit<'_>,

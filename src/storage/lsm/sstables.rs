@@ -37,7 +37,7 @@ mod version;
 
 pub(super) use compaction::Compactor;
 pub(super) use table::Adopted;
-pub(super) use tree::{Settings, SsTables};
+pub(super) use tree::{Settings, SsTables, TableSnapshot};
 
 #[cfg(test)]
 mod tests;

@@ -44,7 +44,7 @@ pub(super) struct EngineState {
     log_folder: PathBuf,
     memtable_bytes: u64,
     /// The memtable for objects.
-    memtable: Memtable,
+    pub(super) memtable: Memtable,
     /// The memtables for hints and metadata, and the log segments of each table.
     memory: RwLock<InMemory>,
     /// The bytes of hints and metadata written to the active table.

@@ -10,7 +10,8 @@ const TIMES: usize = 500;
 
 /// Commands that would end the test's connection, change what it means, or block it. Those with the flag `admin` are left out, too.
 const LEFT_OUT: &str = "quit reset hello select multi exec discard watch wait waitaof subscribe psubscribe ssubscribe unsubscribe \
-    punsubscribe sunsubscribe client|reply client|tracking flushall flushdb swapdb dyn.quorum dyn.stable";
+    punsubscribe sunsubscribe client|reply client|tracking flushall flushdb swapdb dyn.quorum dyn.stable \
+    dyn.snapshot";
 
 /// What stands for every number in a request.
 const NUMBERS: [&str; 3] = ["-1", "500000000", "-900000"];

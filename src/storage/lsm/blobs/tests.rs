@@ -218,3 +218,21 @@ fn large_values_of_an_older_release_move_to_blobs_after_a_scan() {
         assert_eq!(seen(&engine, &record), seen(&engine, &keyed.shared_value().unwrap()));
     }
 }
+
+#[test]
+fn a_snapshot_keeps_only_earlier_blobs_and_only_until_it_is_dropped() {
+    let folder = tempfile::tempdir().unwrap();
+    let engine = open(folder.path());
+    let overwrite = |version, bytes| {
+        engine.commit(&[write(keyed(1, version, bytes))], false).unwrap();
+        engine.give_back().unwrap();
+    };
+    overwrite(1, BLOB_BYTES_MIN);
+    let (snapshot, pinned) = (engine.snapshot().unwrap(), files(folder.path()));
+    overwrite(2, BLOB_BYTES_MIN);
+    overwrite(3, 1);
+    assert_eq!((files(folder.path()), pinned.len()), (pinned.clone(), 1));
+    drop(snapshot);
+    engine.give_back().unwrap();
+    assert!(files(folder.path()).is_empty());
+}

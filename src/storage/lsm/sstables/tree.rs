@@ -137,8 +137,7 @@ impl SsTables {
 
     /// The value of a key.
     pub(in crate::storage) fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        let Some(stored) = self.current.load().get(key).map_err(read_error)? else { return Ok(None) };
-        Ok(Some(Bytes::copy_from_slice(&self.folder.dictionaries.decompress(stored).map_err(read_error)?)))
+        value_in(&self.current.load(), &self.folder.dictionaries, key)
     }
 
     /// A snapshot of the current tables.
@@ -290,10 +289,20 @@ impl SsTables {
     }
 }
 
+fn value_in(version: &Version, dictionaries: &Dictionaries, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+    let Some(stored) = version.get(key).map_err(read_error)? else { return Ok(None) };
+    Ok(Some(Bytes::copy_from_slice(&dictionaries.decompress(stored).map_err(read_error)?)))
+}
+
 /// See [`SsTables::snapshot`].
 pub(in crate::storage) struct TableSnapshot(Arc<Version>, Arc<Dictionaries>);
 
 impl TableSnapshot {
+    /// The value of a key.
+    pub(in crate::storage) fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        value_in(&self.0, &self.1, key)
+    }
+
     /// Entries from `from` (included) to `to` (excluded; `None`: to the end), in key order.
     pub(in crate::storage) fn range(
         &self,

@@ -1,0 +1,42 @@
+//! `DYN.SNAPSHOT`, which directs a connection's `DYN.SCAN` and `DYN.DUMP` at a
+//! [snapshot of the cluster](crate::coordinator::snapshot).
+
+use crate::command::arguments::{is, syntax_error};
+use crate::command::step::Step;
+use crate::command::{CommandContext, done};
+use crate::dynamo::message::snapshot::{Obstacle, SnapshotId};
+use crate::resp::reply::Reply;
+use bytes::Bytes;
+
+/// `DYN.SNAPSHOT CREATE | USE id | RELEASE id`
+pub fn snapshot(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    let (coordinator, acks) = (context.server.coordinator.clone(), context.session.acks.clone());
+    let id = arguments.get(2).and_then(|id| SnapshotId::from_str_radix(str::from_utf8(id).ok()?, 16).ok());
+    match (&arguments[1..], id) {
+        ([action], _) if is(action, "CREATE") => Step::Wait(Box::pin(async move {
+            match coordinator.create_snapshot().await {
+                Ok(snapshot) => {
+                    acks.set_snapshot(Some(snapshot.clone()));
+                    Reply::text(format!("{:016x}", snapshot.id))
+                }
+                Err(obstacle) => {
+                    let prefix = if obstacle.is_lasting() { "NOSNAPSHOT" } else { "TRYAGAIN" };
+                    Reply::error(format!("{prefix} no snapshot was taken, because {obstacle}"))
+                }
+            }
+        })),
+        ([action, _], Some(id)) if is(action, "USE") => Step::Wait(Box::pin(async move {
+            let Some(snapshot) = coordinator.open_snapshot(id).await else {
+                return Reply::error(format!("NOSNAPSHOT the snapshot is gone, because {}", Obstacle::Gone));
+            };
+            acks.set_snapshot(Some(snapshot));
+            Reply::Ok
+        })),
+        ([action, _], Some(id)) if is(action, "RELEASE") => Step::Wait(Box::pin(async move {
+            acks.set_snapshot(acks.snapshot().filter(|snapshot| snapshot.id != id));
+            coordinator.release_snapshot(id).await;
+            Reply::Ok
+        })),
+        _ => done(syntax_error()),
+    }
+}

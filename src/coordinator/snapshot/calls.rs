@@ -1,0 +1,54 @@
+//! Sends requests about a snapshot to several nodes at once, this node included.
+
+use crate::coordinator::Coordinator;
+use crate::dynamo::message::snapshot::{Obstacle, Request, Response, SnapshotId};
+use crate::dynamo::message::transaction::decode;
+use crate::membership::view::View;
+use crate::runtime::env::spawn;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, timeout_at};
+
+impl Coordinator {
+    /// Returns one response for each request, in order and within `limit`. The nodes are indexes into `view`.
+    pub(super) async fn snapshot_round(
+        self: &Arc<Self>,
+        (id, view): (SnapshotId, &View),
+        requests: Vec<(u16, Request)>,
+        limit: Duration,
+    ) -> Vec<(u16, Response)> {
+        let (current, deadline) = (self.view(), Instant::now() + limit);
+        // A node that is working reports its progress, which extends this timeout.
+        let silence_max = self.request_timeout();
+        let start = |to: u16, request: Request| {
+            if usize::from(to) == view.me {
+                return Some(spawn(self.serve_snapshot(id, request)));
+            }
+            // The links of an old view may have been replaced.
+            let node = &current.nodes[current.index_of(&view.nodes[usize::from(to)].id)?];
+            let link = node.link.clone().filter(|link| node.is_reachable() && !link.is_outdated())?;
+            Some(spawn(async move {
+                let body = link.ask(request.body(id), silence_max).await.ok();
+                body.and_then(|body| decode(&body)).unwrap_or(Response::Failed(Obstacle::Silent))
+            }))
+        };
+        let calls: Vec<_> = requests.into_iter().map(|(to, request)| (to, start(to, request))).collect();
+        let mut responses = Vec::with_capacity(calls.len());
+        for (node, call) in calls {
+            let response = async { timeout_at(deadline, call?).await.ok()?.ok() };
+            responses.push((node, response.await.unwrap_or(Response::Failed(Obstacle::Silent))));
+        }
+        responses
+    }
+
+    /// Sends one request to all nodes of a view.
+    pub(super) async fn snapshot_broadcast(
+        self: &Arc<Self>,
+        id: SnapshotId,
+        view: &View,
+        request: Request,
+    ) -> Vec<(u16, Response)> {
+        let requests = (0..view.nodes.len() as u16).map(|node| (node, request.clone())).collect();
+        self.snapshot_round((id, view), requests, self.request_timeout()).await
+    }
+}

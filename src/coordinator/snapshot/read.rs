@@ -1,0 +1,220 @@
+//! Reads a cluster snapshot.
+//!
+//! A read consults every available home node, and needs a majority. That also finds writes that were acknowledged by
+//! fewer home nodes. The nodes first describe their copies, so that each distinct copy is transferred only once.
+
+use super::state::Snapshot;
+use crate::coordinator::request::read_budget::ReadBudget;
+use crate::coordinator::request::waits::Times;
+use crate::coordinator::{Asker, Coordinator};
+use crate::domain::key::{Partition, StorageKey};
+use crate::domain::object::Object;
+use crate::domain::object::digest::Digest;
+use crate::dynamo::message::keys::{KeysPage, KeysRequest};
+use crate::dynamo::message::operation::{Failure, Operation, Outcome};
+use crate::dynamo::message::snapshot::{CopyInfo, Request, Response};
+use crate::dynamo::scan::Position;
+use crate::dynamo::scan::merge::NodePage;
+use crate::dynamo::scan::slot_ranges::{PartitionRange, joined};
+use crate::dynamo::transaction::homes::majority;
+use bytes::Bytes;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The longest wait for a node that keeps reporting progress.
+const READ_WAIT_MAX: Duration = Duration::from_secs(30);
+
+/// One round fetches copies until they reach this size.
+const ROUND_BYTES: u64 = 1 << 20;
+
+/// The read of one key.
+struct KeyRead {
+    key: StorageKey,
+    /// The usable copies, in order of preference.
+    copies: Vec<(u16, CopyInfo)>,
+    merged: Object,
+    merged_digests: Vec<Digest>,
+    failure: Option<Failure>,
+}
+
+impl KeyRead {
+    fn bytes(&self) -> u64 {
+        self.copies.iter().map(|(_, copy)| copy.bytes).max().unwrap_or(0)
+    }
+
+    /// The position of the next copy to fetch.
+    fn next_copy(&self) -> Option<usize> {
+        let is_new = |(_, copy): &(u16, CopyInfo)| !self.merged_digests.contains(&copy.digest);
+        self.copies.iter().position(is_new).filter(|_| self.failure.is_none())
+    }
+}
+
+impl Snapshot {
+    fn homes_in(&self, database: u8, partition: Partition) -> &[u16] {
+        self.view.ring.homes(partition, self.view.policies[usize::from(database)].n.into())
+    }
+
+    fn homes(&self, key: &StorageKey) -> &[u16] {
+        self.homes_in(key.database(), self.view.ring.partitions().of(key.token()))
+    }
+}
+
+fn check_majority(responded: usize, homes: &[u16]) -> Result<(), Failure> {
+    let needed = majority(homes.len());
+    if responded >= needed {
+        Ok(())
+    } else {
+        Err(Failure::ReadShort { answered: responded as u8, needed: needed as u8 })
+    }
+}
+
+/// Groups items by the node that is asked about them.
+fn by_node<T>(items: impl Iterator<Item = (u16, T)>) -> BTreeMap<u16, Vec<T>> {
+    let mut shares = BTreeMap::<u16, Vec<T>>::new();
+    items.for_each(|(node, item)| shares.entry(node).or_default().push(item));
+    shares
+}
+
+impl Coordinator {
+    async fn ask_holders<T>(
+        self: &Arc<Self>,
+        snapshot: &Snapshot,
+        shares: &BTreeMap<u16, Vec<T>>,
+        request: impl Fn(&[T]) -> Request,
+    ) -> Vec<(u16, Response)> {
+        *snapshot.used_at.lock() = Instant::now();
+        let requests = shares.iter().map(|(node, share)| (*node, request(share))).collect();
+        self.snapshot_round((snapshot.id, &snapshot.view), requests, READ_WAIT_MAX).await
+    }
+
+    /// Returns a page of keys from each available home node of these ranges.
+    pub(in crate::coordinator) async fn snapshot_pages(
+        self: &Arc<Self>,
+        snapshot: &Snapshot,
+        database: u8,
+        from: &Position,
+        ranges: &[PartitionRange],
+        keys_max: u32,
+    ) -> Result<Vec<NodePage>, Failure> {
+        let homes = |range: &PartitionRange| snapshot.homes_in(database, range.partition);
+        let shares = by_node(ranges.iter().flat_map(|range| homes(range).iter().map(|home| (*home, range.slots))));
+        let responses = self.ask_holders(snapshot, &shares, |slots| {
+            let request =
+                KeysRequest { database, from: from.as_bytes().clone(), keys_max, slots: joined(slots.iter().copied()) };
+            Request::List(Bytes::from(request.into_body()).slice(2..))
+        });
+        let mut pages = BTreeMap::new();
+        for (node, response) in responses.await {
+            if let Response::Keys(body) = response
+                && let Ok(Some(page)) = KeysPage::read(&body)
+            {
+                pages.insert(node, NodePage { page, from_fallback: false });
+            }
+        }
+        for homes in ranges.iter().map(homes) {
+            check_majority(homes.iter().filter(|home| pages.contains_key(home)).count(), homes)?;
+        }
+        Ok(pages.into_values().collect())
+    }
+
+    /// Runs a batch whose [backup reads](Operation::is_backup_read) use a snapshot. Its other operations use the live data.
+    pub(in crate::coordinator) async fn run_with_backup_reads(
+        self: &Arc<Self>,
+        snapshot: &Snapshot,
+        operations: Vec<Operation>,
+        asker: Asker<'_>,
+        read_budget: &ReadBudget,
+    ) -> (Vec<Outcome>, Times) {
+        let kinds: Vec<bool> = operations.iter().map(Operation::is_backup_read).collect();
+        let (reads, others): (Vec<_>, Vec<_>) = operations.into_iter().partition(Operation::is_backup_read);
+        let (others, times) = self.run_with_snapshots(others, asker).await;
+        let (mut others, mut reads) =
+            (others.into_iter(), self.read_snapshot(snapshot, reads, read_budget).await.into_iter());
+        let outcomes = kinds.into_iter().filter_map(|is_read| if is_read { reads.next() } else { others.next() });
+        (outcomes.collect(), Times { ended: Instant::now(), ..times })
+    }
+
+    async fn read_snapshot(
+        self: &Arc<Self>,
+        snapshot: &Snapshot,
+        operations: Vec<Operation>,
+        read_budget: &ReadBudget,
+    ) -> Vec<Outcome> {
+        let mut unread = self.inspect_copies(snapshot, &operations).await.into_iter();
+        let mut outcomes = Vec::with_capacity(operations.len());
+        while outcomes.len() < operations.len() && !read_budget.is_over() {
+            let (mut reads, mut bytes) = (Vec::new(), 0);
+            while bytes < ROUND_BYTES
+                && let Some(read) = unread.next()
+            {
+                bytes += read.bytes();
+                reads.push(read);
+            }
+            while self.fetch_copies(snapshot, &mut reads).await {}
+            outcomes.extend(reads.into_iter().map(|read| {
+                match read.failure.or(check_majority(read.copies.len(), snapshot.homes(&read.key)).err()) {
+                    Some(failure) => Outcome::Failed(failure),
+                    None => read_budget.keep(read.merged).map_or(Outcome::Deferred, Outcome::Got),
+                }
+            }));
+        }
+        outcomes.resize(operations.len(), Outcome::Deferred);
+        outcomes
+    }
+
+    async fn inspect_copies(self: &Arc<Self>, snapshot: &Snapshot, operations: &[Operation]) -> Vec<KeyRead> {
+        let key = |at: &usize| operations[*at].key.clone();
+        let shares = by_node(
+            (0..operations.len())
+                .flat_map(|at| snapshot.homes(&operations[at].key).iter().map(move |home| (*home, at))),
+        );
+        let mut copies = vec![Vec::new(); operations.len()];
+        for (node, response) in
+            self.ask_holders(snapshot, &shares, |share| Request::Inspect(share.iter().map(key).collect())).await
+        {
+            let Response::Copies(described) = response else { continue };
+            shares[&node]
+                .iter()
+                .zip(described)
+                .for_each(|(at, copy)| copies[*at].extend(copy.map(|copy| (node, copy))));
+        }
+        let start = |(Operation { key, .. }, mut copies): (&Operation, Vec<(u16, CopyInfo)>)| {
+            copies.sort_by_key(|(node, _)| usize::from(*node) != snapshot.view.me);
+            let is_too_large = copies.iter().any(|(_, copy)| copy.bytes > self.memory.request_bytes_max());
+            let lost = self.replica.fenced(key).map(|slots| Failure::DataLost { slots });
+            let failure = lost.or(is_too_large.then_some(Failure::NoMemory));
+            KeyRead { key: key.clone(), copies, merged: Object::default(), merged_digests: Vec::new(), failure }
+        };
+        operations.iter().zip(copies).map(start).collect()
+    }
+
+    /// Fetches the next copy of each key, and forgets those that cannot be read. Returns false if none was left.
+    async fn fetch_copies(self: &Arc<Self>, snapshot: &Snapshot, reads: &mut [KeyRead]) -> bool {
+        let shares = by_node(
+            reads
+                .iter()
+                .enumerate()
+                .filter_map(|(at, read)| read.next_copy().map(|copy| (read.copies[copy].0, (at, copy)))),
+        );
+        let request =
+            |share: &[(usize, usize)]| Request::Read(share.iter().map(|(at, _)| reads[*at].key.clone()).collect());
+        let responses = self.ask_holders(snapshot, &shares, request).await;
+        for (node, response) in responses {
+            let mut objects =
+                if let Response::Objects(objects) = response { objects.into_iter() } else { Default::default() };
+            for (at, copy) in &shares[&node] {
+                let read = &mut reads[*at];
+                if let Some(object) = objects.next().flatten().and_then(|bytes| Object::decode(&bytes).ok()) {
+                    let conflict = snapshot.view.policies[usize::from(read.key.database())].conflict;
+                    read.merged = std::mem::take(&mut read.merged).merge(object, conflict);
+                    read.merged_digests.push(read.copies[*copy].1.digest);
+                } else {
+                    read.copies.remove(*copy);
+                }
+            }
+        }
+        !shares.is_empty()
+    }
+}

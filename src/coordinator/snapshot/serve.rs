@@ -1,0 +1,158 @@
+//! A node's part in a snapshot: it pauses, captures its store, serves reads from the result, and finally drops it.
+
+use super::state::{LocalSnapshot, RENEW_INTERVAL};
+use crate::coordinator::Coordinator;
+use crate::domain::key::StorageKey;
+use crate::dynamo::message::keys::{KeysPage, KeysRequest};
+use crate::dynamo::message::snapshot::{CopyInfo, Layout, Obstacle, Request, Response, SnapshotId};
+use crate::dynamo::message::transaction::encode;
+use crate::membership::view::View;
+use crate::replica::Replica;
+use crate::runtime::env::{boxed, spawn, spawn_blocking};
+use crate::storage::commit::paged::deltas::IndexState;
+use std::future::ready;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+use xxhash_rust::xxh3::xxh3_64;
+
+/// How long a snapshot outlives its last reader, which may be switching to another node.
+const LEASE: Duration = Duration::from_secs(30);
+
+/// How long a pause waits for plain writes, and for the releases of finished commits, on a network without delay.
+const GRACE: Duration = Duration::from_millis(20);
+
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+type Serving = Pin<Box<dyn Future<Output = Response> + Send>>;
+
+impl Coordinator {
+    /// Serves a request. A pause begins or ends before this returns, so those requests take effect in order.
+    pub(in crate::coordinator) fn serve_snapshot(self: &Arc<Self>, id: SnapshotId, request: Request) -> Serving {
+        let (coordinator, respond) = (self.clone(), |response| boxed(ready(response)));
+        match request {
+            Request::Pause { nodes, drain, limit } => {
+                if self.snapshots.make_room() && self.write_gate.pause(id, nodes, limit) {
+                    boxed(coordinator.drain_writes(drain))
+                } else {
+                    respond(Response::Failed(Obstacle::Busy))
+                }
+            }
+            Request::Capture => {
+                boxed(async move { coordinator.capture(id).await.map_or_else(Response::Failed, Response::Holds) })
+            }
+            Request::Resume => respond(if self.write_gate.resume(id) {
+                Response::Done
+            } else {
+                Response::Failed(Obstacle::Interrupted)
+            }),
+            Request::Renew => {
+                respond(self.snapshots.renew(id).map_or(Response::Failed(Obstacle::Gone), Response::Holds))
+            }
+            Request::Release => {
+                self.write_gate.resume(id);
+                self.snapshots.release(id);
+                respond(Response::Done)
+            }
+            Request::List(body) => coordinator.serve_read(id, move |replica| {
+                let page = KeysRequest::read(&body).ok().and_then(|request| replica.keys(&request).ok()?);
+                Response::Keys(page.map(KeysPage::into_body).unwrap_or_default().into())
+            }),
+            Request::Inspect(keys) => coordinator.serve_read(id, move |replica| {
+                Response::Copies(keys.iter().map(|key| inspect(replica, key)).collect())
+            }),
+            Request::Read(keys) => coordinator.serve_read(id, move |replica| {
+                Response::Objects(keys.iter().map(|key| replica.object_now(key)).collect())
+            }),
+        }
+    }
+
+    fn serve_read(
+        self: Arc<Self>,
+        id: SnapshotId,
+        read: impl FnOnce(&Replica) -> Response + Send + 'static,
+    ) -> Serving {
+        boxed(async move {
+            let Some(local) = self.snapshots.get(id) else { return Response::Failed(Obstacle::Gone) };
+            self.snapshots.reads.run(move || read(&local.replica)).await.unwrap_or(Response::Failed(Obstacle::Silent))
+        })
+    }
+
+    fn grace(&self) -> Duration {
+        GRACE + 3 * self.membership.round_trip()
+    }
+
+    async fn drain_writes(self: Arc<Self>, limit: Duration) -> Response {
+        let started = Instant::now();
+        poll_until(started + self.grace().min(limit), || !self.write_gate.has_writes()).await;
+        let is_drained = poll_until(started + limit, || !self.write_gate.has_commits()).await;
+        if is_drained { Response::Done } else { Response::Failed(Obstacle::OpenCommit) }
+    }
+
+    async fn capture(self: Arc<Self>, id: SnapshotId) -> Result<Box<Layout>, Obstacle> {
+        if !poll_until(Instant::now() + self.grace(), || !self.participant.has_open_votes()).await {
+            return Err(Obstacle::OpenCommit);
+        }
+        let (live, losses) = (self.replica.clone(), self.replica.store().losses());
+        if live.store().is_short_of_room() {
+            return Err(Obstacle::DiskSpace);
+        }
+        let captured = spawn_blocking(move || live.snapshot()).await.map_err(|_| Obstacle::Silent)?;
+        let replica = Arc::new(captured.map_err(|error| Obstacle::Storage(error.to_string()))?);
+        if !self.write_gate.is_paused_for(id) {
+            return Err(Obstacle::Interrupted);
+        }
+        let view = self.view();
+        let layout = Box::new(self.layout(&view, &replica));
+        self.snapshots.insert(id, LocalSnapshot { replica, layout: layout.clone(), view, renewed_at: Instant::now() });
+        spawn(self.watch_snapshot(id, losses));
+        Ok(layout)
+    }
+
+    pub(super) fn layout(&self, view: &View, replica: &Replica) -> Layout {
+        Layout {
+            ring: xxh3_64(&encode(&*view.configuration)),
+            databases: self.databases(),
+            flushes: std::array::from_fn(|database| replica.flush_digest(database as u8)),
+        }
+    }
+
+    /// Drops a snapshot when its lease expires or the disk needs it to go.
+    async fn watch_snapshot(self: Arc<Self>, id: SnapshotId, losses: u64) {
+        while let Some(renewed_at) = self.snapshots.get(id).map(|local| local.renewed_at) {
+            if renewed_at.elapsed() >= LEASE {
+                tracing::info!("released a snapshot that no backup or export is reading any more");
+                self.snapshots.release(id);
+            } else if self.replica.store().is_short_of_room() {
+                self.snapshots.release_all("it is short of disk space");
+            } else if self.replica.store().losses() != losses {
+                self.snapshots.release_all("its disk has failed");
+            }
+            sleep(RENEW_INTERVAL).await;
+        }
+    }
+}
+
+/// Returns whether the condition came true before the deadline.
+async fn poll_until(deadline: Instant, condition: impl Fn() -> bool) -> bool {
+    while !condition() {
+        if Instant::now() >= deadline {
+            return false;
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    true
+}
+
+/// Describes a copy without reading its large values or the pages of a large collection.
+fn inspect(replica: &Replica, key: &StorageKey) -> Option<CopyInfo> {
+    if replica.index_state(key) == IndexState::Cold {
+        replica.store().load_index(key.as_bytes()).ok()?;
+    }
+    if let Some(summary) = replica.summary_indexed(key, replica.clock.now_ms()) {
+        return Some(CopyInfo { digest: summary.digest, bytes: replica.decoded_bytes(key) as u64 });
+    }
+    let copy = replica.peek_as_home(key).ok()?;
+    Some(CopyInfo { bytes: copy.bytes() as u64, digest: copy.digest(key) })
+}

@@ -1,0 +1,97 @@
+//! The snapshots that this node holds, and the handle through which a client reads one.
+
+use crate::coordinator::scan::local_scans::LocalScans;
+use crate::dynamo::message::snapshot::{Layout, SnapshotId};
+use crate::membership::view::View;
+use crate::replica::Replica;
+use crate::runtime::env::spawn_blocking;
+use foldhash::HashMap;
+use parking_lot::Mutex;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The most snapshots that a node holds. Each can keep the contents of the memtables in memory.
+const SNAPSHOTS_MAX: usize = 4;
+
+/// How often readers renew a snapshot's lease, and how often its holders check it.
+pub(super) const RENEW_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A snapshot whose lease has not been renewed for this long gives way to a new one.
+const ABANDONED_AFTER: Duration = Duration::from_secs(3);
+
+/// A reader's handle on a cluster snapshot. The lease is renewed while the handle exists and is used.
+pub struct Snapshot {
+    /// Its id.
+    pub id: SnapshotId,
+    /// The cluster state at its moment.
+    pub layout: Layout,
+    /// The ring and the policies at its moment.
+    pub view: Arc<View>,
+    pub(super) used_at: Mutex<Instant>,
+}
+
+/// This node's part of a cluster snapshot.
+#[derive(Clone)]
+pub(super) struct LocalSnapshot {
+    pub replica: Arc<Replica>,
+    pub layout: Box<Layout>,
+    pub view: Arc<View>,
+    pub renewed_at: Instant,
+}
+
+/// The snapshots that this node holds.
+#[derive(Default)]
+pub struct Snapshots {
+    held: Mutex<HashMap<SnapshotId, LocalSnapshot>>,
+    /// Limits concurrent reads. It is separate from the limit for `SCAN`, so that a backup does not delay clients.
+    pub(super) reads: LocalScans,
+}
+
+impl Snapshots {
+    /// The number of snapshots.
+    pub fn count(&self) -> usize {
+        self.held.lock().len()
+    }
+
+    /// Returns whether another snapshot fits, after dropping the abandoned ones if necessary.
+    pub(super) fn make_room(&self) -> bool {
+        if self.count() >= SNAPSHOTS_MAX {
+            self.release_if(|_, local| local.renewed_at.elapsed() >= ABANDONED_AFTER);
+        }
+        self.count() < SNAPSHOTS_MAX
+    }
+
+    pub(super) fn insert(&self, id: SnapshotId, local: LocalSnapshot) {
+        self.held.lock().insert(id, local);
+    }
+
+    pub(super) fn get(&self, id: SnapshotId) -> Option<LocalSnapshot> {
+        self.held.lock().get(&id).cloned()
+    }
+
+    pub(super) fn renew(&self, id: SnapshotId) -> Option<Box<Layout>> {
+        self.held.lock().get_mut(&id).map(|local| {
+            local.renewed_at = Instant::now();
+            local.layout.clone()
+        })
+    }
+
+    pub(super) fn release(&self, id: SnapshotId) {
+        self.release_if(|other, _| *other == id);
+    }
+
+    /// Drops all snapshots, and logs the reason if there were any.
+    pub fn release_all(&self, reason: &str) {
+        if self.count() > 0 {
+            tracing::warn!("released this node's snapshots because {reason}; a running backup may be degraded");
+            self.release_if(|_, _| true);
+        }
+    }
+
+    fn release_if(&self, condition: impl FnMut(&SnapshotId, &mut LocalSnapshot) -> bool) {
+        let released: Vec<_> = self.held.lock().extract_if(condition).collect();
+        // Freeing the records of several memtables would stall the serving thread.
+        spawn_blocking(move || drop(released));
+    }
+}
