@@ -23,6 +23,8 @@ pub mod flush;
 pub mod hints;
 mod inspection;
 mod index_loader;
+pub mod loans;
+mod lend;
 mod read_indexed;
 pub mod serve;
 mod snapshot;
@@ -147,6 +149,8 @@ pub struct Replica {
     snapshot_databases: Option<[bool; DATABASES as usize]>,
     /// Who compares with this node now.
     pub repair_lock: RepairLock,
+    /// The collections that are being sent or received in pieces.
+    pub loans: loans::Loans,
     /// What work in the background draws from.
     pub throttle: RepairThrottle,
     /// Requests and copies that are under way from here.
@@ -198,6 +202,7 @@ impl Replica {
             trees: Trees::default(),
             snapshot_databases: None,
             repair_lock: RepairLock::default(),
+            loans: loans::Loans::default(),
             throttle: RepairThrottle::default(),
             in_flight: InFlightEpochs::default(),
             gc_candidates: GcCandidates::default(),

@@ -70,10 +70,13 @@ struct Node {
 /// The connections of one thread.
 pub struct Cluster {
     nodes: Vec<Node>,
-    current: usize,
+    /// The number of the node in use.
+    pub current: usize,
     /// How long to wait for nodes that are down.
     pub timeout: Duration,
     pub pace: Arc<Pace>,
+    /// Whether a node of the previous release has refused `DYN.DUMP … SMALL`.
+    pub dumps_whole: bool,
     id: Arc<OnceLock<String>>,
     snapshot: Option<Arc<Snapshot>>,
     /// The N of each database that has been selected.
@@ -124,6 +127,7 @@ impl Cluster {
             current: 0,
             timeout,
             pace,
+            dumps_whole: false,
             id,
             snapshot: None,
             replicas: Default::default(),

@@ -3,15 +3,22 @@
 //!
 //! It is TOML. The first line is a comment with the SHA-256 hash of the rest.
 
+use super::names::DAMAGED;
+use super::store::Stored;
+use crate::cli::progress::notice;
 use crate::domain::key::{DATABASES, SLOTS, Slots};
 use chrono::DateTime;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
+use std::collections::{BTreeMap, BTreeSet};
 
 pub const FORMAT: u32 = 1;
 
 /// The number of slot ranges in a database.
 pub const RANGES: u8 = 16;
+
+/// The format of a manifest with [chunks](Segment::chunks). Earlier releases refuse it, instead of pruning those files.
+const FORMAT_WITH_CHUNKS: u32 = 2;
 
 /// A backup.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -22,12 +29,18 @@ pub struct Manifest {
     pub base: String,
     /// The number of increments since then.
     pub increments: u32,
+    /// The IDs of the interrupted runs whose segments it has taken over.
+    #[serde(default)]
+    pub interrupted: BTreeSet<String>,
     pub cluster_name: String,
     pub cluster_id: String,
+    /// Whether the repository had admitted the cluster. Release 0bff53c1 did not check that.
+    #[serde(default)]
+    pub is_cluster_checked: bool,
     /// In Unix milliseconds.
     pub started_ms: u64,
     pub finished_ms: u64,
-    /// Why it may miss writes that were on fewer than a majority of their home nodes.
+    /// Why it falls short of what a backup promises.
     pub degraded: Option<String>,
     pub settings: Settings,
     pub parts: Vec<Part>,
@@ -70,6 +83,22 @@ pub struct Segment {
     pub index_bytes: u64,
     pub keys: u64,
     pub deleted: u64,
+    /// If a large key has made the RDB file too long, the earlier parts of that file. `data_hash` names the last part.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub chunks: Vec<Chunk>,
+}
+
+/// A part of a segment's RDB file.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Chunk {
+    pub hash: String,
+    pub bytes: u64,
+}
+
+impl Chunk {
+    pub fn file(&self, backup: &str) -> Needed<'_> {
+        Needed { name: format!("data/{backup}/{}.rdb.lz4", self.hash), hash: &self.hash, bytes: self.bytes }
+    }
 }
 
 /// A file that a backup needs.
@@ -111,8 +140,22 @@ impl Segment {
         }
     }
 
+    /// The parts of the RDB file, in order.
+    pub fn data_files(&self) -> impl Iterator<Item = Needed<'_>> {
+        self.chunks.iter().map(|chunk| chunk.file(&self.backup)).chain([self.data()])
+    }
+
+    pub fn files(&self) -> impl Iterator<Item = Needed<'_>> {
+        self.data_files().chain([self.index()])
+    }
+
+    /// The name of the file that marks this segment as damaged.
+    pub fn damage_mark(&self) -> String {
+        format!("{DAMAGED}/{}.{}", self.backup, self.index_hash)
+    }
+
     pub fn bytes(&self) -> u64 {
-        self.data_bytes + self.index_bytes
+        self.files().map(|file| file.bytes).sum()
     }
 }
 
@@ -134,13 +177,30 @@ impl Manifest {
         self.parts.iter().flat_map(|part| &part.segments)
     }
 
-    /// The segments that one backup has written.
-    pub fn segments_of<'a>(&'a self, backup: &'a str) -> impl Iterator<Item = &'a Segment> {
-        self.segments().filter(move |segment| segment.backup == backup)
+    /// Whether the files under an ID were added by this backup, as opposed to an earlier complete one.
+    pub fn owns(&self, id: &str) -> bool {
+        self.id == id || self.interrupted.contains(id)
+    }
+
+    /// The segments that this backup has added.
+    pub fn own_segments(&self) -> impl Iterator<Item = &Segment> {
+        self.segments().filter(|segment| self.owns(&segment.backup))
+    }
+
+    /// Whether one of its segments is marked as damaged.
+    pub fn is_marked(&self, marks: &BTreeMap<String, Stored>) -> bool {
+        self.segments().any(|segment| marks.contains_key(&segment.damage_mark()))
+    }
+
+    /// Records and prints a reason why the backup is degraded.
+    pub fn degrade(&mut self, why: &str) {
+        notice(&format!("the backup will be degraded: {why}"));
+        self.degraded =
+            Some(self.degraded.take().map_or_else(|| why.to_owned(), |earlier| format!("{earlier}; {why}")));
     }
 
     pub fn files(&self) -> impl Iterator<Item = Needed<'_>> {
-        self.segments().flat_map(|segment| [segment.data(), segment.index()])
+        self.segments().flat_map(Segment::files)
     }
 
     pub fn keys(&self) -> u64 {
@@ -152,7 +212,9 @@ impl Manifest {
     }
 
     pub fn encode(&self) -> Result<Vec<u8>, String> {
-        let text = toml::to_string(self).map_err(|error| error.to_string())?;
+        let has_chunks = self.segments().any(|segment| !segment.chunks.is_empty());
+        let format = if has_chunks { FORMAT_WITH_CHUNKS } else { self.format };
+        let text = toml::to_string(&Manifest { format, ..self.clone() }).map_err(|error| error.to_string())?;
         Ok(format!("# {}\n{text}", hash(text.as_bytes())).into_bytes())
     }
 
@@ -166,15 +228,15 @@ impl Manifest {
         let (_, text) = parts
             .filter(|(stated, text)| *stated == hash(text.as_bytes()))
             .ok_or("it does not match the hash at offset 2")?;
-        if toml::from_str::<Header>(text).is_ok_and(|header| header.format > FORMAT) {
+        if toml::from_str::<Header>(text).is_ok_and(|header| header.format > FORMAT_WITH_CHUNKS) {
             return Err("it was written by a later release of Dynamis".to_owned());
         }
         let manifest: Manifest = toml::from_str(text).map_err(|error| error.message().to_owned())?;
         let is_sound = is_plain(&manifest.id)
             && manifest.parts.iter().all(|part| part.database < DATABASES && part.range < RANGES)
-            && manifest.segments().all(|segment| {
-                [&segment.backup, &segment.data_hash, &segment.index_hash].iter().all(|name| is_plain(name))
-            });
+            && manifest
+                .segments()
+                .all(|segment| is_plain(&segment.backup) && segment.files().all(|file| is_plain(file.hash)));
         if is_sound { Ok(manifest) } else { Err("it names a file or a database that cannot exist".to_owned()) }
     }
 }

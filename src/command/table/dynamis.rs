@@ -61,12 +61,24 @@ pub(super) const COMMANDS: &[Command] = &[
             block("slots", &[integer("first"), integer("last")]).after("SLOTS").optional(),
             integer("count").after("COUNT").optional(),
         ]),
-    command("dyn.dump", 2, READONLY, Group::Dynamis)
+    command("dyn.dump", -2, READONLY, Group::Dynamis)
         .one_key(&["RO", "access"])
         .tips(&["nondeterministic_output"])
         .costs("O(N) in the length of the value")
         .help(SINCE, "Returns a key's digest and its RDB record, from a majority of its home nodes.")
-        .takes_arguments(&[KEY]),
+        .takes_arguments(&[
+            KEY,
+            one_of("mode", &[token("small", "SMALL"), integer("cursor").after("CURSOR")]).optional(),
+        ]),
+    command("dyn.restore", -4, WRITE | DENYOOM, Group::Dynamis)
+        .one_key(&["RW", "update"])
+        .categories(&["dangerous"])
+        .costs("O(N) in the number of records")
+        .help(SINCE, "Adds a piece to a stream that is being restored.")
+        .takes_arguments(&[KEY, block("record", &[string("name"), string("value")]).multiple()]),
+    command("dyn.restoring", -1, ADMIN, Group::Dynamis)
+        .help(SINCE, "Returns or sets the ID of the backup that is being restored into an empty cluster.")
+        .takes_arguments(&[string("backup-id").optional()]),
     command("dyn.snapshot", -2, ADMIN | NO_MULTI | NOSCRIPT, Group::Dynamis)
         .tips(&["nondeterministic_output"])
         .help(SINCE, "Creates, selects or releases a snapshot of the cluster for DYN.SCAN and DYN.DUMP.")
@@ -80,6 +92,9 @@ pub(super) const COMMANDS: &[Command] = &[
     command("dyn.backedup", 2, ADMIN, Group::Dynamis)
         .help(SINCE, "Records that a backup which began this long ago is complete.")
         .takes_arguments(&[integer("age-ms")]),
+    command("dyn.restoredfrom", 2, ADMIN, Group::Dynamis)
+        .help(SINCE, "Records that a whole backup of another cluster has been restored into this one.")
+        .takes_arguments(&[string("cluster-id")]),
     command("dyn.explain", -2, READONLY, Group::Dynamis)
         .one_key(&["RO", "access"])
         .tips(&["nondeterministic_output"])

@@ -33,6 +33,8 @@ pub enum RequestKind {
     Put = 9,
     /// What differs of a long collection: [`super::reconcile`].
     Reconcile = 10,
+    /// A step in the transfer of a large collection: [`super::pieces`].
+    Pieces = 26,
     /// A node's status, and a lease: [`super::probe`].
     Probe = 11,
     /// A step of a transaction: [`super::transaction`].
@@ -53,7 +55,7 @@ pub enum RequestKind {
     Snapshot = 27,
 }
 
-const ALL: [RequestKind; 20] = [
+const ALL: [RequestKind; 21] = [
     RequestKind::Replicate,
     RequestKind::Forward,
     RequestKind::Count,
@@ -65,6 +67,7 @@ const ALL: [RequestKind; 20] = [
     RequestKind::Keys,
     RequestKind::Put,
     RequestKind::Reconcile,
+    RequestKind::Pieces,
     RequestKind::Probe,
     RequestKind::Transaction,
     RequestKind::Script,
