@@ -77,6 +77,7 @@ pub(super) async fn run(server: &Arc<Server>, session: &Session, writer: &mut Re
 
 impl Export<'_> {
     async fn send(&mut self, bytes: Vec<u8>) -> Result<(), String> {
+        self.session.acks.snapshot().inspect(|snapshot| snapshot.note_use());
         let mut rest = Bytes::from(bytes);
         while !rest.is_empty() {
             let reply = Reply::Encoded(rest.split_to(rest.len().min(PIECE_BYTES)));
@@ -167,7 +168,7 @@ impl Export<'_> {
         }
         let read = |key: &StorageKey| Operation {
             key: key.clone(),
-            kind: large_record::read_if_small(coordinator, key),
+            kind: large_record::read_if_small(coordinator, acks, key),
             r: Some(MAJORITY_OF_HOMES),
             w: None,
             local: Default::default(),
@@ -210,7 +211,7 @@ impl Export<'_> {
     /// Sends the record of a large collection. It cannot be read again once a part of it has been sent.
     async fn send_large(&mut self, key: &StorageKey) -> Result<(), String> {
         let (mut pieces, mut piece) = loop {
-            let mut pieces = large_record::start(&self.server.coordinator, key);
+            let mut pieces = large_record::start(&self.server.coordinator, &self.session.acks, key);
             match pieces.recv().await {
                 Some(first) => break (pieces, first),
                 None => self.wait_after(Failure::ValueUnknown).await?,

@@ -1,10 +1,12 @@
 //! Backups and exports that are taken under load restore exactly, or say that they are degraded.
 
 use super::workload::Workload;
-use super::{Tools, fill, summary, wait_for_snapshots};
+use super::{Tools, create, fill, summary, wait_for_snapshots};
 use crate::harness::clients::redis_cli;
 use crate::harness::cluster::Cluster;
 use crate::harness::{info, wait};
+use std::thread;
+use std::time::{Duration, Instant};
 
 /// The exit status of a degraded backup.
 const DEGRADED: i32 = 3;
@@ -50,6 +52,30 @@ fn four_backups_of_five_busy_nodes_restore_exactly() {
 #[ignore = "takes a few minutes"]
 fn twenty_backups_of_five_busy_nodes_restore_exactly() {
     back_up_five_nodes(20);
+}
+
+#[test]
+#[ignore = "a measurement"]
+fn measure_the_pause() {
+    for (size, round_trip_ms) in [(1, 0), (3, 0), (5, 2), (5, 10), (5, 50)] {
+        let cluster = Cluster::start_linked(size, &[], round_trip_ms);
+        let mut connection = cluster.connect(0);
+        let snapshot = |_| {
+            thread::sleep(Duration::from_millis(500));
+            let (started, id) = (Instant::now(), create(&mut connection));
+            let took_ms = started.elapsed().as_millis();
+            connection.done(&format!("DYN.SNAPSHOT RELEASE {id}"));
+            took_ms
+        };
+        let mut times: Vec<_> =
+            Workload::new(&mut cluster.connect(0)).during(&cluster, || (0..20).map(snapshot).collect());
+        times.sort_unstable();
+        let longest = (0..size).map(|node| cluster.info(node, "snapshot_pause_max_ms")).max().unwrap();
+        println!(
+            "{size} nodes, {round_trip_ms} ms apart: median snapshot {} ms, longest pause {longest} ms",
+            times[10]
+        );
+    }
 }
 
 fn export_under_load(cluster: &Cluster, target: &Cluster) {

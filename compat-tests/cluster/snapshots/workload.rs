@@ -15,6 +15,9 @@ const BALANCE: usize = 1_000_000;
 const JOBS: usize = 2000;
 const FILLERS: usize = 3000;
 
+/// This makes the queues large enough to be read in pieces.
+const JOB_BYTES: usize = 1500;
+
 const TRANSFER_SCRIPT: &str = "redis.call('DECRBY', KEYS[1], 7) redis.call('INCRBY', KEYS[2], 7)";
 
 /// One write, given its sequence number.
@@ -86,7 +89,7 @@ impl Workload {
         let groups = join(0..KEYS, |key| format!("account:{key} {BALANCE} count:{key} {key} equal:{key} 0"));
         connection.done(&format!("MSET token:0 token {groups}"));
         for (list, jobs) in [("pending", 0..JOBS / 2), ("active", JOBS / 2..JOBS)] {
-            connection.done(&format!("RPUSH {list} {}", join(jobs, |job| job.to_string())));
+            connection.done(&format!("RPUSH {list} {}", join(jobs, |job| format!("{job:0JOB_BYTES$}"))));
         }
         Workload::default()
     }

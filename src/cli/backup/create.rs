@@ -44,7 +44,7 @@ pub fn run(options: &ArgMatches) -> Result<Summary, String> {
     let fields = json!({
         "id": id, "kind": kind, "resumed": is_resumed, "degraded": manifest.degraded.is_some(), "keys": keys,
         "keys_written": written, "keys_deleted": deleted, "bytes_written": bytes, "seconds": seconds,
-        "degraded_reason": manifest.degraded,
+        "degraded_reason": manifest.degraded, "point_in_time": manifest.point_in_time,
     });
     Ok(Summary { text, fields, status: if manifest.degraded.is_some() { 3 } else { 0 } })
 }
@@ -107,14 +107,34 @@ fn capture(repository: &Repository, cluster: &mut Cluster, manifest: &mut Manife
         notice(&format!("a node is down; waiting up to {} s for it", cluster.timeout.as_secs()));
     }
     if let Err(why) = cluster.wait_until_stable(cluster.timeout)? {
-        manifest.degrade(&why);
+        manifest.degrade(&format!(
+            "it may miss writes that are on fewer than a majority of their home nodes, because {why}"
+        ));
     }
-    manifest.settings = settings::read(cluster)?;
     let progress = Progress::new("backing up", cluster.key_count()?);
-    for _ in 0..ROUNDS_MAX {
-        // The first error is the one to report.
+    let taken = cluster.take_snapshot()?;
+    let read = settings::read(cluster).and_then(|settings| {
+        manifest.settings = settings;
         read_parts(repository, cluster, manifest, &progress)
-            .inspect_err(|_| drop(repository.save(UNFINISHED, manifest)))?;
+    });
+    let kept = cluster.release_snapshot();
+    read?;
+    let Err(why) = taken.and(kept) else {
+        manifest.point_in_time = true;
+        return Ok(());
+    };
+    manifest.degrade(&format!("its keys are not from one point in time: {why}"));
+    reread_replaced_databases(repository, cluster, manifest, &progress)
+}
+
+/// Reads the databases again that were flushed or swapped during a backup without a snapshot.
+fn reread_replaced_databases(
+    repository: &Repository,
+    cluster: &mut Cluster,
+    manifest: &mut Manifest,
+    progress: &Progress,
+) -> Result<(), String> {
+    for _ in 0..ROUNDS_MAX {
         // A flush or a swap would leave a mixture of two databases.
         let generations = cluster.generations()?;
         let stale = manifest
@@ -125,6 +145,7 @@ fn capture(repository: &Repository, cluster: &mut Cluster, manifest: &mut Manife
             return Ok(());
         }
         notice("a database was flushed or swapped; reading it again");
+        read_parts(repository, cluster, manifest, progress)?;
     }
     Err(format!("databases were flushed or swapped {ROUNDS_MAX} times during the backup"))
 }
@@ -178,5 +199,7 @@ fn read_parts(
             });
         }
     });
-    state.into_inner().result
+    let State { manifest, result, .. } = state.into_inner();
+    // The first error is the one to report.
+    result.inspect_err(|_| drop(repository.save(UNFINISHED, manifest)))
 }

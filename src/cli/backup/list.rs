@@ -35,6 +35,7 @@ pub fn run(options: &ArgMatches) -> Result<Summary, String> {
         backups.push(json!({
             "id": id, "kind": kind, "started": started, "keys": keys, "bytes": bytes, "cluster_id": manifest.cluster_id,
             "degraded": manifest.degraded.is_some(), "degraded_reason": manifest.degraded, "damaged": is_damaged,
+            "point_in_time": manifest.point_in_time,
         }));
     }
     let text = if backups.is_empty() { "There is no complete backup.".to_owned() } else { lines.join("\n") };

@@ -42,6 +42,9 @@ pub struct Manifest {
     pub finished_ms: u64,
     /// Why it falls short of what a backup promises.
     pub degraded: Option<String>,
+    /// Whether all its keys are from one snapshot of the cluster.
+    #[serde(default)]
+    pub point_in_time: bool,
     pub settings: Settings,
     pub parts: Vec<Part>,
 }

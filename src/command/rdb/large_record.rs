@@ -9,6 +9,7 @@ use super::stream::{put_consumer_start, put_counters, put_group_start, put_nodes
 use super::writer::put_length;
 use crate::command::collection::stream::layout::{self, NODE_ENTRIES, Stream, id_of};
 use crate::coordinator::Coordinator;
+use crate::coordinator::request::acks::AckLog;
 use crate::domain::allowance::Allowance;
 use crate::domain::causality::Dot;
 use crate::domain::collection::{AccessPattern, Collection, Held, Kind, Member, Request};
@@ -35,21 +36,27 @@ pub const INTERRUPTED: &str = "could not read all pieces of a large collection, 
     or the client was too slow";
 
 /// A read that returns the whole key, or an empty reply if the key has to be read in pieces.
-pub fn read_if_small(coordinator: &Coordinator, key: &StorageKey) -> OperationKind {
+pub fn read_if_small(coordinator: &Coordinator, acks: &AckLog, key: &StorageKey) -> OperationKind {
     let is_small = (1..=whole_bytes_max()).contains(&coordinator.replica().paged_bytes(key)) || !coordinator.asks(key);
-    if is_small || coordinator.membership().has_outdated_node() {
+    // The live copy says nothing about the size in a snapshot.
+    if acks.snapshot().is_none() && (is_small || coordinator.membership().has_outdated_node()) {
         return OperationKind::Get;
     }
     OperationKind::Ask(Box::new(Request::excerpt(AccessPattern::AllIfSmall, [])))
 }
 
-/// Starts to read a key from a majority of its home nodes.
-pub fn start(coordinator: &Arc<Coordinator>, key: &StorageKey) -> RecordPieces {
+/// Starts to read a key from a majority of its home nodes, in the connection's snapshot if it has one.
+pub fn start(coordinator: &Arc<Coordinator>, acks: &AckLog, key: &StorageKey) -> RecordPieces {
     let (coordinator, key, (sender, receiver)) = (coordinator.clone(), key.clone(), mpsc::channel(1));
+    let snapshot = acks.snapshot();
     spawn(boxed(async move {
         let Ok(_turn) = timeout(WAIT_MAX, coordinator.replica().loans.dumps.acquire()).await else { return };
         let view = coordinator.view();
-        let written = match MergedCopies::of_majority(coordinator.replica(), &view, &key).await {
+        let copies = match &snapshot {
+            Some(snapshot) => coordinator.borrow_from_snapshot(snapshot, &view, &key).await,
+            None => MergedCopies::of_majority(coordinator.replica(), &view, &key).await,
+        };
+        let written = match copies {
             Ok(copies) => write(&copies, &key, coordinator.now_ms(), sender).await,
             Err(error) => Err(error),
         };

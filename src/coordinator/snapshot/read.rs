@@ -11,12 +11,16 @@ use crate::domain::key::{Partition, StorageKey};
 use crate::domain::object::Object;
 use crate::domain::object::digest::Digest;
 use crate::dynamo::message::keys::{KeysPage, KeysRequest};
-use crate::dynamo::message::operation::{Failure, Operation, Outcome};
+use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome};
+use crate::dynamo::message::pieces::read_opened;
 use crate::dynamo::message::snapshot::{CopyInfo, Request, Response};
 use crate::dynamo::scan::Position;
 use crate::dynamo::scan::merge::NodePage;
 use crate::dynamo::scan::slot_ranges::{PartitionRange, joined};
 use crate::dynamo::transaction::homes::majority;
+use crate::membership::view::View;
+use crate::repair::pieces::borrow::{Failed, Loan, open_here};
+use crate::repair::pieces::merged::MergedCopies;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -36,7 +40,8 @@ struct KeyRead {
     copies: Vec<(u16, CopyInfo)>,
     merged: Object,
     merged_digests: Vec<Digest>,
-    failure: Option<Failure>,
+    /// The outcome, if it is known without fetching any copy.
+    early_outcome: Option<Outcome>,
 }
 
 impl KeyRead {
@@ -47,7 +52,7 @@ impl KeyRead {
     /// The position of the next copy to fetch.
     fn next_copy(&self) -> Option<usize> {
         let is_new = |(_, copy): &(u16, CopyInfo)| !self.merged_digests.contains(&copy.digest);
-        self.copies.iter().position(is_new).filter(|_| self.failure.is_none())
+        self.copies.iter().position(is_new).filter(|_| self.early_outcome.is_none())
     }
 }
 
@@ -84,7 +89,7 @@ impl Coordinator {
         shares: &BTreeMap<u16, Vec<T>>,
         request: impl Fn(&[T]) -> Request,
     ) -> Vec<(u16, Response)> {
-        *snapshot.used_at.lock() = Instant::now();
+        snapshot.note_use();
         let requests = shares.iter().map(|(node, share)| (*node, request(share))).collect();
         self.snapshot_round((snapshot.id, &snapshot.view), requests, READ_WAIT_MAX).await
     }
@@ -117,6 +122,33 @@ impl Coordinator {
             check_majority(homes.iter().filter(|home| pages.contains_key(home)).count(), homes)?;
         }
         Ok(pages.into_values().collect())
+    }
+
+    /// Opens the copies of a key for reading in pieces, through the links of the `current` view.
+    pub async fn borrow_from_snapshot<'a>(
+        self: &Arc<Self>,
+        snapshot: &Snapshot,
+        current: &'a View,
+        key: &StorageKey,
+    ) -> Result<MergedCopies<'a>, Failed> {
+        let (homes, me, mut opened) = (snapshot.homes(key), snapshot.view.me as u16, Vec::new());
+        if let Some(local) = self.snapshots.get(snapshot.id).filter(|_| homes.contains(&me))
+            && let Ok((copy, is_complete)) = open_here(&local.replica, key, false).await
+        {
+            opened.extend(is_complete.then_some(copy.map(Loan::Local)));
+        }
+        let others = by_node(homes.iter().filter(|home| **home != me).map(|home| (*home, ())));
+        for (node, response) in self.ask_holders(snapshot, &others, |_| Request::Lend(key.clone())).await {
+            if let Response::Lent(body) = response
+                && let Ok((copy, is_complete)) = read_opened(&body)
+                && let Some(at) = current.index_of(&snapshot.view.nodes[usize::from(node)].id)
+                && let Some(link) = &current.nodes[at].link
+            {
+                opened.extend(is_complete.then_some(copy.map(|loan| Loan::Remote(link, loan))));
+            }
+        }
+        check_majority(opened.len(), homes).map_err(|_| Failed::Remote)?;
+        Ok(MergedCopies::new(key, opened, snapshot.view.policies[usize::from(key.database())].conflict))
     }
 
     /// Runs a batch whose [backup reads](Operation::is_backup_read) use a snapshot. Its other operations use the live data.
@@ -154,10 +186,12 @@ impl Coordinator {
             }
             while self.fetch_copies(snapshot, &mut reads).await {}
             outcomes.extend(reads.into_iter().map(|read| {
-                match read.failure.or(check_majority(read.copies.len(), snapshot.homes(&read.key)).err()) {
-                    Some(failure) => Outcome::Failed(failure),
-                    None => read_budget.keep(read.merged).map_or(Outcome::Deferred, Outcome::Got),
-                }
+                read.early_outcome.unwrap_or_else(|| {
+                    match check_majority(read.copies.len(), snapshot.homes(&read.key)) {
+                        Ok(()) => read_budget.keep(read.merged).map_or(Outcome::Deferred, Outcome::Got),
+                        Err(failure) => Outcome::Failed(failure),
+                    }
+                })
             }));
         }
         outcomes.resize(operations.len(), Outcome::Deferred);
@@ -180,12 +214,20 @@ impl Coordinator {
                 .zip(described)
                 .for_each(|(at, copy)| copies[*at].extend(copy.map(|copy| (node, copy))));
         }
-        let start = |(Operation { key, .. }, mut copies): (&Operation, Vec<(u16, CopyInfo)>)| {
+        let start = |(Operation { key, kind, .. }, mut copies): (&Operation, Vec<(u16, CopyInfo)>)| {
             copies.sort_by_key(|(node, _)| usize::from(*node) != snapshot.view.me);
-            let is_too_large = copies.iter().any(|(_, copy)| copy.bytes > self.memory.request_bytes_max());
-            let lost = self.replica.fenced(key).map(|slots| Failure::DataLost { slots });
-            let failure = lost.or(is_too_large.then_some(Failure::NoMemory));
-            KeyRead { key: key.clone(), copies, merged: Object::default(), merged_digests: Vec::new(), failure }
+            let early_outcome = if let Some(slots) = self.replica.fenced(key) {
+                Some(Outcome::Failed(Failure::DataLost { slots }))
+            } else if matches!(kind, OperationKind::Ask(_)) && copies.iter().any(|(_, copy)| copy.is_large) {
+                // An empty reply tells the caller to read the key in pieces.
+                Some(Outcome::told(vec![Ok(Bytes::new())]))
+            } else {
+                copies
+                    .iter()
+                    .any(|(_, copy)| copy.bytes > self.memory.request_bytes_max())
+                    .then_some(Outcome::Failed(Failure::NoMemory))
+            };
+            KeyRead { key: key.clone(), copies, merged: Object::default(), merged_digests: Vec::new(), early_outcome }
         };
         operations.iter().zip(copies).map(start).collect()
     }

@@ -4,12 +4,13 @@ use super::state::{LocalSnapshot, RENEW_INTERVAL};
 use crate::coordinator::Coordinator;
 use crate::domain::key::StorageKey;
 use crate::dynamo::message::keys::{KeysPage, KeysRequest};
+use crate::dynamo::message::pieces::opened_body;
 use crate::dynamo::message::snapshot::{CopyInfo, Layout, Obstacle, Request, Response, SnapshotId};
 use crate::dynamo::message::transaction::encode;
 use crate::membership::view::View;
+use crate::repair::pieces::borrow::open_here;
 use crate::replica::Replica;
 use crate::runtime::env::{boxed, spawn, spawn_blocking};
-use crate::storage::commit::paged::deltas::IndexState;
 use std::future::ready;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -55,6 +56,9 @@ impl Coordinator {
                 self.snapshots.release(id);
                 respond(Response::Done)
             }
+            Request::Lend(key) => boxed(async move {
+                coordinator.lend_from_snapshot(id, &key).await.unwrap_or(Response::Failed(Obstacle::Gone))
+            }),
             Request::List(body) => coordinator.serve_read(id, move |replica| {
                 let page = KeysRequest::read(&body).ok().and_then(|request| replica.keys(&request).ok()?);
                 Response::Keys(page.map(KeysPage::into_body).unwrap_or_default().into())
@@ -77,6 +81,12 @@ impl Coordinator {
             let Some(local) = self.snapshots.get(id) else { return Response::Failed(Obstacle::Gone) };
             self.snapshots.reads.run(move || read(&local.replica)).await.unwrap_or(Response::Failed(Obstacle::Silent))
         })
+    }
+
+    async fn lend_from_snapshot(&self, id: SnapshotId, key: &StorageKey) -> Option<Response> {
+        let (lent, is_complete) = open_here(&self.snapshots.get(id)?.replica, key, false).await.ok()?;
+        let lent = lent.map(|collection| self.replica.loans.begin(collection));
+        spawn_blocking(move || Response::Lent(opened_body(&lent, is_complete).into())).await.ok()
     }
 
     fn grace(&self) -> Duration {
@@ -147,12 +157,13 @@ async fn poll_until(deadline: Instant, condition: impl Fn() -> bool) -> bool {
 
 /// Describes a copy without reading its large values or the pages of a large collection.
 fn inspect(replica: &Replica, key: &StorageKey) -> Option<CopyInfo> {
-    if replica.index_state(key) == IndexState::Cold {
-        replica.store().load_index(key.as_bytes()).ok()?;
+    if replica.moves_in_pieces(key) && !replica.is_incomplete(key) {
+        let (summary, _) = replica.describe(key).ok()?;
+        return Some(CopyInfo { digest: summary.digest, bytes: replica.decoded_bytes(key) as u64, is_large: true });
     }
     if let Some(summary) = replica.summary_indexed(key, replica.clock.now_ms()) {
-        return Some(CopyInfo { digest: summary.digest, bytes: replica.decoded_bytes(key) as u64 });
+        return Some(CopyInfo { digest: summary.digest, bytes: replica.decoded_bytes(key) as u64, is_large: false });
     }
     let copy = replica.peek_as_home(key).ok()?;
-    Some(CopyInfo { bytes: copy.bytes() as u64, digest: copy.digest(key) })
+    Some(CopyInfo { bytes: copy.bytes() as u64, digest: copy.digest(key), is_large: false })
 }

@@ -31,6 +31,13 @@ pub struct Snapshot {
     pub(super) used_at: Mutex<Instant>,
 }
 
+impl Snapshot {
+    /// Records that its reader is still active.
+    pub fn note_use(&self) {
+        *self.used_at.lock() = Instant::now();
+    }
+}
+
 /// This node's part of a cluster snapshot.
 #[derive(Clone)]
 pub(super) struct LocalSnapshot {

@@ -50,6 +50,8 @@ pub enum Request {
     Inspect(Vec<StorageKey>),
     /// Reads the copies of some keys.
     Read(Vec<StorageKey>),
+    /// Lends the copy of a key, so that it can be read in [pieces](super::pieces).
+    Lend(StorageKey),
 }
 
 impl Request {
@@ -66,6 +68,8 @@ pub struct CopyInfo {
     pub digest: Digest,
     /// The approximate memory that reading it takes.
     pub bytes: u64,
+    /// Whether it is a collection that should be read in pieces.
+    pub is_large: bool,
 }
 
 /// The response to a [`Request`].
@@ -83,6 +87,8 @@ pub enum Response {
     Copies(Vec<Option<CopyInfo>>),
     /// The encoded object of each key, or `None` if it cannot be read.
     Objects(Vec<Option<Bytes>>),
+    /// An [encoded loan](super::pieces::opened_body).
+    Lent(Bytes),
 }
 
 /// The reason why a snapshot cannot be taken or read.
