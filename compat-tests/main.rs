@@ -18,6 +18,7 @@ mod redis {
     mod redis_7_2;
     mod rename;
     mod scan;
+    mod sentinel;
     mod swapdb;
     mod tracking;
     mod users;
@@ -37,7 +38,9 @@ mod cluster {
     mod linearizable;
     mod ordering;
     mod paper;
+    mod planned_restart;
     mod quorum;
+    mod readiness;
     mod retries;
     mod ring_change;
     mod siblings;

@@ -14,6 +14,6 @@ COPY --from=build /source/target/release/dynamis-server /usr/local/bin/
 COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/
 USER 999:999
 VOLUME /data
-# Clients, cluster clients, other nodes, metrics.
-EXPOSE 6379 7379 16379 9121
+# Clients, cluster clients, other nodes, metrics, Sentinel clients.
+EXPOSE 6379 7379 16379 9121 26379
 ENTRYPOINT ["dynamis-server", "--dir", "/data", "--bind", "* -::*", "--admin-port", "9121", "--admin-bind", "* -::*"]

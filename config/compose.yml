@@ -4,7 +4,8 @@
 #   docker compose -f config/compose.yml up --build --detach
 #   redis-cli -p 7001 -a "$DYNAMIS_PASSWORD" SET greeting hello
 #
-# The console is at http://127.0.0.1:9121/.
+# The console is at http://127.0.0.1:9121/. Containers on the same network can use node-1:26379, node-2:26379 and
+# node-3:26379 as Sentinels for the master "mymaster". That port is not published, because it returns container addresses.
 name: dynamis
 
 x-node: &node
@@ -19,6 +20,7 @@ x-node: &node
   command:
     - --seeds
     - node-1:16379,node-2:16379,node-3:16379
+    - --sentinel-port=26379
     - --requirepass
     - ${DYNAMIS_PASSWORD:?set a password for clients}
     - --cluster-secret

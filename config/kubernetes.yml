@@ -7,6 +7,8 @@
 #   kubectl create secret generic dynamis --from-literal=password=… --from-literal=secret=…
 #   kubectl apply -f config/kubernetes.yml
 #
+# Sentinel clients ask dynamis-0.dynamis-nodes:26379, and the same port of the other pods, for the master "mymaster".
+#
 # To add a node: kubectl scale statefulset dynamis --replicas=4. To remove one: send DYN.LEAVE to the last pod, wait until its
 # container has exited, and scale down. Kubernetes keeps the pod's volume, and scaling up again reuses it for a new node. To free
 # the volume instead: kubectl delete pvc data-dynamis-3. Volumes are never deleted automatically, because scaling to 0 would then
@@ -24,6 +26,7 @@ spec:
   ports:
     - { name: nodes, port: 16379 }
     - { name: cluster-view, port: 7379 }
+    - { name: sentinel, port: 26379 }
     - { name: metrics, port: 9121 }
 ---
 # For clients: any node accepts any command.
@@ -54,8 +57,7 @@ metadata:
 spec:
   serviceName: dynamis-nodes
   replicas: 3
-  # Start all pods at once. The first seed needs the others to found the cluster, and after a power failure no node
-  # should wait for one that is started later.
+  # Start all pods at once. A node is not ready until it reaches a quorum, so the first pod would otherwise wait forever.
   podManagementPolicy: Parallel
   selector:
     matchLabels: { app: dynamis }
@@ -109,6 +111,7 @@ spec:
             - $(POD_IP)
             - --cluster-announce-hostname
             - $(POD_NAME).dynamis-nodes
+            - --sentinel-port=26379
             - --metrics-auth=no
             - --requirepass=$(PASSWORD)
             - --cluster-secret=$(SECRET)
@@ -128,6 +131,7 @@ spec:
           ports:
             - { name: redis, containerPort: 6379 }
             - { name: cluster-view, containerPort: 7379 }
+            - { name: sentinel, containerPort: 26379 }
             - { name: nodes, containerPort: 16379 }
             - { name: metrics, containerPort: 9121 }
           # A node answers probes only after it has opened its store and replayed its log. This allows it an hour.

@@ -32,6 +32,7 @@ pub mod script;
 pub mod function;
 pub mod table;
 pub mod handlers;
+pub mod sentinel;
 
 use crate::config::Config;
 use crate::coordinator::Coordinator;
@@ -97,6 +98,8 @@ pub struct Server {
     pub config: ArcSwap<Config>,
     /// Everyone connected.
     pub clients: Arc<Clients>,
+    /// The clients of the Sentinel port.
+    pub sentinel_clients: Arc<Clients>,
     /// The keys that clients have cached.
     pub tracker: Arc<Tracker>,
     /// Everyone who can log in.
@@ -195,6 +198,7 @@ impl Server {
             users: Users::new(&config),
             config: ArcSwap::from_pointee(config),
             clients,
+            sentinel_clients: Clients::new(),
             tls,
             cluster_maps: ClusterMapCache::default(),
             pause: Pause::default(),

@@ -31,6 +31,7 @@ mod announce;
 pub mod flush;
 pub mod health;
 pub mod view;
+pub mod contact;
 pub mod announced_address;
 pub mod change;
 pub mod desired_state;
@@ -177,6 +178,8 @@ pub struct Membership {
     change: watch::Sender<Arc<ChangeStatus>>,
     /// Whether this node has been removed from the cluster.
     gone: watch::Sender<bool>,
+    /// Whether this node has lost [`contact`] with a quorum.
+    cut_off: watch::Sender<bool>,
     /// This node's progress in the current ring change.
     progress: Mutex<Progress>,
     detector: detector::Settings,

@@ -42,11 +42,8 @@ pub use error::StartError;
 /// An empty marker file that records that this node has left its cluster.
 const REMOVED_FILE: &str = "removed";
 
-/// How often a stopping node checks whether its cluster view clients have disconnected.
+/// How often a stopping node checks whether its clients have disconnected and its requests have finished.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
-
-/// The longest that a stopping node waits for forwarded requests to finish.
-const FORWARDED_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// A running node.
 pub struct Node {
@@ -56,6 +53,7 @@ pub struct Node {
     coordinator: Arc<Coordinator>,
     server: Arc<Server>,
     client_server: ClientServer,
+    sentinel: Option<JoinHandle<()>>,
     tasks: Vec<JoinHandle<()>>,
 }
 
@@ -109,10 +107,11 @@ impl Node {
         pending().await
     }
 
-    /// Redirects cluster clients, stops accepting requests, and finishes those in progress.
+    /// Redirects clients, stops accepting requests, and finishes those in progress.
     async fn close(&self) {
         self.server.begin_stop();
         self.drain().await;
+        self.sentinel.iter().for_each(JoinHandle::abort);
         self.client_server.stop().await;
         finish_forwarded(&self.coordinator, &self.replica).await;
     }
@@ -145,26 +144,27 @@ impl Node {
         tracing::info!("stopped");
     }
 
-    /// Redirects the cluster view's clients to other nodes, until they have left or `shutdown-drain-ms` has passed.
-    /// Other clients are served as usual in the meantime.
+    /// Sends cluster and Sentinel clients to other nodes, until they have left or `shutdown-drain-ms` has passed. All
+    /// clients are served as usual in the meantime.
     async fn drain(&self) {
         let view = self.membership.view();
-        if !view.nodes.iter().any(|node| node.link.is_some() && node.is_in_service()) {
+        if !view.nodes.iter().any(|node| node.link.is_some() && node.is_reachable() && !node.is_leaving()) {
             return;
         }
         self.membership.leave_service().await;
         let drain = Duration::from_millis(self.server.config.load().shutdown_drain_ms);
-        let cluster_maps = &self.server.cluster_maps;
+        // Any client of a Sentinel node may be listening for the switch, here or at another node.
+        let remaining = || match self.sentinel {
+            Some(_) => self.server.clients.count() + self.server.sentinel_clients.count(),
+            None => self.server.cluster_maps.cluster_clients(),
+        };
         let left = async {
-            while cluster_maps.cluster_clients() > 0 {
+            while remaining() > 0 {
                 tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
             }
         };
         if tokio::time::timeout(drain, left).await.is_err() {
-            tracing::info!(
-                "{} cluster view connections are still open after {drain:?}",
-                cluster_maps.cluster_clients()
-            );
+            tracing::info!("{} connections are still open after {drain:?}", remaining());
         }
     }
 }
@@ -177,22 +177,27 @@ fn note_removal(data_dir: &DataDir) {
     }
 }
 
-/// Waits until forwarded requests have finished and no new ones arrive, which shows that the other nodes know of the
-/// shutdown.
+/// Waits until the other nodes no longer depend on this one: the requests and transactions that were in progress have
+/// ended, and no new ones were forwarded or hosted here meanwhile. A request may first have to wait for a lock.
 async fn finish_forwarded(coordinator: &Coordinator, replica: &Replica) {
     let forwarded = || coordinator.stats.forwarded_in.load(Ordering::Relaxed);
     let finished = async {
         loop {
             let before = forwarded();
             let earlier = replica.in_flight.advance();
-            tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
-            if earlier.has_ended() && forwarded() == before {
+            tokio::time::sleep(DRAIN_POLL_INTERVAL + 2 * coordinator.membership().round_trip()).await;
+            // Without a quorum, nothing can finish.
+            while !earlier.has_ended() && !coordinator.view().is_cut_off() {
+                tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
+            }
+            if forwarded() == before && (!coordinator.hosts_drafts() || coordinator.view().is_cut_off()) {
                 return;
             }
         }
     };
-    if tokio::time::timeout(FORWARDED_WAIT_MAX, finished).await.is_err() {
-        tracing::info!("requests are still in progress after {FORWARDED_WAIT_MAX:?}");
+    let limit = coordinator.lock_wait_max();
+    if tokio::time::timeout(limit, finished).await.is_err() {
+        tracing::info!("requests are still in progress after {limit:?}");
     }
 }
 

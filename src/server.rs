@@ -11,6 +11,7 @@
 //!
 //! The server knows nothing about commands; it passes requests to [`crate::command::run::batch`].
 
+mod dismissal;
 mod ended;
 mod export;
 mod http;
@@ -20,6 +21,7 @@ mod console;
 mod reply_writer;
 pub mod batch_limit;
 mod progress;
+pub mod sentinel;
 pub mod unix_socket;
 
 use crate::command::Server;
@@ -63,6 +65,8 @@ const PROTECTED: &str = "DENIED Redis is running in protected mode because prote
     '--protected-mode no' option. 4) Set up an authentication password: requirepass in the configuration file, or 'CONFIG SET \
     requirepass'. NOTE: You only need to do one of the above things in order for the server to start accepting connections from \
     the outside.";
+
+const TOO_MANY_CLIENTS: &str = "ERR max number of clients reached";
 
 /// A group of client sockets with the same port kind and TLS setting.
 pub struct Entrance {
@@ -191,13 +195,14 @@ impl Acceptor {
 
     fn admit(&self, stream: TcpStream, from: String, local: String) {
         let Some(mut session) = connection::admit(&self.server, &stream, from, local) else {
-            self.reject(stream, "ERR max number of clients reached");
+            self.reject(stream, TOO_MANY_CLIENTS);
             return;
         };
         session.port_kind = self.port_kind;
         session.cluster_session.is_tls = self.is_tls;
         let cluster_client = (self.port_kind == PortKind::ClusterView).then(|| self.server.cluster_maps.count_client());
         if cluster_client.is_some() {
+            session.client.uses_cluster_view.store(true, Ordering::Relaxed);
             session.cluster_session.since = self.server.cluster_map().returned_slots().number();
         }
         let (server, stop, presence) = (self.server.clone(), self.stop.clone(), self.presence.clone());

@@ -13,6 +13,12 @@ FAULT_S = 6
 SENTINEL_PORT = 26379
 
 
+def sentinel_environment(lab: Lab, at: int) -> dict[str, str]:
+    """Gives the clients on a machine all Sentinels, starting with their own."""
+    addresses = [lab.address((at + step) % len(MACHINES)) for step in MACHINES]
+    return {"QUEUE_SENTINELS": ",".join(f"{address}:{SENTINEL_PORT}" for address in addresses)}
+
+
 class Deployment:
     """The servers of a lab with four machines. Subclasses start them and choose which machine fails."""
 
@@ -65,14 +71,14 @@ class Dynamis(Deployment):
 
     name = "Dynamis"
 
-    def __init__(self, lab: Lab, binary: str):
-        self.binary, self.turns = binary, itertools.cycle(MACHINES)
+    def __init__(self, lab: Lab, binary: str, *flags: str):
+        self.command, self.turns = [binary, *flags], itertools.cycle(MACHINES)
         super().__init__(lab)
 
     def server_command(self, at: int) -> list[str]:
         seeds = ",".join(f"{self.lab.address(other)}:16379" for other in MACHINES)
         folder = str(self.lab.folder / f"data-{at}")
-        return [self.binary, "--bind", self.lab.address(at), "--protected-mode", "no", "--seeds", seeds, "--dir", folder]
+        return [*self.command, "--bind", self.lab.address(at), "--protected-mode", "no", "--seeds", seeds, "--dir", folder]
 
     def victim(self) -> int:
         return next(self.turns)
@@ -90,6 +96,23 @@ class Dynamis(Deployment):
 
     def has_joined(self) -> bool:
         return all(node.info()["ring_phase"] == "stable" for (node,) in self.processes)
+
+
+class DynamisAsSentinel(Dynamis):
+    """Nodes that act as Sentinels, through which the clients find their node."""
+
+    def __init__(self, lab: Lab, binary: str):
+        super().__init__(lab, binary, "--sentinel-port", str(SENTINEL_PORT), "--sentinel-master-name", "main")
+
+    def client_environment(self, at: int) -> dict[str, str]:
+        return sentinel_environment(self.lab, at)
+
+    def wait_until_healthy(self) -> None:
+        def sees_all(at: int) -> bool:
+            return Client(self.lab.address(at), SENTINEL_PORT)("SENTINEL", "CKQUORUM", "main").startswith(f"OK {len(MACHINES)} ")
+
+        super().wait_until_healthy()
+        wait_until("the Sentinels see each other", lambda: all(map(sees_all, MACHINES)))
 
 
 class Sentinel(Deployment):
@@ -129,8 +152,7 @@ class Sentinel(Deployment):
         self.processes[SPARE][0].start("--replicaof", self.lab.address(self.victim()), "6379")
 
     def client_environment(self, at: int) -> dict[str, str]:
-        addresses = [self.lab.address((at + step) % len(MACHINES)) for step in MACHINES]
-        return {"QUEUE_SENTINELS": ",".join(f"{address}:{SENTINEL_PORT}" for address in addresses)}
+        return sentinel_environment(self.lab, at)
 
     def client(self) -> Client:
         return Client(self.lab.address(self.victim()))

@@ -4,7 +4,7 @@
 use crate::harness::cluster::{Cluster, VIEW_SECONDS};
 use crate::harness::resp::{Connection, Value};
 use crate::harness::wait;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 mod libraries;
 mod returning;
@@ -50,9 +50,8 @@ fn key_with(cluster: &Cluster, wanted: impl Fn(&[usize]) -> bool) -> (String, i6
     (key, slot, homes)
 }
 
-/// CLUSTER SLOTS is the same on every node and on both faces; each slot's owners are the homes of its keys, its first home as
-/// master; neighbours with the same owners are one range. Of the first ranges replicas are left out that were not named as
-/// masters yet: redis-py takes a node for what it hears of it first.
+/// `CLUSTER SLOTS` is the same on every node and port, and lists only each slot's first home node. Valkey GLIDE would skip
+/// the slots of a listed replica once it had scanned that node.
 #[test]
 fn the_listing_is_the_same_everywhere_and_names_the_homes() {
     let cluster = Cluster::start(5, &[]);
@@ -62,13 +61,11 @@ fn the_listing_is_the_same_everywhere_and_names_the_homes() {
         assert_eq!(node.connect_view().done("CLUSTER SLOTS"), slots);
     }
     let listing = listing(&cluster, &slots);
-    let (mut next, mut masters) = (0, BTreeSet::new());
+    let mut next = 0;
     for range in &listing {
         assert_eq!(range.first, next, "a gap or an overlap");
         next = range.last + 1;
-        masters.insert(range.nodes[0]);
-        assert!(range.nodes.iter().all(|node| masters.contains(node)), "{range:?}: a replica before it is a master");
-        assert!(range.nodes.len() == 3 || masters.len() < 5, "{range:?}");
+        assert_eq!(range.nodes.len(), 1, "{range:?}");
     }
     assert_eq!(next, 16384);
     assert!(listing.windows(2).all(|pair| pair[0].nodes != pair[1].nodes), "neighbours with the same owners are one");
@@ -82,7 +79,8 @@ fn the_listing_is_the_same_everywhere_and_names_the_homes() {
         let slot = cluster.connect(0).done(&format!("CLUSTER KEYSLOT {key}")).integer();
         let owners = owners(&listing, slot);
         assert_eq!(owners[0], homes[0], "the first home is master");
-        assert!(owners.iter().all(|owner| homes.contains(owner)), "the owners are homes");
+        cluster.connect(0).done(&format!("SET {key} v"));
+        assert_eq!(cluster.nodes[owners[0]].connect_view().done(&format!("KEYS {key}")).items().len(), 1);
     }
 }
 
@@ -97,7 +95,7 @@ fn partitions_are_merged_into_ranges() {
     println!("256 partitions of three nodes make {ranges} ranges");
 }
 
-/// CLUSTER NODES: every line a master with its ranges; the same on all nodes but for `myself`; CLUSTER SHARDS names replicas.
+/// CLUSTER NODES: every line a master with its ranges; the same on all nodes but for `myself`; CLUSTER SHARDS lists no replicas.
 #[test]
 fn every_node_is_a_master_with_a_line() {
     let cluster = Cluster::start(4, &[("cluster-announce-hostname", "dynamis.example")]);
@@ -131,7 +129,7 @@ fn every_node_is_a_master_with_a_line() {
     for shard in shards.items() {
         let nodes = shard.field("nodes").items();
         let roles: Vec<String> = nodes.iter().map(|node| node.field("role").text()).collect();
-        assert_eq!(roles, ["master", "replica", "replica"]);
+        assert_eq!(roles, ["master"]);
         assert!(nodes.iter().all(|node| node.field("hostname").text() == "dynamis.example"));
         led += shard.field("slots").items().chunks(2).map(|run| run[1].integer() - run[0].integer() + 1).sum::<i64>();
     }
@@ -395,5 +393,5 @@ fn failures_say_on_each_face_whether_to_repeat() {
     assert!(refused.error().starts_with("CLUSTERDOWN Not enough good replicas to write."), "{refused}");
     assert!(refused.error().contains("nothing was changed"), "{refused}");
     assert!(view.run("GET k").error().starts_with("CLUSTERDOWN "));
-    assert!(view.done("CLUSTER INFO").text().contains("cluster_state:ok\r\n"), "it coordinates what it can");
+    assert!(view.done("CLUSTER INFO").text().contains("cluster_state:fail\r\n"));
 }

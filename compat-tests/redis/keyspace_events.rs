@@ -165,3 +165,28 @@ fn the_end_of_a_long_collection_is_told_as_that_of_a_short_one() {
         );
     }
 }
+
+#[test]
+fn with_own_events_the_masters_of_the_cluster_view_publish_each_event_once() {
+    const KEYS: usize = 20;
+    let cluster = Cluster::start(3, &PATIENT);
+    let mut writer = cluster.connect(0);
+    writer.done("CONFIG SET notify-keyspace-events KE$");
+    let mut subscribers: Vec<Connection> = cluster.nodes.iter().map(|node| node.connect_view()).collect();
+    subscribers.push(cluster.connect(1));
+    subscribers.iter_mut().for_each(|subscriber| drop(subscriber.done("PSUBSCRIBE *")));
+    for is_own in [false, true] {
+        let mut expected = [0, 0, 0, 2 * KEYS];
+        for key in (0..KEYS).map(|number| format!("user:{number}")) {
+            writer.done(&format!("SET {key} v"));
+            let master = cluster.homes(0, 0, &key)[0];
+            (0..3).filter(|at| !is_own || *at == master).for_each(|at| expected[at] += 2);
+        }
+        assert_eq!(writer.done("PUBLISH end now").integer(), 4);
+        for (subscriber, expected) in subscribers.iter_mut().zip(expected) {
+            let channels = std::iter::repeat_with(|| subscriber.receive().unwrap().items()[2].text());
+            assert_eq!(channels.take_while(|channel| channel != "end").count(), expected);
+        }
+        (0..3).for_each(|at| drop(cluster.connect(at).done("CONFIG SET cluster-view-events own")));
+    }
+}

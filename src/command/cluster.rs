@@ -4,8 +4,7 @@
 //! - `SLOTS`, `SHARDS` and `NODES` are rendered from the cluster map ([`cluster_map`]), which is the same in the
 //!   standalone view and the cluster view. Every node is the master of the slots for which it is the first choice.
 //!   Tools that compare the replies of different nodes find them equal.
-//! - `cluster_state` is `ok` for as long as this node runs, because it coordinates any request that it receives
-//!   (availability takes priority over agreement).
+//! - `cluster_state` is `fail` while this node is [cut off](crate::membership::contact). It still attempts every request.
 //!
 //! Slot assignment depends only on the cluster's membership. [`super::dynamis::ring`] has the commands that change it.
 
@@ -32,9 +31,10 @@ pub fn info(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     let cluster_map = context.server.cluster_map();
     let view = cluster_map.view();
     let slots = key::SLOTS;
+    let (state, ok, failed) = if cluster_map.is_cut_off() { ("fail", 0, slots) } else { ("ok", slots, 0) };
     done(Reply::Verbatim(format!(
-        "cluster_state:ok\r\ncluster_slots_assigned:{slots}\r\ncluster_slots_ok:{slots}\r\n\
-         cluster_slots_pfail:0\r\ncluster_slots_fail:0\r\ncluster_known_nodes:{}\r\ncluster_size:{}\r\n\
+        "cluster_state:{state}\r\ncluster_slots_assigned:{slots}\r\ncluster_slots_ok:{ok}\r\n\
+         cluster_slots_pfail:0\r\ncluster_slots_fail:{failed}\r\ncluster_known_nodes:{}\r\ncluster_size:{}\r\n\
          cluster_current_epoch:{epoch}\r\ncluster_my_epoch:{epoch}\r\ncluster_stats_messages_sent:0\r\n\
          cluster_stats_messages_received:0\r\ntotal_cluster_links_buffer_limit_exceeded:0\r\n",
         view.nodes.len(),
@@ -249,7 +249,7 @@ pub fn help(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
             "SHARDS",
             "    List the nodes with their slots and health.",
             "SLOTS",
-            "    List the slot ranges and the nodes that serve each range, master first.",
+            "    List the slot ranges and the master of each.",
             "ADDSLOTS, BUMPEPOCH, FAILOVER, REPLICATE, RESET, SETSLOT ...",
             "    Not supported: slots are assigned automatically, and nodes join through their seeds.",
         ],

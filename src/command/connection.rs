@@ -102,7 +102,21 @@ pub fn auth(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
 /// `HELLO [protover [AUTH username password] [SETNAME clientname]]`
 pub fn hello(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let users = &context.server.users;
-    done(greet(context.session, &arguments[1..], users).unwrap_or_else(|refusal| told(context, &arguments[0], refusal)))
+    let mode = if context.session.port_kind == PortKind::ClusterView { "cluster" } else { "standalone" };
+    done(match greet(context.session, &arguments[1..], users) {
+        Ok(()) => properties(context.session, mode, Some("master")),
+        Err(refusal) => told(context, &arguments[0], refusal),
+    })
+}
+
+/// `AUTH` on the Sentinel port, which has its own `users`.
+pub fn sentinel_auth(session: &mut Session, arguments: &[Bytes], users: &Users) -> Reply {
+    log_in(session, &arguments[1..], users).map_or_else(Refusal::into_reply, |()| Reply::Ok)
+}
+
+/// `HELLO` on the Sentinel port, which has its own `users`.
+pub fn sentinel_hello(session: &mut Session, arguments: &[Bytes], users: &Users) -> Reply {
+    greet(session, &arguments[1..], users).map_or_else(Refusal::into_reply, |()| properties(session, "sentinel", None))
 }
 
 /// Why a login, or a greeting with one, is refused.
@@ -112,6 +126,12 @@ enum Refusal {
     Other(Reply),
     /// There is no user with this name and password.
     Password(Bytes),
+}
+
+impl Refusal {
+    fn into_reply(self) -> Reply {
+        if let Refusal::Other(reply) = self { reply } else { Reply::error(WRONG_PASSWORD) }
+    }
 }
 
 impl From<Reply> for Refusal {
@@ -186,7 +206,7 @@ fn read_handshake(options: &[Bytes]) -> Result<Handshake<'_>, Reply> {
     Ok(handshake)
 }
 
-fn greet(session: &mut Session, arguments: &[Bytes], users: &Users) -> Result<Reply, Refusal> {
+fn greet(session: &mut Session, arguments: &[Bytes], users: &Users) -> Result<(), Refusal> {
     let protocol = match arguments.first() {
         None => None,
         Some(version) => Some(match super::arguments::parse_integer(version) {
@@ -209,17 +229,23 @@ fn greet(session: &mut Session, arguments: &[Bytes], users: &Users) -> Result<Re
     if let Some(protocol) = protocol {
         session.speak(protocol);
     }
+    Ok(())
+}
+
+/// The reply to `HELLO`.
+fn properties(session: &Session, mode: &str, role: Option<&str>) -> Reply {
     let version = if session.protocol == Protocol::Resp3 { 3 } else { 2 };
     let entry = |name: &str, value: Reply| (Reply::text(name), value);
-    Ok(Reply::Map(vec![
+    let mut fields = vec![
         entry("server", Reply::text("redis")),
         entry("version", Reply::text(REDIS_VERSION)),
         entry("proto", Reply::Integer(version)),
         entry("id", Reply::Integer(session.client.id as i64)),
-        entry("mode", Reply::text(if session.port_kind == PortKind::ClusterView { "cluster" } else { "standalone" })),
-        entry("role", Reply::text("master")),
-        entry("modules", Reply::Array(Vec::new())),
-    ]))
+        entry("mode", Reply::text(mode)),
+    ];
+    fields.extend(role.map(|role| entry("role", Reply::text(role))));
+    fields.push(entry("modules", Reply::Array(Vec::new())));
+    Reply::Map(fields)
 }
 
 /// Whether a name can stand in `CLIENT LIST`: printable ASCII without spaces.

@@ -24,6 +24,7 @@ use crate::membership::NotDone;
 use crate::replica::write::edit::{TOO_DEEP, TOO_LONG};
 use crate::resp::reply::Reply;
 
+const DATA_LOST: &str = "data was lost in slots";
 const NOTHING_CHANGED: &str = "nothing was changed";
 
 /// What a node answers that has not found its cluster yet.
@@ -93,6 +94,11 @@ pub fn of_half_done(known: &str, line: &str) -> Reply {
     Reply::Error(format!("NOQUORUM {known}: {line}"))
 }
 
+/// Whether an error line says that nothing was changed, for a reason that passes without an operator.
+pub fn is_temporary(line: &str) -> bool {
+    (line.starts_with("NOREPLICAS ") && !line.contains(DATA_LOST)) || line.starts_with("BUSY ")
+}
+
 /// Whether an error line leaves a write in doubt.
 pub fn is_in_doubt(line: &str) -> bool {
     line.starts_with("NOQUORUM ")
@@ -147,7 +153,7 @@ fn known(failure: &Failure) -> String {
         Failure::InPart(cause) | Failure::Interrupted(cause) => known(cause),
         Failure::ValueUnknown => "too few home nodes of the key responded to know its value".to_owned(),
         Failure::DataLost { slots } => {
-            format!("data was lost in slots {slots}, and no complete replica remains to restore it")
+            format!("{DATA_LOST} {slots}, and no complete replica remains to restore it")
         }
         Failure::Busy => "another transaction has held a key of this request for too long".to_owned(),
         Failure::Aborted => "the transaction was aborted because a node failed or was too slow".to_owned(),

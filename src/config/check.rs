@@ -82,17 +82,21 @@ fn check_addresses(config: &Config) -> Result<(), String> {
             }
         }
     }
-    check_tls_ports(config)
+    if config.sentinel_port != 0 && port == 0 {
+        return Err(format!("sentinel-port ({}) needs a fixed port to announce, not port (0)", config.sentinel_port));
+    }
+    check_optional_ports(config)
 }
 
-/// Checks that the TLS ports differ from each other and from all other ports.
-fn check_tls_ports(config: &Config) -> Result<(), String> {
+/// Checks that the TLS and Sentinel ports differ from each other and from all other ports.
+fn check_optional_ports(config: &Config) -> Result<(), String> {
     let others = [
         ("port", if config.has_plain_port() { config.port } else { 0 }),
         ("cluster-port", config.cluster_port()),
         ("cluster-view-port", config.view_port().unwrap_or_default()),
         ("admin-port", config.admin_port),
         ("tls-port", config.tls_port),
+        ("cluster-view-tls-port", config.view_tls_port().unwrap_or_default()),
     ];
     if config.tls_port != 0 && config.view_tls_port().is_none() && config.cluster_view_tls_port == PortChoice::Auto {
         return Err(format!(
@@ -101,8 +105,11 @@ fn check_tls_ports(config: &Config) -> Result<(), String> {
             config.tls_port
         ));
     }
-    let own =
-        [("tls-port", config.tls_port, 4), ("cluster-view-tls-port", config.view_tls_port().unwrap_or_default(), 5)];
+    let own = [
+        ("tls-port", config.tls_port, 4),
+        ("cluster-view-tls-port", config.view_tls_port().unwrap_or_default(), 5),
+        ("sentinel-port", config.sentinel_port, 6),
+    ];
     for (name, port, before) in own {
         if let Some((other, _)) = others[..before].iter().find(|(_, other)| port != 0 && *other == port) {
             return Err(format!("{name} ({port}) must differ from {other} ({port})"));
@@ -145,6 +152,7 @@ mod tests {
                 "cluster-view-tls-port (7380) must differ",
             ),
             (&[("tls-port", "65000")], "tls-port (65000) plus 1000 exceeds 65535"),
+            (&[("sentinel-port", "7379")], "sentinel-port (7379) must differ from cluster-view-port (7379)"),
             (&[("aclfile", "a"), ("user", "b on")], "user and aclfile (a) must not both"),
         ];
         for (pairs, sentence) in cases {

@@ -3,7 +3,7 @@
 //! # Contract
 //! - `--port` is the first node's port, and the other nodes use the following ports. `--dir` contains the nodes'
 //!   directories.
-//! - `--admin-port` is also the first node's.
+//! - `--admin-port` and `--sentinel-port` are also the first node's.
 //! - A setting that each node derives from its own port is rejected as a flag, because it would be ignored. In a file
 //!   it is overridden, as any flag overrides the file.
 

@@ -58,7 +58,11 @@ const REFUSED: &[(&str, &[&str], &str)] = &[
     ),
     ("unixsocketgroup", &[""], "remove it, and put the socket in a directory that has that group and the setgid bit"),
     ("rdma-port", &["0"], "clients must connect by TCP; remove it"),
-    ("sentinel", &[], "this is the file of a Sentinel, which Dynamis does not need"),
+    (
+        "sentinel",
+        &[],
+        "this is the file of a Sentinel, which Dynamis does not need; set sentinel-port on the nodes instead",
+    ),
 ];
 
 /// The directives that say which of Redis's files hold its data.

@@ -9,8 +9,8 @@ use super::output::OutputLimits;
 use super::percentiles::Percentiles;
 use super::range::{Range, Refusal};
 use super::value::{
-    AclPubsubDefault, AppendFsync, BestEffort, Conflict, DebugCommand, EvictionPolicy, LogFormat, LogLevel, PortChoice,
-    StorageEngine, TlsAuthClients, TlsCluster, UserLines, Value,
+    AclPubsubDefault, AppendFsync, BestEffort, ClusterViewEvents, Conflict, DebugCommand, EvictionPolicy, LogFormat,
+    LogLevel, PortChoice, StorageEngine, TlsAuthClients, TlsCluster, UserLines, Value,
 };
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -93,6 +93,7 @@ macro_rules! settings {
             secret: matches!(
                 $name.as_bytes(),
                 b"requirepass" | b"cluster-secret" | b"user" | b"tls-key-file-pass" | b"tls-client-key-file-pass"
+                    | b"sentinel-password"
             ),
             get: |config, range| config.$field.show(range),
             set: |config, text, range| config.$field.parse_over(text, range).map(|value| config.$field = value),
@@ -278,6 +279,22 @@ settings! {
             "The format of log lines. text is for reading. json writes one object per line, with time, level, message \
              and fields, for log collectors.";
     }
+    "Sentinel" {
+        sentinel_port("sentinel-port"): u16 = "0", "", Range::Between(0, 65535), at_start,
+            "The TCP port on which this node acts as a Redis Sentinel, usually 26379; 0 disables it. Sentinel clients \
+             ask it which node to use, and move to another when that node fails. Only nodes with this setting are \
+             named, so set it on all of them. Such a node also closes its client connections when it cannot reach a \
+             quorum, instead of returning errors. If tls-port is set, this port accepts TLS too.";
+        sentinel_master_name("sentinel-master-name"): String = "mymaster", "", Range::Word(1, 64), at_start,
+            "The name of the master that Sentinel clients ask for. Use the same name on all nodes.";
+        sentinel_password("sentinel-password"): String = "", "", Range::Text(512), at_start,
+            "The password of sentinel-port, which reveals only the nodes' addresses. If it is empty, that port needs \
+             no password, even if requirepass is set. Protected mode refuses other machines if both are empty.";
+        sentinel_spread_clients("sentinel-spread-clients"): bool = "yes", "", Range::YesNo, at_start,
+            "Whether Sentinel clients are spread over the nodes by their IP addresses. With no, all of them are sent \
+             to the same node. Choose no if the nodes see one client under different addresses, as they may behind \
+             NAT. Use the same value on all nodes.";
+    }
     "TLS" {
         tls_port("tls-port"): u16 = "0", "", Range::Between(0, 65535), at_start,
             "The TCP port for Redis clients that use TLS; 0 disables it. Set port to 0 as well to accept only TLS \
@@ -410,13 +427,18 @@ settings! {
              master of; requests for other slots get MOVED; and only database 0 exists. CLUSTER SLOTS, SHARDS and \
              NODES announce this port on both ports, or announce port if this is 0. Firewalls must let cluster \
              clients reach it.";
+        cluster_view_events("cluster-view-events"): ClusterViewEvents = "all", "", Range::OneOf(ClusterViewEvents::WORDS),
+            mutable,
+            "Which keyspace events the subscribers of this node's cluster view receive. all: those of the whole \
+             cluster. own: only those of the slots that this node is master of, as in Redis Cluster. Set own on \
+             every node if applications subscribe at every master, or they receive each event once per node.";
         cluster_announce_tls_port("cluster-announce-tls-port"): u16 = "0", "", Range::Between(0, 65535), mutable,
             "The port of this node that is announced to TLS clients. 0 means cluster-view-tls-port, or tls-port if \
              that is disabled. Set it if NAT changes ports.";
         shutdown_drain_ms("shutdown-drain-ms"): u64 = "500", "ms", Range::Between(0, 60_000), mutable,
-            "How long a stopping node redirects its cluster view clients (MOVED) before it closes their connections. \
-             It stops immediately if there are no such clients or no other nodes. A higher value gives mostly idle \
-             clients time to be redirected; 0 disconnects them.";
+            "How long a stopping node redirects its cluster view clients (MOVED) and Sentinel clients (+switch-master) \
+             before it closes their connections. It stops immediately if there are no such clients or no other nodes. \
+             A higher value gives mostly idle clients time to be redirected; 0 disconnects them.";
         cluster_name("cluster-name"): String = "dynamis", "", Range::Word(1, 64), at_start,
             "The name of the cluster. Nodes with different names refuse each other, so a wrong seed cannot merge two \
              clusters. A data directory remembers its cluster. Give each cluster its own name.";
@@ -469,8 +491,9 @@ settings! {
              detection time as failure_detection_ms_max. Use the same value on all nodes.";
         suspicion_timeout_ms("suspicion-timeout-ms"): u64 = "1200", "ms", Range::Between(20, 600_000), at_start,
             "How long a suspected node has to refute the suspicion before it is marked as down. A lower value detects \
-             unresponsive nodes sooner; a higher one tolerates longer pauses and flapping links. Use the same value \
-             on all nodes.";
+             unresponsive nodes sooner; a higher one tolerates longer pauses and flapping links. After half of this \
+             time without a quorum, but at least 500 ms, a node reports that it is not ready. Use the same value on \
+             all nodes.";
         hint_ttl_ms("hint-ttl-ms"): u64 = "10800000", "ms", Range::Between(100, 2_592_000_000), mutable,
             "How long this node keeps a hint, the per-key record of a copy that it holds for a home node that is \
              down. The copy itself stays after its hint expires, but must be found by scanning all copies when the \

@@ -71,6 +71,13 @@ words! {
         /// Never.
         No = "no",
     }
+    /// Which keyspace events a node publishes on its cluster view.
+    ClusterViewEvents {
+        /// Those of the whole cluster.
+        All = "all",
+        /// Those of the slots that it is the master of.
+        Own = "own",
+    }
     /// When the write-ahead log is fsynced. The values mean the same as in Redis.
     AppendFsync {
         /// Before each write is acknowledged.

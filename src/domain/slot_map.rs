@@ -14,7 +14,6 @@
 use crate::domain::key::{Partition, SLOTS};
 use crate::domain::ring::Ring;
 use smallvec::SmallVec;
-use std::collections::BTreeSet;
 
 /// The owners of a range, as indexes into the ring's members: the master, then its replicas in ascending order.
 pub type Owners = SmallVec<[u16; 4]>;
@@ -66,21 +65,10 @@ impl SlotOwners {
         &self.ranges
     }
 
-    /// All ranges in order, but a master is listed as a replica only after its first range as a master. Some clients,
-    /// such as redis-py, treat a node as a replica if it first appears as one.
-    pub fn introduction_order(&self) -> Vec<Range> {
-        let masters: BTreeSet<u16> = self.ranges.iter().map(|range| range.owners[0]).collect();
-        let (mut known, mut listed): (BTreeSet<u16>, Vec<Range>) = Default::default();
-        for range in &self.ranges {
-            known.insert(range.owners[0]);
-            let mut owners = range.owners.clone();
-            owners.retain(|owner| known.contains(owner) || !masters.contains(owner));
-            match listed.last_mut().filter(|before| before.owners == owners) {
-                Some(before) => before.last = range.last,
-                None => listed.push(Range { owners, ..*range }),
-            }
-        }
-        listed
+    /// The first slot, last slot and master of each run of slots that have the same master, in order.
+    pub fn masters(&self) -> impl Iterator<Item = (u16, u16, u16)> {
+        let runs = self.ranges.chunk_by(|one, next| one.owners[0] == next.owners[0]);
+        runs.map(|run| (run[0].first, run[run.len() - 1].last, run[0].owners[0]))
     }
 
     /// The owners of a slot below [`SLOTS`], starting with the master.
@@ -90,14 +78,10 @@ impl SlotOwners {
 
     /// The inclusive slot ranges that a node is the master of, in order and with adjacent ranges merged.
     pub fn primary_ranges(&self, node: usize) -> Vec<(u16, u16)> {
-        let mut runs: Vec<(u16, u16)> = Vec::new();
-        for range in self.ranges.iter().filter(|range| usize::from(range.owners[0]) == node) {
-            match runs.last_mut().filter(|run| run.1 + 1 == range.first) {
-                Some(run) => run.1 = range.last,
-                None => runs.push((range.first, range.last)),
-            }
-        }
-        runs
+        self.masters()
+            .filter(|(.., master)| usize::from(*master) == node)
+            .map(|(first, last, _)| (first, last))
+            .collect()
     }
 }
 
@@ -108,7 +92,7 @@ fn owners(preference: &[u16], homes: usize, in_service: &[bool]) -> Owners {
     if owners.is_empty() {
         owners.extend(preference.iter().find(serves).or(preference.first()).copied());
     }
-    // Clients ignore the order of replicas, and sorting them lets more ranges merge.
+    // The order of replicas does not matter, and sorting them lets more ranges merge.
     if let Some((_, replicas)) = owners.split_first_mut() {
         replicas.sort_unstable();
     }
@@ -204,26 +188,6 @@ mod tests {
                     prop_assert_eq!(found, wanted);
                 }
             }
-            let listed = slot_owners.introduction_order();
-            let mut known = std::collections::BTreeSet::new();
-            let (mut next, mut all) = (0u32, 0);
-            for range in &listed {
-                prop_assert_eq!(u32::from(range.first), next, "no gap, no overlap");
-                next = u32::from(range.last) + 1;
-                known.insert(range.owners[0]);
-                let leads = |node: &u16| !slot_owners.primary_ranges(usize::from(*node)).is_empty();
-                prop_assert!(range.owners.iter().all(|node| known.contains(node) || !leads(node)));
-                for slot in [range.first, range.last] {
-                    prop_assert_eq!(range.owners[0], slot_owners.owners(slot)[0], "masters stay");
-                    prop_assert!(range.owners.iter().all(|node| slot_owners.owners(slot).contains(node)));
-                }
-                all += usize::from(range.owners.len() == slot_owners.owners(range.first).len());
-            }
-            prop_assert_eq!(next, u32::from(SLOTS));
-            prop_assert!(listed.windows(2).all(|pair| pair[0].owners != pair[1].owners));
-            prop_assert!(
-                all > 0 || slot_owners.ranges().len() <= usize::from(members), "replicas are listed once introduced"
-            );
             let mut led: Vec<(u16, u16, usize)> = Vec::new();
             for node in 0..usize::from(members) {
                 let runs = slot_owners.primary_ranges(node);

@@ -87,7 +87,7 @@ pub(super) async fn announce_leaving(members: Vec<Peer>, message: Control, done:
     let mut tasks = JoinSet::new();
     for Peer { link, .. } in members {
         let message = message.clone();
-        tasks.spawn(boxed(async move { drop(ask(&link, message, LEAVE_TIMEOUT).await) }));
+        tasks.spawn(boxed(async move { drop(ask(&link, message, LEAVE_TIMEOUT + 2 * link.round_trip()).await) }));
     }
     tasks.join_all().await;
     // The caller may have stopped waiting.

@@ -86,6 +86,7 @@ impl Membership {
             versions: watch::Sender::new(0),
             change: watch::Sender::new(Arc::default()),
             gone: watch::Sender::new(false),
+            cut_off: watch::Sender::new(false),
             progress: Mutex::default(),
             detector: settings.detector,
             counters: Counters::default(),

@@ -38,6 +38,8 @@ pub struct Health {
     /// Whether it has answered anything since the last look, and between that and the one before.
     heard: [AtomicBool; 2],
     suspected: AtomicBool,
+    silent: AtomicBool,
+    stays_suspected: AtomicBool,
     /// The incarnation (start number) in which it said that it is about to stop; 0: none.
     left_incarnation: AtomicU64,
     /// When the link came up last, in Unix milliseconds.
@@ -66,6 +68,8 @@ impl Default for Health {
             vouched: AtomicBool::new(false),
             heard: Default::default(),
             suspected: AtomicBool::new(false),
+            silent: AtomicBool::new(false),
+            stays_suspected: AtomicBool::new(false),
             left_incarnation: AtomicU64::new(0),
             link_since_ms: AtomicU64::new(0),
             link_lost_ms: AtomicU64::new(0),
@@ -90,6 +94,22 @@ impl Health {
     /// The failure detector suspects the member, or does not any more.
     pub fn suspect(&self, suspected: bool) {
         self.suspected.store(suspected, Ordering::Relaxed);
+    }
+
+    /// Records what the [heartbeats](super::contact) have found.
+    pub(super) fn set_contact(&self, is_silent: bool, stays_suspected: bool) {
+        self.silent.store(is_silent, Ordering::Relaxed);
+        self.stays_suspected.store(stays_suspected, Ordering::Relaxed);
+    }
+
+    /// Whether the peer is connected and responds to heartbeats.
+    pub fn responds(&self) -> bool {
+        self.is_link_up() && !self.silent.load(Ordering::Relaxed)
+    }
+
+    /// Whether the peer has been suspected for longer than a refutation takes.
+    pub fn stays_suspected(&self) -> bool {
+        self.stays_suspected.load(Ordering::Relaxed)
     }
 
     /// Whether the member has said that it is about to stop, in this incarnation or a later one.
@@ -198,6 +218,7 @@ impl Health {
         self.late_in_a_row.store(0, Ordering::Relaxed);
         if up {
             self.link_since_ms.store(now_ms, Ordering::Relaxed);
+            self.set_contact(false, false);
         } else if self.is_link_up() {
             self.link_lost_ms.store(now_ms, Ordering::Relaxed);
         }

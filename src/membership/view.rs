@@ -97,6 +97,11 @@ impl Node {
         self.link.is_none() || self.health.is_reachable()
     }
 
+    /// Whether it responds to [heartbeats](super::contact), or is this node.
+    pub fn responds(&self) -> bool {
+        self.link.is_none() || self.health.responds()
+    }
+
     /// Whether it has said that it is about to stop.
     pub fn is_leaving(&self) -> bool {
         self.health.has_left(self.incarnation)

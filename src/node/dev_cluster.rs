@@ -31,7 +31,7 @@ use tokio::time::Instant;
 pub const PARENT_VARIABLE: &str = "DYNAMIS_DEV_CLUSTER_PARENT";
 
 /// The flags for which each node gets its own value.
-const OWN_FLAGS: [&str; 3] = ["port", "dir", "admin-port"];
+const OWN_FLAGS: [&str; 4] = ["port", "dir", "admin-port", "sentinel-port"];
 
 /// How far above its client port a node's admin port is, unless the operator has set one.
 const ADMIN_PORT_OFFSET: u16 = 2000;
@@ -80,6 +80,9 @@ pub enum DevClusterError {
     /// The nodes did not find each other.
     #[error("the nodes did not find each other within {} s and have been stopped; see their log files", READY_TIMEOUT.as_secs())]
     NotReady,
+    /// The nodes' Sentinel ports would exceed 65535.
+    #[error("sentinel-port ({0}) leaves too few ports for the following nodes; choose a lower one")]
+    SentinelPort(u16),
     /// The signal handlers could not be installed.
     #[error("could not install the signal handlers: {0}")]
     Signals(std::io::Error),
@@ -88,6 +91,7 @@ pub enum DevClusterError {
 struct DevNode {
     port: u16,
     admin_port: u16,
+    sentinel_port: Option<u16>,
     dir: PathBuf,
     log: NodeLog,
     child: Child,
@@ -192,6 +196,11 @@ fn spawn(index: u16, cluster: DevCluster, base: &Path, loaded: &Loaded) -> Resul
         first => first.saturating_add(index),
     };
     command.args(["--admin-port", &admin_port.to_string()]);
+    let sentinel_port = match loaded.config.sentinel_port {
+        0 => None,
+        first => Some(first.checked_add(index).ok_or(DevClusterError::SentinelPort(first))?),
+    };
+    command.args(["--sentinel-port", &sentinel_port.unwrap_or(0).to_string()]);
     if loaded.config.cache_bytes == 0 {
         // The nodes share the cache size that a single node would get.
         command
@@ -204,7 +213,7 @@ fn spawn(index: u16, cluster: DevCluster, base: &Path, loaded: &Loaded) -> Resul
     let opened = std::fs::create_dir_all(base).and_then(|()| NodeLog::open(&path));
     let (writer, log) = opened.map_err(|why| DevClusterError::Log { path, why })?;
     let child = command.stderr(writer).spawn().map_err(|why| DevClusterError::Spawn { port, why })?;
-    Ok(DevNode { port, admin_port, dir, log, child })
+    Ok(DevNode { port, admin_port, sentinel_port, dir, log, child })
 }
 
 /// Returns `preferred`, or another port if it is in use. The user did not choose it, so it must not fail the start.
@@ -222,13 +231,18 @@ fn check_running(nodes: &mut [DevNode]) -> Result<(), DevClusterError> {
     Ok(())
 }
 
-/// Whether every node responds, and reports that it can reach all the others.
+/// Whether every node knows all the others, reaches a quorum, and has opened its ports.
 async fn is_cluster_ready(nodes: &[DevNode], password: &str) -> bool {
     let wanted = format!("cluster_known_nodes:{}\r", nodes.len());
     for node in nodes {
         match cluster_info(node.port, password).await {
-            Ok(answer) if answer.contains(&wanted) && answer.contains("cluster_slots_pfail:0\r") => {}
+            Ok(answer) if answer.contains(&wanted) && answer.contains("cluster_state:ok\r") => {}
             _ => return false,
+        }
+        if let Some(port) = node.sentinel_port
+            && TcpStream::connect(("127.0.0.1", port)).await.is_err()
+        {
+            return false;
         }
     }
     true
@@ -275,6 +289,11 @@ fn announce(nodes: &[DevNode], base: &Path) -> std::io::Result<()> {
     let port = |index: usize| nodes[index.min(nodes.len() - 1)].port;
     if nodes[0].admin_port != 0 {
         writeln!(out, "The console shows the cluster in your browser: http://127.0.0.1:{}/", nodes[0].admin_port)?;
+    }
+    let sentinels: Vec<_> =
+        nodes.iter().filter_map(|node| Some(format!("127.0.0.1:{}", node.sentinel_port?))).collect();
+    if !sentinels.is_empty() {
+        writeln!(out, "Sentinel clients connect to {}.", sentinels.join(", "))?;
     }
     writeln!(out, "Any node accepts any command. In another terminal, try:")?;
     writeln!(out, "  redis-cli -p {} SET greeting hello", port(0))?;

@@ -18,7 +18,7 @@ pub enum ListenError {
     },
     /// The port is taken.
     #[error(
-        "{address} is in use by another program; stop it, or choose another port (port, cluster-view-port, cluster-port, admin-port)"
+        "{address} is in use by another program; stop it, or choose another port (port, cluster-view-port, cluster-port, admin-port, sentinel-port)"
     )]
     InUse {
         /// Address and port.

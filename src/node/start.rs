@@ -33,13 +33,14 @@ use crate::runtime::memory_budget::Memory;
 use crate::runtime::memory_budget::sizes::Sizes;
 use crate::runtime::tls::Tls;
 use crate::server::unix_socket::UnixSocket;
-use crate::server::{ClientServer, Entrance, admin};
+use crate::server::{ClientServer, Entrance, admin, sentinel};
 use crate::session::PortKind;
 use crate::session::user::Rules;
 use crate::storage::data_dir::DataDir;
 use crate::storage::open::EngineChoice;
 use crate::util::simulated::is_simulated;
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -85,6 +86,7 @@ impl Node {
             0 => Vec::new(),
             port => listen(&config.admin_bind, port, config.tcp_backlog).await?,
         };
+        let sentinel_addresses = sentinel_addresses(&config).await?;
         let (checkpoint, is_volatile) = (engine.checkpoint(), matches!(engine, EngineChoice::Memory));
         let opened = open_storage(engine, &config).await?;
         let (data_dir, store) = (opened.data_dir.clone(), opened.store.clone());
@@ -237,7 +239,16 @@ impl Node {
         tasks.push(for_ever("watching rates", move || watched.clone().watch_rates()));
         let watched = server.clone();
         tasks.push(for_ever("watching alerts", move || status::watch_alerts(watched.clone())));
-        Ok(Node { data_dir, replica, membership, coordinator, server, client_server, tasks })
+        // Heartbeats only steer clients, and the simulated ones choose their nodes themselves.
+        if !is_simulated() {
+            let watched = membership.clone();
+            tasks.push(for_ever("sending heartbeats", move || watched.clone().watch_contact()));
+        }
+        let serving = server.clone();
+        let sentinel = sentinel_addresses.map(|addresses| {
+            for_ever("the Sentinel port", move || sentinel::serve(addresses.clone(), serving.clone()))
+        });
+        Ok(Node { data_dir, replica, membership, coordinator, server, client_server, sentinel, tasks })
     }
 }
 
@@ -394,6 +405,15 @@ async fn entrances(config: &Config) -> Result<Vec<Entrance>, ListenError> {
         });
     }
     Ok(entrances)
+}
+
+/// Checks that the Sentinel port is free, if there is one, and returns its addresses. It stays closed until the node serves.
+async fn sentinel_addresses(config: &Config) -> Result<Option<Vec<SocketAddr>>, ListenError> {
+    if config.sentinel_port == 0 {
+        return Ok(None);
+    }
+    let listeners = listen(&config.bind, config.sentinel_port, config.tcp_backlog).await?;
+    Ok(Some(listeners.iter().filter_map(|listener| listener.local_addr().ok()).collect()))
 }
 
 /// Persists a new lease immediately, which is needed after the clock has jumped forward.

@@ -201,6 +201,11 @@ impl Link {
         receiver.await.unwrap_or(Err(CallError::Lost))
     }
 
+    /// Since when calls have been sent without a byte coming back.
+    pub fn unheard_since(&self) -> Option<Instant> {
+        self.state.lock().unheard_since
+    }
+
     /// Whether the connection stands, as far as is known.
     pub fn is_up(&self) -> bool {
         self.state.lock().outbox.is_some()

@@ -172,8 +172,10 @@ fn basic_login(headers: &HeaderMap) -> Option<(Vec<u8>, Vec<u8>)> {
 
 /// The reason why a new client would not be served now.
 fn unready(server: &Server, config: &Config) -> Option<&'static str> {
-    let is_full = server.clients.count() >= config.maxclients as usize;
-    http::not_serving(server).or(is_full.then_some("the number of clients has reached maxclients"))
+    let is_full = server.clients.count() + server.sentinel_clients.count() >= config.maxclients as usize;
+    http::not_serving(server)
+        .or(server.coordinator.view().is_cut_off().then_some("the node cannot reach a quorum"))
+        .or(is_full.then_some("the number of clients has reached maxclients"))
 }
 
 #[cfg(test)]

@@ -10,6 +10,7 @@
 //!   reads more. If the wait times out, the request is discarded and gets an error once it has fully arrived.
 
 use super::batch_limit::{BATCH_BYTES_MAX, BatchLimit};
+use super::dismissal::Dismissal;
 use super::ended::Ended;
 use super::export;
 use super::progress::Progress;
@@ -64,7 +65,7 @@ enum Event {
 
 /// Registers a new client as the default user. Returns `None` if `maxclients` are connected.
 pub fn admit(server: &Server, stream: &TcpStream, from: String, local: String) -> Option<Session> {
-    let limit = server.config.load().maxclients as usize;
+    let limit = (server.config.load().maxclients as usize).saturating_sub(server.sentinel_clients.count());
     let Some(client) = server.clients.enter(limit, from, local, net::descriptor(stream)) else {
         server.stats.connections_refused.add(1);
         return None;
@@ -93,6 +94,7 @@ pub async fn serve(stream: Stream, session: Session, server: Arc<Server>, stop: 
         incoming: None,
         progress: Progress::new(server.coordinator.memory.clone()),
         batch_limit: BatchLimit::default(),
+        dismissal: Dismissal::new(&server),
         server,
         stop,
     };
@@ -106,10 +108,12 @@ pub async fn serve(stream: Stream, session: Session, server: Arc<Server>, stop: 
         }
         _ => tracing::debug!("connection {id} from {address} closed: {ended}"),
     }
-    let Connection { session, writer, .. } = connection;
+    let Connection { session, mut writer, .. } = connection;
     // Remove the client from the client table before it sees the connection close.
     drop(session);
-    writer.close().await;
+    if writer.stream.is_tls() {
+        writer.close().await;
+    }
 }
 
 fn limits(config: &Config) -> Limits {
@@ -141,6 +145,7 @@ struct Connection {
     /// Tracks how fast the client sends large requests.
     progress: Progress,
     batch_limit: BatchLimit,
+    dismissal: Dismissal,
     server: Arc<Server>,
     stop: watch::Receiver<bool>,
 }
@@ -228,7 +233,14 @@ impl Connection {
         {
             self.server.stats.phases.add(Phase::Receive, since.elapsed().as_micros() as u64);
         }
-        self.server.coordinator.writable(Size::Short).await;
+        if self.dismissal.refuses(&self.session, &self.requests) {
+            return Err(Ended::CutOff);
+        }
+        tokio::select! {
+            biased;
+            () = self.server.coordinator.writable(Size::Short) => {}
+            () = self.dismissal.quorum_lost(self.session.scope()) => return Err(Ended::CutOff),
+        }
         let eviction = &self.server.coordinator.eviction;
         if eviction.is_behind() && self.requests.iter().any(|request| batch::may_write(&self.session, request)) {
             let bytes = self
@@ -242,10 +254,26 @@ impl Connection {
         loop {
             let holder = self.session.read_budget.holder.clone();
             let presence = Watched::new(&mut self.writer, &self.stop, Some(holder));
-            let count = self.requests.len();
-            let ran = batch::run(&self.server, &mut self.session, &mut self.requests, &presence).await;
+            let (count, scope) = (self.requests.len(), self.session.scope());
+            // A batch cannot be cancelled, so it runs to its end after the client has been sent away.
+            let dismiss = async {
+                self.dismissal.quorum_lost(scope).await;
+                presence.hang_up().await;
+                std::future::pending().await
+            };
+            let ran = tokio::select! {
+                biased;
+                ran = batch::run(&self.server, &mut self.session, &mut self.requests, &presence) => ran,
+                never = dismiss => never,
+            };
             if let Some(ended) = presence.ended() {
                 return Err(ended);
+            }
+            if let Some(failed) = self.dismissal.first_failure(&ran.answers)
+                && Box::pin(self.dismissal.confirm(self.session.scope())).await
+            {
+                self.writer.part(&ran.answers[..failed]).await;
+                return Err(Ended::CutOff);
             }
             if !ran.is_here {
                 self.writer.part(&ran.answers).await;
@@ -264,6 +292,9 @@ impl Connection {
             drop(ran.claim);
             self.batch_limit.replied(count - self.requests.len(), bytes);
             self.release_memory();
+            if self.dismissal.waits_in_vain(&self.session) {
+                return Err(Ended::CutOff);
+            }
             was_blocked = ran.is_blocked;
             if ran.is_blocked {
                 self.wait_for_keys().await?;
@@ -314,6 +345,7 @@ impl Connection {
                     () => Ok(()),
                 },
                 () = self.progress.stalled(), if self.incoming.is_some() => return Err(Ended::InTheWay),
+                () = self.dismissal.quorum_lost(self.session.scope()) => return Err(Ended::CutOff),
                 () = tokio::time::sleep(POLL_INTERVAL), if is_full => {
                     if is_gone(self.writer.stream.tcp()).await {
                         return Err(Ended::Closed);
@@ -417,6 +449,7 @@ impl Connection {
                 () if client.is_draining() => Err(Ended::Stopping),
                 () => Ok(Event::Pushed),
             },
+            () = self.dismissal.quorum_lost(self.session.scope()) => return Err(Ended::CutOff),
             () = idle => return Err(Ended::Idle),
         };
         if read == 0 {
@@ -450,6 +483,13 @@ impl<'a> Watched<'a> {
         Watched { writer: Mutex::new((writer, None)), stop, holder }
     }
 
+    /// Closes the connection while its batch is still running.
+    async fn hang_up(&self) {
+        let (writer, ended) = &mut *self.writer.lock().await;
+        *ended = Some(Ended::CutOff);
+        writer.close().await;
+    }
+
     /// Why the connection has to end, if it has to.
     fn ended(self) -> Option<Ended> {
         self.writer.into_inner().1
@@ -470,7 +510,7 @@ impl Presence for Watched<'_> {
                 return;
             }
             let (writer, ended) = &mut *self.writer.lock().await;
-            if is_gone(writer.stream.tcp()).await {
+            if ended.is_some() || is_gone(writer.stream.tcp()).await {
                 return;
             }
             let is_blocking = self.holder.as_deref().is_some_and(Holder::blocks_others);
@@ -484,7 +524,9 @@ impl Presence for Watched<'_> {
 
     async fn hand_over(&self, answers: Vec<ClientReply>) -> bool {
         let (writer, ended) = &mut *self.writer.lock().await;
-        *ended = writer.write(answers, true).await.err();
+        if ended.is_none() {
+            *ended = writer.write(answers, true).await.err();
+        }
         ended.is_none()
     }
 }

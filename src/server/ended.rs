@@ -24,6 +24,8 @@ pub(super) enum Ended {
     Unreadable,
     #[error("the node is stopping")]
     Stopping,
+    #[error("the node cannot reach a quorum")]
+    CutOff,
     #[error("{0}")]
     Failed(#[from] io::Error),
 }

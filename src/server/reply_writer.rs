@@ -117,11 +117,9 @@ impl ReplyWriter {
     }
 
     /// Closes the connection. A TLS client is sent `close_notify`, so that it sees a clean shutdown.
-    pub(super) async fn close(mut self) {
-        if self.stream.is_tls() {
-            // The client may already have disconnected.
-            let _ = tokio::time::timeout(CLOSE_TIMEOUT, self.stream.shutdown()).await;
-        }
+    pub(super) async fn close(&mut self) {
+        // The client may already have disconnected.
+        let _ = tokio::time::timeout(CLOSE_TIMEOUT, self.stream.shutdown()).await;
     }
 
     /// Writes all messages that have been pushed so far.

@@ -113,6 +113,8 @@ pub struct Client {
     pub push_queue: PushQueue,
     /// How many subscriptions of each kind it has.
     pub subscriptions: [AtomicU32; KINDS.len()],
+    /// Whether it is connected to the cluster view.
+    pub uses_cluster_view: AtomicBool,
     /// Whether it is in `MONITOR` mode.
     pub is_monitor: AtomicBool,
     /// The client that receives its invalidation messages: 0 for itself, and -1 while `CLIENT TRACKING` is off.
@@ -168,6 +170,7 @@ impl Client {
             no_touch: AtomicBool::new(false),
             push_queue: PushQueue::default(),
             subscriptions: Default::default(),
+            uses_cluster_view: AtomicBool::new(false),
             is_monitor: AtomicBool::new(false),
             redirect: AtomicI64::new(-1),
             is_redirect_broken: AtomicBool::new(false),

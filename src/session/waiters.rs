@@ -38,10 +38,7 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// The most keys that are probed in one batch.
 const PROBES_MAX: usize = 1000;
 
-/// How long a blocked client keeps trying while its keys are unavailable.
-const UNAVAILABLE_MAX: Duration = Duration::from_secs(5);
-
-/// The pause between those attempts.
+/// The first pause between attempts while the keys are unavailable. It grows to [`SWEEP_INTERVAL`].
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The blocked clients of a node.
@@ -240,20 +237,15 @@ impl Waiter {
         self.signal.is_set.store(false, SeqCst);
     }
 
-    /// Records an attempt that found nothing or, if `has_failed`, could not run. Returns false if the failure must be
-    /// returned to the client now.
-    pub fn block(&mut self, client: Arc<Client>, has_failed: bool) -> bool {
+    /// Records an attempt that found nothing or, if `has_failed`, could not run.
+    pub fn block(&mut self, client: Arc<Client>, has_failed: bool) {
         let now = Instant::now();
         let since = self.failing.map_or(now, |(since, _)| since);
-        self.failing = has_failed.then_some((since, now + RETRY_INTERVAL));
-        if has_failed && (now - since >= UNAVAILABLE_MAX || self.deadline.is_some_and(|deadline| deadline <= now)) {
-            return false;
-        }
+        self.failing = has_failed.then(|| (since, now + ((now - since) / 4).clamp(RETRY_INTERVAL, SWEEP_INTERVAL)));
         if self.blocked.is_none() {
             self.waiters.blocked.fetch_add(1, Relaxed);
             self.blocked = Some(client.unblockable());
         }
-        true
     }
 
     /// Waits until the command is to run again, either for another attempt or because it has [ended](Waiter::ended).
@@ -264,13 +256,13 @@ impl Waiter {
                 self.signal.notify.notified().await;
             }
         };
-        let alarm = self.failing.map(|(_, retry)| retry).or(self.deadline);
+        let alarm = self.failing.map(|(_, retry)| retry).into_iter().chain(self.deadline).min();
         self.ended = tokio::select! {
             biased;
             how = blocked.ended() => Some(how),
             // Before the signal, so that constant changes cannot postpone the timeout.
             () = sleep_until(alarm.unwrap_or_else(Instant::now)), if alarm.is_some() => {
-                self.failing.is_none().then_some(Unblock::TimedOut)
+                (alarm == self.deadline).then_some(Unblock::TimedOut)
             }
             () = signalled => None,
         };

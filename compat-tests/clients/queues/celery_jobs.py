@@ -1,10 +1,20 @@
 """Celery with Redis as its broker and result backend. `celery -A celery_jobs worker` runs the jobs that this program adds."""
 
+import os
+import sys
+import time
+
 from celery import Celery, chord
 from celery.signals import worker_ready
 from journal import DELAY_S, URL, is_delayed, jobs_to_produce, perform, record
+from kombu.exceptions import OperationalError
 
-app = Celery("celery_jobs", broker=URL, backend=URL)
+if sentinels := os.environ.get("QUEUE_SENTINELS"):
+    app = Celery("celery_jobs", broker=";".join(f"sentinel://{address}" for address in sentinels.split(",")))
+    # By default, a job that a worker had fetched when its connection broke returns only after an hour.
+    app.conf.broker_transport_options = {"master_name": "main", "visibility_timeout": 5, "sentinel_kwargs": {"socket_timeout": 1, "retry": None}}
+else:
+    app = Celery("celery_jobs", broker=URL, backend=URL)
 
 
 @worker_ready.connect
@@ -36,5 +46,20 @@ def produce(jobs: range) -> None:
     assert summed.get() == 2 * sum(jobs[half:])
 
 
+def produce_through_faults(jobs: range, rate: int) -> None:
+    """Adds jobs at a steady rate, and skips those that the server does not acknowledge."""
+    for job in jobs:
+        record("adding", job)
+        try:
+            double.delay(job)
+            record("added", job)
+        except OperationalError:
+            record("broken", job)
+        time.sleep(jobs.step / rate)
+
+
 if __name__ == "__main__":
-    produce(jobs_to_produce())
+    if "QUEUE_FAULTS" in os.environ:
+        produce_through_faults(jobs_to_produce(), int(sys.argv[4]))
+    else:
+        produce(jobs_to_produce())

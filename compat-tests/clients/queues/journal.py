@@ -4,7 +4,7 @@ import os
 import sys
 import time
 
-URL = f"redis://{os.environ['QUEUE_SERVER']}/0"
+URL = f"redis://{os.environ.get('QUEUE_SERVER')}/0"
 DELAY_S = 2
 
 

@@ -7,6 +7,8 @@
 //! - Nodes that see the same nodes in service return the same `SLOTS` and `SHARDS`, and the same `NODES` except for the
 //!   `myself` flag. There is one exception: a node that listens on all interfaces and has no announced address reports
 //!   its own address as the one that the client connected to ([`ClusterMap::texts`]).
+//! - Only masters are listed. Clients assume that a `SCAN` of a node covers every slot for which it is listed.
+//! - A node that is cut off takes over no slots, and lists the masters of a healthy cluster.
 
 use super::returned_slots::{LocalSlotMap, ReturnedSlots};
 use super::tls_ports;
@@ -22,7 +24,7 @@ use arc_swap::ArcSwapOption;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::fmt::Write;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -42,6 +44,7 @@ type NodeStatuses = SmallVec<[NodeStatus; 8]>;
 pub struct ClusterMap {
     view: Arc<View>,
     statuses: NodeStatuses,
+    is_cut_off: bool,
     slot_owners: SlotOwners,
     /// The slots that keyspace-wide commands cover on this node.
     own: SlotRanges,
@@ -100,13 +103,13 @@ impl ClusterMapCache {
             false => status(node),
         };
         let statuses: NodeStatuses = view.nodes.iter().enumerate().map(status).collect();
-        let before = self.cluster_map.load_full();
+        let (before, is_cut_off) = (self.cluster_map.load_full(), view.is_cut_off());
         if let Some(cluster_map) =
-            before.as_ref().filter(|cluster_map| cluster_map.is_current(&view, &statuses, &registers))
+            before.as_ref().filter(|map| map.is_cut_off == is_cut_off && map.is_current(&view, &statuses, &registers))
         {
             return cluster_map.clone();
         }
-        let cluster_map = ClusterMap::new(view, statuses, registers);
+        let cluster_map = ClusterMap::new(view, statuses, is_cut_off, registers);
         let cluster_map = Arc::new(match before {
             Some(before) if self.had_cluster_clients.load(Ordering::Relaxed) => {
                 cluster_map.following(&before, now_ms())
@@ -140,10 +143,11 @@ fn status(node: &Node) -> NodeStatus {
 }
 
 impl ClusterMap {
-    fn new(view: Arc<View>, statuses: NodeStatuses, registers: Arc<Registers>) -> ClusterMap {
+    fn new(view: Arc<View>, statuses: NodeStatuses, is_cut_off: bool, registers: Arc<Registers>) -> ClusterMap {
         // The cluster view has only database 0, so that database's replica count applies.
         let homes = usize::from(view.policies[0].n);
-        let mut in_service: Vec<bool> = statuses.iter().map(|status| *status == NodeStatus::InService).collect();
+        let mut in_service: Vec<bool> =
+            statuses.iter().map(|status| is_cut_off || *status == NodeStatus::InService).collect();
         let slot_owners = SlotOwners::new(&view.ring, homes, &in_service);
         let led = match in_service[view.me] {
             true => slot_owners.primary_ranges(view.me),
@@ -155,7 +159,7 @@ impl ClusterMap {
         };
         let own = SlotRanges::of(led.into_iter().map(|(first, last)| Slots { first, last }));
         let (returned_slots, texts) = Default::default();
-        ClusterMap { view, statuses, slot_owners, own, returned_slots, registers, texts }
+        ClusterMap { view, statuses, is_cut_off, slot_owners, own, returned_slots, registers, texts }
     }
 
     /// Records the slots that this node has returned since the previous map.
@@ -194,6 +198,16 @@ impl ClusterMap {
     /// The slots that this node has returned to their usual masters.
     pub fn returned_slots(&self) -> &ReturnedSlots {
         &self.returned_slots
+    }
+
+    /// Whether this node cannot reach a quorum.
+    pub fn is_cut_off(&self) -> bool {
+        self.is_cut_off
+    }
+
+    /// Whether this node is the master of a slot.
+    pub fn is_master(&self, slot: u16) -> bool {
+        usize::from(self.slot_owners.owners(slot)[0]) == self.view.me
     }
 
     /// Whether this node serves a slot, as its master or as a replica.
@@ -247,20 +261,19 @@ impl ClusterMap {
     }
 
     fn write_slots(&self, texts: &Texts) -> Reply {
-        let entry = |owner: &u16| {
-            let node = &self.view.nodes[usize::from(*owner)];
+        let entry = |owner: u16| {
+            let node = &self.view.nodes[usize::from(owner)];
             let named = !node.announced.hostname.is_empty();
             let metadata = if named { vec![field("hostname", Reply::text(&*node.announced.hostname))] } else { vec![] };
             Reply::Array(vec![
-                Reply::text(self.host(usize::from(*owner), texts)),
+                Reply::text(self.host(usize::from(owner), texts)),
                 Reply::Integer(self.port(node, texts.is_tls).into()),
                 Reply::text(node.id.to_string()),
                 Reply::Map(metadata),
             ])
         };
-        let ranges = self.slot_owners.introduction_order().into_iter().map(|range| {
-            let run = [Reply::Integer(range.first.into()), Reply::Integer(range.last.into())];
-            Reply::Array(run.into_iter().chain(range.owners.iter().map(entry)).collect())
+        let ranges = self.slot_owners.masters().map(|(first, last, master)| {
+            Reply::Array(vec![Reply::Integer(first.into()), Reply::Integer(last.into()), entry(master)])
         });
         Reply::Array(ranges.collect())
     }
@@ -272,27 +285,17 @@ impl ClusterMap {
         text.get_or_init(|| self.write_shards(&texts).encoded(protocol)).clone()
     }
 
-    /// A shard consists of all slots with the same owners. A node that is the master of no slot forms an empty shard.
+    /// Each node is a shard, which has the slots that the node is the master of.
     fn write_shards(&self, texts: &Texts) -> Reply {
-        let mut shards: BTreeMap<&[u16], Vec<Reply>> = BTreeMap::new();
-        for range in self.slot_owners.ranges() {
-            let slots = shards.entry(&range.owners).or_default();
-            slots.extend([Reply::Integer(range.first.into()), Reply::Integer(range.last.into())]);
-        }
-        let led: Vec<u16> = shards.keys().map(|owners| owners[0]).collect();
-        let idle: Vec<[u16; 1]> =
-            (0..self.view.nodes.len() as u16).filter(|node| !led.contains(node)).map(|node| [node]).collect();
-        shards.extend(idle.iter().map(|node| (&node[..], Vec::new())));
-        let shard = |(owners, slots): (&[u16], Vec<Reply>)| {
-            let role = |at: usize| if at == 0 { "master" } else { "replica" };
-            let nodes =
-                owners.iter().enumerate().map(|(at, node)| self.shard_node(usize::from(*node), role(at), texts));
-            Reply::Map(vec![field("slots", Reply::Array(slots)), field("nodes", Reply::Array(nodes.collect()))])
+        let shard = |at: usize| {
+            let bounds = self.slot_owners.primary_ranges(at).into_iter().flat_map(|(first, last)| [first, last]);
+            let slots = Reply::Array(bounds.map(|slot| Reply::Integer(slot.into())).collect());
+            Reply::Map(vec![field("slots", slots), field("nodes", Reply::Array(vec![self.shard_node(at, texts)]))])
         };
-        Reply::Array(shards.into_iter().map(shard).collect())
+        Reply::Array((0..self.view.nodes.len()).map(shard).collect())
     }
 
-    fn shard_node(&self, at: usize, role: &str, texts: &Texts) -> Reply {
+    fn shard_node(&self, at: usize, texts: &Texts) -> Reply {
         let (node, host) = (&self.view.nodes[at], self.host(at, texts));
         let mut fields = vec![
             field("id", Reply::text(node.id.to_string())),
@@ -305,7 +308,7 @@ impl ClusterMap {
         }
         let health = if self.statuses[at] == NodeStatus::Down { "fail" } else { "online" };
         fields.extend([
-            field("role", Reply::text(role)),
+            field("role", Reply::text("master")),
             field("replication-offset", Reply::Integer(0)),
             field("health", Reply::text(health)),
         ]);

@@ -16,7 +16,7 @@
 //! All children use the database mapping that applied when `EXEC` checked its watched keys. A concurrent `SWAPDB` does
 //! not affect them, but a `SWAPDB` among the children does.
 
-mod admit;
+pub mod admit;
 mod blocking;
 mod boundaries;
 mod permission;

@@ -99,6 +99,17 @@ impl Locked {
         self.grants.iter().find(|(other, _)| *other == node)?.1.as_ref()
     }
 
+    /// Does without the copies of nodes that are about to stop, if the others are enough. The group would abort if such a
+    /// node exited while it was a host, or while a host was catching up with it.
+    fn ignore_leaving_nodes(&mut self, view: &View) {
+        while let Some(at) = self.grants.iter().position(|(node, _)| view.nodes[usize::from(*node)].is_leaving()) {
+            let grant = self.grants.remove(at);
+            if !self.is_granted() {
+                return self.grants.push(grant);
+            }
+        }
+    }
+
     fn is_granted(&self) -> bool {
         let has_granted = |node| self.grants.iter().any(|(other, _)| *other == node);
         let readable = self.homes.count(|node| self.copy_at(node).is_some());
@@ -336,6 +347,7 @@ impl RunningGroup {
     async fn choose_hosts(&self, keys: impl Iterator<Item = (&StorageKey, &mut Locked)>) -> Result<(), Failure> {
         let (mut sources, mut lagging_hosts) = (BTreeMap::<u16, Vec<Source>>::new(), BTreeSet::new());
         for (key, locked) in keys {
+            locked.ignore_leaving_nodes(&self.view);
             let mut candidates = [self.view.me as u16].into_iter().chain(locked.homes.read.iter().copied());
             locked.host = candidates.find(|node| locked.copy_at(*node).is_some()).ok_or(Failure::Aborted)?;
             let copies = || locked.grants.iter().filter_map(|(node, copy)| Some((*node, copy.as_ref()?)));

@@ -373,6 +373,11 @@ impl Coordinator {
         state.groups.values().find(holds).map(|entry| entry.group.id)
     }
 
+    /// Whether this node holds drafts for another executor, whose group would abort without them.
+    pub fn hosts_drafts(&self) -> bool {
+        self.participant.state.lock().groups.values().any(|entry| entry.drafts.is_some() && !entry.has_ended)
+    }
+
     /// How many groups hold locks or votes at this node.
     pub fn open_groups(&self) -> usize {
         self.participant.state.lock().groups.len()

@@ -1,7 +1,7 @@
 //! Tests Rust client libraries against Dynamis.
 //!
 //! ```text
-//! dynamis-compat-clients fred|redis single|cluster|load 2|3 host:port [host:port ...]
+//! dynamis-compat-clients fred|redis single|cluster|sentinel|load 2|3 host:port [host:port ...]
 //! ```
 //!
 //! The program prints every mismatch between an expected and an actual reply. The exit code is the number of
@@ -27,6 +27,7 @@ async fn main() -> ExitCode {
         ("fred", "load") => fred_client::load(newest, addresses).await,
         ("redis", "single") => redis_client::single(&mut checks, newest, addresses),
         ("redis", "cluster") => redis_client::cluster(&mut checks, newest, addresses).await,
+        ("redis", "sentinel") => redis_client::sentinel(&mut checks, addresses),
         ("redis", "load") => redis_client::load(newest, addresses).await,
         _ => return usage(),
     };
@@ -41,6 +42,6 @@ async fn main() -> ExitCode {
 }
 
 fn usage() -> ExitCode {
-    eprintln!("usage: dynamis-compat-clients fred|redis single|cluster|load 2|3 host:port [host:port ...]");
+    eprintln!("usage: dynamis-compat-clients fred|redis single|cluster|sentinel|load 2|3 host:port [host:port ...]");
     ExitCode::from(102)
 }

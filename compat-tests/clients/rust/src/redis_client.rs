@@ -1,8 +1,9 @@
-//! Checks the `redis` crate's single-node and cluster clients.
+//! Checks the `redis` crate's single-node, Sentinel and cluster clients.
 
 use crate::check::{Checks, Failure};
 use crate::load::{self, Store};
 use redis::cluster::{ClusterClient, ClusterPipeline};
+use redis::sentinel::{SentinelClient, SentinelServerType};
 use redis::{AsyncCommands, Commands, ConnectionLike, ProtocolVersion, RedisError, RedisResult, cmd};
 use std::collections::{BTreeSet, HashMap};
 
@@ -10,6 +11,15 @@ fn clustered(newest: bool, addresses: &[String]) -> RedisResult<ClusterClient> {
     let protocol = if newest { ProtocolVersion::RESP3 } else { ProtocolVersion::RESP2 };
     let nodes = addresses.iter().map(|address| format!("redis://{address}"));
     ClusterClient::builder(nodes).use_protocol(protocol).build()
+}
+
+/// Writes a key through the node that the Sentinels at these addresses name.
+pub fn sentinel(checks: &mut Checks, addresses: &[String]) -> Result<(), Failure> {
+    let sentinels: Vec<String> = addresses.iter().map(|address| format!("redis://{address}")).collect();
+    let mut sentinel = SentinelClient::build(sentinels, "mymaster".to_owned(), None, SentinelServerType::Master)?;
+    let reply: String = cmd("SET").arg("greeting").arg("hello").query(&mut sentinel.get_connection()?)?;
+    checks.expect("set", reply.as_str(), "OK");
+    Ok(())
 }
 
 /// Checks the single-node client.

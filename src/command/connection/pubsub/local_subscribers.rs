@@ -4,7 +4,9 @@
 //! Queueing it never waits for a subscriber.
 
 use crate::command::Server;
+use crate::config::value::ClusterViewEvents;
 use crate::coordinator::pubsub::Subscribers;
+use crate::domain::key;
 use crate::dynamo::message::publish::{Names, Published, Subscribed, Survey};
 use crate::resp::encode::Protocol;
 use crate::resp::reply::Reply;
@@ -12,6 +14,7 @@ use crate::session::client::Client;
 use crate::session::subscriptions::KINDS;
 use crate::util::codec::body::Body;
 use bytes::Bytes;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
 
 /// Gives the coordinator access to this node's subscribers.
@@ -56,8 +59,13 @@ fn deliver(server: &Server, published: &Published) -> u64 {
     let limit = &config.output_limits.pubsub;
     let mut encodings = Encodings::new(published);
     let mut received = 0;
+    let skips_cluster_view = config.cluster_view_events == ClusterViewEvents::Own
+        && event_key(published).is_some_and(|name| !server.cluster_map().is_master(key::slot(name)));
     let register = server.clients.subscriptions.read();
     register.receivers(published.shard, &published.channel, |client: &Arc<Client>, pattern| {
+        if skips_cluster_view && client.uses_cluster_view.load(Relaxed) {
+            return;
+        }
         received += 1;
         if !client.send(encodings.encoded(client.protocol(), pattern), limit) {
             server.stats.slow_subscribers.add(1);
@@ -69,6 +77,17 @@ fn deliver(server: &Server, published: &Published) -> u64 {
         }
     });
     received
+}
+
+/// The key that a message is about, if it is a keyspace event.
+fn event_key(Published { shard, channel, message }: &Published) -> Option<&[u8]> {
+    if *shard {
+        return None;
+    }
+    if channel.starts_with(b"__keyevent@") {
+        return Some(message);
+    }
+    channel.strip_prefix(b"__keyspace@")?.splitn(2, |byte| *byte == b':').nth(1)
 }
 
 /// Caches the encodings of one message, so that each is built only once.
@@ -101,7 +120,8 @@ impl<'a> Encodings<'a> {
     }
 }
 
-fn encode(published: &Published, protocol: Protocol, pattern: Option<&Bytes>) -> Bytes {
+/// Encodes a message for a subscriber of its channel, or of `pattern`.
+pub fn encode(published: &Published, protocol: Protocol, pattern: Option<&Bytes>) -> Bytes {
     let kind: &[u8] = match pattern {
         Some(_) => b"pmessage",
         None if published.shard => b"smessage",

@@ -16,6 +16,9 @@ use crate::resp::reply::Reply;
 use crate::session::Session;
 use bytes::Bytes;
 
+/// The error for a client that has not logged in.
+pub const NOT_AUTHENTICATED: &str = "NOAUTH Authentication required.";
+
 /// As many bytes of an unknown command's arguments are shown.
 const SHOWN_BYTES: usize = 128;
 
@@ -35,7 +38,7 @@ pub fn admit(
         return permission::refusal(entry, arguments, session, child, permitted).map_or(Ok(handler), Err);
     }
     if !session.is_logged_in() && !entry.command.is(flag::NO_AUTH) {
-        return Err(Reply::error("NOAUTH Authentication required."));
+        return Err(Reply::error(NOT_AUTHENTICATED));
     }
     if session.transaction.is_some() && entry.command.is(flag::NO_MULTI) {
         return Err(Reply::error("ERR Command not allowed inside a transaction"));

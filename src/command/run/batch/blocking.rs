@@ -4,6 +4,7 @@
 //! - An attempt starts after all earlier commands have their replies, and ends its batch. If it finds nothing, its
 //!   request is kept for the next batch, which the connection starts when the client's
 //!   [waiter](crate::session::waiters::Waiter) is woken. Permissions and pauses therefore apply to each attempt.
+//! - An attempt that fails in an outage without taking anything counts as one that found nothing.
 //! - Only the last attempt is counted in the statistics, and a timeout never interrupts an attempt.
 //! - Popped elements are [logged](crate::coordinator::deliveries) before their transaction commits.
 //! - Inside `EXEC` or a script, a blocking command runs once, like any other.
@@ -87,8 +88,9 @@ pub async fn finish(
     if let Some(popped) = session.waiter.as_ref().and_then(|waiter| waiter.popped.lock().take()) {
         delivery = Some(server.coordinator.begin_delivery(popped).await);
     }
+    let found_nothing = is_null(&pending[position]);
     // An empty result is never sent, so it needs no commit. `XREADGROUP` may have created its consumer, though.
-    if is_null(&pending[position]) && matches!(line, Line::List | Line::SortedSet) {
+    if found_nothing && matches!(line, Line::List | Line::SortedSet) {
         isolation.abort();
     }
     isolation.commit(pending).await;
@@ -96,15 +98,15 @@ pub async fn finish(
     let attempt = &mut pending[position];
     let mut has_failed = false;
     if let Some(Reply::Error(line)) = &attempt.reply {
-        has_failed = line.starts_with("NOREPLICAS ") || line.starts_with("BUSY ");
+        has_failed = failure::is_temporary(line) || (found_nothing && failure::is_in_doubt(line));
         delivery.take().filter(|_| !failure::is_in_doubt(line)).into_iter().for_each(Delivery::settle);
     }
-    let client = session.client.share();
-    let waits = |waiter: &mut Waiter| waiter.ended.is_none() && waiter.block(client, has_failed);
-    if !((has_failed || is_null(attempt)) && session.waiter.as_mut().is_some_and(waits)) {
+    let waits = has_failed || is_null(attempt);
+    let Some(waiter) = session.waiter.as_mut().filter(|waiter| waits && waiter.ended.is_none()) else {
         session.waiter = None;
         return Attempt::Answered(delivery);
-    }
+    };
+    waiter.block(session.client.share(), has_failed);
     if attempt.silent && session.replies == Replies::On {
         session.replies = Replies::SkipNext;
     }

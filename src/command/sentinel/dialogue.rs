@@ -1,0 +1,107 @@
+//! Runs the requests of one Sentinel client, and builds the messages for its subscriptions.
+
+use super::replies::Topology;
+use super::roster::Sentinel;
+use crate::command::acl::users::Users;
+use crate::command::arguments::is;
+use crate::command::connection::pubsub::{self, local_subscribers};
+use crate::command::run::batch::admit::{NOT_AUTHENTICATED, admit};
+use crate::command::step::Step;
+use crate::command::table::{self, Found};
+use crate::command::{CommandContext, Server, connection, failure, text};
+use crate::dynamo::message::publish::Published;
+use crate::resp::encode::Protocol;
+use crate::resp::reply::Reply;
+use crate::session::Session;
+use crate::session::subscriptions::Kind;
+use crate::util::glob;
+use bytes::Bytes;
+use std::sync::Arc;
+
+/// The commands that use their ordinary handlers, which touch only the session.
+const SESSION_COMMANDS: [&str; 10] = [
+    "ping",
+    "quit",
+    "client|id",
+    "client|getname",
+    "client|setname",
+    "client|setinfo",
+    "subscribe",
+    "unsubscribe",
+    "psubscribe",
+    "punsubscribe",
+];
+
+/// The most subscriptions of one client. The port usually has no password, so a client must not be able to fill the memory.
+const SUBSCRIPTIONS_MAX: usize = 64;
+
+/// One client of the Sentinel port.
+pub struct Dialogue {
+    /// The node.
+    pub server: Arc<Server>,
+    /// The port's only user.
+    pub users: Arc<Users>,
+    /// The client's session, which belongs to the port's own client table.
+    pub session: Session,
+}
+
+impl Dialogue {
+    /// Runs one request.
+    pub fn run(&mut self, topology: &Topology, arguments: &[Bytes]) -> Reply {
+        let session = &mut self.session;
+        if is(&arguments[0], "SENTINEL") {
+            return if !session.is_logged_in() {
+                Reply::error(NOT_AUTHENTICATED)
+            } else if session.is_subscribed() && session.protocol == Protocol::Resp2 {
+                pubsub::not_for_subscribers("sentinel")
+            } else {
+                topology.sentinel(arguments)
+            };
+        }
+        let found = if let Found::Command(entry) = table::find(arguments) { Some(entry) } else { None };
+        let handler = match admit(found, arguments, session, false, &mut None) {
+            Ok(handler) => handler,
+            Err(refusal) => return refusal,
+        };
+        let subscriptions = session.subscriptions.iter().sum::<u32>() as usize;
+        match found.map_or("", |entry| &entry.name) {
+            "auth" => connection::sentinel_auth(session, arguments, &self.users),
+            "hello" => connection::sentinel_hello(session, arguments, &self.users),
+            "info" => topology.info(&arguments[1..]),
+            "role" => topology.role(),
+            "subscribe" | "psubscribe" if subscriptions + arguments[1..].len() > SUBSCRIPTIONS_MAX => {
+                Reply::error(format!(
+                    "ERR a Sentinel client may have at most {SUBSCRIPTIONS_MAX} subscriptions; nothing was changed"
+                ))
+            }
+            name if SESSION_COMMANDS.contains(&name) => {
+                let (server, now_ms) = (&self.server, self.server.coordinator.now_ms());
+                match handler(&mut CommandContext { session, server, now_ms, may_wait: false }, arguments) {
+                    Step::Reply(reply) => reply,
+                    _ => failure::out_of_step(),
+                }
+            }
+            _ => Reply::error(format!(
+                "ERR unknown command '{}' on the Sentinel port; nothing was changed; send it to the address that \
+                 SENTINEL GET-MASTER-ADDR-BY-NAME returns",
+                text(&arguments[0])
+            )),
+        }
+    }
+
+    /// The encoded messages that the client has subscribed to, if its node is no longer `previous`.
+    pub fn announce(&self, topology: &Topology, previous: &Sentinel) -> Vec<u8> {
+        let names = |kind| self.server.sentinel_clients.subscriptions.read().names(self.session.client.id, kind);
+        let mut output = Vec::new();
+        for (channel, message) in topology.switch_events(previous) {
+            let event = Published { shard: false, channel: channel.into(), message: message.into() };
+            let patterns =
+                names(Kind::Pattern).into_iter().filter(|pattern| glob::matches(pattern, &event.channel, false));
+            let by_name = names(Kind::Channel).contains(&event.channel).then_some(None);
+            for pattern in by_name.into_iter().chain(patterns.map(Some)) {
+                output.extend(local_subscribers::encode(&event, self.session.protocol, pattern.as_ref()));
+            }
+        }
+        output
+    }
+}

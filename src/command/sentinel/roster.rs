@@ -1,0 +1,120 @@
+//! The roster: the nodes that are Sentinels, and the rule that assigns one of them to each client.
+//!
+//! # Contract
+//! - Sentinels that see the same nodes in service give a client the same answer. Some libraries move only when a
+//!   Sentinel announces a switch, so the survivors must have named the node that failed.
+//! - The assignment uses rendezvous hashing, so a node that fails or returns moves only its own clients.
+//! - A node that returns is named after [`PROBATION`], or at once if there is no other.
+
+use super::ports::Ports;
+use crate::domain::causality::NodeId;
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::Duration;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+
+/// How long a returning node serves before it is named, so that a flapping node does not pull clients back and forth.
+const PROBATION: Duration = Duration::from_secs(2);
+
+/// Whether clients may be sent to a node. The later variants are preferred.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Status {
+    /// It is unreachable, loading, stopping or cut off.
+    Down,
+    /// It has been in service for less than [`PROBATION`].
+    Returning,
+    /// It is in service.
+    Up,
+}
+
+/// A node that is a Sentinel.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Sentinel {
+    /// Its node ID.
+    pub id: NodeId,
+    /// Its announced address.
+    pub host: String,
+    /// Its ports.
+    pub ports: Ports,
+    /// Its status, as this node sees it.
+    pub status: Status,
+}
+
+/// All Sentinels, including this node.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Roster(pub Vec<Sentinel>);
+
+impl Roster {
+    /// The Sentinels that are in service.
+    pub fn serving(&self) -> impl Iterator<Item = &Sentinel> {
+        self.0.iter().filter(|node| node.status != Status::Down)
+    }
+
+    /// Whether a node is in service.
+    pub fn serves(&self, id: NodeId) -> bool {
+        self.serving().any(|node| node.id == id)
+    }
+
+    /// The node for a client at this address. All clients without an address get the same node.
+    pub fn master(&self, client: Option<IpAddr>, is_tls: bool) -> Option<&Sentinel> {
+        let seed = client.map_or(0, |ip| xxh3_64(ip.to_canonical().to_string().as_bytes()));
+        let candidates = self.serving().filter(|node| node.ports.data(is_tls) != 0);
+        candidates.max_by_key(|node| (node.status, xxh3_64_with_seed(&node.id.0, seed)))
+    }
+}
+
+/// Remembers when nodes were last out of service. Times are measured from an arbitrary origin.
+#[derive(Default)]
+pub struct Probation(BTreeMap<NodeId, Duration>);
+
+impl Probation {
+    /// Forgets all other nodes, because a node that is out of service itself cannot tell whether they serve.
+    pub fn forget_others(&mut self, me: NodeId) {
+        self.0.retain(|id, _| *id == me);
+    }
+
+    /// Records whether a node is in service now, and returns its status.
+    pub fn observe(&mut self, id: NodeId, is_in_service: bool, now: Duration) -> Status {
+        self.0.retain(|_, down_at| now < *down_at + PROBATION);
+        if !is_in_service {
+            self.0.insert(id, now);
+            return Status::Down;
+        }
+        if self.0.contains_key(&id) { Status::Returning } else { Status::Up }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Status::{Down, Returning, Up};
+    use super::*;
+
+    /// The node of each of 250 clients. Only node 0 has a TLS port.
+    fn assigned(statuses: [Status; 3], is_tls: bool) -> Vec<Option<u8>> {
+        let node = |(at, status): (u8, Status)| {
+            let ports = Ports { incarnation: 1, sentinel: 1, plain: 1, tls: u16::from(at == 0) };
+            Sentinel { id: NodeId([at; 20]), host: String::new(), ports, status }
+        };
+        let roster = Roster((0..).zip(statuses).map(node).collect());
+        (0..250).map(|at| Some(roster.master(Some([10, 0, 0, at].into()), is_tls)?.id.0[0])).collect()
+    }
+
+    #[test]
+    fn clients_are_spread_and_only_those_of_a_failed_node_move() {
+        let (before, after) = (assigned([Up; 3], false), assigned([Up, Down, Up], false));
+        assert!((0..3).all(|node| before.iter().filter(|at| **at == Some(node)).count() > 60));
+        assert!(before.iter().zip(&after).all(|(before, after)| (before == after) == (*before != Some(1))));
+        assert_eq!(assigned([Up, Returning, Up], false), after);
+        assert_eq!(assigned([Down, Returning, Down], false), [Some(1); 250]);
+        assert_eq!(assigned([Up; 3], true), [Some(0); 250]);
+        assert_eq!(assigned([Down, Up, Up], true), [None; 250]);
+    }
+
+    #[test]
+    fn each_failure_restarts_the_probation() {
+        let mut probation = Probation::default();
+        let statuses = [(0, true), (1, false), (2, true), (3, false), (4, true), (5, true)]
+            .map(|(now, serves)| probation.observe(NodeId([1; 20]), serves, Duration::from_secs(now)));
+        assert_eq!(statuses, [Up, Down, Returning, Down, Returning, Up]);
+    }
+}

@@ -1,0 +1,97 @@
+//! Decides when a node that is [cut off](crate::membership::contact) closes a data connection, which makes a Sentinel
+//! client look for another node. This applies only if `sentinel-port` is set.
+//!
+//! # Contract
+//! - When the node loses its quorum, it closes its connections, even in the middle of a request.
+//! - Operators can connect afterwards. Such a connection is closed when it blocks, subscribes or publishes, or when a
+//!   request fails for lack of a quorum. It does not get that error, because some workers exit on it.
+//! - A connection is spared if the node can still meet the quorums of its database or of its `DYN.QUORUM`.
+
+use crate::command::Server;
+use crate::command::run::batch::ClientReply;
+use crate::command::table::{self, Found};
+use crate::domain::policy::Policy;
+use crate::membership::Membership;
+use crate::membership::view::View;
+use crate::resp::reply::Reply;
+use crate::resp::request::Request;
+use crate::session::{Scope, Session};
+use std::sync::Arc;
+use tokio::sync::watch;
+
+/// The error prefixes that an outage causes. `EXECABORT` and the errors of scripts quote them.
+const OUTAGE_ERRORS: [&str; 4] = ["NOREPLICAS ", "NOQUORUM ", "CLUSTERDOWN ", "BUSY "];
+
+/// Watches the node's quorum for one connection.
+pub(super) struct Dismissal {
+    membership: Arc<Membership>,
+    /// `None` if the node is not a Sentinel.
+    cut_off: Option<watch::Receiver<bool>>,
+}
+
+impl Dismissal {
+    pub(super) fn new(server: &Server) -> Dismissal {
+        let membership = server.coordinator.membership().clone();
+        let cut_off = (server.config.load().sentinel_port != 0).then(|| membership.cut_off_changes());
+        Dismissal { membership, cut_off }
+    }
+
+    /// Waits until the node loses the quorums of a connection with this scope. Cancelling it loses nothing.
+    pub(super) async fn quorum_lost(&mut self, scope: Scope) {
+        while let Some(cut_off) = &mut self.cut_off
+            && cut_off.changed().await.is_ok()
+        {
+            if self.lacks_quorum(scope) {
+                return;
+            }
+        }
+        std::future::pending().await
+    }
+
+    /// Whether the requests would publish a message that the other nodes' subscribers would miss.
+    pub(super) fn refuses(&self, session: &Session, requests: &[Request]) -> bool {
+        let publishes = |request: &Request| matches!(table::find(&request.arguments), Found::Command(entry) if entry.command.publishes());
+        self.lacks_quorum(session.scope()) && requests.iter().any(publishes)
+    }
+
+    /// Whether the client is waiting for elements or messages that cannot arrive.
+    pub(super) fn waits_in_vain(&self, session: &Session) -> bool {
+        (session.waiter.is_some() || session.is_subscribed()) && self.lacks_quorum(session.scope())
+    }
+
+    /// The position of the first reply that an outage may have caused.
+    pub(super) fn first_failure(&self, replies: &[ClientReply]) -> Option<usize> {
+        self.cut_off.as_ref()?;
+        replies.iter().position(|ClientReply { reply, .. }| match reply {
+            Reply::Array(replies) => replies.iter().any(is_outage_error),
+            reply => is_outage_error(reply),
+        })
+    }
+
+    /// Asks the other nodes whether this one is cut off, because a request can fail before the heartbeats show that.
+    pub(super) async fn confirm(&self, scope: Scope) -> bool {
+        let view = self.membership.view();
+        !self.membership.confirm_quorum(&[view.main_policy(), policy(&view, scope)]).await
+    }
+
+    fn lacks_quorum(&self, scope: Scope) -> bool {
+        self.cut_off.as_ref().is_some_and(|cut_off| *cut_off.borrow()) && {
+            let view = self.membership.view();
+            !view.reaches_quorum(policy(&view, scope))
+        }
+    }
+}
+
+fn policy(view: &View, scope: Scope) -> Policy {
+    let policy = view.policies[usize::from(view.places.databases().stored(scope.database))];
+    Policy { r: scope.r.unwrap_or(policy.r), w: scope.w.unwrap_or(policy.w), ..policy }
+}
+
+fn is_outage_error(reply: &Reply) -> bool {
+    let line = match reply {
+        Reply::Error(line) => line.as_bytes(),
+        Reply::Encoded(line) if line.starts_with(b"-") => line,
+        _ => return false,
+    };
+    OUTAGE_ERRORS.iter().any(|prefix| memchr::memmem::find(line, prefix.as_bytes()).is_some())
+}
