@@ -72,6 +72,7 @@ use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 use step::Step;
 
 /// The version of Redis whose behaviour we answer with: clients read features off it.
@@ -245,6 +246,11 @@ impl Server {
     /// Whether the node is about to stop.
     pub fn is_stopping(&self) -> bool {
         self.stopping.load(Ordering::Relaxed)
+    }
+
+    /// How long a script may run on a stopping node, which still serves its clients while they move to other nodes.
+    pub fn shutdown_grace(&self) -> Duration {
+        Duration::from_millis(self.config.load().shutdown_drain_ms) + Duration::from_millis(500)
     }
 
     /// The node stops: clients that have a choice should go elsewhere.

@@ -6,6 +6,7 @@ Each process appends lines of the form `TIME EVENT JOB` to its own journal. JOB 
     ready           a worker has started
     failed, ran     a worker ran the job, and the job raised an exception on purpose; or it succeeded
     finished        the worker knows that the server will not hand out the job again
+    dropped         a Celery worker received the job, but lost its connection before it could run it
     broken, noquorum, refused, error
                     a connection broke; a request got NOQUORUM; it got an error that means that nothing was changed, such as
                     NOREPLICAS; or it got any other error

@@ -51,7 +51,8 @@ fn the_port_answers_like_a_sentinel_and_reaches_no_data() {
         let received = client.run(request).to_string();
         assert!(received.starts_with(reply), "{request}: {received}");
     }
-    for request in ["GET k", "PUBLISH c m", "CONFIG GET *", "CLIENT LIST", "MULTI", "RESET", "MONITOR", "SHUTDOWN", "X"] {
+    for request in ["GET k", "PUBLISH c m", "CONFIG GET *", "CLIENT LIST", "MULTI", "RESET", "MONITOR", "SHUTDOWN", "X"]
+    {
         assert!(client.run(request).error().starts_with("ERR unknown command"), "{request}");
     }
     let info = client.done("INFO").text();
@@ -62,7 +63,10 @@ fn the_port_answers_like_a_sentinel_and_reaches_no_data() {
         let record = client.done("SENTINEL MASTERS").items()[0].clone();
         assert_eq!(client.done("SENTINEL MASTER shop"), record);
         assert_eq!(client.done("SENTINEL MYID"), *record.field("runid"));
-        assert_eq!([record.field("flags").text(), record.field("port").text()], ["master".to_owned(), port.to_string()]);
+        assert_eq!(
+            [record.field("flags").text(), record.field("port").text()],
+            ["master".to_owned(), port.to_string()]
+        );
     }
     client.done("PSUBSCRIBE *");
     let mut publisher = cluster.connect(0);

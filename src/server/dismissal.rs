@@ -3,13 +3,13 @@
 //!
 //! # Contract
 //! - When the node loses its quorum, it closes its connections, even in the middle of a request.
-//! - Operators can connect afterwards. Such a connection is closed when it blocks, subscribes or publishes, or when a
-//!   request fails for lack of a quorum. It does not get that error, because some workers exit on it.
+//! - Operators can connect afterwards. Such a connection is closed when it uses keys or channels.
+//! - A request that fails because the node is cut off gets no reply, because some workers exit on that error.
 //! - A connection is spared if the node can still meet the quorums of its database or of its `DYN.QUORUM`.
 
 use crate::command::Server;
 use crate::command::run::batch::ClientReply;
-use crate::command::table::{self, Found};
+use crate::command::table::{self, Entry, Found, flag};
 use crate::domain::policy::Policy;
 use crate::membership::Membership;
 use crate::membership::view::View;
@@ -48,10 +48,19 @@ impl Dismissal {
         std::future::pending().await
     }
 
-    /// Whether the requests would publish a message that the other nodes' subscribers would miss.
+    /// Whether the requests are bound to fail, or to publish a message that the other nodes would miss. Running them would
+    /// only keep the client here until they time out.
     pub(super) fn refuses(&self, session: &Session, requests: &[Request]) -> bool {
-        let publishes = |request: &Request| matches!(table::find(&request.arguments), Found::Command(entry) if entry.command.publishes());
-        self.lacks_quorum(session.scope()) && requests.iter().any(publishes)
+        let commands = requests.iter().filter_map(|request| match table::find(&request.arguments) {
+            Found::Command(entry) => Some(entry),
+            _ => None,
+        });
+        // These commands can choose other quorums.
+        let mut commands = commands.take_while(|entry| entry.name != "select" && !entry.name.starts_with("dyn."));
+        self.lacks_quorum(session.scope())
+            && commands.any(|Entry { command, .. }| {
+                command.is(flag::WRITE | flag::READONLY) || command.runs_script() || command.publishes()
+            })
     }
 
     /// Whether the client is waiting for elements or messages that cannot arrive.

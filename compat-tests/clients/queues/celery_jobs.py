@@ -4,10 +4,12 @@ import os
 import sys
 import time
 
+import redis
 from celery import Celery, chord
 from celery.signals import worker_ready
 from journal import DELAY_S, URL, is_delayed, jobs_to_produce, perform, record
 from kombu.exceptions import OperationalError
+from kombu.transport.redis import QoS
 
 if sentinels := os.environ.get("QUEUE_SENTINELS"):
     app = Celery("celery_jobs", broker=";".join(f"sentinel://{address}" for address in sentinels.split(",")))
@@ -15,6 +17,18 @@ if sentinels := os.environ.get("QUEUE_SENTINELS"):
     app.conf.broker_transport_options = {"master_name": "main", "visibility_timeout": 5, "sentinel_kwargs": {"socket_timeout": 1, "retry": None}}
 else:
     app = Celery("celery_jobs", broker=URL, backend=URL)
+
+
+def save_or_record(qos, message, tag, save=QoS.append):
+    """Celery saves a job as unacknowledged only after it has popped it, and drops it if the connection breaks in between."""
+    try:
+        save(qos, message, tag)
+    except redis.ConnectionError:
+        record("dropped", message.decode()[0][0])
+        raise
+
+
+QoS.append = save_or_record
 
 
 @worker_ready.connect

@@ -61,7 +61,8 @@ fn every_sentinel_announces_each_failure_and_return() {
                 client.done("CONFIG SET shutdown-drain-ms 60000");
                 cluster.nodes[master].tell_to_stop();
                 expect_switch(&cluster, &mut own, "+sdown", master);
-                client.done("SET served while-draining");
+                let slow = "for n = 1, 30 do redis.call('SET', 'key' .. n, n) end return 1";
+                assert_eq!(client.ask(&["EVAL", slow, "0"]).integer(), 1, "the node still serves");
                 drop((client, own));
                 assert!(cluster.nodes[master].stopped().success());
             }
@@ -104,13 +105,13 @@ fn a_node_that_is_cut_off_closes_connections_instead_of_returning_errors() {
     closed.extend(failing.map(sent));
     let rest = |mut client: Connection| String::from_utf8(client.rest().expect("the node closes it")).unwrap();
     closed.into_iter().for_each(|client| assert_eq!(rest(client), ""));
-    assert!(Connection::open(sentinels[alone]).is_err());
+    wait::until("the Sentinel port is closed", VIEW_SECONDS, || Connection::open(sentinels[alone]).is_err());
 
     cluster.wait_until_reachable(alone, &[alone]);
-    for request in failing.into_iter().chain(["PUBLISH news lost"]) {
+    for request in failing.into_iter().chain(["PUBLISH news lost", "DYN.GET k"]) {
         assert_eq!(rest(sent(request)), "", "{request}");
     }
-    assert_eq!(rest(sent("MULTI\r\nLPOP jobs\r\nEXEC")), "+OK\r\n+QUEUED\r\n");
+    assert_eq!(rest(sent("SELECT 0\r\nMULTI\r\nLPOP jobs\r\nEXEC")), "+OK\r\n+OK\r\n+QUEUED\r\n");
     assert_eq!(rest(after("SUBSCRIBE news")), "");
     spared.iter_mut().for_each(|client| assert_eq!(client.done("SET spared v").text(), "OK"));
     let mut operator = after("DYN.MEMBERS");

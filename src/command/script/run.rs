@@ -234,7 +234,7 @@ impl Invocation {
                 break Interrupted::TooLong;
             } else if long_run.get_or_insert_with(|| self.make_killable()).is_killed.load(Relaxed) {
                 break Interrupted::Stopped("ERR Script killed by user with SCRIPT KILL...".to_owned());
-            } else if server.is_stopping() {
+            } else if server.is_stopping() && elapsed >= server.shutdown_grace() {
                 break Interrupted::Stopped(
                     "ERR the node is stopping; nothing was changed; use another node".to_owned(),
                 );

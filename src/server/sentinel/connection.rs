@@ -22,6 +22,9 @@ const LIMITS: Limits = Limits { request_arguments: 128, bulk_bytes: 1 << 10, req
 /// A client that does not accept a reply within this time is disconnected.
 const WRITE_MAX: Duration = Duration::from_secs(10);
 
+/// How long a request waits for the roster to drop a node that has just failed.
+const UPDATE_WAIT_MAX: Duration = Duration::from_millis(200);
+
 impl Port {
     /// Serves a client until it leaves, or until there is no node for it.
     pub(super) async fn serve_client(self, stream: TcpStream, from: SocketAddr) {
@@ -64,6 +67,11 @@ impl Port {
             let Some(master) = roster.master(config.sentinel_spread_clients.then_some(route.from), route.is_tls) else {
                 return Ok(());
             };
+            // A client asks the moment that its node dies, and some libraries sleep for a second after a stale answer.
+            let is_stale = view.index_of(&master.id).is_some_and(|at| !view.nodes[at].responds());
+            if is_stale && matches!(timeout(UPDATE_WAIT_MAX, self.roster.changed()).await, Ok(Ok(()))) {
+                continue;
+            }
             let topology = Topology { config: &config, view: &view, roster: &roster, master, route };
             if let Some(previous) = previous.replace(master.clone()) {
                 write(stream, &dialogue.announce(&topology, &previous)).await?;
