@@ -379,10 +379,10 @@ fn failures_say_on_each_face_whether_to_repeat() {
     cluster.connect(0).done("SET k v");
     cluster.nodes[1].freeze();
     cluster.nodes[2].freeze();
-    // Nobody knows yet that they do not answer: the write is sent.
+    // Writes are sent until three responses have been late. Each SET would add two, because it reads first.
     let (mut plain, mut view) = (cluster.connect(0), cluster.nodes[0].connect_view());
     for connection in [&mut plain, &mut view] {
-        let unsure = connection.run("SET k w");
+        let unsure = connection.run("DYN.SET k w");
         assert!(unsure.error().starts_with("NOQUORUM "), "{unsure}");
     }
     [1, 2].iter().for_each(|node| cluster.nodes[*node].kill9());
