@@ -1,14 +1,54 @@
-//! The build script. It finds the Git commit that `dynamis-server --version` prints.
+//! The build script. It finds the Git commit that `dynamis-server --version` prints, and fixes Lua's string hash.
 
-use std::path::Path;
+use std::error::Error;
+use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::{env, fs};
+
+/// A package with no other purpose than to make Cargo say where Lua's source is. Asking about Dynamis itself would
+/// require all its development dependencies.
+const LUA_LOCATOR: &str = r#"
+package = { name = "lua-locator", edition = "2024" }
+lib.path = "unused.rs"
+dependencies.lua-src = "=551.1.1"
+[workspace]
+"#;
 
 fn main() {
+    if let Err(error) = hash_whole_strings_in_lua() {
+        println!("cargo::warning=scripts will be slow on long, similar strings; could not patch Lua: {error:?}");
+    }
     println!("cargo::rerun-if-env-changed=DYNAMIS_COMMIT");
     // A build without the repository, such as the container image, passes the commit in the environment.
-    let given = std::env::var("DYNAMIS_COMMIT").ok().filter(|commit| !commit.is_empty());
+    let given = env::var("DYNAMIS_COMMIT").ok().filter(|commit| !commit.is_empty());
     let commit = given.or_else(checked_out_commit).unwrap_or_else(|| "unknown".to_owned());
     println!("cargo::rustc-env=DYNAMIS_COMMIT={commit}");
+}
+
+/// Lua 5.1 hashes only 32 bytes of a string, so long, similar strings collide, and creating them takes quadratic time.
+/// This compiles a copy of `lstring.c` that hashes every byte, as Redis does. The copy defines all the symbols of the
+/// original, so the linker never takes the original from mlua's archive.
+fn hash_whole_strings_in_lua() -> Result<(), Box<dyn Error>> {
+    let out = PathBuf::from(env::var("OUT_DIR")?);
+    let lua = lua_source(&out)?;
+    let original = fs::read_to_string(lua.join("lstring.c"))?;
+    let (before, after) = original.split_once("step = (l>>5)+1;").ok_or("lstring.c has changed")?;
+    let patched = out.join("lstring.c");
+    fs::write(&patched, format!("{before}step = 1;{after}"))?;
+    let mut build = cc::Build::new();
+    build.file(patched).include(lua).opt_level(2).warnings(false).link_lib_modifier("+whole-archive");
+    Ok(build.try_compile("lua_strings")?)
+}
+
+fn lua_source(out: &Path) -> Result<PathBuf, Box<dyn Error>> {
+    let manifest = out.join("Cargo.toml");
+    fs::write(&manifest, LUA_LOCATOR)?;
+    let arguments = ["metadata", "--offline", "--format-version=1", "--manifest-path"];
+    let output = Command::new(env::var("CARGO")?).args(arguments).arg(manifest).output()?;
+    let metadata = String::from_utf8(output.stdout)?;
+    let packages = metadata.split('"').filter_map(|text| text.strip_suffix("Cargo.toml"));
+    let source = packages.map(|package| Path::new(package).join("lua-5.1.5")).find(|source| source.is_dir());
+    source.ok_or_else(|| format!("lua-src was not found: {}", String::from_utf8_lossy(&output.stderr)).into())
 }
 
 fn checked_out_commit() -> Option<String> {

@@ -208,6 +208,8 @@ local wide_call, wide_pcall = widen(redis_call, true), widen(redis_pcall, false)
 for name, value in next, globals do
   if type(value) == "table" then globals[name] = protect(value) end
 end
+-- Valkey's name for the same table.
+globals.server = globals.redis
 string_metatable.__metatable = protect({__index = globals.string})
 
 local strict = {__index = function(_, name)
@@ -297,10 +299,12 @@ local function register_function(...)
 end
 
 local loading_redis = {register_function = register_function}
-for name in gmatch("log LOG_DEBUG LOG_VERBOSE LOG_NOTICE LOG_WARNING REDIS_VERSION REDIS_VERSION_NUM", "%S+") do
+for name in gmatch([[log LOG_DEBUG LOG_VERBOSE LOG_NOTICE LOG_WARNING REDIS_VERSION REDIS_VERSION_NUM
+    SERVER_NAME VALKEY_VERSION VALKEY_VERSION_NUM]], "%S+") do
   loading_redis[name] = redis[name]
 end
 local loading_globals = setmetatable({redis = protect(setmetatable(loading_redis, strict))}, strict)
+loading_globals.server = loading_globals.redis
 
 local function load_library(chunk)
   view.__index, callbacks, declarations = loading_globals, {}, {}

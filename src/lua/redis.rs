@@ -1,4 +1,4 @@
-//! The `redis` table of a script.
+//! The `redis` table of a script, which is also called `server`, as in Valkey.
 
 use super::failure::{error_table, raise};
 use super::native::{self, Call, one, set, string, until_nul};
@@ -11,7 +11,7 @@ use bytes::Bytes;
 use mlua::{Error, Lua, MultiValue, Result, Table, Value};
 use std::rc::Rc;
 
-const CONSTANTS: [(&str, i64); 10] = [
+const CONSTANTS: [(&str, i64); 11] = [
     ("LOG_DEBUG", 0),
     ("LOG_VERBOSE", 1),
     ("LOG_NOTICE", 2),
@@ -22,6 +22,7 @@ const CONSTANTS: [(&str, i64); 10] = [
     ("REPL_REPLICA", 2),
     ("REPL_ALL", 3),
     ("REDIS_VERSION_NUM", 0x07_02_04),
+    ("VALKEY_VERSION_NUM", 0x07_02_04),
 ];
 
 /// Longer messages of `redis.log` are truncated.
@@ -53,7 +54,9 @@ pub fn library(lua: &Lua, state: &Rc<State>) -> Result<Table> {
     for (name, value) in CONSTANTS {
         set(&table, name, Value::Integer(value))?;
     }
-    set(&table, "REDIS_VERSION", string(lua, b"7.2.4")?)?;
+    for (name, text) in [("REDIS_VERSION", "7.2.4"), ("VALKEY_VERSION", "7.2.4"), ("SERVER_NAME", "dynamis")] {
+        set(&table, name, string(lua, text.as_bytes())?)?;
+    }
     Ok(table)
 }
 

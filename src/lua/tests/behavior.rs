@@ -128,3 +128,18 @@ fn keys_and_arguments_of_any_number_arrive() {
         assert_eq!(ended, Ended::Replied(Reply::Array(vec![array(keys), array(arguments)])));
     }
 }
+
+/// Keys whose hashes are all equal are listed in an order that depends only on the order of their insertion.
+#[test]
+fn every_byte_of_a_long_string_affects_its_hash() {
+    let code = "
+        local function order(at, first)
+          local set, values = {}, {}
+          for i = 1, 20 do set[('x'):rep(at) .. string.char(first + i * 5) .. ('x'):rep(199 - at)] = i end
+          for _, value in pairs(set) do values[#values + 1] = value end
+          return table.concat(values, ' ')
+        end
+        for at = 0, 199 do if order(at, 0) == order(at, 101) then return at end end
+        return 'all'";
+    check(&[(code, "all")]);
+}

@@ -13,6 +13,7 @@ fn shared_tables_are_read_only() {
         "redis = 1",
         "KEYS = 1",
         "redis.call = 1",
+        "server.call = 1",
         "string.rep = 1",
         "rawset(_G, 'x', 1)",
         "rawset(cjson, 'x', 1)",
