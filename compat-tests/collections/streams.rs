@@ -3,7 +3,7 @@
 use crate::harness::cluster::Cluster;
 use crate::harness::resp::{Connection, Value, request};
 use crate::harness::table::{check, words};
-use crate::harness::wait;
+use crate::harness::{info, wait};
 use std::thread::scope;
 
 const PATIENT: &[(&str, &str)] = &[("request-timeout-ms", "15000"), ("suspicion-timeout-ms", "15000")];
@@ -130,4 +130,39 @@ fn a_stream_dumped_by_redis_is_restored() {
             ("XADD s 3-* a 4", r#""3-1""#),
         ],
     );
+}
+
+#[test]
+fn lag_counts_only_the_entries_that_trimming_has_left() {
+    let cluster = Cluster::single(&[]);
+    let mut connection = cluster.connect(0);
+    connection.done("XGROUP CREATE s g 0 MKSTREAM");
+    pipeline(&mut connection, (1..=9).map(|id| format!("XADD s {id} job x")));
+    let read = "XREADGROUP GROUP g ann COUNT 2 STREAMS s >";
+    for (command, lag) in [
+        (read, 7),
+        ("XTRIM s MAXLEN 3", 3),
+        (read, 1),
+        (read, 0),
+        ("XADD s 10 job x", 1),
+        ("XTRIM s MAXLEN 0", 0),
+        ("XADD s 11 job x", 1),
+        (read, 0),
+    ] {
+        connection.done(command);
+        assert_eq!(connection.done("XINFO GROUPS s").items()[0].items()[11].integer(), lag, "after {command}");
+    }
+}
+
+#[test]
+fn all_blocked_consumers_get_an_error_when_their_stream_expires() {
+    let cluster = Cluster::start(5, &[]);
+    cluster.connect(0).done("XGROUP CREATE s g $ MKSTREAM");
+    let mut consumers = [0, 0, 1, 2, 3, 4].map(|at| cluster.connect(at));
+    consumers.iter_mut().for_each(|consumer| consumer.send_lines(&["XREADGROUP GROUP g ann BLOCK 15000 STREAMS s >"]));
+    wait::until("all consumers are blocked", 10, || info::total(&cluster, "blocked_clients") == 6);
+    cluster.connect(0).done("PEXPIRE s 1500");
+    for mut consumer in consumers {
+        assert!(consumer.receive().unwrap().error().starts_with("NOGROUP "));
+    }
 }

@@ -6,7 +6,8 @@
 //! - A client joins its [lines] before its first attempt, and the front of each line is woken once this node's
 //!   [interest](crate::coordinator::interest) in the key is registered. No change can fall between the two.
 //! - Every [`SWEEP_INTERVAL`], all awaited keys are probed, and those that exist wake a client. This covers lost
-//!   messages, and a client at the front that is paused or does not read its replies.
+//!   messages, and a client at the front that is paused or does not read its replies. A missing key wakes the
+//!   consumers of a group, because no write announces that their stream has expired.
 
 pub mod lines;
 
@@ -184,7 +185,9 @@ impl Waiters {
                 let outcomes = coordinator.run(keys.iter().map(probe).collect(), &AckLog::default()).await;
                 let now_ms = coordinator.now_ms();
                 for (key, outcome) in keys.iter().zip(outcomes) {
-                    if !matches!(outcome, Outcome::GotMetadata(found) if found.live(now_ms).next().is_none()) {
+                    let is_missing =
+                        matches!(outcome, Outcome::GotMetadata(found) if found.live(now_ms).next().is_none());
+                    if !is_missing || self.state.lock().keys.get(key).is_some_and(|awaited| awaited.lines.has_group()) {
                         self.wake(key, |signal| !signal.is_set.load(SeqCst));
                     }
                 }

@@ -22,8 +22,9 @@ impl Progress {
 
     /// Moves a group on to the next entry that it delivers.
     pub fn advance(&self, group: &mut Group, id: Id) {
+        let has_missed_none = group.last_id >= self.first_id && !self.has_gap_from(group.last_id);
         match group.entries_read {
-            Some(read) if !self.has_gap_from(id) => group.entries_read = Some(read.saturating_add(1)),
+            Some(read) if has_missed_none => group.entries_read = Some(read.saturating_add(1)),
             _ if self.header.entries_added > 0 => group.entries_read = self.added_up_to(id),
             _ => {}
         }
@@ -32,7 +33,11 @@ impl Progress {
 
     /// The number of entries that a group has not delivered yet.
     pub fn lag(&self, group: Group) -> Option<i64> {
-        let counted = group.entries_read.filter(|_| self.header.entries_added > 0 && !self.has_gap_from(group.last_id));
+        // The group's counter does not include entries that were trimmed before it could read them.
+        if self.length == 0 || group.last_id.max(self.header.max_deleted_id) < self.first_id {
+            return Some(self.length as i64);
+        }
+        let counted = group.entries_read.filter(|_| !self.has_gap_from(group.last_id));
         let read = counted.or_else(|| self.added_up_to(group.last_id))?;
         Some(self.header.entries_added.wrapping_sub(read) as i64)
     }
