@@ -37,7 +37,7 @@ fn scan(connection: &mut Connection, options: &str) -> BTreeSet<Key> {
         }
         let number = |text: &str| text.parse::<u64>().expect("a cursor is a number");
         assert!(number(&next) > number(&cursor), "cursors go on");
-        assert!(number(&next) < 1 << 53, "JavaScript keeps it in a double");
+        assert!(number(&next) < 10u64.pow(14), "Lua prints only 14 digits");
         cursor = next;
     }
 }

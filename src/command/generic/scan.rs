@@ -4,8 +4,7 @@
 //! - [`cover`] determines which slots the commands cover. On `port` this is the whole cluster, whichever node receives
 //!   the command. Like `GET`, they read with the quorum R of the session or the database.
 //! - A cursor is a number that encodes the token at which to continue ([`crate::dynamo::scan::cursor`]). It means the
-//!   same on every node, so a scan can continue on another node. Cursors stay below 2^53, so that languages whose
-//!   numbers are doubles represent them exactly.
+//!   same on every node, so a scan can continue on another node.
 //! - In the cluster view, `SCAN` covers additional slots shortly after a node has come back
 //!   ([`crate::command::cluster::returned_slots`]). The other commands are exact.
 //! - One `SCAN` call does bounded work. It stops after about `COUNT` live keys, ten times as many keys of any kind, or
@@ -91,6 +90,7 @@ pub fn scan(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let session = &context.session;
     let walk =
         Scan::new(&context.server.coordinator, session.stored(), session.r, cover_of_scan(context), from.start());
+    let is_upgrading = context.server.coordinator.membership().has_outdated_node();
     Step::Wait(Box::pin(async move {
         let (cursor, keys) = match go_on(walk, from, &options).await {
             Ok(found) => found,
@@ -100,6 +100,7 @@ pub fn scan(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
             Some(of_type) => of_type.among(keys).await,
             None => Ok(keys),
         };
+        let cursor = if is_upgrading { Cursor::read(cursor).long() } else { cursor };
         answer(keys, |keys| told(cursor, keys))
     }))
 }

@@ -1,25 +1,27 @@
 //! `SCAN` cursors: a position in token order, encoded as a number that every client can represent exactly.
 //!
-//! JavaScript, Lua and many other clients store numbers as doubles, which round integers from 2^53 upwards. A cursor
-//! that was rounded up would skip keys, so cursors stay below 2^53.
+//! Many clients store numbers as doubles, and Lua prints only 14 digits of them. A cursor that was rounded up would skip
+//! keys, so cursors are short. They name a *cell*: the first 34 bits of a token (its slot and 20 bits of its hash).
 //!
 //! ```text
-//! bit 52..19   the cell: the first 34 bits of a token (its slot and 20 bits of its hash)
-//! bit 18..0    a checksum of the cell
+//! short   the cell, then one bit that keeps the number from being a valid long cursor
+//! long    the cell, then a checksum of 19 bits
 //! ```
 //!
 //! # Contract
 //! - A scan resumes at the first token of the cursor's cell, and all keys before that token have been returned. The
 //!   keys of one cell are returned together.
-//! - As in Redis, every number is a valid cursor, so this module does not verify the checksum. Nodes of release
-//!   0bff53c1 do, and a scan may continue on one of them during an upgrade.
+//! - As in Redis, every number is a valid cursor.
+//! - Nodes of release 0bff53c1 know only long cursors, and a scan may move to or from one of them during an upgrade.
 
 /// The number of bits of a token below its cell.
 const CELL_SHIFT: u32 = 30;
 
 const CHECKSUM_BITS: u32 = 19;
 
-/// The largest cursor, which a double still represents exactly.
+const SHORT_MAX: u64 = (u64::MAX >> CELL_SHIFT) << 1 | 1;
+
+/// The largest long cursor, which a double still represents exactly.
 const NUMBER_MAX: u64 = (1 << 53) - 1;
 
 /// A cursor that a client sent.
@@ -40,7 +42,12 @@ pub struct Next {
 impl Cursor {
     /// Decodes a cursor. A number that is too large refers to the last cell.
     pub fn read(number: u64) -> Cursor {
-        Cursor { cell: number.min(NUMBER_MAX) >> CHECKSUM_BITS }
+        Cursor { cell: if is_long(number) { number.min(NUMBER_MAX) >> CHECKSUM_BITS } else { number >> 1 } }
+    }
+
+    /// Encodes this cursor in the form that nodes of release 0bff53c1 accept.
+    pub fn long(&self) -> u64 {
+        self.cell << CHECKSUM_BITS | checksum(self.cell)
     }
 
     /// The first token to scan.
@@ -55,9 +62,13 @@ impl Cursor {
             return Some(Next { number: 0, token: None });
         }
         let cell = token >> CELL_SHIFT;
-        let number = cell << CHECKSUM_BITS | checksum(cell);
+        let number = cell << 1 | u64::from(is_long(cell << 1));
         (cell > self.cell).then_some(Next { number, token: Some(cell << CELL_SHIFT) })
     }
+}
+
+fn is_long(number: u64) -> bool {
+    number > SHORT_MAX || Cursor { cell: number >> CHECKSUM_BITS }.long() == number
 }
 
 fn checksum(cell: u64) -> u64 {
@@ -94,7 +105,7 @@ mod tests {
         assert_eq!(begin.next((1 << CELL_SHIFT) - 1), None, "a cell must not be split");
         for token in [1 << CELL_SHIFT, Token::first_of(1).0, Token::first_of(SLOTS - 1).0 + 7, u64::MAX] {
             let next = begin.next(token).unwrap();
-            assert!((1..=NUMBER_MAX).contains(&next.number), "{token:x}");
+            assert!((1..=SHORT_MAX).contains(&next.number), "{token:x}");
             let read = Cursor::read(next.number);
             assert_eq!(Some(read.start()), next.token);
             assert!(read.start() <= token && token - read.start() < 1 << CELL_SHIFT);
@@ -103,8 +114,12 @@ mod tests {
     }
 
     #[test]
-    fn cursors_keep_their_released_encoding() {
-        assert_eq!(Cursor::read(0).next(1 << CELL_SHIFT).unwrap().number, 0xc_f1bb);
+    fn short_cursors_are_never_confused_with_released_ones() {
+        assert_eq!([0, 1].map(|cell| Cursor { cell }.long()), [0, 0xc_f1bb]);
+        for cell in (1..100).flat_map(|cell| [cell, Cursor { cell }.long() >> 1]) {
+            let short = Cursor::read(0).next(cell << CELL_SHIFT).unwrap().number;
+            assert_eq!([short, Cursor { cell }.long()].map(Cursor::read), [Cursor { cell }; 2]);
+        }
     }
 
     #[test]
@@ -124,14 +139,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_client_that_stores_doubles_gets_every_key_once(tokens in tokens(), count in 1usize..20) {
+        fn a_client_that_keeps_14_digits_gets_every_key_once(tokens in tokens(), count in 1usize..20) {
             let tokens: Vec<u64> = tokens.into_iter().collect();
             let (mut number, mut found) = (0, Vec::new());
             loop {
                 let (next, keys) = scan(&tokens, number, count);
                 found.extend(keys);
                 prop_assert!(next == 0 || next > number);
-                prop_assert_eq!(next as f64 as u64, next);
+                prop_assert!(next < 10u64.pow(14));
                 number = next;
                 if number == 0 {
                     break;
