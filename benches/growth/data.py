@@ -1,0 +1,27 @@
+"""The data sets. Each is stored under the key of its name, except for `keys`."""
+
+from collections.abc import Callable, Iterator
+
+PER_REQUEST = 1000
+
+# The start of a request, and what each element adds to it. `names` is a sorted set with equal scores.
+ELEMENTS: dict[str, tuple[str, Callable[[int], str]]] = {
+    "hash": ("HSET hash", lambda at: f" m{at} {at}"),
+    "set": ("SADD set", lambda at: f" m{at}"),
+    "list": ("RPUSH list", lambda at: f" {at}"),
+    "zset": ("ZADD zset", lambda at: f" {at} m{at}"),
+    "names": ("ZADD names", lambda at: f" 0 {at:08}"),
+    "geo": ("GEOADD geo", lambda at: f" {at % 1000 / 100} {at // 1000 / 100} m{at}"),
+    "stream": ("", lambda at: f"XADD stream {at + 1} field value\r\n"),
+    "keys": ("MSET", lambda at: f" job:{at} data"),
+}
+
+
+def requests(name: str, size: int) -> Iterator[bytes]:
+    """The pipelines that create a data set. An element of `string` is 12 bytes."""
+    if name == "string":
+        yield b"SETRANGE string %d x\r\n" % (12 * size)
+        return
+    start, element = ELEMENTS[name]
+    for first in range(0, size, PER_REQUEST):
+        yield (start + "".join(map(element, range(first, min(size, first + PER_REQUEST)))) + "\r\n").encode()

@@ -1,0 +1,148 @@
+"""A cluster of three nodes, and the measurement of one piece of work on it."""
+
+import importlib.machinery
+import itertools
+import re
+import shutil
+import socket
+import sys
+import threading
+import time
+import types
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+BENCHES = Path(__file__).resolve().parents[1]
+sys.path.append(str(BENCHES))
+versus: Any = types.ModuleType("versus")
+versus.__file__ = str(BENCHES / "versus")
+importlib.machinery.SourceFileLoader("versus", versus.__file__).exec_module(versus)
+
+TIMEOUT_S = 90
+BYSTANDER_PAUSE_S = 0.02
+POLL_S = 0.05
+# The nodes are idle when they use less than this share of a core, beyond what they use without any work.
+IDLE_SHARE = 0.1
+END = b"end-of-replies\r\n"
+
+
+class Failed(Exception):
+    """A command or a tool has returned an error."""
+
+
+def encode(*words: object) -> bytes:
+    parts = [word if isinstance(word, bytes) else str(word).encode() for word in words]
+    return b"*%d\r\n" % len(parts) + b"".join(b"$%d\r\n%s\r\n" % (len(part), part) for part in parts)
+
+
+def exchange(connection: socket.socket, requests: bytes) -> bytes:
+    """Sends a pipeline and returns its replies unparsed, because Python would take longer to parse them than the nodes to reply."""
+
+    def send() -> None:
+        with suppress(OSError):
+            connection.sendall(requests + b"ECHO " + END)
+
+    threading.Thread(target=send, daemon=True).start()
+    replies = bytearray()
+    while not replies.endswith(END):
+        if not (received := connection.recv(1 << 18)):
+            raise Failed("the node closed the connection")
+        replies += received
+        if error := re.search(rb"\r\n-([A-Z]{3,} [ -~]*)", b"\r\n" + replies[-len(received) - 16 :]):
+            raise Failed(error[1].decode())
+    return bytes(replies[: replies.rindex(b"$")])
+
+
+@dataclass
+class Result:
+    """The cost of one piece of work. `peak_mib` is the resident memory of the largest node."""
+
+    cpu_s: float = 0
+    peak_mib: int = 0
+    slowest_ms: float = 0
+    error: str = ""
+
+
+class Rig(ExitStack):
+    """Stops its nodes and deletes their files when it is closed."""
+
+    def __init__(self, scratch: str, settings: Sequence[str]) -> None:
+        super().__init__()
+        self.system = versus.dynamis_many(scratch, "everysec", 3, settings)
+        self.callback(self.stop)
+        self.system.wait_until(lambda: all(versus.ask(port, "MSET", "a", "1", "b", "1") == "OK" for port in self.system.ports), "writes")
+        before = self.system.rest()
+        time.sleep(0.5)
+        self.idle_share: float = (self.system.cpu_s() - before) / 0.5
+
+    def stop(self) -> None:
+        for process, _ in self.system.processes:
+            process.kill()
+            process.wait()
+        shutil.rmtree(self.system.directory)
+
+    def connect(self, node: int = 0) -> socket.socket:
+        return socket.create_connection(("127.0.0.1", self.system.ports[node]), TIMEOUT_S)
+
+    def send(self, requests: bytes, node: int = 0) -> bytes:
+        with self.connect(node) as connection:
+            return exchange(connection, requests)
+
+    def send_each(self, pipelines: Iterable[bytes]) -> None:
+        with self.connect() as connection:
+            for requests in pipelines:
+                exchange(connection, requests)
+
+    def info(self, field: str, node: int = 0) -> str:
+        return self.send(b"INFO everything\r\n", node).decode().partition(f"\n{field}:")[2].split()[0]
+
+    def settle(self, quiet_s: float = POLL_S) -> None:
+        """Waits until the nodes have been idle for `quiet_s`, or for at most the timeout."""
+        start = busy = time.monotonic()
+        while time.monotonic() < min(busy + quiet_s, start + TIMEOUT_S):
+            before = self.system.cpu_s()
+            time.sleep(POLL_S)
+            if self.system.cpu_s() - before > (IDLE_SHARE + self.idle_share) * POLL_S:
+                busy = time.monotonic()
+
+    def measure(self, work: Callable[[], object], settles: bool = True) -> Result:
+        """Runs `work` beside a client that writes other keys. With `settles`, it includes the work of replicas that lag."""
+        result, done = Result(), threading.Event()
+        for process, _ in self.system.processes:
+            # Resets the peak of the resident memory.
+            Path(f"/proc/{process.pid}/clear_refs").write_text("5")
+        bystander = threading.Thread(target=self.write_other_keys, args=(result, done))
+        before, start = self.system.cpu_s(), time.monotonic()
+        bystander.start()
+        try:
+            work()
+            if settles:
+                self.settle()
+        except (Failed, OSError) as error:
+            result.error = str(error)
+        finally:
+            done.set()
+            bystander.join()
+        used = self.system.cpu_s() - before
+        result.cpu_s = max(used - self.idle_share * (time.monotonic() - start), used / 2)
+        statuses = [Path(f"/proc/{process.pid}/status").read_text() for process, _ in self.system.processes]
+        result.peak_mib = max(int(status.partition("VmHWM:")[2].split()[0]) for status in statuses) >> 10
+        return result
+
+    def write_other_keys(self, result: Result, done: threading.Event) -> None:
+        with self.connect(1) as connection, connection.makefile("rb") as replies:
+            for number in itertools.count():
+                start = time.monotonic()
+                try:
+                    connection.sendall(b"SET bystander:%d value\r\n" % (number % 100))
+                    reply = replies.readline().decode().strip()
+                except OSError as error:
+                    reply = str(error)
+                result.slowest_ms = max(result.slowest_ms, (time.monotonic() - start) * 1000)
+                if reply != "+OK":
+                    result.error = result.error or f"SET of another key: {reply}"
+                if done.wait(BYSTANDER_PAUSE_S):
+                    return

@@ -1,0 +1,95 @@
+"""Large pieces of routine work. Each function prepares a new cluster, and returns the work to measure."""
+
+import random
+import subprocess
+from collections.abc import Callable
+from functools import partial
+
+import data
+from rig import TIMEOUT_S, Failed, Rig, encode, versus
+
+Work = Callable[[], object]
+
+DRAIN = """for i = 0, ARGV[1] - 1 do
+    local job = 'job:' .. i
+    redis.call('DEL', job, job .. ':a', job .. ':b', job .. ':c', job .. ':d', job .. ':e')
+end"""
+SIMILAR = "local all, text = {}, ('x'):rep(1000) for i = 1, ARGV[1] do all[i] = (1e7 + i) .. text end"
+RUNAWAY = "local all = {} for i = 1, 1e9 do all[i] = i .. ('x'):rep(1e5) redis.call('SET', 'key' .. i, all[i]) end"
+
+
+def script(code: str, name: str, divisor: int, rig: Rig, size: int) -> Work:
+    """A script on the data set `name`, if any. Its argument is the number of elements."""
+    if name:
+        rig.send_each(data.requests(name, size // divisor))
+    return partial(rig.send, encode("EVAL", code, 1, name, size // divisor))
+
+
+def multi(command: bytes, rig: Rig, size: int) -> Work:
+    return partial(rig.send, b"MULTI\r\n" + b"".join(command % at + b"\r\n" for at in range(size // 5)) + b"EXEC\r\n")
+
+
+def fill(rig: Rig, size: int) -> Work:
+    return partial(rig.send_each, list(data.requests("zset", size)))
+
+
+def runaway(rig: Rig, _size: int) -> Work:
+    def work() -> None:
+        try:
+            rig.send(encode("EVAL", RUNAWAY, 0))
+        except Failed as error:
+            if "nothing was changed" not in str(error):
+                raise
+
+    return work
+
+
+def tool(*arguments: str) -> None:
+    ended = subprocess.run([versus.SERVER, *arguments], capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
+    if ended.returncode:
+        raise Failed(" ".join(ended.stderr.split()[-20:]))
+
+
+def backup(rig: Rig, size: int) -> Work:
+    rig.send_each(data.requests("hash", size))
+    return partial(tool, "backup", "create", f"{rig.system.directory}/backup", "--from", f"redis://127.0.0.1:{rig.system.ports[0]}")
+
+
+def restore(rig: Rig, size: int) -> Work:
+    backup(rig, size)()
+    rig.send(b"FLUSHALL\r\n")
+    return partial(tool, "restore", f"{rig.system.directory}/backup", "--to", f"redis://127.0.0.1:{rig.system.ports[0]}")
+
+
+def copy(rig: Rig, size: int) -> Work:
+    """Raising N makes a ring change that is certain to move the key, which a join is not."""
+    rig.send(b"DYN.DATABASE 1 N 2\r\n")
+    rig.send_each([b"SELECT 1\r\n", *data.requests("hash", size)])
+    return partial(rig.send, b"DYN.DATABASE 1 N 3\r\n")
+
+
+def rescore(rig: Rig, size: int) -> Work:
+    """Gives a fifth of the members a random score, in pipelines of 100 commands."""
+    fill(rig, size)()
+    draw = partial(random.Random(1).randrange, size)
+    return partial(rig.send_each, [b"".join(b"ZADD zset %d m%d\r\n" % (draw(), draw()) for _ in range(100)) for _ in range(size // 500)])
+
+
+SMALL = ("--maxmemory", "256mb")
+
+# Each has a title, the settings of its nodes, and whether its cost should be linear. n is the size.
+WORKLOADS: list[tuple[str, tuple[str, ...], bool, Callable[[Rig, int], Work]]] = [
+    ("a script removes half of a sorted set", (), True, partial(script, "redis.call('ZREMRANGEBYSCORE', 'zset', 0, ARGV[1] / 2)", "zset", 1)),
+    ("`MULTI` with n/5 commands on one key", (), True, partial(multi, b"RPUSH list %d")),
+    ("`MULTI` with n/5 keys", (), True, partial(multi, b"SET key:%d value")),
+    ("a script sets 7 bits in 12n bytes", (), True, partial(script, "for i = 1, 7 do redis.call('SETBIT', 'string', i, 1) end", "string", 1)),
+    ("a script drains n/5 jobs", (), True, partial(script, DRAIN, "keys", 5)),
+    ("a script renames a list", (), True, partial(script, "redis.call('RENAME', 'list', 'other')", "list", 1)),
+    ("a script sets n/5 undeclared keys", (), True, partial(script, "for i = 1, ARGV[1] do redis.call('SET', i, i) end", "", 5)),
+    ("a script builds n/10 similar strings", (), True, partial(script, SIMILAR, "", 10)),
+    ("a runaway script, `maxmemory 256mb`", SMALL, False, runaway),
+    ("filling a sorted set, `maxmemory 256mb`", SMALL, True, fill),
+    ("backup of a hash", (), True, backup),
+    ("restore of a hash", (), True, restore),
+    ("a ring change copies a hash", (), True, copy),
+]
