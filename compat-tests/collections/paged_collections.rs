@@ -4,6 +4,7 @@
 use crate::harness::cluster::Cluster;
 use crate::harness::resp::{Connection, Value};
 use crate::harness::{info, wait};
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 /// Enough members to give each collection a few hundred pages.
@@ -49,6 +50,8 @@ fn commands_after_a_start_read_few_pages(mut cluster: Cluster) {
         ("ZCOUNT z 100 (29000", "28900"),
         ("ZREMRANGEBYRANK z 0 9", "10"),
         ("LINDEX l 15000", "15000"),
+        ("LPOS l 7", "7"),
+        ("LPOS l 29990 RANK -1", "29990"),
         ("RPOPLPUSH l other", "29999"),
         ("LPUSH l first", "30000"),
         ("TYPE z", "zset"),
@@ -222,4 +225,88 @@ fn no_client_sees_part_of_a_rename_in_chunks() {
     };
     assert_eq!((first_seen, other.done("EXISTS old").integer()), (MANY as i64, 0));
     assert_eq!(renaming.receive().unwrap().to_string(), "+OK");
+}
+
+#[test]
+fn scattered_writes_to_a_sorted_set_that_exceeds_the_cache_share_their_page_writes() {
+    let mut cluster = Cluster::single(&[("index-bytes", "2mb")]);
+    let mut connection = cluster.connect(0);
+    fill(&mut connection, "ZADD z", |number| format!("{number} m{number}"));
+    let before = info::total(&cluster, "pages_written");
+    let change = |step: usize| format!("{}.5 m{}", step * 4099 % MEMBERS, step * 7919 % MEMBERS);
+    for first in (0..MEMBERS).step_by(10) {
+        connection.done(&format!("ZADD z {}", (first..first + 10).map(change).collect::<Vec<_>>().join(" ")));
+    }
+    let written = info::total(&cluster, "pages_written") - before;
+    assert!(written < MEMBERS as i64 / 2, "{written} pages");
+    cluster.nodes[0].kill9();
+    cluster.nodes[0].restart();
+    let all = cluster.connect(0).done("ZRANGE z 0 -1 WITHSCORES");
+    let mut steps: Vec<usize> = (0..MEMBERS).collect();
+    steps.sort_by_key(|step| step * 4099 % MEMBERS);
+    let found = all.items().chunks(2).map(|pair| format!("{} {}", pair[1].text(), pair[0].text()));
+    assert!(found.eq(steps.into_iter().map(change)));
+}
+
+#[test]
+fn removing_thousands_of_elements_reads_only_their_pages() {
+    let cluster = Cluster::single(&[("index-bytes", "1mb")]);
+    let mut connection = cluster.connect(0);
+    fill(&mut connection, "RPUSH l", |number| number.to_string());
+    info::wait_until_written_back(&cluster);
+    for (command, first) in [("LPOP l 5000", "5000"), ("LTRIM l 5000 -1", "10000"), ("LPOP l many", "10000")] {
+        let before = info::total(&cluster, "pages_read");
+        connection.run(command);
+        let read = info::total(&cluster, "pages_read") - before;
+        assert!(read < 60, "{command}: {read} pages");
+        assert_eq!(connection.done("LINDEX l 0").text(), first);
+    }
+}
+
+#[test]
+fn large_random_samples_have_the_requested_size() {
+    let cluster = Cluster::single(&[]);
+    let mut connection = cluster.connect(0);
+    fill(&mut connection, "SADD s", |number| format!("m{number}"));
+    assert_eq!(connection.done("SRANDMEMBER s -5000").items().len(), 5000);
+    let replies = connection.run_lines(["SPOP s 100", "SPOP s 5000", "SMEMBERS s"]);
+    assert_eq!(replies.each_ref().map(|reply| reply.items().len()), [100, 5000, MEMBERS - 5100]);
+    let distinct: BTreeSet<String> = replies.iter().flat_map(Value::items).map(Value::text).collect();
+    assert_eq!(distinct.len(), MEMBERS);
+}
+
+#[test]
+fn a_valkey_function_can_scan_with_cursors_that_it_keeps_as_numbers() {
+    const LIBRARY: &str = "#!lua name=scans
+        server.register_function('count', function(keys)
+          local cursor, found = 0, 0
+          repeat
+            local page = server.call('SSCAN', keys[1], tostring(cursor), 'COUNT', 500)
+            cursor, found = tonumber(page[1]), found + #page[2]
+          until cursor == 0
+          return found
+        end)";
+    let cluster = Cluster::single(&[]);
+    let mut connection = cluster.connect(0);
+    fill(&mut connection, "SADD s", |number| format!("m{number}"));
+    assert_eq!(connection.ask(&["FUNCTION", "LOAD", LIBRARY]).text(), "scans");
+    assert_eq!(connection.done("FCALL count 1 s").integer(), MEMBERS as i64);
+}
+
+#[test]
+fn a_stored_geo_search_reads_only_its_area() {
+    let cluster = Cluster::start(5, &[("index-bytes", "1mb")]);
+    fill(&mut cluster.connect(0), "GEOADD g", |number| format!("{}e-2 {}e-2 m{number}", number % 200, number / 200));
+    info::wait_until_written_back(&cluster);
+    let names = |reply: Value| reply.items().iter().map(Value::text).collect::<BTreeSet<_>>();
+    let near = names(cluster.connect(0).done("GEOSEARCH g FROMMEMBER m20100 BYRADIUS 3 km"));
+    assert_eq!(near.len(), 21);
+    for mut connection in (0..5).map(|at| cluster.connect(at)) {
+        for command in ["GEOSEARCHSTORE out g FROMMEMBER m20100 BYRADIUS 3 km", "GEORADIUS g 1 1 3 km STOREDIST out"] {
+            let before = info::total(&cluster, "pages_read");
+            assert_eq!(connection.done(command).integer(), 21);
+            assert_eq!(names(connection.done("ZRANGE out 0 -1")), near);
+            assert!(info::total(&cluster, "pages_read") - before < 60, "{command}");
+        }
+    }
 }

@@ -406,6 +406,18 @@ pub struct Evaluation {
 /// What a client is told: a reply in its own protocol, or the line of an error.
 pub type EncodedReply = Result<Bytes, String>;
 
+/// Reads the elements of a large list in place.
+pub trait Elements {
+    /// The number of elements, or `None` if the collection is not a list.
+    fn length(&self) -> Option<usize>;
+
+    /// The elements in `ranks`, or `None` if they are too many or a page is missing.
+    fn borrow(&self, ranks: Range<usize>) -> Option<Vec<&[u8]>>;
+
+    /// The ranks within `ranks` whose element is `value`, in ascending order, or `None` if a page is missing.
+    fn positions(&self, ranks: Range<usize>, value: &[u8]) -> Option<Vec<usize>>;
+}
+
 /// Who knows the commands.
 #[derive(Clone, Copy, Debug)]
 pub struct Evaluator {
@@ -413,8 +425,8 @@ pub struct Evaluator {
     pub evaluate: fn(&Request, &Selection, u64) -> Evaluation,
     /// Evaluates a request whose access pattern is [`AccessPattern::Ordered`] on the index of a stream.
     pub evaluate_stream: fn(&Request, &dyn Ordered, u64) -> Evaluation,
-    /// The reply to a request that needs these elements of a list, if all it does is tell them, or of them.
-    pub tell: fn(&Request, &[&[u8]]) -> Option<Bytes>,
+    /// Builds a reply directly from the pages of a list, if the command supports that.
+    pub tell: fn(&Request, &dyn Elements) -> Option<Bytes>,
     /// What a request with these words has to see.
     pub needs: fn(&[Bytes]) -> AccessPattern,
     /// Evaluates a command that changes a key as a whole.

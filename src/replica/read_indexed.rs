@@ -8,7 +8,7 @@
 //!   than the requester ([`Replica::compare`]).
 
 use super::Replica;
-use crate::domain::collection::{AccessPattern, EncodedReply, Evaluator, Request};
+use crate::domain::collection::{AccessPattern, EncodedReply, Evaluator, Kind, Request};
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
 use crate::domain::object::indexed::Indexed;
@@ -27,13 +27,15 @@ impl Replica {
         self.store.has_index(key.as_bytes())
     }
 
-    /// Evaluates a read-only command on the local index. Returns `None` if it needs the whole collection.
+    /// Evaluates a read-only command on the local index. Returns `None` if it needs the whole collection or a listing.
     pub fn answer_indexed(&self, key: &StorageKey, request: &Request, now_ms: u64) -> Option<EncodedReply> {
         let evaluator = *self.evaluator.get()?;
         if matches!(request.needs, AccessPattern::All | AccessPattern::Each) {
             return None;
         }
-        self.read_indexed(key, now_ms, |indexed| answer(indexed, key, request, evaluator, now_ms))?
+        self.read_indexed(key, now_ms, |indexed| {
+            (!indexed.is_listed(request)).then(|| answer(indexed, key, request, evaluator, now_ms))
+        })??
     }
 
     /// Whether this node's copy of a large collection has not changed for [`QUIET_MS`], so that it is probably current.
@@ -120,8 +122,8 @@ pub(super) fn answer(
             indexed.part_with(BTreeSet::from([&request.arguments.get(2)?[..]]))?.encode(&mut told);
             Some(Ok(told.into()))
         }
-        needs => {
-            let told = indexed.elements(needs).and_then(|elements| (evaluator.tell)(request, &elements));
+        _ => {
+            let told = (indexed.kind() == Kind::List).then(|| (evaluator.tell)(request, indexed)).flatten();
             told.map(Ok).or_else(|| Some(indexed.evaluate(request, evaluator, now_ms)?.told))
         }
     }

@@ -12,14 +12,16 @@
 //! # Invariants
 //! - Only the root can be empty, and all leaves are at the same depth.
 //! - Each branch stores the number of entries under each child.
-//! - If a node has no page, neither do its ancestors.
+//! - If a node has no page, or has a [patch], its ancestors have no page.
 
 mod entry;
 mod bulk_load;
+mod encoded_leaf;
 mod eviction;
 mod node;
 mod page;
 mod pager;
+mod patch;
 
 pub use entry::{Entry, Key};
 pub use page::{Unwritten, entries_in};
@@ -27,7 +29,8 @@ pub use pager::{Pages, Size};
 
 use crate::util::codec::{Damaged, Reader, put_u64};
 use node::{Bounds, Child, Node};
-use pager::Pager;
+use pager::{Pager, Promised};
+use std::borrow::Cow;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -90,22 +93,28 @@ impl<T: Entry> RankedMap<T> {
     }
 
     /// The entry of a key.
-    pub fn get(&self, key: Key<'_>) -> Option<&T> {
-        let (leaf, found) = self.root.search(key, &self.pager, |_| ())?;
-        Some(leaf.at(found.ok()?).1)
+    #[inline]
+    pub fn get(&self, key: Key<'_>) -> Option<Cow<'_, T>> {
+        self.root.get(key, Bounds::ROOT, false, &self.pager)
     }
 
     /// Returns the number of keys less than `key`, which need not exist.
     pub fn rank(&self, key: Key<'_>) -> usize {
-        let mut before = 0;
-        let passed = |children: &[Child<T>]| before += children.iter().map(|child| child.length).sum::<usize>();
-        let found = self.root.search(key, &self.pager, passed);
-        before + found.map_or(0, |(_, found)| found.unwrap_or_else(|at| at))
+        self.root.rank(key, Bounds::ROOT, &self.pager)
     }
 
     /// Inserts an entry and returns the one that it replaces.
     pub fn insert(&mut self, number: u64, entry: T) -> Option<T> {
-        let (replaced, split) = self.root.insert(number, entry, Bounds::ROOT, &mut self.pager)?;
+        self.put(number, entry, false)
+    }
+
+    /// Inserts an entry whose key must not be in the map. This usually reads no leaf.
+    pub fn insert_new(&mut self, number: u64, entry: T) {
+        self.put(number, entry, true);
+    }
+
+    fn put(&mut self, number: u64, entry: T, is_new: bool) -> Option<T> {
+        let (replaced, split) = self.root.insert(number, entry, is_new, Bounds::ROOT, &mut self.pager)?;
         if let Some(upper) = split {
             self.root.grow(upper, &mut self.pager);
         }
@@ -114,16 +123,18 @@ impl<T: Entry> RankedMap<T> {
 
     /// Removes and returns a key's entry if it satisfies `is_meant`.
     pub fn remove_if(&mut self, key: Key<'_>, is_meant: impl FnOnce(&T) -> bool) -> Option<T> {
-        // Check first, so that no node becomes dirty unnecessarily.
-        self.get(key).filter(|entry| is_meant(entry))?;
-        let removed = self.root.remove(key, Bounds::ROOT, &mut self.pager);
-        self.root.shrink(&mut self.pager);
-        removed
+        let decoded = match self.get(key).filter(|entry| is_meant(entry))? {
+            Cow::Owned(entry) => Some(entry),
+            Cow::Borrowed(_) => None,
+        };
+        self.remove_existing(key).or(decoded)
     }
 
-    /// Removes and returns a key's entry.
-    pub fn remove(&mut self, key: Key<'_>) -> Option<T> {
-        self.remove_if(key, |_| true)
+    /// Removes a key that must be in the map. This usually reads no leaf, and returns the entry only if it was in memory.
+    pub fn remove_existing(&mut self, key: Key<'_>) -> Option<T> {
+        let removed = self.root.remove(key, Bounds::ROOT, &mut self.pager);
+        self.root.shrink(&mut self.pager);
+        removed.flatten()
     }
 
     /// Sets the store from which the map reads its pages.
@@ -137,6 +148,8 @@ impl<T: Entry> RankedMap<T> {
         self.pager.dropped(usize::MAX, usize::MAX);
         let mut children = vec![&self.root];
         while let Some(child) = children.pop() {
+            self.pager.loaded(child.encoded.get().map_or(0, |leaf| leaf.memory_bytes()), 0);
+            self.pager.loaded(child.patch.as_ref().map_or(0, |patch| patch.size().memory_bytes), 0);
             match child.node.get().map(|node| &**node) {
                 Some(Node::Branch(branch)) => {
                     self.pager.loaded(0, branch.children.len());
@@ -174,8 +187,12 @@ impl<T: Entry> RankedMap<T> {
     }
 
     /// Assigns page numbers, starting at `next`, to the dirty nodes, and appends a root reference for
-    /// [`RankedMap::read`] to `out`. Returns the pages that become obsolete once the new ones are written.
+    /// [`RankedMap::read`] to `out`. Returns the pages that become obsolete once the new ones are
+    /// [written](RankedMap::note_written), which must happen before the next write-back.
     pub fn write_back(&mut self, next: &mut u64, unwritten: &mut Vec<Unwritten>, out: &mut Vec<u8>) -> Vec<u64> {
+        let mut promised = Promised::default();
+        self.root.promise_pages(next, unwritten, &mut promised, &mut self.pager);
+        (self.pager.promised, self.pager.written) = (Some(Arc::new(promised)), 0);
         if !self.is_empty() {
             self.root.assign_pages(next, unwritten);
         }
@@ -183,6 +200,17 @@ impl<T: Entry> RankedMap<T> {
         put_u64(out, self.root.page.unwrap_or_default());
         self.pager.dirty = Size::default();
         std::mem::take(&mut self.pager.freed)
+    }
+
+    /// Notes that the pages below `written` can be read from the store. Call it before deleting the obsolete pages.
+    pub fn note_written(&mut self, written: u64) {
+        self.pager.written = written;
+        self.pager.promised.take_if(|promised| promised.pages.range(written..).next().is_none());
+    }
+
+    /// From now on, keeps changed leaves evictable where possible. This makes changes slightly slower.
+    pub fn save_memory(&mut self) {
+        self.pager.is_short_of_memory = true;
     }
 
     /// Opens a map that was [written back](RankedMap::write_back), without reading any page.
@@ -203,6 +231,7 @@ impl<T: Entry> RankedMap<T> {
 
     /// Evicts about `bytes` of leaves whose page numbers are below `written`. Returns the amount freed.
     pub fn evict(&mut self, bytes: usize, written: u64) -> usize {
+        self.save_memory();
         eviction::evict(&mut self.root, &mut self.hand, (bytes, written), &mut self.pager)
     }
 }

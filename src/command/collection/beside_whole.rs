@@ -27,9 +27,8 @@ fn indexed(held: Held) -> Option<Indexed> {
 
 /// Evaluates a request on the B+ tree, as a replica does. Returns `None` if it needs the whole collection.
 fn by_index(indexed: &Indexed, request: &Request) -> Option<Evaluation> {
-    let told = indexed.elements(request.needs).and_then(|elements| tell(request, &elements));
-    let told = told.map(|told| Evaluation { told: Ok(told), writes: Vec::new() });
-    told.or_else(|| Some(evaluate_request(request, &indexed.select(request)?, 0)))
+    let told = tell(request, indexed).map(|told| Evaluation { told: Ok(told), writes: Vec::new() });
+    told.or_else(|| Some(evaluate_request(request, &indexed.select(request, &mut request.allowance.meter())?, 0)))
 }
 
 #[test]

@@ -8,12 +8,16 @@ use super::geo;
 use super::many::Pop;
 use super::sorted_set::range::{self, By};
 use crate::command::arguments::is;
+use crate::command::arguments::scan::read_cursor;
 use crate::domain::collection::{AccessPattern, FindRanges};
 use crate::util::codec::integer::parse_integer;
 use bytes::Bytes;
 
-/// Requests for more elements than this use an access pattern that accounts for the memory of the reply.
+/// A range within this many elements of one end of a list is read from that end.
 const ELEMENTS_MAX: usize = 4096;
+
+/// The error for invalid arguments depends only on the existence and type of the key.
+const INVALID: AccessPattern = AccessPattern::First(1);
 
 /// The default `COUNT` of `HSCAN`, `SSCAN` and `ZSCAN`.
 const PAGE_MEMBERS: usize = 10;
@@ -63,12 +67,12 @@ pub fn existence(_arguments: &[Bytes]) -> AccessPattern {
 
 /// The elements that `LPOP` removes.
 pub fn popped_head(arguments: &[Bytes]) -> AccessPattern {
-    popped(arguments).filter(|count| *count <= ELEMENTS_MAX).map_or(AccessPattern::All, AccessPattern::First)
+    popped(arguments).map_or(INVALID, AccessPattern::First)
 }
 
 /// The elements that `RPOP` removes.
 pub fn popped_tail(arguments: &[Bytes]) -> AccessPattern {
-    popped(arguments).filter(|count| *count <= ELEMENTS_MAX).map_or(AccessPattern::All, AccessPattern::Last)
+    popped(arguments).map_or(INVALID, AccessPattern::Last)
 }
 
 /// The element that `LMOVE` or `RPOPLPUSH` moves.
@@ -79,7 +83,6 @@ pub fn moved(arguments: &[Bytes]) -> AccessPattern {
 /// The elements that `LMPOP` removes from a single key. With several keys, it only checks which are empty.
 pub fn popped_of_first_list(arguments: &[Bytes]) -> AccessPattern {
     match Pop::read(&arguments[1..], |end| Some(is(end, "RIGHT"))) {
-        Ok(Pop { keys: [_], count, .. }) if count > ELEMENTS_MAX => AccessPattern::All,
         Ok(Pop { keys: [_], from_end: false, count }) => AccessPattern::First(count),
         Ok(Pop { keys: [_], from_end: true, count }) => AccessPattern::Last(count),
         _ => AccessPattern::First(1),
@@ -97,7 +100,7 @@ pub fn popped_of_first_sorted_set(arguments: &[Bytes]) -> AccessPattern {
 
 /// The elements that `LREM` removes.
 pub fn equal(arguments: &[Bytes]) -> AccessPattern {
-    index(arguments, 2).map_or(AccessPattern::All, AccessPattern::Equal)
+    index(arguments, 2).map_or(INVALID, AccessPattern::Equal)
 }
 
 /// The element at the index given after the key.
@@ -114,23 +117,23 @@ pub fn range(arguments: &[Bytes]) -> AccessPattern {
 pub fn trimmed(arguments: &[Bytes]) -> AccessPattern {
     match (index(arguments, 2), index(arguments, 3)) {
         (Some(start), Some(end)) => AccessPattern::Outside { start, end },
-        _ => AccessPattern::All,
+        _ => INVALID,
     }
 }
 
 /// The members that `ZPOPMIN` removes.
 pub fn least(arguments: &[Bytes]) -> AccessPattern {
-    popped(arguments).map_or(AccessPattern::All, AccessPattern::Least)
+    popped(arguments).map_or(INVALID, AccessPattern::Least)
 }
 
 /// The members that `ZPOPMAX` removes.
 pub fn greatest(arguments: &[Bytes]) -> AccessPattern {
-    popped(arguments).map_or(AccessPattern::All, AccessPattern::Greatest)
+    popped(arguments).map_or(INVALID, AccessPattern::Greatest)
 }
 
 /// The random members that `SPOP` removes.
 pub fn drawn(arguments: &[Bytes]) -> AccessPattern {
-    popped(arguments).map_or(AccessPattern::All, AccessPattern::Drawn)
+    popped(arguments).map_or(INVALID, AccessPattern::Drawn)
 }
 
 /// A random sample for `SRANDMEMBER` and related commands. A negative count allows repetition.
@@ -143,7 +146,7 @@ pub fn sampled(arguments: &[Bytes]) -> AccessPattern {
 
 /// One page of results for `HSCAN`, `SSCAN` or `ZSCAN`.
 pub fn page(arguments: &[Bytes]) -> AccessPattern {
-    let cursor = arguments.get(2).and_then(|cursor| std::str::from_utf8(cursor).ok()?.parse().ok());
+    let cursor = arguments.get(2).and_then(|cursor| read_cursor(cursor));
     let mut count = Some(PAGE_MEMBERS);
     for pair in arguments.get(3..).unwrap_or_default().chunks(2) {
         if let [name, number] = pair
@@ -154,7 +157,7 @@ pub fn page(arguments: &[Bytes]) -> AccessPattern {
     }
     match (cursor, count) {
         (Some(from), Some(count)) => AccessPattern::Page { from, count },
-        _ => AccessPattern::All,
+        _ => INVALID,
     }
 }
 
@@ -254,7 +257,7 @@ fn between(start: Option<i64>, end: Option<i64>, arguments: u8) -> AccessPattern
         (Some(0..), Some(end @ 0..MAX)) => AccessPattern::First(end as usize + 1),
         (Some(start @ MIN..0), Some(..0)) => AccessPattern::Last(start.unsigned_abs() as usize),
         (Some(start), Some(end)) => AccessPattern::Ranks { start, end, is_reverse: false, arguments },
-        _ => AccessPattern::All,
+        _ => INVALID,
     }
 }
 
@@ -295,8 +298,8 @@ mod tests {
             ("LPOP l", AccessPattern::First(1)),
             ("LPOP l 0", AccessPattern::First(1)),
             ("RPOP l 7", AccessPattern::Last(7)),
-            ("RPOP l x", AccessPattern::All),
-            ("LPOP l -1", AccessPattern::All),
+            ("RPOP l x", INVALID),
+            ("LPOP l -1", INVALID),
             ("LRANGE l 0 99", AccessPattern::First(100)),
             ("LRANGE l -5 -2", AccessPattern::Last(5)),
             ("LRANGE l 0 -1", AccessPattern::Ranks { start: 0, end: -1, is_reverse: false, arguments: 2 }),

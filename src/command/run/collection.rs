@@ -23,7 +23,9 @@ use crate::coordinator::Coordinator;
 use crate::coordinator::request::acks::AckLog;
 use crate::coordinator::request::read_budget::{READS_AT_ONCE, ReadBudget};
 use crate::domain::allowance::{Allowance, Meter};
-use crate::domain::collection::{AccessPattern, Evaluation, Held, Kind, Ordered, Query, Request, Rest, Selection};
+use crate::domain::collection::{
+    AccessPattern, Elements, Evaluation, Held, Kind, Ordered, Query, Request, Rest, Selection,
+};
 use crate::domain::key::StorageKey;
 use crate::domain::object::indexed::listing::Listing;
 use crate::dynamo::message::operation::{Edit, Operation, OperationKind, Outcome, Work};
@@ -40,6 +42,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 pub mod blocking_pops;
+mod area;
 mod changing;
 pub mod excerpt;
 mod joining;
@@ -118,7 +121,7 @@ fn protocol(request: &Request) -> Protocol {
 }
 
 /// Builds a reply directly from the elements of a large list, if the command supports that.
-pub fn tell(request: &Request, elements: &[&[u8]]) -> Option<Bytes> {
+pub fn tell(request: &Request, elements: &dyn Elements) -> Option<Bytes> {
     let (entry, _) = evaluated(&request.arguments)?;
     entry.command.in_place?(request, elements, protocol(request))
 }
@@ -216,6 +219,7 @@ fn begin(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Repl
                     })))
                 }
                 None if command.multi_key == MultiKey::PopsFirst => Ok(popping::begin(many)),
+                None if command.group == Group::Geo && places.len() > 1 => Ok(area::begin(many)),
                 None => match Join::of(&many, &context.server.coordinator) {
                     Some(join) => Ok(join.begin(many)),
                     None if !writes && many.asks(&context.server.coordinator) => Ok(many.ask()),

@@ -79,7 +79,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .emits(b'z', "geosearchstore")
         .one_key(&["OW", "update"])
         .keys_from(2, 2, 1, &["RO", "access"])
-        .costs(cost::ALL)
+        .costs(NEAR)
         .help("6.2.0", "Stores the members within a circle or a box in a key.")
         .takes_arguments(&[
             key("destination"),

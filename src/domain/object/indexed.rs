@@ -34,6 +34,7 @@ use crate::domain::key::StorageKey;
 use crate::util::btree::{Entry, Pages, RankedMap};
 use entry::{IndexEntry, Pair};
 use expiry_bounds::ExpiryBounds;
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -241,7 +242,7 @@ impl Indexed {
 
     /// A member as readers see it.
     pub fn member(&self, name: &[u8]) -> Option<Member> {
-        self.entry(name).map(|entry| self.shown(entry))
+        self.entry(name).map(|entry| self.shown(&entry))
     }
 
     /// The members in a range of ranks. Lists and streams use their own order, and other types use a hash order that is
@@ -264,7 +265,7 @@ impl Indexed {
         self.unless_failed(collection::Held::Collection(Collection { kind: self.kind, members }))
     }
 
-    fn entry(&self, name: &[u8]) -> Option<&IndexEntry> {
+    fn entry(&self, name: &[u8]) -> Option<Cow<'_, IndexEntry>> {
         self.members.get(entry::key(self.kind, name))
     }
 
@@ -300,7 +301,7 @@ impl Indexed {
 
     /// All siblings of a name, sorted by dot.
     fn siblings_of(&self, name: &[u8]) -> Vec<Sibling<Held>> {
-        self.with_rivals(name, self.entry(name))
+        self.with_rivals(name, self.entry(name).as_deref())
     }
 
     fn with_rivals(&self, name: &[u8], newest: Option<&IndexEntry>) -> Vec<Sibling<Held>> {
@@ -530,15 +531,21 @@ impl Indexed {
         if self.kind != Kind::SortedSet {
             return change(self);
         }
-        let scored = |index: &Indexed| index.entry(name).map(|entry| index.scored_pair(entry));
+        let scored = |index: &Indexed| index.entry(name).map(|entry| index.scored_pair(&entry));
         let before = scored(self).map(|(order, _)| order);
         let answer = change(self);
         let after = scored(self);
-        if let Some(before) = before.filter(|before| after.as_ref().is_none_or(|(after, _)| after != before)) {
-            self.scores.remove((before, name));
+        // The score tree trusts these lookups, so it must not see the result of a failed one.
+        if self.members.has_failed() {
+            return answer;
         }
-        if let Some((order, pair)) = after {
-            self.scores.insert(order, pair);
+        if let Some(before) = before.filter(|before| after.as_ref().is_none_or(|(after, _)| after != before)) {
+            self.scores.remove_existing((before, name));
+        }
+        match after {
+            Some((order, pair)) if before == Some(order) => drop(self.scores.insert(order, pair)),
+            Some((order, pair)) => self.scores.insert_new(order, pair),
+            None => {}
         }
         answer
     }

@@ -24,4 +24,7 @@ pub trait Entry: Clone + Send + Sync + 'static {
 
     /// Decodes an entry, given the previous one.
     fn read(reader: &mut Reader<'_>, before: Option<&Self>) -> Result<Self, Damaged>;
+
+    /// Skips an encoded entry. Returns its name, and whether it sets any field that later entries can refer to.
+    fn skip<'a>(reader: &mut Reader<'a>) -> Result<(&'a [u8], bool), Damaged>;
 }

@@ -27,7 +27,7 @@ pub(super) fn evict<T: Entry>(
 ) -> usize {
     let mut sweep = Sweep { hand: *hand, freed_bytes: 0, wanted_bytes: wanted_bytes.min(pager.clean_bytes()), written };
     for _ in 0..SWEEPS {
-        if sweep.pass(root, 0) {
+        if sweep.pass(root, 0, pager) {
             break;
         }
         sweep.hand = 0;
@@ -39,23 +39,26 @@ pub(super) fn evict<T: Entry>(
 
 impl Sweep {
     /// Sweeps the subtree that starts at rank `first`. Returns whether enough memory has been freed.
-    fn pass<T: Entry>(&mut self, child: &mut Child<T>, mut first: usize) -> bool {
+    fn pass<T: Entry>(&mut self, child: &mut Child<T>, mut first: usize, pager: &Pager) -> bool {
         if self.freed_bytes >= self.wanted_bytes {
             return true;
         }
         let end = first + child.length;
-        let Some(node) = child.node.get_mut().filter(|_| end > self.hand) else { return false };
-        if node.height() > 0
+        if end <= self.hand || (child.node.get().is_none() && child.encoded.get().is_none()) {
+            return false;
+        }
+        if let Some(node) = child.node.get_mut().filter(|node| node.height() > 0)
             && let Node::Branch(branch) = Arc::make_mut(node)
         {
             return branch.children.iter_mut().any(|child| {
                 first += child.length;
-                self.pass(child, first - child.length)
+                self.pass(child, first - child.length, pager)
             });
         }
         self.hand = end;
-        if child.page.is_some_and(|page| page < self.written) && !std::mem::take(child.is_used.get_mut()) {
-            self.freed_bytes += child.node.take().map_or(0, |leaf| leaf.size().memory_bytes);
+        let is_readable = |page| page < self.written || pager.promise(page).is_some();
+        if child.page.is_some_and(is_readable) && !std::mem::take(child.is_used.get_mut()) {
+            self.freed_bytes += child.drop_encoded() + child.node.take().map_or(0, |leaf| leaf.size().memory_bytes);
         }
         self.freed_bytes >= self.wanted_bytes
     }

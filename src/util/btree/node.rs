@@ -12,11 +12,14 @@
 //! Both end in a CRC32 (`codec::seal`).
 
 use super::Key;
+use super::encoded_leaf::EncodedLeaf;
 use super::entry::Entry;
 use super::pager::{Pager, Size};
+use super::patch::{Change, Patch};
 use crate::util::codec::{self, Damaged, Reader, put_bytes, put_count, put_u8, put_u64};
 use crate::util::simulated::is_simulated;
 use bytes::Bytes;
+use std::borrow::Cow;
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::atomic::AtomicBool;
@@ -38,6 +41,9 @@ pub(super) fn children_max() -> usize {
     if cfg!(test) || is_simulated() { 8 } else { 128 }
 }
 
+/// An entry of up to this size may be added to a leaf whose size is unknown.
+const SMALL_ENTRY_BYTES: usize = 128;
+
 const BRANCH: u8 = 8;
 
 /// The encoded size of a child in a branch, excluding its separator's name.
@@ -54,7 +60,12 @@ pub(super) struct Child<T> {
     pub(super) length: usize,
     /// `None` if the node is dirty and exists only in memory.
     pub(super) page: Option<u64>,
+    /// The changes to a leaf that its page lacks.
+    pub(super) patch: Option<Arc<Patch<T>>>,
+    /// The decoded node, with the patch applied.
     pub(super) node: OnceLock<Arc<Node<T>>>,
+    /// A leaf's page, without the patch.
+    pub(super) encoded: OnceLock<Arc<EncodedLeaf>>,
     /// Whether the node was used since the last eviction pass.
     pub(super) is_used: AtomicBool,
 }
@@ -91,6 +102,11 @@ pub(super) struct Bounds {
 
 impl Bounds {
     pub(super) const ROOT: Bounds = Bounds { from: None, to: None };
+
+    /// Whether the node is the first or the last of its height. Queues and time series use those leaves all the time.
+    fn is_at_an_end(self) -> bool {
+        self.from.is_none() || self.to.is_none()
+    }
 }
 
 /// The shortest separator between two neighbouring entries.
@@ -139,6 +155,35 @@ impl<T: Entry> Leaf<T> {
             }
         }
         Err(from)
+    }
+
+    /// Puts an entry at the result of a [search](Leaf::search). Returns the entry that it replaces.
+    #[inline]
+    fn put(&mut self, found: Result<usize, usize>, number: u64, entry: T) -> Option<T> {
+        self.bytes += entry.bytes();
+        match found {
+            Ok(at) => Some(std::mem::replace(&mut self.entries[at], entry)).inspect(|old| self.bytes -= old.bytes()),
+            Err(at) => {
+                self.numbers.insert(at, number);
+                self.entries.insert(at, entry);
+                None
+            }
+        }
+    }
+
+    #[inline]
+    fn remove(&mut self, at: usize) -> Option<T> {
+        self.numbers.remove(at);
+        self.entries.remove(at).inspect(|old| self.bytes -= old.bytes())
+    }
+
+    /// Returns the entry that the change replaces or removes.
+    fn apply(&mut self, number: u64, change: &Change<T>) -> Option<T> {
+        let found = self.search((number, change.name()), Bounds::ROOT);
+        match change {
+            Change::Put(entry) => self.put(found, number, entry.clone()),
+            Change::Remove(_) => self.remove(found.ok()?),
+        }
     }
 
     /// Splits the leaf if the insertion at index `put` overfilled it. Returns the upper part.
@@ -228,6 +273,16 @@ impl<T: Entry> Branch<T> {
 }
 
 impl<T: Entry> Node<T> {
+    /// Decodes a page and applies its patch. If the result does not have `length` entries, it was the wrong page.
+    pub(super) fn rebuild(page: &Bytes, patch: Option<&Patch<T>>, length: usize) -> Option<Node<T>> {
+        let mut node = decode(page).ok()?;
+        if let Some(patch) = patch {
+            let Node::Leaf(leaf) = &mut node else { return None };
+            patch.changes.iter().for_each(|(number, change)| drop(leaf.apply(*number, change)));
+        }
+        (node.length() == length).then_some(node)
+    }
+
     pub(super) fn size(&self) -> Size {
         match self {
             Node::Leaf(leaf) => size_of_entries::<T>(leaf.bytes, leaf.len()),
@@ -263,9 +318,17 @@ impl<T: Entry> Node<T> {
 
 impl<T> Clone for Child<T> {
     fn clone(&self) -> Child<T> {
-        let Child { separator, length, page, node, is_used } = self;
+        let Child { separator, length, page, patch, node, encoded, is_used } = self;
         let is_used = is_used.load(Relaxed).into();
-        Child { separator: separator.clone(), length: *length, page: *page, node: node.clone(), is_used }
+        Child {
+            separator: separator.clone(),
+            length: *length,
+            page: *page,
+            patch: patch.clone(),
+            node: node.clone(),
+            encoded: encoded.clone(),
+            is_used,
+        }
     }
 }
 
@@ -275,11 +338,20 @@ impl<T: Entry> Child<T> {
     }
 
     pub(super) fn dirty(separator: Separator, node: Node<T>) -> Child<T> {
-        Child { separator, length: node.length(), page: None, node: Arc::new(node).into(), is_used: true.into() }
+        let stored = Child::stored(separator, node.length(), 0);
+        Child { page: None, node: Arc::new(node).into(), is_used: true.into(), ..stored }
     }
 
     pub(super) fn stored(separator: Separator, length: usize, page: u64) -> Child<T> {
-        Child { separator, length, page: Some(page), node: OnceLock::new(), is_used: false.into() }
+        Child {
+            separator,
+            length,
+            page: Some(page),
+            patch: None,
+            node: OnceLock::new(),
+            encoded: OnceLock::new(),
+            is_used: false.into(),
+        }
     }
 
     /// Returns the node, loading and caching it if necessary.
@@ -298,9 +370,9 @@ impl<T: Entry> Child<T> {
 
     /// Returns the node without caching it.
     fn peek(&self, pager: &Pager) -> Option<Arc<Node<T>>> {
-        // If the entry count differs from the parent's, this is the wrong page.
-        let decode = |page: &Bytes| decode(page).ok().filter(|node| node.length() == self.length);
-        self.node.get().cloned().or_else(|| pager.read(self.page, decode).map(Arc::new))
+        let rebuild = |page: &Bytes| Node::rebuild(page, self.patch.as_deref(), self.length).map(Arc::new);
+        let cached = self.node.get().cloned().or_else(|| rebuild(&self.encoded.get()?.page));
+        cached.or_else(|| pager.read(self.page, rebuild))
     }
 
     /// Returns the node for modification, and frees its page.
@@ -311,29 +383,108 @@ impl<T: Entry> Child<T> {
         if let Some(page) = self.page.take() {
             pager.freed.push(page);
             pager.dirty += node.size();
+            pager.dropped(self.encoded.take().map_or(0, |leaf| leaf.memory_bytes()), 0);
+            pager.removed(self.patch.take().map(|patch| patch.size()).unwrap_or_default());
         }
         Some(node)
     }
 
-    /// Returns a key's leaf and its index or insertion point. `passed` receives the children to the left of the search
-    /// path.
+    /// Evicts the encoded leaf, and returns the memory that this frees.
+    pub(super) fn drop_encoded(&mut self) -> usize {
+        self.encoded.take().map_or(0, |leaf| leaf.memory_bytes())
+    }
+
+    /// Looks up a key. `is_leaf` says that this node is known to be a leaf, which need not be decoded.
     #[inline]
-    pub(super) fn search(
-        &self,
-        key: Key<'_>,
-        pager: &Pager,
-        mut passed: impl FnMut(&[Child<T>]),
-    ) -> Option<(&Leaf<T>, Result<usize, usize>)> {
-        let (mut child, mut bounds) = (self, Bounds::ROOT);
+    pub(super) fn get(&self, key: Key<'_>, mut bounds: Bounds, mut is_leaf: bool, pager: &Pager) -> Option<Cow<'_, T>> {
+        let mut child = self;
         loop {
+            if is_leaf
+                && child.node.get().is_none()
+                && !bounds.is_at_an_end()
+                && let Some(found) = child.get_encoded(key, pager)
+            {
+                return found;
+            }
             match child.node(pager)? {
-                Node::Leaf(leaf) => return Some((leaf, leaf.search(key, bounds))),
+                Node::Leaf(leaf) => return Some(Cow::Borrowed(leaf.at(leaf.search(key, bounds).ok()?).1)),
                 Node::Branch(branch) => {
                     let (at, inner) = branch.search(key, bounds);
-                    passed(&branch.children[..at]);
-                    (child, bounds) = (&branch.children[at], inner);
+                    (child, bounds, is_leaf) = (&branch.children[at], inner, branch.height == 1);
                 }
             }
+        }
+    }
+
+    /// Looks up a key in a leaf's patch and page. Returns `None` if the caller should decode the leaf instead.
+    fn get_encoded(&self, key: Key<'_>, pager: &Pager) -> Option<Option<Cow<'_, T>>> {
+        if let Some(change) = self.patch.as_ref().and_then(|patch| patch.get(key)) {
+            return Some(change.entry().map(Cow::Borrowed));
+        }
+        self.is_used.store(true, Relaxed);
+        if self.encoded.get().is_none() {
+            let expected = self.patch.as_ref().map_or(self.length, |patch| patch.base_length);
+            let check = |page: &Bytes| EncodedLeaf::new::<T>(page).filter(|(_, length)| *length == expected);
+            let (leaf, _) = pager.read(self.page, check)?;
+            pager.loaded(self.encoded.get_or_init(|| Arc::new(leaf)).memory_bytes(), 0);
+        }
+        Some(self.encoded.get().filter(|leaf| !leaf.is_hot())?.get(key).ok()?.map(Cow::Owned))
+    }
+
+    /// Whether a change to this leaf should go into its patch, instead of making the leaf dirty.
+    #[inline]
+    fn prefers_patch(&self, bounds: Bounds, pager: &Pager) -> bool {
+        self.page.is_some()
+            && !bounds.is_at_an_end()
+            && (pager.is_short_of_memory || self.node.get().is_none())
+            && self.patch.as_ref().is_none_or(|patch| patch.changes.len() < leaf_entries_max() / 2)
+    }
+
+    /// The approximate size of this leaf, if it is cached in either form.
+    fn cached_bytes(&self) -> Option<usize> {
+        let encoded = || Some(self.encoded.get()?.page.len() + self.patch.as_ref().map_or(0, |patch| patch.bytes));
+        self.node.get().map(|leaf| leaf.size().bytes).or_else(encoded)
+    }
+
+    /// Whether this leaf can take `entry` in place of `old` without being split. The size is only an estimate, so the
+    /// limit is generous.
+    fn has_room(&self, entry: &T, old: Option<&T>) -> bool {
+        let growth = entry.bytes().saturating_sub(old.map_or(0, T::bytes));
+        let fits = |bytes| growth == 0 || bytes + growth <= LEAF_BYTES_MAX * 3 / 2;
+        (old.is_some() || self.length < leaf_entries_max())
+            && self.cached_bytes().map_or(entry.bytes() <= SMALL_ENTRY_BYTES, fits)
+    }
+
+    /// Records a change in this leaf's patch. `existed` says whether the key had an entry, which is returned if it was in
+    /// memory.
+    fn record(&mut self, number: u64, change: Change<T>, existed: bool, pager: &mut Pager) -> Option<T> {
+        let (base_length, page_bytes) = (self.length, self.cached_bytes().unwrap_or(LEAF_BYTES_MAX / 2));
+        self.length = self.length + usize::from(change.entry().is_some()) - usize::from(existed);
+        let mut old = None;
+        if let Some(node) = self.node.get_mut().map(Arc::make_mut) {
+            pager.dropped(node.size().memory_bytes, 0);
+            if let Node::Leaf(leaf) = node {
+                old = leaf.apply(number, &change);
+            }
+            pager.loaded(node.size().memory_bytes, 0);
+        }
+        pager.removed(self.patch.as_ref().map(|patch| patch.size()).unwrap_or_default());
+        let patch = Arc::make_mut(self.patch.get_or_insert_with(|| Arc::new(Patch::new(base_length, page_bytes))));
+        let patched = patch.record(number, change);
+        pager.added(patch.size());
+        old.or(patched)
+    }
+
+    /// Returns the number of keys in this subtree that are less than `key`.
+    pub(super) fn rank(&self, key: Key<'_>, bounds: Bounds, pager: &Pager) -> usize {
+        match self.node(pager) {
+            Some(Node::Leaf(leaf)) => leaf.search(key, bounds).unwrap_or_else(|at| at),
+            Some(Node::Branch(branch)) => {
+                let (at, bounds) = branch.search(key, bounds);
+                let before: usize = branch.children[..at].iter().map(|child| child.length).sum();
+                before + branch.children[at].rank(key, bounds, pager)
+            }
+            None => 0,
         }
     }
 
@@ -384,36 +535,40 @@ impl<T: Entry> Child<T> {
         Some(())
     }
 
-    /// Inserts an entry. Returns the replaced entry, and the upper part of this node if it was split.
+    /// Inserts an entry. Returns the replaced entry, and the upper part of this node if it was split. `is_new`
+    /// promises that the key has no entry.
     pub(super) fn insert(
         &mut self,
         number: u64,
         entry: T,
+        is_new: bool,
         bounds: Bounds,
         pager: &mut Pager,
     ) -> Option<(Option<T>, Option<Child<T>>)> {
         let (replaced, split) = match self.change(pager)? {
             Node::Leaf(leaf) => {
-                leaf.bytes += entry.bytes();
                 pager.added(size_of_entries::<T>(entry.bytes(), 1));
                 let found = leaf.search((number, entry.name()), bounds);
-                let replaced = match found {
-                    Ok(at) => Some(std::mem::replace(&mut leaf.entries[at], entry)),
-                    Err(at) => {
-                        leaf.numbers.insert(at, number);
-                        leaf.entries.insert(at, entry);
-                        None
-                    }
-                };
+                let replaced = leaf.put(found, number, entry);
                 if let Some(replaced) = &replaced {
-                    leaf.bytes -= replaced.bytes();
                     pager.removed(size_of_entries::<T>(replaced.bytes(), 1));
                 }
                 (replaced, leaf.split(found.unwrap_or_else(|at| at), bounds))
             }
             Node::Branch(branch) => {
                 let (at, bounds) = branch.search((number, entry.name()), bounds);
-                let (replaced, split) = branch.children[at].insert(number, entry, bounds, pager)?;
+                let child = &mut branch.children[at];
+                if branch.height == 1 && child.prefers_patch(bounds, pager) {
+                    let is_blind = is_new && entry.bytes() <= SMALL_ENTRY_BYTES;
+                    let old = if is_blind { None } else { child.get((number, entry.name()), bounds, true, pager) };
+                    let old = old.map(Cow::into_owned);
+                    if !pager.has_failed() && child.has_room(&entry, old.as_ref()) {
+                        child.record(number, Change::Put(entry), old.is_some(), pager);
+                        self.length += usize::from(old.is_none());
+                        return Some((old, None));
+                    }
+                }
+                let (replaced, split) = child.insert(number, entry, is_new, bounds, pager)?;
                 if let Some(upper) = split {
                     branch.children.insert(at + 1, upper);
                     pager.loaded(0, 1);
@@ -430,21 +585,26 @@ impl<T: Entry> Child<T> {
         Some((replaced, split))
     }
 
-    pub(super) fn remove(&mut self, key: Key<'_>, bounds: Bounds, pager: &mut Pager) -> Option<T> {
+    /// Removes a key that has an entry. Returns that entry if it was in memory, or `None` if nothing was removed.
+    pub(super) fn remove(&mut self, key: Key<'_>, bounds: Bounds, pager: &mut Pager) -> Option<Option<T>> {
         let removed = match self.change(pager)? {
             Node::Leaf(leaf) => {
-                let at = leaf.search(key, bounds).ok()?;
-                leaf.numbers.remove(at);
-                let removed = leaf.entries.remove(at)?;
-                leaf.bytes -= removed.bytes();
+                let removed = leaf.remove(leaf.search(key, bounds).ok()?)?;
                 pager.removed(size_of_entries::<T>(removed.bytes(), 1));
-                removed
+                Some(removed)
             }
             Node::Branch(branch) => {
                 let (at, bounds) = branch.search(key, bounds);
-                let removed = branch.children[at].remove(key, bounds, pager)?;
-                branch.tidy(at, pager);
-                removed
+                let child = &mut branch.children[at];
+                // Merging needs the whole leaf, so a short leaf is loaded each time that its length has halved.
+                let may_merge = child.length <= leaf_entries_max() / 4 && child.length.is_power_of_two();
+                if branch.height == 1 && !may_merge && child.prefers_patch(bounds, pager) {
+                    child.record(key.0, Change::Remove(key.1.into()), true, pager)
+                } else {
+                    let removed = child.remove(key, bounds, pager)?;
+                    branch.tidy(at, pager);
+                    removed
+                }
             }
         };
         self.length -= 1;

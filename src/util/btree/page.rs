@@ -2,6 +2,8 @@
 
 use super::entry::Entry;
 use super::node::{CHILD_BYTES, Child, Node, decode, encode};
+use super::pager::{Derived, Pager, Pages, Promised, Size};
+use super::patch::Patch;
 use crate::util::codec;
 use bytes::Bytes;
 use std::collections::VecDeque;
@@ -12,7 +14,7 @@ pub struct Unwritten {
     /// The page number.
     pub number: u64,
     /// The size of the node.
-    pub size: super::pager::Size,
+    pub size: Size,
     encode: Box<Encode>,
 }
 
@@ -20,6 +22,8 @@ type Encode = dyn FnOnce(&mut Vec<u8>) + Send + Sync;
 
 impl Unwritten {
     /// Returns `head` followed by the encoded page. The checksum does not cover `head`.
+    ///
+    /// This may read an older page. If the [`Pages`] report a failure, the result is invalid and no root may refer to it.
     pub fn sealed_behind(self, head: &[u8]) -> Vec<u8> {
         let mut out = Vec::with_capacity(head.len() + self.size.bytes + self.size.bytes / 4);
         out.extend_from_slice(head);
@@ -29,7 +33,58 @@ impl Unwritten {
     }
 }
 
+/// A patch, and the page that it applies to.
+struct PatchedPage<T> {
+    base: u64,
+    patch: Arc<Patch<T>>,
+    /// The number of entries in the result.
+    length: usize,
+}
+
+impl<T> std::fmt::Debug for PatchedPage<T> {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(out, "page {} with a patch", self.base)
+    }
+}
+
+impl<T: Entry> Derived for PatchedPage<T> {
+    fn encode(&self, pages: &dyn Pages, out: &mut Vec<u8>) -> Option<()> {
+        let Some(node) = Node::rebuild(&pages.read(self.base)?, Some(&*self.patch), self.length) else {
+            pages.note_damage();
+            return None;
+        };
+        encode(&node, out);
+        Some(())
+    }
+}
+
 impl<T: Entry> Child<T> {
+    /// Assigns page numbers to the patched leaves, without reading them. Call it before [`Child::assign_pages`].
+    pub(super) fn promise_pages(
+        &mut self,
+        next: &mut u64,
+        unwritten: &mut Vec<Unwritten>,
+        promised: &mut Promised,
+        pager: &mut Pager,
+    ) {
+        if let Some((patch, base)) = self.patch.take().zip(self.page) {
+            let Size { bytes, memory_bytes } = patch.size();
+            pager.dropped(memory_bytes + self.drop_encoded(), 0);
+            pager.freed.push(base);
+            let (page, pages) = (Arc::new(PatchedPage { base, patch, length: self.length }), pager.pages.clone());
+            promised.memory_bytes += memory_bytes;
+            promised.pages.insert(*next, page.clone());
+            let encode: Box<Encode> = Box::new(move |out| _ = pages.and_then(|pages| page.encode(&*pages, out)));
+            unwritten.push(Unwritten { number: *next, size: Size { bytes, memory_bytes: 0 }, encode });
+            self.page = Some(*next);
+            *next += 1;
+        } else if let Some(node) = self.node.get_mut().filter(|node| self.page.is_none() && node.height() > 0)
+            && let Node::Branch(branch) = Arc::make_mut(node)
+        {
+            branch.children.iter_mut().for_each(|child| child.promise_pages(next, unwritten, promised, pager));
+        }
+    }
+
     /// Assigns page numbers to the dirty nodes, children before their parents.
     pub(super) fn assign_pages(&mut self, next: &mut u64, unwritten: &mut Vec<Unwritten>) {
         let Some(node) = self.node.get_mut().filter(|_| self.page.is_none()) else { return };

@@ -1,6 +1,8 @@
 //! The pager: gives a map access to its pages and accounts for the memory that it uses.
 
+use crate::util::codec;
 use bytes::Bytes;
+use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::ops::{AddAssign, SubAssign};
 use std::sync::Arc;
@@ -45,18 +47,36 @@ impl SubAssign for Size {
 /// The memory that a branch uses for each child.
 const CHILD_MEMORY_BYTES: usize = 128;
 
+/// A page that can be built from an older page.
+pub(super) trait Derived: Debug + Send + Sync {
+    /// Appends the page without its checksum. Returns `None` if the older page cannot be read.
+    fn encode(&self, pages: &dyn Pages, out: &mut Vec<u8>) -> Option<()>;
+}
+
+/// The new pages of patched leaves. Until they are written, a read has to build them.
+#[derive(Debug, Default)]
+pub(super) struct Promised {
+    pub(super) pages: BTreeMap<u64, Arc<dyn Derived>>,
+    pub(super) memory_bytes: usize,
+}
+
 /// A map's page store and memory accounting.
 #[derive(Debug, Default)]
 pub(super) struct Pager {
     pub(super) pages: Option<Arc<dyn Pages>>,
-    /// The memory of the loaded leaves. `children` counts the children of the loaded branches.
+    /// The memory of the loaded leaves and the patches. `children` counts the children of the loaded branches.
     leaf_bytes: AtomicUsize,
     children: AtomicUsize,
     has_failed: AtomicBool,
-    /// The size of the nodes that have no page.
+    /// The size of the nodes that have no page, and of the patches.
     pub(super) dirty: Size,
     /// The former pages of the dirty nodes.
     pub(super) freed: Vec<u64>,
+    pub(super) promised: Option<Arc<Promised>>,
+    /// The promised pages below this number have been written.
+    pub(super) written: u64,
+    /// Whether to patch even the leaves that are in memory, so that they can still be evicted.
+    pub(super) is_short_of_memory: bool,
 }
 
 impl Clone for Pager {
@@ -74,13 +94,24 @@ impl Pager {
             has_failed: self.has_failed().into(),
             dirty: self.dirty,
             freed: Vec::new(),
+            promised: self.promised.clone(),
+            written: self.written,
+            is_short_of_memory: self.is_short_of_memory,
         }
     }
 
     /// Reads and decodes a page. Marks the map as failed if either step fails.
     pub(super) fn read<N>(&self, number: Option<u64>, decode: impl FnOnce(&Bytes) -> Option<N>) -> Option<N> {
         let node = self.pages.as_ref().zip(number).and_then(|(pages, number)| {
-            let node = decode(&pages.read(number)?);
+            let page = match self.promise(number) {
+                Some(derived) => {
+                    let mut page = Vec::new();
+                    derived.encode(&**pages, &mut page)?;
+                    codec::seal(page).into_boxed_slice().into()
+                }
+                None => pages.read(number)?,
+            };
+            let node = decode(&page);
             if node.is_none() {
                 pages.note_damage();
             }
@@ -90,12 +121,18 @@ impl Pager {
         node
     }
 
+    /// Returns the means to build a page, if it is promised and not yet written.
+    pub(super) fn promise(&self, number: u64) -> Option<&Arc<dyn Derived>> {
+        self.promised.as_ref().filter(|_| number >= self.written)?.pages.get(&number)
+    }
+
     pub(super) fn has_failed(&self) -> bool {
         self.has_failed.load(Relaxed)
     }
 
     pub(super) fn memory_bytes(&self) -> usize {
-        self.leaf_bytes.load(Relaxed) + self.children.load(Relaxed) * CHILD_MEMORY_BYTES
+        let promised = self.promised.as_ref().map_or(0, |promised| promised.memory_bytes);
+        promised + self.leaf_bytes.load(Relaxed) + self.children.load(Relaxed) * CHILD_MEMORY_BYTES
     }
 
     pub(super) fn clean_bytes(&self) -> usize {
@@ -115,13 +152,13 @@ impl Pager {
         }
     }
 
-    /// Accounts for an entry added to a dirty leaf.
+    /// Accounts for a new patch, or an entry added to a dirty leaf.
     pub(super) fn added(&mut self, entry: Size) {
         *self.leaf_bytes.get_mut() += entry.memory_bytes;
         self.dirty += entry;
     }
 
-    /// Accounts for an entry removed from a dirty leaf.
+    /// Reverses [`Pager::added`].
     pub(super) fn removed(&mut self, entry: Size) {
         self.dropped(entry.memory_bytes, 0);
         self.dirty -= entry;

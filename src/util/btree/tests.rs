@@ -19,10 +19,11 @@ pub(crate) struct MemoryPages {
 
 impl MemoryPages {
     pub(crate) fn write(&self, unwritten: Vec<Unwritten>, freed: &[u64]) {
-        let mut pages = self.pages.lock();
         for page in unwritten {
-            assert!(pages.insert(page.number, page.sealed_behind(&[]).into()).is_none(), "a page is written once");
+            let (number, bytes) = (page.number, page.sealed_behind(&[]));
+            assert!(self.pages.lock().insert(number, bytes.into()).is_none(), "a page is written once");
         }
+        let mut pages = self.pages.lock();
         assert!(freed.iter().all(|number| pages.remove(number).is_some()), "a page is freed once");
     }
 }
@@ -63,6 +64,10 @@ impl Entry for Item {
     fn read(reader: &mut Reader<'_>, _: Option<&Item>) -> Result<Item, Damaged> {
         Ok((reader.array()?, reader.u32()?))
     }
+
+    fn skip<'a>(reader: &mut Reader<'a>) -> Result<(&'a [u8], bool), Damaged> {
+        Ok((&reader.slice(6)?[..2], false))
+    }
 }
 
 /// A map and its pages.
@@ -70,38 +75,57 @@ struct Paged {
     map: RankedMap<Item>,
     pages: Arc<MemoryPages>,
     next: u64,
+    /// The new and the obsolete pages of the write-back in progress.
+    pending: (Vec<Unwritten>, Vec<u64>),
 }
 
 impl Paged {
     fn of(mut map: RankedMap<Item>) -> Paged {
         let pages = Arc::new(MemoryPages::default());
         map.keep_in(pages.clone());
-        Paged { map, pages, next: 0 }
+        Paged { map, pages, next: 0, pending: Default::default() }
+    }
+
+    fn begin_write_back(&mut self) -> Vec<u8> {
+        self.finish_write_back();
+        let mut root = Vec::new();
+        self.pending.1 = self.map.write_back(&mut self.next, &mut self.pending.0, &mut root);
+        root
+    }
+
+    fn finish_write_back(&mut self) {
+        let (unwritten, freed) = std::mem::take(&mut self.pending);
+        self.pages.write(unwritten, &freed);
+        self.map.note_written(self.next);
     }
 
     /// Writes the map back, and returns a copy opened from the pages.
     fn write_back(&mut self) -> RankedMap<Item> {
-        let (mut unwritten, mut root) = (Vec::new(), Vec::new());
-        let freed = self.map.write_back(&mut self.next, &mut unwritten, &mut root);
-        self.pages.write(unwritten, &freed);
+        let root = self.begin_write_back();
+        self.finish_write_back();
         RankedMap::read(&mut Reader::new(&root), self.pages.clone()).unwrap()
     }
 }
 
 /// Checks a subtree's invariants. Returns the memory of its loaded leaves and of its dirty leaves.
 fn check_node(child: &Child<Item>, height: Option<u8>) -> (usize, usize) {
-    let Some(node) = child.node.get() else { return (0, 0) };
+    let patch = child.patch.as_ref().map_or(0, |patch| patch.size().memory_bytes);
+    let undecoded = patch + child.encoded.get().map_or(0, |leaf| leaf.memory_bytes());
+    let Some(node) = child.node.get() else { return (undecoded, patch) };
     assert!(child.length == node.length() && height.is_none_or(|height| height == node.height() && child.length > 0));
     match &**node {
         Node::Leaf(leaf) => {
             assert_eq!(leaf.bytes, leaf.entries.iter().map(Entry::bytes).sum::<usize>());
             assert!(leaf.len() <= leaf_entries_max());
             let memory = node.size().memory_bytes;
-            (memory, if child.page.is_none() { memory } else { 0 })
+            (memory + undecoded, if child.page.is_none() { memory } else { patch })
         }
         Node::Branch(branch) => {
             assert!(branch.children.len() <= children_max());
-            assert!(child.page.is_none() || branch.children.iter().all(|child| child.page.is_some()));
+            assert!(
+                child.page.is_none()
+                    || branch.children.iter().all(|child| child.page.is_some() && child.patch.is_none())
+            );
             let each = branch.children.iter().map(|child| check_node(child, Some(branch.height - 1)));
             each.fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1))
         }
@@ -134,7 +158,8 @@ proptest! {
             match upkeep {
                 0 => drop(paged.write_back()),
                 1 => paged.map = paged.write_back(),
-                2..6 => drop(paged.map.evict(usize::from(key) * 100, paged.next)),
+                2..6 => drop(paged.map.evict(usize::from(key) * 100, paged.next - paged.pending.0.len() as u64)),
+                6..8 => drop(paged.begin_write_back()),
                 _ => {}
             }
             if at == 1700 {
@@ -142,7 +167,12 @@ proptest! {
             }
             let (map, item) = (&mut paged.map, (key.to_be_bytes(), at * 7919 % bytes_max));
             match (removes && at > 1500) || at > 2000 {
-                true => prop_assert_eq!(map.remove((number(key), &item.0)), naive.remove(&key)),
+                true if at % 2 == 0 && naive.remove(&key).is_some() => _ = map.remove_existing((number(key), &item.0)),
+                false if at % 2 == 0 && !naive.contains_key(&key) => {
+                    map.insert_new(number(key), item);
+                    naive.insert(key, item);
+                }
+                true => prop_assert_eq!(map.remove_if((number(key), &item.0), |_| true), naive.remove(&key)),
                 false => prop_assert_eq!(map.insert(number(key), item), naive.insert(key, item)),
             }
         }
@@ -160,7 +190,7 @@ proptest! {
             check(map, &naive);
             let rank = naive.range(..probe).count();
             let rest = || naive.range(probe..).map(|(key, entry)| (number(*key), entry));
-            prop_assert_eq!((map.rank(key), map.get(key)), (rank, naive.get(&probe)));
+            prop_assert_eq!((map.get(key), map.rank(key)), (naive.get(&probe).map(Cow::Borrowed), rank));
             prop_assert!(map.range(rank..rank + 7).eq(rest().take(7)));
             prop_assert!(map.from(key).eq(rest()));
         }
@@ -179,7 +209,7 @@ fn a_bulk_load_makes_the_same_map_as_inserting() {
         paged.pages.write(unwritten, &[]);
         check(&paged.map, &naive);
         for key in (0..entries).filter(|key| key % 5 > 0) {
-            assert_eq!(paged.map.remove((number(key), &key.to_be_bytes())), naive.remove(&key));
+            assert_eq!(paged.map.remove_if((number(key), &key.to_be_bytes()), |_| true), naive.remove(&key));
         }
         check_node(&paged.map.root, None);
         check(&paged.write_back(), &naive);
@@ -208,9 +238,10 @@ fn a_change_reads_and_writes_one_node_of_each_height() {
     let (all, key) = (paged.next, 7777u16);
     assert_eq!(paged.map.insert(key.into(), (key.to_be_bytes(), 999)), Some((key.to_be_bytes(), 1000)));
     let heights = usize::from(paged.map.root.node.get().unwrap().height()) + 1;
+    let reads = paged.pages.reads.load(Relaxed);
     paged.write_back();
     assert!(all > 2500 && heights > 3);
-    assert_eq!((paged.pages.reads.load(Relaxed), (paged.next - all) as usize), (heights, heights));
+    assert_eq!((reads, (paged.next - all) as usize), (heights, heights));
 }
 
 #[test]
@@ -246,4 +277,19 @@ fn a_missing_corrupted_or_swapped_page_is_detected() {
         assert!(walked.for_each(|_| ()).is_none() && walked.has_failed());
         assert!(searched.get((9, &[0, 9])).is_none() && searched.has_failed());
     }
+}
+
+#[test]
+fn scattered_changes_keep_only_their_own_entries_in_memory() {
+    let mut paged = filled(20_000, 50);
+    let all = paged.map.dirty().memory_bytes;
+    paged.write_back();
+    paged.map.evict(usize::MAX, paged.next);
+    for key in (200u16..19_800).step_by(100) {
+        paged.map.remove_existing((key.into(), &key.to_be_bytes()));
+        paged.map.insert_new(key.into(), (key.to_be_bytes(), 51));
+    }
+    assert_eq!(paged.pages.reads.load(Relaxed), 0);
+    assert!(paged.map.dirty().memory_bytes < all / 20);
+    assert_eq!(paged.write_back().range(0..20_000).filter(|(_, item)| item.1 == 51).count(), 196);
 }

@@ -215,10 +215,13 @@ fn is_around_member(command: &[u8]) -> bool {
     is(command, "GEORADIUSBYMEMBER") || is(command, "GEORADIUSBYMEMBER_RO")
 }
 
-/// The score ranges of the cells that a single-key command searches. The list is empty if the request is invalid.
+/// The score ranges of the cells that a command searches. The list is empty if the request is invalid.
 pub fn ranges(arguments: &[Bytes], members: &[Member]) -> Vec<ScoreRange> {
-    // Without STORE, the GEORADIUS commands are equivalent to their read-only variants.
-    let form = if is(&arguments[0], "GEOSEARCH") { Form::Search } else { Form::RadiusReadOnly };
+    let form = match &arguments[0] {
+        name if is(name, "GEOSEARCH") => Form::Search,
+        name if is(name, "GEOSEARCHSTORE") => Form::SearchStore,
+        _ => Form::Radius,
+    };
     let asked = Request::of(arguments, form, members).and_then(|request| request.check(form, &arguments[0]));
     let cells = asked.map(|(center, shape, _)| cover(center, shape)).unwrap_or_default();
     cells.into_iter().map(|cell| cell.scores()).map(|(from, to)| (score_order(from), score_order(to))).collect()

@@ -4,9 +4,13 @@ use super::{LIST, removals};
 use crate::command::arguments::{integer, integer_from, is, syntax_error};
 use crate::command::collection::held::{change, members, number};
 use crate::command::collection::{Call, Effect};
-use crate::domain::collection::{Change, Held, Member};
+use crate::domain::collection::{Change, Elements, Held, Member};
 use crate::resp::reply::Reply;
 use bytes::Bytes;
+use std::ops::Range;
+
+/// The number of elements that `LPOS` compares before it checks whether it has enough matches.
+const COMPARED_AT_ONCE: usize = 512;
 
 /// LPOS's options.
 #[derive(Clone, Copy, Debug)]
@@ -59,27 +63,33 @@ fn limit(number: usize) -> usize {
 pub fn lpos(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     let options = Options::read(&call.arguments[3..])?;
     let list = members(keys, 0, LIST)?;
-    Effect::reply(find(options, list.len(), |place| list[place].value == call.arguments[2]))
+    let positions = |ranks: Range<usize>| Some(ranks.filter(|rank| list[*rank].value == call.arguments[2]).collect());
+    Effect::reply(find(options, list.len(), positions).unwrap_or(Reply::Null))
 }
 
-/// Evaluates `LPOS` on borrowed elements, without copying them. Returns `None` if the options are invalid.
-pub fn lpos_among(arguments: &[Bytes], elements: &[&[u8]]) -> Option<Reply> {
+/// Evaluates `LPOS` on the pages of a list. Returns `None` if the options are invalid or a page is missing.
+pub fn lpos_among(arguments: &[Bytes], elements: &dyn Elements) -> Option<Reply> {
     let options = Options::read(arguments.get(3..)?).ok()?;
-    Some(find(options, elements.len(), |place| elements[place] == arguments[2]))
+    find(options, elements.length()?, |ranks| elements.positions(ranks, &arguments[2]))
 }
 
-fn find(options: Options, length: usize, is_equal: impl Fn(usize) -> bool) -> Reply {
+/// Searches in chunks from one end, until there are enough matches. Returns `None` only if `positions` does.
+fn find(options: Options, length: usize, positions: impl Fn(Range<usize>) -> Option<Vec<usize>>) -> Option<Reply> {
     let wanted = options.count.map_or(1, limit);
     let skipped = usize::try_from(options.rank.unsigned_abs()).unwrap_or(usize::MAX) - 1;
-    let (matches, compared) = (|place: &usize| is_equal(*place), limit(options.compared_max));
-    let found: Vec<usize> = match options.rank > 0 {
-        true => (0..length).take(compared).filter(matches).skip(skipped).take(wanted).collect(),
-        false => (0..length).rev().take(compared).filter(matches).skip(skipped).take(wanted).collect(),
-    };
-    match options.count {
-        Some(_) => Reply::Array(found.into_iter().map(number).collect()),
-        None => found.first().map_or(Reply::Null, |place| number(*place)),
+    let (compared, mut found) = (limit(options.compared_max).min(length), Vec::new());
+    for from in (0..compared).step_by(COMPARED_AT_ONCE) {
+        let to = compared.min(from + COMPARED_AT_ONCE);
+        match options.rank > 0 {
+            true => found.extend(positions(from..to)?),
+            false => found.extend(positions(length - to..length - from)?.into_iter().rev()),
+        }
+        if found.len() >= skipped.saturating_add(wanted) {
+            break;
+        }
     }
+    let mut found = found.into_iter().skip(skipped).take(wanted).map(number);
+    Some(if options.count.is_some() { Reply::Array(found.collect()) } else { found.next().unwrap_or(Reply::Null) })
 }
 
 /// `LINSERT key BEFORE|AFTER pivot element`: returns the new length, -1 if the pivot is missing, or 0 if the list is.

@@ -26,9 +26,8 @@ use crate::util::codec::{Damaged, Reader, put_bytes, put_count, put_u8, put_u64}
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// `HSCAN` and related commands use name hashes as cursors. These must fit in a double, which is how some clients store
-/// them.
-const HASH_BITS: u32 = f64::MANTISSA_DIGITS;
+/// The length of the name hashes that are stored in pages.
+pub(super) const HASH_BITS: u32 = f64::MANTISSA_DIGITS;
 
 const OWN_ACTOR: u8 = 1;
 const OWN_WRITER: u8 = 2;
@@ -94,6 +93,12 @@ impl Entry for Pair {
         let (name_bytes, bytes) = (reader.u32()? as usize, reader.shared()?);
         (name_bytes <= bytes.len()).then_some(Pair { bytes, name_bytes }).ok_or(Damaged::Malformed("length of a name"))
     }
+
+    #[inline]
+    fn skip<'a>(reader: &mut Reader<'a>) -> Result<(&'a [u8], bool), Damaged> {
+        let name_bytes = reader.u32()? as usize;
+        Ok((reader.bytes()?.get(..name_bytes).ok_or(Damaged::Malformed("length of a name"))?, false))
+    }
 }
 
 /// A compact form of a member's sibling, with the rarely used fields boxed.
@@ -157,6 +162,18 @@ impl Entry for IndexEntry {
         let increments = (flags & ADDED != 0).then(|| read_increments(reader)).transpose()?;
         let added = increments.map(|increments| Box::new(Added { increments, counter: flags & COUNTER != 0 }));
         Ok(IndexEntry { dot: Dot { hlc, actor }, writer, expiry, pair: Pair::read(reader, None)?, added })
+    }
+
+    #[inline]
+    fn skip<'a>(reader: &mut Reader<'a>) -> Result<(&'a [u8], bool), Damaged> {
+        let (flags, _hlc) = (reader.u8()?, reader.u64()?);
+        if flags != 0 {
+            (flags & OWN_ACTOR != 0).then(|| read_actor(reader)).transpose()?;
+            (flags & OWN_WRITER != 0).then(|| reader.u64()).transpose()?;
+            (flags & OWN_REGISTER != 0).then(|| read_register(reader)).transpose()?;
+            (flags & ADDED != 0).then(|| read_increments(reader)).transpose()?;
+        }
+        Ok((Pair::skip(reader)?.0, flags & (OWN_ACTOR | OWN_WRITER | OWN_REGISTER) != 0))
     }
 }
 

@@ -131,6 +131,18 @@ impl Indexed {
         freed + self.members.evict(bytes.saturating_sub(freed), written)
     }
 
+    /// Notes that the pages below `written` can be read from the store. Call it before deleting the freed pages.
+    pub fn note_written(&mut self, written: u64) {
+        self.members.note_written(written);
+        self.scores.note_written(written);
+    }
+
+    /// From now on, keeps changed pages evictable where possible.
+    pub fn save_memory(&mut self) {
+        self.members.save_memory();
+        self.scores.save_memory();
+    }
+
     /// Every page that the index uses or has not yet freed, or `None` if it [has failed](Indexed::has_failed).
     pub fn pages(&self) -> Option<Vec<u64>> {
         let mut pages = Vec::new();

@@ -3,17 +3,19 @@
 
 use super::Indexed;
 use super::entry;
-use crate::domain::allowance::DECODED_MEMBER_BYTES;
+use crate::domain::allowance::{DECODED_MEMBER_BYTES, Meter};
 use crate::domain::collection::{
-    AccessPattern, Collection, Ends, Evaluation, Evaluator, FindRanges, Held, INTEGER_SET_MEMBERS_MAX, Kind, Member,
-    Ordered, Request, Rest, Selection, sort_integer_set,
+    AccessPattern, Collection, Elements, Ends, Evaluation, Evaluator, FindRanges, Held, INTEGER_SET_MEMBERS_MAX, Kind,
+    Member, Ordered, Request, Rest, Selection, sort_integer_set,
 };
+use crate::util::btree::Entry;
 use crate::util::codec::integer::parse_integer;
 use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-/// The maximum number of members in a selected range. Larger results are streamed from a [listing](super::listing).
+/// Up to this many members are selected without claiming memory. A read of a longer range uses a
+/// [listing](super::listing).
 pub(super) const SHOWN_MAX: usize = 4096;
 
 /// A search over more members than this reads the whole collection instead, through the path that accounts for memory.
@@ -21,6 +23,13 @@ const SEARCHED_MAX: usize = 64 * SHOWN_MAX;
 
 /// The number of elements that a search compares before it checks whether it has enough matches.
 const SEARCHED_AT_ONCE: usize = 256;
+
+/// The pages of a random sample of up to this size stay in memory.
+const CACHED_SAMPLE_MAX: usize = 64;
+
+/// A cursor of `HSCAN` and related commands is this many leading bits of a name's hash. Lua would round a whole hash when
+/// it prints it.
+const CURSOR_BITS: u32 = 26;
 
 impl Ordered for Indexed {
     fn count(&self) -> usize {
@@ -40,13 +49,35 @@ impl Ordered for Indexed {
     }
 }
 
+impl Elements for Indexed {
+    fn length(&self) -> Option<usize> {
+        (self.kind == Kind::List).then(|| self.len())
+    }
+
+    fn borrow(&self, ranks: Range<usize>) -> Option<Vec<&[u8]>> {
+        let mut elements = (ranks.len() <= SHOWN_MAX).then(|| Vec::with_capacity(ranks.len()))?;
+        elements.extend(self.members.range(ranks).map(|(_, entry)| entry.pair.value()));
+        self.unless_failed(elements)
+    }
+
+    fn positions(&self, ranks: Range<usize>, value: &[u8]) -> Option<Vec<usize>> {
+        let (mut rank, mut found) = (ranks.start, Vec::new());
+        self.members.visit(ranks, |_, entry| {
+            found.extend((entry.pair.value() == value).then_some(rank));
+            rank += 1;
+        })?;
+        Some(found)
+    }
+}
+
 impl Indexed {
     /// Evaluates a command on the members that it needs. `None` if it needs all of them, or a page is missing.
     pub fn evaluate(&self, request: &Request, evaluator: Evaluator, now_ms: u64) -> Option<Evaluation> {
         if self.kind == Kind::Stream && matches!(request.needs, AccessPattern::Ordered) {
             return self.unless_failed((evaluator.evaluate_stream)(request, self, now_ms));
         }
-        Some((evaluator.evaluate)(request, &self.select(request)?, now_ms))
+        let mut meter = request.allowance.meter();
+        Some((evaluator.evaluate)(request, &self.select(request, &mut meter)?, now_ms))
     }
 
     /// About how much memory a command takes that has to see all members.
@@ -54,11 +85,17 @@ impl Indexed {
         self.bytes() + self.len() * DECODED_MEMBER_BYTES
     }
 
-    /// Selects the members that a command needs. Returns `None` if it needs more than a selection can hold.
-    pub fn select(&self, request: &Request) -> Option<Selection> {
+    /// Selects the members that a command needs, and adds a large selection to `meter`. Returns `None` if it needs all
+    /// members, or does not get the memory.
+    pub fn select(&self, request: &Request, meter: &mut Meter) -> Option<Selection> {
         let (mut members, mut rest, mut arguments) = (Vec::new(), None, None);
         let is_scored = self.kind == Kind::SortedSet;
         let length = self.len();
+        let mut admit = |count: usize| {
+            let fits =
+                count <= SHOWN_MAX || (count < length && meter.add(self.decoded_bytes() / length * count).is_ok());
+            fits.then_some(count)
+        };
         match request.needs {
             AccessPattern::All
             | AccessPattern::Each
@@ -67,14 +104,12 @@ impl Indexed {
             | AccessPattern::Siblings => return None,
             AccessPattern::Number => {}
             AccessPattern::Named | AccessPattern::Paired { .. } => members = self.named(request.names()?),
-            AccessPattern::First(count) => members.extend(self.members(0..count.min(length))),
-            AccessPattern::Last(count) => members.extend(self.members(length.saturating_sub(count)..length)),
+            AccessPattern::First(count) => members.extend(self.members(0..admit(count.min(length))?)),
+            AccessPattern::Last(count) => members.extend(self.members(length - admit(count.min(length))?..length)),
             AccessPattern::Ranks { start, end, is_reverse, arguments: naming } => {
                 let ranks = between(start, end, length);
                 let ranks = if is_reverse { length - ranks.end..length - ranks.start } else { ranks };
-                if ranks.len() > SHOWN_MAX {
-                    return None;
-                }
+                admit(ranks.len())?;
                 // A command that takes one index distinguishes a missing element from a missing list. Give it a list of
                 // one element and an index that is out of range.
                 let (ranks, range) = match naming {
@@ -86,9 +121,7 @@ impl Indexed {
             }
             AccessPattern::Outside { start, end } => {
                 let kept = between(start, end, length);
-                if length - kept.len() > SHOWN_MAX {
-                    return None;
-                }
+                admit(length - kept.len())?;
                 members.extend(self.members(0..kept.start).chain(self.members(kept.end..length)));
                 // Pass an empty range, so that every selected member is outside it.
                 arguments = Some(with_range(request, &["1", "0"]));
@@ -102,27 +135,24 @@ impl Indexed {
                 // The reply says that the pivot is missing, so it must not be adjusted by the list's length.
                 None => (members, rest) = (self.members(0..1).collect(), Some(Rest::Count(0))),
             },
-            AccessPattern::Repeated(count) if count <= SHOWN_MAX => {
+            AccessPattern::Repeated(count) => {
                 let mut random = random(request.seed);
-                let ranks = std::iter::repeat_with(|| random(length)).take(count);
-                members.extend(ranks.flat_map(|rank| self.members(rank..rank + 1)));
+                members = self.sample(std::iter::repeat_with(|| random(length)).take(admit(count)?))?;
                 let mut all = request.arguments.clone();
                 *all.get_mut(2)? = count.to_string().into();
                 arguments = Some(all);
             }
             AccessPattern::Drawn(count) if count >= length && self.is_integer_set() => members = self.integers(),
-            AccessPattern::Drawn(count) if count.min(length) <= SHOWN_MAX => {
-                let ranks = drawn(request.seed, count, length);
-                members.extend(ranks.into_iter().flat_map(|rank| self.members(rank..rank + 1)));
+            AccessPattern::Drawn(count) => {
+                members = self.sample(drawn(request.seed, admit(count.min(length))?, length).into_iter())?
             }
-            AccessPattern::Least(count) if is_scored && count <= SHOWN_MAX => {
-                members = self.scored(0..count.min(length))
-            }
-            AccessPattern::Greatest(count) if is_scored && count <= SHOWN_MAX => {
-                members = self.scored(length.saturating_sub(count)..length);
+            AccessPattern::Least(count) if is_scored => members = self.scored(0..admit(count.min(length))?),
+            AccessPattern::Greatest(count) if is_scored => {
+                members = self.scored(length - admit(count.min(length))?..length)
             }
             AccessPattern::Span { skipped, .. } if is_scored => {
-                let ranks = self.span(request).filter(|ranks| ranks.len() <= SHOWN_MAX)?;
+                let ranks = self.span(request)?;
+                admit(ranks.len())?;
                 members = self.scored(ranks);
                 // If a command has several `LIMIT` options, the last one wins.
                 let no_limit = ["LIMIT", "0", "-1"].map(Bytes::from);
@@ -143,19 +173,10 @@ impl Indexed {
                 (members, rest) = (self.integers(), Some(Rest::Cursor(0)))
             }
             AccessPattern::Page { from, count } => {
-                let (mut entries, mut last) = (self.members.from((from, &[])).peekable(), None);
-                // Names with the same hash share a cursor, so they must be returned together.
-                while let Some((hash, entry)) =
-                    entries.next_if(|(hash, _)| members.len() < count.clamp(1, SHOWN_MAX) || last == Some(*hash))
-                {
-                    last = Some(hash);
-                    members.push(self.shown(entry));
-                }
-                rest = Some(Rest::Cursor(entries.peek().map_or(0, |(hash, _)| *hash)));
+                let next;
+                (members, next) = self.page(from, count.clamp(1, SHOWN_MAX));
+                rest = Some(Rest::Cursor(next));
             }
-            // The command needs too many members.
-            AccessPattern::Drawn(_) | AccessPattern::Repeated(_) => return None,
-            AccessPattern::Least(_) | AccessPattern::Greatest(_) if is_scored => return None,
             // The command will fail with a type error, so it needs no members.
             AccessPattern::Least(_)
             | AccessPattern::Greatest(_)
@@ -171,23 +192,42 @@ impl Indexed {
         })
     }
 
-    /// Borrows the list elements that a command needs. Returns `None` if they are not contiguous, or too many for one
-    /// reply.
-    pub fn elements(&self, needs: AccessPattern) -> Option<Vec<&[u8]>> {
-        let length = self.len();
-        let ranks = match needs {
-            AccessPattern::First(count) => 0..count.min(length),
-            AccessPattern::Last(count) => length.saturating_sub(count)..length,
-            AccessPattern::Ranks { start, end, is_reverse: false, .. } => between(start, end, length),
-            AccessPattern::Elements => 0..length,
-            _ => return None,
-        };
-        if self.kind != Kind::List || (ranks.len() > SHOWN_MAX && needs != AccessPattern::Elements) {
-            return None;
+    /// Returns about `count` members from a cursor on, and the next cursor.
+    fn page(&self, cursor: u64, count: usize) -> (Vec<Member>, u64) {
+        // Release 0bff53c1 uses whole hashes, and takes a short cursor for a position near the start. A scan that has
+        // been on such a node keeps its long cursors, so that it starts over at most once.
+        let is_short = cursor >> CURSOR_BITS == 0 && !self.kind.is_ordered();
+        let shift = if is_short { entry::HASH_BITS - CURSOR_BITS } else { 0 };
+        let (mut members, mut last) = (Vec::new(), None);
+        for (hash, entry) in self.members.from((cursor << shift, &[])) {
+            // Names that share a cursor must be returned together.
+            if last.replace(hash >> shift) != Some(hash >> shift) && members.len() >= count {
+                return (members, hash >> shift);
+            }
+            members.push(self.shown(entry));
         }
-        let mut elements = Vec::with_capacity(ranks.len());
-        elements.extend(self.members.range(ranks).map(|(_, entry)| entry.pair.value()));
-        self.unless_failed(elements)
+        (members, 0)
+    }
+
+    /// The members at random ranks. A large sample touches most pages, so it does not cache them.
+    fn sample(&self, ranks: impl Iterator<Item = usize>) -> Option<Vec<Member>> {
+        let mut ranks: Vec<(usize, usize)> = ranks.zip(0..).collect();
+        if ranks.len() <= CACHED_SAMPLE_MAX {
+            return Some(ranks.into_iter().flat_map(|(rank, _)| self.members(rank..rank + 1)).collect());
+        }
+        ranks.sort_unstable();
+        let mut members = vec![None; ranks.len()];
+        for run in ranks.chunk_by(|one, next| next.0 - one.0 < SEARCHED_AT_ONCE) {
+            let (mut rank, mut wanted) = (run[0].0, run.iter().peekable());
+            self.members.visit(rank..run[run.len() - 1].0 + 1, |_, entry| {
+                while let Some((_, place)) = wanted.next_if(|(own, _)| *own == rank) {
+                    // A copy, so that the member does not keep its page in memory.
+                    members[*place] = Some(entry::Pair::new(entry.pair.name(), &self.shown(entry).value).member());
+                }
+                rank += 1;
+            })?;
+        }
+        members.into_iter().collect()
     }
 
     /// Whether this is a set whose members are listed in [ascending order](sort_integer_set).

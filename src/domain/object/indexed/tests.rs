@@ -420,17 +420,28 @@ proptest! {
 }
 
 #[test]
-fn scan_returns_each_member_once_when_cursors_are_stored_as_doubles() {
+fn scan_returns_each_member_once_with_cursors_that_lua_prints_exactly() {
     let indexed = Indexed::of(filled(Kind::Hash, 250)).unwrap();
     let (mut from, mut returned) = (0, Vec::new());
     while from != 0 || returned.is_empty() {
-        let selection = indexed.select(&request(AccessPattern::Page { from, count: 3 })).unwrap();
+        let request = request(AccessPattern::Page { from, count: 3 });
+        let selection = indexed.select(&request, &mut request.allowance.meter()).unwrap();
         let collection::Held::Collection(page) = selection.held else { panic!("a hash") };
         returned.extend(page.members.into_iter().map(|member| member.name));
         let collection::Rest::Cursor(next) = selection.rest else { panic!("a page has a cursor") };
-        from = next as f64 as u64;
+        assert!(next < 10u64.pow(14));
+        from = next;
     }
     assert_eq!(returned, names(&indexed));
+}
+
+#[test]
+fn a_scan_continues_with_the_long_cursors_of_the_previous_release() {
+    let indexed = Indexed::of(filled(Kind::Hash, 250)).unwrap();
+    let hash = |rank: usize| entry::key(Kind::Hash, &names(&indexed)[rank]).0;
+    let request = request(AccessPattern::Page { from: hash(7), count: 3 });
+    let selection = indexed.select(&request, &mut request.allowance.meter()).unwrap();
+    assert_eq!(selection.rest, collection::Rest::Cursor(hash(10)));
 }
 
 #[test]

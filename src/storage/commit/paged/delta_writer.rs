@@ -2,8 +2,8 @@
 //! [write-back](super::write_back) by a small step.
 //!
 //! # Contract
-//! - One change writes at most a small multiple of its own size (or of the size of its pages, under memory pressure)
-//!   plus [`piece_bytes`]. No change waits for the whole collection to be written.
+//! - One change writes at most a small multiple of its own size plus [`piece_bytes`], and up to
+//!   [`HURRIED_BYTES_MAX`] more under memory pressure. No change waits for the whole collection to be written.
 //! - While a collection is busy and memory is sufficient, the deltas between two write-backs grow to twice the size of
 //!   the pages that they changed. This amortizes the cost of writing pages over many changes.
 
@@ -41,6 +41,12 @@ pub(in crate::storage::commit) fn piece_bytes() -> usize {
 /// The bytes of pages to write for each byte of deltas.
 const WRITTEN_PER_LOGGED: usize = 8;
 
+/// Under memory pressure, a write-back frees memory this many times as fast as changes use it.
+const FREED_PER_DIRTIED: usize = 8;
+
+/// The most that memory pressure adds to the pages that one batch writes.
+const HURRIED_BYTES_MAX: usize = 8 << 20;
+
 /// The number of obsolete blocks and pages that are removed in one step.
 fn removed_at_once() -> usize {
     if cfg!(test) || is_simulated() { 8 } else { 128 }
@@ -72,7 +78,7 @@ pub(in crate::storage::commit) struct Open {
     end: u64,
     /// The size of the deltas that no write-back covers yet.
     logged_bytes: usize,
-    /// The index's dirty bytes after the last change. `changes_seen` is its change count at the last check.
+    /// The index's dirty memory after the last change. `changes_seen` is its change count at the last check.
     dirty_bytes: usize,
     changes_seen: u64,
     /// Keys to remove when the record is replaced.
@@ -113,7 +119,7 @@ impl Open {
             None => (Block::behind(layout.before), next),
         };
         Open {
-            dirty_bytes: indexed.dirty().bytes,
+            dirty_bytes: indexed.dirty().memory_bytes,
             changes_seen: indexed.changes(),
             indexed,
             pages,
@@ -246,8 +252,12 @@ impl Open {
         let removed = self.take_obsolete(key, is_committed);
         let mut bytes = WRITTEN_PER_LOGGED * logged;
         if is_under_pressure {
-            // Write pages faster than they become dirty.
-            bytes += piece_bytes() + 2 * self.indexed.dirty().bytes.saturating_sub(self.dirty_bytes);
+            self.indexed.save_memory();
+            let dirty = self.indexed.dirty();
+            let all = self.write_back.as_ref().map_or(dirty, |write_back| write_back.size);
+            let to_free = FREED_PER_DIRTIED * dirty.memory_bytes.saturating_sub(self.dirty_bytes);
+            bytes +=
+                piece_bytes() + (to_free.saturating_mul(all.bytes) / all.memory_bytes.max(1)).min(HURRIED_BYTES_MAX);
         }
         let written = match self.write_back {
             Some(_) => self.write_back(key, bytes, is_committed),
@@ -256,7 +266,7 @@ impl Open {
             }
             None => Written::default(),
         };
-        self.dirty_bytes = self.indexed.dirty().bytes;
+        self.dirty_bytes = self.indexed.dirty().memory_bytes;
         // A new root may write a new note under the same key, which must not be removed.
         let removed = removed.into_iter().filter(|gone| written.note.as_ref().is_none_or(|note| note.key() != gone));
         Written { block, removed: removed.collect(), ..written }
@@ -286,6 +296,7 @@ impl Open {
         if write_back.has_pages_left() || !is_committed(&last_page()) {
             let first_page = write_back.written();
             let pages = write_back.write(bytes, &self.pages);
+            self.indexed.note_written(write_back.written());
             self.write_back = Some(write_back);
             return Written { pages, first_page, ..Written::default() };
         }
@@ -309,9 +320,10 @@ impl Open {
         }
         let next_page = self.pages.next.load(Relaxed);
         let mut layout = Layout { first_block: self.number, before: self.block.before(), next_page, ..self.layout };
+        let size = self.indexed.dirty();
         let shadow = self.indexed.write_back(&mut layout);
         self.pages.next.store(layout.next_page, Relaxed);
         (self.logged_bytes, self.dirty_bytes) = (0, 0);
-        WriteBack::new(key, layout, shadow)
+        WriteBack::new(key, layout, size, shadow)
     }
 }

@@ -60,7 +60,7 @@ impl Shared {
     fn load(&self, key: &[u8], losses: u64) -> Result<Option<Slot>, StorageError> {
         let Some(record) = self.newest(key)?.filter(|record| is_large_collection(record)) else { return Ok(None) };
         let Some(stored) = self.stored(key, &record)? else { return Ok(Some(Slot::DAMAGED)) };
-        let Some(indexed) = stored.index() else {
+        let Some(indexed) = stored.index(self.indexes.budget() / 2) else {
             return match stored.pages.failure() {
                 Some(Failure::Unreadable(error)) => Err(error.clone()),
                 Some(Failure::Damaged) => Ok(Some(Slot::DAMAGED)),

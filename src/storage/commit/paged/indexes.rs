@@ -271,6 +271,10 @@ impl Indexes {
         }
     }
 
+    pub(in crate::storage::commit) fn budget(&self) -> usize {
+        self.slots.lock().budget
+    }
+
     /// Returns the memory in use and the number of evicted indexes.
     pub(in crate::storage::commit) fn stats(&self) -> (u64, u64) {
         let slots = self.slots.lock();

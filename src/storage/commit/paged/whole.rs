@@ -33,7 +33,8 @@ impl Stored {
     }
 
     /// Builds the index. Returns `None` if the collection cannot be indexed or a page has [failed](PagesOf::failure).
-    pub(in crate::storage::commit) fn index(&self) -> Option<Indexed> {
+    /// The deltas may touch every page, so at most about `cached_bytes` of pages are kept in memory.
+    pub(in crate::storage::commit) fn index(&self, cached_bytes: usize) -> Option<Indexed> {
         if !is_root(&self.record) {
             let record = delta::replay(Record::decode(&self.record).ok()?, &self.chain.blocks);
             let mut indexed = Indexed::of(record.ok()?)?;
@@ -44,6 +45,9 @@ impl Stored {
         for block in &self.chain.blocks {
             let deltas = delta::read_block(block).inspect_err(|_| self.pages.note_damage()).ok()?;
             deltas.into_iter().try_for_each(|delta| indexed.redo(delta))?;
+            if let Some(excess @ 1..) = indexed.clean_bytes().checked_sub(cached_bytes) {
+                indexed.evict(excess, u64::MAX);
+            }
         }
         Some(indexed)
     }

@@ -7,7 +7,7 @@
 use super::pages::PagesOf;
 use crate::domain::object::indexed::root::{Layout, Shadow};
 use crate::storage::key_value::KeyValue;
-use crate::util::btree::Unwritten;
+use crate::util::btree::{Size, Unwritten};
 use bytes::Bytes;
 use std::collections::VecDeque;
 
@@ -18,6 +18,8 @@ pub(in crate::storage::commit) struct WriteBack {
     pub(in crate::storage::commit) layout: Layout,
     /// The pages to remove along with the old record.
     pub(in crate::storage::commit) freed: Vec<u64>,
+    /// The size of all the changes that it covers.
+    pub(in crate::storage::commit) size: Size,
     pages: VecDeque<Unwritten>,
     /// The memory that the unwritten pages hold.
     memory_bytes: usize,
@@ -29,10 +31,19 @@ impl WriteBack {
     pub(in crate::storage::commit) fn new(
         key: &[u8],
         layout: Layout,
+        size: Size,
         Shadow { pages, root, freed }: Shadow,
     ) -> WriteBack {
         let memory_bytes = pages.iter().map(|page| page.size.memory_bytes).sum();
-        WriteBack { root: KeyValue::copied(key, root), layout, freed, pages: pages.into(), memory_bytes, owed_bytes: 0 }
+        WriteBack {
+            root: KeyValue::copied(key, root),
+            layout,
+            freed,
+            size,
+            pages: pages.into(),
+            memory_bytes,
+            owed_bytes: 0,
+        }
     }
 
     /// The number of the first page that is not written.

@@ -29,6 +29,7 @@ impl StoredIndex {
     fn write_back(&mut self) {
         let Shadow { pages, root, freed } = self.indexed.write_back(&mut self.layout);
         self.pages.write(pages, &freed);
+        self.indexed.note_written(self.layout.next_page);
         (self.root, self.block) = (root, Block::behind(0));
     }
 
@@ -195,7 +196,7 @@ fn index_with_a_lost_page_refuses_to_return_its_contents() {
         &|indexed| indexed.difference(&key, &outline).is_some(),
         &|indexed| indexed.unseen_by(&Context::new()).is_some(),
         &|indexed| indexed.part(&removal).is_some(),
-        &|indexed| indexed.select(&asked).is_some(),
+        &|indexed| indexed.select(&asked, &mut asked.allowance.meter()).is_some(),
         &|indexed| indexed.listing(&request(AccessPattern::Each)).and_then(|all| all.members(0, 300)).is_some(),
     ];
     for (at, answers) in answers.into_iter().enumerate() {

@@ -1,0 +1,55 @@
+//! A leaf that is cached as its page. It takes a fraction of the memory of a decoded leaf, and a lookup decodes only the
+//! entry that it finds.
+
+use super::entry::{Entry, Key};
+use crate::util::codec::{self, Damaged, Reader};
+use bytes::Bytes;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
+
+/// After this many lookups, a leaf is used often enough to be worth decoding.
+const LOOKUPS_MAX: usize = 256;
+
+#[derive(Debug)]
+pub(super) struct EncodedLeaf {
+    pub(super) page: Bytes,
+    lookups: AtomicUsize,
+}
+
+impl EncodedLeaf {
+    /// Checks a page's checksum and format. Returns the leaf and its number of entries.
+    pub(super) fn new<T: Entry>(page: &Bytes) -> Option<(EncodedLeaf, usize)> {
+        let mut reader = Reader::new(codec::unseal(page).ok()?);
+        let (format, length) = (reader.u8().ok()?, reader.u32().ok()?);
+        (format == T::FORMAT).then(|| (EncodedLeaf { page: page.clone(), lookups: 0.into() }, length as usize))
+    }
+
+    /// Includes the allocator's rounding.
+    pub(super) fn memory_bytes(&self) -> usize {
+        2 * size_of::<EncodedLeaf>() + self.page.len() + self.page.len() / 8
+    }
+
+    pub(super) fn is_hot(&self) -> bool {
+        self.lookups.load(Relaxed) >= LOOKUPS_MAX
+    }
+
+    pub(super) fn get<T: Entry>(&self, key: Key<'_>) -> Result<Option<T>, Damaged> {
+        self.lookups.fetch_add(1, Relaxed);
+        let (mut reader, mut before) = (Reader::over(&self.page), None);
+        reader.u8()?;
+        for _ in 0..reader.u32()? {
+            let number = reader.u64()?;
+            if number > key.0 {
+                break;
+            }
+            let mut start = reader.clone();
+            let (name, is_inherited_from) = T::skip(&mut reader)?;
+            if (number, name) == key {
+                return T::read(&mut start, before.as_ref()).map(Some);
+            } else if is_inherited_from {
+                before = Some(T::read(&mut start, before.as_ref())?);
+            }
+        }
+        Ok(None)
+    }
+}
