@@ -3,7 +3,7 @@
 use crate::harness::cluster::Cluster;
 use crate::harness::resp::{Connection, Value, request};
 use crate::harness::table::{check, words};
-use crate::harness::{info, wait};
+use crate::harness::wait;
 use std::thread::scope;
 
 const PATIENT: &[(&str, &str)] = &[("request-timeout-ms", "15000"), ("suspicion-timeout-ms", "15000")];
@@ -160,7 +160,8 @@ fn all_blocked_consumers_get_an_error_when_their_stream_expires() {
     cluster.connect(0).done("XGROUP CREATE s g $ MKSTREAM");
     let mut consumers = [0, 0, 1, 2, 3, 4].map(|at| cluster.connect(at));
     consumers.iter_mut().for_each(|consumer| consumer.send_lines(&["XREADGROUP GROUP g ann BLOCK 15000 STREAMS s >"]));
-    wait::until("all consumers are blocked", 10, || info::total(&cluster, "blocked_clients") == 6);
+    let has_blocked = |at| !cluster.connect(at).done("INFO clients").text().contains("\nblocked_clients:0");
+    wait::until("the consumers are blocked", 10, || (0..5).all(has_blocked));
     cluster.connect(0).done("PEXPIRE s 1500");
     for mut consumer in consumers {
         assert!(consumer.receive().unwrap().error().starts_with("NOGROUP "));
