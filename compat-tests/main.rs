@@ -53,6 +53,7 @@ mod transactions {
     mod faults;
     mod functions;
     mod isolation;
+    mod large;
     mod multi;
     mod scripts;
 }

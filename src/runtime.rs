@@ -1,6 +1,7 @@
 //! The process and its resources: clocks, randomness, sockets, TLS, the memory budget and the background throttle.
 
 pub mod env;
+pub mod offload;
 pub mod tls;
 pub mod memory_budget;
 pub mod throttle;

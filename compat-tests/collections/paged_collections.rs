@@ -154,12 +154,6 @@ fn a_slow_reader_keeps_its_snapshot_when_the_collection_is_deleted() {
     assert!(told.items().iter().map(|element| element.text()).eq((0..MEMBERS).map(|number| format!("{number:0500}"))));
 }
 
-/// On a busy machine, a very large transaction can stall its node for so long that the other nodes abort it.
-fn retry_if_aborted(mut run: impl FnMut() -> Value) -> Value {
-    let is_aborted = |reply: &Value| reply.is_error() && reply.error().contains("was too slow; nothing was changed");
-    (0..5).map(|_| run()).find(|reply| !is_aborted(reply)).expect("one of five attempts is not aborted")
-}
-
 #[test]
 fn very_long_collections_are_renamed_copied_and_stored() {
     let cluster = Cluster::start(3, &[("request-timeout-ms", "15000")]);
@@ -185,15 +179,11 @@ fn very_long_collections_are_renamed_copied_and_stored() {
     .into_iter()
     .enumerate()
     {
-        assert_eq!(retry_if_aborted(|| cluster.connect(at % 3).run(command)).to_string(), told, "{command}");
+        assert_eq!(cluster.connect(at % 3).run(command).to_string(), told, "{command}");
     }
     let mut writes_of = |command: &str| {
-        let mut before = 0;
-        let reply = retry_if_aborted(|| {
-            before = info::total(&cluster, "coordinated_puts");
-            connection.run(command)
-        });
-        assert_eq!(reply.integer(), MANY as i64, "{command}");
+        let before = info::total(&cluster, "coordinated_puts");
+        assert_eq!(connection.done(command).integer(), MANY as i64, "{command}");
         info::total(&cluster, "coordinated_puts") - before
     };
     assert!(writes_of("SUNIONSTORE z s") > 16, "in chunks");

@@ -42,7 +42,7 @@ fn clients<T: Send>(cluster: &Cluster, work: impl Fn(usize, &mut Connection) -> 
     })
 }
 
-fn fill(connection: &mut Connection, command: &str, count: usize, member: impl Fn(usize) -> String) {
+pub(super) fn fill(connection: &mut Connection, command: &str, count: usize, member: impl Fn(usize) -> String) {
     for first in (0..count).step_by(500) {
         let members: Vec<String> = (first..count.min(first + 500)).map(&member).collect();
         connection.done(&format!("{command} {}", members.join(" ")));

@@ -15,9 +15,8 @@
 //!
 //! A failed read changes nothing, so it never returns `NOQUORUM`. No error contains a line break.
 
-use crate::coordinator::request::chunked_write::WHOLE_MEMBERS_MAX;
 use crate::coordinator::request::oversized::SENT_BYTES_MAX;
-use crate::coordinator::transaction::open::{WORKSPACE_BYTES_MAX, WORKSPACE_KEYS_MAX};
+use crate::coordinator::transaction::footprint::COMMIT_BYTES_MAX;
 use crate::domain::key::KeyTooLong;
 use crate::dynamo::message::operation::Failure;
 use crate::membership::NotDone;
@@ -157,8 +156,8 @@ fn known(failure: &Failure) -> String {
         Failure::ScriptStopped => "a script in this transaction was killed or exceeded a limit".to_owned(),
         Failure::InDoubt => "too few home nodes confirmed the transaction in time".to_owned(),
         Failure::TransactionTooLarge => format!(
-            "a script or a transaction with streams may write at most {} MiB, use {WORKSPACE_KEYS_MAX} keys and store {WHOLE_MEMBERS_MAX} members at once",
-            WORKSPACE_BYTES_MAX >> 20
+            "the script or transaction exceeded its memory limit (request_bytes_max in INFO) or wrote more than {} MiB",
+            COMMIT_BYTES_MAX >> 20
         ),
         Failure::RacedOut => "the key changed too often while this command ran".to_owned(),
         Failure::SiblingsFull { limit } => {

@@ -12,6 +12,7 @@
 pub mod catalog;
 pub mod cache;
 pub mod threads;
+mod heap;
 pub mod calls;
 mod run;
 

@@ -170,26 +170,40 @@ async fn run_forwarded(
     answer.send(forward::answer_body(&outcomes));
 }
 
-fn replicate(coordinator: &Arc<Coordinator>, requests: Vec<data::Request>, are_puts: bool, answer: Responder) {
+fn replicate(coordinator: &Arc<Coordinator>, requests: Vec<data::Request>, are_puts: bool, mut answer: Responder) {
     let replica = &coordinator.replica;
     let reading = replica.fetch_ahead(requests.iter().map(data::Request::key));
     let is_slow = requests.iter().any(|request| replica.is_slow(request));
     if !is_slow && reading.is_none() && indexed_keys(&requests).all(|key| replica.index_state(key) != IndexState::Cold)
     {
-        return serve(coordinator, requests, (are_puts, false), answer);
+        return serve(coordinator, requests, are_puts, move |body| answer.send(body));
     }
     let (epoch, coordinator) = (replica.in_flight.enter(), coordinator.clone());
     spawn(async move {
         let _epoch = epoch;
-        if let Some(reading) = reading {
-            let _ = reading.await;
+        let work = async {
+            if let Some(reading) = reading {
+                let _ = reading.await;
+            }
+            for key in indexed_keys(&requests) {
+                coordinator.replica.load_index(key).await;
+            }
+            let (respond, responded) = tokio::sync::oneshot::channel();
+            let serving = move || serve(&coordinator, requests, are_puts, move |body| drop(respond.send(body)));
+            if is_slow {
+                drop(spawn_blocking(serving).await)
+            } else {
+                serving()
+            }
+            responded.await
+        };
+        // A node that is only waiting for its disk should count as late, so that another one replaces it.
+        match if is_slow { answer.with_progress(work).await } else { work.await } {
+            Ok(body) if is_slow => answer.send_copies(body).await,
+            Ok(body) => answer.send(body),
+            // After a panic, the call times out.
+            Err(_) => {}
         }
-        for key in indexed_keys(&requests) {
-            coordinator.replica.load_index(key).await;
-        }
-        let serving = move || serve(&coordinator, requests, (are_puts, is_slow), answer);
-        // After a panic nothing is answered, and the asker's deadline speaks.
-        if is_slow { drop(spawn_blocking(serving).await) } else { serving() }
     });
 }
 
@@ -204,8 +218,8 @@ fn indexed_keys(requests: &[data::Request]) -> impl Iterator<Item = &StorageKey>
 fn serve(
     coordinator: &Arc<Coordinator>,
     requests: Vec<data::Request>,
-    (are_puts, is_slow): (bool, bool),
-    answer: Responder,
+    are_puts: bool,
+    respond: impl FnOnce(Vec<u8>) + Send + 'static,
 ) {
     let view = coordinator.view();
     // Others may hear of the switch first. Were they refused here, fallbacks would count in its place, and those have nothing.
@@ -222,14 +236,13 @@ fn serve(
     let runtime = tokio::runtime::Handle::current();
     coordinator.replica.serve(requests, are_puts, terms, move |mut answers, old| {
         if old.is_empty() {
-            let body = data::responses_body(&answers);
-            return if is_slow { drop(runtime.spawn(boxed(answer.send_copies(body)))) } else { answer.send(body) };
+            return respond(data::responses_body(&answers));
         }
         let epoch = served.replica.in_flight.enter();
         runtime.spawn(boxed(async move {
             let _epoch = epoch;
             stale_copy::check_stale_copies(served, &mut answers, old).await;
-            answer.send(data::responses_body(&answers));
+            respond(data::responses_body(&answers));
         }));
     });
 }
@@ -308,11 +321,7 @@ fn data(coordinator: Arc<Coordinator>, from: NodeId, body: Bytes, answer: Respon
         Some(RequestKind::Subscriptions) => Survey::read(&rest).map(|survey| {
             spawn(async move { answer.send(surveyed_body(&coordinator.survey_here(&survey))) });
         }),
-        Some(RequestKind::Transaction) => {
-            let request = transaction::decode(&rest).ok_or(Damaged::Malformed("step of a transaction"));
-            let respond = move |response| answer.send(transaction::encode(&response));
-            request.map(|request| coordinator.serve_transaction(request, Box::new(respond)))
-        }
+        Some(RequestKind::Transaction) => return coordinator.serve_transaction_call(rest, answer),
         Some(RequestKind::Script) => {
             let request = transaction::decode(&rest).ok_or(Damaged::Malformed("request about scripts"));
             request

@@ -6,7 +6,7 @@
 //! - A single node takes its own [locks], and applies the workspace in one atomic batch. It releases the locks as soon
 //!   as the batch is submitted, so transactions on one key share commits. The store keeps their order.
 //! - A cluster follows the protocol in [`crate::dynamo::transaction`]. The [executor] and its `group` drive it for the
-//!   client's node, and [participant], `copies`, `drafts` and `recovery` for the home nodes.
+//!   client's node, and [participant], `copies`, `drafts`, `applying` and `recovery` for the home nodes.
 //!
 //! # Contract
 //! - No other command reads or changes a locked key. Scans, flushes and background work take no locks.
@@ -15,10 +15,13 @@
 
 pub mod mode;
 pub mod locks;
+pub mod footprint;
 pub(super) mod calls;
 mod copies;
+mod applying;
 mod drafts;
 pub mod participant;
+mod serving;
 mod abstention;
 mod admission;
 mod recovery;
@@ -41,14 +44,22 @@ use crate::dynamo::transaction::homes::majority;
 use crate::dynamo::transaction::queue::Sharing;
 use crate::membership::view::View;
 use crate::replica::write::workspace::Workspace;
+use crate::runtime::memory_budget::Holder;
+use crate::runtime::memory_budget::policy::Lane;
+use crate::runtime::offload;
 use calls::homes_of;
+use footprint::Footprint;
 use group::{NotLocked, too_few};
+use indexmap::IndexSet;
 use mode::{Facts, Mode, TransactionKind, mode};
-use open::{Alone, Commit, Open, State, WORKSPACE_KEYS_MAX};
+use open::{Alone, Commit, MANY_KEYS, Open, State, lock_bytes};
 use smallvec::SmallVec;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use tokio::time::Instant;
+
+/// The number of times that commands have to repeat keys before it pays to borrow the copies of those keys.
+const MANY_REPEATS: usize = 1024;
 
 /// The keys and options with which a transaction begins.
 pub struct TransactionOptions {
@@ -62,6 +73,8 @@ pub struct TransactionOptions {
     pub writes: bool,
     /// With which others it may share a group.
     pub sharing: Sharing,
+    /// Its client's memory account.
+    pub holder: Arc<Holder>,
 }
 
 /// The open transaction of a connection. It covers every operation that is run with the connection's [`AckLog`].
@@ -88,13 +101,21 @@ impl Transaction {
     pub async fn commit(self) -> Commit {
         let (coordinator, acks, mut state) =
             (self.coordinator.clone(), self.acks.clone(), self.open.state.lock().await);
+        offload::begin_if(state.is_large()).await;
         self.open.validate(&mut state).await;
+        self.open.footprint.update(|usage| usage.is_committing = true);
+        self.open.charge_memory().await;
+        let memory = self.open.footprint.close();
+        if let State::Member(turn, _) = &mut *state {
+            // A later member could wait for this memory, which is held until the whole group has committed.
+            turn.group().is_closed |= memory.is_some();
+        }
         let commit = match self.open.failure().cloned() {
             Some(failure) => Box::pin(async { Err(failure) }),
             None => state.commit(&coordinator),
         };
         let is_visible = matches!(std::mem::replace(&mut *state, State::Ended), State::Alone(_));
-        let (mut messages, _) = std::mem::take(&mut *self.open.messages.lock());
+        let mut messages = std::mem::take(&mut *self.open.messages.lock());
         let mut publish = move |coordinator: &Coordinator| {
             messages.drain(..).for_each(|(published, report)| drop(report.send(coordinator.publish(&published))));
         };
@@ -102,7 +123,7 @@ impl Transaction {
             publish(&coordinator);
         }
         let mut writes = TransactionWrites::take(&coordinator, &self.open, &acks).filter(|_| !is_visible);
-        Box::pin(async move {
+        let commit: Commit = Box::pin(async move {
             let replicas = commit.await.inspect_err(|_| {
                 coordinator.stats.transactions_aborted.fetch_add(1, Relaxed);
                 writes.iter_mut().for_each(TransactionWrites::unsettle);
@@ -111,7 +132,9 @@ impl Transaction {
             coordinator.stats.transactions.add(1);
             publish(&coordinator);
             Ok(replicas.inspect(|count| acks.note_ended(*count)))
-        })
+        });
+        // The connection's next transaction must not start before this one has released its memory.
+        if memory.is_some() { Box::pin(std::future::ready(commit.await)) } else { commit }
     }
 }
 
@@ -123,12 +146,13 @@ impl Drop for Transaction {
         // A script's thread may outlive the transaction, and must not keep its locks.
         self.open.fail(Failure::Aborted);
         match self.open.state.try_lock() {
-            Ok(mut state) => *state = State::Ended,
+            Ok(mut state) => offload::run_if(state.is_large(), || *state = State::Ended),
             Err(_) => {
                 let open = self.open.clone();
                 crate::runtime::env::spawn(async move { *open.state.lock().await = State::Ended });
             }
         }
+        drop(self.open.footprint.close());
     }
 }
 
@@ -141,12 +165,28 @@ impl Coordinator {
     ) -> Result<Option<Transaction>, Failure> {
         let kind = options.kind;
         options.keys.retain(StorageKey::is_storable);
+        let named = options.keys.len();
+        if named > MANY_KEYS {
+            offload::begin_if(offload::is_large(named, 0)).await;
+            let distinct: IndexSet<_, foldhash::fast::RandomState> = options.keys.into_iter().collect();
+            options.keys = distinct.into_iter().collect();
+        }
+        let footprint = Footprint::new(options.holder.clone());
+        let usage = footprint.update(|usage| usage.bookkeeping = lock_bytes(&options.keys));
+        if kind.needs_workspace() && !usage.fits(footprint.limit()) {
+            return Err(Failure::TransactionTooLarge);
+        }
+        let borrows = (kind.has_script() && named > MANY_KEYS) || named - options.keys.len() >= MANY_REPEATS;
         let state = match self.lock_alone(&options).await? {
             Some(alone) => Some(State::Alone(alone)),
             None => Box::pin(self.join_cluster_group(options)).await?,
         };
-        let Some(state) = state else { return Ok(None) };
-        let open = Arc::new(Open::new(kind, self.now_ms(), state));
+        let Some(mut state) = state else { return Ok(None) };
+        if borrows && let State::Member(turn, _) = &mut state {
+            // Most of the memory is left for the drafts.
+            Box::pin(turn.group().borrow_copies(footprint.limit() / 8)).await;
+        }
+        let open = Arc::new(Open::new(kind, self.now_ms(), state, footprint));
         acks.set_transaction(Some(open.clone()));
         Ok(Some(Transaction { coordinator: self.clone(), acks: acks.clone(), open }))
     }
@@ -179,10 +219,10 @@ impl Coordinator {
 
     async fn join_cluster_group(
         self: &Arc<Self>,
-        TransactionOptions { keys, kind, quorums, writes, mut sharing }: TransactionOptions,
+        TransactionOptions { keys, kind, quorums, writes, mut sharing, .. }: TransactionOptions,
     ) -> Result<Option<State>, Failure> {
-        if kind.needs_workspace() && keys.len() > WORKSPACE_KEYS_MAX {
-            return Err(Failure::TransactionTooLarge);
+        if offload::is_large(keys.len(), 0) {
+            sharing = Sharing::Never;
         }
         let view = self.view();
         let policy = |database: u8| with_quorums(view.policies[usize::from(database)], quorums);
@@ -248,6 +288,7 @@ impl Coordinator {
             quorums: operations.first().map_or((None, None), |first| (first.r, first.w)),
             writes: operations.iter().any(|operation| !operation.kind.is_read()),
             sharing: Sharing::SameKeys,
+            holder: asker.read_budget.map_or_else(|| self.memory.holder(Lane::Client), |budget| budget.holder.clone()),
         };
         let (acks, count) = (Arc::new(AckLog::default()), operations.len());
         acks.set_writer(asker.acks.map_or(0, AckLog::writer));

@@ -5,9 +5,12 @@
 //! home node, which evaluates and applies it in one step, so it cannot lose a race. Consecutive commands on one key
 //! [combine](evaluate_all) into a single write.
 
-use crate::domain::allowance::{Allowance, Refused};
+use crate::domain::allowance::{Allowance, Claim, Refused};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+
+/// A string that outgrows its buffer gets this fraction of its size as spare capacity.
+const SPARE_SHARE: usize = 16;
 
 /// One command, as it is sent to the node that evaluates it.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -55,6 +58,9 @@ pub enum Update {
     Keep,
     /// Replaces the key with a string that has this expiry.
     Put(Bytes, Option<u64>),
+    /// Overwrites parts of the string, each at an offset, and keeps the expiry. The string is padded with zeros to reach
+    /// them. [`evaluate_all`] turns this into a [`Update::Put`], and copies the string only once for many patches.
+    Patch(Vec<(usize, Bytes)>),
     /// Deletes the key.
     Delete,
     /// Sets or removes the expiry of an existing key.
@@ -80,12 +86,47 @@ impl KeyState {
     }
 }
 
+/// The memory of a string that patches are changing.
+#[derive(Default)]
+struct Buffer {
+    claim: Claim,
+    capacity: usize,
+}
+
+impl Buffer {
+    /// Patches the string, in place if it is already in this buffer. An error changes nothing.
+    fn patch(&mut self, content: &mut Content, parts: &[(usize, Bytes)], allowance: &Allowance) -> Result<(), Refused> {
+        let old: &[u8] = if let Content::String(old) = content { old } else { &[] };
+        let length = parts.iter().map(|(offset, part)| offset + part.len()).fold(old.len(), usize::max);
+        let mut value = Vec::new();
+        if length > self.capacity {
+            let capacity = length + self.capacity / SPARE_SHARE;
+            *self = Buffer { claim: allowance.claim(capacity)?, capacity };
+            value.reserve_exact(capacity);
+            value.extend_from_slice(old);
+        } else if let Content::String(own) = std::mem::take(content) {
+            value = own.into();
+        }
+        value.resize(length, 0);
+        parts.iter().for_each(|(offset, part)| value[*offset..][..part.len()].copy_from_slice(part));
+        *content = Content::String(value.into());
+        Ok(())
+    }
+}
+
 /// Evaluates commands in order. Returns `None` if they have to wait for memory.
 pub fn evaluate_all(evaluate: Evaluate, requests: &[Request], mut state: KeyState, now_ms: u64) -> Option<Evaluated> {
     let (mut replies, mut combined) = (Vec::with_capacity(requests.len()), Update::Keep);
     let had_expiry = state.expiry.is_some();
+    let mut buffer = Buffer::default();
     for request in requests {
-        let (reply, update) = match evaluate(request, &state, now_ms) {
+        let evaluated = evaluate(request, &state, now_ms).and_then(|(reply, update)| {
+            if let Update::Patch(parts) = &update {
+                buffer.patch(&mut state.content, parts, &request.allowance).map_err(|refused| refused.line())?;
+            }
+            Ok((reply, update))
+        });
+        let (reply, update) = match evaluated {
             Ok((reply, update)) => (Ok(reply), update),
             Err(line) if line == Refused::Deferred.line() => return None,
             Err(line) => (Err(line), Update::Keep),
@@ -93,17 +134,28 @@ pub fn evaluate_all(evaluate: Evaluate, requests: &[Request], mut state: KeyStat
         replies.push(reply);
         match &update {
             Update::Keep => continue,
+            Update::Patch(_) => {}
             Update::Put(value, expiry) => state = KeyState { content: Content::String(value.clone()), expiry: *expiry },
             Update::Delete => state = KeyState::default(),
             Update::Expire(expiry) => state.expiry = *expiry,
+        }
+        if matches!(update, Update::Put(..) | Update::Delete) {
+            buffer = Buffer::default();
         }
         if state.expiry.is_some_and(|at| at <= now_ms) {
             state = KeyState::default();
         }
         combined = match (combined, update) {
             (Update::Put(value, _), Update::Expire(expiry)) => Update::Put(value, expiry),
+            (patch @ Update::Patch(_), Update::Expire(_)) => patch,
             (_, Update::Expire(None)) if !had_expiry => Update::Keep,
             (_, update) => update,
+        };
+    }
+    if let Update::Patch(_) = combined {
+        combined = match state.content {
+            Content::String(value) => Update::Put(buffer.claim.cover(value), state.expiry),
+            _ => Update::Delete,
         };
     }
     Some(Evaluated { replies, update: combined })

@@ -3,11 +3,53 @@
 //! A request joins the queues of all its keys at once, and is granted when it is first in each of them. The order of
 //! any two requests is therefore the same in every queue, which rules out deadlock and starvation.
 //!
+//! A *wide* request has so many keys that joining their queues would block the table for long. It is compared with the
+//! other requests instead, which gives the same order.
+//!
 //! Keys are identified by their token, so keys with the same name in different databases share a lock.
 
 use crate::domain::key::Token;
 use foldhash::HashMap;
 use smallvec::SmallVec;
+use std::sync::Arc;
+
+/// The number of keys from which a request is wide.
+const WIDE_KEYS_MIN: usize = if cfg!(test) { 3 } else { 4096 };
+
+/// The keys of a request, sorted and without duplicates.
+#[derive(Clone, Debug)]
+pub struct Keys(Arc<[Token]>);
+
+impl From<Vec<Token>> for Keys {
+    fn from(mut keys: Vec<Token>) -> Keys {
+        keys.sort_unstable();
+        keys.dedup();
+        Keys(keys.into())
+    }
+}
+
+impl Keys {
+    /// Whether the key is one of them.
+    pub fn contains(&self, key: &Token) -> bool {
+        self.0.binary_search(key).is_ok()
+    }
+
+    /// The keys in ascending order.
+    pub fn iter(&self) -> impl Iterator<Item = &Token> {
+        self.0.iter()
+    }
+
+    /// Whether a request for them is wide.
+    pub fn is_wide(&self) -> bool {
+        self.0.len() >= WIDE_KEYS_MIN
+    }
+
+    /// Whether they have a key in common with the others.
+    pub fn overlaps(&self, other: &Keys) -> bool {
+        let (few, many) = if self.0.len() < other.0.len() { (self, other) } else { (other, self) };
+        few.0.first() <= many.0.last() && many.0.first() <= few.0.last() && few.iter().any(|key| many.contains(key))
+    }
+}
 
 /// Identifies a request.
 pub type Ticket = u64;
@@ -28,8 +70,8 @@ pub struct Request {
     pub ticket: Ticket,
     /// What it is for.
     pub owner: Owner,
-    /// Sorted, and without duplicates.
-    pub keys: Vec<Token>,
+    /// Its keys.
+    pub keys: Keys,
 }
 
 #[derive(Debug, Default)]
@@ -44,19 +86,33 @@ struct Queue {
 #[derive(Debug, Default)]
 pub struct LockTable {
     queues: HashMap<Token, Queue>,
-    /// For each request that is not granted, the number of queues in which it is not first; never zero.
+    wide: Vec<Request>,
+    /// For each request, the later ones that wait for it outside the queues, because one of the two is wide.
+    followers: HashMap<Ticket, Vec<Ticket>>,
+    /// For each request that is not granted, the number of queues and requests that it waits for; never zero.
     waiting: HashMap<Ticket, usize>,
     last_ticket: Ticket,
 }
 
 impl LockTable {
     /// Adds a request for all these keys.
-    pub fn request(&mut self, owner: Owner, mut keys: Vec<Token>) -> Request {
-        keys.sort_unstable();
-        keys.dedup();
+    pub fn request(&mut self, owner: Owner, keys: Keys) -> Request {
         self.last_ticket += 1;
         let ticket = self.last_ticket;
-        for key in &keys {
+        for earlier in self.conflicts_outside_queues(&keys) {
+            let followers = self.followers.entry(earlier).or_default();
+            if followers.len() == followers.capacity() {
+                // Requests that have given up must not pile up behind a lock that is held for long.
+                followers.retain(|follower| self.waiting.contains_key(follower));
+            }
+            followers.push(ticket);
+            *self.waiting.entry(ticket).or_default() += 1;
+        }
+        if keys.is_wide() {
+            self.wide.push(Request { ticket, owner, keys: keys.clone() });
+            return Request { ticket, owner, keys };
+        }
+        for key in keys.iter() {
             let queue = self.queues.entry(*key).or_default();
             if !queue.tickets.is_empty() {
                 *self.waiting.entry(ticket).or_default() += 1;
@@ -65,6 +121,18 @@ impl LockTable {
             queue.transactions += usize::from(owner == Owner::Transaction);
         }
         Request { ticket, owner, keys }
+    }
+
+    fn conflicts_outside_queues(&self, keys: &Keys) -> Vec<Ticket> {
+        let mut earlier: Vec<Ticket> =
+            self.wide.iter().filter(|wide| wide.keys.overlaps(keys)).map(|wide| wide.ticket).collect();
+        if keys.is_wide() {
+            earlier
+                .extend(self.queues.iter().filter(|(key, _)| keys.contains(key)).flat_map(|(_, queue)| &queue.tickets));
+            earlier.sort_unstable();
+            earlier.dedup();
+        }
+        earlier
     }
 
     /// Whether the request holds all its keys.
@@ -76,13 +144,15 @@ impl LockTable {
     /// cannot sustain itself.
     pub fn is_locked(&self, key: Token) -> bool {
         self.queues.get(&key).is_some_and(|queue| queue.transactions > 0)
+            || self.wide.iter().any(|wide| wide.owner == Owner::Transaction && wide.keys.contains(&key))
     }
 
     /// Removes a request, whether or not it was granted. Returns the requests that are granted as a result.
     pub fn release(&mut self, Request { ticket, owner, keys }: Request) -> Vec<Ticket> {
         self.waiting.remove(&ticket);
-        let mut granted = Vec::new();
-        for key in keys {
+        self.wide.retain(|wide| wide.ticket != ticket);
+        let mut unblocked = self.followers.remove(&ticket).unwrap_or_default();
+        for &key in keys.iter().take_while(|_| !keys.is_wide()) {
             let Some(queue) = self.queues.get_mut(&key) else { continue };
             let Ok(place) = queue.tickets.binary_search(&ticket) else { continue };
             queue.tickets.remove(place);
@@ -91,17 +161,17 @@ impl LockTable {
                 self.queues.remove(&key);
                 continue;
             };
-            if place == 0
-                && let Some(missing) = self.waiting.get_mut(&first)
-            {
-                *missing -= 1;
-                if *missing == 0 {
-                    self.waiting.remove(&first);
-                    granted.push(first);
-                }
-            }
+            unblocked.extend((place == 0).then_some(first));
         }
-        granted
+        if self.queues.is_empty() {
+            self.queues.shrink_to(WIDE_KEYS_MIN);
+        }
+        unblocked.retain(|next| {
+            let Some(missing) = self.waiting.get_mut(next) else { return false };
+            *missing -= 1;
+            *missing == 0 && self.waiting.remove(next).is_some()
+        });
+        unblocked
     }
 }
 
@@ -120,12 +190,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn requests_are_granted_in_order_of_arrival(steps in vec((0..5_usize, 0..9_usize, vec(0..5_u64, 0..4)), 0..40)) {
+        fn requests_are_granted_in_order_of_arrival(steps in vec((0..5_usize, 0..9_usize, vec(0..5_u64, 0..6)), 0..40)) {
             let (mut table, mut requests) = (LockTable::default(), Vec::new());
             for (action, place, keys) in steps {
                 if action < 3 {
                     let owner = if action == 0 { Owner::Plain } else { Owner::Transaction };
-                    requests.push(table.request(owner, keys.into_iter().map(Token).collect()));
+                    requests.push(table.request(owner, keys.into_iter().map(Token).collect::<Vec<_>>().into()));
                 } else if !requests.is_empty() {
                     let before = granted(&requests);
                     let mut woken = table.release(requests.remove(place % requests.len()));
@@ -143,6 +213,7 @@ mod tests {
             }
             requests.into_iter().for_each(|request| drop(table.release(request)));
             prop_assert!(table.queues.is_empty() && table.waiting.is_empty());
+            prop_assert!(table.wide.is_empty() && table.followers.is_empty());
         }
     }
 }

@@ -14,4 +14,9 @@ pub trait Host {
 
     /// Whether the script must stop. It is polled every few thousand instructions and after every command.
     fn is_stopped(&self) -> bool;
+
+    /// Reports by how many bytes the run has grown the heap, and returns by how many it may have grown at the next poll.
+    fn limit_heap(&mut self, _grown_bytes: usize) -> usize {
+        usize::MAX
+    }
 }

@@ -54,6 +54,7 @@ pub struct Interpreter {
     state: Rc<State>,
     json_settings: json::SharedSettings,
     is_usable: bool,
+    has_run_out_of_memory: bool,
     lua: Lua,
 }
 
@@ -71,6 +72,7 @@ impl Interpreter {
             state,
             json_settings,
             is_usable: true,
+            has_run_out_of_memory: false,
             lua,
         })
     }
@@ -78,6 +80,16 @@ impl Interpreter {
     /// Whether the interpreter can run another script. It cannot after it has run out of memory or failed internally.
     pub fn is_usable(&self) -> bool {
         self.is_usable
+    }
+
+    /// Whether a run has failed because an allocation was refused.
+    pub fn has_run_out_of_memory(&self) -> bool {
+        self.has_run_out_of_memory
+    }
+
+    /// Makes the interpreter unusable, so that its owner frees it.
+    pub fn retire(&mut self) {
+        self.is_usable = false;
     }
 
     /// Compiles a script unless it is cached. An error is an error line.
@@ -220,13 +232,20 @@ impl Interpreter {
     /// Calls an entry point with the host connected. Fails if the run has been halted.
     fn enter(&self, entry: &Function, inputs: impl IntoLuaMulti, host: &mut dyn Host) -> mlua::Result<(bool, Value)> {
         let host = RefCell::new(host);
+        let used_before = self.lua.used_memory();
+        let limit_heap = || {
+            let growth = host.borrow_mut().limit_heap(self.lua.used_memory().saturating_sub(used_before));
+            self.lua.set_memory_limit(used_before.saturating_add(growth).min(self.state.memory_bytes_max)).map(drop)
+        };
         let (is_ok, value) = self.lua.scope(|scope| {
             self.state.begin(scope.create_function(|_, ()| {
                 self.state.serve(*host.borrow_mut());
-                Ok(())
+                limit_heap()
             })?);
+            limit_heap()?;
             let outcome = entry.call::<(bool, Value)>(inputs);
             self.state.end();
+            self.lua.set_memory_limit(self.state.memory_bytes_max)?;
             outcome
         })?;
         if let Some(halt) = self.state.halt.get().or_else(|| if is_ok { None } else { failure::limit(&value) }) {
@@ -282,6 +301,7 @@ impl Interpreter {
 
     /// Returns the error line for a limit, and retires the interpreter if necessary.
     fn abort(&mut self, halt: Halt) -> String {
+        self.has_run_out_of_memory |= halt == Halt::Memory;
         self.is_usable &= !matches!(halt, Halt::Memory | Halt::Internal);
         let bytes = self.state.memory_bytes_max;
         let problem = match halt {

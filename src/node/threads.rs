@@ -20,12 +20,13 @@
 //! - The thread that woke up last may have been the one that polled the sockets, so the other thread is woken to take
 //!   that over.
 
+use parking_lot::Mutex;
 use std::cell::Cell;
 use std::convert::Infallible;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
-use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use tokio::runtime::{Builder, Handle, Runtime, RuntimeMetrics, worker_index};
@@ -58,10 +59,12 @@ const JUST_WOKEN: Duration = Duration::from_micros(20);
 
 thread_local! {
     static WOKEN_AT: Cell<Option<Instant>> = const { Cell::new(None) };
+    static PROC_DIR: Option<Arc<PathBuf>> =
+        std::fs::read_link("/proc/thread-self").ok().map(|own| Arc::new(Path::new("/proc").join(own)));
 }
 
-/// The `/proc` directory of each worker thread, once it is known.
-type ProcDirs = Arc<[OnceLock<PathBuf>; 2]>;
+/// The `/proc` directory of each worker thread, once it is known. [Offloading](crate::runtime::offload) replaces threads.
+type ProcDirs = Arc<[Mutex<Option<Arc<PathBuf>>>; 2]>;
 
 /// The runtime on which a node runs.
 pub struct Threads {
@@ -81,10 +84,9 @@ impl Threads {
         let folders = ProcDirs::default();
         let noted = folders.clone();
         let note = move || {
-            if WOKEN_AT.replace(Some(Instant::now())).is_none()
-                && let (Some(worker), Ok(own)) = (worker_index(), std::fs::read_link("/proc/thread-self"))
-            {
-                noted[worker].get_or_init(|| Path::new("/proc").join(own));
+            WOKEN_AT.set(Some(Instant::now()));
+            if let Some(worker) = worker_index() {
+                *noted[worker].lock() = PROC_DIR.with(Clone::clone);
             }
         };
         let runtime = builder.worker_threads(2).event_interval(TASKS_PER_POLL).on_thread_unpark(note).build()?;
@@ -148,8 +150,9 @@ struct SchedStats {
 
 impl SchedStats {
     /// Reads a thread's statistics from `/proc`. Returns `None` if they are unavailable.
-    fn of(folder: Option<&PathBuf>) -> Option<SchedStats> {
-        let read = |name| std::fs::read_to_string(folder?.join(name)).ok();
+    fn of(folder: &Mutex<Option<Arc<PathBuf>>>) -> Option<SchedStats> {
+        let folder = folder.lock().clone()?;
+        let read = |name| std::fs::read_to_string(folder.join(name)).ok();
         SchedStats::from_texts(&read("stat")?, &read("schedstat")?)
     }
 
@@ -213,7 +216,7 @@ fn stand_by(
     let begun = Instant::now();
     wake_other();
     let other_worker = other_worker();
-    let work = || SchedStats::of(folders[other_worker].get());
+    let work = || SchedStats::of(&folders[other_worker]);
     let (mut seen, mut since, mut pause) = (Sample::at(metrics, other_worker), begun, POLL_INTERVAL);
     // The time and statistics from when the serving thread was first seen to make no progress.
     let mut stuck = None;
@@ -248,7 +251,7 @@ fn wake_other() {
 /// Lets both threads serve until neither has been blocked for [`CALM`].
 async fn until_calm(metrics: &RuntimeMetrics, folders: &ProcDirs) {
     tracing::debug!("the serving thread is blocked; the standby thread is serving too");
-    let sample = || [0, 1].map(|worker| (Sample::at(metrics, worker), SchedStats::of(folders[worker].get())));
+    let sample = || [0, 1].map(|worker| (Sample::at(metrics, worker), SchedStats::of(&folders[worker])));
     let (mut seen, mut calm_since) = (sample(), Instant::now());
     while calm_since.elapsed() < CALM {
         tokio::time::sleep(BLOCKED_AFTER).await;

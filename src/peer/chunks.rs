@@ -31,13 +31,15 @@ pub struct Chunker {
     id: u64,
     parts: VecDeque<Bytes>,
     bytes_left: usize,
+    /// Whether later frames that are ordered have to wait for this one.
+    pub(super) keeps_order: bool,
 }
 
 impl Chunker {
     /// Prepares a frame for splitting.
     pub fn new(kind: Kind, id: u64, body: Body) -> Chunker {
         let bytes_left = body.len();
-        Chunker { kind, id, parts: body.into_parts().into(), bytes_left }
+        Chunker { kind, id, keeps_order: !body.is_overtakable(), parts: body.into_parts().into(), bytes_left }
     }
 
     /// Returns the next chunk's header, its bytes, and whether it is the last. Do not call this after the last chunk.

@@ -29,6 +29,9 @@ pub const HEAD_BYTES: usize = 17;
 
 /// How often a node sends [`Kind::Progress`] for a call that takes long.
 pub const PROGRESS_INTERVAL: std::time::Duration = std::time::Duration::from_millis(50);
+
+/// How long a node reports progress on one call. Work that takes longer is presumed to hang, and the call times out.
+pub const PROGRESS_MAX: std::time::Duration = std::time::Duration::from_secs(120);
 /// Bytes that `length` does not count.
 const OUTER_BYTES: usize = 8;
 const PARITY_BIT: u32 = 1 << 31;

@@ -10,8 +10,8 @@
 
 use super::chunks::chunk_bytes;
 use super::dial::{Connection, DialError, accept};
-use super::frame::PROGRESS_INTERVAL;
 use super::frame::{FrameError, FrameReader, HEAD_BYTES, Kind};
+use super::frame::{PROGRESS_INTERVAL, PROGRESS_MAX};
 use super::handshake::{HandshakeError, Hello, Refusal};
 use super::long_frames::LongFrames;
 use super::outbox::{Hold, NotQueued, Outbox, OutgoingFrame, Size};
@@ -71,11 +71,11 @@ impl Responder {
         self.is_caller_current
     }
 
-    /// Runs work that may outlast the caller's timeout, and reports progress so that the caller keeps waiting. The
-    /// work must bound its own time and memory.
+    /// Runs work that may outlast the caller's timeout, and reports progress so that the caller keeps waiting, for at
+    /// most [`PROGRESS_MAX`]. The work must bound its own memory.
     pub async fn with_progress<T>(&mut self, work: impl Future<Output = T>) -> T {
         let mut work = std::pin::pin!(work);
-        loop {
+        for _ in 0..PROGRESS_MAX.as_millis() / PROGRESS_INTERVAL.as_millis() {
             if let Ok(result) = timeout(PROGRESS_INTERVAL, &mut work).await {
                 return result;
             }
@@ -84,9 +84,10 @@ impl Responder {
             self._memory = None;
             if self.is_caller_current {
                 // If the queue is full, the call times out.
-                let _ = self.outbox.push(OutgoingFrame::new(Kind::Progress, self.id, Body::default()));
+                let _ = self.outbox.push(OutgoingFrame::new(Kind::Progress, self.id, Body::default().unordered()));
             }
         }
+        work.await
     }
 
     /// Sends the response without blocking. It is discarded if the connection has closed.

@@ -5,7 +5,7 @@
 //!
 //! # Invariants
 //! - Frames are sent in the order in which they were pushed, each at most once. Only [unordered](Body::unordered)
-//!   frames overtake chunked ones.
+//!   frames overtake chunked ones, unless those are [overtakable](Body::overtakable).
 //! - `load` is the sum of the queued bytes, the bytes of the write in progress, and what [`Outbox::hold`] added and
 //!   [`Outbox::release`] has not yet removed. Chunked frames and the frames behind them are counted separately, and do
 //!   not block small frames.
@@ -73,7 +73,7 @@ struct Batch {
 struct State {
     queued: Batch,
     queued_bytes: usize,
-    /// The number of [slow frames](Batch::slow) that are not yet completely written.
+    /// The number of [slow frames](Batch::slow) that are not yet completely written, and must not be overtaken.
     slow: usize,
     /// The number of chunks that were sent but not yet acknowledged.
     chunks_unacked: usize,
@@ -180,7 +180,7 @@ impl Outbox {
             }
             None => {
                 self.slow_load.fetch_add(bytes, Ordering::Relaxed);
-                state.slow += 1;
+                state.slow += usize::from(!body.is_overtakable());
                 state.queued.slow.push_back(Chunker::new(kind, id, body));
             }
         }
@@ -332,7 +332,7 @@ impl Outbox {
         stream.write_all(&before).await?;
         stream.write_all(&chunk).await?;
         PeerStats::add(&stats.bytes_out, before.len() + chunk.len());
-        self.state.lock().slow -= usize::from(is_last);
+        self.state.lock().slow -= usize::from(is_last && frame.keeps_order);
         self.reduce_load(&self.slow_load, chunk.len() + if is_last { HEAD_BYTES } else { 0 });
         Ok(is_last)
     }

@@ -124,7 +124,8 @@ impl Replica {
             Request::Read { key, known } => {
                 self.paged_bytes(key) > inline_collection_bytes_max() && !self.refuses_paged_copy(key, *known)
             }
-            Request::Compare { .. } | Request::WriteMetadata { .. } | Request::WriteChanges { .. } => false,
+            Request::WriteChanges { changes, .. } => crate::runtime::offload::is_large(0, changes.len()),
+            Request::Compare { .. } | Request::WriteMetadata { .. } => false,
         }
     }
 

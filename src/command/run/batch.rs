@@ -47,6 +47,7 @@ use crate::domain::allowance::{Claim, Refused};
 use crate::dynamo::message::operation::{Operation, Outcome};
 use crate::resp::reply::Reply;
 use crate::resp::request::Request;
+use crate::runtime::offload;
 use crate::session::transaction::Transaction;
 use crate::session::{PortKind, Session};
 use admit::admit;
@@ -99,6 +100,17 @@ pub async fn run<P: Presence + Sync>(
             return Batched { answers, is_here: true, claim: Claim::default(), is_blocked: false, delivery: None };
         }
     }
+    offload::scope(std::pin::pin!(run_in_rounds(server, session, requests, presence, timings))).await
+}
+
+/// Runs a batch that has no fast path.
+async fn run_in_rounds<P: Presence + Sync>(
+    server: &Arc<Server>,
+    session: &mut Session,
+    requests: &mut Vec<Request>,
+    presence: &P,
+    timings: Timings,
+) -> Batched {
     if session.tracking.is_some() {
         Box::pin(tracking::begin_batch(session, requests)).await;
     }

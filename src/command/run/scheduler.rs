@@ -66,6 +66,14 @@ use std::ops::Range;
 /// How often one command begins before it gives up.
 pub const ATTEMPTS_MAX: u16 = 1000;
 
+/// The bounds on the number of commands that are planned together. Each round visits all of them, so a long `EXEC`
+/// would otherwise take quadratic time.
+const WINDOW_MIN: usize = 16;
+const WINDOW_MAX: usize = 2048;
+
+/// The number of rounds that one window should take.
+const ROUNDS_PER_WINDOW: usize = 16;
+
 /// What a command that raced [`ATTEMPTS_MAX`] times answers.
 pub const RACED_OUT: &str = "ERR key changed too often while this command ran; nothing was changed";
 
@@ -195,7 +203,7 @@ pub enum Ended {
 
 /// Runs the commands of a batch and answers each.
 pub async fn run<H: Host + Send>(host: &mut H) -> Ended {
-    let mut next = 0;
+    let (mut next, mut window) = (0, WINDOW_MAX);
     let mut started = Started::new();
     loop {
         if host.is_boundary(next) {
@@ -204,18 +212,20 @@ pub async fn run<H: Host + Send>(host: &mut H) -> Ended {
         if next >= host.count() || host.is_closing(next) || host.is_held(next) {
             break;
         }
-        let mut tasks = Vec::with_capacity(host.count() - next);
+        let mut tasks = Vec::with_capacity(window.min(host.count() - next));
         let mut barrier = None;
         while barrier.is_none() && next < host.count() && !host.is_closing(next) && !host.is_held(next) {
-            if (!tasks.is_empty() && host.looks_around(next)) || host.is_boundary(next) {
+            if tasks.len() == window || (!tasks.is_empty() && host.looks_around(next)) || host.is_boundary(next) {
                 break;
             }
             let begun = host.begin(next, false);
             barrier = take(host, &mut tasks, next, begun, Declared::new(), 1);
             next += 1;
         }
-        if !finish(host, tasks, &mut started).await {
-            return Ended::Gone;
+        let is_full = tasks.len() == window;
+        let Some(rounds) = finish(host, tasks, &mut started).await else { return Ended::Gone };
+        if is_full {
+            window = (window * ROUNDS_PER_WINDOW / rounds).clamp(WINDOW_MIN, WINDOW_MAX);
         }
         if let Some((number, barrier)) = barrier
             && !pass(host, number, barrier, &mut started).await
@@ -314,9 +324,11 @@ fn writes_blindly(operation: &Operation) -> bool {
     matches!(&operation.kind, OperationKind::Put(put) if !put.basis.may_race())
 }
 
-/// Runs rounds until no task is left.
-async fn finish<H: Host + Send>(host: &mut H, mut tasks: Vec<Task>, started: &mut Started) -> bool {
+/// Runs rounds until no task is left. Returns their number, or `None` if the client has gone.
+async fn finish<H: Host + Send>(host: &mut H, mut tasks: Vec<Task>, started: &mut Started) -> Option<usize> {
+    let mut rounds = 0;
     while !tasks.is_empty() {
+        rounds += 1;
         let (mut going, staying) = part(tasks, || host.can_join_round());
         let (operations, shares) = gather(&mut going);
         let asked = operations.len();
@@ -334,13 +346,13 @@ async fn finish<H: Host + Send>(host: &mut H, mut tasks: Vec<Task>, started: &mu
             if let Some((number, barrier)) = advance(host, &mut tasks, task, outcomes, now_ms)
                 && !pass(host, number, barrier, started).await
             {
-                return false;
+                return None;
             }
         }
         tasks.extend(staying);
         tasks.sort_unstable_by_key(|task| task.number);
     }
-    true
+    Some(rounds)
 }
 
 /// The operations of a round, and which of their outcomes are whose. What several tasks add to one key is one operation.

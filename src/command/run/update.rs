@@ -45,10 +45,11 @@ impl Facts {
     fn encode(state: &KeyState, update: &Update) -> u8 {
         let bits = [
             state.exists(),
-            matches!(update, Update::Put(..)),
+            matches!(update, Update::Put(..) | Update::Patch(_)),
             matches!(update, Update::Delete),
             matches!(update, Update::Expire(_)),
-            matches!(update, Update::Put(_, Some(_)) | Update::Expire(Some(_))),
+            matches!(update, Update::Put(_, Some(_)) | Update::Expire(Some(_)))
+                || (matches!(update, Update::Patch(_)) && state.expiry.is_some()),
         ];
         bits.into_iter().rfold(0, |byte, bit| byte << 1 | u8::from(bit))
     }

@@ -1,5 +1,6 @@
 //! `redis.call`: checks a script's command, and runs it like a client's in the script's transaction.
 
+use super::heap::Heap;
 use crate::command::Server;
 use crate::command::acl::check::{Denied, check};
 use crate::command::table::{self, Entry, Found, flag, sort};
@@ -23,6 +24,9 @@ pub struct Calls {
     pub(super) session: Session,
     pub(super) transaction: Arc<Open>,
     pub(super) runtime: Handle,
+    pub(super) heap: Arc<Heap>,
+    /// The size of a reply that the interpreter is about to copy into its heap.
+    pub(super) incoming_bytes: usize,
     pub(super) is_read_only: bool,
     /// Whether earlier scripts have run in the same transaction.
     pub(super) follows_others: bool,
@@ -60,6 +64,7 @@ impl Calls {
         };
         // From here on, the reply counts against the memory limit of the interpreter.
         self.session.read_budget.renew();
+        self.incoming_bytes += reply.bytes();
         reply
     }
 
@@ -124,6 +129,10 @@ impl Host for Calls {
             Found::Command(_) => Err("ERR Wrong number of args for redis.acl_check_cmd()".to_owned()),
             _ => Err("ERR Invalid command passed to redis.acl_check_cmd()".to_owned()),
         }
+    }
+
+    fn limit_heap(&mut self, grown_bytes: usize) -> usize {
+        self.heap.charge(&self.transaction, &self.runtime, grown_bytes + std::mem::take(&mut self.incoming_bytes))
     }
 
     fn is_stopped(&self) -> bool {

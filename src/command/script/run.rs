@@ -1,18 +1,21 @@
 //! Supervises a script: opens its transaction, enforces the time limit, commits, and starts it again if necessary.
 //!
 //! A script has no effect before its commit, so it can always start again. It does so if an undeclared key is locked, if
-//! a node fails, and if it has kept the other transactions of its group waiting for [`LONG`].
+//! a node fails, if its [heap](super::heap) needs a reservation, and if it has kept the other transactions of its group
+//! waiting for [`LONG`]. Each attempt declares the keys that the earlier ones have found.
 //!
-//! In a cluster, the first attempt is [optimistic](TransactionKind::OptimisticScripts). It may see an impossible state, so none of its
-//! failures is reported, and it runs for at most [`LONG`]. Later attempts lock each key before they use it.
+//! In a cluster, the first attempt is [optimistic](TransactionKind::OptimisticScripts), and so are a few more if the
+//! script finds many keys. Such an attempt may see an impossible state and loop forever, so its reads are confirmed
+//! whenever it has stopped finding keys. The remaining attempts lock each key before they use it.
 
 use super::cache::LongRun;
 use super::calls::Calls;
-use crate::command::{Server, failure};
+use super::heap::{Growth, Heap};
+use crate::command::{SCRIPT_BYTES_MAX, Server, failure};
 use crate::coordinator::request::acks::AckLog;
+use crate::coordinator::request::read_budget::ReadBudget;
 use crate::coordinator::transaction::mode::TransactionKind;
-
-use crate::coordinator::transaction::open::Open;
+use crate::coordinator::transaction::open::{MANY_KEYS, Open};
 use crate::coordinator::transaction::{Transaction, TransactionOptions};
 use crate::domain::key::StorageKey;
 use crate::dynamo::message::operation::Failure;
@@ -22,6 +25,7 @@ use crate::lua::library::Declaration;
 use crate::lua::script::Script;
 use crate::resp::encode::Protocol;
 use crate::resp::reply::Reply;
+use crate::runtime::offload;
 use crate::session::Session;
 use bytes::Bytes;
 use std::iter::once;
@@ -35,6 +39,15 @@ use tokio::time::{Instant, timeout};
 
 /// After this time, a script counts as long-running. It is also how often such a script is checked.
 const LONG: Duration = Duration::from_millis(50);
+
+/// How often an optimistic script with many undeclared keys may fail before it locks them one by one.
+const OPTIMISTIC_FAILURES_MAX: usize = 4;
+
+/// The reads of an optimistic script are confirmed when it has found no new key for this long, plus a quarter of its age.
+const QUIET: Duration = Duration::from_millis(100);
+
+/// A script with this many keys is likely to run for [`LONG`], so it gets a group of its own from the start.
+const SHARED_KEYS_MAX: usize = 2048;
 
 /// How long a script may take to stop. One that is inside a library function cannot, and its thread is abandoned.
 const STOP_MAX: Duration = Duration::from_secs(1);
@@ -67,9 +80,13 @@ pub struct Invocation {
 enum Interrupted {
     /// Its transaction has failed.
     Failed(Failure),
-    /// It is holding up its group, or it is optimistic and may never end.
+    /// It is holding up its group.
     TooLong,
-    /// It was killed or has exceeded a limit; this is the error line.
+    /// Lua was refused memory; this is the error line.
+    OutOfMemory(String),
+    /// It has exceeded another limit of the interpreter; this is the error line.
+    Aborted(String),
+    /// It was killed or has run out of time; this is the error line.
     Stopped(String),
 }
 
@@ -81,7 +98,7 @@ pub async fn together(invocations: &[Invocation]) -> Vec<Reply> {
     let Ok((transaction, open)) = first.begin(keys, TransactionKind::OptimisticScripts, sharing).await else {
         return Vec::new();
     };
-    let Ok(replies) = first.run_once(&invocations[1..], open, true).await else {
+    let Ok(replies) = first.run_once(&invocations[1..], open, true, Growth::Gradual).await else {
         first.server.coordinator.stats.transactions_aborted.fetch_add(1, Relaxed);
         return Vec::new();
     };
@@ -94,18 +111,21 @@ pub async fn together(invocations: &[Invocation]) -> Vec<Reply> {
 
 /// A script without declared keys may lock any key, so others do not join its group.
 fn sharing_for(keys: &[StorageKey]) -> Sharing {
-    if keys.is_empty() { Sharing::Never } else { Sharing::Freely }
+    if keys.is_empty() || keys.len() > SHARED_KEYS_MAX { Sharing::Never } else { Sharing::Freely }
 }
 
 impl Invocation {
     /// Runs the script to its reply.
     pub async fn run(self) -> Reply {
-        let (client, started) = (&self.session.client, Instant::now());
+        let client = &self.session.client;
         let shown = (client.last_command.load(Relaxed), client.database.load(Relaxed));
         let reply = match self.session.acks.transaction() {
             // The reply of its `EXEC` says why it has failed.
-            Some(open) => self.run_once(&[], open, false).await.map_err(|_| failure::reply(Failure::ScriptStopped)),
-            None => self.run_as_transaction(started).await,
+            Some(open) => self
+                .run_once(&[], open, false, Growth::Reserved(0))
+                .await
+                .map_err(|_| failure::reply(Failure::ScriptStopped)),
+            None => self.run_as_transaction().await,
         };
         client.last_command.store(shown.0, Relaxed);
         client.database.store(shown.1, Relaxed);
@@ -123,58 +143,96 @@ impl Invocation {
         sharing: Sharing,
     ) -> Result<(Transaction, Arc<Open>), Reply> {
         let Session { acks, r, w, .. } = &self.session;
-        let options = TransactionOptions { keys, kind, quorums: (*r, *w), writes: true, sharing };
+        let options = TransactionOptions {
+            keys,
+            kind,
+            quorums: (*r, *w),
+            writes: true,
+            sharing,
+            holder: self.session.read_budget.holder.clone(),
+        };
         let transaction = self.server.coordinator.begin(acks, options).await.map_err(failure::reply)?;
         transaction.zip(acks.transaction()).ok_or_else(failure::out_of_step)
     }
 
-    async fn run_as_transaction(&self, started: Instant) -> Result<Vec<Reply>, Reply> {
+    async fn run_as_transaction(&self) -> Result<Vec<Reply>, Reply> {
         let coordinator = &self.server.coordinator;
         let mut keys: Vec<StorageKey> = self.declared_keys().collect();
         let mut sharing = sharing_for(&keys);
         let mut kind =
             if coordinator.is_single_node() { TransactionKind::Script } else { TransactionKind::OptimisticScripts };
+        let (mut growth, mut failures) = (Growth::Gradual, 0);
+        let mut deadline = Instant::now() + coordinator.lock_wait_max();
         loop {
             let (transaction, open) = self.begin(keys.clone(), kind, sharing).await?;
-            let is_optimistic =
-                std::mem::replace(&mut kind, TransactionKind::Script) == TransactionKind::OptimisticScripts;
-            let must_be_short = is_optimistic || (transaction.is_in_group() && sharing != Sharing::Never);
-            let interrupted = match self.run_once(&[], open.clone(), must_be_short).await {
+            let (is_optimistic, started) = (kind == TransactionKind::OptimisticScripts, Instant::now());
+            let must_be_short = transaction.is_in_group() && sharing != Sharing::Never;
+            let ran = self.run_once(&[], open.clone(), must_be_short, growth).await;
+            offload::begin_if(offload::is_large(open.discovered_count(), 0)).await;
+            coordinator.stats.transactions_aborted.fetch_add(u64::from(ran.is_err()), Relaxed);
+            let failed = match ran {
                 Ok(replies) => match transaction.commit().await.await {
                     Ok(_) => return Ok(replies),
-                    Err(failed @ (Failure::Busy | Failure::Aborted)) => Interrupted::Failed(failed),
+                    Err(failed @ (Failure::Busy | Failure::Aborted)) => Some(failed),
                     Err(failed) => return Err(failure::reply(failed)),
                 },
-                Err(interrupted) => {
-                    coordinator.stats.transactions_aborted.fetch_add(1, Relaxed);
-                    interrupted
+                Err(Interrupted::TooLong) => {
+                    sharing = Sharing::Never;
+                    None
                 }
+                Err(Interrupted::OutOfMemory(_)) if growth == Growth::Gradual => {
+                    // The other half is left for the values that the script reads.
+                    growth = Growth::Reserved((open.footprint.limit() / 2).min(SCRIPT_BYTES_MAX as usize));
+                    sharing = Sharing::Never;
+                    None
+                }
+                Err(Interrupted::Stopped(line)) => return Err(Reply::Error(line)),
+                Err(Interrupted::OutOfMemory(line) | Interrupted::Aborted(line)) => match open.confirm_reads().await {
+                    true => return Err(Reply::Error(line)),
+                    false => Some(Failure::Aborted),
+                },
+                Err(Interrupted::Failed(failed @ Failure::TransactionTooLarge)) if open.confirm_reads().await => {
+                    return Err(failure::reply(failed));
+                }
+                Err(Interrupted::Failed(failed)) => Some(failed),
             };
             keys.extend(open.discovered());
-            match interrupted {
-                Interrupted::TooLong => sharing = Sharing::Never,
-                _ if is_optimistic => {}
-                Interrupted::Failed(Failure::Busy | Failure::Aborted)
-                    if started.elapsed() < coordinator.lock_wait_max() => {}
-                Interrupted::Failed(failed) => return Err(failure::reply(failed)),
-                Interrupted::Stopped(line) => return Err(Reply::Error(line)),
+            sharing = sharing.min(sharing_for(&keys));
+            match failed {
+                None => deadline += started.elapsed(),
+                Some(_) if is_optimistic => {
+                    deadline += started.elapsed();
+                    failures += 1;
+                    if keys.len() - self.keys <= MANY_KEYS || failures == OPTIMISTIC_FAILURES_MAX {
+                        kind = TransactionKind::Script;
+                    }
+                }
+                Some(Failure::Busy | Failure::Aborted) if Instant::now() < deadline => {}
+                Some(failed) => return Err(failure::reply(failed)),
             }
         }
     }
 
     /// The work that a script thread does for it.
-    fn job(&self, open: &Arc<Open>, follows_others: bool) -> impl FnOnce(&mut Interpreter) -> Ended + Send + use<> {
+    fn job(
+        &self,
+        open: &Arc<Open>,
+        heap: &Arc<Heap>,
+        follows_others: bool,
+    ) -> impl FnOnce(&mut Interpreter) -> Ended + Send + use<> {
         let (script, function, request, keys) =
             (self.script.clone(), self.function.clone(), self.request.clone(), self.keys);
         let mut session = self.session.for_script();
         (session.acks, session.read_budget) =
-            (Arc::new(AckLog::within(open.clone())), self.server.coordinator.read_budget());
+            (Arc::new(AckLog::within(open.clone())), ReadBudget::new(self.session.read_budget.holder.clone()));
         let is_resp3 = session.protocol == Protocol::Resp3;
         let mut calls = Calls {
             server: self.server.clone(),
             session,
             transaction: open.clone(),
             runtime: Handle::current(),
+            heap: heap.clone(),
+            incoming_bytes: 0,
             is_read_only: self.is_read_only,
             follows_others,
         };
@@ -194,16 +252,25 @@ impl Invocation {
         following: &[Invocation],
         open: Arc<Open>,
         must_be_short: bool,
+        growth: Growth,
     ) -> Result<Vec<Reply>, Interrupted> {
-        let (server, transaction) = (&self.server, open.clone());
-        let jobs: Vec<_> =
-            once(self.job(&open, false)).chain(following.iter().map(|other| other.job(&open, true))).collect();
+        let (server, transaction, heap) = (&self.server, open.clone(), Arc::new(Heap::new(growth)));
+        let jobs: Vec<_> = once(self.job(&open, &heap, false))
+            .chain(following.iter().map(|other| other.job(&open, &heap, true)))
+            .collect();
         let job = move |interpreter: &mut Interpreter| {
             let (started, mut bytes, mut replies) = (Instant::now(), 0, Vec::with_capacity(jobs.len()));
             for job in jobs {
-                let reply = match job(interpreter) {
+                let ended = job(interpreter);
+                if heap.was_large() {
+                    interpreter.retire();
+                }
+                let reply = match ended {
                     Ended::Replied(reply) => reply,
-                    Ended::Aborted(line) => return Err(line),
+                    Ended::Aborted(line) if interpreter.has_run_out_of_memory() => {
+                        return Err(Interrupted::OutOfMemory(line));
+                    }
+                    Ended::Aborted(line) => return Err(Interrupted::Aborted(line)),
                     Ended::Stopped => break,
                 };
                 bytes += reply.bytes();
@@ -217,15 +284,22 @@ impl Invocation {
         };
         let mut running = pin!(server.scripts.threads.run(job));
         let (mut long_run, mut elapsed) = (None::<Arc<LongRun>>, Duration::ZERO);
+        let (mut discovered, mut discovered_at) = (0, Duration::ZERO);
         let interrupted = loop {
-            match timeout(LONG, &mut running).await.map(Result::flatten) {
-                Ok(Ok(replies)) if open.failure().is_none() => return Ok(replies),
-                Ok(Err(line)) if open.failure().is_none() => {
-                    open.fail(Failure::ScriptStopped);
-                    return Err(Interrupted::Stopped(line));
-                }
-                Ok(_) => return Err(Interrupted::Failed(open.failure().cloned().unwrap_or(Failure::ScriptStopped))),
-                Err(_) => elapsed += LONG,
+            if let Ok(ran) = timeout(LONG, &mut running).await {
+                open.footprint.update(|usage| (usage.heap, usage.spare) = (0, 0));
+                return match open.failure() {
+                    Some(failed) => Err(Interrupted::Failed(failed.clone())),
+                    None => {
+                        ran.map_err(Interrupted::Stopped).flatten().inspect_err(|_| open.fail(Failure::ScriptStopped))
+                    }
+                };
+            }
+            elapsed += LONG;
+            if open.discovered_count() > discovered {
+                (discovered, discovered_at) = (open.discovered_count(), elapsed);
+            } else if open.kind == TransactionKind::OptimisticScripts && elapsed >= discovered_at * 5 / 4 + QUIET {
+                open.confirm_reads().await;
             }
             let limit_ms = server.config.load().script_timeout_ms;
             if let Some(failed) = open.failure() {

@@ -5,6 +5,7 @@
 //! # Contract
 //! - The pool grows whenever a job has waited for [`PATIENCE`], so a slow script does not hold up others.
 //! - There are at most [`THREADS_MAX`] threads, including those that are stuck in a script. Idle ones end.
+//! - A thread also ends with its interpreter, because the allocator would keep the freed heap for that thread.
 
 use crate::lua::STACK_BYTES;
 use crate::lua::interpreter::Interpreter;
@@ -30,7 +31,8 @@ const IDLE_MAX: Duration = Duration::from_secs(60);
 
 const ALL_BUSY: &str = "BUSY all script threads are in use; nothing was changed; try again, or run SCRIPT KILL";
 
-type Job = Box<dyn FnOnce(Result<&mut Interpreter, String>) + Send>;
+/// A job returns the function that delivers its result.
+type Job = Box<dyn FnOnce(Result<&mut Interpreter, String>) -> Box<dyn FnOnce()> + Send>;
 
 /// The pool.
 pub struct Threads {
@@ -65,7 +67,11 @@ impl Threads {
             let mut state = self.state.lock();
             state.last_number += 1;
             let number = state.last_number;
-            state.jobs.push_back((number, Box::new(|interpreter| drop(report.send(interpreter.map(job))))));
+            let job: Job = Box::new(|interpreter| {
+                let result = interpreter.map(job);
+                Box::new(|| drop(report.send(result)))
+            });
+            state.jobs.push_back((number, job));
             if state.threads == 0 {
                 self.start_thread(&mut state);
             }
@@ -105,13 +111,16 @@ impl Threads {
     }
 
     fn work(&self) {
-        let mut interpreter: Result<Interpreter, String> = Err(String::new());
+        let mut interpreter = Interpreter::new(self.memory_bytes_max);
         while let Some(job) = self.next_job() {
-            if !interpreter.as_ref().is_ok_and(Interpreter::is_usable) {
-                interpreter = Interpreter::new(self.memory_bytes_max);
-            }
-            if catch_unwind(AssertUnwindSafe(|| job(interpreter.as_mut().map_err(|line| line.clone())))).is_err() {
-                interpreter = Err(String::new());
+            match catch_unwind(AssertUnwindSafe(|| job(interpreter.as_mut().map_err(|line| line.clone())))) {
+                Ok(deliver) if interpreter.as_ref().is_ok_and(Interpreter::is_usable) => deliver(),
+                ended => {
+                    // The heap is freed first, because the result releases its share of the memory budget.
+                    drop(interpreter);
+                    self.state.lock().threads -= 1;
+                    return ended.into_iter().for_each(|deliver| deliver());
+                }
             }
         }
     }

@@ -7,6 +7,7 @@ use crate::command::string::bits::field::{Kind, Overflow};
 use crate::domain::update::{KeyState, Request, Update};
 use crate::resp::reply::Reply;
 use bytes::Bytes;
+use std::collections::BTreeMap;
 
 /// `SETBIT key offset value`: the previous bit.
 pub fn setbit(request: &Request, state: &KeyState, _now_ms: u64) -> Updated {
@@ -16,20 +17,29 @@ pub fn setbit(request: &Request, state: &KeyState, _now_ms: u64) -> Updated {
         _ => return Err(Reply::error("ERR bit is not an integer or out of range")),
     };
     let old = string(state)?.unwrap_or_default();
-    let claim = request.allowance.claim(bitmap::grown_bytes(&old, at))?;
-    let value = claim.cover(bitmap::with_bit(&old, at, is_set).into());
-    Ok((Reply::Integer(bitmap::bit(&old, at).into()), Update::Put(value, state.expiry)))
+    let offset = (at / 8) as usize;
+    let byte = bitmap::with_bit(old.get(offset..=offset).unwrap_or_default(), at % 8, is_set);
+    Ok((Reply::Integer(bitmap::bit(&old, at).into()), Update::Patch(vec![(offset, byte.into())])))
 }
 
 /// `BITFIELD` with at least one `SET` or `INCRBY`.
 pub fn bitfield(request: &Request, state: &KeyState, _now_ms: u64) -> Updated {
     let operations = operations(&request.arguments[2..], request.value_bytes_max)?;
-    let (last, old) = (last_written(&operations).ok_or_else(syntax_error)?, string(state)?.unwrap_or_default());
-    let claim = request.allowance.claim(bitmap::grown_bytes(&old, last))?;
-    // Redis makes room for all operations first, including those that then fail.
-    let mut row = bitmap::grown(&old, last);
-    let replies = operations.iter().map(|operation| operation.run(&mut row)).collect();
-    Ok((Reply::Array(replies), Update::Put(claim.cover(row.into()), state.expiry)))
+    last_written(&operations).ok_or_else(syntax_error)?;
+    let (old, mut written, mut parts) = (string(state)?.unwrap_or_default(), BTreeMap::new(), Vec::new());
+    let run = |operation: &FieldOperation| {
+        let offsets = (operation.at / 8) as usize..(operation.at + u64::from(operation.kind.bits)).div_ceil(8) as usize;
+        let mut part: Vec<u8> = offsets.clone().map(|at| *written.get(&at).or(old.get(at)).unwrap_or(&0)).collect();
+        let reply = FieldOperation { at: operation.at % 8, ..*operation }.run(&mut part);
+        // As in Redis, an operation that fails still extends the string.
+        if operation.action != FieldAction::Get {
+            written.extend(offsets.clone().zip(part.iter().copied()));
+            parts.push((offsets.start, part.into()));
+        }
+        reply
+    };
+    let replies = operations.iter().map(run).collect();
+    Ok((Reply::Array(replies), Update::Patch(parts)))
 }
 
 /// Reads the offset of a bit. `width`: what `#n` counts in, where that may stand.

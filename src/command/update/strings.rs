@@ -118,7 +118,7 @@ pub fn append(request: &Request, state: &KeyState, _now_ms: u64) -> Updated {
     let Some(old) = string(state)? else {
         return Ok((Reply::Integer(tail.len() as i64), Update::Put(tail.clone(), None)));
     };
-    write_at(request, state, &old, old.len() as u64, tail)
+    write_at(request, &old, old.len() as u64, tail)
 }
 
 /// `SETRANGE key offset value`: the new length. A gap is filled with zeros.
@@ -129,17 +129,11 @@ pub fn setrange(request: &Request, state: &KeyState, _now_ms: u64) -> Updated {
     if patch.is_empty() {
         return Ok((Reply::Integer(old.len() as i64), Update::Keep));
     }
-    write_at(request, state, &old, offset, patch)
+    write_at(request, &old, offset, patch)
 }
 
-fn write_at(request: &Request, state: &KeyState, old: &[u8], offset: u64, patch: &[u8]) -> Updated {
+fn write_at(request: &Request, old: &[u8], offset: u64, patch: &Bytes) -> Updated {
     let end = offset.checked_add(patch.len() as u64).filter(|end| *end <= request.value_bytes_max);
     let end = end.ok_or_else(|| Reply::error("ERR string exceeds maximum allowed size (proto-max-bulk-len)"))? as usize;
-    let length = old.len().max(end);
-    let claim = request.allowance.claim(length)?;
-    let mut value = Vec::with_capacity(length);
-    value.extend_from_slice(old);
-    value.resize(length, 0);
-    value[offset as usize..end].copy_from_slice(patch);
-    Ok((Reply::Integer(length as i64), Update::Put(claim.cover(value.into()), state.expiry)))
+    Ok((Reply::Integer(old.len().max(end) as i64), Update::Patch(vec![(offset as usize, patch.clone())])))
 }

@@ -32,7 +32,9 @@ fn request(text: &str) -> Request {
 
 fn run(text: &str, state: &KeyState) -> Updated {
     let Found::Command(entry) = find(&arguments(text)) else { panic!("unknown command: {text}") };
-    entry.command.update.unwrap()(&request(text), state, NOW_MS)
+    let (reply, update) = entry.command.update.unwrap()(&request(text), state, NOW_MS)?;
+    let as_put = || evaluate_all(evaluate, &[request(text)], state.clone(), NOW_MS).unwrap().update;
+    Ok((reply, if matches!(update, Update::Patch(_)) { as_put() } else { update }))
 }
 
 fn check(state: &KeyState, cases: &[(&str, Reply, Update)]) {
@@ -229,6 +231,14 @@ fn combined_updates_wait_for_memory() {
 fn apply(state: KeyState, update: Update) -> KeyState {
     let next = match update {
         Keep => state,
+        Update::Patch(parts) => {
+            let mut value = string(&state).unwrap().unwrap_or_default().to_vec();
+            for (offset, part) in parts {
+                value.resize(value.len().max(offset + part.len()), 0);
+                value.splice(offset..offset + part.len(), part);
+            }
+            KeyState { expiry: state.expiry, ..lasting(value) }
+        }
         Update::Put(value, expiry) => KeyState { expiry, ..lasting(value) },
         Delete => ABSENT,
         Expire(expiry) => KeyState { expiry, ..state },
@@ -242,6 +252,9 @@ const COMMANDS: &[&str] = &[
     "set k v get pxat 1",
     "set k 2 keepttl",
     "append k 0",
+    "setbit k 21 1",
+    "setrange k 1 ab",
+    "bitfield k INCRBY u5 6 3 GET u8 4",
     "incrbyfloat k 1",
     "getdel k",
     "del k",

@@ -81,7 +81,7 @@ impl Coordinator {
 
     /// Waits for the transactions that have asked for these keys so far.
     pub(in crate::coordinator) async fn wait_for_pass(&self, keys: Vec<StorageKey>) -> Result<Pass<'static>, Failure> {
-        let lock = self.locks.request(Owner::Plain, keys.iter().map(StorageKey::token).collect());
+        let lock = self.locks.request(Owner::Plain, keys.iter().map(StorageKey::token).collect::<Vec<_>>());
         let deadline = Instant::now() + self.lock_wait_max();
         while !self.are_undecidable(&keys) {
             if timeout(POLL_INTERVAL, lock.granted()).await.is_ok() {
@@ -101,6 +101,6 @@ impl Coordinator {
         let view = self.view();
         let has_majority = |key| homes_of(&view, key).has_majority(|node| view.nodes[usize::from(node)].is_reachable());
         let mut locked = keys.iter().filter(|key| self.locks.is_locked(key.token())).peekable();
-        locked.peek().is_some() && locked.all(|key| !has_majority(key) || self.participant.is_stuck(key.token()))
+        locked.peek().is_some() && locked.all(|key| !has_majority(key) || self.participant.is_stuck(&view, key.token()))
     }
 }

@@ -6,7 +6,10 @@ use crate::domain::key::StorageKey;
 use crate::dynamo::message::transaction::{Request, Response, decode};
 use crate::dynamo::transaction::homes::Homes;
 use crate::membership::view::View;
+use crate::peer::frame::PROGRESS_MAX;
 use crate::peer::link::CallError;
+use crate::runtime::offload;
+use crate::util::codec::body::Body;
 use bytes::Bytes;
 use smallvec::SmallVec;
 use std::sync::Arc;
@@ -27,23 +30,66 @@ pub fn homes_of(view: &View, key: &StorageKey) -> Homes {
     Homes { read: homes(view, key, n).collect(), other: other.unwrap_or_default().into() }
 }
 
+/// The body of a frame with a request or response. A large one is sent in chunks, and does not delay other frames.
+pub fn frame_body(encoded: Vec<u8>) -> Body {
+    if !offload::is_large(0, encoded.len()) {
+        return encoded.into();
+    }
+    let mut body = Body::default();
+    body.put(&encoded.into());
+    body.overtakable()
+}
+
+/// A response as it arrives. The link's task does not decode it, because other responses wait behind it.
+enum Arrived {
+    Decoded(Response),
+    Encoded(Bytes),
+}
+
 /// One round of requests. A request that fails or is late counts as [`Response::Refused`].
 pub struct Calls<'a> {
     coordinator: &'a Arc<Coordinator>,
     view: &'a View,
     /// When the round ends.
     pub deadline: Instant,
+    /// How long another node may be silent.
+    silence_max: Duration,
+    /// The latest large request, whose encoding the other nodes can share.
+    large_request: Option<(Request, Body)>,
     /// The nodes that have not responded yet. It bounds the channel.
     pub pending: SmallVec<[u16; 8]>,
-    sender: UnboundedSender<(u16, Response)>,
-    receiver: UnboundedReceiver<(u16, Response)>,
+    sender: UnboundedSender<(u16, Arrived)>,
+    receiver: UnboundedReceiver<(u16, Arrived)>,
 }
 
 impl<'a> Calls<'a> {
     /// Starts a round that lasts at most this long.
     pub fn new(coordinator: &'a Arc<Coordinator>, view: &'a View, time: Duration) -> Calls<'a> {
         let (sender, receiver) = unbounded_channel();
-        Calls { coordinator, view, deadline: Instant::now() + time, pending: SmallVec::new(), sender, receiver }
+        Calls {
+            coordinator,
+            view,
+            deadline: Instant::now() + time,
+            silence_max: time,
+            large_request: None,
+            pending: SmallVec::new(),
+            sender,
+            receiver,
+        }
+    }
+
+    /// Lets the round last longer while the nodes report progress, by at most `time` or [`PROGRESS_MAX`].
+    pub fn extended(self, time: Duration) -> Calls<'a> {
+        Calls { deadline: self.deadline + time.min(PROGRESS_MAX), ..self }
+    }
+
+    fn body(&mut self, request: Request) -> Body {
+        if let Some((_, body)) = self.large_request.as_ref().filter(|(earlier, _)| *earlier == request) {
+            return body.clone();
+        }
+        let body = frame_body(request.body());
+        self.large_request = body.has_shared_pieces().then(|| (request, body.clone()));
+        body
     }
 
     /// Sends a request to a node that has none pending.
@@ -53,13 +99,14 @@ impl<'a> Calls<'a> {
         let respond = move |response| drop(sender.send((to, response)));
         self.pending.push(to);
         match &node.link {
-            None if usize::from(to) == self.view.me => self.coordinator.serve_transaction(request, Box::new(respond)),
+            None if usize::from(to) == self.view.me => self
+                .coordinator
+                .serve_transaction(request, Box::new(move |response| respond(Arrived::Decoded(response)))),
             Some(link) if node.is_reachable() => {
-                let response = |body: Result<Bytes, CallError>| decode(&body.ok()?);
-                let done = move |body| respond(response(body).unwrap_or(Response::Refused));
-                link.call(request.body(), self.deadline.saturating_duration_since(Instant::now()), Box::new(done));
+                let done = move |body: Result<Bytes, CallError>| respond(Arrived::Encoded(body.unwrap_or_default()));
+                link.call(self.body(request), self.silence_max, Box::new(done));
             }
-            _ => respond(Response::Refused),
+            _ => respond(Arrived::Decoded(Response::Refused)),
         }
     }
 
@@ -70,6 +117,13 @@ impl<'a> Calls<'a> {
         }
         let (from, response) = timeout_at(until.min(self.deadline), self.receiver.recv()).await.ok()??;
         self.pending.retain(|node| *node != from);
+        let response = match response {
+            Arrived::Decoded(response) => response,
+            Arrived::Encoded(body) => {
+                offload::begin_if(offload::is_large(0, body.len())).await;
+                decode(&body).unwrap_or(Response::Refused)
+            }
+        };
         Some((from, response))
     }
 
@@ -79,9 +133,9 @@ impl<'a> Calls<'a> {
     }
 
     /// Shortens a round that has enough responses. It no longer waits for nodes that are suspected to be down.
-    pub fn wait_only_for_stragglers(&mut self) {
+    pub fn wait_only_for_stragglers(&mut self, extra: Duration) {
         self.pending.retain(|node| !self.view.nodes[usize::from(*node)].health.is_suspected());
-        self.deadline = self.deadline.min(Instant::now() + self.coordinator.straggler_wait());
+        self.deadline = self.deadline.min(Instant::now() + self.coordinator.straggler_wait() + extra);
     }
 }
 

@@ -4,11 +4,14 @@ use crate::coordinator::Coordinator;
 use crate::coordinator::request::ctx::Ctx;
 use crate::coordinator::request::read_budget::{ReadBudget, set_allowances};
 use crate::coordinator::request::route::policy;
+use crate::domain::collection::AccessPattern;
 use crate::dynamo::message::forward;
 use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome};
 use crate::dynamo::message::transaction::{GroupId, Response, Step};
 use crate::replica::write::workspace::Workspace;
+use crate::runtime::memory_budget::Share;
 use crate::runtime::memory_budget::policy::Lane;
+use crate::runtime::offload;
 use std::sync::Arc;
 use tokio::sync::Mutex;
 
@@ -24,6 +27,8 @@ struct Hosted {
     next_step: u32,
     /// The transaction of the last step.
     member: u16,
+    /// The memory of a large workspace.
+    _memory: Option<Share>,
 }
 
 impl Coordinator {
@@ -35,6 +40,11 @@ impl Coordinator {
         read_budget: Option<&Arc<ReadBudget>>,
         now_ms: u64,
     ) -> Vec<Outcome> {
+        offload::begin_if(offload::is_large(
+            operations.len(),
+            operations.iter().map(|operation| self.bytes_visited(operation)).sum(),
+        ))
+        .await;
         let mut outcomes = Vec::with_capacity(operations.len());
         for lease in 1..=LEASES_MAX {
             self.replica.clock.leased().await;
@@ -44,6 +54,8 @@ impl Coordinator {
                 let outcome = if operation.kind.is_read() {
                     self.stats.gets.add(1);
                     read(&ctx, workspace, operation, now_ms)
+                } else if workspace.size().memory as u64 > self.memory.request_bytes_max() {
+                    Outcome::Failed(Failure::TransactionTooLarge)
                 } else {
                     self.stats.puts.add(1);
                     workspace.write(&self.replica, operation, policy(&view, operation), now_ms)
@@ -60,9 +72,25 @@ impl Coordinator {
         outcomes
     }
 
+    /// The size of the data that an operation is known to process.
+    fn bytes_visited(&self, Operation { key, kind, .. }: &Operation) -> usize {
+        match kind {
+            OperationKind::Get => self.replica.paged_bytes(key),
+            OperationKind::Ask(request) if matches!(request.needs, AccessPattern::All | AccessPattern::Each) => {
+                self.replica.paged_bytes(key)
+            }
+            kind => kind.written_bytes(),
+        }
+    }
+
     /// Serves one step of another executor.
     pub(super) async fn run_step(self: &Arc<Self>, id: GroupId, step: Step) -> Response {
-        let new = || Hosted { workspace: Some(Workspace::for_group(&self.replica)), next_step: 0, member: step.member };
+        let new = || Hosted {
+            workspace: Some(Workspace::for_group(&self.replica)),
+            next_step: 0,
+            member: step.member,
+            _memory: None,
+        };
         let drafts = match self.participant.state.lock().groups.get_mut(&id).filter(|entry| !entry.has_ended) {
             Some(entry) => entry.drafts.get_or_insert_with(|| Arc::new(HostedDrafts(Mutex::new(new())))).clone(),
             None => return Response::Refused,
@@ -77,6 +105,7 @@ impl Coordinator {
             hosted.member = step.member;
         }
         let Some(operations) = step.operations else {
+            offload::begin_if(offload::is_large(0, workspace.size().encoded)).await;
             let writes = hosted.workspace.take().and_then(|workspace| workspace.into_writes(&self.replica));
             return writes.map_or(Response::Refused, Response::Writes);
         };
@@ -87,6 +116,8 @@ impl Coordinator {
         let read_budget = ReadBudget::new(self.memory.holder(Lane::Forwarded));
         set_allowances(&mut operations, &read_budget);
         let outcomes = self.run_on_drafts(workspace, &operations, Some(&read_budget), step.now_ms).await;
+        let bytes = workspace.size().memory;
+        hosted._memory = offload::is_large(0, bytes).then(|| self.memory.holder(Lane::Forwarded).take(bytes as u64));
         Response::Outcomes(forward::answer_body(&outcomes).into())
     }
 }
@@ -99,7 +130,7 @@ pub(super) fn is_deferred(kind: &OperationKind, read_budget: Option<&Arc<ReadBud
 }
 
 /// Answers a read from the workspace if that has changed the key, and otherwise from the store.
-fn read(ctx: &Ctx<'_>, workspace: &Workspace, Operation { key, kind, .. }: &Operation, now_ms: u64) -> Outcome {
+fn read(ctx: &Ctx<'_>, workspace: &mut Workspace, Operation { key, kind, .. }: &Operation, now_ms: u64) -> Outcome {
     let replica = &ctx.coordinator.replica;
     if is_deferred(kind, ctx.read_budget) {
         return Outcome::Deferred;

@@ -7,6 +7,8 @@
 use super::group::Committed;
 use super::group::TIME_PER_KEY;
 use super::group::{Locking, NotLocked, RunningGroup};
+use crate::runtime::offload;
+use std::pin::pin;
 
 use crate::coordinator::Coordinator;
 use crate::domain::key::{StorageKey, Token};
@@ -91,7 +93,7 @@ impl Coordinator {
         sharing: Sharing,
     ) -> Result<GroupTurn, NotLocked> {
         let (turn, taken) = oneshot::channel();
-        let wait = self.lock_wait_max() + TIME_PER_KEY * keys.len() as u32;
+        let wait = self.lock_wait_max() + 3 * TIME_PER_KEY * keys.len() as u32;
         let tokens = keys.iter().map(StorageKey::token).collect();
         self.executor.queue.lock().waiting.push_back(Waiting { keys: tokens, sharing, member: Member { keys, turn } });
         if !self.executor.is_scheduled.swap(true, SeqCst) {
@@ -122,7 +124,8 @@ impl Coordinator {
             let coordinator = self.clone();
             spawn(async move {
                 let keys: Vec<Token> = members.iter().flat_map(|waiting| &waiting.keys).copied().collect();
-                let unfinished = catch_panic(coordinator.give_turns(members.into())).await.unwrap_or_default();
+                let unfinished =
+                    catch_panic(offload::scope(pin!(coordinator.give_turns(members.into())))).await.unwrap_or_default();
                 coordinator.executor.queue.lock().finish(&keys, unfinished.into());
                 coordinator.start_groups();
             });
@@ -136,6 +139,7 @@ impl Coordinator {
             keys.extend_from_slice(&members[count].member.keys);
             count += 1;
         }
+        offload::begin_if(offload::is_large(keys.len(), 0)).await;
         let mut group = match self.lock_group(&keys).await {
             Ok(group) => group,
             Err(refusal @ NotLocked::TooFew(..)) if count == 1 => {
@@ -153,7 +157,7 @@ impl Coordinator {
         };
         let mut all_kept: Vec<Kept> = Vec::with_capacity(count);
         for _ in 0..count {
-            if group.is_broken || group.has_outcome() || group.size().1 >= GROUP_BYTES_MAX {
+            if group.is_broken || group.is_closed || group.has_outcome() || group.size().encoded >= GROUP_BYTES_MAX {
                 break;
             }
             let Some(waiting) = members.pop_front() else { break };
@@ -162,6 +166,7 @@ impl Coordinator {
             drop(waiting.member.turn.send(Ok(GroupTurn(Some((group, back))))));
             let Ok((returned, kept)) = returned.await else { return members };
             group = returned;
+            offload::begin_if(group.is_large()).await;
             group.end_turn(kept.as_ref().map(|(w, _)| *w));
             all_kept.extend(kept);
         }
@@ -177,9 +182,10 @@ impl Coordinator {
     }
 
     async fn lock_group(self: &Arc<Self>, keys: &[StorageKey]) -> Result<Box<RunningGroup>, NotLocked> {
-        // Asking all nodes at once is futile if this node already has a queue.
-        let is_locked = self.locks.are_in_use() && keys.iter().any(|key| self.locks.is_locked(key.token()));
-        for locking in [Locking::Try, Locking::InOrder].into_iter().skip(usize::from(is_locked)) {
+        // Asking all nodes at once is futile if this node already has a queue, and too costly to repeat for many keys.
+        let must_wait = offload::is_large(keys.len(), 0)
+            || (self.locks.are_in_use() && keys.iter().any(|key| self.locks.is_locked(key.token())));
+        for locking in [Locking::Try, Locking::InOrder].into_iter().skip(usize::from(must_wait)) {
             let mut group = RunningGroup::start(self).await.map_err(|failure| NotLocked::TooFew(failure, false))?;
             match group.lock(keys, locking).await.inspect_err(|_| group.abort()) {
                 Err(NotLocked::Contended) => {}

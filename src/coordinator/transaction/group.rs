@@ -9,16 +9,18 @@
 //! first home until that node is silent.
 //!
 //! # Optimistic keys
-//! A transaction may use this node's copy of a key without a lock. Before its turn ends, all such keys are locked in one
-//! round. It may commit only if no copy has changed or was out of date, because then it read what it would have read
-//! with the locks.
+//! A transaction may use this node's copy of a key without a lock. Before its turn ends, all such keys are locked in
+//! batches. It may commit only if no copy has changed or was out of date, because then it read what it would have read
+//! with the locks. Where this node has no copy, the transaction may guess that the key is absent.
 //!
 //! # Drafts
 //! The draft of a key lives at one of its home nodes, the key's *host*. That is the executor whenever possible. The host
-//! first catches up with the other nodes that have granted the lock, so it has every committed write.
+//! first catches up with the other nodes that have granted the lock, so it has every committed write. Each operation
+//! at another host costs a round trip, so the executor of a long transaction *borrows* small copies and hosts them itself.
 
 use super::calls::{Calls, homes_of};
 use super::drafts::is_deferred;
+use super::footprint::COMMIT_BYTES_MAX;
 use super::participant::QUEUE_WAIT;
 use crate::coordinator::Coordinator;
 use crate::coordinator::request::large_write_limiter::written_bytes;
@@ -31,19 +33,22 @@ use crate::dynamo::message::change::Ballot;
 use crate::dynamo::message::forward;
 use crate::dynamo::message::operation::{Failure, Operation, Outcome};
 use crate::dynamo::message::transaction::{
-    Decision, Ending, Group, GroupId, NewState, Request, Response, Source, Step, Write,
+    Decision, Ending, Group, GroupId, NewState, Request, Response, Source, Step, Write, size_of_writes,
 };
 use crate::dynamo::transaction::homes::Nodes;
 use crate::dynamo::transaction::homes::{Homes, majority};
 use crate::dynamo::transaction::votes::Tally;
 use crate::membership::view::View;
+use crate::peer::frame::PROGRESS_MAX;
 use crate::replica::gc::in_flight::EpochGuard;
-use crate::replica::write::workspace::Workspace;
+use crate::replica::write::workspace::{Size, Workspace};
+use crate::runtime::offload;
 use crate::util::codec::Reader;
+use bytes::Bytes;
 use indexmap::IndexMap;
 use smallvec::SmallVec;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -55,6 +60,20 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The time allowed for locking one key, in addition to the request timeout.
 pub const TIME_PER_KEY: Duration = Duration::from_micros(100);
+
+/// The most optimistic keys that are locked in one round.
+const VALIDATED_AT_ONCE: usize = 32_768;
+
+/// The most copies that are borrowed in one request.
+const BORROWED_AT_ONCE: usize = 512;
+
+/// The summary of a copy. Equal ones share their memory, because a group can have a million keys.
+type SharedSummary = Arc<Summary>;
+
+fn share(summary: Summary, known: Option<&SharedSummary>) -> SharedSummary {
+    static ABSENT: LazyLock<SharedSummary> = LazyLock::new(Arc::default);
+    known.into_iter().chain([&*ABSENT]).find(|known| ***known == summary).cloned().unwrap_or_else(|| Arc::new(summary))
+}
 
 /// The home nodes that have not acknowledged their writes, or why the group has failed.
 pub type Committed = Result<Arc<[NodeTag]>, Failure>;
@@ -88,15 +107,21 @@ impl NotLocked {
 
 /// A locked key.
 struct Locked {
-    homes: Homes,
+    homes: Arc<Homes>,
     host: u16,
+    /// An estimate of the size of its draft, if that is at another node.
+    hosted_bytes: usize,
     /// The home nodes that have granted the lock, with their copies if those may be read.
-    grants: SmallVec<[(u16, Option<Summary>); 3]>,
+    grants: SmallVec<[(u16, Option<SharedSummary>); 3]>,
 }
 
 impl Locked {
     fn copy_at(&self, node: u16) -> Option<&Summary> {
-        self.grants.iter().find(|(other, _)| *other == node)?.1.as_ref()
+        self.grants.iter().find(|(other, _)| *other == node)?.1.as_deref()
+    }
+
+    fn is_absent(&self) -> bool {
+        self.grants.iter().flat_map(|(_, copy)| copy).all(|copy| **copy == Summary::default())
     }
 
     fn is_granted(&self) -> bool {
@@ -117,7 +142,7 @@ pub struct RunningGroup {
     header: Group,
     keys: IndexMap<StorageKey, Locked, foldhash::fast::RandomState>,
     /// The keys that the current transaction uses without a lock, with this node's copies from before their first use.
-    optimistic: IndexMap<StorageKey, Summary, foldhash::fast::RandomState>,
+    optimistic: IndexMap<StorageKey, SharedSummary, foldhash::fast::RandomState>,
     /// The nodes that may hold its locks.
     asked: BTreeSet<u16>,
     /// Those of them whose disks are full.
@@ -131,6 +156,8 @@ pub struct RunningGroup {
     discarded: Vec<u16>,
     /// Whether a draft may be lost, so that it cannot commit.
     pub is_broken: bool,
+    /// Whether the current transaction is its last one.
+    pub is_closed: bool,
     /// The highest W of the transactions that are kept.
     w: u8,
     /// The result of its commit, once that has been attempted.
@@ -167,6 +194,7 @@ impl RunningGroup {
             member: 0,
             discarded: Vec::new(),
             is_broken: false,
+            is_closed: false,
             w: 0,
             outcome: None,
             decision: None,
@@ -183,19 +211,31 @@ impl RunningGroup {
         self.keys.keys().chain(self.optimistic.keys())
     }
 
-    /// The number of its keys, and about how many bytes it has written.
-    pub fn size(&self) -> (usize, usize) {
-        (self.keys.len() + self.optimistic.len(), self.workspace.bytes() + self.hosted_bytes)
+    /// The approximate size of its drafts at all hosts.
+    pub fn size(&self) -> Size {
+        self.workspace.size().plus(Size::flat(self.hosted_bytes))
+    }
+
+    /// Whether committing or freeing it takes long enough to be [offloaded](offload).
+    pub fn is_large(&self) -> bool {
+        offload::is_large(self.keys.len() + self.optimistic.len(), self.size().encoded)
     }
 
     /// Lets the current transaction use keys without a lock, and returns those of which this node has no usable copy.
-    pub async fn use_optimistically(&mut self, keys: Vec<StorageKey>) -> Vec<StorageKey> {
+    /// With `may_guess`, the keys of other nodes count as absent.
+    pub async fn use_optimistically(&mut self, keys: Vec<StorageKey>, may_guess: bool) -> Vec<StorageKey> {
         let is_local = |key: &StorageKey| homes_of(&self.view, key).read.contains(&(self.view.me as u16));
         let (local, mut others): (Vec<_>, Vec<_>) = keys.into_iter().partition(is_local);
+        for key in others.extract_if(.., |_| may_guess) {
+            // A wrong guess stays in the workspace, where no later transaction may see it.
+            self.is_closed = true;
+            self.workspace.borrow(key.clone(), Bytes::new());
+            self.optimistic.insert(key, share(Summary::default(), None));
+        }
         let copies = self.coordinator.inspect(&local).await;
         for (key, summary) in local.into_iter().zip(copies.summaries) {
             match summary {
-                Some(summary) => drop(self.optimistic.entry(key).or_insert(summary)),
+                Some(summary) => drop(self.optimistic.entry(key).or_insert(share(summary, None))),
                 None => others.push(key),
             }
         }
@@ -204,18 +244,64 @@ impl RunningGroup {
 
     /// Locks the optimistic keys, and returns whether the transaction has read their current state.
     pub async fn validate(&mut self, patience: Duration) -> bool {
-        let read = std::mem::take(&mut self.optimistic);
-        let keys: Vec<StorageKey> = read.keys().cloned().collect();
-        if !keys.is_empty() && self.lock(&keys, Locking::Within(patience)).await.is_err() {
-            return false;
+        let mut read: Vec<_> = std::mem::take(&mut self.optimistic).into_iter().collect();
+        if read.len() > VALIDATED_AT_ONCE {
+            // The lock tables can then tell at a glance that the batches do not overlap.
+            read.sort_by_cached_key(|(key, _)| key.token());
         }
-        let is_current = |(key, read): (&StorageKey, &Summary)| {
-            let locked = &self.keys[key];
-            locked.copy_at(self.view.me as u16).is_some_and(|own| own.digest == read.digest)
-                && locked.grants.iter().flat_map(|(_, copy)| copy).all(|copy| read.includes(copy))
-                && self.has_room(key)
+        for batch in read.chunks(VALIDATED_AT_ONCE) {
+            let keys: Vec<StorageKey> = batch.iter().map(|(key, _)| key.clone()).collect();
+            let locking = Locking::Within(patience + (TIME_PER_KEY * keys.len() as u32).min(QUEUED_MAX));
+            if self.lock(&keys, locking).await.is_err() || !batch.iter().all(|(key, read)| self.is_current(key, read)) {
+                return false;
+            }
+        }
+        true
+    }
+
+    fn is_current(&self, key: &StorageKey, read: &Summary) -> bool {
+        let locked = &self.keys[key];
+        let is_unchanged = match self.workspace.is_borrowed(key) {
+            true => locked.is_absent(),
+            false => locked.copy_at(self.view.me as u16).is_some_and(|own| own.digest == read.digest),
         };
-        read.iter().all(is_current)
+        is_unchanged
+            && locked.grants.iter().flat_map(|(_, copy)| copy).all(|copy| read.includes(copy))
+            && self.has_room(key)
+    }
+
+    /// Borrows the small copies of its keys from the hosts that have no drafts yet, until it holds `bytes_max`.
+    pub async fn borrow_copies(&mut self, bytes_max: usize) {
+        let mut shares: BTreeMap<u16, Vec<StorageKey>> = BTreeMap::new();
+        for (key, locked) in &self.keys {
+            let can_lend =
+                self.view.nodes[usize::from(locked.host)].link.as_ref().is_some_and(|link| !link.is_outdated());
+            if !can_lend || self.hosts.contains_key(&locked.host) || self.workspace.is_borrowed(key) {
+                continue;
+            }
+            match locked.is_absent() {
+                true => self.workspace.borrow(key.clone(), Bytes::new()),
+                false => shares.entry(locked.host).or_default().push(key.clone()),
+            }
+        }
+        for round in 0.. {
+            let batch = |host: &u16| shares[host].chunks(BORROWED_AT_ONCE).nth(round).unwrap_or_default();
+            let mut calls =
+                Calls::new(&self.coordinator, &self.view, self.coordinator.request_timeout()).extended(PROGRESS_MAX);
+            for host in shares.keys().filter(|host| !batch(host).is_empty()) {
+                calls.send(*host, Request::Fetch(batch(host).to_vec()));
+            }
+            let is_done = calls.pending.is_empty();
+            while let Some((host, response)) = calls.next().await {
+                let Response::Objects(copies) = response else { return };
+                for (key, copy) in batch(&host).iter().zip(copies) {
+                    copy.into_iter().for_each(|copy| self.workspace.borrow(key.clone(), copy));
+                }
+            }
+            if is_done || self.workspace.size().memory >= bytes_max {
+                return;
+            }
+        }
     }
 
     /// Whether a majority of a locked key's home nodes have room for it to grow.
@@ -228,15 +314,18 @@ impl RunningGroup {
     /// Locks keys that it does not hold yet. After an error, some nodes keep their locks until the group ends.
     pub async fn lock(&mut self, keys: &[StorageKey], locking: Locking) -> Result<(), NotLocked> {
         let (coordinator, view) = (self.coordinator.clone(), self.view.clone());
-        let new =
-            |key: &StorageKey| (key.clone(), Locked { homes: homes_of(&view, key), host: 0, grants: SmallVec::new() });
+        let mut all_homes: Vec<Arc<Homes>> = Vec::new();
+        let new = |key: &StorageKey| {
+            let homes = homes_of(&view, key);
+            let at = all_homes.iter().position(|known| **known == homes).unwrap_or_else(|| {
+                all_homes.push(Arc::new(homes));
+                all_homes.len() - 1
+            });
+            (key.clone(), Locked { homes: all_homes[at].clone(), host: 0, hosted_bytes: 0, grants: SmallVec::new() })
+        };
         let mut wanted: IndexMap<StorageKey, Locked, foldhash::fast::RandomState> = keys.iter().map(new).collect();
-        let mut all_homes: Vec<Homes> = Vec::new();
         let mut shares: BTreeMap<u16, Vec<StorageKey>> = BTreeMap::new();
         for (key, locked) in &wanted {
-            if !all_homes.contains(&locked.homes) {
-                all_homes.push(locked.homes.clone());
-            }
             if self.header.acceptors.is_empty() {
                 self.header.acceptors = locked.homes.read.iter().map(|node| self.tag(*node)).collect();
             }
@@ -251,21 +340,24 @@ impl RunningGroup {
         };
         let header = self.header.clone();
         let request = |node: u16| Request::Lock(header.clone(), shares[&node].clone(), locking != Locking::Try);
-        let time = coordinator.request_timeout() + TIME_PER_KEY * keys.len() as u32;
-        let mut calls = Calls::new(&coordinator, &view, time + patience * shares.len() as u32);
+        let time_for_keys = TIME_PER_KEY * wanted.len() as u32;
+        let time = coordinator.request_timeout() + time_for_keys;
+        let mut calls = Calls::new(&coordinator, &view, time + patience * shares.len() as u32).extended(2 * time);
         let may_be_first = |node| {
             !is_broken(Mutation::LocksSkipSlowHomes)
                 && all_homes.iter().any(|homes| coordinator.first_homes.may_be_first(&view, homes, node))
         };
         // A node that is queuing says so regularly, so one that is silent for longer is passed over.
         let is_awaited = |node: u16, heard_at: Instant| {
-            (view.nodes[usize::from(node)].is_in_service() && heard_at.elapsed() < coordinator.straggler_wait())
+            (view.nodes[usize::from(node)].is_in_service()
+                && heard_at.elapsed() < coordinator.straggler_wait() + time_for_keys)
                 || may_be_first(node)
         };
         let (mut unasked, mut last) = (shares.keys().copied().peekable(), None);
         let (mut asked_at, mut heard_at) = (Instant::now(), Instant::now());
         let (mut is_contended, mut has_lost_data, mut is_only_slow) = (false, false, false);
         let mut unlocked: Nodes = shares.keys().copied().collect();
+        let (mut is_granted, mut has_timed_out) = (wanted.is_empty(), false);
         while Instant::now() < calls.deadline {
             while let Some(node) =
                 unasked.next_if(|_| locking != Locking::InOrder || last.is_none_or(|last| !is_awaited(last, heard_at)))
@@ -273,7 +365,6 @@ impl RunningGroup {
                 calls.send(node, request(node));
                 (asked_at, heard_at, last) = (Instant::now(), Instant::now(), Some(node));
             }
-            let is_granted = wanted.values().all(Locked::is_granted);
             let has_result = (is_granted || is_contended) && unasked.peek().is_none();
             if calls.pending.is_empty()
                 || (has_result && !calls.pending.iter().any(|node| is_awaited(*node, heard_at)))
@@ -300,19 +391,23 @@ impl RunningGroup {
                 Response::Copies(copies) => {
                     self.full.extend((!copies.is_writable).then_some(from));
                     for (key, summary) in shares[&from].iter().zip(copies.summaries) {
-                        let is_read = wanted[key].homes.read.contains(&from);
+                        let locked = &mut wanted[key];
+                        let is_read = locked.homes.read.contains(&from);
                         has_lost_data |= is_read && summary.is_none();
-                        wanted[key].grants.push((from, summary.filter(|_| is_read)));
+                        let known = locked.grants.first().and_then(|(_, copy)| copy.as_ref());
+                        let copy = summary.filter(|_| is_read).map(|summary| share(summary, known));
+                        locked.grants.push((from, copy));
                     }
+                    is_granted = wanted.values().all(Locked::is_granted);
                 }
-                _ => {}
+                _ => has_timed_out |= asked_at.elapsed() >= time,
             }
             last = last.filter(|node| *node != from);
         }
         if let Some(locked) = wanted.values().find(|locked| !locked.is_granted()) {
             let reachable = locked.homes.count(|node| locked.copy_at(node).is_some());
             // Nodes that are merely slow must not cause a downgrade.
-            let too_few = if is_only_slow && !calls.pending.is_empty() {
+            let too_few = if is_only_slow && (has_timed_out || !calls.pending.is_empty()) {
                 Failure::Aborted
             } else {
                 too_few(reachable, majority(locked.homes.read.len()))
@@ -338,7 +433,7 @@ impl RunningGroup {
         for (key, locked) in keys {
             let mut candidates = [self.view.me as u16].into_iter().chain(locked.homes.read.iter().copied());
             locked.host = candidates.find(|node| locked.copy_at(*node).is_some()).ok_or(Failure::Aborted)?;
-            let copies = || locked.grants.iter().filter_map(|(node, copy)| Some((*node, copy.as_ref()?)));
+            let copies = || locked.grants.iter().filter_map(|(node, copy)| Some((*node, copy.as_deref()?)));
             let mut lagging: SmallVec<[_; 3]> =
                 copies().filter(|(_, own)| copies().any(|(_, other)| !own.includes(other))).collect();
             lagging.sort_by_key(|(node, _)| *node != locked.host);
@@ -367,7 +462,8 @@ impl RunningGroup {
     async fn catch_up(&self, sources: BTreeMap<u16, Vec<Source>>, is_enough: impl Fn(&[u16]) -> bool) -> Vec<u16> {
         let mut lagging: Vec<u16> = sources.keys().copied().collect();
         if !lagging.is_empty() {
-            let mut calls = Calls::new(&self.coordinator, &self.view, 2 * self.coordinator.request_timeout());
+            let mut calls = Calls::new(&self.coordinator, &self.view, 2 * self.coordinator.request_timeout())
+                .extended(PROGRESS_MAX);
             sources.into_iter().for_each(|(node, sources)| calls.send(node, Request::CatchUp(sources)));
             while !is_enough(&lagging)
                 && let Some((from, response)) = calls.next().await
@@ -386,8 +482,7 @@ impl RunningGroup {
         now_ms: u64,
     ) -> Vec<Outcome> {
         let (coordinator, view, me) = (self.coordinator.clone(), self.view.clone(), self.view.me as u16);
-        let host = |operation: &Operation| self.keys.get(&operation.key).map_or(me, |locked| locked.host);
-        if operations.iter().all(|operation| host(operation) == me) {
+        if operations.iter().all(|operation| self.host(&operation.key) == me) {
             return coordinator.run_on_drafts(&mut self.workspace, operations, read_budget, now_ms).await;
         }
         let mut shares: BTreeMap<u16, (Vec<usize>, Vec<Operation>)> = BTreeMap::new();
@@ -397,16 +492,20 @@ impl RunningGroup {
                 outcomes[at] = Outcome::Deferred;
                 continue;
             }
-            let (places, share) = shares.entry(host(operation)).or_default();
+            let host = self.host(&operation.key);
+            if host != me {
+                self.count_hosted(operation);
+            }
+            let (places, share) = shares.entry(host).or_default();
             places.push(at);
             share.push(operation.clone());
         }
-        self.hosted_bytes += written_bytes(operations);
-        let mut calls = Calls::new(&coordinator, &view, coordinator.time_for(written_bytes(operations)));
+        let mut calls =
+            Calls::new(&coordinator, &view, coordinator.time_for(written_bytes(operations))).extended(PROGRESS_MAX);
         let own = shares.remove(&me);
         for (host, (_, share)) in &shares {
             self.hosts.entry(*host).or_default().1 |= share.iter().any(|operation| !operation.kind.is_read());
-            let body = bytes::Bytes::from(forward::request_body(share.iter())).slice(2..);
+            let body = Bytes::from(forward::request_body(share.iter())).slice(2..);
             calls.send(*host, self.step(*host, Some(body), now_ms));
         }
         if let Some((places, share)) = own {
@@ -433,7 +532,24 @@ impl RunningGroup {
         outcomes
     }
 
-    fn step(&mut self, host: u16, operations: Option<bytes::Bytes>, now_ms: u64) -> Request {
+    /// The node that holds the draft of a key.
+    fn host(&self, key: &StorageKey) -> u16 {
+        self.keys
+            .get(key)
+            .filter(|_| !self.workspace.is_borrowed(key))
+            .map_or(self.view.me as u16, |locked| locked.host)
+    }
+
+    fn count_hosted(&mut self, Operation { key, kind, .. }: &Operation) {
+        let bytes = &mut self.keys[key].hosted_bytes;
+        if kind.overwrites() {
+            self.hosted_bytes -= std::mem::take(bytes);
+        }
+        *bytes += kind.written_bytes();
+        self.hosted_bytes += kind.written_bytes();
+    }
+
+    fn step(&mut self, host: u16, operations: Option<Bytes>, now_ms: u64) -> Request {
         let (next, _) = self.hosts.entry(host).or_default();
         let number = std::mem::replace(next, *next + 1);
         Request::Run(
@@ -507,6 +623,10 @@ impl RunningGroup {
         let (coordinator, view, header) = (self.coordinator.clone(), self.view.clone(), self.header.clone());
         let writes: Arc<[Write]> =
             self.collect_writes().await.ok_or(Failure::Aborted).inspect_err(|_| self.abort())?.into();
+        if size_of_writes(&writes) > COMMIT_BYTES_MAX {
+            self.abort();
+            return Err(Failure::TransactionTooLarge);
+        }
         if self.keys.is_empty() || (writes.is_empty() && is_broken(Mutation::ReadsWithoutCommit)) {
             self.decision = Some(Decision::Commit(writes));
             return Ok(Vec::new());
@@ -531,7 +651,7 @@ impl RunningGroup {
                 self.decision = Some(Decision::Commit(writes));
                 return Ok(missed);
             }
-        } else if let Some(is_committed) = coordinator.recover(&header).await {
+        } else if let Ok(is_committed) = coordinator.recover(&header).await {
             // A recovery promises no more than a majority.
             let beyond_majority =
                 |locked: &Locked| locked.homes.read.len().min(usize::from(w)) > majority(locked.homes.read.len());
@@ -552,7 +672,8 @@ impl RunningGroup {
         let hosts: Vec<u16> =
             self.hosts.iter().filter(|(_, (_, has_writes))| *has_writes).map(|(host, _)| *host).collect();
         if !hosts.is_empty() {
-            let mut calls = Calls::new(&coordinator, &view, coordinator.time_for(self.hosted_bytes));
+            let mut calls =
+                Calls::new(&coordinator, &view, coordinator.time_for(self.hosted_bytes)).extended(PROGRESS_MAX);
             hosts.iter().for_each(|host| calls.send(*host, self.step(*host, None, 0)));
             for _ in hosts {
                 let (_, Response::Writes(more)) = calls.next().await? else { return None };

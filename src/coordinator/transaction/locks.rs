@@ -8,7 +8,7 @@
 //! - An [exclusive](Locks::try_exclusive) pass keeps all other batches out, whatever their keys.
 
 use crate::domain::key::Token;
-use crate::dynamo::lock_table::{LockTable, Owner, Request, Ticket};
+use crate::dynamo::lock_table::{Keys, LockTable, Owner, Request, Ticket};
 use crate::dynamo::message::operation::Failure;
 use crate::runtime::env::yield_to_ready;
 use crate::util::grace_period::{Section, Sections};
@@ -130,7 +130,8 @@ impl Locks {
     }
 
     /// Joins the queues of these keys.
-    pub fn request(self: &Arc<Self>, owner: Owner, keys: Vec<Token>) -> Lock {
+    pub fn request(self: &Arc<Self>, owner: Owner, keys: impl Into<Keys>) -> Lock {
+        let keys = keys.into();
         self.requests.fetch_add(1, SeqCst);
         self.transactions.fetch_add(usize::from(owner == Owner::Transaction), SeqCst);
         let mut state = self.state.lock();
@@ -152,7 +153,7 @@ impl Locks {
 impl Lock {
     /// Whether the key is one of its own.
     pub fn covers(&self, key: Token) -> bool {
-        self.request.as_ref().is_some_and(|request| request.keys.binary_search(&key).is_ok())
+        self.request.as_ref().is_some_and(|request| request.keys.contains(&key))
     }
 
     /// Whether other requests come first.
@@ -186,6 +187,44 @@ impl Drop for Lock {
 
         self.locks.requests.fetch_sub(1, SeqCst);
         self.locks.transactions.fetch_sub(usize::from(is_transaction), SeqCst);
+    }
+}
+
+/// The locks that one group has requested.
+#[derive(Default)]
+pub struct LockSet {
+    by_key: HashMap<Token, Arc<Lock>>,
+    /// The locks with too many keys to list in `by_key`.
+    wide: Vec<(Keys, Arc<Lock>)>,
+}
+
+impl LockSet {
+    /// The lock that covers a key.
+    pub fn get(&self, key: Token) -> Option<&Arc<Lock>> {
+        self.by_key.get(&key).or_else(|| self.wide.iter().find(|(keys, _)| keys.contains(&key)).map(|(_, lock)| lock))
+    }
+
+    /// Requests the keys that it does not cover yet. Returns the locks of all the keys.
+    pub fn request(&mut self, locks: &Arc<Locks>, keys: &Keys) -> Vec<Arc<Lock>> {
+        let wide: Vec<_> = self.wide.iter().filter(|(own, _)| own.overlaps(keys)).collect();
+        let (mut all, mut new): (Vec<_>, _) = (wide.iter().map(|(_, lock)| lock.clone()).collect(), Vec::new());
+        for key in keys.iter().filter(|key| !wide.iter().any(|(own, _)| own.contains(key))) {
+            match self.by_key.get(key) {
+                Some(lock) => all.push(lock.clone()),
+                None => new.push(*key),
+            }
+        }
+        all.dedup_by(|one, other| Arc::ptr_eq(one, other));
+        if !new.is_empty() {
+            let new = Keys::from(new);
+            let lock = Arc::new(locks.request(Owner::Transaction, new.clone()));
+            match new.is_wide() {
+                true => self.wide.push((new, lock.clone())),
+                false => self.by_key.extend(new.iter().map(|key| (*key, lock.clone()))),
+            }
+            all.push(lock);
+        }
+        all
     }
 }
 

@@ -25,7 +25,7 @@ pub enum TransactionKind {
     CommandsWithScript,
     /// One script, which can start again with more keys.
     Script,
-    /// The first attempt of one or more scripts. In a cluster, it may read a state that never existed, and then fails.
+    /// An early attempt of one or more scripts. In a cluster, it may read a state that never existed, and then fails.
     OptimisticScripts,
 }
 
@@ -33,6 +33,11 @@ impl TransactionKind {
     /// Whether it is refused if it does not fit into a workspace.
     pub fn needs_workspace(self) -> bool {
         !matches!(self, Self::MultiKey | Self::MergingCommands | Self::Commands)
+    }
+
+    /// Whether it runs a script.
+    pub fn has_script(self) -> bool {
+        matches!(self, Self::CommandsWithScript | Self::Script | Self::OptimisticScripts)
     }
 
     /// How long it waits for an undeclared key. It holds other keys meanwhile, so the wait may be a deadlock. A script

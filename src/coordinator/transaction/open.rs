@@ -9,6 +9,7 @@
 
 use super::calls::homes_of;
 use super::executor::GroupTurn;
+use super::footprint::{Footprint, LOCK_BYTES, Usage};
 use super::group::{Locking, NotLocked};
 use super::locks::Lock;
 use super::mode::TransactionKind;
@@ -25,23 +26,27 @@ use crate::dynamo::lock_table::Owner;
 use crate::dynamo::message::operation::{Failure, Operation, Outcome};
 use crate::dynamo::message::publish::Published;
 use crate::replica::gc::in_flight::EpochGuard;
-use crate::replica::write::workspace::Workspace;
+use crate::replica::write::workspace::{Size, Workspace};
+use crate::runtime::offload;
 use crate::storage::commit::batch::Batch;
 use crate::storage::commit::store::Committed;
 use crate::storage::error::StorageError;
 use foldhash::HashSet;
 use smallvec::SmallVec;
 use std::pin::Pin;
+use std::pin::pin;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 use tokio::sync::{Mutex, oneshot};
+use tokio::time::timeout;
 
-/// The most bytes that a workspace takes from commands and from the store.
-pub const WORKSPACE_BYTES_MAX: usize = 64 << 20;
+/// The number of keys from which a script avoids a round trip for each: it borrows their copies, or guesses them.
+pub const MANY_KEYS: usize = 32;
 
-/// The most keys that a workspace holds.
-pub const WORKSPACE_KEYS_MAX: usize = 100_000;
+/// How often a script that waits for memory checks whether it has been stopped.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The memory that a held message needs in addition to its channel and text.
 const MESSAGE_BYTES: usize = 200;
@@ -61,8 +66,10 @@ pub struct Open {
     pub now_ms: u64,
     /// Whether it is in a group or has a script, and so may abort after it has run commands.
     pub may_abort: bool,
-    /// The messages that it publishes if it commits, and their total size.
-    pub(super) messages: parking_lot::Mutex<(Vec<HeldMessage>, usize)>,
+    /// The messages that it publishes if it commits.
+    pub(super) messages: parking_lot::Mutex<Vec<HeldMessage>>,
+    /// Its memory.
+    pub footprint: Footprint,
     /// The changes to report when it ends.
     pub(in crate::coordinator) changes: parking_lot::Mutex<Changes>,
     pub(super) state: Mutex<State>,
@@ -94,12 +101,13 @@ pub(super) struct Alone {
 }
 
 impl Open {
-    pub(super) fn new(kind: TransactionKind, now_ms: u64, state: State) -> Open {
+    pub(super) fn new(kind: TransactionKind, now_ms: u64, state: State, footprint: Footprint) -> Open {
         let may_abort = kind.needs_workspace() || matches!(state, State::Member(..));
         Open {
             kind,
             now_ms,
             may_abort,
+            footprint,
             messages: Default::default(),
             changes: Default::default(),
             state: Mutex::new(state),
@@ -116,11 +124,11 @@ impl Open {
 
     /// Keeps a message until the commit.
     pub(in crate::coordinator) fn hold_back(&self, published: Published, report: oneshot::Sender<Received>) {
-        let (messages, bytes) = &mut *self.messages.lock();
-        *bytes += published.channel.len() + published.message.len() + MESSAGE_BYTES;
-        messages.push((published, report));
+        let bytes = published.channel.len() + published.message.len() + MESSAGE_BYTES;
+        self.messages.lock().push((published, report));
+        let usage = self.footprint.update(|usage| usage.bookkeeping += bytes);
         // The commands of an `EXEC` are already bounded by `client-query-buffer-limit`.
-        if *bytes > WORKSPACE_BYTES_MAX && self.kind.needs_workspace() {
+        if !usage.fits(self.footprint.limit()) && self.kind.needs_workspace() {
             self.fail(Failure::TransactionTooLarge);
         }
     }
@@ -137,6 +145,41 @@ impl Open {
     /// The undeclared keys that it has asked for.
     pub fn discovered(&self) -> Vec<StorageKey> {
         self.discovered.lock().clone()
+    }
+
+    /// The number of undeclared keys that it has asked for.
+    pub fn discovered_count(&self) -> usize {
+        self.discovered.lock().len()
+    }
+
+    /// Charges its memory to the budget. A script waits until there is room, because it can grow without bound. Other
+    /// transactions have already been admitted with their requests and reads.
+    pub async fn charge_memory(&self) {
+        if self.footprint.owed_bytes() == 0 {
+            return;
+        }
+        let mut reserving = pin!(self.footprint.reserve());
+        while self.kind.has_script() && self.failure().is_none() {
+            match timeout(POLL_INTERVAL, &mut reserving).await {
+                Ok(Ok(())) => break,
+                Ok(Err(failure)) => self.fail(failure),
+                Err(_) => {}
+            }
+        }
+        if self.failure().is_none() {
+            self.footprint.charge();
+        }
+    }
+
+    /// Locks the keys that it has used optimistically. Returns whether it has read their current state, and fails if not.
+    pub async fn confirm_reads(&self) -> bool {
+        let State::Member(turn, _) = &mut *self.state.lock().await else { return true };
+        offload::begin_if(turn.group().is_large()).await;
+        let is_valid = Box::pin(turn.group().validate(self.kind.patience())).await;
+        if !is_valid {
+            self.fail(Failure::Aborted);
+        }
+        is_valid
     }
 
     /// Makes it fail.
@@ -160,7 +203,7 @@ impl Open {
         let state = &mut *self.state.lock().await;
         self.failure.get().cloned().map_or(Ok(()), Err)?;
         self.lock_undeclared(coordinator, state, operations).await.map_err(|failure| self.fail_with(failure))?;
-        match Self::check_room(coordinator, state, operations) {
+        match self.check_room(coordinator, state, operations) {
             Ok(()) => Ok(None),
             Err(failure) if self.kind.needs_workspace() => Err(self.fail_with(failure)),
             Err(_) => self.continue_in_place(coordinator, state).await,
@@ -189,6 +232,7 @@ impl Open {
             }
             _ => state.commit(coordinator).await,
         };
+        self.footprint.update(|usage| usage.drafts = Size::default());
         self.is_in_place.store(!matches!(result, Err(Failure::Aborted | Failure::Storage(_))), Relaxed);
         result.map_err(|failure| self.fail_with(failure))
     }
@@ -211,6 +255,7 @@ impl Open {
         if missing.is_empty() {
             return Ok(());
         }
+        self.footprint.update(|usage| usage.bookkeeping += lock_bytes(&missing));
         if self.kind.needs_workspace() {
             self.discovered.lock().extend_from_slice(&missing);
         }
@@ -225,7 +270,7 @@ impl Open {
             State::Member(turn, _) => {
                 let group = turn.group();
                 if self.kind == TransactionKind::OptimisticScripts {
-                    missing = group.use_optimistically(missing).await;
+                    missing = group.use_optimistically(missing, self.discovered_count() > MANY_KEYS).await;
                 }
                 if !missing.is_empty() {
                     group.lock(&missing, Locking::Within(self.kind.patience())).await.map_err(NotLocked::failure)?;
@@ -237,10 +282,15 @@ impl Open {
     }
 
     /// Checks that the workspace can take some operations, if there still is one.
-    fn check_room(coordinator: &Coordinator, state: &mut State, operations: &[Operation]) -> Result<(), Failure> {
+    fn check_room(
+        &self,
+        coordinator: &Coordinator,
+        state: &mut State,
+        operations: &[Operation],
+    ) -> Result<(), Failure> {
         let replica = &coordinator.replica;
-        let (keys, bytes) = match state {
-            State::Alone(Alone { others, workspace: Some((workspace, _)), .. }) => {
+        match state {
+            State::Alone(Alone { workspace: Some(_), .. }) => {
                 for Operation { key, kind, .. } in operations {
                     if replica.is_incomplete(key) {
                         return Err(Failure::Damaged);
@@ -248,8 +298,6 @@ impl Open {
                         return Err(Failure::Storage("its disk is full or has failed".to_owned()));
                     }
                 }
-                let writes = operations.iter().filter(|operation| !operation.kind.is_read()).count();
-                (others.1.len().max(workspace.len() + writes), workspace.bytes())
             }
             State::Member(turn, _) => {
                 let group = turn.group();
@@ -262,15 +310,19 @@ impl Open {
                 if !operations.iter().all(has_room) {
                     return Err(Failure::Storage("the disks of most home nodes are full".to_owned()));
                 }
-                group.size()
             }
             _ => return Ok(()),
-        };
+        }
         if let Some(slots) = operations.iter().find_map(|operation| replica.fenced(&operation.key)) {
             return Err(Failure::DataLost { slots });
         }
-        let fits = keys <= WORKSPACE_KEYS_MAX && bytes + written_bytes(operations) <= WORKSPACE_BYTES_MAX;
-        if fits && !operations.iter().any(needs_chunks) { Ok(()) } else { Err(Failure::TransactionTooLarge) }
+        // A transaction that cannot continue in place is measured after its operations, which may only replace drafts.
+        let fits = self.kind.needs_workspace() || {
+            let usage = self.footprint.update(|_| {});
+            let drafts = usage.drafts.plus(Size::flat(written_bytes(operations)));
+            Usage { drafts, ..usage }.fits(self.footprint.limit()) && !operations.iter().any(needs_chunks)
+        };
+        if fits { Ok(()) } else { Err(Failure::TransactionTooLarge) }
     }
 
     /// Runs operations that have been [prepared](Open::prepare). Returns `None` if they have to run in place.
@@ -280,10 +332,14 @@ impl Open {
         operations: &[Operation],
         read_budget: Option<&Arc<ReadBudget>>,
     ) -> Option<Vec<Outcome>> {
-        match &mut *self.state.lock().await {
+        let (outcomes, drafts) = match &mut *self.state.lock().await {
             State::Alone(Alone { workspace, .. }) => {
                 let (workspace, _) = workspace.as_mut()?;
-                Some(coordinator.run_on_drafts(workspace, operations, read_budget, self.now_ms).await)
+                (coordinator.run_on_drafts(workspace, operations, read_budget, self.now_ms).await, workspace.size())
+            }
+            // The validation of optimistic keys may have failed since the operations were prepared.
+            State::Member(..) if self.failure().is_some() => {
+                return Some(vec![Outcome::Failed(Failure::Aborted); operations.len()]);
             }
             State::Member(turn, written) => {
                 let group = Some(turn.group()).filter(|group| !group.has_outcome())?;
@@ -306,11 +362,18 @@ impl Open {
                     _ => None,
                 });
                 failure.into_iter().for_each(|failure| self.fail(failure.clone()));
-                Some(outcomes)
+                (outcomes, group.size())
             }
-
-            State::Ended => Some(vec![Outcome::Failed(Failure::Aborted); operations.len()]),
+            State::Ended => return Some(vec![Outcome::Failed(Failure::Aborted); operations.len()]),
+        };
+        let fits = self.footprint.update(|usage| usage.drafts = drafts).fits(self.footprint.limit());
+        let was_refused =
+            outcomes.iter().any(|outcome| matches!(outcome, Outcome::Failed(Failure::TransactionTooLarge)));
+        if was_refused || (!fits && self.kind.needs_workspace()) {
+            self.fail(Failure::TransactionTooLarge);
         }
+        self.charge_memory().await;
+        Some(outcomes)
     }
 
     /// Makes it fail unless it was isolated: its optimistic keys must be unchanged, and it must have kept its locks
@@ -334,6 +397,18 @@ impl Open {
 }
 
 impl State {
+    /// Whether committing or freeing it takes long enough to be [offloaded](offload).
+    pub(super) fn is_large(&mut self) -> bool {
+        match self {
+            State::Alone(Alone { others, workspace, .. }) => offload::is_large(
+                others.1.len(),
+                workspace.as_ref().map_or(0, |(workspace, _)| workspace.size().encoded),
+            ),
+            State::Member(turn, _) => turn.group().is_large(),
+            State::Ended => false,
+        }
+    }
+
     /// Commits the writes so far. A single node makes them visible before this returns, and keeps its locks.
     pub(super) fn commit(&mut self, coordinator: &Arc<Coordinator>) -> Commit {
         if let State::Alone(Alone { workspace, .. }) = self {
@@ -358,6 +433,11 @@ impl State {
             Ok(fewest)
         })
     }
+}
+
+/// The memory that the locks on some keys take.
+pub(super) fn lock_bytes(keys: &[StorageKey]) -> usize {
+    keys.iter().map(|key| LOCK_BYTES + key.as_bytes().len()).sum()
 }
 
 fn highest_w<T>(written: &[(T, u8)]) -> u8 {

@@ -11,31 +11,36 @@
 //! The `Meta` keyspace holds a [`Note`] under `transaction/`, the group's timestamp and executor, and a number (all
 //! big-endian). Number 0 is the vote or outcome, and each later one has the keys of one lock request.
 
+use super::applying::Applying;
 use super::calls::{Calls, Respond, homes_of};
 use super::drafts::HostedDrafts;
-use super::locks::Lock;
+use super::footprint::LOCK_BYTES;
+use super::locks::LockSet;
 use crate::coordinator::Coordinator;
 use crate::domain::causality::Hlc;
 use crate::domain::causality::NodeTag;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::{StorageKey, Token};
-use crate::dynamo::lock_table::Owner;
+use crate::dynamo::lock_table::Keys;
 use crate::dynamo::message::change::Ballot;
 use crate::dynamo::message::transaction::{Decision, Ending, Group, GroupId, Request, Response, decode, encode};
 use crate::dynamo::paxos::Acceptor;
 use crate::dynamo::transaction::votes::Votes;
 use crate::membership::view::View;
 use crate::replica::gc::in_flight::EpochGuard;
-use crate::runtime::env::spawn;
+use crate::runtime::env::{spawn, spawn_blocking};
+use crate::runtime::memory_budget::Share;
+use crate::runtime::memory_budget::policy::Lane;
+use crate::runtime::offload;
 use crate::storage::commit::batch::Batch;
 use crate::storage::engine::Keyspace;
 use crate::storage::error::StorageError;
 use bytes::Bytes;
-use foldhash::HashMap;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::OnceLock;
 use std::sync::atomic::AtomicBool;
@@ -47,9 +52,6 @@ use tokio::time::{Instant, timeout};
 /// How long a lock request waits before it reports that it is queued.
 pub const QUEUE_WAIT: Duration = Duration::from_millis(50);
 
-/// The number of failed recoveries after which a group counts as stuck. A single one may only have lost to another node's.
-const STUCK_AFTER: u32 = 2;
-
 const PREFIX: &[u8] = b"transaction/";
 
 /// The key under which a node logs that it abstains.
@@ -60,7 +62,7 @@ const ABSTAINS: Bytes = Bytes::from_static(PREFIX);
 enum Note {
     Vote(Group, Acceptor<Decision>),
     Recovered(GroupId, bool),
-    Lock(Group, Vec<StorageKey>),
+    Lock(Group, Arc<[StorageKey]>),
     Abstains,
 }
 
@@ -71,15 +73,17 @@ pub struct Participant {
     /// Notified when the first group is opened.
     pub(super) opened: Notify,
     pub(super) abstains: AtomicBool,
+    pub(super) applying: Applying,
     /// For each executor, a timestamp from after this node lost its data. It is set once all earlier groups have ended.
     pub(super) horizons: OnceLock<BTreeMap<NodeTag, Hlc>>,
 }
 
 impl Participant {
-    /// Whether the group that holds a key here has defeated several attempts to recover it.
-    pub(super) fn is_stuck(&self, key: Token) -> bool {
-        let holds = |entry: &Entry| entry.locks.get(&key).is_some_and(|lock| !lock.is_queued());
-        self.state.lock().groups.values().any(|entry| entry.failed_recoveries >= STUCK_AFTER && holds(entry))
+    /// Whether the group that holds a key here cannot be recovered, because a majority that it needs is unreachable.
+    pub(super) fn is_stuck(&self, view: &View, key: Token) -> bool {
+        let is_down = |node: &NodeTag| view.index_of_tag(*node).is_some_and(|at| !view.nodes[at].is_reachable());
+        let is_stuck = |entry: &Entry| !entry.missing_nodes.is_empty() && entry.missing_nodes.iter().all(is_down);
+        self.state.lock().groups.values().any(|entry| is_stuck(entry) && entry.holds(key))
     }
 }
 
@@ -92,9 +96,13 @@ pub(super) struct State {
 /// A group that is open at this node.
 pub(super) struct Entry {
     pub(super) group: Group,
-    /// The keys whose locks were granted.
-    pub(super) keys: Vec<StorageKey>,
-    locks: HashMap<Token, Arc<Lock>>,
+    /// The keys whose locks were granted, by request.
+    pub(super) keys: Vec<Arc<[StorageKey]>>,
+    locks: LockSet,
+    /// The memory of its large lock requests and its large vote.
+    memory: Vec<Share>,
+    /// When it was opened.
+    pub(super) opened: Instant,
     /// The number of its last lock note.
     notes: u32,
     /// The drafts that this node holds for another executor.
@@ -105,9 +113,27 @@ pub(super) struct Entry {
     pub(super) has_ended: bool,
     /// Whether a task is [resolving](super::recovery) it.
     pub(super) is_being_resolved: bool,
-    /// How many such attempts in a row have failed.
-    pub(super) failed_recoveries: u32,
+    /// Whether that task is recovering it.
+    pub(super) is_being_recovered: bool,
+    /// The unreachable nodes, if the latest attempt has failed for lack of a majority.
+    pub(super) missing_nodes: Vec<NodeTag>,
     _epoch: Option<EpochGuard>,
+}
+
+impl Entry {
+    /// Whether it has been granted the lock on a key.
+    pub(super) fn holds(&self, key: Token) -> bool {
+        self.locks.get(key).is_some_and(|lock| !lock.is_queued())
+    }
+}
+
+fn tokens(keys: &[StorageKey]) -> Keys {
+    keys.iter().map(StorageKey::token).collect::<Vec<_>>().into()
+}
+
+/// Spawns a task that may turn out to be large.
+fn spawn_work(work: impl Future<Output = ()> + Send + 'static) {
+    spawn(async move { offload::scope(pin!(work)).await });
 }
 
 fn note_key(id: GroupId, number: u32) -> Bytes {
@@ -122,7 +148,8 @@ impl Coordinator {
             Request::Vote(group, ..) if self.abstains_from(group.id) => respond(Response::Abstained),
             Request::Lock(group, keys, _) if self.abstains_from(group.id) => {
                 // This node may become the first home of the keys while the group is still running.
-                self.queue(self.open_group(&mut self.participant.state.lock(), &group), &keys);
+                let tokens = tokens(&keys);
+                self.open_group(&mut self.participant.state.lock(), &group).locks.request(&self.locks, &tokens);
                 respond(Response::Abstained)
             }
             Request::ListGroups => respond(self.list_groups()),
@@ -130,18 +157,21 @@ impl Coordinator {
             Request::Vote(group, ballot, decision) => self.vote(group, ballot, decision, respond),
             Request::Release(group, ending) => self.release(&group, ending),
             Request::IsRunning(id) => {
-                respond(if self.executor.is_running(id) { Response::Done } else { Response::Refused })
+                let is_recovering =
+                    self.participant.state.lock().groups.get(&id).is_some_and(|entry| entry.is_being_recovered);
+                respond(if is_recovering || self.executor.is_running(id) { Response::Done } else { Response::Refused })
             }
             Request::FindHolder(key) => {
                 respond(self.holder_here(key.token()).map_or(Response::Refused, Response::Holder))
             }
-            Request::Run(id, step) => drop(spawn(async move { respond(coordinator.run_step(id, step).await) })),
+            Request::Run(id, step) => spawn_work(async move { respond(coordinator.run_step(id, step).await) }),
             Request::Inspect(keys) => {
-                drop(spawn(async move { respond(Response::Copies(coordinator.inspect(&keys).await)) }))
+                spawn_work(async move { respond(Response::Copies(coordinator.inspect(&keys).await)) })
             }
-            Request::CatchUp(sources) => drop(spawn(async move { respond(coordinator.catch_up_with(sources).await) })),
+            Request::Fetch(keys) => spawn_work(async move { respond(coordinator.lend(&keys).await) }),
+            Request::CatchUp(sources) => spawn_work(async move { respond(coordinator.catch_up_with(sources).await) }),
             Request::Apply(writes, sync) => {
-                drop(spawn(async move { respond(coordinator.merge_writes(writes, sync).await) }))
+                spawn_work(async move { respond(coordinator.merge_writes(writes, sync).await) })
             }
         }
     }
@@ -172,49 +202,46 @@ impl Coordinator {
         let entry = state.groups.entry(group.id).or_insert_with(|| Entry {
             group: group.clone(),
             keys: Vec::new(),
-            locks: HashMap::default(),
+            locks: LockSet::default(),
+            memory: Vec::new(),
+            opened: Instant::now(),
             notes: 0,
             drafts: None,
             heard: Instant::now(),
             has_ended: false,
             is_being_resolved: false,
-            failed_recoveries: 0,
+            is_being_recovered: false,
+            missing_nodes: Vec::new(),
             _epoch: (!is_broken(Mutation::LockWithoutEpoch)).then(|| self.replica.in_flight.enter()),
         });
         entry.group.needs_fsync |= group.needs_fsync;
         entry
     }
 
-    /// Joins the queues of the keys that the group has not asked for yet. Returns the locks of all of them.
-    fn queue(&self, entry: &mut Entry, keys: &[StorageKey]) -> Vec<Arc<Lock>> {
-        let tokens = || keys.iter().map(StorageKey::token);
-        let new: Vec<Token> = tokens().filter(|token| !entry.locks.contains_key(token)).collect();
-        if !new.is_empty() {
-            let lock = Arc::new(self.locks.request(Owner::Transaction, new.clone()));
-            entry.locks.extend(new.into_iter().map(|token| (token, lock.clone())));
-        }
-        let mut locks: Vec<&Arc<Lock>> = tokens().filter_map(|token| entry.locks.get(&token)).collect();
-        locks.dedup_by(|one, other| Arc::ptr_eq(one, other));
-        locks.into_iter().cloned().collect()
+    /// Charges memory that a group holds at this node, if it is large. The executor has already charged its own.
+    fn charge_group(&self, id: GroupId, bytes: usize) -> Option<Share> {
+        (offload::is_large(0, bytes) && !self.executor.is_running(id))
+            .then(|| self.memory.holder(Lane::Replica).take(bytes as u64))
     }
 
     fn lock(self: &Arc<Self>, group: Group, keys: Vec<StorageKey>, may_wait: bool, respond: Respond) {
         // The queues are joined before this returns, because the release may be the next frame.
         let locks = {
+            let tokens = tokens(&keys);
             let mut state = self.participant.state.lock();
             if state.votes.ended(group.id, self.replica.gc_watermark()).is_some() {
                 return respond(Response::Refused);
             }
             let entry = self.open_group(&mut state, &group);
             entry.heard = Instant::now();
-            self.queue(entry, &keys)
+            entry.locks.request(&self.locks, &tokens)
         };
         let is_queued = locks.iter().any(|lock| lock.is_queued());
         if is_queued && !may_wait {
             return respond(Response::Queued);
         }
         let coordinator = self.clone();
-        spawn(async move {
+        spawn_work(async move {
             let granted = async {
                 for lock in locks {
                     lock.granted().await;
@@ -224,32 +251,45 @@ impl Coordinator {
                 return respond(Response::Queued);
             }
             let copies = coordinator.inspect(&keys).await;
+            let keys: Arc<[StorageKey]> = keys.into();
+            let note = encode(&Note::Lock(group.clone(), keys.clone()));
+            let memory = coordinator.charge_group(group.id, note.len() + keys.len() * LOCK_BYTES / 2);
             let mut state = coordinator.participant.state.lock();
             let Some(entry) = state.groups.get_mut(&group.id).filter(|entry| !entry.has_ended) else {
                 return respond(Response::Refused);
             };
             entry.notes += 1;
-            entry.keys.extend_from_slice(&keys);
+            entry.keys.push(keys);
+            entry.memory.extend(memory);
             let (key, sync) = (note_key(group.id, entry.notes), group.needs_fsync);
-            coordinator.log(key, &Note::Lock(group, keys), sync, Response::Copies(copies), respond);
+            coordinator.log(key, note, sync, Response::Copies(copies), respond);
         });
     }
 
     fn vote(&self, group: Group, ballot: Ballot, decision: Option<Decision>, respond: Respond) {
+        // The writes may be large, so they are encoded before the state is locked.
+        let accepted = |decision| Acceptor { promised: ballot, accepted: Some((ballot, decision)) };
+        let note = decision.clone().map(|decision| encode(&Note::Vote(group.clone(), accepted(decision))));
+        let memory = self.charge_group(group.id, note.as_ref().map_or(0, Vec::len));
         let mut state = self.participant.state.lock();
         if let Some(is_committed) = state.votes.ended(group.id, self.replica.gc_watermark()) {
             return respond(Response::Ended(is_committed));
         }
-        self.open_group(&mut state, &group);
+        let had_accepted = state.votes.open.get(&group.id).is_some_and(|acceptor| acceptor.accepted.is_some());
         let response = state.votes.vote(group.id, ballot, decision);
-        let (key, sync, acceptor) = (note_key(group.id, 0), group.needs_fsync, state.votes.open[&group.id].clone());
-        self.log(key, &Note::Vote(group, acceptor), sync, response, respond);
+        let entry = self.open_group(&mut state, &group);
+        if matches!(response, Response::Outbid(_)) {
+            return respond(response);
+        }
+        entry.memory.extend(memory.filter(|_| !had_accepted));
+        let promise = || encode(&Note::Vote(group.clone(), state.votes.open[&group.id].clone()));
+        self.log(note_key(group.id, 0), note.unwrap_or_else(promise), group.needs_fsync, response, respond);
     }
 
     /// Logs a note and then responds. The caller holds the state's lock, which keeps the log in order.
-    fn log(&self, key: Bytes, note: &Note, sync: bool, response: Response, respond: Respond) {
+    fn log(&self, key: Bytes, note: Vec<u8>, sync: bool, response: Response, respond: Respond) {
         let mut batch = Batch::new();
-        self.replica.store().put_meta(&mut batch, Keyspace::Meta, key, Some(encode(note).into()));
+        self.replica.store().put_meta(&mut batch, Keyspace::Meta, key, Some(note.into()));
         self.replica.submit(batch, sync, |logged| respond(if logged.is_ok() { response } else { Response::Refused }));
     }
 
@@ -273,7 +313,7 @@ impl Coordinator {
                     state.votes.open.remove(&group.id);
                     state.votes.recovered.insert(group.id, is_committed);
                     let note = Note::Recovered(group.id, is_committed);
-                    self.log(note_key(group.id, 0), &note, group.needs_fsync, Response::Done, Box::new(drop));
+                    self.log(note_key(group.id, 0), encode(&note), group.needs_fsync, Response::Done, Box::new(drop));
                 }
                 view.nodes.iter().map(|node| node.tag).collect()
             }
@@ -292,8 +332,14 @@ impl Coordinator {
     /// Releases a group's locks and forgets it.
     pub(super) fn close_group(&self, state: &mut State, id: GroupId) {
         let Some(entry) = state.groups.remove(&id) else { return };
-        let first = u32::from(state.votes.open.remove(&id).is_none());
+        let vote = state.votes.open.remove(&id);
+        let first = u32::from(vote.is_none());
         self.forget_notes((first..=entry.notes).map(|number| note_key(id, number)));
+        let Entry { keys, drafts, memory, .. } = entry;
+        if !memory.is_empty() || offload::is_large(keys.iter().map(|keys| keys.len()).sum(), 0) {
+            // Freeing a large group takes a while.
+            spawn_blocking(move || drop((keys, drafts, vote, memory)));
+        }
     }
 
     /// Forgets the outcomes that nobody can ask for any more, and stops abstaining if it is time to.
@@ -326,8 +372,8 @@ impl Coordinator {
                 Note::Vote(..) if is_broken(Mutation::VotesNotLogged) => {}
                 Note::Lock(group, keys) => {
                     let entry = self.open_group(&mut state, &group);
-                    self.queue(entry, &keys);
-                    entry.keys.extend(keys);
+                    entry.locks.request(&self.locks, &tokens(&keys));
+                    entry.keys.push(keys);
                     entry.notes = number;
                 }
                 Note::Vote(group, acceptor) => {
@@ -341,7 +387,7 @@ impl Coordinator {
         if abstains && !is_broken(Mutation::VotesAfterLoss) {
             self.participant.abstains.store(true, Relaxed);
             self.first_homes.set_abstains(true);
-            self.log(ABSTAINS, &Note::Abstains, true, Response::Done, Box::new(drop));
+            self.log(ABSTAINS, encode(&Note::Abstains), true, Response::Done, Box::new(drop));
         }
         Ok(())
     }
@@ -369,8 +415,7 @@ impl Coordinator {
 
     fn holder_here(&self, key: Token) -> Option<GroupId> {
         let state = self.participant.state.lock();
-        let holds = |entry: &&Entry| entry.locks.get(&key).is_some_and(|lock| !lock.is_queued());
-        state.groups.values().find(holds).map(|entry| entry.group.id)
+        state.groups.values().find(|entry| entry.holds(key)).map(|entry| entry.group.id)
     }
 
     /// How many groups hold locks or votes at this node.

@@ -4,21 +4,26 @@
 //! - A node that holds a lock or a vote asks the executor about the group after [`SILENCE_MAX`], and recovers the group
 //!   unless the executor says that it is still running. A false suspicion only aborts the group.
 //! - No key is unlocked before every write is on a majority of its home nodes.
-//! - A failed recovery is repeated until the group has ended.
+//! - A failed recovery is repeated until the group has ended. A node leaves the group to another one that is already
+//!   recovering it.
 
 use super::calls::{Calls, homes_of};
-use super::copies::bytes_of;
+use super::footprint::LOCK_BYTES;
 use super::participant::Entry;
 use crate::coordinator::Coordinator;
 use crate::domain::causality::NodeTag;
 use crate::domain::fault_injection::{Mutation, is_broken};
+use crate::domain::key::StorageKey;
 use crate::dynamo::message::change::Ballot;
-use crate::dynamo::message::transaction::{Decision, Ending, Group, Request, Response, Write};
+use crate::dynamo::message::transaction::{Decision, Ending, Group, Request, Response, Write, size_of_writes};
 use crate::dynamo::transaction::homes::{Homes, Nodes};
 use crate::dynamo::transaction::votes::{Poll, Tally};
 use crate::membership::view::View;
+use crate::peer::frame::PROGRESS_MAX;
 use crate::runtime::env::{catch_panic, random_u64, spawn};
+use crate::runtime::offload;
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -35,6 +40,42 @@ const IDLE_TICK: Duration = Duration::from_secs(10);
 
 /// How many ballots one recovery tries.
 const BALLOTS_MAX: usize = 4;
+
+/// The most extra time that the executor of a large or long-running group has to respond.
+const EXTRA_SILENCE_MAX: Duration = Duration::from_secs(3);
+
+/// How long a node that reports progress may take to log a small vote.
+const VOTE_TIME_MAX: Duration = Duration::from_secs(3);
+
+/// The time that a heavily loaded node needs for this much data.
+fn time_to_process(bytes: usize) -> Duration {
+    Duration::from_micros(bytes as u64)
+}
+
+/// An attempt to end a group has failed. If it lacked a majority, these are the nodes that were unreachable.
+#[derive(Default)]
+pub(super) struct Unresolved(Vec<NodeTag>);
+
+impl Unresolved {
+    /// The failure of a step that needed a majority of each of these sets.
+    fn of(view: &View, mut sets: impl Iterator<Item = Homes>) -> Unresolved {
+        let node = |at: u16| &view.nodes[usize::from(at)];
+        let short = sets.find(|homes| !homes.has_majority(|at| node(at).is_reachable()));
+        Unresolved(
+            short
+                .iter()
+                .flat_map(Homes::all)
+                .map(node)
+                .filter(|node| !node.is_reachable())
+                .map(|node| node.tag)
+                .collect(),
+        )
+    }
+
+    fn of_keys<'a>(view: &View, keys: impl Iterator<Item = &'a StorageKey>) -> Unresolved {
+        Unresolved::of(view, keys.map(|key| homes_of(view, key)))
+    }
+}
 
 impl Coordinator {
     /// Resolves the groups whose executors have fallen silent, forever.
@@ -70,54 +111,87 @@ impl Coordinator {
         }
         let (coordinator, group) = (self.clone(), entry.group.clone());
         spawn(async move {
-            let is_running = catch_panic(coordinator.resolve(&group)).await.unwrap_or(false);
+            let resolved = catch_panic(offload::scope(pin!(coordinator.resolve(&group)))).await;
             if let Some(entry) = coordinator.participant.state.lock().groups.get_mut(&group.id) {
                 (entry.is_being_resolved, entry.heard) = (false, Instant::now());
-                entry.failed_recoveries = if is_running { 0 } else { entry.failed_recoveries.saturating_add(1) };
+                entry.is_being_recovered = false;
+                entry.missing_nodes = resolved.ok().and_then(Result::err).unwrap_or_default().0;
             }
         });
     }
 
-    /// Returns whether the executor is still running the group.
-    async fn resolve(self: &Arc<Self>, group: &Group) -> bool {
+    /// Calls a function on a group's entry, if the group is open.
+    fn with_entry<T>(&self, group: &Group, visit: impl FnOnce(&mut Entry) -> T) -> Option<T> {
+        self.participant.state.lock().groups.get_mut(&group.id).map(visit)
+    }
+
+    /// Whether a node says that it is executing or recovering a group. Large work can stall a node and is costly to
+    /// repeat, so the node has more time to respond if the group is old or has large collections.
+    async fn is_running_at(self: &Arc<Self>, view: &View, node: NodeTag, group: &Group) -> bool {
+        let Some(node) = view.index_of_tag(node) else { return false };
+        let (age, keys) =
+            self.with_entry(group, |entry| (entry.opened.elapsed(), entry.keys.clone())).unwrap_or_default();
+        let mut extra = age.saturating_sub(2 * self.silence_max());
+        for key in keys.iter().flat_map(|keys| keys.iter()) {
+            extra += time_to_process(LOCK_BYTES + self.replica.paged_bytes(key));
+            if extra >= EXTRA_SILENCE_MAX {
+                break;
+            }
+        }
+        let time = self.silence_max() + extra.min(EXTRA_SILENCE_MAX);
+        self.call(view, node as u16, Request::IsRunning(group.id), time).await == Response::Done
+    }
+
+    /// Succeeds if the group is closed, or if other work is going to end it.
+    async fn resolve(self: &Arc<Self>, group: &Group) -> Result<(), Unresolved> {
         let (_epoch, view) = (self.replica.in_flight.enter(), self.view());
-        let keys_if_ended = || {
-            let state = self.participant.state.lock();
-            state.groups.get(&group.id).map(|entry| entry.has_ended.then(|| entry.keys.clone()))
-        };
+        let applying = self.participant.applying.first_keys();
+        if self.with_entry(group, |entry| applying.iter().any(|key| entry.holds(key.token()))) == Some(true) {
+            // A recovery or catch-up would only fetch the writes that this node is applying.
+            return Ok(());
+        }
+        let keys_if_ended = || self.with_entry(group, |entry| entry.has_ended.then(|| entry.keys.clone()));
         if keys_if_ended() == Some(None) {
-            let ask = |executor| self.call(&view, executor as u16, Request::IsRunning(group.id), self.silence_max());
-            if let Some(response) = view.index_of_tag(group.id.executor).map(ask)
-                && response.await == Response::Done
-            {
-                return true;
+            if self.is_running_at(&view, group.id.executor, group).await {
+                return Ok(());
             }
             if is_broken(Mutation::LocksExpire) {
                 self.close_group(&mut self.participant.state.lock(), group.id);
-                return false;
+                return Ok(());
             }
         }
         if keys_if_ended() == Some(None) {
-            self.recover(group).await;
+            self.with_entry(group, |entry| entry.is_being_recovered = true);
+            let recovered = self.recover(group).await;
+            self.with_entry(group, |entry| entry.is_being_recovered = false);
+            if keys_if_ended() == Some(None) {
+                return recovered.map(drop);
+            }
         }
-        if let Some(Some(keys)) = keys_if_ended()
-            && self.catch_up_with_majority(&view, &keys).await
-        {
+        if let Some(Some(keys)) = keys_if_ended() {
+            let keys = keys.concat();
+            if !self.catch_up_with_majority(&view, &keys).await {
+                return Err(Unresolved::of_keys(&view, keys.iter()));
+            }
             self.close_group(&mut self.participant.state.lock(), group.id);
         }
-        false
+        Ok(())
     }
 
-    /// Decides a group's outcome, applies its writes and releases it. Returns whether it was committed, or `None` if too
-    /// few nodes have responded.
-    pub(super) async fn recover(self: &Arc<Self>, group: &Group) -> Option<bool> {
+    /// Decides a group's outcome, applies its writes and releases it. Returns whether it was committed.
+    pub(super) async fn recover(self: &Arc<Self>, group: &Group) -> Result<bool, Unresolved> {
         let view = self.view();
         let is_committed = match self.decide(&view, group).await {
-            Tally::Failed(_) => return None,
+            Tally::Failed(_) => {
+                let read = group.acceptors.iter().filter_map(|node| Some(view.index_of_tag(*node)? as u16)).collect();
+                return Err(Unresolved::of(&view, [Homes { read, other: Nodes::new() }].into_iter()));
+            }
             Tally::Ended(is_committed) => is_committed,
             Tally::Agreed(decision) => {
                 if let Decision::Commit(writes) = &decision {
-                    self.apply(&view, group, writes, 0).await?;
+                    self.apply(&view, group, writes, 0)
+                        .await
+                        .ok_or_else(|| Unresolved::of_keys(&view, writes.iter().map(|write| &write.key)))?;
                 }
                 self.stats.transactions_recovered.fetch_add(1, Relaxed);
                 let (executor, is_committed) = (group.id.executor, decision != Decision::Abort);
@@ -128,13 +202,18 @@ impl Coordinator {
         // A recovering node does not know which nodes hold the locks.
         let release = Request::Release(group.clone(), Ending::Recovered { is_committed });
         self.tell(&view, 0..view.nodes.len() as u16, &release);
-        Some(is_committed)
+        Ok(is_committed)
     }
 
     async fn decide(self: &Arc<Self>, view: &View, group: &Group) -> Tally {
         let (deadline, mut tally) = (Instant::now() + self.request_timeout(), Tally::Failed(Ballot::default()));
         for _ in 0..BALLOTS_MAX {
             let Tally::Failed(highest) = tally else { break };
+            // Outbidding a running recovery would make it send the writes again. Only the executor needs the outcome itself.
+            let may_yield = highest.round > 0 && highest.by != view.own().tag && !self.executor.is_running(group.id);
+            if may_yield && self.is_running_at(view, highest.by, group).await {
+                break;
+            }
             let ballot = Ballot { round: highest.round + 1, by: view.own().tag };
             tally = match self.poll(view, group, ballot, None).await {
                 Tally::Agreed(decision) if !is_broken(Mutation::RecoverySkipsAccept) => {
@@ -159,9 +238,12 @@ impl Coordinator {
         ballot: Ballot,
         decision: Option<Decision>,
     ) -> Tally {
-        let bytes = if let Some(Decision::Commit(writes)) = &decision { writes.iter().map(bytes_of).sum() } else { 0 };
+        let bytes = decision.as_ref().map_or(0, Decision::bytes);
+        offload::begin_if(offload::is_large(0, bytes)).await;
+        // The responses to a prepare phase may carry writes of any size.
+        let extra = if decision.is_some() { VOTE_TIME_MAX + time_to_process(bytes) } else { PROGRESS_MAX };
         let mut poll = Poll::new(group.acceptors.len(), ballot, decision.clone().unwrap_or(Decision::Abort));
-        let (mut calls, mut tally) = (Calls::new(self, view, self.time_for(bytes)), None);
+        let (mut calls, mut tally) = (Calls::new(self, view, self.time_for(bytes)).extended(extra), None);
         for acceptor in group.acceptors.iter() {
             match view.index_of_tag(*acceptor).filter(|at| !view.nodes[*at].is_dead) {
                 Some(at) => calls.send(at as u16, Request::Vote(group.clone(), ballot, decision.clone())),
@@ -174,7 +256,7 @@ impl Coordinator {
         {
             if matches!(response, Response::Outbid(_)) {
                 // A higher ballot is quicker than waiting for an acceptor that may be down.
-                calls.wait_only_for_stragglers();
+                calls.wait_only_for_stragglers(time_to_process(bytes));
             }
             tally = poll.count(response);
         }
@@ -199,7 +281,8 @@ impl Coordinator {
             }
         }
         let mut missed: Nodes = shares.keys().copied().collect();
-        let mut calls = Calls::new(self, view, self.time_for(writes.iter().map(bytes_of).sum()));
+        let bytes = size_of_writes(writes);
+        let mut calls = Calls::new(self, view, self.time_for(bytes)).extended(PROGRESS_MAX);
         shares.into_iter().for_each(|(home, share)| calls.send(home, Request::Apply(share, group.needs_fsync)));
         let is_enough = |missed: &Nodes, w: u8| {
             let has_write = |node| !missed.contains(&node);
@@ -210,7 +293,8 @@ impl Coordinator {
         while let Some((from, response)) = calls.next().await {
             missed.retain(|node| *node != from || response != Response::Done);
             if is_enough(&missed, w) {
-                calls.wait_only_for_stragglers();
+                // A node that misses the writes has to catch up, which takes longer than applying them.
+                calls.wait_only_for_stragglers(time_to_process(bytes));
             }
         }
         let tags: Vec<NodeTag> = missed.iter().map(|node| view.nodes[usize::from(*node)].tag).collect();

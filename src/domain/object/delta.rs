@@ -29,10 +29,10 @@ use super::record::Record;
 use super::summary::Summary;
 use super::value::Held;
 use super::{Object, Sibling};
-use crate::domain::causality::{Actor, Dot, Hlc, NodeTag};
+use crate::domain::causality::{Actor, Context, Dot, Hlc, NodeTag};
 use crate::util::codec::{self, Damaged, Reader, put_bytes, put_count, put_flag, put_u8, put_u64};
 use bytes::Bytes;
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use xxhash_rust::xxh3::xxh3_64;
 
 const VERSION: u8 = 7;
@@ -92,8 +92,7 @@ fn read_removed(reader: &mut Reader<'_>) -> Result<Vec<Removed>, Damaged> {
 
 /// Encodes changes to one key for other replicas, with a summary of the object that they were applied to.
 pub fn encode_changes(before: &Summary, changes: &[Delta]) -> Bytes {
-    let bytes = |delta: &Delta| delta.written.encoded_bytes() + 2 * DOT_BYTES * delta.removed.len();
-    let mut out = Vec::with_capacity(changes.iter().map(bytes).sum::<usize>() + SUMMARY_BYTES);
+    let mut out = Vec::with_capacity(changes.iter().map(Delta::encoded_bytes).sum::<usize>() + SUMMARY_BYTES);
     before.encode(&mut out);
     changes.iter().for_each(|delta| delta.encode(&mut out));
     Bytes::from(out)
@@ -112,7 +111,30 @@ pub fn read_changes(bytes: &Bytes) -> Result<(Summary, Vec<Delta>), Damaged> {
     Ok((before, changes))
 }
 
+/// Cuts the output of [`encode_changes`] into its summary and runs of whole deltas, each of about `slice_bytes`. Each
+/// run comes with the context of its last delta.
+pub fn split_changes(bytes: &Bytes, slice_bytes: usize) -> Result<(Summary, Vec<(Bytes, Context)>), Damaged> {
+    let mut reader = Reader::over(bytes);
+    let before = Summary::read(&mut reader)?;
+    let (mut slices, mut start) = (Vec::new(), bytes.len() - reader.remaining());
+    while reader.remaining() > 0 {
+        read_removed(&mut reader)?;
+        let (written, end) = (reader.shared()?, bytes.len() - reader.remaining());
+        if end - start >= slice_bytes || end == bytes.len() {
+            slices.push((bytes.slice(start..end), Object::<Bytes>::decode(&written)?.context));
+            start = end;
+        }
+    }
+    Ok((before, slices))
+}
+
 impl Delta {
+    /// The approximate size of its encoding.
+    pub fn encoded_bytes(&self) -> usize {
+        let removed = |one: &Removed| DOT_BYTES + 5 + one.name.as_ref().map_or(0, Bytes::len);
+        self.written.encoded_bytes() + self.removed.iter().map(removed).sum::<usize>()
+    }
+
     /// Computes the delta from `before` to `after`. Returns `None` if more has changed than a few members, in which
     /// case the whole object must be sent.
     pub fn between(before: &Object<Held>, after: &Object<Held>) -> Option<Delta> {
@@ -155,21 +177,29 @@ impl Object<Held> {
     /// changed since.
     pub fn changed_by(&self, changes: Vec<Delta>) -> Object<Held> {
         let mut copy = self.clone();
+        // The last write or removal of each sibling. They are applied together, because each pass visits all members.
+        let mut pending = BTreeMap::new();
         for Delta { removed, written, .. } in changes {
             if written.lifetime > copy.lifetime {
+                copy.replace_siblings(std::mem::take(&mut pending));
                 // The writer has put the new expiry into the members that were alive, but has not sent them.
                 let (deadlines, set) = (copy.deadlines(), written.lifetime.0);
                 let is_due = |one: &&mut Sibling<Held>| one.name.is_some() && deadlines.is_live(one, set.ms());
                 copy.siblings.iter_mut().filter(is_due).for_each(|one| one.expiry = one.expiry.max(written.lifetime));
                 copy.lifetime = written.lifetime;
             }
-            let removed: BTreeSet<Dot> = removed.iter().map(|one| one.dot).collect();
-            copy.siblings.retain(|one| !removed.contains(&one.dot) && written.sibling(&one.dot).is_none());
-            copy.siblings.extend(written.siblings);
+            pending.extend(removed.iter().map(|one| (one.dot, None)));
+            pending.extend(written.siblings.into_iter().map(|one| (one.dot, Some(one))));
             copy.context.join(&written.context);
         }
+        copy.replace_siblings(pending);
         copy.siblings.sort_unstable_by_key(|sibling| sibling.dot);
         copy
+    }
+
+    fn replace_siblings(&mut self, replacements: BTreeMap<Dot, Option<Sibling<Held>>>) {
+        self.siblings.retain(|one| !replacements.contains_key(&one.dot));
+        self.siblings.extend(replacements.into_values().flatten());
     }
 }
 

@@ -51,6 +51,19 @@ pub struct Write {
     pub gc_watermark: Hlc,
 }
 
+impl Write {
+    /// The size of its key and state.
+    pub fn bytes(&self) -> usize {
+        let (NewState::Object(bytes) | NewState::Changes(bytes)) = &self.state;
+        self.key.as_bytes().len() + bytes.len()
+    }
+}
+
+/// The total [size](Write::bytes) of some writes.
+pub fn size_of_writes(writes: &[Write]) -> usize {
+    writes.iter().map(Write::bytes).sum()
+}
+
 /// The state of a key after a write.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NewState {
@@ -67,6 +80,13 @@ pub enum Decision {
     Abort,
     /// It makes these writes.
     Commit(Arc<[Write]>),
+}
+
+impl Decision {
+    /// The size of its writes.
+    pub fn bytes(&self) -> usize {
+        if let Decision::Commit(writes) = self { size_of_writes(writes) } else { 0 }
+    }
 }
 
 /// Why a group no longer needs its locks.
@@ -127,12 +147,14 @@ pub enum Request {
     Apply(Vec<Write>, bool),
     /// Releases a group's locks. It has no response.
     Release(Group, Ending),
-    /// Asks an executor whether it is still running a group.
+    /// Asks a node whether it is executing or recovering a group.
     IsRunning(GroupId),
     /// Asks which group holds the lock on a key.
     FindHolder(StorageKey),
     /// Asks which groups the node runs or takes part in.
     ListGroups,
+    /// Asks for the copies of those keys that are small.
+    Fetch(Vec<StorageKey>),
 }
 
 /// The response to a [`Request`].
@@ -162,6 +184,8 @@ pub enum Response {
     Holder(GroupId),
     /// A timestamp below that of every group that the node will start, and the groups that are open there.
     Groups(Hlc, Vec<GroupId>),
+    /// The encoded objects, in the order of the request. `None` stands for a copy that is large or unreadable.
+    Objects(Vec<Option<Bytes>>),
 }
 
 /// A node's copies of some keys.
@@ -171,6 +195,20 @@ pub struct Copies {
     pub summaries: Vec<Option<Summary>>,
     /// Whether the node has room for writes that free no space.
     pub is_writable: bool,
+}
+
+impl Response {
+    /// The approximate size of its data.
+    pub fn bytes(&self) -> usize {
+        match self {
+            Response::Copies(copies) => size_of_val(&copies.summaries[..]),
+            Response::Outcomes(body) => body.len(),
+            Response::Writes(writes) => size_of_writes(writes),
+            Response::Promised(Some((_, decision))) => decision.bytes(),
+            Response::Objects(objects) => objects.iter().flatten().map(Bytes::len).sum(),
+            _ => 0,
+        }
+    }
 }
 
 impl Request {

@@ -50,8 +50,11 @@ impl Link {
                 match reader.next(&mut buffer) {
                     Ok(Some(frame)) if frame.kind == Kind::Answer => answers.push((frame.id, frame.payload)),
                     Ok(Some(frame)) if frame.kind == Kind::Progress => self.extend_deadline(frame.id),
-                    Ok(Some(frame)) if frame.is_ack() => outbox.ack(),
-                    Ok(Some(frame)) if frame.kind == Kind::Chunk => outbox.push_ack(frame.id),
+                    Ok(Some(frame)) if frame.kind == Kind::Chunk => {
+                        // A large request or response is still moving.
+                        self.extend_deadline(frame.id);
+                        if frame.is_ack() { outbox.ack() } else { outbox.push_ack(frame.id) }
+                    }
                     Ok(Some(_)) => break Err(FrameError::Kind),
                     Ok(None) => break Ok(()),
                     Err(error) => break Err(error),

@@ -11,7 +11,9 @@
 use super::edit::{Size, TOO_LONG};
 use super::{NotStored, Stored, keyed};
 use crate::domain::causality::{Actor, Context, Dot, Hlc, NodeTag};
-use crate::domain::collection::{EncodedReply, Evaluation, Evaluator, Kind, MEMBER_BYTES, Member, Request, Write};
+use crate::domain::collection::{
+    Change, EncodedReply, Evaluation, Evaluator, Kind, MEMBER_BYTES, Member, Request, Write,
+};
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::domain::object::counter::Entry;
@@ -29,9 +31,13 @@ use crate::replica::clock::{FUTURE_MS_MAX, wall_ms};
 use crate::replica::summary::backfill::state::Share;
 use crate::replica::summary::slot_counter::KeyState;
 use crate::replica::{Replica, refusal};
+use crate::runtime::offload;
 use crate::storage::commit::batch::Batch;
 use bytes::Bytes;
 use std::collections::BTreeSet;
+
+/// The number of members after which an edit starts another delta. A commit can pause only between deltas.
+const DELTA_MEMBERS: usize = 1024;
 
 /// Why nothing was changed.
 pub(super) enum Stop {
@@ -337,6 +343,32 @@ impl IndexEdit<'_> {
     }
 
     fn write(&mut self, writes: &[Write]) -> Result<(), Stop> {
+        match writes {
+            [write @ Write::Change(kind, changes)]
+                if changes.len() > DELTA_MEMBERS && self.size().has_room(write.bytes()) && self.can_split(changes) =>
+            {
+                let mut pieces = changes.chunks(DELTA_MEMBERS).map(|piece| [Write::Change(*kind, piece.to_vec())]);
+                offload::run_if(offload::is_large(changes.len(), 0), || {
+                    pieces.try_for_each(|piece| self.write_piece(&piece))
+                })
+                // The index already has the earlier pieces, so it must not be used for further commands.
+                .map_err(|stop| if matches!(stop, Stop::Full) { Stop::NeedsAll } else { stop })
+            }
+            _ => self.write_piece(writes),
+        }
+    }
+
+    /// Whether changes have the same effect in pieces: none depends on another, and the collection never becomes empty.
+    fn can_split(&self, changes: &[Change]) -> bool {
+        let removals = changes.iter().filter(|change| matches!(change, Change::Remove(_))).count();
+        removals < self.indexed.len()
+            && !changes.iter().any(|change| matches!(change, Change::Add(..) | Change::Insert { .. }))
+    }
+
+    fn write_piece(&mut self, writes: &[Write]) -> Result<(), Stop> {
+        if self.unlogged.siblings() >= DELTA_MEMBERS {
+            self.deltas.extend(self.indexed.delta_of(std::mem::take(&mut self.unlogged)));
+        }
         let (actor, highest, size) = (self.actor()?, self.indexed.highest(), self.size());
         let (replica, now_ms, first) = (self.replica, self.now_ms, &mut self.first);
         let mut timestamp = |above: Hlc| {

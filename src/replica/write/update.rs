@@ -23,6 +23,7 @@ pub fn work_for(update: Update) -> Option<Work> {
         Update::Put(value, expiry) => {
             Work::Write { writes: vec![Write::Replace(collection::Held::String(value))], expiry, if_absent: false }
         }
+        Update::Patch(_) => unreachable!("evaluate_all turns patches into a put"),
         Update::Delete => Work::deletion(),
         Update::Expire(at) => Work::Expire(at.map_or(NewExpiry::Never, NewExpiry::At)),
     })

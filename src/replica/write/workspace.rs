@@ -21,13 +21,13 @@ use crate::domain::causality::Hlc;
 use crate::domain::collection::{AccessPattern, Request};
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
-use crate::domain::object::delta::{Delta, encode_changes};
+use crate::domain::object::delta::{Delta, Removed, encode_changes};
 use crate::domain::object::indexed::Indexed;
 use crate::domain::object::record::Record;
 use crate::domain::object::request::transaction_epoch;
 use crate::domain::object::summary::Summary;
 use crate::domain::object::value::{Held, Value};
-use crate::domain::object::{Object, paged_bytes_min};
+use crate::domain::object::{Object, Sibling, paged_bytes_min};
 use crate::domain::policy::{Conflict, Policy};
 use crate::domain::update::{self, Evaluated};
 use crate::dynamo::message::operation::{
@@ -38,6 +38,7 @@ use crate::replica::Replica;
 use crate::replica::read_indexed::answer;
 use crate::storage::commit::batch::Batch;
 use crate::storage::error::StorageError;
+use bytes::Bytes;
 use foldhash::HashMap;
 use indexmap::IndexMap;
 use indexmap::map::Entry;
@@ -45,18 +46,52 @@ use indexmap::map::Entry;
 /// The most commands that run on a decoded draft before it is checked whether the draft needs an index.
 const DECODED_REQUESTS_MAX: usize = 64;
 
+/// The size of drafts, in bytes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Size {
+    /// The memory that they take.
+    pub memory: usize,
+    /// The size of the writes that they become.
+    pub encoded: usize,
+}
+
+impl Size {
+    /// The size of data that takes about as much memory as its encoding.
+    pub fn flat(bytes: usize) -> Size {
+        Size { memory: bytes, encoded: bytes }
+    }
+
+    /// The sum of two sizes.
+    pub fn plus(self, other: Size) -> Size {
+        Size { memory: self.memory + other.memory, encoded: self.encoded + other.encoded }
+    }
+
+    fn minus(self, other: Size) -> Size {
+        Size { memory: self.memory - other.memory, encoded: self.encoded - other.encoded }
+    }
+
+    fn of_delta(delta: &Delta) -> Size {
+        let lists = delta.removed.capacity() * size_of::<Removed>()
+            + delta.written.siblings.capacity() * size_of::<Sibling<Held>>();
+        Size::flat(delta.encoded_bytes()).plus(Size { memory: size_of::<Delta>() + lists, encoded: 0 })
+    }
+}
+
 /// The drafts of one transaction.
 pub struct Workspace {
     drafts: IndexMap<StorageKey, Draft, foldhash::fast::RandomState>,
-    /// The bytes of all records that were loaded and of all values that were written.
-    bytes: usize,
+    /// The encoded copies of keys for which this node is no home node. An absent key has no bytes.
+    borrowed: HashMap<StorageKey, Bytes>,
+    size: Size,
     needs_fsync: bool,
     /// The store's count of page reads when the transaction began.
     pages_read: u64,
     /// The GC watermark from before any key was read.
     gc_watermark: Hlc,
-    /// In a cluster, the drafts as they were before the current transaction wrote to them; `None` stands for no draft.
-    undo: Option<HashMap<StorageKey, Option<Draft>>>,
+    /// In a cluster, the earlier drafts as they were before the current transaction wrote to them, by position.
+    undo: Option<HashMap<usize, Draft>>,
+    /// The number of drafts that earlier transactions have left.
+    earlier_drafts: usize,
 }
 
 #[derive(Clone)]
@@ -64,6 +99,8 @@ struct Draft {
     form: Form,
     conflict: Conflict,
     is_changed: bool,
+    /// Its part of the workspace's size.
+    size: Size,
 }
 
 #[derive(Clone)]
@@ -75,8 +112,9 @@ enum Form {
 #[derive(Clone)]
 struct Paged {
     indexed: Indexed,
-    /// Each edit's deltas, with the state that they build on. `None` if the index was built in the workspace.
-    edits: Option<Vec<(Summary, Vec<Delta>)>>,
+    /// The stored state, and the deltas since then. `None` if the index was built in the workspace.
+    edits: Option<(Summary, Vec<Delta>)>,
+    deltas_size: Size,
 }
 
 impl Workspace {
@@ -84,7 +122,9 @@ impl Workspace {
     pub fn new(replica: &Replica) -> Workspace {
         Workspace {
             drafts: IndexMap::default(),
-            bytes: 0,
+            borrowed: HashMap::default(),
+            size: Size::default(),
+            earlier_drafts: 0,
             needs_fsync: false,
             pages_read: replica.store.pages_read(),
             gc_watermark: replica.gc_watermark().max(Hlc(1)),
@@ -99,12 +139,26 @@ impl Workspace {
 
     /// Ends one transaction of a group, and undoes its writes unless they are kept.
     pub fn end_transaction(&mut self, is_kept: bool) {
-        for (key, before) in self.undo.iter_mut().flat_map(HashMap::drain).filter(|_| !is_kept) {
-            match before {
-                Some(draft) => drop(self.drafts.insert(key, draft)),
-                None => drop(self.drafts.shift_remove(&key)),
-            }
+        for (at, before) in self.undo.iter_mut().flat_map(HashMap::drain).filter(|_| !is_kept) {
+            self.size = self.size.plus(before.size).minus(self.drafts[at].size);
+            self.drafts[at] = before;
         }
+        if !is_kept {
+            self.size =
+                self.drafts.drain(self.earlier_drafts..).fold(self.size, |size, (_, draft)| size.minus(draft.size));
+        }
+        self.earlier_drafts = self.drafts.len();
+    }
+
+    /// Uses a home node's encoded copy of a key instead of this node's store. An absent key has no bytes.
+    pub fn borrow(&mut self, key: StorageKey, copy: Bytes) {
+        self.size.memory += copy.len();
+        self.borrowed.insert(key, copy);
+    }
+
+    /// Whether the key's copy is [borrowed](Workspace::borrow).
+    pub fn is_borrowed(&self, key: &StorageKey) -> bool {
+        self.borrowed.contains_key(key)
     }
 
     /// The writes of a group. Returns `None` if a stored value cannot be read.
@@ -113,11 +167,6 @@ impl Workspace {
             Some(Write { state: draft.into_state(replica, &key)?, key, gc_watermark: self.gc_watermark })
         };
         self.drafts.into_iter().filter(|(_, draft)| draft.is_changed).map(write).collect()
-    }
-
-    /// The number of keys that have a draft.
-    pub fn len(&self) -> usize {
-        self.drafts.len()
     }
 
     /// The keys that have a draft.
@@ -130,9 +179,9 @@ impl Workspace {
         self.drafts.is_empty()
     }
 
-    /// An estimate of the drafts' encoded size.
-    pub fn bytes(&self) -> usize {
-        self.bytes
+    /// An estimate of its current size. A value that was overwritten no longer counts.
+    pub fn size(&self) -> Size {
+        self.size
     }
 
     /// Whether a write's policy asks for an fsync.
@@ -140,15 +189,29 @@ impl Workspace {
         self.needs_fsync
     }
 
-    /// Answers a read; `None` if the key is unchanged. A collection is not decoded if that takes more than `bytes_max`.
+    /// Answers a read; `None` if the store has to. A collection is not decoded if that takes more than `bytes_max`.
     pub fn read(
-        &self,
+        &mut self,
         replica: &Replica,
         (key, kind): (&StorageKey, &OperationKind),
         bytes_max: u64,
         now_ms: u64,
     ) -> Option<Outcome> {
-        let draft = self.drafts.get(key).filter(|draft| draft.is_changed)?;
+        let Some(draft) = self.drafts.get_mut(key).filter(|draft| draft.is_changed) else {
+            return Some(decode_borrowed(replica, key, self.borrowed.get(key)?).map_or_else(
+                Outcome::Failed,
+                |object| match kind {
+                    OperationKind::GetMetadata | OperationKind::Probe => {
+                        Outcome::GotMetadata(Box::new(object.into_metadata()))
+                    }
+                    _ => Outcome::Got(object),
+                },
+            ));
+        };
+        if !matches!(kind, OperationKind::Get) {
+            // Without an index, each read would copy a large collection.
+            draft.paged();
+        }
         let object = match (&draft.form, kind) {
             (Form::Decoded(record), _) => Some(record.object.clone()),
             (Form::Paged(paged), OperationKind::GetString | OperationKind::Probe) if !paged.indexed.is_over(now_ms) => {
@@ -181,19 +244,20 @@ impl Workspace {
     /// Runs a write on the key's draft, which is loaded first if necessary.
     pub fn write(&mut self, replica: &Replica, operation: &Operation, policy: Policy, now_ms: u64) -> Outcome {
         let Operation { key, kind, .. } = operation;
-        if let Some(undo) = &mut self.undo {
-            undo.entry(key.clone()).or_insert_with(|| self.drafts.get(key).cloned());
-        }
-        let draft = match self.drafts.entry(key.clone()) {
+        let entry = self.drafts.entry(key.clone());
+        let (at, is_new) = (entry.index(), matches!(entry, Entry::Vacant(_)));
+        let draft = match entry {
             Entry::Occupied(entry) => entry.into_mut(),
-            Entry::Vacant(entry) => match load(replica, key) {
-                Ok((form, bytes)) => {
-                    self.bytes += bytes;
-                    entry.insert(Draft { form, conflict: policy.conflict, is_changed: false })
+            Entry::Vacant(entry) => match load(replica, key, self.borrowed.get(key)) {
+                Ok(form) => {
+                    entry.insert(Draft { form, conflict: policy.conflict, is_changed: false, size: Size::default() })
                 }
                 Err(failure) => return Outcome::Failed(failure),
             },
         };
+        if let Some(undo) = self.undo.as_mut().filter(|_| at < self.earlier_drafts) {
+            undo.entry(at).or_insert_with(|| draft.clone());
+        }
         if self.undo.is_some() && !is_broken(Mutation::TransactionUnderOwnActor) {
             match &mut draft.form {
                 Form::Decoded(record) => record.actor_epoch = Some(transaction_epoch(key)),
@@ -201,15 +265,17 @@ impl Workspace {
             }
         }
         self.needs_fsync |= policy.dw > 0;
-        self.bytes += kind.written_bytes();
-        let counted = kind.updates().map(|_| draft.string_bytes() + kind.written_bytes());
-        match draft.write(replica, key, kind, now_ms) {
-            Ok(outcome) => {
-                draft.is_changed = true;
-                // An update can build a value that is much longer than its arguments.
-                self.bytes += counted.map_or(0, |counted| draft.string_bytes().saturating_sub(counted));
-                outcome
-            }
+        let written = draft.write(replica, key, kind, now_ms);
+        draft.is_changed |= written.is_ok();
+        if is_new && !draft.is_changed && matches!(&draft.form, Form::Decoded(record) if record.object.is_empty()) {
+            // The key is still absent, so there is nothing to commit or to wait for.
+            self.drafts.pop();
+        } else {
+            let size = draft.measure(key);
+            self.size = self.size.plus(size).minus(std::mem::replace(&mut draft.size, size));
+        }
+        match written {
+            Ok(outcome) => outcome,
             Err(NotStored::Unchanged(mut edited)) => {
                 // As in `Outcome::told`, an empty context shows that nothing was changed.
                 edited.context = Default::default();
@@ -241,10 +307,24 @@ impl Workspace {
     }
 }
 
-/// The stored copy of a key, and how many bytes were decoded for it.
-fn load(replica: &Replica, key: &StorageKey) -> Result<(Form, usize), Failure> {
+fn decode_borrowed(replica: &Replica, key: &StorageKey, copy: &Bytes) -> Result<Object, Failure> {
+    let mut object =
+        if copy.is_empty() { Object::default() } else { Object::decode(copy).map_err(|_| Failure::Damaged)? };
+    replica.drop_flushed_siblings(key.database(), &mut object);
+    Ok(object)
+}
+
+/// The borrowed or stored copy of a key.
+fn load(replica: &Replica, key: &StorageKey, borrowed: Option<&Bytes>) -> Result<Form, Failure> {
+    if let Some(copy) = borrowed {
+        return Ok(Form::Decoded(Record {
+            actor_epoch: None,
+            object: decode_borrowed(replica, key, copy)?.into_held(),
+        }));
+    }
     if let Some(indexed) = replica.snapshot_indexed(key) {
-        return Ok((Form::Paged(Box::new(Paged { indexed, edits: Some(Vec::new()) })), 0));
+        let edits = Some((indexed.summary(key), Vec::new()));
+        return Ok(Form::Paged(Box::new(Paged { indexed, edits, deltas_size: Size::default() })));
     }
     let stored = replica.store.get(key.as_bytes()).map_err(storage_failure)?;
     let record = stored.as_ref().map(Record::decode).transpose().map_err(|damage| {
@@ -253,7 +333,7 @@ fn load(replica: &Replica, key: &StorageKey) -> Result<(Form, usize), Failure> {
     });
     let mut record = record?.unwrap_or_default();
     replica.drop_flushed_siblings(key.database(), &mut record.object);
-    Ok((Form::Decoded(record), stored.map_or(0, |bytes| bytes.len())))
+    Ok(Form::Decoded(record))
 }
 
 /// Replaces references to blob files with the values. They are looked up again, because compaction may have moved them.
@@ -285,7 +365,7 @@ impl Draft {
             && !edit.work.deletes()
             && !edit.work.replaces()
             && let Some(paged) = self.paged()
-            && let Some(result) = paged.edit(replica, key, &edit.work, now_ms)
+            && let Some(result) = paged.edit(replica, &edit.work, now_ms)
         {
             return result;
         }
@@ -370,11 +450,19 @@ impl Draft {
         }
     }
 
-    /// The length of the string that the draft will write.
-    fn string_bytes(&self) -> usize {
-        match &self.form {
-            Form::Decoded(Record { object, .. }) if self.is_changed && !object.has_members() => object.value_bytes(),
-            _ => 0,
+    fn measure(&self, key: &StorageKey) -> Size {
+        let Size { memory, encoded } = match &self.form {
+            Form::Decoded(Record { object, .. }) => {
+                let encoded = object.encoded_bytes();
+                Size { memory: encoded + size_of_val(&object.siblings[..]), encoded }
+            }
+            Form::Paged(paged) if paged.edits.is_some() => paged.deltas_size,
+            // It is decoded once more for the commit.
+            Form::Paged(paged) => Size { memory: paged.indexed.decoded_bytes(), encoded: paged.indexed.bytes() },
+        };
+        Size {
+            memory: size_of::<Draft>() + memory,
+            encoded: if self.is_changed { key.as_bytes().len() + encoded } else { 0 },
         }
     }
 
@@ -385,8 +473,11 @@ impl Draft {
             && object.has_members()
             && object.encoded_bytes() >= paged_bytes_min()
         {
-            self.form =
-                Form::Paged(Box::new(Paged { indexed: Indexed::of_object(object, *actor_epoch)?, edits: None }));
+            self.form = Form::Paged(Box::new(Paged {
+                indexed: Indexed::of_object(object, *actor_epoch)?,
+                edits: None,
+                deltas_size: Size::default(),
+            }));
         }
         if let Form::Paged(paged) = &mut self.form { Some(paged) } else { None }
     }
@@ -395,11 +486,7 @@ impl Draft {
         let record = match self.form {
             Form::Decoded(record) => record,
             Form::Paged(paged) => match paged.edits {
-                Some(edits) => {
-                    let before = edits.first()?.0.clone();
-                    let deltas: Vec<Delta> = edits.into_iter().flat_map(|(_, deltas)| deltas).collect();
-                    return Some(NewState::Changes(encode_changes(&before, &deltas)));
-                }
+                Some((before, deltas)) => return Some(NewState::Changes(encode_changes(&before, &deltas))),
                 None => paged.indexed.record()?,
             },
         };
@@ -445,13 +532,7 @@ impl Draft {
 
 impl Paged {
     /// Runs an edit through the index. Returns `None` if it needs the whole collection.
-    fn edit(
-        &mut self,
-        replica: &Replica,
-        key: &StorageKey,
-        work: &Work,
-        now_ms: u64,
-    ) -> Option<Result<Outcome, NotStored>> {
+    fn edit(&mut self, replica: &Replica, work: &Work, now_ms: u64) -> Option<Result<Outcome, NotStored>> {
         // An edit that stops halfway spoils the index that it ran on.
         let mut indexed = Some(&self.indexed).filter(|indexed| !indexed.is_over(now_ms))?.clone();
         let IndexChanges { told, mut deltas, entry, .. } = match replica.edit_index(&mut indexed, work, now_ms) {
@@ -469,9 +550,10 @@ impl Paged {
             // As on any replica, applying the last delta produces the others.
             deltas.drain(..deltas.len() - 1);
         }
-        let before = std::mem::replace(&mut self.indexed, indexed);
-        if let Some(edits) = &mut self.edits {
-            edits.push((before.summary(key), deltas));
+        self.indexed = indexed;
+        if let Some((_, earlier)) = &mut self.edits {
+            self.deltas_size = deltas.iter().map(Size::of_delta).fold(self.deltas_size, Size::plus);
+            earlier.extend(deltas);
         }
         Some(Ok(Outcome::Edited(edited)))
     }
@@ -506,7 +588,7 @@ impl Paged {
         has_read_pages: bool,
         now_ms: u64,
     ) -> Result<bool, Failure> {
-        let Some(edits) = self.edits.take() else { return Ok(false) };
+        let Some((before, deltas)) = self.edits.take() else { return Ok(false) };
         let flushed = replica.flushes.version();
         let applied = replica.store.edit_indexed(batch, key.as_bytes(), |stored| {
             if has_read_pages {
@@ -517,11 +599,9 @@ impl Paged {
                 return None;
             }
             let (own, mut applied) = (stored.summary(key), Vec::new());
-            if !edits.is_empty() {
+            if !deltas.is_empty() {
                 stored.set_actor_epoch(self.indexed.actor_epoch());
-            }
-            for (before, deltas) in edits {
-                applied.extend(stored.apply(key, &before, deltas)?);
+                applied = stored.apply(key, &before, deltas)?;
             }
             replica.note_changes(key, (&own, stored), &applied)?;
             Some(((), applied))

@@ -20,6 +20,7 @@ pub struct Body {
     /// The shared pieces, each with its offset in `flat`.
     apart: Vec<(usize, Bytes)>,
     unordered: bool,
+    is_overtakable: bool,
     is_broken_off: bool,
 }
 
@@ -68,6 +69,16 @@ impl Body {
     #[inline]
     pub fn is_unordered(&self) -> bool {
         self.unordered
+    }
+
+    /// Allows all later messages to overtake this body.
+    pub fn overtakable(self) -> Body {
+        Body { is_overtakable: true, ..self }
+    }
+
+    /// Whether all later messages may overtake the body.
+    pub fn is_overtakable(&self) -> bool {
+        self.is_overtakable
     }
 
     /// Marks the body as incomplete because a part is unavailable. A receiver would misread the rest.

@@ -21,6 +21,7 @@ use crate::domain::key::StorageKey;
 use crate::dynamo::transaction::queue::Sharing;
 use crate::resp::reply::Reply;
 use crate::resp::request::Request;
+use crate::runtime::offload;
 use crate::session::Session;
 use std::cell::LazyCell;
 use std::ops::Range;
@@ -86,7 +87,14 @@ fn options(
         None => TransactionKind::Commands,
     };
     let sharing = if has_script { Sharing::SameKeys } else { Sharing::Freely };
-    Some(TransactionOptions { keys, kind, quorums: (session.r, session.w), writes: writes || has_script, sharing })
+    Some(TransactionOptions {
+        keys,
+        kind,
+        quorums: (session.r, session.w),
+        writes: writes || has_script,
+        sharing,
+        holder: session.read_budget.holder.clone(),
+    })
 }
 
 impl Isolation {
@@ -103,6 +111,7 @@ impl Isolation {
         kind: Option<TransactionKind>,
         (positions, requests): (Range<usize>, &[Request]),
     ) -> Result<(), Reply> {
+        offload::begin_if(session.transaction.as_ref().is_some_and(|queue| offload::is_large(queue.len(), 0))).await;
         let options = match &session.transaction {
             Some(queue) => options(coordinator, session, queue.requests(), None),
             None => options(coordinator, session, &requests[positions.clone()], kind),

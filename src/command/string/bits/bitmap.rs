@@ -69,23 +69,10 @@ pub fn bit(row: &[u8], at: u64) -> bool {
 
 /// The row with one bit as it should be; longer, where it must be.
 pub fn with_bit(row: &[u8], at: u64, on: bool) -> Vec<u8> {
-    let mut new = grown(row, at);
+    let mut new = row.to_vec();
+    new.resize(row.len().max((at / 8) as usize + 1), 0);
     let byte = &mut new[(at / 8) as usize];
     *byte = if on { *byte | mask(at) } else { *byte & !mask(at) };
-    new
-}
-
-/// The length of the row once it reaches at least to bit `at`.
-pub fn grown_bytes(row: &[u8], at: u64) -> usize {
-    row.len().max((at / 8) as usize + 1)
-}
-
-/// A copy of the row that reaches at least to bit `at`.
-pub fn grown(row: &[u8], at: u64) -> Vec<u8> {
-    let bytes = grown_bytes(row, at);
-    let mut new = Vec::with_capacity(bytes);
-    new.extend_from_slice(row);
-    new.resize(bytes, 0);
     new
 }
 

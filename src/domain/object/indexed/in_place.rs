@@ -38,6 +38,11 @@ impl Unlogged {
         }
     }
 
+    /// The number of siblings that were written or removed.
+    pub fn siblings(&self) -> usize {
+        self.removed.len() + self.written.len()
+    }
+
     fn has_written(&self, dot: Dot) -> bool {
         self.first.is_some_and(|first| dot.hlc >= first)
     }

@@ -1,0 +1,146 @@
+//! Large scripts and transactions finish, stay within the node's memory, and do not fail other clients.
+
+use super::isolation::fill;
+use crate::harness::cluster::Cluster;
+use crate::harness::resp::{Connection, Value};
+use crate::harness::{info, wait};
+use std::thread::{scope, sleep};
+use std::time::Duration;
+
+/// A connection that waits long enough for an unoptimized node on a busy machine.
+fn connect(cluster: &Cluster) -> Connection {
+    let connection = cluster.connect(0);
+    connection.socket().set_read_timeout(Some(Duration::from_secs(150))).unwrap();
+    connection
+}
+
+/// Sends `MULTI` and `count` commands.
+fn queue(connection: &mut Connection, count: usize, command: impl Fn(usize) -> String) {
+    connection.done("MULTI");
+    for first in (0..count).step_by(1000) {
+        let lines: Vec<String> = (first..count.min(first + 1000)).map(|at| command(at) + "\r\n").collect();
+        connection.write(lines.concat().as_bytes()).unwrap();
+        lines.iter().for_each(|_| assert!(!connection.receive().unwrap().is_error()));
+    }
+}
+
+/// Runs a command while another client writes an unrelated key, which must never fail.
+fn beside_a_writer(cluster: &Cluster, connection: &mut Connection, command: &[&str]) -> Value {
+    let mut writer = cluster.connect(1);
+    scope(|scope| {
+        let large = scope.spawn(|| connection.ask(command));
+        while !large.is_finished() {
+            writer.done("INCR unrelated");
+            sleep(Duration::from_millis(20));
+        }
+        large.join().unwrap()
+    })
+}
+
+#[test]
+fn a_long_pipeline_on_one_key_commits_atomically() {
+    let cluster = Cluster::start(3, &[]);
+    let mut connection = connect(&cluster);
+    queue(&mut connection, 101_000, |at| format!("RPUSH list {at}"));
+    assert_eq!(beside_a_writer(&cluster, &mut connection, &["EXEC"]).items()[100_999].integer(), 101_000);
+    let rename = "redis.call('RENAME', KEYS[1], KEYS[2]) return redis.call('LLEN', KEYS[2])";
+    assert_eq!(beside_a_writer(&cluster, &mut connection, &["EVAL", rename, "2", "list", "new"]).integer(), 101_000);
+    assert_eq!(cluster.connect(2).done("LINDEX new 70000").text(), "70000");
+    assert_eq!(connection.done("EXISTS list").integer(), 0);
+    assert_eq!(["transactions_in_place", "transactions_recovered"].map(|name| info::total(&cluster, name)), [0, 0]);
+}
+
+#[test]
+fn a_large_commit_is_completed_when_its_executor_dies_between_two_slices() {
+    const KEYS: usize = 20_000;
+    let mut cluster = Cluster::start(3, &[]);
+    let mut connection = connect(&cluster);
+    fill(&mut connection, "ZADD scores", 2 * KEYS, |at| format!("{at} member-{at}"));
+    queue(&mut connection, KEYS, |at| format!("SET key-{at} {at}"));
+    connection.done(&format!("ZREMRANGEBYSCORE scores 0 ({KEYS}"));
+    connection.send(&["EXEC"]).unwrap();
+    // DBSIZE takes no locks, so it sees the first slice.
+    let mut other = cluster.connect(1);
+    wait::until("the commit is being applied", 120, || matches!(other.run("DBSIZE"), Value::Integer(2..)));
+    cluster.nodes[0].kill9();
+    wait::until("the group is recovered", 120, || {
+        (1..3).all(|at| info::number(&cluster, at, "transaction_groups_open") == 0)
+    });
+    assert_eq!(other.done("DBSIZE").integer(), KEYS as i64 + 1);
+    assert_eq!(other.done("ZCARD scores").integer(), KEYS as i64);
+    assert_eq!(other.done("ZRANGE scores 0 0").items()[0].text(), format!("member-{KEYS}"));
+}
+
+/// With a round trip for each key or command, the scripts would exceed their time limit.
+#[test]
+fn scripts_use_many_undeclared_keys_of_distant_nodes_in_a_few_rounds() {
+    let cluster = Cluster::start_linked(5, &[], 40);
+    let mut connection = connect(&cluster);
+    let add =
+        "local sum = 0 for i = 1, 3000 do sum = sum + redis.call('HINCRBY', 'job:' .. i, 'runs', 1) end return sum";
+    assert_eq!(connection.ask(&["EVAL", add, "0"]).integer(), 3000);
+    // This key is too large to borrow.
+    let remote = (1000..).map(|at| format!("job:{at}")).find(|key| !cluster.homes(0, 0, key).contains(&0)).unwrap();
+    fill(&mut connection, &format!("HSET {remote}"), 1000, |at| format!("field-{at} value"));
+    assert_eq!(connection.ask(&["EVAL", add, "0"]).integer(), 6000);
+    assert_eq!(cluster.connect(3).done(&format!("HLEN {remote}")).integer(), 1001);
+    let drain = "local n = 0 for i = 1, 3000 do n = n + redis.call('DEL', 'job:' .. i, 'logs:' .. i) end return n";
+    assert_eq!(connection.ask(&["EVAL", drain, "0"]).integer(), 3000);
+    assert_eq!(cluster.connect(4).done("DBSIZE").integer(), 0);
+}
+
+#[test]
+fn borrowed_copies_lose_no_concurrent_write() {
+    let cluster = Cluster::start(5, &[]);
+    let add = "for i = 1, 60 do redis.call('INCR', 'n:' .. i) end";
+    scope(|scope| {
+        for node in 0..3 {
+            let mut connection = cluster.connect(node);
+            scope.spawn(move || {
+                for _ in 0..4 {
+                    assert_eq!(connection.ask(&["EVAL", add, "0"]), Value::Nil);
+                    (1..=60).for_each(|at| drop(connection.done(&format!("INCR n:{at}"))));
+                }
+            });
+        }
+    });
+    let mut connection = cluster.connect(4);
+    (1..=60).for_each(|at| assert_eq!(connection.done(&format!("GET n:{at}")).text(), "24"));
+}
+
+#[test]
+fn absent_keys_and_overwritten_values_do_not_count_as_writes() {
+    let cluster = Cluster::single(&[("maxmemory", "256mb")]);
+    let mut connection = connect(&cluster);
+    let overwrite = "local v = string.rep('x', 2^20) for i = 1, 80 do redis.call('SET', 'key', v) end \
+        for i = 1, 80 do redis.call('SETBIT', 'key', 8 * i, 1) end return redis.call('BITCOUNT', 'key')";
+    assert_eq!(connection.ask(&["EVAL", overwrite, "0"]).integer(), (4 << 20) + 80);
+    let delete = "for i = 1, 26000 do redis.call('DEL', 'a' .. i, 'b' .. i, 'c' .. i, 'd' .. i) end return redis.call('DEL', 'key')";
+    assert_eq!(connection.ask(&["EVAL", delete, "0"]).integer(), 1);
+}
+
+#[test]
+fn runaway_scripts_share_one_memory_budget_and_change_nothing() {
+    let cluster = Cluster::single(&[("maxmemory", "256mb")]);
+    for script in [
+        "local rows = {} while true do rows[#rows + 1] = {1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12} end",
+        "local text = 'x' while true do text = text .. text end",
+        "for i = 1, 1e9 do redis.call('SETRANGE', ARGV[1] .. ':' .. i, 50000, 'x') end",
+    ] {
+        let mut clients: Vec<Connection> = (0..10).map(|_| connect(&cluster)).collect();
+        clients
+            .iter_mut()
+            .zip(0..)
+            .for_each(|(client, at)| client.send(&["EVAL", script, "0", &format!("{at}")]).unwrap());
+        for client in &mut clients {
+            let reply = client.receive().unwrap();
+            assert!(reply.error().contains("memory limit") && reply.error().contains("nothing was changed"), "{reply}");
+        }
+        assert!(cluster.nodes[0].peak_kib() < 256 << 10, "{} KiB after {script}", cluster.nodes[0].peak_kib());
+    }
+    assert_eq!(connect(&cluster).done("DBSIZE").integer(), 0);
+    wait::until("the memory is released", 10, || info::number(&cluster, 0, "large_values_bytes") == 0);
+    // One large allocation makes a script start again, which must not repeat its writes.
+    let jump = "redis.call('INCR', 'runs') return #string.rep('x', 5e6) + redis.call('GET', 'runs')";
+    assert_eq!(connect(&cluster).ask(&["EVAL", jump, "0"]).integer(), 5_000_001);
+}

@@ -1,0 +1,193 @@
+//! Merges the writes of a committed group into a home node's copies.
+//!
+//! # Contract
+//! - The writes are stored in slices, so neither a key's mutex nor the log is held for long. The group's locks hide the
+//!   intermediate states, and a recovery repeats the writes after a crash.
+//! - A request that repeats a large one joins it if that is still running.
+
+use super::calls::homes_of;
+use crate::coordinator::Coordinator;
+use crate::domain::key::StorageKey;
+use crate::domain::object::delta::{encode_changes, split_changes};
+use crate::domain::object::record::inline_collection_bytes_max;
+use crate::domain::policy::Conflict;
+use crate::dynamo::message::data::Refusal;
+use crate::dynamo::message::transaction::{NewState, Response, Write, size_of_writes};
+use crate::membership::view::View;
+use crate::replica::Replica;
+use crate::runtime::env::spawn_blocking;
+use crate::runtime::memory_budget::policy::Lane;
+use crate::runtime::offload;
+use crate::storage::commit::batch::Batch;
+use bytes::Bytes;
+use parking_lot::Mutex;
+use std::sync::{Arc, Weak};
+use tokio::sync::OnceCell;
+
+/// The approximate size of a slice.
+const SLICE_BYTES: usize = 128 << 10;
+
+/// One of the replica's ways to merge a write.
+type Merge = fn(&Replica, &mut Batch, &Write, Conflict) -> Result<(), Refusal>;
+
+/// The large commits that this node is applying.
+#[derive(Default)]
+pub(super) struct Applying(Mutex<Vec<Weak<LargeCommit>>>);
+
+struct LargeCommit {
+    writes: Vec<Write>,
+    response: OnceCell<Response>,
+}
+
+impl Applying {
+    fn running(&self) -> Vec<Arc<LargeCommit>> {
+        self.0.lock().iter().filter_map(Weak::upgrade).collect()
+    }
+
+    /// The running commit that has these writes, or else a new one.
+    fn join(&self, writes: Vec<Write>) -> Arc<LargeCommit> {
+        self.running().into_iter().find(|commit| commit.writes == writes).unwrap_or_else(|| {
+            let (commit, mut all) = (Arc::new(LargeCommit { writes, response: OnceCell::new() }), self.0.lock());
+            all.retain(|other| other.strong_count() > 0);
+            all.push(Arc::downgrade(&commit));
+            commit
+        })
+    }
+
+    /// One key of each running commit.
+    pub(super) fn first_keys(&self) -> Vec<StorageKey> {
+        self.running().iter().filter_map(|commit| Some(commit.writes.first()?.key.clone())).collect()
+    }
+}
+
+impl Coordinator {
+    /// Responds [`Response::Done`] once all these writes are logged here.
+    pub(super) async fn merge_writes(self: &Arc<Self>, writes: Vec<Write>, sync: bool) -> Response {
+        let bytes = size_of_writes(&writes);
+        if !offload::is_large(0, bytes) {
+            return self.merge_all(&writes, sync).await;
+        }
+        offload::begin_if(true).await;
+        let commit = self.participant.applying.join(writes);
+        let merge = || async {
+            let _memory = self.memory.holder(Lane::Replica).take(bytes as u64);
+            Box::pin(self.merge_all(&commit.writes, false)).await
+        };
+        match commit.response.get_or_init(merge).await {
+            Response::Done => self.commit(Batch::new(), sync).await,
+            _ => Response::Refused,
+        }
+    }
+
+    async fn merge_all(self: &Arc<Self>, writes: &[Write], sync: bool) -> Response {
+        let (_epoch, view) = (self.replica.in_flight.enter(), self.view());
+        let mut slices = Slices { coordinator: self, view: &view, batch: Batch::new(), bytes: 0, has_failed: false };
+        let mut refused = slices.merge_each(writes).await;
+        if !refused.is_empty() {
+            // Other writes of these keys would wait for the batch meanwhile.
+            if !slices.store(false).await || !self.replica.is_writable() {
+                return Response::Refused;
+            }
+            let keys: Vec<StorageKey> = refused.iter().map(|write| write.key.clone()).collect();
+            let is_complete =
+                |key| homes_of(&view, key).read.contains(&(view.me as u16)) && !self.replica.is_incomplete(key);
+            if self.catch_up_with_majority(&view, &keys).await || keys.iter().all(is_complete) {
+                for write in slices.merge_each(&std::mem::take(&mut refused)).await {
+                    if !slices.merge(&write, Replica::force_committed, true).await {
+                        refused.push(write);
+                    }
+                }
+            }
+        }
+        if slices.store(sync).await && refused.is_empty() { Response::Done } else { Response::Refused }
+    }
+}
+
+/// Merges writes into a batch, and stores the batch whenever it has the size of a slice.
+struct Slices<'a> {
+    coordinator: &'a Coordinator,
+    view: &'a View,
+    batch: Batch,
+    bytes: usize,
+    /// Whether a slice could not be stored. Later ones may build on it, so they are refused.
+    has_failed: bool,
+}
+
+impl Slices<'_> {
+    /// Returns the writes that were refused.
+    async fn merge_each(&mut self, writes: &[Write]) -> Vec<Write> {
+        let mut refused = Vec::new();
+        for write in writes {
+            let is_merged = match &write.state {
+                NewState::Changes(changes) if changes.len() > SLICE_BYTES => {
+                    Box::pin(self.merge_changes(write, changes)).await.is_some()
+                }
+                state => self.merge(write, Replica::merge_committed, matches!(state, NewState::Object(_))).await,
+            };
+            refused.extend((!is_merged).then(|| write.clone()));
+        }
+        refused
+    }
+
+    /// Merges many changes to one collection. Each slice builds on the copy that the previous one has left.
+    async fn merge_changes(&mut self, write: &Write, changes: &Bytes) -> Option<()> {
+        let (mut before, slices) = split_changes(changes, SLICE_BYTES).ok()?;
+        for (deltas, context) in slices {
+            let state = NewState::Changes([encode_changes(&before, &[]), deltas].concat().into());
+            self.merge(&Write { state, ..write.clone() }, Replica::merge_committed, false).await.then_some(())?;
+            // Only the context can show that a copy has an intermediate state, because the digest of that is unknown.
+            before.seen.join(&context);
+            before.digest = Default::default();
+        }
+        Some(())
+    }
+
+    /// Returns whether the write was merged. `reads_whole` says that this may visit every member of the stored copy.
+    async fn merge(&mut self, write: &Write, merge: Merge, reads_whole: bool) -> bool {
+        if self.has_failed || (self.bytes >= SLICE_BYTES && !self.store(false).await) {
+            return false;
+        }
+        let (replica, mut bytes) = (&self.coordinator.replica, write.bytes());
+        let conflict = self.view.policies[usize::from(write.key.database())].conflict;
+        self.bytes += bytes;
+        match reads_whole {
+            true => bytes += replica.paged_bytes(&write.key),
+            false => replica.load_index(&write.key).await,
+        }
+        if bytes <= inline_collection_bytes_max() {
+            return merge(replica, &mut self.batch, write, conflict).is_ok();
+        }
+        let (replica, write, mut batch) = (replica.clone(), write.clone(), std::mem::take(&mut self.batch));
+        let merged = spawn_blocking(move || (merge(&replica, &mut batch, &write, conflict).is_ok(), batch)).await;
+        self.has_failed = merged.is_err();
+        let (is_merged, batch) = merged.unwrap_or_default();
+        self.batch = batch;
+        is_merged
+    }
+
+    /// Returns whether all slices so far are in the log.
+    async fn store(&mut self, sync: bool) -> bool {
+        self.bytes = 0;
+        self.has_failed |= self.coordinator.commit(std::mem::take(&mut self.batch), sync).await != Response::Done;
+        !self.has_failed
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_repeated_commit_joins_the_running_one() {
+        let key = StorageKey::any(0, b"key");
+        let writes = |value: &'static str| {
+            vec![Write { key: key.clone(), state: NewState::Object(value.into()), gc_watermark: Default::default() }]
+        };
+        let applying = Applying::default();
+        let first = applying.join(writes("one"));
+        assert!(Arc::ptr_eq(&first, &applying.join(writes("one"))));
+        assert!(!Arc::ptr_eq(&first, &applying.join(writes("other"))));
+        drop(first);
+        assert!(applying.first_keys().is_empty());
+    }
+}

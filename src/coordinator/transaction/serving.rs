@@ -1,0 +1,48 @@
+//! Serves the transaction requests of other nodes, and reports progress until each has its response.
+
+use super::calls::frame_body;
+use crate::coordinator::Coordinator;
+use crate::dynamo::message::transaction::{Response, decode, encode};
+use crate::peer::listener::Responder;
+use crate::runtime::env::{spawn, spawn_blocking};
+use crate::runtime::offload;
+use bytes::Bytes;
+use std::sync::Arc;
+use tokio::sync::oneshot;
+
+impl Coordinator {
+    /// Serves an encoded request. A small one starts before this returns, and so before the link's next frame.
+    pub(in crate::coordinator) fn serve_transaction_call(self: &Arc<Self>, body: Bytes, mut responder: Responder) {
+        let (coordinator, is_large) = (self.clone(), offload::is_large(0, body.len()));
+        let (respond, mut responded) = oneshot::channel::<Response>();
+        let start = move || {
+            let Some(request) = decode(&body) else {
+                return tracing::warn!(
+                    "ignored an unreadable step of a transaction; check whether a node runs another release"
+                );
+            };
+            drop(body);
+            coordinator.serve_transaction(request, Box::new(move |response| drop(respond.send(response))));
+        };
+        if is_large {
+            drop(spawn_blocking(start))
+        } else {
+            start()
+        }
+        if let Ok(response) = responded.try_recv() {
+            return send(responder, response);
+        }
+        if !responded.is_terminated() {
+            spawn(async move {
+                if let Ok(response) = responder.with_progress(responded).await {
+                    send(responder, response);
+                }
+            });
+        }
+    }
+}
+
+fn send(responder: Responder, response: Response) {
+    let is_large = offload::is_large(0, response.bytes());
+    offload::run_if(is_large, move || responder.send(frame_body(encode(&response))));
+}
