@@ -3,7 +3,8 @@
 use super::listen::ListenError;
 use crate::runtime::tls::credentials::TlsError;
 use crate::storage::data_dir::checksummed_file::FileError;
-use crate::storage::error::OpenError;
+use crate::storage::error::{OpenError, StorageError};
+use crate::storage::open::Opened;
 
 /// Why a node failed to start. Nothing that other nodes can see has changed.
 #[derive(Debug, thiserror::Error)]
@@ -17,9 +18,6 @@ pub enum StartError {
     /// A file of the data directory cannot be read or written.
     #[error(transparent)]
     File(#[from] FileError),
-    /// Reading the store failed.
-    #[error("the records could not be read: {0}")]
-    Count(#[from] crate::storage::error::StorageError),
     /// The saved cluster state cannot be used.
     #[error(transparent)]
     Membership(#[from] crate::membership::StartError),
@@ -35,4 +33,11 @@ pub enum StartError {
     /// A startup task panicked or was cancelled.
     #[error("startup was interrupted: {0}")]
     Interrupted(#[from] tokio::task::JoinError),
+}
+
+impl StartError {
+    /// Describes a failed read of the open store, with its directory and the disk error behind it.
+    pub(super) fn of_store(opened: &Opened, error: StorageError) -> StartError {
+        OpenError::of_engine(&opened.data_dir.engine_folder(), opened.store.cause_of(error)).into()
+    }
 }

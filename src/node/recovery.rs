@@ -180,7 +180,7 @@ pub(super) async fn take_sums(
             }
         };
         let found = spawn_blocking(find).await?;
-        found.map_err(|error| OpenError::of_engine(&opened.data_dir.engine_folder(), error))?;
+        found.map_err(|error| StartError::of_store(opened, error))?;
     }
     let (data_dir, seen) = (opened.data_dir.clone(), replica.seen_saver());
     checkpoint.begin(Box::new(move |upto| data_dir.write_checksummed(SEEN_FILE, &seen(upto))));

@@ -140,7 +140,7 @@ impl Node {
         coordinator.set_hedge_percentile(config.hedge_percentile);
         coordinator.first_homes.set_timeout_ms(config.first_home_timeout_ms);
         // This must happen before peers are served, and before garbage collection or a ring change can proceed.
-        coordinator.restore_groups()?;
+        coordinator.restore_groups().map_err(|error| StartError::of_store(&opened, error))?;
         let watcher = coordinator.clone();
         tasks.push(for_ever("watching requests", move || {
             let watcher = watcher.clone();

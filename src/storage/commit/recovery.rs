@@ -82,6 +82,7 @@ impl Recovery {
         }
         tracing::error!(%error, "the storage engine failed; writes are refused until it is reopened, but reads \
             continue; check this node's disk");
+        *shared.last_failure.lock() = Some(error.clone());
         self.failed = writes.to_vec();
         self.pause = PAUSES.0;
         self.due = Some(Instant::now() + self.pause);

@@ -42,6 +42,8 @@ pub(super) struct Shared {
     pub disk_full: AtomicBool,
     /// The engine failed and has not been opened again.
     pub broken: AtomicBool,
+    /// The error with which the engine last failed.
+    pub last_failure: Mutex<Option<StorageError>>,
     pub free_bytes: AtomicU64,
     free_bytes_min: AtomicU64,
     pub stall: WriteStall,
@@ -74,6 +76,7 @@ impl Shared {
             room: Notify::new(),
             disk_full: AtomicBool::new(false),
             broken: AtomicBool::new(false),
+            last_failure: Mutex::default(),
             free_bytes: AtomicU64::new(u64::MAX),
             free_bytes_min: AtomicU64::new(settings.free_bytes_min),
             stall: WriteStall::new(settings.stall_max),

@@ -399,6 +399,14 @@ impl Store {
         self.shared.is_short_of_room()
     }
 
+    /// Replaces an error that only reports an earlier failure of the engine with that failure.
+    pub fn cause_of(&self, error: StorageError) -> StorageError {
+        match error {
+            StorageError::Closed | StorageError::Poisoned => self.shared.last_failure.lock().clone().unwrap_or(error),
+            error => error,
+        }
+    }
+
     /// Returns the store's statistics.
     pub fn stats(&self) -> StoreStats {
         let (index_bytes, indexes_evicted) = self.shared.indexes.stats();
