@@ -4,6 +4,7 @@ pub mod simulated;
 pub mod codec;
 pub mod glob;
 pub mod inline;
+pub mod config_lines;
 pub mod striped;
 pub mod grace_period;
 pub mod histogram;

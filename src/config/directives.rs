@@ -6,22 +6,30 @@
 use super::range::Range;
 use super::redis_conf::Directive;
 use super::{Config, ConfigError, fixed, inert};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 /// The tuning settings of Redis 7.2 to 8.8 and of Valkey, and others that `CONFIG GET` does not show.
 const NEWER: &str = "active-defrag-cycle-us aof-load-corrupt-tail-max-size aof-rewrite-cpulist array-slice-size \
-    array-sparse-kmax array-sparse-kmin bgsave-cpulist bio-cpulist cluster-announce-human-nodename cluster-blacklist-ttl \
-    cluster-compatibility-sample-ratio cluster-config-save-behavior cluster-databases cluster-manual-failover-timeout \
-    cluster-slot-migration-handoff-max-lag-bytes cluster-slot-migration-log-max-len cluster-slot-migration-write-pause-timeout \
-    cluster-slot-stats-enabled commandlog-execution-slower-than commandlog-large-reply-max-len commandlog-large-request-max-len \
-    commandlog-reply-larger-than commandlog-request-larger-than commandlog-slow-execution-max-len dual-channel-replication-enabled \
-    extended-redis-compatibility gopher-enabled hash-seed hide-user-data-from-log import-mode key-memory-histograms \
-    list-max-ziplist-entries list-max-ziplist-value locale-collate log-timestamp-format lookahead lua-replicate-commands \
-    max-new-connections-per-cycle max-new-tls-connections-per-cycle mptcp prefetch-batch-max-size primaryauth primaryuser \
-    rdb-version-check rdma-bind rdma-completion-vector rdma-rx-size repl-mptcp replica-full-sync-buffer-limit server-cpulist \
+    array-sparse-kmax array-sparse-kmin bgsave-cpulist bio-cpulist cluster-announce-human-nodename \
+    cluster-blacklist-ttl cluster-compatibility-sample-ratio cluster-config-save-behavior cluster-databases \
+    cluster-manual-failover-timeout cluster-message-gossip-perc cluster-ping-interval \
+    cluster-slot-migration-handoff-max-lag-bytes cluster-slot-migration-log-max-len \
+    cluster-slot-migration-max-archived-tasks cluster-slot-migration-sync-buffer-drain-timeout \
+    cluster-slot-migration-write-pause-timeout cluster-slot-stats-enabled commandlog-execution-slower-than \
+    commandlog-large-reply-max-len commandlog-large-request-max-len commandlog-reply-larger-than \
+    commandlog-request-larger-than commandlog-slow-execution-max-len debug-context dual-channel-replication-enabled \
+    enable-debug-assert events-per-io-thread extended-redis-compatibility gopher-enabled hash-seed \
+    hide-user-data-from-log import-mode io-threads-always-active key-load-delay key-memory-histograms \
+    lazyexpire-nested-arbitrary-keys list-max-ziplist-entries list-max-ziplist-value \
+    loading-process-events-interval-bytes locale-collate log-timestamp-format lookahead lua-enable-deprecated-api \
+    lua-enable-insecure-api lua-replicate-commands max-new-connections-per-cycle max-new-tls-connections-per-cycle \
+    min-io-threads-avoid-copy-reply min-string-size-avoid-copy-reply min-string-size-avoid-copy-reply-threaded mptcp \
+    prefetch-batch-max-size primaryauth primaryuser rdb-key-save-delay rdb-version-check rdma-bind \
+    rdma-completion-vector rdma-rx-size repl-mptcp repl-rdb-channel replica-full-sync-buffer-limit server-cpulist \
     slot-migration-max-failover-repl-bytes slowlog-entry-max-argc slowlog-entry-max-string-len stream-idmp-duration \
-    stream-idmp-maxsize tls-auto-reload-interval vset-force-single-threaded-execution";
+    stream-idmp-maxsize tls-auto-reload-interval use-exit-on-panic vset-force-single-threaded-execution \
+    watchdog-period";
 
 /// The directives that are refused: their names, the values with which they have no effect, and the remedy.
 const REFUSED: &[(&str, &[&str], &str)] = &[
@@ -80,6 +88,15 @@ const PATHS: [&str; 8] = [
 pub fn other_names() -> impl Iterator<Item = &'static str> {
     let refused = REFUSED.iter().flat_map(|(names, ..)| names.split(' '));
     NEWER.split(' ').chain(refused).chain(["availability-zone"]).filter(|name| fixed::find(name).is_none())
+}
+
+/// Translates a value that only a later Redis or Valkey has, if Dynamis has a harmless substitute.
+pub(super) fn equivalent<'a>(name: &str, value: &'a str) -> &'a str {
+    match (name, &*value.to_ascii_lowercase()) {
+        ("loglevel", "nothing") => "warning",
+        ("log-format", "legacy" | "logfmt") => "text",
+        _ => value,
+    }
 }
 
 /// Adds a flag's value, which replaces what an earlier flag said about the same thing.
@@ -143,6 +160,8 @@ pub struct FromRedis {
     pub files: Option<RedisFiles>,
     /// The refused directives, each with its place and its remedy.
     pub problems: Vec<String>,
+    /// The line from which each setting has its value.
+    pub(super) places: BTreeMap<String, String>,
     /// Where `cluster-enabled yes` was given.
     clustered: Option<String>,
 }
@@ -160,6 +179,7 @@ impl FromRedis {
                 directive.name = "zone".to_owned();
             }
             if super::setting(&directive.name).is_some() {
+                self.places.insert(directive.name.clone(), directive.place.clone());
                 add_override(&mut values, &directive.name, directive.value);
                 directive.value = values.last().map(|(_, value)| value.clone()).unwrap_or_default();
             }
@@ -167,7 +187,8 @@ impl FromRedis {
         }
         for (name, path) in values.iter().filter(|(name, path)| PATHS.contains(&&**name) && !path.is_empty()) {
             let path = config.dir.join(path);
-            self.problems.extend(config.set(name, &path.to_string_lossy()).err().map(|error| error.to_string()));
+            let (place, value) = (self.places[name].clone(), path.to_string_lossy().into_owned());
+            self.apply(config, &Directive { place, name: name.clone(), value });
         }
         values.into_iter().map(|(name, _)| name).collect()
     }
@@ -184,8 +205,9 @@ impl FromRedis {
         let mut set = |name, value| config.set(name, value).map_err(|error| error.to_string());
         match name {
             "availability-zone" => return set("zone", value),
-            "loglevel" if is(&"nothing") => return set(name, "warning"),
-            _ if super::setting(name).is_some() => return set(name, value),
+            _ if super::setting(name).is_some() => return set(name, equivalent(name, value)),
+            // Later versions allow values that Redis 7.0 does not, and none of them has an effect here.
+            _ if self.is_file && inert::find(name).is_some() => drop(set(name, value)),
             _ if inert::find(name).is_some() => set(name, value)?,
             "cluster-enabled" => self.clustered = is(&"yes").then(|| place.clone()),
             "databases" if value.parse::<u64>().is_ok_and(|count| count <= 16) => {}
@@ -204,7 +226,10 @@ impl FromRedis {
             _ => match REFUSED.iter().find(|(names, ..)| names.split(' ').any(|refused| refused == name)) {
                 Some((_, harmless, remedy)) if !harmless.iter().any(is) => return Err(format!("{name}: {remedy}")),
                 _ if fixed::find(name).is_some() || other_names().any(|other| other == name) => {}
-                _ => return Err(ConfigError::mistyped("directive", name, Config::names().chain(other_names())).to_string()),
+                _ => {
+                    let unknown = ConfigError::mistyped("directive", name, Config::names().chain(other_names()));
+                    return Err(format!("{unknown}; correct or remove it"));
+                }
             },
         }
         if !fixed::find(name).is_some_and(|fact| is(&fact.value)) {
@@ -221,6 +246,15 @@ impl FromRedis {
             ));
         }
         if self.problems.is_empty() { Ok(()) } else { Err(ConfigError::Directives(std::mem::take(&mut self.problems))) }
+    }
+
+    /// Adds the file's line to a contradiction, whose message names each setting as `name (value)`.
+    pub fn locate(&self, error: ConfigError) -> ConfigError {
+        let message = error.to_string();
+        match message.split(" (").find_map(|before| self.places.get(before.rsplit(' ').next()?)) {
+            Some(place) => ConfigError::Directives(vec![format!("{place}: {message}")]),
+            None => error,
+        }
     }
 
     /// The sentence about the ignored directives, if there are any.

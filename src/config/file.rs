@@ -40,10 +40,11 @@ pub fn keys(text: &str) -> BTreeSet<String> {
 }
 
 /// Whether a file has Redis's syntax. TOML comes first, because a TOML file may have any name.
-pub fn is_redis_conf(path: &Path, text: &str) -> bool {
-    let directives = text.lines().filter(|line| redis_directive(line).is_some()).count();
-    let assignments =
-        text.lines().filter(|line| split_key(line).is_some_and(|(_, rest)| rest.starts_with('='))).count();
+pub fn is_redis_conf(path: &Path, bytes: &[u8]) -> bool {
+    let text = String::from_utf8_lossy(bytes);
+    let lines = || text.split(['\n', '\r']);
+    let directives = lines().filter(|line| redis_directive(line).is_some()).count();
+    let assignments = lines().filter(|line| split_key(line).is_some_and(|(_, rest)| rest.starts_with('='))).count();
     let has_name = path.extension().is_some_and(|extension| extension == "conf");
     (directives > assignments || (has_name && assignments == 0)) && text.parse::<Table>().is_err()
 }
@@ -189,9 +190,9 @@ mod tests {
     #[test]
     fn redis_syntax_is_recognized() {
         for text in ["# Redis\nbind 127.0.0.1 -::1\n", "\u{feff}PORT\t1\r\n", "include a.conf", "requirepass a=b"] {
-            assert!(super::is_redis_conf("settings".as_ref(), text), "{text}");
+            assert!(super::is_redis_conf("settings".as_ref(), text.as_bytes()), "{text}");
         }
-        assert!(!super::is_redis_conf("dynamis.conf".as_ref(), "port = 1\nrequirepass sesame"));
+        assert!(!super::is_redis_conf("dynamis.conf".as_ref(), b"port = 1\nrequirepass sesame"));
         assert!(refused("port = 1\nrequirepass sesame").ends_with("file; write requirepass = \"value\""));
         assert!(!refused("port: 1").contains("Redis"));
     }

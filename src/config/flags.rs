@@ -13,6 +13,7 @@
 
 use super::dev_cluster::FIRST_PORT;
 use super::range::Range;
+use super::redis_conf::MAY_BE_BARE;
 use super::table::{SETTINGS, Setting};
 use super::{Config, ConfigError, directives};
 use clap::{Arg, Command};
@@ -139,6 +140,9 @@ fn read_flag(args: &[OsString], at: usize, has_file: bool) -> Result<(&'static s
     };
     if words.is_empty() {
         if args.get(end).is_none_or(|next| is_known_flag(next)) {
+            if MAY_BE_BARE.contains(&name) {
+                return Ok((name, String::new(), end));
+            }
             return Err(usage(&format!("needs a value; if the value looks like a flag, write --{name}=VALUE")));
         }
         words.push(text(end)?);

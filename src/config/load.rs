@@ -2,7 +2,7 @@
 //!
 //! This is the only part of `config` that touches the file system.
 
-use super::directives::FromRedis;
+use super::directives::{self, FromRedis};
 use super::flags::{self, Flags};
 use super::redis_conf::{self, Directive, Files};
 use super::rewrite::rewritten;
@@ -85,17 +85,19 @@ pub fn load(
         }
         (config, given)
     } else {
+        let text = utf8(path, text)?;
         (file::parse(&text).map_err(|error| error.in_file(path))?, file::keys(&text))
     };
     given.extend(overrides.iter().map(|(name, _)| if name == "availability-zone" { "zone" } else { name }.to_owned()));
     for (name, value) in overrides.iter().cloned() {
+        redis.places.remove(&name);
         match super::setting(&name) {
-            Some(_) => config.set(&name, &value)?,
+            Some(_) => config.set(&name, directives::equivalent(&name, &value))?,
             None => redis.apply(&mut config, &Directive { place: "on the command line".to_owned(), name, value }),
         }
     }
     redis.finish(&config)?;
-    config.check()?;
+    config.check().map_err(|error| redis.locate(error))?;
     let dev_cluster = dev_cluster.map(|nodes| DevCluster::new(nodes, &overrides)).transpose()?;
     Ok(Asked::Run(Box::new(Loaded { config, dev_cluster, watch, file, given, overrides, redis })))
 }
@@ -104,7 +106,7 @@ pub fn load(
 struct Disk;
 
 impl Files for Disk {
-    fn read(&self, path: &Path) -> Result<String, String> {
+    fn read(&self, path: &Path) -> Result<Vec<u8>, String> {
         read(path).map_err(|error| error.to_string())
     }
 
@@ -113,8 +115,8 @@ impl Files for Disk {
     }
 }
 
-/// Reads a UTF-8 file of at most [`FILE_BYTES_MAX`] bytes.
-fn read(path: &Path) -> Result<String, ConfigError> {
+/// Reads a file of at most [`FILE_BYTES_MAX`] bytes.
+fn read(path: &Path) -> Result<Vec<u8>, ConfigError> {
     let unreadable = |why: String| ConfigError::Unreadable { path: path.to_path_buf(), why };
     let mut bytes = Vec::new();
     let opened = std::fs::File::open(path).map_err(|error| unreadable(error.to_string()))?;
@@ -125,10 +127,16 @@ fn read(path: &Path) -> Result<String, ConfigError> {
     if bytes.starts_with(b"\xff\xfe") || bytes.starts_with(b"\xfe\xff") {
         return Err(unreadable("it is encoded in UTF-16; save it as UTF-8".to_owned()));
     }
+    Ok(bytes)
+}
+
+/// Decodes a TOML file, which must be UTF-8 throughout.
+fn utf8(path: &Path, bytes: Vec<u8>) -> Result<String, ConfigError> {
     String::from_utf8(bytes).map_err(|error| {
         let valid = &error.as_bytes()[..error.utf8_error().valid_up_to()];
         let line = valid.split(|byte| *byte == b'\n').count();
-        unreadable(format!("line {line} is not UTF-8; save the file as UTF-8"))
+        let why = format!("line {line} is not UTF-8; save the file as UTF-8");
+        ConfigError::Unreadable { path: path.to_path_buf(), why }
     })
 }
 
@@ -139,6 +147,7 @@ pub fn store(path: &Path, running: &Config) -> Result<(), ConfigError> {
     if file::is_redis_conf(path, &old) {
         return Err(ConfigError::RedisConf.in_file(path));
     }
+    let old = utf8(path, old)?;
     let new = rewritten(&old, running).map_err(|error| error.in_file(path))?;
     if new == old {
         return Ok(());

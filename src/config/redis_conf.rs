@@ -2,7 +2,7 @@
 //!
 //! Error messages never quote a value, because it may be a secret.
 
-use crate::util::{glob, inline};
+use crate::util::{config_lines, glob, inline};
 use bytes::Bytes;
 use sha2::{Digest, Sha256};
 use std::ffi::OsString;
@@ -11,6 +11,9 @@ use std::path::{Path, PathBuf};
 /// How deeply files may include each other, and how many may be read in all.
 const DEPTH_MAX: usize = 16;
 const FILES_MAX: usize = 1000;
+
+/// The directives that Redis accepts without a value.
+pub const MAY_BE_BARE: [&str; 2] = ["save", "latency-tracking-info-percentiles"];
 
 /// One line of a file, or one flag.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -25,8 +28,8 @@ pub struct Directive {
 
 /// Access to included files.
 pub trait Files {
-    /// The text of a file. An error says why it cannot be read.
-    fn read(&self, path: &Path) -> Result<String, String>;
+    /// The contents of a file. An error says why it cannot be read.
+    fn read(&self, path: &Path) -> Result<Vec<u8>, String>;
 
     /// The names in a directory.
     fn list(&self, folder: &Path) -> Vec<OsString>;
@@ -45,53 +48,58 @@ pub struct Parsed {
 }
 
 /// Parses a file.
-pub fn parse(path: &Path, text: &str, files: &dyn Files) -> Parsed {
+pub fn parse(path: &Path, text: &[u8], files: &dyn Files) -> Parsed {
     let mut parsed = Parsed::default();
     parsed.add_file(path, text, files, 0);
     parsed
 }
 
-/// The rules of a user are split at spaces, so a quoted password that has some is replaced by its hash.
-fn without_spaces(rule: &str) -> String {
-    match rule.split_at_checked(1) {
-        Some((sign @ (">" | "<"), password)) if password.contains(char::is_whitespace) => {
-            let hash: String = Sha256::digest(password).iter().map(|byte| format!("{byte:02x}")).collect();
-            format!("{}{hash}", if sign == ">" { '#' } else { '!' })
-        }
-        _ => rule.to_owned(),
+/// The rules of a user are text that is split at spaces, so a password that would not survive that is replaced by its
+/// hash.
+fn hash_awkward_password(rule: &mut Bytes) {
+    if let [sign @ (b'>' | b'<'), password @ ..] = &rule[..]
+        && !str::from_utf8(password).is_ok_and(|password| !password.contains(char::is_whitespace))
+    {
+        let hash: String = Sha256::digest(password).iter().map(|byte| format!("{byte:02x}")).collect();
+        *rule = format!("{}{hash}", if *sign == b'>' { '#' } else { '!' }).into();
     }
 }
 
+fn has_wildcard(name: &[u8]) -> bool {
+    name.iter().any(|byte| b"*?[".contains(byte))
+}
+
 impl Parsed {
-    fn add_file(&mut self, path: &Path, text: &str, files: &dyn Files, depth: usize) {
-        for (number, line) in (1..).zip(text.trim_start_matches('\u{feff}').lines().map(str::trim_ascii)) {
+    fn add_file(&mut self, path: &Path, text: &[u8], files: &dyn Files, depth: usize) {
+        for (number, line) in config_lines::split(text) {
             let place = format!("{}, line {number}", path.display());
-            if !line.starts_with('#')
-                && let Err(problem) = self.add_line(&place, line, files, depth)
+            if let Err(problem) = line.map_err(str::to_owned).and_then(|line| self.add_line(&place, line, files, depth))
             {
                 self.problems.push(format!("{place}: {problem}"));
             }
         }
     }
 
-    fn add_line(&mut self, place: &str, line: &str, files: &dyn Files, depth: usize) -> Result<(), String> {
-        let words = inline::split(&Bytes::copy_from_slice(line.as_bytes()))
-            .ok_or("a quote is not closed, or is followed by more text")?;
+    fn add_line(&mut self, place: &str, line: &[u8], files: &dyn Files, depth: usize) -> Result<(), String> {
+        let mut words =
+            inline::split(&Bytes::copy_from_slice(line)).ok_or("a quote is not closed, or is followed by more text")?;
+        if words.first().is_some_and(|name| name.eq_ignore_ascii_case(b"user")) {
+            words.iter_mut().skip(2).for_each(hash_awkward_password);
+        }
         let words: Vec<&str> = words
             .iter()
             .map(|word| str::from_utf8(word))
             .collect::<Result<_, _>>()
-            .map_err(|_| "a value is not UTF-8")?;
+            .map_err(|_| "a value is not UTF-8; change it, or if it is a password, give it in a user directive")?;
         let Some((name, arguments)) = words.split_first() else { return Ok(()) };
         let (name, mut value) = (name.to_ascii_lowercase(), arguments.join(" "));
         match &*name {
-            _ if arguments.is_empty() => {
+            _ if arguments.is_empty() && !MAY_BE_BARE.contains(&&*name) => {
                 return Err("a directive needs a value; write \"\" for an empty one".to_owned());
             }
             "requirepass" if arguments.len() > 1 => {
                 return Err("requirepass takes one value; put it in quotes".to_owned());
             }
-            "user" => value = arguments.iter().map(|rule| without_spaces(rule)).collect::<Vec<_>>().join(" "),
             "include" => return self.include(&self.dir.join(value), files, depth + 1),
             "dir" => {
                 self.dir = self.dir.join(&value);
@@ -106,12 +114,16 @@ impl Parsed {
     /// The last part of the path may have wildcards, which need not match anything.
     fn include(&mut self, pattern: &Path, files: &dyn Files, depth: usize) -> Result<(), String> {
         let (name, mut paths) = (pattern.file_name().unwrap_or_default().as_encoded_bytes(), vec![pattern.to_owned()]);
-        if name.iter().any(|byte| b"*?[".contains(byte)) {
+        if has_wildcard(name) {
             let folder = pattern.parent().filter(|folder| *folder != Path::new("")).unwrap_or(Path::new("."));
+            let names = files.list(folder);
+            if names.is_empty() && has_wildcard(folder.as_os_str().as_encoded_bytes()) {
+                return Err("only the file name may have wildcards; write one include for each directory".to_owned());
+            }
             let matches = |found: &OsString| {
                 !found.as_encoded_bytes().starts_with(b".") && glob::matches(name, found.as_encoded_bytes(), false)
             };
-            paths = files.list(folder).into_iter().filter(matches).map(|found| folder.join(found)).collect();
+            paths = names.into_iter().filter(matches).map(|found| folder.join(found)).collect();
             paths.sort();
         }
         for path in paths {

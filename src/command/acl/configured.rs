@@ -110,7 +110,7 @@ async fn last_read(config: &Config) -> Option<Vec<(String, Rules)>> {
     let dir = config.dir.clone();
     let saved = spawn_blocking(move || checksummed_file::read(&dir, LAST_READ_FILE)).await.ok()?;
     let manner = Manner { all_channels: false, unknown: Unknown::Kept };
-    let parse = |bytes: Vec<u8>| file::parse(&String::from_utf8_lossy(&bytes), LAST_READ_FILE, manner);
+    let parse = |bytes: Vec<u8>| file::parse(&bytes, LAST_READ_FILE, manner);
     let parsed = saved.map_err(|error| error.to_string()).and_then(|saved| saved.map(parse).transpose());
     parsed.unwrap_or_else(|error| {
         tracing::error!(%error, "cannot tell which configured users were edited, so no edits are applied; run ACL LOAD");

@@ -5,6 +5,7 @@
 
 use super::rules::{self, Manner};
 use crate::session::user::Rules;
+use crate::util::config_lines;
 use std::fs;
 use std::io::{self, Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
@@ -26,8 +27,8 @@ pub fn lines(users: &[(String, Rules)]) -> String {
 /// Reads and parses an ACL file.
 pub fn read(path: &Path, manner: Manner) -> Result<Vec<(String, Rules)>, String> {
     let unreadable = |why: io::Error| format!("Error loading ACLs, opening file '{}': {why}", path.display());
-    let mut text = String::new();
-    let length = fs::File::open(path).map_err(unreadable)?.take(FILE_BYTES_MAX + 1).read_to_string(&mut text);
+    let mut text = Vec::new();
+    let length = fs::File::open(path).map_err(unreadable)?.take(FILE_BYTES_MAX + 1).read_to_end(&mut text);
     if length.map_err(unreadable)? as u64 > FILE_BYTES_MAX {
         return Err(format!("'{}' is longer than {FILE_BYTES_MAX} bytes", path.display()));
     }
@@ -35,13 +36,18 @@ pub fn read(path: &Path, manner: Manner) -> Result<Vec<(String, Rules)>, String>
 }
 
 /// Parses the text of an ACL file. `source` names its origin in error messages.
-pub fn parse(text: &str, source: &str, manner: Manner) -> Result<Vec<(String, Rules)>, String> {
+pub fn parse(text: &(impl AsRef<[u8]> + ?Sized), source: &str, manner: Manner) -> Result<Vec<(String, Rules)>, String> {
     let (mut users, mut errors): (Vec<(String, Rules)>, Vec<String>) = Default::default();
-    for (number, line) in (1..).zip(text.trim_start_matches('\u{feff}').lines()) {
-        let words: Vec<&str> = line.split_ascii_whitespace().collect();
+    for (number, line) in config_lines::split(text.as_ref()) {
+        let not_text = "the line is not UTF-8; change it, or give its password as a hash, as ACL LIST does";
+        let words: Vec<&str> = match line.and_then(|line| str::from_utf8(line).or(Err(not_text))) {
+            Ok(line) => line.split_ascii_whitespace().collect(),
+            Err(why) => {
+                errors.push(format!("{source}:{number}: {why}."));
+                continue;
+            }
+        };
         match &words[..] {
-            [] => {}
-            [first, ..] if first.starts_with('#') => {}
             ["user", name, _rules @ ..] if users.iter().any(|(known, _)| known == name) => {
                 errors.push(format!("WARNING: Duplicate user '{name}' found on line {number}."));
             }

@@ -42,6 +42,11 @@ pub enum RuleError {
     /// The rule restricts the first argument of a subcommand, as in `+config|get|x`.
     #[error("Allowing first-arg of a subcommand is not supported")]
     FirstArgument,
+    /// The rule is one of Valkey's that limit a user to some databases.
+    #[error(
+        "A user cannot be limited to some databases; remove this rule, and limit the user with key patterns instead"
+    )]
+    Databases,
 }
 
 /// How to treat a rule that names a command or category that neither Dynamis nor Redis has.
@@ -221,6 +226,9 @@ fn apply_to_selector(selector: &mut Selector, word: &str, manner: Manner) -> Res
         "resetchannels" => selector.channels = Some(Vec::new()),
         "allcommands" | "+@all" => reset_commands(selector, Commands::ALL),
         "nocommands" | "-@all" => reset_commands(selector, Commands::NONE),
+        // Valkey writes this for every user that may use all databases.
+        "alldbs" => {}
+        lower if lower == "resetdbs" || lower.starts_with("db=") => return Err(RuleError::Databases),
         // A rule that contains a space would become two rules when the stored text is read again.
         _ if has_spaces(word) => return Err(RuleError::Syntax),
         lower => {

@@ -1,19 +1,19 @@
-//! The commands and categories of Redis 8 that Dynamis does not have.
+//! The commands and categories of Redis 8 and Valkey 9 that Dynamis does not have.
 //!
 //! ACL rules may name them, so that a user definition written for Redis loads unchanged. Such a rule has no effect
 //! until a release adds the command. Any other unknown name is refused, because a misspelled `-flushall` must not pass
 //! unnoticed.
 
 /// Commands and subcommands, separated by spaces.
-const COMMANDS: &str = "arcount ardel ardelrange arget argetrange argrep arinfo arinsert arlastitems arlen armget armset arnext arop \
-    arring arscan arseek arset cluster|migration \
-    cluster|slot-stats cluster|syncslots delex digest failover \
-    hexpire hexpireat hexpiretime hgetdel hgetex hotkeys hotkeys|get hotkeys|help hotkeys|reset hotkeys|start \
-    hotkeys|stop hpersist hpexpire hpexpireat hpexpiretime hpttl hsetex httl increx migrate module|load \
-    module|loadex module|unload msetex pfdebug pfselftest replicaof restore-asking \
-    script|debug slaveof trimslots vadd vcard \
-    vdim vemb vgetattr vinfo vismember vlinks vrandmember vrange vrem vsetattr vsim xackdel xcfgset xdelex \
-    xidmprecord xnack";
+const COMMANDS: &str = "arcount ardel ardelrange arget argetrange argrep arinfo arinsert arlastitems arlen armget \
+    armset arnext arop arring arscan arseek arset client|capa client|import-source clusterscan \
+    cluster|cancelslotmigrations cluster|flushslot cluster|getslotmigrations cluster|migrateslots cluster|migration \
+    cluster|slot-stats cluster|syncslots commandlog commandlog|get commandlog|help commandlog|len commandlog|reset \
+    delex delifeq digest failover hexpire hexpireat hexpiretime hgetdel hgetex hotkeys hotkeys|get hotkeys|help \
+    hotkeys|reset hotkeys|start hotkeys|stop hpersist hpexpire hpexpireat hpexpiretime hpttl hsetex httl increx \
+    migrate module|load module|loadex module|unload msetex pfdebug pfselftest replicaof restore-asking script|debug \
+    script|show slaveof trimslots vadd vcard vdim vemb vgetattr vinfo vismember vlinks vrandmember vrange vrem \
+    vsetattr vsim xackdel xcfgset xdelex xidmprecord xnack";
 
 /// The command prefixes of the modules that ship with Redis 8.
 const MODULE_PREFIXES: [&str; 8] = ["bf.", "cf.", "cms.", "ft.", "json.", "tdigest.", "topk.", "ts."];
