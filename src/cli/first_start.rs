@@ -4,6 +4,10 @@
 //! - The import goes through a [`LocalNode`] on the same directory, so no client can see a part of the data.
 //! - The marker directory exists from before the first write until all data is durable. While it does, every start
 //!   repeats the import, and a start that cannot do so is refused.
+//! - A later start is refused if Redis has written its files again. Either side may then have writes that the other
+//!   lacks, so the operator has to choose.
+
+mod origin;
 
 use super::import::Import;
 use super::import::aof::RedisFile;
@@ -12,8 +16,9 @@ use super::local_node::LocalNode;
 use crate::config::load::Loaded;
 use crate::config::value::StorageEngine;
 use crate::storage::data_dir::DataDir;
+use origin::Origin;
 use std::fs::{self, File};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 /// The marker directory, which also holds the import's checkpoint.
@@ -30,10 +35,9 @@ const ORPHAN_WAIT: Duration = Duration::from_secs(30);
 pub fn import(loaded: &Loaded) -> Result<(), String> {
     let (config, marker) = (&loaded.config, loaded.config.dir.join(MARKER));
     if !marker.exists() && DataDir::is_used(&config.dir) {
-        return Ok(());
+        return refuse_newer_data(loaded);
     }
-    let mut candidates = loaded.redis.files.iter().flat_map(|files| files.candidates(&config.dir));
-    let Some(path) = candidates.find(|path| path.try_exists().unwrap_or(true)) else {
+    let Some(path) = configured_file(loaded) else {
         if marker.exists() {
             return Err(format!(
                 "the import of Redis's data into {} is incomplete; start the node again with the same files and settings, or \
@@ -65,9 +69,54 @@ pub fn import(loaded: &Loaded) -> Result<(), String> {
     Ok(())
 }
 
+/// Returns the file that Redis would load with the same configuration, if it exists.
+fn configured_file(loaded: &Loaded) -> Option<PathBuf> {
+    let candidates = loaded.redis.files.as_ref()?.candidates(&loaded.config.dir);
+    candidates.into_iter().find(|path| path.try_exists().unwrap_or(true))
+}
+
+/// Fails if a directory that a node has used also holds data of Redis that the node has not imported.
+fn refuse_newer_data(loaded: &Loaded) -> Result<(), String> {
+    let dir = &loaded.config.dir;
+    let imported = Origin::load(dir)?;
+    // A configuration that was converted to TOML no longer names Redis's files.
+    let recorded_file = || Some(dir.join(&imported.as_ref()?.path)).filter(|path| path.exists());
+    let Some(path) = configured_file(loaded).or_else(recorded_file) else { return Ok(()) };
+    let is_newer = match imported {
+        Some(imported) => Origin::of(dir, &path).map(|current| current != imported),
+        // The first start found nothing to import, or its release kept no record.
+        None => origin::modified(&path).map(|modified| modified > DataDir::last_started_at(dir)),
+    };
+    let (is_export, path) = (origin::is_export(&path), path.display());
+    let problem = match is_newer {
+        Ok(false) => return Ok(()),
+        Ok(true) if is_export => {
+            tracing::warn!(%path, "this export of Dynamis is not loaded; to load it, use `dynamis-server import`");
+            return Ok(());
+        }
+        Ok(true) => format!("{path} has changed since this node first started, so Redis may have newer data"),
+        Err(error) => format!("cannot check whether Redis has newer data than this node: {error}"),
+    };
+    Err(format!(
+        "{problem}\nThe node has not started, and nothing was changed. To serve Redis's data, move Redis's files into \
+         an empty directory, and set dir to it. To serve this node's data, move {path} away."
+    ))
+}
+
+/// Removes the keys and the checkpoint that an interrupted import of other data has left. No client has seen them.
+fn discard_partial_import(node: &LocalNode, marker: &Path) -> Result<(), String> {
+    let emptied = fs::read_dir(marker).and_then(|mut files| files.try_for_each(|file| fs::remove_file(file?.path())));
+    emptied.map_err(|error| format!("cannot empty {}: {error}", marker.display()))?;
+    let mut client = node.client()?;
+    client.call(0, &["FLUSHALL"])?;
+    client.call(0, &["FUNCTION", "FLUSH"])?;
+    client.require_stable()
+}
+
 fn run(loaded: &Loaded, path: &Path, marker: &Path) -> Result<String, String> {
     let (started, config) = (Instant::now(), &loaded.config);
-    let import = Import::of_everything(RedisFile::open(path)?, &config.dir)?;
+    let (origin, is_repeated) = (Origin::of(&config.dir, path)?, marker.exists());
+    let mut import = Import::of_everything(RedisFile::open(path)?, &config.dir)?;
     import.check()?;
     let created = fs::create_dir_all(marker).and_then(|()| File::open(&config.dir)?.sync_all());
     created.map_err(|error| format!("cannot create {}: {error}", marker.display()))?;
@@ -76,9 +125,16 @@ fn run(loaded: &Loaded, path: &Path, marker: &Path) -> Result<String, String> {
         let inherited = INHERITED.split(' ').filter(|name| loaded.given.contains(*name));
         command.args(inherited.filter_map(|name| Some(format!("--{name}={}", config.get(name)?))));
     })?;
+    if is_repeated && Origin::load(&config.dir)?.as_ref() != Some(&origin) {
+        discard_partial_import(&node, marker)?;
+    }
+    origin.save(&config.dir)?;
     let summary = import.load(Loader::open_in(node.client()?, marker, true, &import.description)?, started)?;
     if summary.status != 0 {
         return Err(summary.text);
+    }
+    if Origin::of(&config.dir, path)? != origin {
+        return Err(format!("{} changed during the import; stop Redis, and start the node again", path.display()));
     }
     node.stop().map(|()| summary.text)
 }

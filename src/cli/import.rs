@@ -34,12 +34,19 @@ enum Input {
     Log(PathBuf, Replayed),
 }
 
+/// What is known about a dump once it has been read to its checksum.
+#[derive(Default)]
+struct Ending {
+    unknown_version: Option<u16>,
+    has_tail: bool,
+}
+
 /// Called with an item and a description of where it is.
 type Visit<'a> = &'a mut dyn FnMut(Item, &dyn Fn() -> String) -> Result<(), String>;
 
 impl Input {
-    /// Passes each selected item to `visit`, with its target database. Returns the RDB version if that is unknown.
-    fn read(&self, selection: &Selection, progress: &Progress, visit: Visit<'_>) -> Result<Option<u16>, String> {
+    /// Passes each selected item to `visit`, with its target database.
+    fn read(&self, selection: &Selection, progress: &Progress, visit: Visit<'_>) -> Result<Ending, String> {
         let mut visit = |mut item: Item, bytes: u64, place: &dyn Fn() -> String| {
             let is_selected = match &mut item {
                 Item::Key { database, record, .. } => {
@@ -60,21 +67,23 @@ impl Input {
                     let bytes = size(&item);
                     visit(item, bytes, &|| format!("in {}", path.display()))
                 });
-                return read.map(|()| None);
+                return read.map(|()| Ending::default());
             }
         };
         let failed = |error: &dyn std::fmt::Display| format!("cannot read {} {error}", path.display());
         let file = File::open(path).map_err(|error| failed(&format!("({error})")))?;
-        let mut reader = FileReader::open(BufReader::with_capacity(256 << 10, file)).map_err(|error| failed(&error))?;
+        let mut file = BufReader::with_capacity(256 << 10, file);
+        let mut reader = FileReader::open(&mut file).map_err(|error| failed(&error))?;
         while let (offset, Some(item)) = (reader.offset(), reader.next_item().map_err(|error| failed(&error))?) {
             visit(item, reader.offset() - offset, &|| format!("in {} at offset {offset}", path.display()))?;
         }
-        Ok(reader.unknown_version())
+        let unknown_version = reader.unknown_version();
+        Ok(Ending { unknown_version, has_tail: aof::has_tail(file).map_err(|error| failed(&format!("({error})")))? })
     }
 }
 
 /// What the first pass has found.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Findings {
     keys: u64,
     skipped: u64,
@@ -123,6 +132,7 @@ pub struct Import<'a> {
     selection: Selection,
     skipped: Skipped<'a>,
     bytes: u64,
+    state_dir: PathBuf,
     /// Identifies the keys and their order, for the checkpoint.
     pub description: String,
 }
@@ -149,7 +159,7 @@ impl<'a> Import<'a> {
                 }
             });
         }
-        Ok(Import { inputs, selection, skipped, bytes, description })
+        Ok(Import { inputs, selection, skipped, bytes, state_dir: state_dir.to_owned(), description })
     }
 
     /// An import that leaves nothing out.
@@ -158,13 +168,21 @@ impl<'a> Import<'a> {
     }
 
     /// Reads everything, and fails if some of it cannot be stored.
-    pub fn check(&self) -> Result<Findings, String> {
-        let Import { inputs, selection, skipped, bytes, .. } = self;
+    pub fn check(&mut self) -> Result<Findings, String> {
+        let Import { inputs, selection, skipped, bytes, state_dir, .. } = self;
         let (mut findings, progress) = (Findings::default(), Progress::new("checking", *bytes));
         for input in inputs {
-            let version =
-                input.read(selection, &progress, &mut |item, place| (findings.add(item, skipped, place), Ok(())).1)?;
-            if let (Input::Dump(path), Some(version)) = (input, version) {
+            let earlier = findings.clone();
+            let mut examine = |input: &Input| {
+                findings = earlier.clone();
+                input.read(selection, &progress, &mut |item, place| (findings.add(item, skipped, place), Ok(())).1)
+            };
+            let ending = examine(input)?;
+            let Input::Dump(path) = input else { continue };
+            if ending.has_tail {
+                *input = Input::Log(path.clone(), Replayed::new(std::slice::from_ref(path), state_dir, skipped)?);
+                examine(input)?;
+            } else if let Some(version) = ending.unknown_version {
                 notice(&format!(
                     "{} has the unknown RDB version {version}, but all its types are known",
                     path.display()
@@ -233,7 +251,7 @@ pub fn run(options: &ArgMatches) -> Result<Summary, String> {
     // Connect first, so that a wrong address is reported before the long check.
     let cluster = (!options.get_flag("check")).then(|| arguments::cluster(options, "to")).transpose()?;
     let unwritten = |error| format!("{error}\nNothing was written.");
-    let import = Import::new(files, selection, skipped, arguments::state_dir(options)).map_err(unwritten)?;
+    let mut import = Import::new(files, selection, skipped, arguments::state_dir(options)).map_err(unwritten)?;
     let found = import.check().map_err(unwritten)?;
     let Some(cluster) = cluster else {
         let (Findings { keys, skipped, libraries, .. }, seconds) = (found, seconds(started));

@@ -114,6 +114,11 @@ impl DataDir {
         dir.join(IDENTITY).exists()
     }
 
+    /// Returns the time at which a node last started in a directory.
+    pub fn last_started_at(dir: &Path) -> Option<std::time::SystemTime> {
+        dir.join(IDENTITY).metadata().and_then(|facts| facts.modified()).ok()
+    }
+
     /// Waits while a node is running in a directory, and returns whether it has ended in time. Blocks.
     pub fn wait_until_unlocked(dir: &Path, limit: Duration) -> bool {
         let is_locked =

@@ -161,4 +161,27 @@ def aof_of_mixed_load(stage: Stage) -> str:
     return f"{keys} keys"
 
 
-SCENARIOS = [aof_files, truncated_tails, refused_aofs, aof_of_mixed_load]
+def misnamed_files(stage: Stage) -> None:
+    cluster, folder = Cluster(stage, 1), new_folder(stage)
+    _, redis = real_servers.start(stage, REDIS_7, None, "--dir", folder)
+    assert redis
+    redis.pipeline([("SET", "count", 1), ("SAVE",)])
+    dump, increment = (folder / "dump.rdb").read_bytes(), b"*2\r\n$4\r\nINCR\r\n$5\r\ncount\r\n"
+    cases = {
+        "appendonly.aof.bak": (dump + increment, b"2"),
+        "commands.rdb": (b"#TS:1\r\n" + increment * 3, b"3"),
+        "manifest.old": (b"# A copy.\nfile dump.rdb seq 1 type b\nfile commands.rdb seq 1 type i\n", b"4"),
+        "dump.manifest": (dump, b"1"),
+        "piped.aof": (dump + b"0a" * 20, b"1"),
+    }
+    for name, (data, count) in cases.items():
+        (folder / name).write_bytes(data)
+        expect(import_files(cluster, [folder / name]).summary(), written=1)
+        assert cluster.connect()("GETDEL", "count") == count, name
+    for tail in (dump, bytes(8) + increment):
+        (folder / "damaged.rdb").write_bytes(dump + tail)
+        assert f"offset {len(dump)}" in import_files(cluster, [folder / "damaged.rdb"]).error()
+        assert cluster.connect()("DBSIZE") == 0
+
+
+SCENARIOS = [misnamed_files, aof_files, truncated_tails, refused_aofs, aof_of_mixed_load]

@@ -3,25 +3,28 @@
 use crate::cli::connection::words;
 use crate::command::rdb::file_reader::{FileReader, Item, Unreadable, has_magic};
 use crate::resp::decode::read_reply;
-use crate::util::inline;
+use crate::util::{config_lines, inline};
 use bytes::Bytes;
 use std::fs::{self, File};
-use std::io::{BufRead, ErrorKind, Read};
+use std::io::{self, BufRead, ErrorKind, Read};
 use std::path::{Path, PathBuf};
 
 /// The largest manifest that is read.
 const MANIFEST_BYTES_MAX: u64 = 1 << 20;
 
+/// The length of the delimiter that ends a diskless transfer.
+const DELIMITER_BYTES: usize = 40;
+
 /// The data of one Redis server.
 pub enum RedisFile {
-    /// An RDB file.
+    /// An RDB file. If it turns out to [have a tail](has_tail), it is the preamble of an append-only file.
     Dump(PathBuf),
     /// The parts of an append-only file, in order.
     Log(Vec<PathBuf>),
 }
 
 impl RedisFile {
-    /// Recognizes an RDB file, an append-only file, a manifest, or the directory of a manifest.
+    /// Recognizes an RDB file, an append-only file, or a manifest by its content. A directory stands for its manifest.
     pub fn open(path: &Path) -> Result<RedisFile, String> {
         let failed = |why: &dyn std::fmt::Display| format!("cannot read {}: {why}", path.display());
         let (facts, is_manifest) =
@@ -37,13 +40,15 @@ impl RedisFile {
         } else if !facts.is_file() {
             return Err(format!("{} is not a regular file, and an import has to read its input twice", path.display()));
         }
-        let (mut start, limit) = (Vec::new(), if is_manifest(path) { MANIFEST_BYTES_MAX } else { 16 });
-        File::open(path).and_then(|file| file.take(limit).read_to_end(&mut start)).map_err(|error| failed(&error))?;
-        if is_manifest(path) {
+        let mut start = Vec::new();
+        let read = File::open(path).and_then(|file| file.take(MANIFEST_BYTES_MAX).read_to_end(&mut start));
+        read.map_err(|error| failed(&error))?;
+        if starts_like_manifest(&start) {
             let names = manifest(&start).map_err(|why| failed(&why))?;
             return Ok(RedisFile::Log(names.iter().map(|name| path.with_file_name(name)).collect()));
         }
-        let is_log = matches!(start.first(), Some(b'*' | b'#')) || has_extension(path, "aof");
+        // An empty append-only file is valid and an empty dump is truncated, so only the name can tell them apart.
+        let is_log = start.first().map_or(has_extension(path, "aof"), |first| b"*#".contains(first));
         Ok(if is_log { RedisFile::Log(vec![path.to_owned()]) } else { RedisFile::Dump(path.to_owned()) })
     }
 
@@ -54,6 +59,20 @@ impl RedisFile {
             RedisFile::Log(paths) => paths,
         }
     }
+}
+
+fn starts_like_manifest(start: &[u8]) -> bool {
+    let first_line = config_lines::split(start).next().and_then(|(_, line)| line.ok()).unwrap_or_default();
+    !has_magic(start) && first_line.split(|byte| *byte == b' ').any(|word| word == b"file")
+}
+
+/// Whether data follows the checksum of an RDB file, given the rest of the file. Padding does not count, and neither
+/// does the delimiter of a diskless transfer, which `redis-cli --rdb -` leaves in its output.
+pub fn has_tail(rest: impl BufRead) -> io::Result<bool> {
+    let data = rest.bytes().filter(|byte| !matches!(byte, Ok(0 | b'\r' | b'\n')));
+    let start: Vec<u8> = data.take(DELIMITER_BYTES + 1).collect::<io::Result<_>>()?;
+    let is_delimiter = start.len() == DELIMITER_BYTES && start.iter().all(u8::is_ascii_hexdigit);
+    Ok(!start.is_empty() && !is_delimiter)
 }
 
 fn has_extension(path: &Path, extension: &str) -> bool {

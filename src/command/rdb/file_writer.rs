@@ -11,6 +11,11 @@ pub(super) const END: u8 = 255;
 /// RDB version 9, the latest that Redis 6.2 accepts. Later servers also accept their newer types in such a file.
 const HEADER: &[u8] = b"REDIS0009";
 
+/// Whether a [`FileWriter`] wrote the file that starts with these bytes. Redis puts auxiliary fields after this header.
+pub fn has_written(start: &[u8]) -> bool {
+    matches!(start.strip_prefix(HEADER), Some([SELECT | LIBRARY | END, ..]))
+}
+
 /// An RDB file that is being written in pieces.
 pub struct FileWriter {
     /// The bytes that have not been taken yet. The caller appends records to them.
