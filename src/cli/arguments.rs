@@ -125,7 +125,8 @@ pub fn command() -> Command {
         .arg(flag("follow", "Follow the source's changes until Enter or SIGUSR1 asks for the cut-over"))
         .arg(flag("mirror", "Allow a target that is not empty, and DELETE the keys that the source lacks"))
         .arg(skip);
-    let compare = with_source("compare", "List the keys that differ between two servers", "30");
+    let compare = with_source("compare", "List the keys and function libraries that differ between two servers", "30")
+        .arg(option("skip", "KIND", "What to leave out").value_parser(["functions"]));
     let convert = Command::new("convert-config")
         .about("Print the TOML file that is equivalent to a redis.conf")
         .arg(Arg::new("file").value_name("FILE").value_parser(value_parser!(PathBuf)).required(true));

@@ -1,7 +1,7 @@
 //! Compares two values by what readers see, whatever their encodings are. It does no I/O.
 
 use super::side::Value;
-use crate::command::collection::stream::layout::is_consumer;
+use crate::command::collection::stream::layout::{is_consumer, is_pending};
 use crate::domain::collection::{Collection, Held, Kind, Member, score};
 use bytes::Bytes;
 use foldhash::HashMap;
@@ -16,6 +16,9 @@ pub enum Difference {
     Extra,
     Value,
     Expiry,
+    /// Two streams differ only in what Redis changes without replicating it: the delivery times and counts of pending
+    /// entries, and the consumers that have no such entries.
+    Deliveries,
 }
 
 impl Difference {
@@ -25,6 +28,7 @@ impl Difference {
             Difference::Extra => "extra",
             Difference::Value => "value",
             Difference::Expiry => "expiry",
+            Difference::Deliveries => "deliveries",
         }
     }
 }
@@ -43,6 +47,7 @@ pub fn between(first: &Value, second: &Value) -> Option<Difference> {
     match (first.exists(), second.exists()) {
         (true, false) => Some(Difference::Missing),
         (false, true) => Some(Difference::Extra),
+        _ if !has_same_value && has_same_expiry && are_replicas(first, second) => Some(Difference::Deliveries),
         _ if !has_same_value || first.unsupported.is_some() != second.unsupported.is_some() => Some(Difference::Value),
         _ => (!has_same_expiry).then_some(Difference::Expiry),
     }
@@ -53,6 +58,18 @@ pub fn is_expiring(first: &Value, second: &Value, now_ms: u64) -> bool {
     [first, second]
         .iter()
         .all(|value| !value.exists() || value.record.expiry.is_some_and(|at| at <= now_ms + TOLERANCE_MS))
+}
+
+/// Whether both values are streams that agree in everything that Redis replicates.
+fn are_replicas(first: &Value, second: &Value) -> bool {
+    replicated_members(first).zip(replicated_members(second)).is_some_and(|(first, second)| first.eq(second))
+}
+
+fn replicated_members(value: &Value) -> Option<impl Iterator<Item = (&Bytes, &Bytes)>> {
+    let Held::Collection(Collection { kind: Kind::Stream, members }) = &value.record.held else { return None };
+    // The index of pending entries by consumer still says which entries are pending, and who owns them.
+    let replicated = members.iter().filter(|member| !is_consumer(&member.name) && !is_pending(&member.name));
+    Some(replicated.map(|member| (&member.name, &member.value)))
 }
 
 fn are_equal(first: &Collection, second: &Collection) -> bool {

@@ -5,13 +5,15 @@
 //!
 //! # Contract
 //! - A pass starts only while every primary is being followed, and starts again whenever changes may have been missed.
-//! - Every key that differs is dirty, is waiting, is set aside, or lies ahead of a pass.
+//! - Every key that differs is dirty, is waiting, is set aside, or lies ahead of a pass. The exception is a stream
+//!   whose pending entries were delivered again, which Redis does not replicate. The cut-over checks such streams.
 //! - The cut-over needs a verifying pass that has found no other difference.
 
 mod changes;
 mod copier;
 mod link;
 mod listener;
+mod prompt;
 
 use super::arguments;
 use super::cluster::Patience;
@@ -21,19 +23,19 @@ use super::progress::{StatusLine, Summary, notice, seconds, shown};
 use super::side::{Cursor, Side};
 use super::skipped::Skipped;
 use super::source::Source;
+use super::source::identity::require_one_data_set;
 use bytes::Bytes;
 use changes::{Keys, contains, count};
 use clap::ArgMatches;
 use copier::Copier;
 use link::Offsets;
 use listener::Shared;
+use prompt::Prompt;
 use serde_json::json;
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};
-use tokio::signal::unix::{SignalKind, signal};
 
 /// A changed key above `LARGE_BYTES` is queued. After copying one, the copier spends `LARGE_PAUSE_FACTOR` times as long
 /// on other keys.
@@ -79,27 +81,13 @@ struct Migration<'a> {
     /// The number of keys left in the current round, and when the oldest of them changed.
     round: (usize, Option<Instant>),
     stable_tried_at: Instant,
-    /// Whether the operator has asked for the cut-over.
-    is_ending: Arc<AtomicBool>,
+    prompt: Arc<Prompt>,
     status: StatusLine,
     passes: u64,
     /// The number of keys that the current pass has listed.
     listed: usize,
     failed_passes: u32,
     repaired: u64,
-}
-
-/// Returns a flag that Enter or SIGUSR1 sets.
-fn await_operator() -> std::io::Result<Arc<AtomicBool>> {
-    let (flag, runtime) =
-        (Arc::<AtomicBool>::default(), tokio::runtime::Builder::new_current_thread().enable_io().build()?);
-    let (mut signals, signalled, typed) =
-        (runtime.block_on(async { signal(SignalKind::user_defined1()) })?, flag.clone(), flag.clone());
-    std::thread::spawn(move || signalled.fetch_or(runtime.block_on(signals.recv()).is_some(), SeqCst));
-    std::thread::spawn(move || {
-        typed.fetch_or(std::io::stdin().read_line(&mut String::new()).is_ok_and(|bytes| bytes > 0), SeqCst)
-    });
-    Ok(flag)
 }
 
 /// Whether the selected part of the target has neither keys nor function libraries.
@@ -118,15 +106,18 @@ fn is_empty(copier: &mut Copier<'_>) -> Result<bool, String> {
 /// Runs the subcommand.
 pub fn run(options: &ArgMatches) -> Result<Summary, String> {
     let (started, follows, selection) = (Instant::now(), options.get_flag("follow"), arguments::selection(options)?);
-    let is_ending = if follows { await_operator().map_err(|error| error.to_string())? } else { Arc::default() };
+    let prompt = if follows { Prompt::listen().map_err(|error| error.to_string())? } else { Arc::default() };
     let shared =
         Shared { changes: Arc::default(), history: Arc::default(), selection, timeout: arguments::timeout(options) };
+    let sources = arguments::source_endpoints(options)?;
+    require_one_data_set(&sources)?;
     let mut copier = Copier {
-        source: Source::connect(arguments::source_endpoints(options)?, shared.timeout, Some(shared.history.clone()))?,
+        source: Source::connect(sources, shared.timeout, Some(shared.history.clone()))?,
         target: arguments::cluster(options, "to")?,
         selection: shared.selection.clone(),
         skipped_kinds: Skipped::of(options),
         aside: Keys::new(),
+        consumed_streams: Keys::new(),
         written: 0,
         deleted: 0,
         skipped: Default::default(),
@@ -151,7 +142,7 @@ pub fn run(options: &ArgMatches) -> Result<Summary, String> {
         large_cost: Duration::ZERO,
         round: (0, None),
         stable_tried_at: started,
-        is_ending,
+        prompt,
         status: StatusLine::new(),
         passes: 0,
         listed: 0,
@@ -181,6 +172,7 @@ impl Migration<'_> {
             self.resolve_doubts()?;
             self.status.show(|| format!("copying: {} keys checked", self.listed));
         }
+        self.copier.copy_functions(true)?;
         let mut patience = Patience::new(self.shared.timeout);
         while !self.settle()? {
             patience.wait("the nodes keep failing to confirm some writes; check their logs")?;
@@ -191,7 +183,7 @@ impl Migration<'_> {
     fn follow(&mut self) -> Result<(), String> {
         let mut is_announced = false;
         loop {
-            let (started, is_ending) = (Instant::now(), self.is_ending.load(SeqCst));
+            let (started, is_ending) = (Instant::now(), self.prompt.is_answered());
             if is_ending && !std::mem::replace(&mut is_announced, true) {
                 notice("cutting over as soon as all keys are verified and the source is quiet");
             }
@@ -235,7 +227,7 @@ impl Migration<'_> {
         }
         let has_new_functions = std::mem::take(&mut changes.has_new_functions);
         drop(changes);
-        if has_new_functions { self.copier.copy_functions() } else { Ok(()) }
+        if has_new_functions { self.copier.copy_functions(false) } else { Ok(()) }
     }
 
     fn is_connected(&self) -> bool {
@@ -316,16 +308,13 @@ impl Migration<'_> {
     }
 
     fn copy_aside(&mut self) -> Result<(), String> {
-        for (database, keys) in std::mem::take(&mut self.copier.aside) {
-            let sized = self.copier.source.sized(database, keys.into_iter().collect())?;
-            Source::batches(&sized).try_for_each(|(keys, _)| self.copier.copy(database, &keys, false).map(drop))?;
-        }
-        Ok(())
+        let aside = std::mem::take(&mut self.copier.aside);
+        self.copier.copy_all(aside, false)
     }
 
     fn new_pass(&mut self) -> Result<Pass, String> {
         (self.is_fresh, self.passes, self.listed) = (self.is_fresh && self.passes == 0, self.passes + 1, 0);
-        self.copier.copy_functions()?;
+        self.copier.copy_functions(false)?;
         Pass::new(&mut self.copier.source, &mut self.copier.target, &self.copier.selection)
     }
 
@@ -386,7 +375,7 @@ impl Migration<'_> {
     fn end_verification(&mut self, repaired: u64, example: Option<Bytes>) -> Result<Phase, String> {
         let Some(example) = example else {
             self.failed_passes = 0;
-            notice("ready for the cut-over: stop the writers, and then press Enter or send SIGUSR1");
+            self.prompt.show();
             return Ok(Phase::Ready);
         };
         let message = format!(
@@ -394,7 +383,7 @@ impl Migration<'_> {
             shown(&example)
         );
         self.repaired += repaired;
-        self.failed_passes += u32::from(self.is_ending.load(SeqCst));
+        self.failed_passes += u32::from(self.prompt.is_answered());
         if self.failed_passes >= FAILED_PASSES_MAX {
             return Err(message);
         }
@@ -427,7 +416,8 @@ impl Migration<'_> {
             return Ok(false);
         }
         self.copy_dirty()?;
-        self.copier.copy_functions()?;
+        self.copier.copy_all(self.copier.consumed_streams.clone(), true)?;
+        self.copier.copy_functions(true)?;
         Ok(self.settle()?
             && self.catch_up()?
             && self.is_complete()
@@ -439,7 +429,7 @@ impl Migration<'_> {
             _ if !self.is_connected() => "connecting".to_owned(),
             Phase::Copying(_) => format!("copying (pass {}, {} keys checked)", self.passes, self.listed),
             Phase::Verifying(..) => format!("verifying (pass {}, {} keys checked)", self.passes, self.listed),
-            Phase::Ready if self.is_ending.load(SeqCst) => "cutting over".to_owned(),
+            Phase::Ready if self.prompt.is_answered() => "cutting over".to_owned(),
             Phase::Connecting | Phase::Ready => "following".to_owned(),
         };
         self.status.show(|| {

@@ -6,6 +6,7 @@
 //! - With a [`History`], it reads only from primaries that continue that history, and checks this on every connection.
 
 pub mod history;
+pub mod identity;
 mod topology;
 
 use super::cluster::Patience;
@@ -13,9 +14,11 @@ use super::connection::{Connection, Endpoint, Shapes, encode, is_permanent};
 use super::progress::shown;
 use super::side::{Cursor, Side, Value, pipelines, runs};
 use crate::command::rdb::file_reader::read_payload;
+use crate::command::rdb::libraries;
 use crate::domain::key::{DATABASES, slot};
 use crate::resp::reply::Reply;
 use crate::runtime::env::wall_ms;
+use crate::util::inline;
 use bytes::Bytes;
 use history::History;
 use parking_lot::Mutex;
@@ -33,6 +36,19 @@ const BATCH_BYTES_MAX: usize = 1 << 20;
 
 /// After this many redirections of one key, the shards disagree, and it is retried later.
 const REDIRECTIONS_MAX: usize = 5;
+
+/// The most bytes of function libraries that are read from one server.
+const LIBRARY_BYTES_MAX: usize = 256 << 20;
+
+/// The code of function libraries by name. A name has several versions if the shards of a cluster disagree.
+pub type Libraries = BTreeMap<Bytes, BTreeSet<Bytes>>;
+
+/// Returns the name in a library's first line, which looks like `#!lua name=mylib`.
+fn library_name(code: &Bytes) -> Bytes {
+    let line = code.slice_ref(code.split(|byte| *byte == b'\n').next().unwrap_or_default());
+    let name = |word: Bytes| word.get(..5)?.eq_ignore_ascii_case(b"name=").then(|| word.slice(5..));
+    inline::split(&line).into_iter().flatten().find_map(name).unwrap_or(line)
+}
 
 /// Converts an error reply to an I/O error, which is [permanent](is_permanent) unless the server's state is transient.
 pub fn refusal(line: String) -> io::Error {
@@ -214,6 +230,18 @@ impl Source {
             let primaries = source.topology.primaries.clone().into_iter();
             primaries.map(|address| source.with(&address, ask).map(|reply| (address, reply))).collect()
         })
+    }
+
+    /// Returns the function libraries of all primaries. A server before Redis 7 has none.
+    pub fn libraries(&mut self) -> Result<Libraries, String> {
+        let mut all = Libraries::new();
+        for (_, reply) in self.ask_all(&["FUNCTION", "DUMP"])? {
+            let Reply::Bulk(payload) = reply else { continue };
+            for code in libraries::open(&payload, LIBRARY_BYTES_MAX)? {
+                all.entry(library_name(&code)).or_default().insert(code);
+            }
+        }
+        Ok(all)
     }
 
     /// Sends some commands for each key to its primary, and returns their replies. There are none if the database does

@@ -3,10 +3,10 @@
 //! A key whose write is in doubt is set aside, and is not written again before `DYN.STABLE` has succeeded. Otherwise
 //! the first write could surface later, and be merged with the second.
 
-use super::changes::{Keys, contains};
+use super::changes::{Keys, contains, count};
 use crate::cli::cluster::Cluster;
 use crate::cli::connection::Shapes;
-use crate::cli::difference;
+use crate::cli::difference::{self, Difference};
 use crate::cli::loader::steps::{self, Outcome};
 use crate::cli::loader::{BATCH_KEYS_MAX, writer};
 use crate::cli::progress::{notice, shown};
@@ -14,12 +14,12 @@ use crate::cli::selection::Selection;
 use crate::cli::side::{Side, Value, index};
 use crate::cli::skipped::{Skipped, drop_expired_fields};
 use crate::cli::source::Source;
+use crate::command::collection::stream::layout::is_group;
 use crate::command::rdb::file_reader::Unsupported;
 use crate::command::rdb::libraries;
 use crate::command::rdb::record::Record;
 use crate::command::script::catalog;
 use crate::domain::collection::{Held, Kind};
-use crate::resp::reply::Reply;
 use crate::runtime::env::wall_ms;
 use bytes::Bytes;
 use std::collections::{BTreeSet, HashSet};
@@ -31,6 +31,9 @@ const EDITED_LIFE_MS_MIN: u64 = 3_600_000;
 /// How many skipped keys are named in notices.
 const NOTICES_MAX: usize = 100;
 
+/// The most streams whose deliveries are checked at the cut-over. The others are as exact as on a replica of Redis.
+const CONSUMED_STREAMS_MAX: usize = 100_000;
+
 /// Copies keys.
 pub struct Copier<'a> {
     pub source: Source,
@@ -38,6 +41,8 @@ pub struct Copier<'a> {
     pub selection: Selection,
     pub skipped_kinds: Skipped<'a>,
     pub aside: Keys,
+    /// The streams with consumer groups, whose [deliveries](Difference::Deliveries) can change without notice.
+    pub consumed_streams: Keys,
     pub written: u64,
     pub deleted: u64,
     /// The hashes of the skipped keys.
@@ -46,7 +51,7 @@ pub struct Copier<'a> {
 
 impl Copier<'_> {
     /// Copies a [batch](Source::batches) of distinct keys. If `compares` is set, it writes only the keys that differ,
-    /// and returns them unless they are about to expire.
+    /// and returns them unless they are about to expire or differ only in their deliveries.
     pub fn copy(&mut self, database: u64, keys: &[Bytes], compares: bool) -> Result<Vec<Bytes>, String> {
         let keys: Vec<Bytes> = keys.iter().filter(|key| !contains(&self.aside, database, key)).cloned().collect();
         let (target, read) =
@@ -58,11 +63,11 @@ impl Copier<'_> {
         let mut present = if compares { self.target.read(target.into(), &keys)? } else { Vec::new() }.into_iter();
         let (mut differing, mut batch) = (Vec::new(), Vec::new());
         for wanted in &wanted {
+            self.track_consumers(database, &wanted.record);
             let present = present.next();
             if let Some(present) = &present {
-                if difference::between(wanted, present).is_none() {
-                    continue;
-                } else if !difference::is_expiring(wanted, present, wall_ms()) {
+                let Some(found) = difference::between(wanted, present) else { continue };
+                if found != Difference::Deliveries && !difference::is_expiring(wanted, present, wall_ms()) {
                     differing.push(wanted.record.key.clone());
                 }
             }
@@ -78,6 +83,27 @@ impl Copier<'_> {
             batch.iter().zip(outcomes).try_for_each(|(record, outcome)| self.count(database, record, outcome))?;
         }
         Ok(differing)
+    }
+
+    /// Copies any number of keys.
+    pub fn copy_all(&mut self, keys: Keys, compares: bool) -> Result<(), String> {
+        for (database, keys) in keys {
+            let sized = self.source.sized(database, keys.into_iter().collect())?;
+            Source::batches(&sized).try_for_each(|(keys, _)| self.copy(database, &keys, compares).map(drop))?;
+        }
+        Ok(())
+    }
+
+    fn track_consumers(&mut self, database: u64, Record { key, held, .. }: &Record) {
+        let has_groups = matches!(held, Held::Collection(stream)
+            if stream.kind == Kind::Stream && stream.members.iter().any(|member| is_group(&member.name)));
+        let is_full = count(&self.consumed_streams) >= CONSUMED_STREAMS_MAX;
+        let streams = self.consumed_streams.entry(database).or_default();
+        if !has_groups {
+            streams.remove(key);
+        } else if !is_full {
+            streams.insert(key.clone());
+        }
     }
 
     /// Converts a source value to the value that the target should hold.
@@ -141,21 +167,20 @@ impl Copier<'_> {
             .collect())
     }
 
-    /// Makes the target's function libraries equal to those of the source.
-    pub fn copy_functions(&mut self) -> Result<(), String> {
+    /// Makes the target's function libraries equal to those of the source. Shards disagree while a library is being
+    /// deployed, so that is an error only if this copy `is_final`.
+    pub fn copy_functions(&mut self, is_final: bool) -> Result<(), String> {
         let failed =
             |why: String| format!("cannot copy the function libraries: {why}; leave them out with --skip functions");
         if !self.copies_functions() {
             return Ok(());
         }
-        // The shards of a cluster normally have the same libraries, but a new one may have none yet.
-        let dumps = self.source.ask_all(&["FUNCTION", "DUMP"]).map_err(failed)?.into_iter().map(|(_, reply)| reply);
-        let wanted = match dumps.max_by_key(|reply| reply.bulk().len()) {
-            Some(Reply::Bulk(payload)) => {
-                libraries::open(&payload, catalog::BYTES_MAX).map_err(failed)?.into_iter().collect()
-            }
-            _ => BTreeSet::new(),
-        };
+        let found = self.source.libraries().map_err(failed)?;
+        if let Some((name, _)) = found.iter().find(|(_, versions)| versions.len() > 1) {
+            let why = format!("the shards have different versions of the library {}", shown(name));
+            return if is_final { Err(format!("{why}; load the same one on all of them")) } else { Ok(()) };
+        }
+        let wanted: BTreeSet<Bytes> = found.into_values().flatten().collect();
         if wanted != self.target_functions()? {
             let payload = libraries::pack(wanted.iter());
             self.target.call(0, &[&b"FUNCTION"[..], b"RESTORE", &payload, b"FLUSH"]).map_err(failed)?;

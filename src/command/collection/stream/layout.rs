@@ -49,6 +49,16 @@ pub fn is_consumer(name: &[u8]) -> bool {
     name.first() == Some(&CONSUMER)
 }
 
+/// Whether the member with this name is a consumer group.
+pub fn is_group(name: &[u8]) -> bool {
+    name.first() == Some(&GROUP)
+}
+
+/// Whether the member with this name holds the delivery time and count of a pending entry.
+pub fn is_pending(name: &[u8]) -> bool {
+    name.first() == Some(&PENDING)
+}
+
 /// The counters of a stream.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Header {
