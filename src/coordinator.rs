@@ -24,6 +24,7 @@ pub mod first_homes;
 pub mod best_effort;
 pub mod deliveries;
 pub mod peer_service;
+mod access_scores;
 pub mod eviction;
 pub mod eviction_state;
 pub mod expiry_events;

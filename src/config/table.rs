@@ -167,7 +167,7 @@ settings! {
              none. A socket that a killed node has left behind is replaced.";
         unixsocketperm("unixsocketperm"): u32 = "0", "", Range::Between(0, 777), at_start,
             "The permissions of unixsocket as octal digits, such as 770. With 0, the umask of the process decides.";
-        tcp_backlog("tcp-backlog"): u32 = "511", "connections", Range::Between(1, 65535), at_start,
+        tcp_backlog("tcp-backlog"): u32 = "511", "connections", Range::Between(0, INT_MAX), at_start,
             "The number of connections that may wait to be accepted. The operating system's limit \
              (net.core.somaxconn) also applies. Raise it if thousands of clients connect at once, or some of them \
              will be refused.";
@@ -354,8 +354,8 @@ settings! {
              causes a write to be refused or a key to be evicted. It also sets the default of maxdisk.";
         maxmemory_policy("maxmemory-policy"): EvictionPolicy = "noeviction", "", Range::OneOf(EvictionPolicy::WORDS), mutable,
             "Which keys are evicted when the store approaches maxdisk. noeviction: none. The volatile policies evict \
-             only keys with an expiry time. lru and lfu both evict the least recently written keys, because reads are \
-             not recorded. This setting applies to the whole cluster: CONFIG SET, or a node that starts with a value, \
+             only keys with an expiry time. lru evicts the least recently used keys, and lfu the least frequently \
+             used ones. This setting applies to the whole cluster: CONFIG SET, or a node that starts with a value, \
              changes it on all nodes.";
         maxdisk("maxdisk"): u64 = "0", "bytes", Range::Memory(0, 1 << 62), mutable,
             "The disk space that an evicting maxmemory-policy allows this node. 0 means four times maxmemory, and no \

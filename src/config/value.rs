@@ -82,17 +82,17 @@ words! {
     }
     /// Which keys are evicted. The keywords and their order match Redis.
     EvictionPolicy {
-        /// Those with an expiry time, the least recently written first.
+        /// Those with an expiry time, the least recently used first.
         VolatileLru = "volatile-lru",
-        /// Behaves like `volatile-lru`, because accesses are not counted.
+        /// Those with an expiry time, the least frequently used first.
         VolatileLfu = "volatile-lfu",
         /// Those with an expiry time, in any order.
         VolatileRandom = "volatile-random",
         /// Those that expire first.
         VolatileTtl = "volatile-ttl",
-        /// The least recently written.
+        /// The least recently used.
         AllKeysLru = "allkeys-lru",
-        /// Behaves like `allkeys-lru`, because accesses are not counted.
+        /// The least frequently used.
         AllKeysLfu = "allkeys-lfu",
         /// Any keys.
         AllKeysRandom = "allkeys-random",

@@ -11,6 +11,7 @@ use crate::config::Config;
 use crate::config::value::EvictionPolicy;
 use crate::domain::key::{StorageKey, Token};
 use crate::domain::object::watch_version::WatchVersion;
+use crate::dynamo::eviction::accesses::Measure;
 use crate::dynamo::eviction::{Rank, Rounds, Usage, write_rate};
 use crate::dynamo::message::operation::{Basis, Edit, EditResult, Operation, OperationKind, Outcome, Put, Work};
 use crate::replica::eviction::{Candidate, usage_of};
@@ -59,16 +60,7 @@ impl Coordinator {
             if std::mem::replace(&mut applied, wanted) != wanted {
                 rounds = Rounds::default();
                 wanted.iter().for_each(|(policy, maxdisk)| {
-                    let remark = if policy.word().contains("-l") {
-                        "; this evicts the least recently written keys, because reads are not recorded"
-                    } else {
-                        ""
-                    };
-                    tracing::info!(
-                        policy = policy.word(),
-                        maxdisk,
-                        "keys will be evicted to limit the data on disk{remark}"
-                    );
+                    tracing::info!(policy = policy.word(), maxdisk, "keys will be evicted to limit the data on disk");
                 });
             }
             let start_bytes = wanted.map_or(0, |_| store.disk_bytes());
@@ -147,19 +139,31 @@ impl Round<'_> {
             for token in [within, slot.0] {
                 let (found, _) =
                     page(self.coordinator, Bytes::copy_from_slice(&token.to_be_bytes()), None, SAMPLE_RECORDS).await;
-                sample.extend(found.iter().map(|(_, usage)| *usage));
                 if !found.is_empty() {
+                    sample.extend(found);
                     break;
                 }
             }
         }
-        sample
+        self.add_scores(sample.iter_mut().collect()).await;
+        sample.into_iter().map(|(_, usage)| usage).collect()
+    }
+
+    /// Fills in the access scores of some candidates, if the policy uses them.
+    async fn add_scores(&self, candidates: Vec<&mut (Candidate, Usage)>) {
+        let Some(measure) = Measure::of(self.policy) else { return };
+        let keys: Vec<&StorageKey> = candidates.iter().map(|(candidate, _)| &candidate.key).collect();
+        let scores = self.coordinator.access_scores(&keys, measure).await;
+        candidates.into_iter().zip(scores).for_each(|((_, usage), score)| usage.score = score);
     }
 
     /// Evicts the candidates up to the cutoff, and returns how many are gone.
-    async fn evict(&mut self, candidates: Vec<(Candidate, Usage)>, cutoff: Option<Rank>) -> u64 {
+    async fn evict(&mut self, mut candidates: Vec<(Candidate, Usage)>, cutoff: Option<Rank>) -> u64 {
         let (coordinator, policy) = (self.coordinator, self.policy);
         let is_chosen = |usage: &Usage| usage.rank(policy).is_some_and(|rank| Some(rank) <= cutoff);
+        // A score can only raise a rank, so the keys that stay anyway need none.
+        let at_risk = candidates.iter_mut().filter(|(_, usage)| is_chosen(usage)).collect();
+        self.add_scores(at_risk).await;
         let operation = |key, kind| Operation { key, kind, r: None, w: None, local: Default::default() };
         let (mut deletes, mut reads) = (Vec::new(), Vec::new());
         for (Candidate { key, context, .. }, usage) in candidates {

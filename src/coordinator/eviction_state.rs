@@ -1,5 +1,6 @@
-//! What eviction shares with client connections: its counter, and the delay of writes while a round is behind.
+//! What eviction shares with client connections: its counter, the access table, and the delay of writes.
 
+use crate::dynamo::eviction::accesses::Accesses;
 use parking_lot::Mutex;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -14,6 +15,8 @@ const DELAY_MAX: Duration = Duration::from_secs(1);
 pub struct Eviction {
     /// The keys that this node has evicted.
     pub evicted: AtomicU64,
+    /// The keys that this node's clients have used.
+    pub accesses: Accesses,
     /// The bytes per second that clients may write; 0 stands for no limit.
     pub(super) write_rate: AtomicU64,
     /// When the writes so far are within that rate.

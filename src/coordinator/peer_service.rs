@@ -108,7 +108,7 @@ fn not_yet(body: &Bytes, answer: Responder) {
         Some(RequestKind::Probe | RequestKind::Transaction | RequestKind::Script | RequestKind::Interest) => {
             answer.send(Vec::new())
         }
-        Some(RequestKind::Fsync | RequestKind::Status) => answer.send(Vec::new()),
+        Some(RequestKind::Fsync | RequestKind::Status | RequestKind::Accesses) => answer.send(Vec::new()),
         Some(RequestKind::Count | RequestKind::Keys | RequestKind::Reconcile | RequestKind::Rebuild) => {
             answer.send(Vec::new())
         }
@@ -321,6 +321,10 @@ fn data(coordinator: Arc<Coordinator>, from: NodeId, body: Bytes, answer: Respon
         Some(RequestKind::Interest) => {
             let request = transaction::decode(&rest).ok_or(Damaged::Malformed("subscription to changes"));
             request.map(|request| answer.send(transaction::encode(&coordinator.serve_subscribe(from, request))))
+        }
+        Some(RequestKind::Accesses) => {
+            let hashes = transaction::decode::<Vec<u64>>(&rest).ok_or(Damaged::Malformed("request for access scores"));
+            hashes.map(|hashes| answer.send(transaction::encode(&coordinator.own_access_scores(&hashes))))
         }
         Some(RequestKind::Status) => {
             let request = transaction::decode(&rest).ok_or(Damaged::Malformed("request for the status"));

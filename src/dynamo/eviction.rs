@@ -8,7 +8,10 @@
 //! - Nothing is evicted while the live data is below the target, however much garbage the disk holds.
 //! - A key has the same rank on all its home nodes, so nodes that evict at the same time choose the same keys.
 
+pub mod accesses;
+
 use crate::config::value::EvictionPolicy;
+use crate::domain::causality::Hlc;
 
 /// The disk usage at which a round starts, and the usage that it aims for, as percentages of the limit.
 const START_PERCENT: u64 = 85;
@@ -25,6 +28,8 @@ const SLOWDOWN_RATES: [f64; 2] = [128e6, 128e3];
 pub struct Usage {
     /// The timestamp of its last write.
     pub written: u64,
+    /// The [score](accesses) of its accesses through all nodes, or 0 if none is known.
+    pub score: u64,
     /// When it expires, in Unix milliseconds.
     pub expiry: Option<u64>,
     /// A hash of its version.
@@ -43,7 +48,7 @@ impl Usage {
         let first = match policy {
             NoEviction => return None,
             _ if policy.is_volatile() && self.expiry.is_none() => return None,
-            AllKeysLru | AllKeysLfu | VolatileLru | VolatileLfu => self.written,
+            AllKeysLru | AllKeysLfu | VolatileLru | VolatileLfu => self.written.max(Hlc::from_ms(self.score).0),
             VolatileTtl => self.expiry?,
             AllKeysRandom | VolatileRandom => 0,
         };
@@ -121,7 +126,13 @@ mod tests {
     /// A thousand keys of 1,000 bytes, of which every second one expires. Later writes expire sooner.
     fn keys() -> Vec<Usage> {
         (0..1000)
-            .map(|n| Usage { written: n, expiry: (n % 2 == 0).then_some(5000 - n), hash: n * 7919 % 1000, bytes: 1000 })
+            .map(|n| Usage {
+                written: n,
+                score: 0,
+                expiry: (n % 2 == 0).then_some(5000 - n),
+                hash: n * 7919 % 1000,
+                bytes: 1000,
+            })
             .collect()
     }
 

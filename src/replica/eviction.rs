@@ -34,6 +34,7 @@ pub fn usage_of<V: Value>(key: &StorageKey, object: &Object<V>, bytes: u64, now_
     let State { digest, until_ms } = Some(State::of(key, object)).filter(|state| state.is_live(now_ms))?;
     Some(Usage {
         written: object.highest().0,
+        score: 0,
         expiry: (until_ms < u64::MAX).then_some(until_ms),
         hash: digest.0 as u64,
         bytes,
@@ -84,6 +85,7 @@ impl Replica {
         {
             let usage = Usage {
                 written: packed.highest().0,
+                score: 0,
                 expiry: packed.register().1,
                 hash: packed.digest(&key).0 as u64,
                 bytes,
@@ -105,6 +107,7 @@ impl Replica {
         let written = summary.seen.highest().max(summary.newest.0).0;
         Some(Usage {
             written,
+            score: 0,
             expiry: summary.newest.1,
             hash: summary.digest.0 as u64,
             bytes: self.paged_bytes(key) as u64,

@@ -84,6 +84,8 @@ def volatile_policies(stage: Stage) -> None:
 def recent_keys(stage: Stage) -> str:
     """Some keys of each kind are written in every round, and others only at the start."""
     connection = start(stage, "allkeys-lru")
+    # The checks below must not keep the old keys alive.
+    connection("CLIENT", "NO-TOUCH", "ON")
     fields = [word for number in range(600) for word in (f"field:{number}", random.randbytes(100))]
     hashes = {age: [f"{age}:hash:{number}".encode() for number in range(20)] for age in ("old", "busy")}
     old = write(connection, "old", FULL // 10) + hashes["old"]

@@ -73,7 +73,7 @@ pub const ROWS: &[Row] = &[
     ("DYN.EXPLAIN d", "*"),
     ("DYN.RING", "*"),
     ("CONFIG SET maxmemory-policy allkeys-lfu", "+OK"),
-    ("OBJECT FREQ d", "-ERR access frequency is not tracked; …"),
+    ("OBJECT FREQ d", ":5"),
     ("CONFIG SET maxmemory-policy noeviction", "+OK"),
     ("DYN.MEMBERS", "*"),
     ("DYN.BACKGROUND", "*"),

@@ -9,8 +9,10 @@
 
 use crate::command::Server;
 use crate::config::Config;
+use crate::dynamo::eviction::accesses::Measure;
 use crate::dynamo::gossip::registers::Registers;
 use crate::membership::NotDone;
+use crate::runtime::memory_budget::sizes::Sizes;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -49,6 +51,8 @@ pub fn take(server: &Server, config: &Config) {
     let events = config.notify_keyspace_events;
     server.keyspace_events.set(events);
     server.coordinator.set_publishes_expiry(events.is_on() && events.has(b'x'));
+    let measure = Measure::of(config.maxmemory_policy);
+    server.coordinator.eviction.accesses.configure(measure, measure.map_or(0, |_| Sizes::access_table_bytes(config)));
 }
 
 /// Publishes the values with which this node was started. `given` names the settings that were set explicitly.

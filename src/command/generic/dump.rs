@@ -7,7 +7,7 @@
 //!   type, the error names the type.
 //! - Without `REPLACE`, `RESTORE` first checks that the key does not exist, like `SETNX`. With `REPLACE`, it writes
 //!   like `SET`.
-//! - `IDLETIME` and `FREQ` are parsed but ignored, because eviction uses the time of the last write.
+//! - `IDLETIME` and `FREQ` are parsed but ignored, so a restored key counts as just used.
 //! - Replies, errors and the order of error checks match Redis 7.0.
 
 use crate::command::CommandContext;

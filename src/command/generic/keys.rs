@@ -24,7 +24,7 @@ pub fn exists(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     }
 }
 
-/// `TOUCH key [key …]`: as [`exists`]; reads are not recorded, so it does not protect a key from eviction.
+/// `TOUCH key [key …]`: like [`exists`], but it counts as an access for the LRU and LFU policies.
 pub fn touch(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     exists(context, arguments)
 }

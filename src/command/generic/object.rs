@@ -3,7 +3,7 @@
 //! # Contract
 //! - `ENCODING` and `REFCOUNT` return what Redis would return just after a `SET` of the same value. Dynamis does not
 //!   remember which command produced a value, whereas Redis reports `raw` after `APPEND`, for example.
-//! - `IDLETIME` is the time since the key was last written, because reads are not tracked.
+//! - `IDLETIME` counts reads only under an LRU policy. Otherwise it is the time since the last write.
 //! - A missing key returns nil before any other check.
 
 use crate::command::arguments::parse_integer;
@@ -15,6 +15,7 @@ use crate::command::{CommandContext, done};
 use crate::config::Config;
 use crate::domain::collection::{Collection, Held, Kind, Member};
 use crate::domain::object::value::Metadata;
+use crate::dynamo::eviction::accesses::{Measure, weight};
 use crate::dynamo::message::operation::Operation;
 use crate::resp::reply::Reply;
 use bytes::Bytes;
@@ -38,9 +39,6 @@ const SHARED_REFERENCES: i64 = i32::MAX as i64;
 const NOT_LFU: &str = "ERR An LFU maxmemory policy is not selected, access frequency not tracked. Please note that when \
                        switching between policies at runtime LRU and LFU data will take some time to adjust.";
 
-const NOT_TRACKED: &str =
-    "ERR access frequency is not tracked; in Dynamis, the LFU policies evict the least recently written keys";
-
 /// `OBJECT ENCODING key`: `int`, `embstr` or `raw`; of collections what the settings say.
 pub fn encoding(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let config = context.server.config.load_full();
@@ -58,19 +56,52 @@ pub fn refcount(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     })
 }
 
-/// `OBJECT IDLETIME key`: seconds since it was last written.
+/// `OBJECT IDLETIME key`
 pub fn idletime(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    let idle = |head: Metadata, now_ms: u64| {
-        let seconds = now_ms.saturating_sub(head.highest().ms()) / 1000;
-        Ok(Step::Reply(head.shown(now_ms).map_or(Reply::Null, |_| Reply::Integer(seconds as i64))))
-    };
-    or_reply(Target::named(context, &arguments[2]).map(|target| target.probe(idle)))
+    let measure = Measure::of(context.server.config.load().maxmemory_policy);
+    let seconds = |score, now_ms: u64| Reply::Integer((now_ms.saturating_sub(score) / 1000) as i64);
+    report_score(context, &arguments[2], measure.filter(|measure| *measure == Measure::Recency), seconds)
 }
 
-/// `OBJECT FREQ key`: always an error, because reads are not counted.
+/// `OBJECT FREQ key`
 pub fn freq(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    let is_lfu = context.server.config.load().maxmemory_policy.word().ends_with("-lfu");
-    tell(context, arguments, move |_| Reply::error(if is_lfu { NOT_TRACKED } else { NOT_LFU }))
+    let counter = |score, now_ms| Reply::Integer(logarithmic_counter(weight(score, now_ms)).into());
+    match Measure::of(context.server.config.load().maxmemory_policy) {
+        measure @ Some(Measure::Frequency) => report_score(context, &arguments[2], measure, counter),
+        _ => tell(context, arguments, |_| Reply::error(NOT_LFU)),
+    }
+}
+
+/// Returns the typical value of Redis's counter after this many accesses. It starts at 5, and with the default
+/// `lfu-log-factor`, raising it by k takes 5k² − 4k more accesses.
+fn logarithmic_counter(accesses: f64) -> u8 {
+    match accesses.round() - 1.0 {
+        further @ 0.0.. => (5.0 + (4.0 + (16.0 + 20.0 * further).sqrt()) / 10.0) as u8,
+        _ => 0,
+    }
+}
+
+/// Builds a reply from a key's access score and the current time. Without a measure, only the last write counts.
+fn report_score(
+    context: &mut CommandContext,
+    key: &Bytes,
+    measure: Option<Measure>,
+    reply: fn(u64, u64) -> Reply,
+) -> Step {
+    let coordinator = context.server.coordinator.clone();
+    or_reply(Target::named(context, key).map(|target| {
+        let key = target.key().clone();
+        target.probe(move |metadata: Metadata, now_ms| {
+            let written_ms = metadata.highest().ms();
+            Ok(match measure {
+                _ if metadata.shown(now_ms).is_none() => Step::Reply(Reply::Null),
+                None => Step::Reply(reply(written_ms, now_ms)),
+                Some(measure) => Step::Wait(Box::pin(async move {
+                    reply(coordinator.access_scores(&[&key], measure).await[0].max(written_ms), now_ms)
+                })),
+            })
+        })
+    }))
 }
 
 /// `OBJECT HELP`
@@ -89,7 +120,7 @@ const HELP: [&str; 15] = [
     "    proportional to the logarithm of the recent access frequency of the key.",
     "IDLETIME <key>",
     "    Return the idle time of the <key>, that is the number of seconds elapsed",
-    "    since the last write to the key.",
+    "    since the last write to the key, or its last access under an LRU policy.",
     "REFCOUNT <key>",
     "    Return the number of references of the value associated with the specified",
     "    <key>.",

@@ -16,6 +16,7 @@
 //! All children use the database mapping that applied when `EXEC` checked its watched keys. A concurrent `SWAPDB` does
 //! not affect them, but a `SWAPDB` among the children does.
 
+mod accesses;
 mod admit;
 mod blocking;
 mod boundaries;
@@ -331,6 +332,9 @@ impl<'a, P> Batch<'a, P> {
         }
         if !self.is_retry {
             tracking::track(self.session, pending_reply.found, arguments);
+            if let Some(entry) = pending_reply.found {
+                accesses::record(self.server, self.session, entry, [arguments]);
+            }
         }
         let may_wait = !pending_reply.child && !self.session.is_script;
         let mut context = CommandContext { session: self.session, server: self.server, now_ms: self.now_ms, may_wait };

@@ -17,12 +17,12 @@ const OBJECT: &[Command] = &[
     command("freq", 3, READONLY, Group::Generic)
         .keys_from(2, 2, 1, &["RO"])
         .tips(VARIES)
-        .help("4.0.0", "Returns an error, because access frequencies are not tracked.")
+        .help("4.0.0", "Returns the logarithmic access frequency of a key under an LFU policy.")
         .takes_arguments(&[KEY]),
     command("idletime", 3, READONLY, Group::Generic)
         .keys_from(2, 2, 1, &["RO"])
         .tips(VARIES)
-        .help("2.2.3", "Returns the number of seconds since a key was last written. Reads are not tracked.")
+        .help("2.2.3", "Returns the number of seconds since a key was last written, or used under an LRU policy.")
         .takes_arguments(&[KEY]),
     command("refcount", 3, READONLY, Group::Generic)
         .keys_from(2, 2, 1, &["RO"])

@@ -49,9 +49,11 @@ pub enum RequestKind {
     ForwardLocked = 17,
     /// Like [`RequestKind::Put`], from a transaction that holds the locks of the keys.
     PutLocked = 18,
+    /// A list of key hashes. The response lists their [access scores](crate::dynamo::eviction::accesses).
+    Accesses = 19,
 }
 
-const ALL: [RequestKind; 19] = [
+const ALL: [RequestKind; 20] = [
     RequestKind::Replicate,
     RequestKind::Forward,
     RequestKind::Count,
@@ -71,6 +73,7 @@ const ALL: [RequestKind; 19] = [
     RequestKind::Status,
     RequestKind::ForwardLocked,
     RequestKind::PutLocked,
+    RequestKind::Accesses,
 ];
 
 impl RequestKind {

@@ -44,6 +44,11 @@ impl Sizes {
         Sizes::within(allowed_bytes().min(chosen), config)
     }
 
+    /// The limit on the table in which the LRU and LFU policies record accesses.
+    pub fn access_table_bytes(config: &Config) -> u64 {
+        (config.disk_limit().min(Sizes::of(config).cache_bytes) / 8).max(MIB)
+    }
+
     fn within(allowed_bytes: u64, config: &Config) -> Sizes {
         let set_or = |set: u64, default: u64| if set > 0 { set } else { default };
         // A size that suits most machines, scaled down for a small container.

@@ -8,6 +8,7 @@
 mod edits;
 mod reads;
 
+use super::accesses;
 use super::lookups::Lookups;
 use super::pending_reply::ClientReply;
 use crate::command::Server;
@@ -176,6 +177,7 @@ fn count(
         }
     }
     lookups.count(stats);
+    accesses::record(server, session, entry, requests.iter().take(answers.len()).map(|request| &request.arguments[..]));
     let executed = requests[..answers.len()].iter().map(|request| Executed {
         entry,
         arguments: &request.arguments,
