@@ -4,6 +4,8 @@
 //! # Contract
 //! - [`RepairThrottle::take`] returns once the caller may transfer its bytes. Callers are served in arrival order.
 //!   Dropping the future consumes nothing.
+//! - A task queues only once it has used a quantum of bytes. Otherwise each small page of a rebuild would wait for a
+//!   whole step of anti-entropy, which takes up to two seconds at the lowest rate.
 //! - Handoff, anti-entropy, rebuilding and garbage collection share one [`RepairThrottle`] per node. Client requests
 //!   never wait for it.
 //! - An operator can also pause or rate-limit each [`Task`]; see [`steering`].
@@ -26,6 +28,9 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 /// The longest time that [`RepairThrottle::take_time`] charges for.
 const TIME_MAX: Duration = Duration::from_millis(60);
 
+/// The quantum is one second of the maximum rate divided by this number.
+const QUANTA_PER_S: u64 = 256;
+
 /// The settings that apply until [`RepairThrottle::set`] is called.
 const SETTINGS: Settings = Settings { target_us: 50_000, bytes_per_s_max: 64 << 20 };
 
@@ -41,6 +46,8 @@ pub struct RepairThrottle {
     bytes: AtomicU64,
     /// By task, in the order of [`Task::ALL`].
     tasks: [Steering; Task::ALL.len()],
+    /// The bytes that each task has used since it last queued.
+    unpaid: [AtomicU64; Task::ALL.len()],
 }
 
 /// The throttle's statistics for `INFO`.
@@ -66,6 +73,7 @@ impl Default for RepairThrottle {
             waiting: AtomicU64::new(0),
             bytes: AtomicU64::new(0),
             tasks: Default::default(),
+            unpaid: Default::default(),
         }
     }
 }
@@ -120,6 +128,15 @@ impl RepairThrottle {
     /// Charges `moved` to the task's own limit and `bytes` to the shared budget, and waits for both.
     async fn charge(&self, task: Task, moved: u64, bytes: u64) {
         self.of(task).take(moved, || self.now_ms()).await;
+        let (unpaid, quantum) = (&self.unpaid[task as usize], self.limit.lock().bytes_per_s_max() / QUANTA_PER_S);
+        if unpaid.fetch_add(bytes, Ordering::Relaxed) + bytes >= quantum {
+            self.pay(unpaid.swap(0, Ordering::Relaxed)).await;
+        }
+        self.bytes.fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    /// Waits in line until the shared budget grants `bytes`.
+    async fn pay(&self, bytes: u64) {
         let _waiting = Waiting::new(&self.waiting);
         let _turn = self.turn.lock().await;
         loop {
@@ -129,7 +146,6 @@ impl RepairThrottle {
             }
             sleep(Duration::from_millis(wait_ms)).await;
         }
-        self.bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
     /// Charges a finished step for its bytes, or for its duration at the maximum rate if that costs more. A task that
@@ -205,14 +221,14 @@ mod tests {
             throttle.take(Task::Handoff, bytes).await;
             order.lock().push((name, begun.elapsed()));
         };
-        tokio::join!(taker(1, 16_000), taker(2, 1_600), taker(3, 1), async {
+        tokio::join!(taker(1, 16_000), taker(2, 1_600), taker(3, 200), async {
             tokio::task::yield_now().await;
             assert_eq!(throttle.stats().waiting, 2);
         });
         let order = order.into_inner();
         assert_eq!(order.iter().map(|(name, _)| *name).collect::<Vec<_>>(), [1, 2, 3]);
         assert!(order[1].1 >= Duration::from_millis(499) && order[2].1 >= Duration::from_millis(549), "{order:?}");
-        assert_eq!((throttle.stats().waiting, throttle.stats().bytes), (0, 17_601));
+        assert_eq!((throttle.stats().waiting, throttle.stats().bytes), (0, 17_800));
     }
 
     #[tokio::test]
@@ -234,6 +250,17 @@ mod tests {
         assert!(seconds.is_err(), "it runs for ever");
         let stats = throttle.stats();
         assert_eq!((stats.bytes_per_s, stats.p99_us / 20_000), (16_000, 4));
+    }
+
+    #[tokio::test]
+    async fn small_steps_do_not_wait_for_the_debt_of_another_task() {
+        let throttle = throttle();
+        throttle.take(Task::Exchange, 32_000).await;
+        let mut granted = 0;
+        while granted < 100 && tokio::time::timeout(Duration::ZERO, throttle.take(Task::Rebuild, 10)).await.is_ok() {
+            granted += 1;
+        }
+        assert_eq!(granted, 12, "the quantum is 125 bytes");
     }
 
     #[tokio::test]
