@@ -346,7 +346,9 @@ impl Membership {
         let (downs, lates) = fallen.fold((0, 0), |sum, fallen| (sum.0 + fallen.0, sum.1 + fallen.1));
         Stats {
             members_up,
-            failure_detection_max: self.detector.detection_max(view.nodes.len()),
+            failure_detection_max: self
+                .detector
+                .stretched(self.detector.detection_max(view.nodes.len()), self.round_trip()),
             downs,
             lates,
             members_down: view.nodes.len() - members_up,

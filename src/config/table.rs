@@ -201,8 +201,9 @@ settings! {
         request_timeout_ms("request-timeout-ms"): u64 = "1000", "ms", Range::Between(10, 600_000), mutable,
             "How long a coordinator waits for R or W replicas before it replies NOQUORUM. A lower value fails sooner \
              when replicas stall, but abandons writes that would have succeeded; a higher one makes clients wait \
-             longer for the error. A request gets one extra second for every 16 MB that it writes or finds in the \
-             coordinator's copy, and for every 4 MB of a collection that it finds there.";
+             longer for the error. Six measured round trips between nodes are added to this. A request gets one extra \
+             second for every 16 MB that it writes or finds in the coordinator's copy, and for every 4 MB of a \
+             collection that it finds there.";
         first_home_timeout_ms("first-home-timeout-ms"): u64 = "200", "ms", Range::Between(20, 60_000), mutable,
             "How long a key's first home may be silent before the next home node takes over its writes. A lower value \
              fails over sooner when a node hangs, but a node that only stalls for this long may then run a command at \
@@ -465,8 +466,9 @@ settings! {
         probe_period_ms("probe-period-ms"): u64 = "400", "ms", Range::Between(20, 60_000), at_start,
             "How often the failure detector probes another node, taking each in turn. A lower value detects \
              unresponsive nodes sooner, but sends more packets and causes more false alarms on busy machines. A \
-             refused connection or late responses are noticed immediately in any case. INFO shows the resulting \
-             detection time as failure_detection_ms_max. Use the same value on all nodes.";
+             refused connection or late responses are noticed immediately in any case. Long links lengthen the \
+             period. INFO shows the resulting detection time as failure_detection_ms_max. Use the same value on all \
+             nodes.";
         suspicion_timeout_ms("suspicion-timeout-ms"): u64 = "1200", "ms", Range::Between(20, 600_000), at_start,
             "How long a suspected node has to refute the suspicion before it is marked as down. A lower value detects \
              unresponsive nodes sooner; a higher one tolerates longer pauses and flapping links. Use the same value \
@@ -509,8 +511,8 @@ settings! {
              decides.";
         sloppy("sloppy"): bool = "yes", "", Range::YesNo, by_database,
             "Whether to use sloppy quorums. yes: while home nodes are down, fallback nodes take their place and hand \
-             the writes back later, so writes continue. no: only home nodes count, so fewer reads are stale, but \
-             requests fail when too many home nodes are down.";
+             the writes back later, so SET and additions to collections continue. no: only home nodes count, so fewer \
+             reads are stale, but requests fail when too many home nodes are down.";
         conflict("conflict"): Conflict = "siblings", "", Range::OneOf(Conflict::WORDS), by_database,
             "How concurrent writes to one key are resolved. siblings: all values are kept until a write that has seen \
              them replaces them (DYN.GET, then DYN.SET with its context). newest: the write with the later timestamp \

@@ -230,10 +230,9 @@ impl Driver {
         membership.has_outdated_node.store(links().any(|link| link.is_outdated()), Ordering::Relaxed);
     }
 
-    /// Slows the failure detector down on long links, so that a direct probe always has time for its round trip.
     fn stretched(&self, timer: Duration) -> Duration {
         let round_trip = self.membership.upgrade().map(|membership| membership.round_trip()).unwrap_or_default();
-        timer.mul_f64((1.25 * round_trip.div_duration_f64(self.settings.detector.probe_rtt)).max(1.0))
+        self.settings.detector.stretched(timer, round_trip)
     }
 
     fn each_second(&mut self) {

@@ -104,12 +104,6 @@ impl<V: Value> Object<V> {
         self.shown(now_ms).and_then(|shown| deadlines.of(shown))
     }
 
-    /// Whether any live sibling has an expiry.
-    pub fn expires(&self, now_ms: u64) -> bool {
-        let deadlines = self.deadlines();
-        self.live(now_ms).any(|sibling| deadlines.of(sibling).is_some())
-    }
-
     /// If the newest register has expired, writes it into the members that it applies to.
     pub fn end_expired(&mut self, now_ms: u64) {
         let deadlines = self.deadlines();

@@ -61,6 +61,11 @@ impl Settings {
         let others = u32::try_from(members.saturating_sub(1)).unwrap_or(u32::MAX);
         self.probe_period.saturating_mul(others.saturating_mul(2)).saturating_add(self.suspicion)
     }
+
+    /// Lengthens a timer on long links, so that a direct probe always has time for its round trip.
+    pub fn stretched(&self, timer: Duration, round_trip: Duration) -> Duration {
+        timer.mul_f64((1.25 * round_trip.div_duration_f64(self.probe_rtt)).max(1.0))
+    }
 }
 
 impl Default for Settings {
