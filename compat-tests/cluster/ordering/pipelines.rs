@@ -1,7 +1,8 @@
 //! Signals and commands without keys take effect after the earlier writes of their pipeline.
 
+use super::race;
 use crate::harness::cluster::Cluster;
-use crate::harness::resp::Value;
+use crate::harness::resp::{Value, request};
 use crate::harness::wait;
 
 #[test]
@@ -39,4 +40,21 @@ fn keys_does_not_list_a_key_that_its_pipeline_has_moved() {
         assert_eq!(format!("{replies:?}"), "[:9, :1, :0, []]", "attempt {attempt}");
         connection.run_lines(["SELECT 1", "DEL k", "SELECT 0"]);
     }
+}
+
+/// `RESTORE` starts again when another client has created its key.
+#[test]
+fn a_restarted_command_stays_outside_the_multi_that_follows_it() {
+    let cluster = Cluster::start_linked(3, &[], 2);
+    let mut connection = cluster.connect(0);
+    connection.done("SET key value");
+    let Value::Bulk(payload) = connection.done("DUMP key") else { panic!("the key exists") };
+    let restore = request(&[&b"RESTORE"[..], b"key", b"0", &payload]);
+    race(&cluster, &[0, 1, 2], 30, |connection, _, _| {
+        connection
+            .write(&[&b"DEL key\r\n"[..], &restore, b"MULTI\r\nECHO inside\r\nEXEC\r\n"].concat())
+            .expect("the node is up");
+        let [_, restored, _, _, executed] = [(); 5].map(|()| connection.receive().expect("a reply"));
+        assert_eq!(executed.items().len(), 1, "RESTORE returned {restored}, and EXEC {executed}");
+    });
 }

@@ -437,7 +437,10 @@ impl<P: Presence + Sync> Host for Batch<'_, P> {
         if again {
             self.server.stats.races.add(1);
             let now = self.session.swap_scope(self.pending[position].scope);
+            // A later `MULTI` may already have started, and must not queue this command.
+            let later_queue = self.session.transaction.take();
             let step = self.dispatch(number);
+            self.session.transaction = later_queue;
             self.session.swap_scope(now);
             return Begun { reads_only: reads_only && !writes(&step), step };
         }
@@ -497,7 +500,9 @@ impl<P: Presence + Sync> Host for Batch<'_, P> {
     }
 
     fn is_joint(&self, number: usize) -> bool {
-        self.pending[self.order[number]].found.is_some_and(|entry| entry.command.multi_key == MultiKey::OneRound)
+        self.pending[self.order[number]]
+            .found
+            .is_some_and(|entry| entry.command.multi_key == MultiKey::OneRound || entry.command.combines_collections())
     }
 
     fn answer(&mut self, number: usize, mut reply: Reply) {

@@ -216,6 +216,14 @@ fn begin(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Repl
                     })))
                 }
                 None if command.multi_key == MultiKey::PopsFirst => Ok(popping::begin(many)),
+                // A join takes several rounds, so it needs locks. A key may have become paged since they were left out.
+                None if command.combines_collections()
+                    && many.targets.len() > 1
+                    && context.server.coordinator.is_single_node()
+                    && context.session.acks.transaction().is_none() =>
+                {
+                    read_all(many, writes, context.now_ms)
+                }
                 None => match Join::of(&many, &context.server.coordinator) {
                     Some(join) => Ok(join.begin(many)),
                     None if !writes && many.asks(&context.server.coordinator) => Ok(many.ask()),

@@ -130,6 +130,12 @@ impl Command {
         !is_single && self.key_places(arguments).nth(1).is_some()
     }
 
+    /// Whether it only reads several collections, as `SINTER` does. That takes one round unless one of them is paged.
+    pub fn combines_collections(&self) -> bool {
+        self.is(flag::READONLY)
+            && matches!(self.multi_key, MultiKey::Union | MultiKey::Intersection | MultiKey::Difference)
+    }
+
     /// Whether a request may read keys that it does not name, as `SORT` does with a pattern.
     pub fn uses_further_keys(&self, arguments: &[Bytes]) -> bool {
         self.further_keys.is_some() && ["BY", "GET"].iter().any(|option| has_option(arguments, 2, option))

@@ -50,9 +50,21 @@ pub struct Isolation {
 pub fn is_wanted(coordinator: &Coordinator, session: &Session, entry: &Entry, request: &Request) -> bool {
     let is_transaction = match &session.transaction {
         Some(queue) => entry.command.runs_queue() && !queue.is_corrupted(),
-        None => entry.command.transaction_kind(&request.arguments, || coordinator.is_single_node()).is_some(),
+        None => {
+            entry.command.transaction_kind(&request.arguments, || coordinator.is_single_node()).is_some()
+                && !is_joint_read(coordinator, session, entry, request)
+        }
     };
     is_transaction && entry.command.takes(request.arguments.len()) && session.is_logged_in() && !session.is_script
+}
+
+/// Whether a single node can read all the collections of a request in one step, which needs no locks.
+fn is_joint_read(coordinator: &Coordinator, session: &Session, entry: &Entry, Request { arguments }: &Request) -> bool {
+    entry.command.combines_collections() && coordinator.is_single_node() && {
+        let database = coordinator.databases().stored(session.database);
+        let mut keys = entry.command.key_places(arguments).filter_map(|place| arguments.get(place));
+        !keys.any(|key| coordinator.replica().has_index(&StorageKey::any(database, key)))
+    }
 }
 
 /// The transaction for some commands; `None` if they use no keys. The `kind` of an `EXEC` follows from its commands.
