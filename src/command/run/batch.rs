@@ -16,6 +16,7 @@
 //! All children use the database mapping that applied when `EXEC` checked its watched keys. A concurrent `SWAPDB` does
 //! not affect them, but a `SWAPDB` among the children does.
 
+mod accesses;
 mod admit;
 mod blocking;
 mod boundaries;
@@ -343,6 +344,9 @@ impl<'a, P> Batch<'a, P> {
         }
         if !self.is_retry {
             tracking::track(self.session, pending_reply.found, arguments);
+            if let Some(entry) = pending_reply.found {
+                accesses::record(self.server, self.session, entry, [arguments]);
+            }
         }
         let may_wait = !pending_reply.child && !self.session.is_script;
         let mut context = CommandContext { session: self.session, server: self.server, now_ms: self.now_ms, may_wait };
@@ -449,7 +453,10 @@ impl<P: Presence + Sync> Host for Batch<'_, P> {
         if again {
             self.server.stats.races.add(1);
             let now = self.session.swap_scope(self.pending[position].scope);
+            // A later `MULTI` may already have started, and must not queue this command.
+            let later_queue = self.session.transaction.take();
             let step = self.dispatch(number);
+            self.session.transaction = later_queue;
             self.session.swap_scope(now);
             return Begun { reads_only: reads_only && !writes(&step), step };
         }
@@ -509,7 +516,9 @@ impl<P: Presence + Sync> Host for Batch<'_, P> {
     }
 
     fn is_joint(&self, number: usize) -> bool {
-        self.pending[self.order[number]].found.is_some_and(|entry| entry.command.multi_key == MultiKey::OneRound)
+        self.pending[self.order[number]]
+            .found
+            .is_some_and(|entry| entry.command.multi_key == MultiKey::OneRound || entry.command.combines_collections())
     }
 
     fn answer(&mut self, number: usize, mut reply: Reply) {
