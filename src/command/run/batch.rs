@@ -16,6 +16,7 @@
 //! All children use the database mapping that applied when `EXEC` checked its watched keys. A concurrent `SWAPDB` does
 //! not affect them, but a `SWAPDB` among the children does.
 
+mod accesses;
 mod admit;
 mod blocking;
 mod boundaries;
@@ -47,6 +48,7 @@ use crate::domain::allowance::{Claim, Refused};
 use crate::dynamo::message::operation::{Operation, Outcome};
 use crate::resp::reply::Reply;
 use crate::resp::request::Request;
+use crate::runtime::offload;
 use crate::session::transaction::Transaction;
 use crate::session::{PortKind, Session};
 use admit::admit;
@@ -99,6 +101,17 @@ pub async fn run<P: Presence + Sync>(
             return Batched { answers, is_here: true, claim: Claim::default(), is_blocked: false, delivery: None };
         }
     }
+    offload::scope(std::pin::pin!(run_in_rounds(server, session, requests, presence, timings))).await
+}
+
+/// Runs a batch that has no fast path.
+async fn run_in_rounds<P: Presence + Sync>(
+    server: &Arc<Server>,
+    session: &mut Session,
+    requests: &mut Vec<Request>,
+    presence: &P,
+    timings: Timings,
+) -> Batched {
     if session.tracking.is_some() {
         Box::pin(tracking::begin_batch(session, requests)).await;
     }
@@ -331,6 +344,9 @@ impl<'a, P> Batch<'a, P> {
         }
         if !self.is_retry {
             tracking::track(self.session, pending_reply.found, arguments);
+            if let Some(entry) = pending_reply.found {
+                accesses::record(self.server, self.session, entry, [arguments]);
+            }
         }
         let may_wait = !pending_reply.child && !self.session.is_script;
         let mut context = CommandContext { session: self.session, server: self.server, now_ms: self.now_ms, may_wait };
@@ -437,7 +453,10 @@ impl<P: Presence + Sync> Host for Batch<'_, P> {
         if again {
             self.server.stats.races.add(1);
             let now = self.session.swap_scope(self.pending[position].scope);
+            // A later `MULTI` may already have started, and must not queue this command.
+            let later_queue = self.session.transaction.take();
             let step = self.dispatch(number);
+            self.session.transaction = later_queue;
             self.session.swap_scope(now);
             return Begun { reads_only: reads_only && !writes(&step), step };
         }
@@ -497,7 +516,9 @@ impl<P: Presence + Sync> Host for Batch<'_, P> {
     }
 
     fn is_joint(&self, number: usize) -> bool {
-        self.pending[self.order[number]].found.is_some_and(|entry| entry.command.multi_key == MultiKey::OneRound)
+        self.pending[self.order[number]]
+            .found
+            .is_some_and(|entry| entry.command.multi_key == MultiKey::OneRound || entry.command.combines_collections())
     }
 
     fn answer(&mut self, number: usize, mut reply: Reply) {

@@ -219,6 +219,14 @@ fn begin(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Repl
                     })))
                 }
                 None if command.multi_key == MultiKey::PopsFirst => Ok(popping::begin(many)),
+                // A join takes several rounds, so it needs locks. A key may have become paged since they were left out.
+                None if command.combines_collections()
+                    && many.targets.len() > 1
+                    && context.server.coordinator.is_single_node()
+                    && context.session.acks.transaction().is_none() =>
+                {
+                    read_all(many, writes, context.now_ms)
+                }
                 None if command.group == Group::Geo && places.len() > 1 => Ok(area::begin(many)),
                 None => match Join::of(&many, &context.server.coordinator) {
                     Some(join) => Ok(join.begin(many)),
