@@ -56,6 +56,7 @@ mod transactions {
     mod faults;
     mod functions;
     mod isolation;
+    mod large;
     mod multi;
     mod scripts;
 }

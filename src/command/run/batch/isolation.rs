@@ -21,6 +21,7 @@ use crate::domain::key::StorageKey;
 use crate::dynamo::transaction::queue::Sharing;
 use crate::resp::reply::Reply;
 use crate::resp::request::Request;
+use crate::runtime::offload;
 use crate::session::Session;
 use std::cell::LazyCell;
 use std::ops::Range;
@@ -50,9 +51,21 @@ pub struct Isolation {
 pub fn is_wanted(coordinator: &Coordinator, session: &Session, entry: &Entry, request: &Request) -> bool {
     let is_transaction = match &session.transaction {
         Some(queue) => entry.command.runs_queue() && !queue.is_corrupted(),
-        None => entry.command.transaction_kind(&request.arguments, || coordinator.is_single_node()).is_some(),
+        None => {
+            entry.command.transaction_kind(&request.arguments, || coordinator.is_single_node()).is_some()
+                && !is_joint_read(coordinator, session, entry, request)
+        }
     };
     is_transaction && entry.command.takes(request.arguments.len()) && session.is_logged_in() && !session.is_script
+}
+
+/// Whether a single node can read all the collections of a request in one step, which needs no locks.
+fn is_joint_read(coordinator: &Coordinator, session: &Session, entry: &Entry, Request { arguments }: &Request) -> bool {
+    entry.command.combines_collections() && coordinator.is_single_node() && {
+        let database = coordinator.databases().stored(session.database);
+        let mut keys = entry.command.key_places(arguments).filter_map(|place| arguments.get(place));
+        !keys.any(|key| coordinator.replica().has_index(&StorageKey::any(database, key)))
+    }
 }
 
 /// The transaction for some commands; `None` if they use no keys. The `kind` of an `EXEC` follows from its commands.
@@ -86,7 +99,14 @@ fn options(
         None => TransactionKind::Commands,
     };
     let sharing = if has_script { Sharing::SameKeys } else { Sharing::Freely };
-    Some(TransactionOptions { keys, kind, quorums: (session.r, session.w), writes: writes || has_script, sharing })
+    Some(TransactionOptions {
+        keys,
+        kind,
+        quorums: (session.r, session.w),
+        writes: writes || has_script,
+        sharing,
+        holder: session.read_budget.holder.clone(),
+    })
 }
 
 impl Isolation {
@@ -103,6 +123,7 @@ impl Isolation {
         kind: Option<TransactionKind>,
         (positions, requests): (Range<usize>, &[Request]),
     ) -> Result<(), Reply> {
+        offload::begin_if(session.transaction.as_ref().is_some_and(|queue| offload::is_large(queue.len(), 0))).await;
         let options = match &session.transaction {
             Some(queue) => options(coordinator, session, queue.requests(), None),
             None => options(coordinator, session, &requests[positions.clone()], kind),
