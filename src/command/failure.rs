@@ -15,15 +15,15 @@
 //!
 //! A failed read changes nothing, so it never returns `NOQUORUM`. No error contains a line break.
 
-use crate::coordinator::request::chunked_write::WHOLE_MEMBERS_MAX;
 use crate::coordinator::request::oversized::SENT_BYTES_MAX;
-use crate::coordinator::transaction::open::{WORKSPACE_BYTES_MAX, WORKSPACE_KEYS_MAX};
+use crate::coordinator::transaction::footprint::COMMIT_BYTES_MAX;
 use crate::domain::key::KeyTooLong;
 use crate::dynamo::message::operation::Failure;
 use crate::membership::NotDone;
 use crate::replica::write::edit::{TOO_DEEP, TOO_LONG};
 use crate::resp::reply::Reply;
 
+const DATA_LOST: &str = "data was lost in slots";
 const NOTHING_CHANGED: &str = "nothing was changed";
 
 /// What a node answers that has not found its cluster yet.
@@ -93,6 +93,11 @@ pub fn of_half_done(known: &str, line: &str) -> Reply {
     Reply::Error(format!("NOQUORUM {known}: {line}"))
 }
 
+/// Whether an error line says that nothing was changed, for a reason that passes without an operator.
+pub fn is_temporary(line: &str) -> bool {
+    (line.starts_with("NOREPLICAS ") && !line.contains(DATA_LOST)) || line.starts_with("BUSY ")
+}
+
 /// Whether an error line leaves a write in doubt.
 pub fn is_in_doubt(line: &str) -> bool {
     line.starts_with("NOQUORUM ")
@@ -147,7 +152,7 @@ fn known(failure: &Failure) -> String {
         Failure::InPart(cause) | Failure::Interrupted(cause) => known(cause),
         Failure::ValueUnknown => "too few home nodes of the key responded to know its value".to_owned(),
         Failure::DataLost { slots } => {
-            format!("data was lost in slots {slots}, and no complete replica remains to restore it")
+            format!("{DATA_LOST} {slots}, and no complete replica remains to restore it")
         }
         Failure::Busy => "another transaction has held a key of this request for too long".to_owned(),
         Failure::Aborted => "the transaction was aborted because a node failed or was too slow".to_owned(),
@@ -157,8 +162,8 @@ fn known(failure: &Failure) -> String {
         Failure::ScriptStopped => "a script in this transaction was killed or exceeded a limit".to_owned(),
         Failure::InDoubt => "too few home nodes confirmed the transaction in time".to_owned(),
         Failure::TransactionTooLarge => format!(
-            "a script or a transaction with streams may write at most {} MiB, use {WORKSPACE_KEYS_MAX} keys and store {WHOLE_MEMBERS_MAX} members at once",
-            WORKSPACE_BYTES_MAX >> 20
+            "the script or transaction exceeded its memory limit (request_bytes_max in INFO) or wrote more than {} MiB",
+            COMMIT_BYTES_MAX >> 20
         ),
         Failure::RacedOut => "the key changed too often while this command ran".to_owned(),
         Failure::SiblingsFull { limit } => {

@@ -9,8 +9,8 @@ use super::output::OutputLimits;
 use super::percentiles::Percentiles;
 use super::range::{Range, Refusal};
 use super::value::{
-    AclPubsubDefault, AppendFsync, BestEffort, Conflict, DebugCommand, EvictionPolicy, LogFormat, LogLevel, PortChoice,
-    StorageEngine, TlsAuthClients, TlsCluster, UserLines, Value,
+    AclPubsubDefault, AppendFsync, BestEffort, ClusterViewEvents, Conflict, DebugCommand, EvictionPolicy, LogFormat,
+    LogLevel, PortChoice, StorageEngine, TlsAuthClients, TlsCluster, UserLines, Value,
 };
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -93,6 +93,7 @@ macro_rules! settings {
             secret: matches!(
                 $name.as_bytes(),
                 b"requirepass" | b"cluster-secret" | b"user" | b"tls-key-file-pass" | b"tls-client-key-file-pass"
+                    | b"sentinel-password"
             ),
             get: |config, range| config.$field.show(range),
             set: |config, text, range| config.$field.parse_over(text, range).map(|value| config.$field = value),
@@ -167,7 +168,7 @@ settings! {
              none. A socket that a killed node has left behind is replaced.";
         unixsocketperm("unixsocketperm"): u32 = "0", "", Range::Between(0, 777), at_start,
             "The permissions of unixsocket as octal digits, such as 770. With 0, the umask of the process decides.";
-        tcp_backlog("tcp-backlog"): u32 = "511", "connections", Range::Between(1, 65535), at_start,
+        tcp_backlog("tcp-backlog"): u32 = "511", "connections", Range::Between(0, INT_MAX), at_start,
             "The number of connections that may wait to be accepted. The operating system's limit \
              (net.core.somaxconn) also applies. Raise it if thousands of clients connect at once, or some of them \
              will be refused.";
@@ -201,8 +202,9 @@ settings! {
         request_timeout_ms("request-timeout-ms"): u64 = "1000", "ms", Range::Between(10, 600_000), mutable,
             "How long a coordinator waits for R or W replicas before it replies NOQUORUM. A lower value fails sooner \
              when replicas stall, but abandons writes that would have succeeded; a higher one makes clients wait \
-             longer for the error. A request gets one extra second for every 16 MB that it writes or finds in the \
-             coordinator's copy, and for every 4 MB of a collection that it finds there.";
+             longer for the error. Six measured round trips between nodes are added to this. A request gets one extra \
+             second for every 16 MB that it writes or finds in the coordinator's copy, and for every 4 MB of a \
+             collection that it finds there.";
         first_home_timeout_ms("first-home-timeout-ms"): u64 = "200", "ms", Range::Between(20, 60_000), mutable,
             "How long a key's first home may be silent before the next home node takes over its writes. A lower value \
              fails over sooner when a node hangs, but a node that only stalls for this long may then run a command at \
@@ -277,6 +279,22 @@ settings! {
         log_format("log-format"): LogFormat = "text", "", Range::OneOf(LogFormat::WORDS), mutable,
             "The format of log lines. text is for reading. json writes one object per line, with time, level, message \
              and fields, for log collectors.";
+    }
+    "Sentinel" {
+        sentinel_port("sentinel-port"): u16 = "0", "", Range::Between(0, 65535), at_start,
+            "The TCP port on which this node acts as a Redis Sentinel, usually 26379; 0 disables it. Sentinel clients \
+             ask it which node to use, and move to another when that node fails. Only nodes with this setting are \
+             named, so set it on all of them. Such a node also closes its client connections when it cannot reach a \
+             quorum, instead of returning errors. If tls-port is set, this port accepts TLS too.";
+        sentinel_master_name("sentinel-master-name"): String = "mymaster", "", Range::Word(1, 64), at_start,
+            "The name of the master that Sentinel clients ask for. Use the same name on all nodes.";
+        sentinel_password("sentinel-password"): String = "", "", Range::Text(512), at_start,
+            "The password of sentinel-port, which reveals only the nodes' addresses. If it is empty, that port needs \
+             no password, even if requirepass is set. Protected mode refuses other machines if both are empty.";
+        sentinel_spread_clients("sentinel-spread-clients"): bool = "yes", "", Range::YesNo, at_start,
+            "Whether Sentinel clients are spread over the nodes by their IP addresses. With no, all of them are sent \
+             to the same node. Choose no if the nodes see one client under different addresses, as they may behind \
+             NAT. Use the same value on all nodes.";
     }
     "TLS" {
         tls_port("tls-port"): u16 = "0", "", Range::Between(0, 65535), at_start,
@@ -354,8 +372,8 @@ settings! {
              causes a write to be refused or a key to be evicted. It also sets the default of maxdisk.";
         maxmemory_policy("maxmemory-policy"): EvictionPolicy = "noeviction", "", Range::OneOf(EvictionPolicy::WORDS), mutable,
             "Which keys are evicted when the store approaches maxdisk. noeviction: none. The volatile policies evict \
-             only keys with an expiry time. lru and lfu both evict the least recently written keys, because reads are \
-             not recorded. This setting applies to the whole cluster: CONFIG SET, or a node that starts with a value, \
+             only keys with an expiry time. lru evicts the least recently used keys, and lfu the least frequently \
+             used ones. This setting applies to the whole cluster: CONFIG SET, or a node that starts with a value, \
              changes it on all nodes.";
         maxdisk("maxdisk"): u64 = "0", "bytes", Range::Memory(0, 1 << 62), mutable,
             "The disk space that an evicting maxmemory-policy allows this node. 0 means four times maxmemory, and no \
@@ -410,13 +428,18 @@ settings! {
              master of; requests for other slots get MOVED; and only database 0 exists. CLUSTER SLOTS, SHARDS and \
              NODES announce this port on both ports, or announce port if this is 0. Firewalls must let cluster \
              clients reach it.";
+        cluster_view_events("cluster-view-events"): ClusterViewEvents = "all", "", Range::OneOf(ClusterViewEvents::WORDS),
+            mutable,
+            "Which keyspace events the subscribers of this node's cluster view receive. all: those of the whole \
+             cluster. own: only those of the slots that this node is master of, as in Redis Cluster. Set own on \
+             every node if applications subscribe at every master, or they receive each event once per node.";
         cluster_announce_tls_port("cluster-announce-tls-port"): u16 = "0", "", Range::Between(0, 65535), mutable,
             "The port of this node that is announced to TLS clients. 0 means cluster-view-tls-port, or tls-port if \
              that is disabled. Set it if NAT changes ports.";
         shutdown_drain_ms("shutdown-drain-ms"): u64 = "500", "ms", Range::Between(0, 60_000), mutable,
-            "How long a stopping node redirects its cluster view clients (MOVED) before it closes their connections. \
-             It stops immediately if there are no such clients or no other nodes. A higher value gives mostly idle \
-             clients time to be redirected; 0 disconnects them.";
+            "How long a stopping node redirects its cluster view clients (MOVED) and Sentinel clients (+switch-master) \
+             before it closes their connections. It stops immediately if there are no such clients or no other nodes. \
+             A higher value gives mostly idle clients time to be redirected; 0 disconnects them.";
         cluster_name("cluster-name"): String = "dynamis", "", Range::Word(1, 64), at_start,
             "The name of the cluster. Nodes with different names refuse each other, so a wrong seed cannot merge two \
              clusters. A data directory remembers its cluster. Give each cluster its own name.";
@@ -465,12 +488,14 @@ settings! {
         probe_period_ms("probe-period-ms"): u64 = "400", "ms", Range::Between(20, 60_000), at_start,
             "How often the failure detector probes another node, taking each in turn. A lower value detects \
              unresponsive nodes sooner, but sends more packets and causes more false alarms on busy machines. A \
-             refused connection or late responses are noticed immediately in any case. INFO shows the resulting \
-             detection time as failure_detection_ms_max. Use the same value on all nodes.";
+             refused connection or late responses are noticed immediately in any case. Long links lengthen the \
+             period. INFO shows the resulting detection time as failure_detection_ms_max. Use the same value on all \
+             nodes.";
         suspicion_timeout_ms("suspicion-timeout-ms"): u64 = "1200", "ms", Range::Between(20, 600_000), at_start,
             "How long a suspected node has to refute the suspicion before it is marked as down. A lower value detects \
-             unresponsive nodes sooner; a higher one tolerates longer pauses and flapping links. Use the same value \
-             on all nodes.";
+             unresponsive nodes sooner; a higher one tolerates longer pauses and flapping links. After half of this \
+             time without a quorum, but at least 500 ms, a node reports that it is not ready. Use the same value on \
+             all nodes.";
         hint_ttl_ms("hint-ttl-ms"): u64 = "10800000", "ms", Range::Between(100, 2_592_000_000), mutable,
             "How long this node keeps a hint, the per-key record of a copy that it holds for a home node that is \
              down. The copy itself stays after its hint expires, but must be found by scanning all copies when the \
@@ -509,8 +534,8 @@ settings! {
              decides.";
         sloppy("sloppy"): bool = "yes", "", Range::YesNo, by_database,
             "Whether to use sloppy quorums. yes: while home nodes are down, fallback nodes take their place and hand \
-             the writes back later, so writes continue. no: only home nodes count, so fewer reads are stale, but \
-             requests fail when too many home nodes are down.";
+             the writes back later, so SET and additions to collections continue. no: only home nodes count, so fewer \
+             reads are stale, but requests fail when too many home nodes are down.";
         conflict("conflict"): Conflict = "siblings", "", Range::OneOf(Conflict::WORDS), by_database,
             "How concurrent writes to one key are resolved. siblings: all values are kept until a write that has seen \
              them replaces them (DYN.GET, then DYN.SET with its context). newest: the write with the later timestamp \

@@ -129,7 +129,8 @@ impl Replica {
                 self.paged_bytes(key) > inline_collection_bytes_max() && !self.refuses_paged_copy(key, *known)
             }
             Request::ReadSmall { key, .. } => self.index_state(key) != IndexState::None,
-            Request::Compare { .. } | Request::WriteMetadata { .. } | Request::WriteChanges { .. } => false,
+            Request::WriteChanges { changes, .. } => crate::runtime::offload::is_large(0, changes.len()),
+            Request::Compare { .. } | Request::WriteMetadata { .. } => false,
         }
     }
 
