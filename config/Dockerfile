@@ -16,6 +16,6 @@ USER 999:999
 VOLUME /data
 # The subcommands restore and import keep their checkpoints in the working directory.
 WORKDIR /data
-# Clients, cluster clients, other nodes, metrics.
-EXPOSE 6379 7379 16379 9121
+# Clients, cluster clients, other nodes, metrics, Sentinel clients.
+EXPOSE 6379 7379 16379 9121 26379
 ENTRYPOINT ["dynamis-server", "--dir", "/data", "--bind", "* -::*", "--admin-port", "9121", "--admin-bind", "* -::*"]

@@ -32,6 +32,7 @@ pub mod script;
 pub mod function;
 pub mod table;
 pub mod handlers;
+pub mod sentinel;
 
 use crate::config::Config;
 use crate::coordinator::Coordinator;
@@ -71,6 +72,7 @@ use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 use step::Step;
 
 /// The version of Redis whose behaviour we answer with: clients read features off it.
@@ -97,6 +99,8 @@ pub struct Server {
     pub config: ArcSwap<Config>,
     /// Everyone connected.
     pub clients: Arc<Clients>,
+    /// The clients of the Sentinel port.
+    pub sentinel_clients: Arc<Clients>,
     /// The keys that clients have cached.
     pub tracker: Arc<Tracker>,
     /// Everyone who can log in.
@@ -195,6 +199,7 @@ impl Server {
             users: Users::new(&config),
             config: ArcSwap::from_pointee(config),
             clients,
+            sentinel_clients: Clients::new(),
             tls,
             cluster_maps: ClusterMapCache::default(),
             pause: Pause::default(),
@@ -241,6 +246,11 @@ impl Server {
     /// Whether the node is about to stop.
     pub fn is_stopping(&self) -> bool {
         self.stopping.load(Ordering::Relaxed)
+    }
+
+    /// How long a script may run on a stopping node, which still serves its clients while they move to other nodes.
+    pub fn shutdown_grace(&self) -> Duration {
+        Duration::from_millis(self.config.load().shutdown_drain_ms) + Duration::from_millis(500)
     }
 
     /// The node stops: clients that have a choice should go elsewhere.

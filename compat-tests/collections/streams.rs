@@ -131,3 +131,39 @@ fn a_stream_dumped_by_redis_is_restored() {
         ],
     );
 }
+
+#[test]
+fn lag_counts_only_the_entries_that_trimming_has_left() {
+    let cluster = Cluster::single(&[]);
+    let mut connection = cluster.connect(0);
+    connection.done("XGROUP CREATE s g 0 MKSTREAM");
+    pipeline(&mut connection, (1..=9).map(|id| format!("XADD s {id} job x")));
+    let read = "XREADGROUP GROUP g ann COUNT 2 STREAMS s >";
+    for (command, lag) in [
+        (read, 7),
+        ("XTRIM s MAXLEN 3", 3),
+        (read, 1),
+        (read, 0),
+        ("XADD s 10 job x", 1),
+        ("XTRIM s MAXLEN 0", 0),
+        ("XADD s 11 job x", 1),
+        (read, 0),
+    ] {
+        connection.done(command);
+        assert_eq!(connection.done("XINFO GROUPS s").items()[0].items()[11].integer(), lag, "after {command}");
+    }
+}
+
+#[test]
+fn all_blocked_consumers_get_an_error_when_their_stream_expires() {
+    let cluster = Cluster::start(5, &[]);
+    cluster.connect(0).done("XGROUP CREATE s g $ MKSTREAM");
+    let mut consumers = [0, 0, 1, 2, 3, 4].map(|at| cluster.connect(at));
+    consumers.iter_mut().for_each(|consumer| consumer.send_lines(&["XREADGROUP GROUP g ann BLOCK 15000 STREAMS s >"]));
+    let has_blocked = |at| !cluster.connect(at).done("INFO clients").text().contains("\nblocked_clients:0");
+    wait::until("the consumers are blocked", 10, || (0..5).all(has_blocked));
+    cluster.connect(0).done("PEXPIRE s 1500");
+    for mut consumer in consumers {
+        assert!(consumer.receive().unwrap().error().starts_with("NOGROUP "));
+    }
+}

@@ -23,6 +23,7 @@ mod options;
 pub mod policy;
 pub mod restore;
 pub mod ring;
+pub mod snapshot;
 
 use crate::command::CommandContext;
 use crate::command::arguments::target::{Target, got_one, or_reply, string, told};

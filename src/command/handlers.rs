@@ -259,6 +259,7 @@ const HANDLERS: &[(&str, Handler)] = &[
     ("dyn.dump", dynamis::backup::dump),
     ("dyn.restore", dynamis::restore::restore),
     ("dyn.restoring", dynamis::restore::restoring),
+    ("dyn.snapshot", dynamis::snapshot::snapshot),
     ("dyn.stable", dynamis::backup::stable),
     ("dyn.backedup", dynamis::backup::backed_up),
     ("dyn.restoredfrom", dynamis::backup::restored_from),

@@ -2,7 +2,8 @@
 //!
 //! # Contract
 //! `DYN.SCAN` and `DYN.DUMP` read a majority of the home nodes, whatever the policy says. Fallback nodes never count,
-//! because they would report a key as absent whose home nodes are down.
+//! because they would report a key as absent whose home nodes are down. After [`DYN.SNAPSHOT`](super::snapshot), they
+//! read that snapshot.
 
 use crate::command::arguments::target::{Target, got_one, or_reply, told};
 use crate::command::arguments::{integer, is, syntax_error};
@@ -12,6 +13,7 @@ use crate::command::rdb::record::Record;
 use crate::command::step::{Outcomes, Step, Then};
 use crate::command::{CommandContext, Server, done, failure};
 use crate::coordinator::scan::Scan;
+use crate::coordinator::snapshot::state::Snapshot;
 use crate::domain::key::{SLOTS, Slots, StorageKey};
 use crate::domain::object::digest::Digest;
 use crate::dynamo::message::operation::{Failure, MAJORITY_OF_HOMES, OperationKind, Outcome};
@@ -43,9 +45,9 @@ pub fn cursor_at(position: &Position) -> String {
 }
 
 /// Identifies the contents of a database. It changes when the database is flushed or swapped.
-pub fn generation(server: &Server, stored: u8) -> String {
+pub fn generation(server: &Server, snapshot: Option<&Snapshot>, stored: u8) -> String {
     let coordinator = &server.coordinator;
-    format!("{:x}-{stored}-{:x}", coordinator.view().cluster_id, coordinator.replica().flush_digest(stored))
+    format!("{:x}-{stored}-{:x}", coordinator.view().cluster_id, coordinator.flush_digest(snapshot, stored))
 }
 
 /// The seconds since the last complete backup began.
@@ -88,8 +90,11 @@ fn scan_from(context: &CommandContext, arguments: &[Bytes]) -> Result<Step, Repl
             _ => return Err(syntax_error()),
         };
     }
-    let (server, stored) = (context.server.clone(), context.session.stored());
-    let mut scan = Scan::new(&server.coordinator, stored, Some(MAJORITY_OF_HOMES), slots, 0).starting_at(from);
+    let (server, snapshot) = (context.server.clone(), context.session.acks.snapshot());
+    let stored = context.session.backup_databases().stored(context.session.database);
+    let mut scan = Scan::new(&server.coordinator, stored, Some(MAJORITY_OF_HOMES), slots, 0)
+        .starting_at(from)
+        .in_snapshot(snapshot.clone());
     Ok(Step::Wait(Box::pin(async move {
         let mut keys = Vec::new();
         for _ in 0..STEPS_MAX {
@@ -108,7 +113,7 @@ fn scan_from(context: &CommandContext, arguments: &[Bytes]) -> Result<Step, Repl
         let cursor = scan.position().map_or_else(|| "0".to_owned(), cursor_at);
         Reply::Array(vec![
             Reply::text(cursor),
-            Reply::text(generation(&server, stored)),
+            Reply::text(generation(&server, snapshot.as_deref(), stored)),
             Reply::Array(listed.collect()),
         ])
     })))
@@ -116,10 +121,10 @@ fn scan_from(context: &CommandContext, arguments: &[Bytes]) -> Result<Step, Repl
 
 /// `DYN.DUMP key [SMALL | CURSOR cursor]`: the key's digest and its [`Record`], from one read; or nil.
 pub fn dump(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    or_reply(Target::named(context, &arguments[1]).and_then(|target| match &arguments[2..] {
+    or_reply(Target::for_backup(context, &arguments[1]).and_then(|target| match &arguments[2..] {
         [] => Ok(dump_whole(target, OperationKind::Get)),
         [option] if is(option, "SMALL") => {
-            let read = large_record::read_if_small(&context.server.coordinator, target.key());
+            let read = large_record::read_if_small(&context.server.coordinator, &context.session.acks, target.key());
             Ok(dump_whole(target, read))
         }
         [option, cursor] if is(option, "CURSOR") => dump_piece(context, target.key(), integer(cursor)?),
@@ -127,8 +132,7 @@ pub fn dump(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     }))
 }
 
-fn dump_whole(mut target: Target, read: OperationKind) -> Step {
-    target.r = Some(MAJORITY_OF_HOMES);
+fn dump_whole(target: Target, read: OperationKind) -> Step {
     let (key, allowance) = (target.key().clone(), target.allowance.clone());
     let reply = move |outcomes: Outcomes, now_ms| {
         if let [Outcome::Edited(_)] = outcomes[..] {
@@ -158,13 +162,15 @@ fn dump_piece(context: &mut CommandContext, key: &StorageKey, cursor: i64) -> Re
     let dump = context.session.dump.as_mut().filter(|dump| dump.key == *key && dump.cursor == cursor);
     let dump = dump.ok_or_else(|| Reply::error("ERR invalid cursor"))?;
     dump.cursor += 1;
+    let acks = context.session.acks.clone();
+    acks.snapshot().inspect(|snapshot| snapshot.note_use());
     let (pieces, coordinator, key) = (dump.pieces.clone(), context.server.coordinator.clone(), key.clone());
     Ok(Step::Wait(Box::pin(async move {
         if let Some(slots) = coordinator.replica().fenced(&key) {
             return failure::reply_to_read(Failure::DataLost { slots });
         }
         // The read starts only now, so that it sees the connection's earlier writes.
-        match pieces.lock().await.get_or_insert_with(|| large_record::start(&coordinator, &key)).recv().await {
+        match pieces.lock().await.get_or_insert_with(|| large_record::start(&coordinator, &acks, &key)).recv().await {
             None => Reply::error(format!("TRYAGAIN {}; start again from cursor 0", large_record::INTERRUPTED)),
             Some(piece) if piece.bytes.is_empty() && cursor == 0 => Reply::Null,
             Some(RecordPiece { digest, bytes, is_last }) => Reply::Array(vec![

@@ -2,7 +2,7 @@
 
 use super::argument::{Argument, block, integer, key, one_of, string, token, unix_time};
 use super::build::command;
-use super::flag::{ADMIN, DENYOOM, FAST, LOADING, NO_MULTI, READONLY, SKIP_SLOWLOG, WRITE};
+use super::flag::{ADMIN, DENYOOM, FAST, LOADING, NO_MULTI, NOSCRIPT, READONLY, SKIP_SLOWLOG, WRITE};
 use super::{Command, Group};
 
 const KEY: Argument = key("key");
@@ -79,6 +79,13 @@ pub(super) const COMMANDS: &[Command] = &[
     command("dyn.restoring", -1, ADMIN, Group::Dynamis)
         .help(SINCE, "Returns or sets the ID of the backup that is being restored into an empty cluster.")
         .takes_arguments(&[string("backup-id").optional()]),
+    command("dyn.snapshot", -2, ADMIN | NO_MULTI | NOSCRIPT, Group::Dynamis)
+        .tips(&["nondeterministic_output"])
+        .help(SINCE, "Creates, selects or releases a snapshot of the cluster for DYN.SCAN and DYN.DUMP.")
+        .takes_arguments(&[one_of(
+            "action",
+            &[token("create", "CREATE"), string("use-id").after("USE"), string("release-id").after("RELEASE")],
+        )]),
     command("dyn.stable", 2, NO_MULTI, Group::Dynamis)
         .help(SINCE, "Waits until every earlier write is on the disks of all its home nodes.")
         .takes_arguments(&[integer("timeout-ms")]),

@@ -51,9 +51,13 @@ pub enum RequestKind {
     ForwardLocked = 17,
     /// Like [`RequestKind::Put`], from a transaction that holds the locks of the keys.
     PutLocked = 18,
+    /// A list of key hashes. The response lists their [access scores](crate::dynamo::eviction::accesses).
+    Accesses = 19,
+    /// A request about a snapshot: [`super::snapshot`].
+    Snapshot = 27,
 }
 
-const ALL: [RequestKind; 20] = [
+const ALL: [RequestKind; 22] = [
     RequestKind::Replicate,
     RequestKind::Forward,
     RequestKind::Count,
@@ -74,6 +78,8 @@ const ALL: [RequestKind; 20] = [
     RequestKind::Status,
     RequestKind::ForwardLocked,
     RequestKind::PutLocked,
+    RequestKind::Accesses,
+    RequestKind::Snapshot,
 ];
 
 impl RequestKind {
