@@ -221,3 +221,24 @@ fn a_wiped_node_fills_up_and_serves() {
         alone.run("GET key:3").to_string() == "\"new-3\"" && alone.run("GET key:1999").to_string() == "\"old-1999\""
     });
 }
+
+/// At the lowest background rate, anti-entropy between the two healthy nodes uses up their whole budget.
+#[test]
+fn throttled_anti_entropy_does_not_starve_a_rebuild() {
+    let mut cluster = Cluster::start_linked(3, &[("background-latency-target-ms", "1")], 0);
+    cluster.links().set_round_trip(&[0], &[1], 40);
+    let mut connections = [cluster.connect(0), cluster.connect(1)];
+    let mut write = || connections.iter_mut().for_each(|connection| drop(connection.run("INCR counter")));
+    cluster.nodes[2].kill9();
+    std::fs::remove_dir_all(cluster.nodes[2].dir.join("objects")).expect("the store can be removed");
+    wait::until("the background rate is at its minimum", 30, || {
+        write();
+        (0..2).all(|node| cluster.info(node, "background_budget") == 2 << 20)
+    });
+    cluster.start_all();
+    wait::until("the node is rebuilt", WHOLE_WITHIN_SECONDS, || {
+        write();
+        cluster.info(2, "rebuilding") == 0
+    });
+    assert_eq!(cluster.info(2, "disk_losses"), 1);
+}

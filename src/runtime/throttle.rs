@@ -79,7 +79,7 @@ impl Default for RepairThrottle {
 }
 
 impl RepairThrottle {
-    /// Applies `throttle-latency-target-ms` and `throttle-bytes-per-s-max`.
+    /// Applies `background-latency-target-ms` and `background-bytes-per-s-max`.
     pub fn set(&self, target_ms: u64, bytes_per_s_max: u64) {
         let settings = Settings { target_us: target_ms.saturating_mul(1000), bytes_per_s_max };
         self.limit.lock().set(settings, self.now_ms());
