@@ -181,9 +181,10 @@ fn replicate(coordinator: &Arc<Coordinator>, requests: Vec<data::Request>, are_p
     let replica = &coordinator.replica;
     let reading = replica.fetch_ahead(requests.iter().map(data::Request::key));
     let is_slow = requests.iter().any(|request| replica.is_slow(request));
+    let refuses_large = are_puts && answer.is_caller_current();
     if !is_slow && reading.is_none() && indexed_keys(&requests).all(|key| replica.index_state(key) != IndexState::Cold)
     {
-        return serve(coordinator, requests, are_puts, move |body| answer.send(body));
+        return serve(coordinator, requests, are_puts, refuses_large, move |body| answer.send(body));
     }
     let (epoch, coordinator) = (replica.in_flight.enter(), coordinator.clone());
     spawn(async move {
@@ -196,7 +197,8 @@ fn replicate(coordinator: &Arc<Coordinator>, requests: Vec<data::Request>, are_p
                 coordinator.replica.load_index(key).await;
             }
             let (respond, responded) = tokio::sync::oneshot::channel();
-            let serving = move || serve(&coordinator, requests, are_puts, move |body| drop(respond.send(body)));
+            let serving =
+                move || serve(&coordinator, requests, are_puts, refuses_large, move |body| drop(respond.send(body)));
             if is_slow {
                 drop(spawn_blocking(serving).await)
             } else {
@@ -226,6 +228,7 @@ fn serve(
     coordinator: &Arc<Coordinator>,
     requests: Vec<data::Request>,
     are_puts: bool,
+    refuses_large: bool,
     respond: impl FnOnce(Vec<u8>) + Send + 'static,
 ) {
     let view = coordinator.view();
@@ -238,7 +241,7 @@ fn serve(
         takes_hints: view.is_in_ring(view.me),
         is_copying: copies.then_some(&is_copying),
         read_bytes_max: coordinator.memory.request_bytes_max(),
-        refuses_large: are_puts && answer.is_caller_current(),
+        refuses_large,
     };
     let served = coordinator.clone();
     let runtime = tokio::runtime::Handle::current();

@@ -138,14 +138,14 @@ impl Indexed {
             },
             AccessPattern::Repeated(count) => {
                 let mut random = random(request.seed);
-                members = self.sample(std::iter::repeat_with(|| random(length)).take(admit(count)?))?;
+                members = self.members_at_ranks(std::iter::repeat_with(|| random(length)).take(admit(count)?))?;
                 let mut all = request.arguments.clone();
                 *all.get_mut(2)? = count.to_string().into();
                 arguments = Some(all);
             }
             AccessPattern::Drawn(count) if count >= length && self.is_integer_set() => members = self.integers(),
             AccessPattern::Drawn(count) => {
-                members = self.sample(drawn(request.seed, admit(count.min(length))?, length).into_iter())?
+                members = self.members_at_ranks(drawn(request.seed, admit(count.min(length))?, length).into_iter())?
             }
             AccessPattern::Least(count) if is_scored => members = self.scored(0..admit(count.min(length))?),
             AccessPattern::Greatest(count) if is_scored => {
@@ -211,7 +211,7 @@ impl Indexed {
     }
 
     /// The members at random ranks. A large sample touches most pages, so it does not cache them.
-    fn sample(&self, ranks: impl Iterator<Item = usize>) -> Option<Vec<Member>> {
+    fn members_at_ranks(&self, ranks: impl Iterator<Item = usize>) -> Option<Vec<Member>> {
         let mut ranks: Vec<(usize, usize)> = ranks.zip(0..).collect();
         if ranks.len() <= CACHED_SAMPLE_MAX {
             return Some(ranks.into_iter().flat_map(|(rank, _)| self.members(rank..rank + 1)).collect());
