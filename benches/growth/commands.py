@@ -136,7 +136,7 @@ class Walk:
         """Reports the cheapest of a few rounds, because background work easily outweighs these commands."""
         rounds: list[Result] = []
         while len(rounds) < ROUNDS and all(earlier.cpu_s < 1 for earlier in rounds):
-            requests = [self.request(line, in_script) for _ in range(REPEATS)]
+            requests = [self.request(steps(line)[1], in_script) for _ in range(REPEATS)]
             rounds.append(self.rig.measure(partial(self.rig.send_each, requests), settles=False))
         worst = max(rounds, key=lambda result: (result.error, result.slowest_ms))
         worst.cpu_s = min(result.cpu_s for result in rounds) / REPEATS

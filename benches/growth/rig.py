@@ -24,6 +24,7 @@ importlib.machinery.SourceFileLoader("versus", versus.__file__).exec_module(vers
 TIMEOUT_S = 90
 BYSTANDER_PAUSE_S = 0.02
 POLL_S = 0.05
+SETTLING_S_MAX = 15
 # The nodes are idle when they use less than this share of a core, beyond what they use without any work.
 IDLE_SHARE = 0.1
 END = b"end-of-replies\r\n"
@@ -74,7 +75,8 @@ class Rig(ExitStack):
         self.system = versus.dynamis_many(scratch, "everysec", 3, settings)
         self.callback(self.stop)
         self.system.wait_until(lambda: all(versus.ask(port, "MSET", "a", "1", "b", "1") == "OK" for port in self.system.ports), "writes")
-        before = self.system.rest()
+        time.sleep(0.5)
+        before = self.system.cpu_s()
         time.sleep(0.5)
         self.idle_share: float = (self.system.cpu_s() - before) / 0.5
 
@@ -100,9 +102,9 @@ class Rig(ExitStack):
         return self.send(b"INFO everything\r\n", node).decode().partition(f"\n{field}:")[2].split()[0]
 
     def settle(self, quiet_s: float = POLL_S) -> None:
-        """Waits until the nodes have been idle for `quiet_s`, or for at most the timeout."""
+        """Waits until the nodes have been idle for `quiet_s`, but not indefinitely."""
         start = busy = time.monotonic()
-        while time.monotonic() < min(busy + quiet_s, start + TIMEOUT_S):
+        while time.monotonic() < min(busy + quiet_s, start + SETTLING_S_MAX):
             before = self.system.cpu_s()
             time.sleep(POLL_S)
             if self.system.cpu_s() - before > (IDLE_SHARE + self.idle_share) * POLL_S:

@@ -18,6 +18,7 @@ mod entry;
 mod bulk_load;
 mod encoded_leaf;
 mod eviction;
+mod filter;
 mod node;
 mod page;
 mod pager;
@@ -161,7 +162,8 @@ impl<T: Entry> RankedMap<T> {
         self.pager.dropped(usize::MAX, usize::MAX);
         let mut children = vec![&self.root];
         while let Some(child) = children.pop() {
-            self.pager.loaded(child.encoded.get().map_or(0, |leaf| leaf.memory_bytes()), 0);
+            self.pager
+                .loaded(child.encoded.get().map_or(0, |leaf| leaf.memory_bytes()), usize::from(child.filter.is_some()));
             self.pager.loaded(child.patch.as_ref().map_or(0, |patch| patch.size().memory_bytes), 0);
             match child.node.get().map(|node| &**node) {
                 Some(Node::Branch(branch)) => {

@@ -2,6 +2,7 @@
 //! entry that it finds.
 
 use super::entry::{Entry, Key};
+use super::filter::Filter;
 use crate::util::codec::{self, Damaged, Reader};
 use bytes::Bytes;
 use std::sync::atomic::AtomicUsize;
@@ -31,6 +32,16 @@ impl EncodedLeaf {
 
     pub(super) fn is_hot(&self) -> bool {
         self.lookups.load(Relaxed) >= LOOKUPS_MAX
+    }
+
+    pub(super) fn filter<T: Entry>(&self) -> Result<Filter, Damaged> {
+        let (mut reader, mut filter) = (Reader::new(&self.page), Filter::new(self.page.len()));
+        reader.u8()?;
+        for _ in 0..reader.u32()? {
+            filter.add(reader.u64()?, 0);
+            T::skip(&mut reader)?;
+        }
+        Ok(filter)
     }
 
     pub(super) fn get<T: Entry>(&self, key: Key<'_>) -> Result<Option<T>, Damaged> {

@@ -14,6 +14,7 @@
 use super::Key;
 use super::encoded_leaf::EncodedLeaf;
 use super::entry::Entry;
+use super::filter::Filter;
 use super::pager::{Pager, Size};
 use super::patch::{Change, Patch};
 use crate::util::codec::{self, Damaged, Reader, put_bytes, put_count, put_u8, put_u64};
@@ -66,6 +67,8 @@ pub(super) struct Child<T> {
     pub(super) node: OnceLock<Arc<Node<T>>>,
     /// A leaf's page, without the patch.
     pub(super) encoded: OnceLock<Arc<EncodedLeaf>>,
+    /// Covers both the page and the patch. Only a leaf that has been searched in its encoded form has one.
+    pub(super) filter: Option<Arc<Filter>>,
     /// Whether the node was used since the last eviction pass.
     pub(super) is_used: AtomicBool,
 }
@@ -318,7 +321,7 @@ impl<T: Entry> Node<T> {
 
 impl<T> Clone for Child<T> {
     fn clone(&self) -> Child<T> {
-        let Child { separator, length, page, patch, node, encoded, is_used } = self;
+        let Child { separator, length, page, patch, node, encoded, filter, is_used } = self;
         let is_used = is_used.load(Relaxed).into();
         Child {
             separator: separator.clone(),
@@ -327,6 +330,7 @@ impl<T> Clone for Child<T> {
             patch: patch.clone(),
             node: node.clone(),
             encoded: encoded.clone(),
+            filter: filter.clone(),
             is_used,
         }
     }
@@ -350,6 +354,7 @@ impl<T: Entry> Child<T> {
             patch: None,
             node: OnceLock::new(),
             encoded: OnceLock::new(),
+            filter: None,
             is_used: false.into(),
         }
     }
@@ -384,14 +389,22 @@ impl<T: Entry> Child<T> {
             pager.freed.push(page);
             pager.dirty += node.size();
             pager.dropped(self.encoded.take().map_or(0, |leaf| leaf.memory_bytes()), 0);
+            pager.dropped(0, usize::from(self.filter.take().is_some()));
             pager.removed(self.patch.take().map(|patch| patch.size()).unwrap_or_default());
         }
         Some(node)
     }
 
-    /// Evicts the encoded leaf, and returns the memory that this frees.
-    pub(super) fn drop_encoded(&mut self) -> usize {
-        self.encoded.take().map_or(0, |leaf| leaf.memory_bytes())
+    /// Replaces the encoded leaf with a filter, and returns the memory that the leaf used.
+    pub(super) fn drop_encoded(&mut self, pager: &Pager) -> usize {
+        let Some(leaf) = self.encoded.take() else { return 0 };
+        if let Ok(mut filter) = leaf.filter::<T>() {
+            for (number, change) in self.patch.iter().flat_map(|patch| &patch.changes) {
+                filter.add(*number, change.bytes());
+            }
+            pager.loaded(0, usize::from(self.filter.replace(Arc::new(filter)).is_none()));
+        }
+        leaf.memory_bytes()
     }
 
     /// Looks up a key. `is_leaf` says that this node is known to be a leaf, which need not be decoded.
@@ -418,6 +431,9 @@ impl<T: Entry> Child<T> {
 
     /// Looks up a key in a leaf's patch and page. Returns `None` if the caller should decode the leaf instead.
     fn get_encoded(&self, key: Key<'_>, pager: &Pager) -> Option<Option<Cow<'_, T>>> {
+        if self.filter.as_ref().is_some_and(|filter| !filter.may_have(key.0)) {
+            return Some(None);
+        }
         if let Some(change) = self.patch.as_ref().and_then(|patch| patch.get(key)) {
             return Some(change.entry().map(Cow::Borrowed));
         }
@@ -440,10 +456,14 @@ impl<T: Entry> Child<T> {
             && self.patch.as_ref().is_none_or(|patch| patch.changes.len() < leaf_entries_max() / 2)
     }
 
-    /// The approximate size of this leaf, if it is cached in either form.
+    /// The approximate size of this leaf, if it is known without reading the page.
     fn cached_bytes(&self) -> Option<usize> {
         let encoded = || Some(self.encoded.get()?.page.len() + self.patch.as_ref().map_or(0, |patch| patch.bytes));
-        self.node.get().map(|leaf| leaf.size().bytes).or_else(encoded)
+        self.node
+            .get()
+            .map(|leaf| leaf.size().bytes)
+            .or_else(encoded)
+            .or_else(|| Some(self.filter.as_ref()?.leaf_bytes))
     }
 
     /// Whether this leaf can take `entry` in place of `old` without being split. The size is only an estimate, so the
@@ -460,6 +480,9 @@ impl<T: Entry> Child<T> {
     fn record(&mut self, number: u64, change: Change<T>, existed: bool, pager: &mut Pager) -> Option<T> {
         let (base_length, page_bytes) = (self.length, self.cached_bytes().unwrap_or(LEAF_BYTES_MAX / 2));
         self.length = self.length + usize::from(change.entry().is_some()) - usize::from(existed);
+        if let Some(filter) = self.filter.as_mut().filter(|_| !existed) {
+            Arc::make_mut(filter).add(number, change.bytes());
+        }
         let mut old = None;
         if let Some(node) = self.node.get_mut().map(Arc::make_mut) {
             pager.dropped(node.size().memory_bytes, 0);

@@ -67,9 +67,11 @@ impl<T: Entry> Child<T> {
         promised: &mut Promised,
         pager: &mut Pager,
     ) {
-        if let Some((patch, base)) = self.patch.take().zip(self.page) {
+        if let Some((patch, base)) = self.patch.clone().zip(self.page) {
             let Size { bytes, memory_bytes } = patch.size();
-            pager.dropped(memory_bytes + self.drop_encoded(), 0);
+            let encoded_bytes = self.drop_encoded(pager);
+            self.patch = None;
+            pager.dropped(memory_bytes + encoded_bytes, 0);
             pager.freed.push(base);
             let (page, pages) = (Arc::new(PatchedPage { base, patch, length: self.length }), pager.pages.clone());
             promised.memory_bytes += memory_bytes;

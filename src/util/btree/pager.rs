@@ -44,7 +44,7 @@ impl SubAssign for Size {
     }
 }
 
-/// The memory that a branch uses for each child.
+/// The memory that a branch uses for each child. A filter takes about as much, and is counted as one more child.
 const CHILD_MEMORY_BYTES: usize = 128;
 
 /// A page that can be built from an older page.

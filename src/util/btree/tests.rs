@@ -293,3 +293,21 @@ fn scattered_changes_keep_only_their_own_entries_in_memory() {
     assert!(paged.map.dirty().memory_bytes < all / 20);
     assert_eq!(paged.write_back().range(0..20_000).filter(|(_, item)| item.1 == 51).count(), 196);
 }
+
+#[test]
+fn most_absent_keys_are_ruled_out_without_reading_an_evicted_leaf() {
+    let mut paged = Paged::of((0u16..20_000).step_by(2).map(|key| (key.into(), (key.to_be_bytes(), 100))).collect());
+    paged.map = paged.write_back();
+    let look_up = |paged: &mut Paged, first: u16| {
+        let is_found = |key: &u16| paged.map.get(((*key).into(), &key.to_be_bytes())).is_some();
+        let found = (first..20_000).step_by(100).filter(is_found).count();
+        paged.map.evict(usize::MAX, paged.next);
+        (found, paged.pages.reads.swap(0, Relaxed))
+    };
+    assert_eq!(look_up(&mut paged, 0).0, 200);
+    let (found, reads) = look_up(&mut paged, 1);
+    assert!(found == 0 && reads < 30, "{reads} reads");
+    (1u16..20_000).step_by(100).for_each(|key| paged.map.insert_new(key.into(), (key.to_be_bytes(), 100)));
+    paged.write_back();
+    assert_eq!(look_up(&mut paged, 1).0, 200);
+}
