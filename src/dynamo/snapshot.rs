@@ -42,7 +42,7 @@ pub fn check_all_done(responses: Vec<(u16, Response)>) -> Result<(), Obstacle> {
     })
 }
 
-/// Evaluates a capture round. A node that lacks the disk for a snapshot is left out if `is_enough` accepts the others.
+/// Evaluates a capture round. A node whose store cannot take a snapshot is left out if `is_enough` accepts the others.
 pub fn check_captures(
     responses: Vec<(u16, Response)>,
     expected: &Layout,

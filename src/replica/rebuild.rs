@@ -64,11 +64,7 @@ impl Replica {
         self.mark_incomplete(&SlotSet::of(&[Slots::ALL]));
     }
 
-    pub(super) fn incomplete_slots(&self) -> SlotSet {
-        self.rebuild.incomplete.read(SlotSet::clone).unwrap_or_default()
-    }
-
-    pub(super) fn mark_incomplete(&self, lost: &SlotSet) {
+    fn mark_incomplete(&self, lost: &SlotSet) {
         let mut pass = self.rebuild.pass.lock();
         pass.lost_since_start.add(lost);
         self.rebuild.incomplete.change(|slots| slots.add(lost));
@@ -140,7 +136,7 @@ impl Replica {
     pub fn begin_rebuild_pass(&self) -> SlotSet {
         let mut pass = self.rebuild.pass.lock();
         pass.lost_since_start = SlotSet::default();
-        self.incomplete_slots()
+        self.rebuild.incomplete.read(SlotSet::clone).unwrap_or_default()
     }
 
     /// Ends a rebuild pass: the slots in `rebuilt` answer reads again, unless they were lost again during the pass. Blocks for a

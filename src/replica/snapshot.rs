@@ -7,14 +7,16 @@ use std::sync::Arc;
 
 impl Replica {
     /// Returns a replica with the copies that are committed now. Later writes, flushes and repairs do not affect it.
-    /// Waits for a running commit.
+    /// Waits for a running commit. Fails during a rebuild, because the snapshot would stay incomplete.
     pub fn snapshot(&self) -> Result<Replica, StorageError> {
         let disruptions = || (self.flushes.version(), self.losses_found());
-        let (before, incomplete) = (disruptions(), self.incomplete_slots());
+        let before = disruptions();
+        if self.is_rebuilding() {
+            return Err(StorageError::Read { why: "lost data is still being rebuilt".to_owned() });
+        }
         let mut snapshot =
             Replica::new(Arc::new(self.store.snapshot()?), self.tag, self.clock.clone(), Hlc(0), u32::MAX);
         snapshot.apply_flush(&self.flush_vectors());
-        snapshot.mark_incomplete(&incomplete);
         snapshot.snapshot_databases = Some(std::array::from_fn(|database| !self.has_never_held(database as u8)));
         if disruptions() != before {
             return Err(StorageError::Read { why: "data was flushed or lost while the snapshot was taken".to_owned() });

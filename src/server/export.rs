@@ -3,8 +3,8 @@
 //! The reply is `$EOF:`, a random mark and a line break, then the file, and then the mark again.
 //!
 //! # Contract
-//! - The file is a [snapshot](crate::coordinator::snapshot) of the cluster. If none can be taken, it has the guarantees
-//!   of a degraded backup. It contains each key at most once.
+//! - The file is a [snapshot](crate::coordinator::snapshot) of the cluster. If none can be taken or kept, it has the
+//!   guarantees of a degraded backup. It contains each key at most once.
 //! - After any failure, the connection closes without the second mark, so a short file cannot pass for a complete one.
 //! - Keys are read only as fast as the client and the background budget allow.
 
@@ -130,11 +130,14 @@ impl Export<'_> {
         let snapshot = self.session.acks.snapshot();
         let databases = snapshot.as_ref().map_or_else(|| coordinator.databases(), |snapshot| snapshot.layout.databases);
         for index in (0..DATABASES).filter(|_| !self.session.export.omits_keys) {
-            let (stored, before) = (databases.stored(index), generation(server, None, databases.stored(index)));
+            let (stored, before) =
+                (databases.stored(index), generation(server, snapshot.as_deref(), databases.stored(index)));
             self.file.select(index);
             let scan = Scan::new(coordinator, stored, Some(MAJORITY_OF_HOMES), slots.clone(), 0);
-            self.send_database(scan.in_snapshot(snapshot.clone())).await?;
-            if snapshot.is_none() && generation(server, None, coordinator.databases().stored(index)) != before {
+            self.send_database(scan).await?;
+            if self.session.acks.snapshot().is_none()
+                && generation(server, None, coordinator.databases().stored(index)) != before
+            {
                 return Err(format!("database {index} was flushed or swapped meanwhile; start the export again"));
             }
         }
@@ -144,6 +147,7 @@ impl Export<'_> {
 
     async fn send_database(&mut self, mut scan: Scan) -> Result<(), String> {
         while !scan.is_over() {
+            scan = scan.in_snapshot(self.session.acks.snapshot());
             let mut keys: Vec<StorageKey> = match scan.list(usize::MAX).await {
                 Ok(merged) => merged.keys.into_iter().map(|(key, _)| key).collect(),
                 Err(failed) => {
@@ -235,8 +239,16 @@ impl Export<'_> {
         self.send(piece).await
     }
 
-    /// Waits before a retry, unless reads have failed for too long.
+    /// Waits before a retry, unless reads have failed for too long. Switches to the live data if the snapshot is gone.
     async fn wait_after(&mut self, failed: Failure) -> Result<(), String> {
+        if let Some(snapshot) = self.session.acks.snapshot()
+            && self.server.coordinator.open_snapshot(snapshot.id).await.is_none()
+        {
+            tracing::warn!(
+                "an RDB export is not from one point in time, because too many nodes have dropped its snapshot"
+            );
+            self.session.acks.set_snapshot(None);
+        }
         let is_over =
             self.failing_since.get_or_insert_with(Instant::now).elapsed() >= RETRY_MAX || self.server.is_stopping();
         match failure::reply_to_read(failed) {

@@ -102,6 +102,23 @@ fn an_export_with_one_of_three_nodes_down_is_exact() {
 }
 
 #[test]
+fn an_export_that_loses_its_snapshot_continues_with_the_live_data() {
+    let (cluster, tools) = (Cluster::single(&[]), Tools::new());
+    let (mut connection, node, file) = (cluster.connect(0), &cluster.nodes[0], tools.0.path().join("dump.rdb"));
+    fill(&mut connection, 10_000);
+    connection.done("DYN.BACKGROUND RATE export 65536");
+    thread::scope(|scope| {
+        scope.spawn(|| redis_cli(node.address, &["--rdb", file.to_str().unwrap()]).expect_well("the export"));
+        wait_for_snapshots(&cluster, 1);
+        connection.done("CONFIG SET free-space-min-bytes 100000gb");
+        wait::until("the export has noticed the loss", 30, || node.log().contains("not from one point in time"));
+        connection.done("CONFIG SET free-space-min-bytes 0");
+        connection.done("DYN.BACKGROUND RATE export 0");
+    });
+    assert_eq!(tools.load("import dump.rdb", node).done("DBSIZE").integer(), 10_000);
+}
+
+#[test]
 fn a_backup_without_a_snapshot_is_complete_but_degraded() {
     let (mut cluster, tools) = (Cluster::single(&[]), Tools::new());
     fill(&mut cluster.connect(0), 2000);

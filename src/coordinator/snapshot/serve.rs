@@ -157,7 +157,7 @@ async fn poll_until(deadline: Instant, condition: impl Fn() -> bool) -> bool {
 
 /// Describes a copy without reading its large values or the pages of a large collection.
 fn inspect(replica: &Replica, key: &StorageKey) -> Option<CopyInfo> {
-    if replica.moves_in_pieces(key) && !replica.is_incomplete(key) {
+    if replica.moves_in_pieces(key) {
         let (summary, _) = replica.describe(key).ok()?;
         return Some(CopyInfo { digest: summary.digest, bytes: replica.decoded_bytes(key) as u64, is_large: true });
     }

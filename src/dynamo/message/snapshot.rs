@@ -83,7 +83,7 @@ pub enum Response {
     Holds(Box<Layout>),
     /// An encoded [`KeysPage`](super::keys::KeysPage).
     Keys(Bytes),
-    /// One entry for each key, which is `None` if the copy is damaged or incomplete.
+    /// One entry for each key, which is `None` if the copy is damaged.
     Copies(Vec<Option<CopyInfo>>),
     /// The encoded object of each key, or `None` if it cannot be read.
     Objects(Vec<Option<Bytes>>),
