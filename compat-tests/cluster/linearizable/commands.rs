@@ -16,6 +16,7 @@
 /// The write commands that are not sent, and why.
 pub const EXEMPT: &[(&str, &str)] = &[
     ("DYN.SET DYN.DEL", "they keep concurrent writes as siblings"),
+    ("DYN.RESTORE", "only the restore and import tools send it, and Redis has no such command to compare with"),
     ("FLUSHDB FLUSHALL SWAPDB", "they have no key, and reach the nodes one by one"),
     ("FUNCTION|LOAD FUNCTION|DELETE FUNCTION|FLUSH FUNCTION|RESTORE", "they change libraries, not keys"),
 ];
