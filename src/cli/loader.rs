@@ -128,6 +128,10 @@ impl Loader {
         match steps::unexpired(record, wall_ms()) {
             Some(record) => self.enqueue(Pending { number, database, record, was_in_doubt: false })?,
             None => {
+                if self.unfinished.contains(database, &key) {
+                    // The pieces that were written after the key expired have no expiry time.
+                    self.cluster.call(database, &[&b"DEL"[..], &key])?;
+                }
                 self.unfinished.complete(database, &key);
                 self.counts.expired += 1;
             }
@@ -287,14 +291,17 @@ impl Loader {
         others.iter().filter(|(count, _)| **count > 0).for_each(|(count, what)| text += &format!(" {count} {what}."));
         if let count @ 1.. = self.unfinished.count() {
             fields["incomplete"] = json!(count);
-            text +=
-                &format!("\n{count} keys are incomplete. In each database, the set {} lists them.", unfinished::SET);
+            text += &format!(
+                "\n{count} keys are incomplete. In each database, the set {} lists them; \
+                 load them again, or delete them and the set.",
+                unfinished::SET
+            );
         }
         if skipped + failed > 0 {
             fields["report"] = json!(self.report_path().to_string_lossy());
             text += &format!("\n{} lists the skipped and refused ones.", self.report_path().display());
         }
-        Ok(Summary { text, fields, status: u8::from(*failed > 0) })
+        Ok(Summary { text, fields, status: u8::from(*failed > 0 || self.unfinished.count() > 0) })
     }
 }
 

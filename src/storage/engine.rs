@@ -176,6 +176,11 @@ pub trait Engine: Send + Sync + 'static {
         false
     }
 
+    /// Whether so many memtables wait for their flush that commits are delayed.
+    fn is_behind(&self) -> bool {
+        false
+    }
+
     /// Pauses compaction or limits its rate (0 means unlimited). Merges that prevent a write stall are exempt.
     fn steer_compaction(&self, _is_paused: bool, _bytes_per_s: u64) {}
 

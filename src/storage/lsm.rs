@@ -349,6 +349,10 @@ impl Engine for DiskEngine {
         self.log.try_lock().is_some_and(|log| self.state.is_full(log.bytes())) && !self.state.has_room()
     }
 
+    fn is_behind(&self) -> bool {
+        self.state.is_behind()
+    }
+
     fn steer_compaction(&self, is_paused: bool, bytes_per_s: u64) {
         self.state.tables.objects().steer(is_paused, bytes_per_s);
     }

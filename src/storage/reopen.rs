@@ -100,6 +100,10 @@ impl Engine for Reopenable {
         self.with(|engine| Ok(engine.is_full())).unwrap_or_default()
     }
 
+    fn is_behind(&self) -> bool {
+        self.with(|engine| Ok(engine.is_behind())).unwrap_or_default()
+    }
+
     fn steer_compaction(&self, is_paused: bool, bytes_per_s: u64) {
         // The caller repeats this call, so a closed engine gets the setting after it reopens.
         let _ = self.with(|engine| {

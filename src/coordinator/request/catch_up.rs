@@ -5,8 +5,8 @@
 //! # Contract
 //! - A missing change is nearly always in transit, because writes to one key can overtake each other. Catch-up
 //!   therefore waits briefly for it first, up to three times.
-//! - At most one transfer runs per key and home node, and at most [`TRANSFERS_MAX`] in total, which bounds their
-//!   memory.
+//! - At most one transfer runs per key and home node, and at most [`TRANSFERS_MAX`] start at a time. A slow one
+//!   stops counting, unless it is with a node of the previous release and therefore holds the whole collection.
 //! - The operation that starts a transfer learns that it is complete. An operation that joins later learns only that a
 //!   transfer has ended, which may have started before its own request.
 
@@ -125,12 +125,22 @@ impl Coordinator {
                 return CaughtUp::Perhaps;
             }
         };
-        let Ok(_permit) = self.catch_ups.permits.acquire().await else { return CaughtUp::Failed };
+        let Ok(permit) = self.catch_ups.permits.acquire().await else { return CaughtUp::Failed };
         let (Some(link), key) = (&node.link, &waiting.key) else { return CaughtUp::Failed };
         let conflict = view.policies[usize::from(key.database())].conflict;
-        let transferred = match waiting.lagging {
-            Lagging::Own => Box::pin(Fetch::new(&self.replica, link, key, conflict).any()).await,
-            Lagging::Other(home) => Box::pin(send(&self.replica, link, key, Offer::CatchUp(home))).await,
+        let mut transfer = Box::pin(async {
+            match waiting.lagging {
+                Lagging::Own => Fetch::new(&self.replica, link, key, conflict).any().await,
+                Lagging::Other(home) => send(&self.replica, link, key, Offer::CatchUp(home)).await,
+            }
+        });
+        let transferred = match tokio::time::timeout(self.request_timeout() / 2, &mut transfer).await {
+            Ok(transferred) => transferred,
+            Err(_) => {
+                // A transfer in pieces may take minutes, and its receiver bounds its memory. Other keys must not wait for it.
+                let _permit = link.is_outdated().then_some(permit);
+                transfer.await
+            }
         };
         drop(leader);
         if transferred.is_ok() { CaughtUp::Fully } else { CaughtUp::Failed }

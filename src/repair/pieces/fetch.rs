@@ -116,10 +116,13 @@ impl<'a> Fetch<'a> {
         let (mut attempts, mut is_whole) = (0, false);
         let (theirs, context) = loop {
             attempts += 1;
-            match self.attempt(is_whole).await {
+            match self.attempt(is_whole, attempts).await {
                 Err(Failed::Local(NotMerged::NeedsWhole)) if !is_whole => is_whole = true,
-                // Only a merge under the key's lock is certain to end while clients keep writing.
-                Err(Failed::Local(NotMerged::Raced)) if !is_whole => is_whole = attempts >= ASKED_MAX,
+                Err(Failed::Local(NotMerged::Raced)) if attempts < ASKED_MAX => {}
+                // Changes cannot be applied to a small copy that clients keep writing, so it is merged under its lock.
+                Err(Failed::Local(NotMerged::Raced)) if !is_whole && !self.replica.has_index(self.key) => {
+                    is_whole = true
+                }
                 Err(failed) if failed.is_old() && self.trust != Trust::Unchecked && attempts < ASKED_MAX => {}
                 ended => break ended?,
             }
@@ -148,7 +151,7 @@ impl<'a> Fetch<'a> {
     }
 
     /// Returns the digest and the context of the copy that it has merged.
-    async fn attempt(self, is_whole: bool) -> Result<(Digest, Context), Failed> {
+    async fn attempt(self, is_whole: bool, attempts: usize) -> Result<(Digest, Context), Failed> {
         let arrival = self.arrival();
         match open_at(self.link, self.key, is_whole).await? {
             (_, false) if self.trust == Trust::Home => Err(Failed::Remote),
@@ -156,7 +159,7 @@ impl<'a> Fetch<'a> {
             (Lent::InPieces(head, loan), _) => {
                 let version = (head.summary.digest, head.past.context.clone());
                 if !self.is_included(head.summary.clone()).await? {
-                    self.merge_pieces(*head, loan, arrival).await?;
+                    self.merge_pieces(*head, loan, arrival, attempts).await?;
                 }
                 Ok(version)
             }
@@ -180,10 +183,14 @@ impl<'a> Fetch<'a> {
         self.commit(false, move |replica, batch, key| Ok(replica.merge_included(batch, key, home, includes_it)?)).await
     }
 
-    async fn merge_pieces(self, head: Head, loan: Loan<'_>, arrival: Arrival) -> Result<(), Failed> {
+    async fn merge_pieces(self, head: Head, loan: Loan<'_>, arrival: Arrival, attempts: usize) -> Result<(), Failed> {
         let (replica, key) = (self.replica.clone(), self.key.clone());
         let mut merge =
             spawn_blocking(move || PiecewiseMerge::begin(&replica, &key, head, arrival).map(Box::new)).await??;
+        if attempts == ASKED_MAX {
+            // The local copy keeps changing, and the other copy's writes must not stay invisible for that reason.
+            merge.changes_bytes_max = usize::MAX;
+        }
         let mut next = Some(0);
         while let Some(offset) = next {
             let (piece, bytes) = loan.read(&Bytes::new(), offset, self.task.is_some()).await?;

@@ -35,11 +35,6 @@ use std::sync::atomic::Ordering;
 const OWN: usize = 0;
 const THEIRS: usize = 1;
 
-/// The most memory for the changes that a merge remembers in case the local copy changes.
-fn changes_bytes_max() -> usize {
-    4 * whole_bytes_max()
-}
-
 /// How to treat an arriving copy.
 #[derive(Clone, Copy, Debug)]
 pub struct Arrival {
@@ -168,6 +163,8 @@ pub struct PiecewiseMerge {
     staging: Staging,
     /// The changes to the local copy and their memory, until they become too many.
     changes: Option<(Delta, usize)>,
+    /// The most memory for those changes. They are needed only if the local copy changes during the merge.
+    pub changes_bytes_max: usize,
     /// The GC watermark at the start, if both copies were causally stable.
     stable_at: Option<Hlc>,
     has_members: bool,
@@ -243,6 +240,7 @@ impl PiecewiseMerge {
             snapshot,
             join: MergeJoin::new(vec![own, input]),
             outline: None,
+            changes_bytes_max: 4 * whole_bytes_max(),
             has_members: false,
             has_strings: merged.past.has_value(),
             builder: Builder::new(merged, sides.base.actor_epoch),
@@ -320,7 +318,7 @@ impl PiecewiseMerge {
             }
             changes.written.siblings.push(written);
         }
-        self.changes.take_if(|(_, bytes)| *bytes > changes_bytes_max());
+        self.changes.take_if(|(_, bytes)| *bytes > self.changes_bytes_max);
     }
 
     /// Makes the result visible. The caller submits the batch.

@@ -294,6 +294,11 @@ impl EngineState {
         held >= self.memtable_bytes || log_bytes >= (self.memtable_bytes * LOG_SHARE).min(LOG_BYTES_MAX)
     }
 
+    /// Whether commits are being delayed because flushes cannot keep up.
+    pub(super) fn is_behind(&self) -> bool {
+        self.memory.read().full.len() >= DELAYED_FROM
+    }
+
     /// The oldest segment of the log that is needed.
     pub(super) fn needed_from(&self) -> u64 {
         let memory = self.memory.read();

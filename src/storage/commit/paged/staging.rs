@@ -27,10 +27,14 @@ use bytes::Bytes;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 const PREFIX: &[u8] = b"staged:";
 /// The number of pages that one commit removes.
 const REMOVED_AT_ONCE: usize = 512;
+/// A commit waits up to ten seconds for the flushes of memtables to catch up.
+const FLUSH_POLLS_MAX: usize = 2000;
+const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 fn marker(key: &[u8], name: u64) -> Bytes {
     [PREFIX, key, &name.to_be_bytes()].concat().into()
@@ -98,6 +102,10 @@ impl Staging {
     pub fn commit(&mut self) -> Result<(), StorageError> {
         self.bytes = 0;
         self.result.clone()?;
+        // A write stall would fail the clients' writes, and the whole transfer would have to start over.
+        for _ in (0..FLUSH_POLLS_MAX).take_while(|_| self.store.shared.engine.is_behind()) {
+            std::thread::sleep(FLUSH_POLL_INTERVAL);
+        }
         self.store.wait(std::mem::take(&mut self.batch), false)
     }
 
