@@ -272,6 +272,11 @@ impl Loader {
         }
     }
 
+    /// Whether no key has been refused or left incomplete.
+    pub fn is_complete(&self) -> bool {
+        self.counts.failed == 0 && self.unfinished.count() == 0
+    }
+
     /// Ends a load that has [settled](Loader::settle).
     pub fn finish(self, started: Instant) -> Result<Summary, String> {
         self.checkpoint.remove()?;

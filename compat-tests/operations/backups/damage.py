@@ -118,6 +118,9 @@ def salvage(stage: Stage) -> None:
     expect(manage(stage, "prune", "--keep", 1).summary(), backups_deleted=3)
     assert not list(stage.repository.glob("damaged/*"))
     check(0, new)
+    manifest.unlink()
+    for refused in (restore(target), manage(stage, "verify"), manage(stage, "prune", "--keep", 1)):
+        assert f"copies/{manifest.name}" in refused.error()
 
 
 def damaged_chunk(stage: Stage) -> None:

@@ -15,6 +15,8 @@ from operations.stage import Stage
 class MockS3(ThreadingHTTPServer):
     """Has one bucket, whose objects are pairs of content and modification time."""
 
+    request_queue_size = 64
+
     def __init__(self, stage: Stage) -> None:
         super().__init__(("127.0.0.1", stage.port()), Handler)
         self.stage = stage

@@ -4,6 +4,7 @@ import hashlib
 import json
 import os
 import re
+import signal
 import tarfile
 from pathlib import Path
 
@@ -30,7 +31,7 @@ def ids(stage: Stage) -> list[str]:
 def as_released(stage: Stage) -> None:
     """Removes what release 0bff53c1 did not write."""
     for file in stage.repository.glob("backups/*.toml"):
-        text = re.sub(r"(?m)^(# |is_cluster_checked =|interrupted =).*\n", "", file.read_text())
+        text = re.sub(r"(?m)^(# |is_cluster_checked =|point_in_time =|interrupted =).*\n", "", file.read_text())
         file.write_text(f"# {hashlib.sha256(text.encode()).hexdigest()}\n{text}")
         (stage.repository / "copies" / file.name).unlink(missing_ok=True)
 
@@ -41,6 +42,7 @@ def second_run(stage: Stage) -> None:
     connection = cluster.connect()
     first = backup(cluster).summary()["id"]
     running = slow_backup(cluster, "--full")
+    running.process.send_signal(signal.SIGSTOP)
     for refused in (backup(cluster), manage(stage, "prune", "--keep", 1)):
         assert "is using" in refused.error()
     running.kill()

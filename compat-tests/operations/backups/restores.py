@@ -109,6 +109,7 @@ def lost_keys(stage: Stage) -> None:
     summary = restore(target).summary(1)
     expect(summary, written=1, expired=1, failed=1)
     assert "crowded" in (stage.folder / summary["report"]).read_text()
+    assert "another cluster" in backup(target).error(), "an incomplete cluster can displace the backup"
     restored = contents.read(target.connect())
     assert restored[0, b"plain"] == Entry("string", b"value") and (0, b"brief") not in restored
 

@@ -3,7 +3,7 @@
 use super::directory::Directory;
 use super::lease::Lease;
 use super::manifest::{Manifest, Needed, hash, is_plain};
-use super::names::{BACKUPS, COPIES, is_id, manifest_name};
+use super::names::{BACKUPS, COPIES, UNFINISHED, is_id, manifest_name};
 use super::store::{Store, Stored};
 use crate::cli::arguments::text;
 use crate::cli::progress::notice;
@@ -174,8 +174,23 @@ impl Repository {
         Ok(self.manifests(folder)?.into_keys().filter(|id| is_id(id)).collect())
     }
 
+    /// Fails if the newest backup has lost its manifest, so that an older one does not silently take its place.
+    fn check_newest_manifest(&self) -> Result<(), String> {
+        let Some(id) = self.ids(COPIES)?.pop() else { return Ok(()) };
+        // In this order, a backup that ends meanwhile appears in one of the two listings.
+        if self.ids(UNFINISHED)?.contains(&id) || self.ids(BACKUPS)?.last() >= Some(&id) {
+            return Ok(());
+        }
+        let copy = manifest_name(COPIES, &id);
+        let problem = format!("it is missing; copy {copy} there, or delete that file too to give the backup up");
+        Err(self.failed("read", &manifest_name(BACKUPS, &id), &problem))
+    }
+
     /// The IDs of the complete backups, or only the one that is asked for. There is at least one.
     pub fn chosen(&self, id: Option<&str>) -> Result<Vec<String>, String> {
+        if id.is_none() {
+            self.check_newest_manifest()?;
+        }
         let mut ids: Vec<String> = self.manifests(BACKUPS)?.into_keys().collect();
         ids.retain(|other| id.map_or(is_id(other), |id| id == other));
         match id {

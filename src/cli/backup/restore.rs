@@ -57,6 +57,7 @@ pub fn run(options: &ArgMatches) -> Result<Summary, String> {
         missing = restore_keys(&mut loader, &repository, &manifest, &selection, &damage)?;
         if selection.is_everything()
             && damage.0.is_empty()
+            && loader.is_complete()
             && let Err(error) = loader.cluster.call(0, &["DYN.RESTOREDFROM", &manifest.cluster_id])
         {
             notice(&format!("{error}; this cluster's first backup into the repository may need --new-cluster"));
@@ -91,7 +92,8 @@ fn report_shortfalls(summary: &mut Summary, manifest: &Manifest, damage: &Damage
         summary.status = 1;
         summary.text += &format!("\n{} files are damaged, and {missing} keys are known to be missing.", damage.0.len());
         losses.iter().for_each(|loss| summary.text += &format!("\n{loss}"));
-        summary.text += "\n`backup verify` shows which backups are intact, and --id restores one of them.";
+        summary.text += "\n`backup verify` shows which backups are intact, and --id restores one of them. Flush \
+            the restored databases first, because a second restore keeps the keys that this one has written.";
     }
     summary.fields["degraded"] = json!(manifest.degraded.is_some());
     summary.fields["damaged_files"] = json!(Vec::from_iter(damage.0.keys()));
