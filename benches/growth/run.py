@@ -27,8 +27,13 @@ class Run:
         self.is_wanted, self.scratch = re.compile(options.only).search, scratch
         self.settings = ["--maxmemory", options.maxmemory] if options.maxmemory else []
         self.has_failed = False
+        # The column titles of a table that has no row yet.
+        self.head: tuple[str, str, str] | None = (f"at {self.small:,}", f"at {self.large:,}", "Growth")
 
     def report(self, title: str, first: Result, second: Result, is_linear: bool) -> None:
+        if self.head:
+            print_head(*self.head)
+            self.head = None
         error = second.error or first.error
         self.has_failed |= bool(error)
         growth = error[:100] or f"{second.cpu_s / first.cpu_s * (self.small / self.large if is_linear else 1):.1f}"
@@ -69,7 +74,7 @@ class Run:
     def exceed_index(self) -> None:
         titles = {times: f"index: `ZADD` on a set that needs {times} times `index-bytes`" for times in (4, 16)}
         if wanted := [times for times, title in titles.items() if self.is_wanted(title)]:
-            print_head("if it fits", "if it does not", "Ratio")
+            self.head = ("if it fits", "if it does not", "Ratio")
             fitting, needed = self.measure(workloads.rescore, self.large, ["--index-bytes", "4gb"])
             for times in wanted:
                 exceeding, _ = self.measure(workloads.rescore, self.large, ["--index-bytes", str(needed // times)])
@@ -91,7 +96,6 @@ def main() -> int:
     versus.SERVER = str(Path(options.binary).resolve())
     with tempfile.TemporaryDirectory() as scratch:
         run = Run(options, scratch)
-        print_head(f"at {run.small:,}", f"at {run.large:,}", "Growth")
         run.run_workloads()
         for name in commands.COMMANDS:
             run.walk(name)

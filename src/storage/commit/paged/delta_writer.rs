@@ -45,7 +45,7 @@ const WRITTEN_PER_LOGGED: usize = 8;
 const FREED_PER_DIRTIED: usize = 8;
 
 /// The most that memory pressure adds to the pages that one batch writes.
-const HURRIED_BYTES_MAX: usize = 8 << 20;
+const HURRIED_BYTES_MAX: usize = 4 << 20;
 
 /// The number of obsolete blocks and pages that are removed in one step.
 fn removed_at_once() -> usize {
