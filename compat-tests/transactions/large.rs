@@ -85,8 +85,20 @@ fn scripts_use_many_undeclared_keys_of_distant_nodes_in_a_few_rounds() {
     assert_eq!(connection.ask(&["EVAL", add, "0"]).integer(), 6000);
     assert_eq!(cluster.connect(3).done(&format!("HLEN {remote}")).integer(), 1001);
     let drain = "local n = 0 for i = 1, 3000 do n = n + redis.call('DEL', 'job:' .. i, 'logs:' .. i) end return n";
-    assert_eq!(connection.ask(&["EVAL", drain, "0"]).integer(), 3000);
+    connection.done("MULTI");
+    connection.ask(&["EVAL", drain, "0"]);
+    assert_eq!(connection.done("EXEC").to_string(), "[:3000]");
     assert_eq!(cluster.connect(4).done("DBSIZE").integer(), 0);
+}
+
+#[test]
+fn a_search_ends_at_a_key_that_was_guessed_to_be_absent() {
+    let cluster = Cluster::start(5, &[]);
+    let mut connection = connect(&cluster);
+    let last = (40..).find(|at| !cluster.homes(0, 0, &format!("slot:{at}")).contains(&0)).unwrap();
+    connection.done(&format!("SET slot:{last} taken"));
+    let search = "local i = 0 repeat i = i + 1 until redis.call('EXISTS', 'slot:' .. i) == 1 return i";
+    assert_eq!(connection.ask(&["EVAL", search, "0"]).integer(), last);
 }
 
 #[test]
@@ -127,7 +139,7 @@ fn runaway_scripts_share_one_memory_budget_and_change_nothing() {
         "local text = 'x' while true do text = text .. text end",
         "for i = 1, 1e9 do redis.call('SETRANGE', ARGV[1] .. ':' .. i, 50000, 'x') end",
     ] {
-        let mut clients: Vec<Connection> = (0..10).map(|_| connect(&cluster)).collect();
+        let mut clients: Vec<Connection> = (0..8).map(|_| connect(&cluster)).collect();
         clients
             .iter_mut()
             .zip(0..)

@@ -90,6 +90,19 @@ impl Transaction {
         !self.open.is_alone()
     }
 
+    /// Whether other transactions of its group are waiting for it.
+    pub async fn shares_group(&self) -> bool {
+        match &mut *self.open.state.lock().await {
+            State::Member(turn, _) => turn.group().is_shared,
+            _ => false,
+        }
+    }
+
+    /// Discards it once its running operations have ended, so that its locks are not in the way of another attempt.
+    pub async fn discard(self) {
+        drop(self.open.state.lock().await);
+    }
+
     /// Commits its writes so far and continues in place, for a command that uses the store directly.
     pub async fn continue_in_place(&self) -> Result<(), Failure> {
         let replicas = self.open.continue_in_place(&self.coordinator, &mut *self.open.state.lock().await).await?;
@@ -186,7 +199,7 @@ impl Coordinator {
             // Most of the memory is left for the drafts.
             Box::pin(turn.group().borrow_copies(footprint.limit() / 8)).await;
         }
-        let open = Arc::new(Open::new(kind, self.now_ms(), state, footprint));
+        let open = Arc::new(Open::new(kind, self.now_ms(), state, footprint, named));
         acks.set_transaction(Some(open.clone()));
         Ok(Some(Transaction { coordinator: self.clone(), acks: acks.clone(), open }))
     }

@@ -47,7 +47,9 @@ impl Keys {
     /// Whether they have a key in common with the others.
     pub fn overlaps(&self, other: &Keys) -> bool {
         let (few, many) = if self.0.len() < other.0.len() { (self, other) } else { (other, self) };
-        few.0.first() <= many.0.last() && many.0.first() <= few.0.last() && few.iter().any(|key| many.contains(key))
+        let (Some(first), Some(last)) = (many.0.first(), many.0.last()) else { return false };
+        let candidates = &few.0[few.0.partition_point(|key| key < first)..];
+        candidates.iter().take_while(|key| *key <= last).any(|key| many.contains(key))
     }
 }
 

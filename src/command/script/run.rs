@@ -6,7 +6,8 @@
 //!
 //! In a cluster, the first attempt is [optimistic](TransactionKind::OptimisticScripts), and so are a few more if the
 //! script finds many keys. Such an attempt may see an impossible state and loop forever, so its reads are confirmed
-//! whenever it has stopped finding keys. The remaining attempts lock each key before they use it.
+//! when it stops finding keys, and whenever their number has multiplied. The remaining attempts lock each key before
+//! they use it.
 
 use super::cache::LongRun;
 use super::calls::Calls;
@@ -45,6 +46,12 @@ const OPTIMISTIC_FAILURES_MAX: usize = 4;
 
 /// The reads of an optimistic script are confirmed when it has found no new key for this long, plus a quarter of its age.
 const QUIET: Duration = Duration::from_millis(100);
+
+/// They are also confirmed whenever the number of the script's keys has grown by this factor, and by [`BATCH_KEYS_MIN`].
+const BATCH_GROWTH: usize = 4;
+
+/// The fewest keys for which a script that is still finding keys is interrupted.
+const BATCH_KEYS_MIN: usize = 8192;
 
 /// A script with this many keys is likely to run for [`LONG`], so it gets a group of its own from the start.
 const SHARED_KEYS_MAX: usize = 2048;
@@ -114,6 +121,11 @@ fn sharing_for(keys: &[StorageKey]) -> Sharing {
     if keys.is_empty() || keys.len() > SHARED_KEYS_MAX { Sharing::Never } else { Sharing::Freely }
 }
 
+/// How many more keys a script with this many locks may use before its reads are confirmed.
+fn next_batch(locked: usize) -> usize {
+    ((BATCH_GROWTH - 1) * locked).max(BATCH_KEYS_MIN)
+}
+
 impl Invocation {
     /// Runs the script to its reply.
     pub async fn run(self) -> Reply {
@@ -166,7 +178,7 @@ impl Invocation {
         loop {
             let (transaction, open) = self.begin(keys.clone(), kind, sharing).await?;
             let (is_optimistic, started) = (kind == TransactionKind::OptimisticScripts, Instant::now());
-            let must_be_short = transaction.is_in_group() && sharing != Sharing::Never;
+            let must_be_short = transaction.shares_group().await;
             let ran = self.run_once(&[], open.clone(), must_be_short, growth).await;
             offload::begin_if(offload::is_large(open.discovered_count(), 0)).await;
             coordinator.stats.transactions_aborted.fetch_add(u64::from(ran.is_err()), Relaxed);
@@ -177,6 +189,7 @@ impl Invocation {
                     Err(failed) => return Err(failure::reply(failed)),
                 },
                 Err(Interrupted::TooLong) => {
+                    transaction.discard().await;
                     sharing = Sharing::Never;
                     None
                 }
@@ -202,7 +215,8 @@ impl Invocation {
                 None => deadline += started.elapsed(),
                 Some(_) if is_optimistic => {
                     deadline += started.elapsed();
-                    failures += 1;
+                    // An attempt that has multiplied the known keys has made progress, and the memory limit bounds those.
+                    failures += usize::from(open.discovered_count() < next_batch(open.declared_count));
                     if keys.len() - self.keys <= MANY_KEYS || failures == OPTIMISTIC_FAILURES_MAX {
                         kind = TransactionKind::Script;
                     }
@@ -284,7 +298,7 @@ impl Invocation {
         };
         let mut running = pin!(server.scripts.threads.run(job));
         let (mut long_run, mut elapsed) = (None::<Arc<LongRun>>, Duration::ZERO);
-        let (mut discovered, mut discovered_at) = (0, Duration::ZERO);
+        let (mut discovered, mut discovered_at, mut confirmed) = (0, Duration::ZERO, 0);
         let interrupted = loop {
             if let Ok(ran) = timeout(LONG, &mut running).await {
                 open.footprint.update(|usage| (usage.heap, usage.spare) = (0, 0));
@@ -298,8 +312,12 @@ impl Invocation {
             elapsed += LONG;
             if open.discovered_count() > discovered {
                 (discovered, discovered_at) = (open.discovered_count(), elapsed);
-            } else if open.kind == TransactionKind::OptimisticScripts && elapsed >= discovered_at * 5 / 4 + QUIET {
+            }
+            let is_due = elapsed >= discovered_at * 5 / 4 + QUIET
+                || discovered - confirmed >= next_batch(open.declared_count + confirmed);
+            if is_due && discovered > confirmed && open.kind == TransactionKind::OptimisticScripts {
                 open.confirm_reads().await;
+                confirmed = discovered;
             }
             let limit_ms = server.config.load().script_timeout_ms;
             if let Some(failed) = open.failure() {
@@ -320,7 +338,7 @@ impl Invocation {
             }
         };
         open.fail(Failure::ScriptStopped);
-        if timeout(STOP_MAX, running).await.is_err() {
+        if timeout(STOP_MAX, running).await.is_err() && !matches!(interrupted, Interrupted::TooLong) {
             let sha = String::from_utf8_lossy(&self.script.sha);
             tracing::warn!(%sha, "a script did not stop, and uses a thread until it does; check its string patterns");
         }

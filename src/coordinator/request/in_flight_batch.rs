@@ -38,7 +38,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 use std::pin::pin;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 use tokio::sync::{Notify, oneshot};
@@ -53,6 +53,8 @@ pub struct InFlightBatch {
     view: Arc<View>,
     /// When its undecided operations fail. Waiting for a transaction moves it ahead.
     deadline: Mutex<Instant>,
+    /// The frames that replicas have yet to answer. The links time them out unless the replicas report progress.
+    unanswered: AtomicUsize,
     /// The knowledge under which this node is the first home of some of its keys.
     generation: Option<Generation>,
     /// Whether a write that this node cannot store may still go to another one.
@@ -195,6 +197,7 @@ impl InFlightBatch {
             may_leave: forwarding == Forwarding::Once && !avoid.contains(&(view.me as u16)),
             view,
             deadline: Mutex::new(deadline),
+            unanswered: AtomicUsize::new(0),
             generation,
             holds_locks: asker.holds_locks,
             reads_long,
@@ -232,9 +235,9 @@ impl InFlightBatch {
         *self.deadline.lock()
     }
 
-    /// Whether a write is waiting for its quorum, and so perhaps for this node's disk.
+    /// Whether a write is waiting for its quorum but for no other node, and so perhaps for this node's disk.
     pub fn is_writing(&self) -> bool {
-        self.state.lock().ops.iter().any(Op::is_writing)
+        self.unanswered.load(Ordering::Acquire) == 0 && self.state.lock().ops.iter().any(Op::is_writing)
     }
 
     /// Leaves time for one more step that moves this many bytes. The previous step may have waited for a transaction.
@@ -389,6 +392,7 @@ impl InFlightBatch {
                 continue;
             }
             let (in_flight, epoch) = (self.clone(), self.epoch.upgrade());
+            self.unanswered.fetch_add(1, Ordering::Relaxed);
             // Leave time to turn to another node, if there is one.
             let timeout = if hurry { left * 2 / 5 } else { left };
             let done = move |result: Result<Bytes, CallError>| {
@@ -397,6 +401,7 @@ impl InFlightBatch {
                 let answered = move || {
                     let _epoch = epoch;
                     in_flight.answered(node, &ops, result, timing);
+                    in_flight.unanswered.fetch_sub(1, Ordering::Release);
                 };
                 if takes_long { drop(spawn_blocking(answered)) } else { answered() }
             };

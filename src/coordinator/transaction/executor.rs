@@ -155,6 +155,7 @@ impl Coordinator {
                 return members;
             }
         };
+        group.is_shared = members.len() > 1;
         let mut all_kept: Vec<Kept> = Vec::with_capacity(count);
         for _ in 0..count {
             if group.is_broken || group.is_closed || group.has_outcome() || group.size().encoded >= GROUP_BYTES_MAX {

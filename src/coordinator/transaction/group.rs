@@ -172,6 +172,8 @@ pub struct RunningGroup {
     pub is_broken: bool,
     /// Whether the current transaction is its last one.
     pub is_closed: bool,
+    /// Whether it has several transactions, which wait for each other.
+    pub is_shared: bool,
     /// The highest W of the transactions that are kept.
     w: u8,
     /// The result of its commit, once that has been attempted.
@@ -210,6 +212,7 @@ impl RunningGroup {
             discarded: Vec::new(),
             is_broken: false,
             is_closed: false,
+            is_shared: false,
             w: 0,
             outcome: None,
             decision: None,

@@ -71,6 +71,8 @@ pub struct Open {
     pub(super) messages: parking_lot::Mutex<Vec<HeldMessage>>,
     /// Its memory.
     pub footprint: Footprint,
+    /// The number of its declared keys.
+    pub declared_count: usize,
     /// The changes to report when it ends.
     pub(in crate::coordinator) changes: parking_lot::Mutex<Changes>,
     pub(super) state: Mutex<State>,
@@ -104,13 +106,20 @@ pub(super) struct Alone {
 }
 
 impl Open {
-    pub(super) fn new(kind: TransactionKind, now_ms: u64, state: State, footprint: Footprint) -> Open {
+    pub(super) fn new(
+        kind: TransactionKind,
+        now_ms: u64,
+        state: State,
+        footprint: Footprint,
+        declared_count: usize,
+    ) -> Open {
         let may_abort = kind.needs_workspace() || matches!(state, State::Member(..));
         Open {
             kind,
             now_ms,
             may_abort,
             footprint,
+            declared_count,
             messages: Default::default(),
             changes: Default::default(),
             state: Mutex::new(state),

@@ -38,7 +38,7 @@ use crate::storage::error::StorageError;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::ControlFlow;
 use std::pin::pin;
 use std::sync::Arc;
@@ -51,6 +51,9 @@ use tokio::time::{Instant, timeout};
 
 /// How long a lock request waits before it reports that it is queued.
 pub const QUEUE_WAIT: Duration = Duration::from_millis(50);
+
+/// The number of released groups that a node remembers.
+const RELEASED_MAX: usize = 4096;
 
 const PREFIX: &[u8] = b"transaction/";
 
@@ -97,6 +100,9 @@ impl Participant {
 pub(super) struct State {
     pub(super) groups: BTreeMap<GroupId, Entry>,
     votes: Votes,
+    /// The groups that were released last. A release can overtake a large request, which would open its group again and
+    /// leave it to a recovery.
+    released: VecDeque<GroupId>,
 }
 
 /// A group that is open at this node.
@@ -235,7 +241,8 @@ impl Coordinator {
         let locks = {
             let tokens = tokens(&keys);
             let mut state = self.participant.state.lock();
-            if state.votes.ended(group.id, self.replica.gc_watermark()).is_some() {
+            let is_late = tokens.is_wide() && state.released.contains(&group.id);
+            if is_late || state.votes.ended(group.id, self.replica.gc_watermark()).is_some() {
                 return respond(Response::Refused);
             }
             let entry = self.open_group(&mut state, &group);
@@ -281,6 +288,9 @@ impl Coordinator {
         if let Some(is_committed) = state.votes.ended(group.id, self.replica.gc_watermark()) {
             return respond(Response::Ended(is_committed));
         }
+        if memory.is_some() && ballot == Ballot::default() && state.released.contains(&group.id) {
+            return respond(Response::Refused);
+        }
         let had_accepted = state.votes.open.get(&group.id).is_some_and(|acceptor| acceptor.accepted.is_some());
         let response = state.votes.vote(group.id, ballot, decision);
         let entry = self.open_group(&mut state, &group);
@@ -309,6 +319,8 @@ impl Coordinator {
 
     pub(super) fn release(self: &Arc<Self>, group: &Group, ending: Ending) {
         let (view, mut state) = (self.view(), self.participant.state.lock());
+        state.released.truncate(RELEASED_MAX - 1);
+        state.released.push_front(group.id);
         let missed = match ending {
             Ending::Executed { missed } => missed,
             Ending::Recovered { is_committed } => {

@@ -68,7 +68,7 @@ fn is_joint_read(coordinator: &Coordinator, session: &Session, entry: &Entry, Re
     }
 }
 
-/// The transaction for some commands; `None` if they use no keys. The `kind` of an `EXEC` follows from its commands.
+/// The transaction for some commands; `None` if they need none. The `kind` of an `EXEC` follows from its commands.
 fn options(
     coordinator: &Coordinator,
     session: &Session,
@@ -77,6 +77,7 @@ fn options(
 ) -> Option<TransactionOptions> {
     let (databases, mut index) = (coordinator.databases(), session.database);
     let mut keys = if kind.is_none() { session.watches.keys() } else { Vec::new() };
+    let is_lone_command = requests.len() == 1 && keys.is_empty();
     let (mut has_script, mut needs_majority, mut writes, mut merges) = (false, false, false, keys.is_empty());
     for Request { arguments } in requests {
         let Found::Command(Entry { command, .. }) = table::find(arguments) else { continue };
@@ -91,6 +92,8 @@ fn options(
         merges &= !command.is(flag::WRITE | flag::READONLY) || command.merges(arguments);
     }
     let kind = match kind {
+        // The script opens its own transaction, which can start again and so locks undeclared keys in batches.
+        None if has_script && is_lone_command => return None,
         _ if has_script => TransactionKind::CommandsWithScript,
         _ if keys.is_empty() => return None,
         Some(kind) => kind,
