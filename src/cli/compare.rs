@@ -1,6 +1,7 @@
 //! `compare`: reports the keys and function libraries that differ between two servers.
 
 use super::arguments;
+use super::connection::Connection;
 use super::difference::{self, Difference};
 use super::pass::{Page, Pass};
 use super::progress::{StatusLine, Summary, seconds, shown};
@@ -37,7 +38,11 @@ pub fn run(options: &ArgMatches) -> Result<Summary, String> {
     let sources = arguments::source_endpoints(options)?;
     require_one_data_set(&sources)?;
     let mut first = Source::connect(sources, timeout, None)?;
-    let mut second = Source::connect(arguments::endpoints(options, "to")?, timeout, None)?;
+    let targets = arguments::endpoints(options, "to")?;
+    // As in the other subcommands, some of the nodes that `--to` names may be down.
+    let reachable = targets.iter().filter(|target| targets.len() > 1 && Connection::open(target).is_ok());
+    require_one_data_set(&reachable.cloned().collect::<Vec<_>>())?;
+    let mut second = Source::connect(targets, timeout, None)?;
     let libraries = match selection.is_everything() && arguments::text(options, "skip").is_none() {
         true => differing_libraries(&mut first, &mut second).map_err(|why| {
             format!("cannot compare the function libraries: {why}; leave them out with --skip functions")

@@ -47,6 +47,9 @@ pub fn import(loaded: &Loaded) -> Result<(), String> {
             ));
         }
         warn_of_unimported(&config.dir);
+        if loaded.redis.files.is_some() && config.dir.is_dir() {
+            Origin::default().save(&config.dir)?;
+        }
         return Ok(());
     };
     let by_hand =
@@ -80,11 +83,11 @@ fn refuse_newer_data(loaded: &Loaded) -> Result<(), String> {
     let dir = &loaded.config.dir;
     let imported = Origin::load(dir)?;
     // A configuration that was converted to TOML no longer names Redis's files.
-    let recorded_file = || Some(dir.join(&imported.as_ref()?.path)).filter(|path| path.exists());
+    let recorded_file = || Some(dir.join(&imported.as_ref()?.path)).filter(|path| path.is_file());
     let Some(path) = configured_file(loaded).or_else(recorded_file) else { return Ok(()) };
     let is_newer = match imported {
         Some(imported) => Origin::of(dir, &path).map(|current| current != imported),
-        // The first start found nothing to import, or its release kept no record.
+        // The first start did not replace a Redis, or its release kept no record.
         None => origin::modified(&path).map(|modified| modified > DataDir::last_started_at(dir)),
     };
     let (is_export, path) = (origin::is_export(&path), path.display());

@@ -1,5 +1,6 @@
 """Starts a node again after Redis has used the same directory."""
 
+import os
 import shutil
 from pathlib import Path
 
@@ -56,6 +57,14 @@ def dump_after_empty_start(stage: Stage) -> None:
     server.stop()
     assert ask_node(stage, folder, "no", ("GET", "key")) == [b"trial"]
     run_redis(stage, folder, "no", ("SET", "key", "new"))
+    assert "dump.rdb" in Server(stage, "--dir", folder, "--appendonly", "no").refusal()
+
+    # The file's time matters only in a directory of 0bff53c1, which has no record of its first start.
+    os.utime(folder / "dump.rdb", (1, 1))
+    assert "dump.rdb" in Server(stage, "--dir", folder, "--appendonly", "no").refusal()
+    (folder / "redis-origin").unlink()
+    assert ask_node(stage, folder, "no", ("GET", "key")) == [b"trial"]
+    run_redis(stage, folder, "no")
     assert "dump.rdb" in Server(stage, "--dir", folder, "--appendonly", "no").refusal()
 
 

@@ -62,6 +62,7 @@ def several_sources(stage: Stage) -> None:
         assert target.connect()("DBSIZE") == 0
 
     assert_refused()
+    assert "neither" in compare(stage, first.url(), first.url(), "--to", second.url()).error()
     second("REPLICAOF", "127.0.0.1", first.port)
     wait_until_replicating(second)
     expect(compare(stage, first.url(), first.url(), "--from", second.url()).summary(), keys=1)

@@ -19,7 +19,8 @@ const ORIGIN_FILE: &str = "redis-origin";
 const SAMPLE_BYTES: u64 = 64 << 10;
 
 /// One version of Redis's data. It does not depend on file times, so a data directory can be copied or moved.
-#[derive(PartialEq, Eq, Serialize, Deserialize)]
+/// The default value means that there was no data to import.
+#[derive(Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Origin {
     /// The dump, append-only file or manifest, relative to the data directory.
     pub path: PathBuf,

@@ -1,4 +1,4 @@
-//! Checks that all servers named with `--from` hold the same data set, because only one data set is read.
+//! Checks that all servers named for one side hold the same data set, because only one data set is read.
 
 use super::{accepted, open};
 use crate::cli::connection::{Endpoint, Shapes};
@@ -11,7 +11,7 @@ pub fn require_one_data_set(servers: &[Endpoint]) -> Result<(), String> {
     let ask = |server: &Endpoint| {
         identifiers(server).map_err(|error| {
             format!(
-                "cannot check that {server} has the same data as the other --from servers: {error}. Nothing was \
+                "cannot check that {server} has the same data as the other servers: {error}. Nothing was \
                  changed; make it reachable, or leave it out"
             )
         })
@@ -19,7 +19,7 @@ pub fn require_one_data_set(servers: &[Endpoint]) -> Result<(), String> {
     for other in others {
         if ask(first)?.is_disjoint(&ask(other)?) {
             return Err(format!(
-                "--from names {first} and {other}, which are neither nodes of one cluster nor a primary and its \
+                "{first} and {other} are neither nodes of one cluster nor a primary and its \
                  synchronized replica. Nothing was changed. To combine separate servers, run the command once for \
                  each with its own --db or --match, or load their dumps with `dynamis-server import`"
             ));
