@@ -185,14 +185,19 @@ impl Buckets {
     pub(super) fn put(&mut self, entry: MemtableEntry) -> Option<MemtableEntry> {
         self.changes += 1;
         let (head, bucket) = (entry.head, self.bucket_of(entry.head));
+        let adds_record = !is_block_or_page(entry.key());
         let same = |other: &MemtableEntry| other.head == head && other.key() == entry.key();
         match self.buckets[bucket].entry(entry.hash(), same, MemtableEntry::hash) {
             Entry::Occupied(mut place) => return Some(std::mem::replace(place.get_mut(), entry)),
             Entry::Vacant(place) => drop(place.insert(entry)),
         }
         self.entries += 1;
+        // The pages of a collection share their head, so splitting for them would only add empty buckets for eviction to visit.
+        let records = || self.buckets[bucket].iter().filter(|entry| !is_block_or_page(entry.key()));
         if self.buckets[bucket].len() > BUCKET_ENTRIES_MAX
+            && adds_record
             && self.buckets.len() * 2 <= self.entries as usize * BUCKETS_PER_ENTRY_MAX
+            && records().nth(BUCKET_ENTRIES_MAX).is_some()
         {
             self.part();
         }
@@ -229,6 +234,17 @@ impl Buckets {
 mod tests {
     use super::*;
     use std::collections::HashSet;
+
+    #[test]
+    fn the_pages_of_one_collection_do_not_split_their_bucket() {
+        let (record, mut buckets) = (StorageKey::new(0, b"a large hash").unwrap(), Buckets::new());
+        let pages = (0..5000u32).map(|number| [record.as_bytes(), &7u64.to_be_bytes(), &number.to_be_bytes()].concat());
+        for key in pages.chain([record.as_bytes().to_vec()]) {
+            buckets.put(MemtableEntry::new(KeyValue::copied(&key, b"a page"), CLEAN, false));
+        }
+        buckets.make_room();
+        assert_eq!((buckets.buckets.len(), buckets.entries), (1, 0));
+    }
 
     #[test]
     fn the_blocks_of_one_record_hash_to_different_slots() {
