@@ -132,6 +132,7 @@ impl Scan {
             None => coordinator.pages(&view, database, self.r, &at, partition_ranges.clone(), keys_max).await?,
         };
         let merged = merge(pages, coordinator.flush_digest(self.snapshot.as_deref(), database), coordinator.now_ms());
+        self.snapshot.iter().for_each(|snapshot| snapshot.note_listed(&merged.keys));
         let next = match &merged.until {
             Some(until) if *until <= at => return Err(Failure::ReadShort { answered: 0, needed: 1 }),
             Some(until) => Some(until.clone()),

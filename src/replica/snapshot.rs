@@ -2,6 +2,9 @@
 
 use super::Replica;
 use crate::domain::causality::Hlc;
+use crate::domain::key::StorageKey;
+use crate::domain::object::Object;
+use crate::domain::object::record::{Record, is_large_collection, is_whole};
 use crate::storage::error::StorageError;
 use std::sync::Arc;
 
@@ -22,5 +25,14 @@ impl Replica {
             return Err(StorageError::Read { why: "data was flushed or lost while the snapshot was taken".to_owned() });
         }
         Ok(snapshot)
+    }
+
+    /// Reads a copy with one lookup. Returns `None` if it is absent or damaged, or has blobs or pages.
+    pub fn read_if_inline(&self, key: &StorageKey) -> Option<Object> {
+        let record = self.store.get_without_deltas(key.as_bytes()).ok()?;
+        let record = record.filter(|record| is_whole(record) && !is_large_collection(record))?;
+        let mut object = Record::decode_whole(&record).ok()?;
+        self.drop_flushed_siblings(key.database(), &mut object);
+        Some(object)
     }
 }

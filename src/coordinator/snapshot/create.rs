@@ -109,7 +109,8 @@ impl Coordinator {
 
     /// Creates a reader's handle, and starts the task that renews its lease.
     fn snapshot_handle(self: &Arc<Self>, id: SnapshotId, layout: Layout, view: Arc<View>) -> Arc<Snapshot> {
-        let snapshot = Arc::new(Snapshot { id, layout, view, used_at: Mutex::new(Instant::now()) });
+        let snapshot =
+            Arc::new(Snapshot { id, layout, view, used_at: Mutex::new(Instant::now()), listed: Mutex::default() });
         let (coordinator, handle) = (self.clone(), Arc::downgrade(&snapshot));
         spawn(async move {
             loop {

@@ -2,6 +2,7 @@
 //!
 //! A read consults every available home node, and needs a majority. That also finds writes that were acknowledged by
 //! fewer home nodes. The nodes first describe their copies, so that each distinct copy is transferred only once.
+//! If the reader has just listed a small key and its copies agree, one copy is read without asking the other nodes.
 
 use super::state::Snapshot;
 use crate::coordinator::request::read_budget::ReadBudget;
@@ -25,6 +26,7 @@ use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
+use std::vec::IntoIter;
 use tokio::time::Instant;
 
 /// The longest wait for a node that keeps reporting progress.
@@ -174,28 +176,65 @@ impl Coordinator {
         operations: Vec<Operation>,
         read_budget: &ReadBudget,
     ) -> Vec<Outcome> {
-        let mut unread = self.inspect_copies(snapshot, &operations).await.into_iter();
-        let mut outcomes = Vec::with_capacity(operations.len());
-        while outcomes.len() < operations.len() && !read_budget.is_over() {
-            let (mut reads, mut bytes) = (Vec::new(), 0);
-            while bytes < ROUND_BYTES
-                && let Some(read) = unread.next()
-            {
-                bytes += read.bytes();
-                reads.push(read);
+        let agreed = self.read_agreed(snapshot, &operations).await;
+        let others = operations.into_iter().zip(&agreed).filter(|(_, object)| object.is_none());
+        let others: Vec<Operation> = others.map(|(operation, _)| operation).collect();
+        let mut unread = self.inspect_copies(snapshot, &others).await.into_iter();
+        let (mut outcomes, mut merged) = (Vec::with_capacity(agreed.len()), Vec::new().into_iter());
+        // The budget must go to the keys in order, so that the first one always gets its reply.
+        for object in agreed {
+            if read_budget.is_over() {
+                outcomes.push(Outcome::Deferred);
+                continue;
             }
-            while self.fetch_copies(snapshot, &mut reads).await {}
-            outcomes.extend(reads.into_iter().map(|read| {
-                read.early_outcome.unwrap_or_else(|| {
-                    match check_majority(read.copies.len(), snapshot.homes(&read.key)) {
-                        Ok(()) => read_budget.keep(read.merged).map_or(Outcome::Deferred, Outcome::Got),
-                        Err(failure) => Outcome::Failed(failure),
-                    }
-                })
-            }));
+            if object.is_none() && merged.as_slice().is_empty() {
+                merged = self.merge_next(snapshot, &mut unread).await.into_iter();
+            }
+            outcomes.push(match object.map(Outcome::Got).or_else(|| merged.next()) {
+                Some(Outcome::Got(object)) => read_budget.keep(object).map_or(Outcome::Deferred, Outcome::Got),
+                outcome => outcome.unwrap_or(Outcome::Deferred),
+            });
         }
-        outcomes.resize(operations.len(), Outcome::Deferred);
         outcomes
+    }
+
+    /// Reads one copy of each small key whose copies are known to agree.
+    async fn read_agreed(self: &Arc<Self>, snapshot: &Snapshot, operations: &[Operation]) -> Vec<Option<Object>> {
+        let (view, mut agreed) = (&snapshot.view, vec![None; operations.len()]);
+        let shares = by_node(operations.iter().enumerate().filter_map(|(at, Operation { key, .. })| {
+            let reachable = snapshot.homes(key).iter().filter(|home| view.nodes[usize::from(**home)].is_reachable());
+            Some((*reachable.min_by_key(|home| usize::from(**home) != view.me)?, (at, snapshot.agreed_digest(key)?)))
+        }));
+        let request = |share: &[(usize, Digest)]| {
+            Request::ReadSmall(share.iter().map(|(at, _)| operations[*at].key.clone()).collect())
+        };
+        for (node, response) in self.ask_holders(snapshot, &shares, request).await {
+            let Response::Objects(objects) = response else { continue };
+            for ((at, digest), encoded) in shares[&node].iter().zip(objects) {
+                let object: Option<Object> = encoded.and_then(|bytes| Object::decode(&bytes).ok());
+                agreed[*at] = object.filter(|object| object.digest(&operations[*at].key) == *digest);
+            }
+        }
+        agreed
+    }
+
+    /// Fetches and merges the copies of the next few keys.
+    async fn merge_next(self: &Arc<Self>, snapshot: &Snapshot, unread: &mut IntoIter<KeyRead>) -> Vec<Outcome> {
+        let (mut reads, mut bytes) = (Vec::new(), 0);
+        while bytes < ROUND_BYTES
+            && let Some(read) = unread.next()
+        {
+            bytes += read.bytes();
+            reads.push(read);
+        }
+        while self.fetch_copies(snapshot, &mut reads).await {}
+        let outcome = |read: KeyRead| {
+            read.early_outcome.unwrap_or_else(|| match check_majority(read.copies.len(), snapshot.homes(&read.key)) {
+                Ok(()) => Outcome::Got(read.merged),
+                Err(failure) => Outcome::Failed(failure),
+            })
+        };
+        reads.into_iter().map(outcome).collect()
     }
 
     async fn inspect_copies(self: &Arc<Self>, snapshot: &Snapshot, operations: &[Operation]) -> Vec<KeyRead> {

@@ -11,6 +11,7 @@ use crate::membership::view::View;
 use crate::repair::pieces::borrow::open_here;
 use crate::replica::Replica;
 use crate::runtime::env::{boxed, spawn, spawn_blocking};
+use bytes::Bytes;
 use std::future::ready;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -25,6 +26,9 @@ const LEASE: Duration = Duration::from_secs(30);
 const GRACE: Duration = Duration::from_millis(20);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+/// A response to [`Request::ReadSmall`] is full at this size.
+const SMALL_RESPONSE_BYTES: usize = 1 << 20;
 
 type Serving = Pin<Box<dyn Future<Output = Response> + Send>>;
 
@@ -59,6 +63,9 @@ impl Coordinator {
             Request::Lend(key) => boxed(async move {
                 coordinator.lend_from_snapshot(id, &key).await.unwrap_or(Response::Failed(Obstacle::Gone))
             }),
+            Request::ReadSmall(keys) => {
+                coordinator.serve_read(id, move |replica| Response::Objects(read_small(replica, &keys)))
+            }
             Request::List(body) => coordinator.serve_read(id, move |replica| {
                 let page = KeysRequest::read(&body).ok().and_then(|request| replica.keys(&request).ok()?);
                 Response::Keys(page.map(KeysPage::into_body).unwrap_or_default().into())
@@ -155,8 +162,26 @@ async fn poll_until(deadline: Instant, condition: impl Fn() -> bool) -> bool {
     true
 }
 
+fn read_small(replica: &Replica, keys: &[StorageKey]) -> Vec<Option<Bytes>> {
+    let (mut objects, mut bytes) = (vec![None; keys.len()], 0);
+    for (key, encoded) in keys.iter().zip(&mut objects) {
+        if bytes < SMALL_RESPONSE_BYTES
+            && let Some(object) = replica.read_if_inline(key)
+        {
+            let mut out = Vec::with_capacity(object.encoded_bytes());
+            object.encode(&mut out);
+            bytes += out.len();
+            *encoded = Some(Bytes::from(out));
+        }
+    }
+    objects
+}
+
 /// Describes a copy without reading its large values or the pages of a large collection.
 fn inspect(replica: &Replica, key: &StorageKey) -> Option<CopyInfo> {
+    if let Some(object) = replica.read_if_inline(key) {
+        return Some(CopyInfo { digest: object.digest(key), bytes: object.decoded_bytes(), is_large: false });
+    }
     if replica.moves_in_pieces(key) {
         let (summary, _) = replica.describe(key).ok()?;
         return Some(CopyInfo { digest: summary.digest, bytes: replica.decoded_bytes(key) as u64, is_large: true });

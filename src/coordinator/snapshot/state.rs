@@ -1,7 +1,10 @@
 //! The snapshots that this node holds, and the handle through which a client reads one.
 
 use crate::coordinator::scan::local_scans::LocalScans;
+use crate::domain::key::StorageKey;
+use crate::domain::object::digest::Digest;
 use crate::dynamo::message::snapshot::{Layout, SnapshotId};
+use crate::dynamo::scan::merge::Found;
 use crate::membership::view::View;
 use crate::replica::Replica;
 use crate::runtime::env::spawn_blocking;
@@ -29,9 +32,28 @@ pub struct Snapshot {
     /// The ring and the policies at its moment.
     pub view: Arc<View>,
     pub(super) used_at: Mutex<Instant>,
+    /// The last two pages that this reader has listed, each in key order.
+    pub(super) listed: Mutex<[Vec<(StorageKey, Found)>; 2]>,
 }
 
 impl Snapshot {
+    /// Remembers a page of a scan, whose keys are usually read next.
+    pub(in crate::coordinator) fn note_listed(&self, page: &[(StorageKey, Found)]) {
+        let mut listed = self.listed.lock();
+        listed.swap(0, 1);
+        listed[0] = page.to_vec();
+    }
+
+    /// The digest of a recently listed key whose copies all agree.
+    pub(super) fn agreed_digest(&self, key: &StorageKey) -> Option<Digest> {
+        self.listed.lock().iter().find_map(|page| {
+            match page[page.binary_search_by(|(other, _)| other.cmp(key)).ok()?].1 {
+                Found::Live(digest) => Some(digest),
+                Found::Unsure => None,
+            }
+        })
+    }
+
     /// Records that its reader is still active.
     pub fn note_use(&self) {
         *self.used_at.lock() = Instant::now();

@@ -50,6 +50,8 @@ pub enum Request {
     Inspect(Vec<StorageKey>),
     /// Reads the copies of some keys.
     Read(Vec<StorageKey>),
+    /// Like [`Request::Read`], but leaves out large copies, and all that follow once the response is full.
+    ReadSmall(Vec<StorageKey>),
     /// Lends the copy of a key, so that it can be read in [pieces](super::pieces).
     Lend(StorageKey),
 }
