@@ -50,6 +50,8 @@ pub enum Request {
     Inspect(Vec<StorageKey>),
     /// Reads the copies of some keys.
     Read(Vec<StorageKey>),
+    /// Like [`Request::Read`], but leaves out large copies, and all that follow once the response is full.
+    ReadSmall(Vec<StorageKey>),
     /// Lends the copy of a key, so that it can be read in [pieces](super::pieces).
     Lend(StorageKey),
 }
@@ -83,7 +85,7 @@ pub enum Response {
     Holds(Box<Layout>),
     /// An encoded [`KeysPage`](super::keys::KeysPage).
     Keys(Bytes),
-    /// One entry for each key, which is `None` if the copy is damaged or incomplete.
+    /// One entry for each key, which is `None` if the copy is damaged.
     Copies(Vec<Option<CopyInfo>>),
     /// The encoded object of each key, or `None` if it cannot be read.
     Objects(Vec<Option<Bytes>>),
