@@ -77,17 +77,17 @@ use transaction::executor::Executor;
 use transaction::locks::Locks;
 use transaction::participant::Participant;
 
-/// How often a client that waits for a peer's link looks whether that peer can still be reached.
+/// How often a client that waits for a peer's link checks whether that peer is still reachable.
 const HANGING_CHECK: Duration = Duration::from_millis(20);
 
-/// What this node coordinated since it started.
+/// Counters of the work that this node has coordinated since it started.
 #[derive(Debug, Default)]
 pub struct CoordinatorStats {
     /// Reads coordinated here.
     pub gets: StripedCounter,
     /// Writes coordinated here.
     pub puts: StripedCounter,
-    /// Operations handed to another coordinator.
+    /// Operations forwarded to another coordinator.
     pub forwarded: AtomicU64,
     /// Operations coordinated here for another node.
     pub forwarded_in: AtomicU64,
@@ -97,11 +97,11 @@ pub struct CoordinatorStats {
     pub reads_with_siblings: AtomicU64,
     /// Writes and reads that did not reach their quorum.
     pub quorums_missed: AtomicU64,
-    /// Copies placed on a fallback for a home that was away.
+    /// Copies placed on a fallback node for a home node that was down.
     pub hints_placed: AtomicU64,
-    /// Writes stamped anew, because a replica had settled more than their stamps.
+    /// Writes retried with a new timestamp, because the first was below a replica's GC watermark.
     pub restamped_copy: AtomicU64,
-    /// Reads asked of one more home because others were slow.
+    /// Reads sent to an additional home node because the others were slow.
     pub hedged_reads: AtomicU64,
     /// Transactions that committed.
     pub transactions: StripedCounter,
@@ -115,7 +115,7 @@ pub struct CoordinatorStats {
     pub transaction_groups: AtomicU64,
     /// Groups whose outcome this node has decided by a recovery.
     pub transactions_recovered: AtomicU64,
-    /// Batches of plain commands that went ahead of a transaction which no majority was left to decide.
+    /// Batches of plain commands that bypassed a transaction's locks, because no majority was left to decide it.
     pub locks_overtaken: AtomicU64,
 }
 
@@ -125,16 +125,16 @@ pub type ServeScripts = Box<dyn Fn(ScriptRequest) -> Vec<u8> + Send + Sync>;
 /// Reports this node's status to itself or to another node.
 pub type ServeStatus = Box<dyn Fn(StatusRequest) -> Vec<u8> + Send + Sync>;
 
-/// Who asks.
+/// The caller of a batch, and its options.
 #[derive(Clone, Copy, Default)]
 pub struct Asker<'a> {
-    /// What its writes were acknowledged by; `None` if nobody will ask.
+    /// Records the acknowledgements of the caller's writes; `None` if they are not needed.
     pub acks: Option<&'a AckLog>,
-    /// What it may keep of large values; `None`: all of them, uncounted.
+    /// The caller's memory budget for large values. With `None`, they are neither counted nor limited.
     pub read_budget: Option<&'a Arc<ReadBudget>>,
-    /// Whether what it reads may come [undecoded](crate::dynamo::message::operation::Outcome::Packed).
+    /// Whether reads may return their objects [undecoded](crate::dynamo::message::operation::Outcome::Packed).
     pub takes_packed: bool,
-    /// Whether it is a transaction that holds the locks of all the keys, so that it must not wait for them.
+    /// Whether the caller is a transaction that holds the locks of all the keys, so that it must not wait for them.
     pub holds_locks: bool,
 }
 
@@ -145,7 +145,7 @@ pub struct Coordinator {
     stability: Arc<StabilityDriver>,
     request_timeout_ms: AtomicU64,
     hedge_percentile: AtomicU8,
-    /// Who hedges slow reads; to be watched.
+    /// Hedges slow reads. [`Coordinator::watch`] drives it.
     pub hedge_timer: HedgeTimer,
     overdue: Overdue,
     subscribers: OnceLock<Box<dyn Subscribers>>,
@@ -155,7 +155,7 @@ pub struct Coordinator {
     large_writes: LargeWriteLimiter,
     catch_ups: CatchUps,
     last_coordinators: LastCoordinators,
-    /// Chooses where writes run that depend on the state of their key.
+    /// Chooses the node for each write that depends on the state of its key.
     pub first_homes: Arc<FirstHomes>,
     busy_keys: BusyKeys,
     /// The keys that transactions hold.
@@ -166,20 +166,20 @@ pub struct Coordinator {
     pub eviction: Eviction,
     executor: Executor,
     participant: Participant,
-    /// Held from when members of a collection are changed here until that is handed to the links.
+    /// Held from a local change to a collection until that change is queued on the links.
     edits_in_order: ReentrantMutex<()>,
-    /// The memory for large values.
+    /// The memory budget for large values.
     pub memory: Arc<Memory>,
-    /// Who may look through this node's keys now.
+    /// Limits the concurrent scans of this node's keys.
     local_scans: LocalScans,
     /// Counters for INFO.
     pub stats: CoordinatorStats,
-    /// What all members keep together beside the cluster state.
+    /// Settings that all nodes share outside the cluster state.
     pub registers: Arc<SharedRegisters>,
 }
 
 impl Coordinator {
-    /// A coordinator over this node's copies and its view of the others.
+    /// Creates a coordinator from this node's replica and its view of the cluster.
     pub fn new(
         membership: Arc<Membership>,
         replica: Arc<Replica>,
@@ -223,7 +223,8 @@ impl Coordinator {
         coordinator
     }
 
-    /// Watches the requests that are under way, for ever: asks others where homes are slow, and gives up what nobody will answer.
+    /// Runs the coordinator's background tasks forever. Among them are hedging slow reads and abandoning overdue
+    /// requests.
     pub async fn watch(self: &Arc<Self>) {
         self.restore_deliveries();
         tokio::join!(
@@ -235,12 +236,12 @@ impl Coordinator {
         );
     }
 
-    /// The ration of a client that holds nothing yet.
+    /// Creates an unused read budget for a client.
     pub fn read_budget(&self) -> Arc<ReadBudget> {
         ReadBudget::new(self.memory.holder(Lane::Client))
     }
 
-    /// This node's own copy, nobody asked.
+    /// Reads this node's copy without contacting other nodes.
     pub fn local(&self, key: &StorageKey) -> Result<Object, Failure> {
         if !key.is_storable() {
             return Ok(Object::default());
@@ -258,19 +259,19 @@ impl Coordinator {
         self.membership.view()
     }
 
-    /// As [`Coordinator::view`], for a glance: costs no more than looking.
+    /// Borrows this node's view briefly, which is cheaper than [`Coordinator::view`].
     fn glance(&self) -> Guard<Arc<View>> {
         self.membership.glance()
     }
 
-    /// Sets a database's policy on every member that can be reached; an error says what did not happen.
+    /// Sets a database's policy on every reachable node. An error describes what was not done.
     pub fn set_policy(&self, index: u8, policy: Policy) -> Pin<Box<dyn Future<Output = Result<(), NotDone>> + Send>> {
         let membership = self.membership.clone();
         Box::pin(async move { membership.set_policy(index, policy).await })
     }
 
-    /// Flushes databases (bit 0 is database 0) on every member that can be reached; with `bytes`, returns only when this
-    /// node's copies hold nothing of them any more. An error says what is known.
+    /// Flushes databases (bit 0 is database 0) on every reachable node. With `bytes`, it also waits until this node has
+    /// purged their data. An error describes what is known about the outcome.
     pub fn flush(
         self: &Arc<Self>,
         databases: u16,
@@ -289,12 +290,12 @@ impl Coordinator {
         })
     }
 
-    /// Which stored database each index means now. Costs no more than looking.
+    /// The current mapping from database indexes to stored databases. This call is cheap.
     pub fn databases(&self) -> Databases {
         self.membership.databases()
     }
 
-    /// Swaps what two indexes below 16 mean, on every member that can be reached. An error says what is known.
+    /// Swaps two database indexes below 16 on every reachable node. An error describes what is known about the outcome.
     pub fn swap_databases(
         self: &Arc<Self>,
         first: u8,
@@ -308,13 +309,14 @@ impl Coordinator {
         })
     }
 
-    /// Who else there is.
+    /// The cluster's membership.
     pub fn membership(&self) -> &Arc<Membership> {
         &self.membership
     }
 
-    /// Whether a command that reads some members of a key's collection is to be [asked](crate::dynamo::message::operation::OperationKind::Ask) for its answer: the
-    /// collection is long, or lies elsewhere.
+    /// Whether a command that reads some members of a collection should be [evaluated at a home
+    /// node](crate::dynamo::message::operation::OperationKind::Ask), because the collection is large or is not stored
+    /// here.
     pub fn asks(&self, key: &StorageKey) -> bool {
         let view = self.glance();
         let n = view.policies[usize::from(key.database())].n;
@@ -326,13 +328,13 @@ impl Coordinator {
         &self.replica
     }
 
-    /// What is settled.
+    /// The driver that tracks causal stability.
     pub fn stability(&self) -> &Arc<StabilityDriver> {
         &self.stability
     }
 
-    /// Back-pressure for what one wants to write: waits while this node's store, or the link to a peer that can be reached, is behind. A peer that hangs
-    /// holds nobody up for longer than it takes to notice that.
+    /// Applies backpressure to a write: waits while this node's store, or the link to a reachable peer, has a backlog.
+    /// A stalled peer delays the write only until it is marked as unreachable.
     pub async fn writable(&self, what: Size) {
         self.replica.writable().await;
         if self.glance().nodes.iter().all(|node| node.link.as_ref().is_none_or(|link| link.is_writable(what))) {
@@ -341,7 +343,7 @@ impl Coordinator {
         let view = self.view();
         for node in &view.nodes {
             let Some(link) = &node.link else { continue };
-            // A timer, with its look at the clock, only where one has to wait.
+            // A timer reads the clock, so it is created only if the write has to wait.
             while node.is_reachable()
                 && !link.is_writable(what)
                 && tokio::time::timeout(HANGING_CHECK, link.writable(what)).await.is_err()
@@ -354,7 +356,7 @@ impl Coordinator {
         self.request_timeout_ms.store(timeout_ms, Ordering::Relaxed);
     }
 
-    /// Sets `hedge-percentile`; 0: reads never ask more homes than they need. It is 0 to begin with.
+    /// Sets `hedge-percentile`. The initial value, 0, disables hedged reads.
     pub fn set_hedge_percentile(&self, percentile: u8) {
         self.hedge_percentile.store(percentile, Ordering::Relaxed);
     }

@@ -21,11 +21,11 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::time::sleep;
 
-/// How often the disk usage is checked, with a policy and without one.
+/// How often the disk usage is checked while eviction is enabled, and how often the settings are checked otherwise.
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 const IDLE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A sample reads this many records at each of this many places.
+/// The number of records that a sample reads at each place, and the number of places.
 const SAMPLE_RECORDS: usize = 64;
 const SAMPLE_PLACES: usize = 64;
 
@@ -36,7 +36,7 @@ const BATCH_KEYS: usize = 256;
 /// Called for each evicted key.
 pub type Tell<'a> = &'a (dyn Fn(&StorageKey) + Sync);
 
-/// One round.
+/// One round of eviction.
 struct Round<'a> {
     coordinator: &'a Arc<Coordinator>,
     settings: &'a (dyn Fn() -> Arc<Config> + Sync),
@@ -48,7 +48,7 @@ struct Round<'a> {
 }
 
 impl Coordinator {
-    /// Evicts keys whenever the settings ask for it, for ever.
+    /// Runs forever, and evicts keys whenever the settings require it.
     pub async fn evict(self: &Arc<Self>, settings: &(dyn Fn() -> Arc<Config> + Sync), tell: Tell<'_>) {
         let (mut rounds, mut applied, store) = (Rounds::default(), None, self.replica.store());
         loop {
@@ -109,7 +109,7 @@ impl Round<'_> {
         for (from, to) in [(start.clone(), None), (Bytes::new(), Some(start))] {
             let (mut candidates, mut next) = (Vec::new(), Some(from));
             while (next.is_some() || !candidates.is_empty()) && (self.settings)().maxmemory_policy == self.policy {
-                // Another thread reads the next page while this one's keys are deleted.
+                // Another thread reads the next page while the keys of the current page are deleted.
                 let read_ahead = async {
                     match next {
                         Some(from) => page(coordinator, from, to.clone(), PAGE_RECORDS).await,
@@ -209,7 +209,7 @@ impl Round<'_> {
     }
 }
 
-/// Some candidates with their usage, and where to continue.
+/// Reads a page of candidates. Returns them with their usage, and the start of the next page.
 async fn page(
     coordinator: &Coordinator,
     from: Bytes,

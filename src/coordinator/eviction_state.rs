@@ -16,7 +16,7 @@ pub struct Eviction {
     pub evicted: AtomicU64,
     /// The bytes per second that clients may write; 0 stands for no limit.
     pub(super) write_rate: AtomicU64,
-    /// When the writes so far are within that rate.
+    /// The time at which the writes so far will have been paid for at that rate.
     paid_at: Mutex<Option<Instant>>,
 }
 

@@ -19,20 +19,20 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// The shortest pause between two looks.
+/// The shortest pause between two searches.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// So many runs of slots are looked through before a rest.
+/// The number of slot ranges that are searched between two pauses.
 const RUNS: usize = 16;
 
-/// So many keys are asked about at a time.
+/// The maximum number of keys whose expiry is confirmed in one batch.
 const ASKED: usize = 1_000;
 
-/// What is done with a key that has expired.
+/// Called for each key that has expired.
 pub type Tell = Box<dyn Fn(&StorageKey) + Send + Sync>;
 
 impl Coordinator {
-    /// Looks for expired keys and has `tell` publish them, for ever.
+    /// Searches for expired keys forever, and calls `tell` to publish each one.
     pub async fn tell_expired(self: Arc<Self>, tell: Arc<Tell>) {
         let mut watching: Option<ExpiryEvents> = None;
         loop {
@@ -82,7 +82,7 @@ impl Coordinator {
         }
     }
 
-    /// Whether R homes agree; `None`: that is not known now.
+    /// Confirms each expiry with R home nodes. An entry is `None` if its read has failed.
     async fn have_expired(self: &Arc<Self>, due: &[Expiry]) -> Vec<Option<bool>> {
         let looked_at: Vec<&Expiry> = due.iter().filter(|expiry| !expiry.is_replaced).collect();
         let look = |expiry: &&Expiry| Operation {
@@ -108,7 +108,8 @@ impl Coordinator {
     }
 }
 
-/// Whether what was there has expired, and was not deleted before. What is forgotten everywhere had expired, too.
+/// Whether the key has expired, rather than been deleted first. A key that has been garbage-collected everywhere counts
+/// as expired.
 fn has_expired(head: &Metadata, now_ms: u64) -> bool {
     match State::until_ms_of(head) {
         0 => head.siblings.is_empty(),

@@ -11,17 +11,17 @@ use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 
-/// Nodes asked beyond the homes: fallbacks that may hold a copy for one of them.
+/// The number of fallback nodes that are also asked, because they may hold a copy for a home node.
 const FALLBACKS_ASKED: usize = 8;
 
-/// Where a key lies, and what each node of its preference list holds.
+/// Where a key is stored, and what each node of its preference list holds.
 #[derive(Clone, Debug)]
 pub struct Explanation {
     /// The key's slot.
     pub slot: u16,
     /// The key's partition.
     pub partition: u16,
-    /// In preference order.
+    /// The nodes' copies, in preference order.
     pub replicas: Vec<ReplicaView>,
     /// The id of the node whose transaction holds the key.
     pub locked_by: Option<String>,
@@ -34,18 +34,18 @@ pub struct ReplicaView {
     pub node: String,
     /// host:port for clients.
     pub address: String,
-    /// Whether it is one of the key's homes, in either ring while the ring changes; else a fallback.
+    /// Whether it is a home node of the key rather than a fallback node. During a ring change, either ring counts.
     pub home: bool,
-    /// Whether it seems to answer.
+    /// Whether the node is considered reachable.
     pub reachable: bool,
-    /// What it holds, or why that is not known.
+    /// The node's copy, or the reason why it could not be read.
     pub answer: Result<Object, String>,
-    /// Whether it holds what all together hold.
+    /// Whether its copy equals the merge of all copies.
     pub agrees: bool,
 }
 
 impl Coordinator {
-    /// Asks every node of a key's preference list for its copy, one after the other's answer at the same time.
+    /// Reads the copies of the nodes in a key's preference list concurrently.
     pub fn explain(self: &Arc<Self>, key: StorageKey) -> Pin<Box<dyn Future<Output = Explanation> + Send>> {
         let coordinator = self.clone();
         Box::pin(async move { coordinator.explain_key(key).await })
@@ -57,7 +57,7 @@ impl Coordinator {
         let policy = view.policies[usize::from(key.database())];
         let preference = view.ring.preference(partition).iter().copied();
         let mut homes: Vec<u16> = preference.clone().take(usize::from(policy.n)).collect();
-        // While the ring changes it is kept at the homes of both.
+        // During a ring change, the home nodes of both rings store the key.
         for home in route::other_homes(&view, partition, key.database()).unwrap_or_default() {
             if !homes.contains(home) {
                 homes.push(*home);
@@ -89,7 +89,7 @@ impl Coordinator {
         Explanation { slot: key.token().slot(), partition: partition.0, replicas, locked_by }
     }
 
-    /// How many of a key's homes hold a write, and how many homes there are.
+    /// Returns the number of home nodes that have a write, and the total number of home nodes.
     pub(super) async fn holders(self: &Arc<Self>, key: &StorageKey, write: &Evidence) -> (u8, u8) {
         let view = self.view();
         let homes = usize::from(view.policies[usize::from(key.database())].n);

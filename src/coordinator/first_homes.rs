@@ -69,7 +69,7 @@ pub struct Assignment {
 /// Keeps other nodes from taking over while writes run here.
 pub struct Turn {
     first_homes: Arc<FirstHomes>,
-    /// The knowledge under which this node is the first home.
+    /// The generation of the leases under which this node is the first home.
     pub generation: Generation,
 }
 
@@ -85,7 +85,7 @@ impl Assignment {
         Some(view.index_of_tag(*self.keys.get(&(key.token(), key.database()))?)? as u16)
     }
 
-    /// The operations that do not go to another node as their first home.
+    /// The operations that are not assigned to a first home on another node.
     pub fn running_here<'a>(&'a self, operations: &'a [Operation]) -> impl Iterator<Item = &'a Operation> + Clone {
         operations.iter().filter(|Operation { key, .. }| {
             self.keys.get(&(key.token(), key.database())).is_none_or(|first| Some(*first) == self.me)

@@ -1,8 +1,8 @@
 //! Tells blocked clients and client-side caches that keys have changed. It drives [`crate::dynamo::interest`].
 //!
 //! # Contract
-//! - A change is reported after its write has ended or its transaction has committed, and before its client gets a reply.
-//!   This node's own interests hear of it by then; the reports to other nodes are only on their way.
+//! - A change is reported after its write has ended or its transaction has committed, and before its client gets a
+//!   reply. By then, local waiters have been notified, but the reports to other nodes may still be in transit.
 //! - A write that has failed, or whose quorums do not overlap, may become visible later, so it is reported again after a
 //!   second or two. A copy that arrives even later, by repair or handoff, is reported by the node that receives it.
 //! - A key may be reported although it has not changed, but a pop that finds nothing is never reported.
@@ -29,7 +29,7 @@ use tokio::sync::Notify;
 /// The time between two renewals of a subscription.
 const TICK: Duration = Duration::from_secs(1);
 
-/// The most keys that wait to be reported a second time. Beyond that, all keys are reported.
+/// The maximum number of keys that wait to be reported a second time. Beyond that, all keys are reported.
 const UNSETTLED_MAX: usize = 10_000;
 
 /// A registered interest in one key. Dropping it ends the registration.
@@ -194,13 +194,13 @@ impl Coordinator {
         sent
     }
 
-    /// Takes the report of another node.
+    /// Handles a report from another node.
     pub(super) fn take_report(&self, from: NodeId, report: &Report) {
         self.interests.state.lock().subscriber.received(from, report.session);
         self.deliver(report.keys.as_deref(), 0);
     }
 
-    /// Tells this node's interests of a change.
+    /// Notifies this node's waiters and its listener of a change.
     fn deliver(&self, keys: Option<&[StorageKey]>, writer: u64) {
         {
             let state = &mut *self.interests.state.lock();

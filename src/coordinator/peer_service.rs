@@ -32,8 +32,8 @@ use crate::util::codec::Damaged;
 use bytes::Bytes;
 use std::sync::{Arc, OnceLock};
 
-/// The receiving end of the peer links. It is there before the coordinator, so that a node can recognise itself among
-/// its seeds; what comes before [`PeerService::open`] gets no answer, and the asker tries again.
+/// The receiving end of the peer links. It is created before the coordinator, so that a node can recognise itself among
+/// its seeds. Requests that arrive before [`PeerService::open`] are refused or ignored, and their senders retry.
 #[derive(Default)]
 pub struct PeerService(OnceLock<Arc<Coordinator>>);
 
@@ -43,7 +43,7 @@ impl Service for PeerService {
         match body.first() {
             Some(&DATA) if body.len() >= 2 => data(coordinator.clone(), from, body, answer),
             Some(&CONTROL) => control(coordinator, from, &body, Box::new(|reply| answer.send(reply))),
-            // A frame this version does not know: no answer, the asker's deadline speaks.
+            // This release does not know the frame. It sends no response, so the caller times out.
             _ => {
                 tracing::warn!(%from, "ignored a frame of an unknown kind from a peer; check whether that node runs another release")
             }
@@ -74,9 +74,9 @@ impl Service for PeerService {
 }
 
 impl PeerService {
-    /// Requests of peers are served from now on. A second call changes nothing.
+    /// Starts serving the requests of peers. A second call changes nothing.
     pub fn open(&self, coordinator: Arc<Coordinator>) {
-        // An error gives back the coordinator of the second call.
+        // This fails only on a second call.
         let _ = self.0.set(coordinator);
     }
 }
@@ -85,7 +85,8 @@ impl PeerService {
 /// request was not started and can go elsewhere.
 fn not_yet(body: &Bytes, answer: Responder) {
     if let Ok(Control::Join(_) | Control::TakePlace(_)) = Control::decode(body) {
-        // This node may be about to load a saved cluster. `NoClusterYet` would let the first seed found a second one.
+        // This node may be about to load a saved cluster. `NoClusterYet` would let the first seed create a second
+        // cluster.
         return answer.send(Control::JoinResponse(Err(Refusal::Busy)).encode());
     }
     let (Some(&DATA), Some(question)) = (body.first(), body.get(1)) else { return };
@@ -129,7 +130,7 @@ fn control(coordinator: &Coordinator, from: NodeId, body: &[u8], answer: crate::
     }
 }
 
-/// Serves a coordinator's frame once no transaction holds a key that it reads. Every read quorum meets the majority
+/// Serves a coordinator's frame once no transaction holds a key that it reads. Every read quorum overlaps the majority
 /// that a transaction has locked, so this also stops a first home that was down when the locks were taken.
 fn replicate_when_unlocked(coordinator: Arc<Coordinator>, requests: Vec<data::Request>, mut answer: Responder) {
     let waits = |request: &&data::Request| {
@@ -188,7 +189,7 @@ fn replicate(coordinator: &Arc<Coordinator>, requests: Vec<data::Request>, are_p
             coordinator.replica.load_index(key).await;
         }
         let serving = move || serve(&coordinator, requests, (are_puts, is_slow), answer);
-        // After a panic nothing is answered, and the asker's deadline speaks.
+        // After a panic, no response is sent and the caller times out.
         if is_slow { drop(spawn_blocking(serving).await) } else { serving() }
     });
 }
@@ -208,7 +209,8 @@ fn serve(
     answer: Responder,
 ) {
     let view = coordinator.view();
-    // Others may hear of the switch first. Were they refused here, fallbacks would count in its place, and those have nothing.
+    // Other nodes may learn of the switch to the new ring first. If this node refused their reads, fallback nodes
+    // without the data would count in its place.
     let copies = view.phase == Phase::Transfer && !coordinator.membership.is_complete(&view);
     let copies = copies && !is_broken(Mutation::ReadWhileCopying);
     let is_copying = |key: &StorageKey| route::is_other_home(&view, key);
@@ -245,7 +247,7 @@ fn data(coordinator: Arc<Coordinator>, from: NodeId, body: Bytes, answer: Respon
             .map(|requests| replicate(&coordinator, requests, kind == RequestKind::PutLocked, answer)),
         Some(kind @ (RequestKind::Forward | RequestKind::ForwardLocked)) => {
             forward::read_request(&rest).map(|operations| {
-                // What they have seen was read by the asker: from here on it is under way here.
+                // The operations carry contexts that the sender has read, so they count as in flight here from now on.
                 let epoch = coordinator.replica.in_flight.enter();
                 spawn(async move {
                     let _epoch = epoch;
@@ -264,7 +266,7 @@ fn data(coordinator: Arc<Coordinator>, from: NodeId, body: Bytes, answer: Respon
         }),
         Some(RequestKind::Keys) => KeysRequest::read(&rest).map(|request| {
             spawn(async move {
-                // Nobody waits for it any longer; what has not begun by then need not.
+                // The caller stops waiting after the timeout, so a scan that has not started by then is dropped.
                 let page = tokio::time::timeout(coordinator.request_timeout(), coordinator.keys_own(request)).await;
                 answer.send(page.ok().flatten().map(KeysPage::into_body).unwrap_or_default());
             });
@@ -272,7 +274,7 @@ fn data(coordinator: Arc<Coordinator>, from: NodeId, body: Bytes, answer: Respon
         Some(RequestKind::Rebuild) => RebuildRequest::read(&rest).map(|request| {
             spawn(async move {
                 let page = rebuild::serve(&coordinator.membership, coordinator.replica.clone(), from, request).await;
-                // Nothing is no page: whoever asked turns to another home at once.
+                // An empty response is not a valid page, so the caller tries another home node immediately.
                 answer.send_copies(page.unwrap_or_default()).await;
             });
         }),
@@ -302,7 +304,7 @@ fn data(coordinator: Arc<Coordinator>, from: NodeId, body: Bytes, answer: Respon
             Ok(())
         }
         Some(RequestKind::Publish) => Published::read(&rest).map(|published| {
-            // On the link's own task, so that messages stay in the order they were sent in.
+            // This runs on the link's task, so that messages keep the order in which they were sent.
             answer.send(coordinator.publish_here(&published).to_le_bytes().to_vec());
         }),
         Some(RequestKind::Subscriptions) => Survey::read(&rest).map(|survey| {

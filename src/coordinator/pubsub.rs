@@ -23,13 +23,13 @@ use tokio::sync::oneshot;
 
 pub use subscribers::Subscribers;
 
-/// What will be found, by name: of each how many subscribe.
+/// The pending result of a survey: the number of subscribers for each name.
 pub type Found = Pin<Box<dyn Future<Output = BTreeMap<Bytes, u64>> + Send>>;
 
 impl Coordinator {
-    /// Says who knows the subscribers here. Until then there are none. A second call changes nothing.
+    /// Connects the registry of this node's subscribers. Until then there are none. A second call changes nothing.
     pub fn set_subscribers(&self, subscribers: Box<dyn Subscribers>) {
-        // An error gives back the one of the second call.
+        // This fails only on a second call.
         let _ = self.subscribers.set(subscribers);
     }
 
@@ -42,7 +42,7 @@ impl Coordinator {
         self.subscribers.get().map_or_else(Vec::new, |subscribers| subscribers.survey(survey))
     }
 
-    /// Sends a message to the subscribers of all nodes that can be reached; then tells how many received it.
+    /// Sends a message to the subscribers on all reachable nodes. The returned future yields the number of receivers.
     pub fn publish(&self, published: &Published) -> Received {
         let here = self.publish_here(published);
         let answers = self.ask_others(|| published.body());
@@ -71,7 +71,7 @@ impl Coordinator {
         self.subscribers.get().map_or(0, |subscribers| subscribers.count(published))
     }
 
-    /// What clients of this node, or of all that can be reached, are subscribed to.
+    /// Collects the subscriptions on this node or, with `everywhere`, on all reachable nodes.
     pub fn survey(&self, survey: &Survey, everywhere: bool) -> Found {
         let here = self.survey_here(survey);
         let answers = if everywhere { self.ask_others(|| survey.body()) } else { Vec::new() };
@@ -91,14 +91,14 @@ impl Coordinator {
         })
     }
 
-    /// Sends a question to every other member that can be reached, now; gives the answers to come.
+    /// Sends a request to every other reachable node immediately, and returns receivers for the responses.
     fn ask_others(&self, body: impl Fn() -> Vec<u8>) -> Vec<oneshot::Receiver<Option<Bytes>>> {
         let (view, timeout) = (self.view(), self.request_timeout());
         let others = view.nodes.iter().filter(|node| node.is_reachable()).filter_map(|node| node.link.as_ref());
         others
             .map(|link| {
                 let (sender, receiver) = oneshot::channel();
-                // Nobody may be waiting for the answer any more.
+                // The caller may have stopped waiting.
                 link.call(body(), timeout, Box::new(move |answer| drop(sender.send(answer.ok()))));
                 receiver
             })

@@ -35,7 +35,7 @@ use tokio::time::Instant;
 /// How many keys are read in one batch when copies differ.
 const READS_MAX: usize = 512;
 
-/// The least keys a page is asked for: a frame costs more than these.
+/// The minimum number of keys requested for a page. With fewer, the frame would cost more than its keys.
 const PAGE_KEYS_MIN: u32 = 16;
 
 /// A scan through the keys of a database, in the order of their tokens.
@@ -44,29 +44,29 @@ pub struct Scan {
     database: u8,
     r: Option<u8>,
     cover: SlotRanges,
-    /// Everything before it was told; `None` if the walk is over.
+    /// All keys before this position have been returned; `None` once the scan has finished.
     at: Option<Position>,
-    /// About how many partitions to ask next; `None` if what lies here says so.
+    /// Roughly how many partitions to query next. With `None`, this is estimated from the local keys.
     window: Option<usize>,
 }
 
-/// What a step gave.
+/// The result of one step of a scan.
 #[derive(Debug, Default)]
 pub struct ScanResult {
     /// The live keys, in the order of their tokens.
     pub keys: Vec<StorageKey>,
-    /// How many keys were looked at, dead ones included.
+    /// The number of keys examined, including deleted and expired ones.
     pub looked: usize,
 }
 
 impl Scan {
-    /// A scan from a token on through the slots it covers. `r`: how many copies are asked; `None`: as the database says.
+    /// Creates a scan of the slots in `cover`, starting at the token `from`. `r` overrides the database's R.
     pub fn new(coordinator: &Arc<Coordinator>, database: u8, r: Option<u8>, cover: SlotRanges, from: u64) -> Scan {
         let coordinator = coordinator.clone();
         Scan { coordinator, database, r, cover, at: Some(Position::token(from)), window: None }
     }
 
-    /// Begins with so many partitions at once.
+    /// Sets the number of partitions that the first step queries.
     pub fn wide(mut self, partitions: usize) -> Scan {
         self.window = Some(partitions.max(1));
         self
@@ -82,17 +82,17 @@ impl Scan {
         self.at.as_ref()
     }
 
-    /// The token to go on from: 0 when the walk is over; none while the keys of one token are being told.
+    /// The token from which to continue. It is 0 once the scan has finished, and `None` between two keys of one token.
     pub fn cursor(&self) -> Option<u64> {
         self.at.as_ref().map_or(Some(0), Position::as_token)
     }
 
-    /// Whether everything has been told.
+    /// Whether all keys have been returned.
     pub fn is_over(&self) -> bool {
         self.at.is_none()
     }
 
-    /// Goes on by about so many keys. After an error the walk is where it was, and goes on in small steps.
+    /// Advances by about `keys_max` keys. After an error, the scan keeps its position and continues in small steps.
     pub async fn step(&mut self, keys_max: usize) -> Result<ScanResult, Failure> {
         let (before, merged) = (self.at.clone(), self.list(keys_max).await?);
         self.resolve(merged).await.inspect_err(|_| (self.at, self.window) = (before, Some(1)))
@@ -101,7 +101,8 @@ impl Scan {
     /// As [`Scan::step`], but does not read the keys on which the replicas disagree.
     pub async fn list(&mut self, keys_max: usize) -> Result<Merged, Failure> {
         let Some(at) = self.at.clone() else { return Ok(Merged { until: None, keys: Vec::new(), looked: 0 }) };
-        // Before the ring is looked at: nobody reads by an older one once all that began by it has ended.
+        // The epoch is entered before the ring is read, so that a ring change waits for the scans that use the old
+        // ring.
         let _epoch = self.coordinator.replica.in_flight.enter();
         let view = self.coordinator.view();
         let partitions = view.ring.partitions();
@@ -200,7 +201,7 @@ impl Coordinator {
         lost.map_or(Ok(()), |slots| Err(Failure::DataLost { slots }))
     }
 
-    /// A page of each node that is asked about these ranges.
+    /// Fetches a page of keys from each node in the read quorums of these ranges.
     async fn pages(
         self: &Arc<Self>,
         view: &Arc<View>,
@@ -238,7 +239,7 @@ impl Coordinator {
         KeysPage::read(&answer).ok().flatten()
     }
 
-    /// A page of the keys this node holds; `None` if it cannot tell.
+    /// Lists a page of this node's keys. Returns `None` if it cannot list them.
     pub(super) async fn keys_own(self: &Arc<Self>, request: KeysRequest) -> Option<KeysPage> {
         let replica = self.replica.clone();
         match self.local_scans.run(move || replica.keys(&request)).await? {

@@ -16,7 +16,7 @@ impl Coordinator {
         let (view, (sender, responses)) = (self.view(), unbounded_channel());
         let links = view.nodes.iter().filter(|node| node.is_reachable()).filter_map(|node| node.link.as_ref());
         for (link, sender) in links.zip(std::iter::repeat(sender)) {
-            // The caller may have heard enough.
+            // The caller may have stopped waiting.
             let done = move |response: Result<Bytes, _>| drop(response.map(|response| sender.send(response)));
             link.call(request.body(), self.request_timeout(), Box::new(done));
         }

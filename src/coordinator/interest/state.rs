@@ -27,7 +27,8 @@ pub struct Interests {
 }
 
 impl Interests {
-    /// The version can fall: a node that was lost may lack the latest topics when it responds again.
+    /// Publishes the settled version. It can decrease, because a node that was unreachable may lack the latest topics
+    /// when it responds again.
     pub(super) fn show_settled(&self, subscriber: &Subscriber) {
         let now = subscriber.settled();
         self.settled.send_if_modified(|settled| now > std::mem::replace(settled, now));

@@ -82,8 +82,8 @@ impl Drop for BatchWrites<'_> {
     }
 }
 
-/// An outcome does not always say whether an edit has changed its key, but no command that replies with an error or with
-/// nothing has.
+/// Whether an edit may have changed its key. The outcome does not always say so, but a command that returns an error or
+/// an empty reply has changed nothing.
 fn may_have_changed(edited: &Edited) -> bool {
     let is_empty =
         |reply: &EncodedReply| matches!(reply.as_deref(), Err(_) | Ok(b"_\r\n" | b"$-1\r\n" | b"*-1\r\n" | b"*0\r\n"));

@@ -25,8 +25,8 @@ use std::sync::atomic::Ordering;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
-/// Judges the old copies of one frame, one after the other, and puts in what became of each. Those for which there is no time
-/// left stay refused.
+/// Checks the old copies of one frame in order, and stores each result in `answers`. Copies that are not checked by the
+/// deadline stay refused.
 pub async fn check_stale_copies(coordinator: Arc<Coordinator>, answers: &mut [Response], copies: Vec<OldCopy>) {
     let deadline = Instant::now() + coordinator.request_timeout();
     for copy in copies {
@@ -65,7 +65,7 @@ impl Coordinator {
         }
     }
 
-    /// What every other home of the key holds.
+    /// Reads the key's copies from all other home nodes.
     async fn ask_other_homes(&self, view: &View, key: &StorageKey) -> Result<Vec<Object>, Refusal> {
         let n = usize::from(view.policies[usize::from(key.database())].n);
         let homes = view.ring.homes(view.ring.partitions().of(key.token()), n);

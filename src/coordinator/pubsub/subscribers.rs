@@ -2,12 +2,12 @@
 
 use crate::dynamo::message::publish::{Published, Subscribed, Survey};
 
-/// What knows this node's subscribers. Its methods are called on the links' tasks and must not block.
+/// The registry of this node's subscribers. Its methods are called on the links' tasks and must not block.
 pub trait Subscribers: Send + Sync {
-    /// Hands a message to the subscribers here; says how many there were.
+    /// Delivers a message to the local subscribers, and returns their number.
     fn publish(&self, published: &Published) -> u64;
     /// How many subscribers here would receive a message.
     fn count(&self, published: &Published) -> u64;
-    /// What clients here are subscribed to.
+    /// Lists the subscriptions of this node's clients.
     fn survey(&self, survey: &Survey) -> Subscribed;
 }

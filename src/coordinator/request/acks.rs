@@ -14,21 +14,21 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// Rounds remembered while their last answers are on the way, or could be asked for; beyond that the oldest counts as it
-/// stands.
+/// The maximum number of batches that are tracked while their acknowledgements are incomplete. Beyond that, the oldest
+/// batch is counted with the acknowledgements that it has.
 const ROUNDS_MAX: usize = 64;
 
-/// How often the replicas of writes that another coordinator ran are asked.
+/// How often WAIT polls the replicas of forwarded writes.
 const CONFIRM_EVERY: Duration = Duration::from_millis(20);
 
-/// One connection's record. Cheap when nobody waits.
+/// The acknowledgements of one connection's writes. It costs little unless the client waits for them.
 #[derive(Default)]
 pub struct AckLog {
     wake: Arc<Notify>,
     log: Mutex<Log>,
     /// The connection's open transaction. It is kept here because the log accompanies all operations of a connection.
     transaction: Mutex<Option<Arc<Open>>>,
-    /// Spares plain commands that lock.
+    /// Lets plain commands avoid locking `transaction`.
     has_transaction: AtomicBool,
     writer: AtomicU64,
     is_background: AtomicBool,
@@ -36,7 +36,7 @@ pub struct AckLog {
 
 #[derive(Default)]
 struct Log {
-    /// The fewest replicas any finished write since the last WAIT was acknowledged by.
+    /// The lowest number of acknowledgements among the writes that have finished since the last WAIT.
     least: Option<usize>,
     open: VecDeque<Arc<InFlightBatch>>,
     /// `None` before the first write.
@@ -46,7 +46,7 @@ struct Log {
 /// The writes that WAITAOF reports on. A WAIT in between does not affect them.
 #[derive(Clone, Copy)]
 struct Unsynced {
-    /// As [`Log::least`].
+    /// The lowest number of acknowledgements among these writes.
     least: Option<usize>,
     /// When the first of them ended, in Unix milliseconds.
     since_ms: u64,
@@ -70,7 +70,7 @@ impl Log {
         }
     }
 
-    /// Folds batches that will not change any more.
+    /// Folds the batches whose counts are final into the minimum.
     fn prune(&mut self) {
         while let Some(in_flight) = self.open.front() {
             let (acknowledged, settled) = in_flight.acknowledged();
@@ -82,7 +82,7 @@ impl Log {
         }
     }
 
-    /// Rounds with writes that another coordinator ran.
+    /// The batches with writes that another coordinator ran.
     fn away(&self) -> Vec<Arc<InFlightBatch>> {
         self.open.iter().filter(|in_flight| in_flight.is_down()).cloned().collect()
     }
@@ -104,7 +104,7 @@ impl AckLog {
         self.is_background.load(Ordering::Relaxed)
     }
 
-    /// The number under which this node's listener hears of the connection's changes; 0 unless it was set.
+    /// The ID that identifies the connection's changes to this node's listener; 0 unless it was set.
     #[inline]
     pub fn writer(&self) -> u64 {
         self.writer.load(Ordering::Relaxed)
@@ -126,7 +126,7 @@ impl AckLog {
         *self.transaction.lock() = open;
     }
 
-    /// A new log whose operations run in this transaction. After that has ended, they fail.
+    /// Creates a log whose operations run in the given transaction. They fail once the transaction has ended.
     pub fn within(open: Arc<Open>) -> AckLog {
         let log = AckLog::default();
         log.set_transaction(Some(open));
@@ -167,8 +167,8 @@ impl AckLog {
         log.fold(Some(replicas));
     }
 
-    /// Waits until every write of this connection since the last call has been acknowledged by `replicas` replicas beside
-    /// its coordinator, or the time is over (`None`: for ever). Answers with how many have; `all` when nothing was written.
+    /// Waits until `replicas` replicas besides the coordinator have acknowledged each of the connection's writes since
+    /// the last call, or until the timeout, if there is one. Returns how many have, or `all` if nothing was written.
     pub async fn wait(&self, replicas: usize, timeout: Option<Duration>, all: usize) -> usize {
         self.answer(self.wait_for(replicas, timeout, all, |log| log.least).await)
     }
@@ -200,7 +200,7 @@ impl AckLog {
                 return standing;
             }
             let away = self.log.lock().away();
-            // A home that hangs must not keep the client beyond its own time.
+            // A stalled home node must not delay the client beyond its timeout.
             let confirming = confirm(&away);
             match deadline {
                 Some(deadline) => drop(tokio::time::timeout_at(deadline, confirming).await),
@@ -209,7 +209,7 @@ impl AckLog {
             if !away.is_empty() && self.log.lock().standing(finished).unwrap_or(all) >= replicas {
                 continue;
             }
-            // Nobody rings for what another coordinator's replicas do: look again soon.
+            // Acknowledgements to another coordinator do not wake this task, so it has to poll.
             let soon = (!away.is_empty()).then(|| Instant::now() + CONFIRM_EVERY);
             let late = match [deadline, soon].into_iter().flatten().min() {
                 Some(until) => tokio::time::timeout_at(until, rung).await.is_err() && deadline == Some(until),
@@ -224,7 +224,7 @@ impl AckLog {
         }
     }
 
-    /// Starts anew: what was answered for is not counted again.
+    /// Resets the count, so that the next WAIT ignores the finished writes that this one has covered.
     fn answer(&self, standing: usize) -> usize {
         let mut log = self.log.lock();
         log.prune();

@@ -27,32 +27,32 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
 
-/// So many collections, or differences, are on their way at a time.
+/// The maximum number of collections or differences in transit at a time.
 const TRANSFERS_MAX: usize = 2;
 
-/// How long what is on its way is waited for, each time.
+/// The successive waits for a change that may still be in transit.
 pub const RETRY_DELAYS: [Duration; 3] =
     [Duration::from_millis(1), Duration::from_millis(10), Duration::from_millis(50)];
 
-/// Who lags behind.
+/// The node that is behind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Lagging {
     /// This node.
     Own,
-    /// The other one, which keeps its copy for this home, if it is none itself.
+    /// The other node. If it is a fallback node, this names the home node for which it keeps its copy.
     Other(Option<NodeTag>),
 }
 
-/// An operation that waits for a home, or for this node, to know as much as the other.
+/// An operation that waits for this node or another replica to catch up.
 #[derive(Debug)]
 pub struct Waiting {
     /// Its place in the batch.
     pub at: u32,
-    /// The home, by its index in the view.
+    /// The other node's index in the view.
     pub node: u16,
     /// The key.
     pub key: StorageKey,
-    /// Who lags behind.
+    /// The node that is behind.
     pub lagging: Lagging,
     /// How often it has waited before.
     pub waited: u8,
@@ -61,11 +61,11 @@ pub struct Waiting {
 /// How catching up ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CaughtUp {
-    /// What the one knew when this was asked for, the other knows now.
+    /// The lagging node now has everything that the other node had when the catch-up was requested.
     Fully,
-    /// Some time has passed, or somebody else's transfer has ended: it may be enough.
+    /// A delay has passed, or another operation's transfer has ended. That may have been enough.
     Perhaps,
-    /// It could not be done.
+    /// The transfer failed.
     Failed,
 }
 
@@ -73,7 +73,8 @@ type Transfer = (NodeTag, StorageKey, Lagging);
 
 /// The transfers under way.
 pub struct CatchUps {
-    /// Each has no permits, and is closed at the end: so those who wait go on in the order in which they came, which is that of their changes.
+    /// Each semaphore has no permits, and is closed when its transfer ends. Waiters therefore resume in arrival order,
+    /// which is the order of their changes.
     under_way: Mutex<BTreeMap<Transfer, Arc<Semaphore>>>,
     permits: Semaphore,
 }
@@ -84,7 +85,7 @@ impl Default for CatchUps {
     }
 }
 
-/// Whose transfer it is. Others hear of its end when this is dropped.
+/// Held by the operation that runs a transfer. Dropping it wakes the waiters.
 struct Leader<'a> {
     catch_ups: &'a CatchUps,
     transfer: Transfer,
@@ -98,7 +99,7 @@ impl Drop for Leader<'_> {
 }
 
 impl CatchUps {
-    /// The right to make a transfer, or what to wait for where somebody makes it already.
+    /// Claims a transfer. If it is already running, returns the semaphore to wait on instead.
     fn join(&self, transfer: Transfer) -> Result<Leader<'_>, Arc<Semaphore>> {
         let mut under_way = self.under_way.lock();
         if let Some(ended) = under_way.get(&transfer) {
@@ -110,7 +111,7 @@ impl CatchUps {
 }
 
 impl Coordinator {
-    /// Has whoever lags behind catch up with the other.
+    /// Brings the lagging node up to date with the other one.
     pub(in crate::coordinator) async fn catch_up(&self, view: &View, waiting: &Waiting) -> CaughtUp {
         if let Some(delay) = RETRY_DELAYS.get(usize::from(waiting.waited)) {
             tokio::time::sleep(*delay).await;
@@ -120,7 +121,7 @@ impl Coordinator {
         let leader = match self.catch_ups.join((node.tag, waiting.key.clone(), waiting.lagging)) {
             Ok(leader) => leader,
             Err(ended) => {
-                // An error says that it has ended.
+                // The semaphore is closed when the transfer ends, so an error is expected.
                 let _ = ended.acquire().await;
                 return CaughtUp::Perhaps;
             }
@@ -134,12 +135,12 @@ impl Coordinator {
         if is_done.is_some() { CaughtUp::Fully } else { CaughtUp::Failed }
     }
 
-    /// Merges what a home holds into this node's copy.
+    /// Merges a home node's copy into this node's copy.
     async fn fetch(&self, view: &View, node: &Node, key: &StorageKey) -> Option<()> {
         if reconcile::pull(&self.replica, node.link.as_ref()?, key).await.ok()?.is_some() {
             return Some(());
         }
-        // From before the home is asked: what it says is as good as read at it.
+        // The watermark is taken before the request, so the returned copy is no older than it.
         let gc_watermark = self.replica.gc_watermark().max(Hlc(1));
         let mut object = copy_at(node, key, self.time_for(COLLECTION_BYTES_MAX)).await.ok()?;
         if object.is_empty() {
@@ -157,7 +158,7 @@ impl Coordinator {
         merged.await.ok()?.ok()
     }
 
-    /// Has a node take in what this one holds.
+    /// Merges this node's copy into another node's copy.
     async fn push(&self, node: &Node, key: &StorageKey, home: Option<NodeTag>) -> Option<()> {
         if home.is_none() && reconcile::push(node.link.as_ref()?, key).await.ok()? {
             return Some(());
@@ -197,13 +198,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_makes_a_transfer_and_the_others_hear_of_its_end() {
+    fn one_operation_runs_a_transfer_and_the_others_wait_for_it() {
         let catch_ups = CatchUps::default();
         let transfer = |node| (NodeTag(node), StorageKey::new(0, b"key").unwrap(), Lagging::Own);
         let leader = catch_ups.join(transfer(1)).ok().unwrap();
         let waiting = catch_ups.join(transfer(1)).err().unwrap();
         assert!(!waiting.is_closed());
-        assert!(catch_ups.join(transfer(2)).is_ok(), "of another home");
+        assert!(catch_ups.join(transfer(2)).is_ok(), "another home node has its own transfer");
         drop(leader);
         assert!(waiting.is_closed(), "it has ended");
         assert!(catch_ups.join(transfer(1)).is_ok());

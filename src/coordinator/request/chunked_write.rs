@@ -23,24 +23,26 @@ use std::sync::Arc;
 use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// So many members are stored in one step: that holds a home up for a tenth of a second.
+/// The maximum number of members stored in one write. Such a write blocks a home node for about 100 ms.
 pub const WHOLE_MEMBERS_MAX: usize = 65_536;
 
-/// Of more, so many at a time.
+/// The number of members in each chunk of a larger collection.
 const CHUNK_MEMBERS: usize = 4096;
 
-/// How often a chunk is tried whose key was read anew meanwhile.
+/// The maximum number of attempts for a chunk that races with other changes to its key.
 const ATTEMPTS_MAX: usize = 16;
 
-/// What is still to be written once the first chunk is.
+/// The members that remain to be written after the first chunk.
 struct Rest {
     kind: Kind,
     members: std::vec::IntoIter<Member>,
-    /// Set once more in the end: should it pass meanwhile, the next chunk begins a collection that has none.
+    /// The expiry is set again at the end. If it passes during the write, the next chunk creates a collection without
+    /// one.
     expiry: Option<u64>,
 }
 
-/// Whether an operation is to be cut. One beyond the limits is not: it is refused whole.
+/// Whether an operation must be split into chunks. One that exceeds the limits is not split, so that all of it is
+/// refused.
 pub fn needs_chunks(operation: &Operation) -> bool {
     let OperationKind::Edit(edit) = &operation.kind else { return false };
     let Edit { work: Work::Write { writes, .. }, is_atomic: false, .. } = &**edit else { return false };
@@ -48,7 +50,7 @@ pub fn needs_chunks(operation: &Operation) -> bool {
     (WHOLE_MEMBERS_MAX + 1..=COLLECTION_MEMBERS_MAX).contains(&members.len()) && write.bytes() <= COLLECTION_BYTES_MAX
 }
 
-/// Leaves the first chunk in an operation that [needs chunks](needs_chunks), and gives the rest.
+/// Leaves the first chunk in an operation that [needs chunks](needs_chunks), and returns the rest.
 fn cut(operation: &mut Operation) -> Option<Rest> {
     if !needs_chunks(operation) {
         return None;
@@ -58,7 +60,7 @@ fn cut(operation: &mut Operation) -> Option<Rest> {
     let [Write::Replace(Held::Collection(Collection { kind, members }))] = &mut writes[..] else { return None };
     let mut first = Vec::new();
     if *kind != Kind::List {
-        // In the order of the pages, so each of those is written once. A stream is in that order already.
+        // Sorts the members in page order, so that each page is written once. A stream is already in that order.
         if !kind.is_ordered() {
             members.sort_by_cached_key(|member| xxh3_64(&member.name));
         }
@@ -92,7 +94,7 @@ impl Iterator for Rest {
 }
 
 impl Coordinator {
-    /// As [`Coordinator::run_from`], where something [needs chunks](needs_chunks).
+    /// Like [`Coordinator::run_from`], for a batch in which an operation [needs chunks](needs_chunks).
     pub(super) fn run_in_chunks<'a>(
         self: &'a Arc<Self>,
         operations: Vec<Operation>,
@@ -137,7 +139,7 @@ impl Coordinator {
         (outcomes, Times { begun: now, ended: Instant::now(), ..times })
     }
 
-    /// Gives what the last write had seen.
+    /// Writes the remaining chunks, and returns the context of the last write.
     async fn add_rest(self: &Arc<Self>, first: Operation, rest: Rest, asker: Asker<'_>) -> Result<Context, Failure> {
         let (Operation { key, r, w, .. }, mut context) = (first, Context::new());
         for work in rest {
@@ -174,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn chunks_have_every_member_once_siblings_in_the_first_and_the_expiry_last() {
+    fn chunks_contain_each_member_once_with_siblings_first_and_the_expiry_last() {
         let mut members: Vec<Member> = (0..WHOLE_MEMBERS_MAX).map(|name| member(name, "older")).collect();
         assert!(cut(&mut storing(Kind::Hash, members.clone(), None)).is_none());
         members.extend((0..50).map(|name| member(name, "newer")));
@@ -195,7 +197,7 @@ mod tests {
                 changes.iter().map(|change| if let Change::Put(put) = change { put.clone() } else { panic!() }),
             );
         }
-        // Of one name they stay in their order.
+        // The sort is stable, so siblings keep their order.
         for all in [&mut stored, &mut members] {
             all.sort_by(|one, other| one.name.cmp(&other.name));
         }

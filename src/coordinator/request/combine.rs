@@ -25,7 +25,7 @@ use tokio::time::{Instant, timeout};
 /// The longest wait for an earlier round, which may be stuck at a node that has stopped.
 const GATHERING_MAX: Duration = Duration::from_millis(5);
 
-/// The most connections in a group.
+/// The maximum number of connections in a group.
 const MEMBERS_MAX: usize = 128;
 
 /// Larger edits run by themselves, under their connection's memory budget.

@@ -15,14 +15,14 @@ use bytes::Bytes;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// Who runs the batch, and who is who in it.
+/// The coordinator, view and budget with which a batch runs.
 #[derive(Clone, Copy)]
 pub struct Ctx<'a> {
     /// The coordinator.
     pub coordinator: &'a Arc<Coordinator>,
     /// Its view when the batch started.
     pub view: &'a Arc<View>,
-    /// What may be kept of large values; `None` if nobody counts them.
+    /// The memory budget for large values; `None` if they are not counted.
     pub read_budget: Option<&'a Arc<ReadBudget>>,
     /// Whether reads that begin now may end as [`Outcome::Packed`].
     pub takes_packed: bool,
@@ -87,7 +87,8 @@ impl Ctx<'_> {
         Some(self.keep(object).map_or(Outcome::Deferred, |object| Outcome::Got(self.shown(object))))
     }
 
-    /// What a client of this node is told one after the other of a long collection that is here. `None` if it has to be read whole.
+    /// Starts a streamed reply from a large local collection, for a client of this node. Returns `None` if the
+    /// collection has to be read whole.
     fn listed(&self, key: &StorageKey, request: &Request) -> Option<Outcome> {
         let read_budget = self.read_budget.filter(|read_budget| read_budget.is_clients())?;
         let listing = self.coordinator.replica.list_indexed(key, request, self.coordinator.now_ms())?;
@@ -95,7 +96,7 @@ impl Ctx<'_> {
         Some(kept.map_or(Outcome::Deferred, |listing| Outcome::Listed(Box::new(listing))))
     }
 
-    /// The outcome of a read that was evaluated here. If its claim for memory was deferred, it is left out.
+    /// The outcome of a read that was evaluated here. If its claim for memory was deferred, so is the read.
     fn answered(&self, told: EncodedReply) -> Outcome {
         if told.is_err() && self.is_over() { Outcome::Deferred } else { Outcome::told(vec![told]) }
     }
@@ -107,17 +108,17 @@ impl Ctx<'_> {
             .is_some_and(|read_budget| replica.decoded_bytes(key) as u64 > read_budget.holder.request_bytes_max())
     }
 
-    /// Whether nothing more is to be read for now.
+    /// Whether the read budget is exhausted, so that further reads must be deferred.
     pub fn is_over(&self) -> bool {
         self.read_budget.is_some_and(|read_budget| read_budget.is_over())
     }
 
-    /// Whether the client holds more than one request may, because other nodes have sent that much.
+    /// Whether responses from other nodes have pushed the client over the memory limit of one request.
     pub fn exceeds_limit(&self) -> bool {
         self.read_budget.is_some_and(|read_budget| read_budget.is_over() && !read_budget.is_within_limit(0))
     }
 
-    /// Keeps what was read here; `None` if there is no room for it.
+    /// Charges a locally read object to the budget. Returns `None` if it does not fit.
     pub fn keep(&self, object: Object) -> Option<Object> {
         match self.read_budget {
             Some(read_budget) => read_budget.keep(object),
@@ -125,7 +126,7 @@ impl Ctx<'_> {
         }
     }
 
-    /// An object on its way to other nodes: it counts until none of them needs it any more.
+    /// Charges an outgoing object to the budget until it is no longer needed for any replica.
     pub fn sent(&self, object: Bytes) -> Bytes {
         match self.read_budget {
             Some(read_budget) if object.len() >= BUDGETED_BYTES_MIN => {
@@ -135,12 +136,12 @@ impl Ctx<'_> {
         }
     }
 
-    /// Whether there is room for a long value that is about to be asked of another node.
+    /// Whether the budget allows requesting a large value from another node.
     pub fn expects_long(&self) -> bool {
         self.read_budget.is_none_or(|read_budget| read_budget.expects_long())
     }
 
-    /// Keeps what another node has sent.
+    /// Charges an object from another node to the budget.
     pub fn take_in(&self, object: Object) -> Object {
         match self.read_budget {
             Some(read_budget) => read_budget.take_in(object),
@@ -148,7 +149,8 @@ impl Ctx<'_> {
         }
     }
 
-    /// Keeps what another coordinator has answered. The answer to a read is left out if the client holds too much with it.
+    /// Charges another coordinator's outcome to the budget. A read is deferred if its result would put the client over
+    /// its limit.
     pub fn take_in_outcome(&self, outcome: Outcome, is_read: bool) -> Outcome {
         match self.read_budget {
             Some(read_budget) => read_budget.take_in_outcome(outcome, is_read),
@@ -156,7 +158,7 @@ impl Ctx<'_> {
         }
     }
 
-    /// What a read found, counted if that is several values.
+    /// Returns the result of a read, and counts it in the statistics if it has siblings.
     pub fn shown(&self, object: Object) -> Object {
         if object.strings() > 1 && object.shown_values(self.coordinator.now_ms()).count() > 1 {
             self.coordinator.stats.reads_with_siblings.fetch_add(1, Ordering::Relaxed);

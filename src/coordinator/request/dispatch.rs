@@ -119,7 +119,7 @@ impl<'a> Dispatch<'a> {
         }
         let Ctx { coordinator, view, .. } = self.ctx;
         let (replica, key, is_clients) = (&coordinator.replica, &operation.key, forwarding == Forwarding::Once);
-        // Only where the client is, because this failure is never sent to another node.
+        // This is checked only on the client's node, because this failure is never sent to another node.
         if is_clients && let Some(slots) = replica.fenced(key) {
             return Op::over(operation.key, Outcome::Failed(Failure::DataLost { slots }));
         }
@@ -463,7 +463,7 @@ impl<'a> Dispatch<'a> {
         let key = operation.key.clone();
         let is_home = candidates.iter().any(|candidate| candidate.node == me && candidate.home);
         if !candidates.iter().any(|candidate| candidate.node == me) {
-            // This node is in no ring and would take the write with it. The sender tries another node.
+            // This node is in no ring and would take the write with it when it leaves. The sender tries another node.
             return Op::over(key, Outcome::Failed(Failure::NotHome));
         }
         let among_homes = (is_home && self.spares_fallbacks(&key, &operation.kind))

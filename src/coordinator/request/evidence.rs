@@ -5,19 +5,20 @@ use crate::domain::object::Object;
 use crate::domain::object::counter::Entry;
 use crate::dynamo::message::operation::{Operation, OperationKind, Outcome};
 
-/// By what one knows that a replica holds a write.
+/// The data that shows whether a replica has a write.
 #[derive(Clone, Debug)]
 pub struct Evidence {
-    /// All that the write's coordinator had seen, itself included.
+    /// The context of the write's coordinator, including the write itself.
     pub context: Context,
-    /// Where something was added.
+    /// The counter entry, if the write was an increment.
     pub entry: Option<Entry>,
-    /// The siblings whose expiry was set, and when it had been set before: an expiry is not in the context.
+    /// The siblings whose expiry was set, each with the timestamp of its previous expiry. The context does not cover
+    /// expiries.
     pub expiries: Vec<(Dot, Hlc)>,
 }
 
 impl Evidence {
-    /// What an operation, if it is known, leaves behind where its outcome took effect.
+    /// Derives the evidence from a write's outcome and, if available, its operation.
     pub fn of(operation: Option<&Operation>, outcome: &Outcome, now_ms: u64) -> Option<Evidence> {
         let (context, entry) = match outcome {
             Outcome::Written(context) => (context.clone(), None),
@@ -35,9 +36,9 @@ impl Evidence {
         Some(Evidence { context, entry, expiries })
     }
 
-    /// Whether this copy holds it.
+    /// Whether this copy contains the write.
     pub fn is_in(&self, object: &Object) -> bool {
-        // A sibling that is not there has been replaced: the context is.
+        // If the copy covers the context, a missing sibling has been replaced.
         let deadlines = object.deadlines();
         let is_set = |(dot, before): &(Dot, Hlc)| {
             let sibling = object.sibling(dot);
@@ -58,7 +59,7 @@ mod tests {
     use bytes::Bytes;
 
     #[test]
-    fn a_copy_holds_an_expiry_once_its_register_is_set_anew() {
+    fn a_copy_has_an_expiry_write_once_its_register_is_newer() {
         let dot = Dot { hlc: Hlc(5), actor: Actor { node: NodeTag(1), actor_epoch: Hlc(1) } };
         let mut before = Object::default();
         before.overwrite(Sibling::new(dot, NodeTag(1), Some(Bytes::from_static(b"v")), None));

@@ -13,7 +13,7 @@ pub const fn note_taken() {}
 #[cfg(test)]
 pub use trial::*;
 
-/// What tests compare with.
+/// The switch that test builds use.
 #[cfg(test)]
 mod trial {
     use std::cell::Cell;
@@ -23,22 +23,22 @@ mod trial {
         static TAKEN: Cell<usize> = const { Cell::new(0) };
     }
 
-    /// Opens or closes all fast paths to what runs on this thread.
+    /// Enables or disables all fast paths on this thread.
     pub fn set_open(is_open: bool) {
         IS_CLOSED.set(!is_open);
     }
 
-    /// Whether they may be taken.
+    /// Whether fast paths may be taken.
     pub fn is_open() -> bool {
         !IS_CLOSED.get()
     }
 
-    /// One was taken.
+    /// Records that a fast path was taken.
     pub fn note_taken() {
         TAKEN.set(TAKEN.get() + 1);
     }
 
-    /// How many were taken on this thread.
+    /// How often a fast path was taken on this thread.
     pub fn taken() -> usize {
         TAKEN.get()
     }

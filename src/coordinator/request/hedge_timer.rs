@@ -16,17 +16,17 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-/// The least time between two looks at the list.
+/// The minimum interval between two checks of the list.
 const COARSE: Duration = Duration::from_millis(1);
 
-/// A batch, and how it is to be treated when its time has come.
+/// A scheduled hedge of one batch.
 struct Hedge {
     in_flight: Weak<InFlightBatch>,
     delay: Duration,
     hedges_left: u32,
 }
 
-/// What is on the list, by time and then in order of coming.
+/// The scheduled hedges, ordered by due time and then by arrival.
 #[derive(Default)]
 struct List {
     hedges: BTreeMap<(Instant, u64), Hedge>,
@@ -34,7 +34,7 @@ struct List {
 }
 
 impl List {
-    /// Puts an alarm on the list; says whether it is the first now.
+    /// Adds a hedge, and returns whether it is now the earliest.
     fn put(&mut self, now: Instant, hedge: Hedge) -> bool {
         self.came += 1;
         let place = (now + hedge.delay, self.came);
@@ -42,7 +42,7 @@ impl List {
         self.hedges.first_key_value().is_some_and(|(first, _)| *first == place)
     }
 
-    /// Takes the first one off the list if its time has come.
+    /// Removes the earliest hedge if it is due.
     fn take(&mut self, now: Instant) -> Option<Hedge> {
         let first = self.hedges.first_entry()?;
         (first.key().0 <= now).then(|| first.remove())
@@ -53,7 +53,7 @@ impl List {
     }
 }
 
-/// The list, and who watches it. See the module.
+/// The timer that all hedged reads share.
 #[derive(Default)]
 pub struct HedgeTimer {
     list: Mutex<List>,
@@ -61,7 +61,7 @@ pub struct HedgeTimer {
 }
 
 impl HedgeTimer {
-    /// Has a batch hedged after so long, if it is not over by then.
+    /// Hedges a batch after `delay`, unless it has finished by then.
     pub fn schedule(&self, in_flight: &Arc<InFlightBatch>, delay: Duration) {
         self.put(Hedge { in_flight: Arc::downgrade(in_flight), delay, hedges_left: HEDGES_MAX });
     }
@@ -72,7 +72,7 @@ impl HedgeTimer {
         }
     }
 
-    /// Watches the list, for ever.
+    /// Runs the hedges as they become due, forever.
     pub async fn watch(&self) {
         loop {
             let due = self.list.lock().due();
@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn alarms_ring_in_order_of_time_and_only_the_first_is_news() {
+    fn hedges_fire_in_time_order_and_only_a_new_earliest_wakes_the_timer() {
         let now = Instant::now();
         let (mut list, ms) = (List::default(), Duration::from_millis);
         let hedge = |delay| Hedge { in_flight: Weak::new(), delay, hedges_left: 1 };

@@ -51,9 +51,9 @@ const MEMBERS_COST: u64 = 4;
 pub struct InFlightBatch {
     coordinator: Arc<Coordinator>,
     view: Arc<View>,
-    /// When its undecided operations fail. Waiting for a transaction moves it ahead.
+    /// When its undecided operations fail. Waiting for a transaction extends it.
     deadline: Mutex<Instant>,
-    /// The knowledge under which this node is the first home of some of its keys.
+    /// The generation of the leases under which this node is the first home of some of the batch's keys.
     generation: Option<Generation>,
     /// Whether a write that this node cannot store may still go to another one.
     may_leave: bool,
@@ -70,7 +70,7 @@ pub struct InFlightBatch {
     state: Mutex<State>,
 }
 
-/// When a frame was sent, how long it was under way, and whether it held reads.
+/// When a frame was sent, how long its response took, and whether it contained reads.
 struct Timing {
     sent: Instant,
     took: Duration,
@@ -86,7 +86,7 @@ pub enum Started {
 }
 
 struct State {
-    /// One for each operation, then those that continue some of them.
+    /// One entry for each operation, followed by their continuations.
     ops: Vec<Op>,
     operations: usize,
     undecided: usize,
@@ -116,7 +116,7 @@ impl State {
 }
 
 impl InFlightBatch {
-    /// Starts operations: reads and writes here, sends to the others.
+    /// Starts the operations: runs the local reads and writes, and sends frames to the other nodes.
     pub fn start(
         coordinator: &Arc<Coordinator>,
         operations: Vec<Operation>,
@@ -222,12 +222,12 @@ impl InFlightBatch {
         }
     }
 
-    /// Has `watcher` notified of every further response.
+    /// Notifies `watcher` of every further response.
     pub fn notify(&self, watcher: Arc<Notify>) {
         self.state.lock().watchers.push(watcher);
     }
 
-    /// When its operations fail that are still undecided.
+    /// The time at which undecided operations fail.
     pub fn deadline(&self) -> Instant {
         *self.deadline.lock()
     }
@@ -308,7 +308,7 @@ impl InFlightBatch {
         let state = &mut *state;
         let ended = |at: usize| {
             let mut last = at;
-            // A write that turns out to need the whole of a long collection is continued twice.
+            // A write that turns out to need all of a large collection is continued twice.
             while let Some(next) = state.ops[last].continued_at() {
                 last = next as usize;
             }
@@ -318,20 +318,20 @@ impl InFlightBatch {
         (all_ended, state.waited.waits(self.sent.get().copied(), |node| self.view.nodes[usize::from(node)].tag))
     }
 
-    /// The fewest replicas, beside its coordinator, that acknowledged a write of this round (`None` if it wrote nothing), and
-    /// whether that will not change any more.
+    /// Returns the lowest number of replicas, besides the coordinator, that have acknowledged a write of this batch
+    /// (`None` if it wrote nothing), and whether that number is final.
     pub fn acknowledged(&self) -> (Option<usize>, bool) {
         let state = self.state.lock();
         let least = state.ops.iter().filter_map(Op::acknowledged).min();
         (least, state.ops.iter().all(Op::is_settled))
     }
 
-    /// Whether another coordinator ran some of its writes and more replicas may have them than it said.
+    /// Whether the batch has forwarded writes that may have reached more replicas than their coordinator reported.
     pub fn is_down(&self) -> bool {
         self.state.lock().ops.iter().any(|op| op.away_write().is_some())
     }
 
-    /// Asks the homes of writes that another coordinator ran which of them have it by now.
+    /// Checks which home nodes have received the forwarded writes by now.
     pub async fn confirm_away(&self) {
         let writes: Vec<_> = {
             let state = self.state.lock();
@@ -370,7 +370,7 @@ impl InFlightBatch {
         self.coordinator.replica.submit(batch, sync, done);
     }
 
-    /// Sends everything gathered. Called without the lock.
+    /// Sends the collected messages. The caller must not hold the batch's lock.
     fn send(self: &Arc<Self>, outbound: Outbound) {
         if outbound.is_empty() {
             return;
@@ -445,7 +445,7 @@ impl InFlightBatch {
         }
     }
 
-    /// A peer has answered a frame, or will not.
+    /// Handles a peer's response to a frame, or the failure of the call.
     fn answered(self: &Arc<Self>, node: u16, ops: &[u32], result: Result<Bytes, CallError>, timing: Timing) {
         let health = &self.view.nodes[usize::from(node)].health;
         if !matches!(result, Err(CallError::NotSent | CallError::Lost)) {
@@ -517,7 +517,7 @@ impl InFlightBatch {
         let (ready, behind) = (std::mem::take(&mut outbound.ready), std::mem::take(&mut outbound.behind));
         std::mem::take(&mut outbound.catch_ups).into_iter().for_each(|waiting| self.catch_up(waiting));
         if let Some(waiter) = waiter {
-            // If nobody waits any more, the connection is gone; the writes stand.
+            // The connection may have closed; its writes stand.
             let _ = waiter.send(());
         }
         self.send(outbound);
@@ -646,7 +646,7 @@ impl InFlightBatch {
         followers
     }
 
-    /// Hands operations to another coordinator.
+    /// Forwards operations to another coordinator.
     fn forward(self: &Arc<Self>, node: u16, ops: Vec<u32>) {
         self.coordinator.stats.forwarded.fetch_add(ops.len() as u64, Ordering::Relaxed);
         let (mut body, has_updates) = {

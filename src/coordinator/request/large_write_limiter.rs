@@ -13,23 +13,23 @@ use std::time::Duration;
 use crate::dynamo::message::operation::Operation;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-/// Batches that write at most so many bytes are not counted.
+/// Batches that write at most this many bytes are not limited.
 const FREE_BYTES: usize = 64 << 10;
 
-/// The most large batches at a time.
+/// The maximum number of concurrent large batches.
 const LIMIT_MAX: usize = 16;
 
-/// How many there are to begin with.
+/// The initial limit.
 const LIMIT_FIRST: usize = 4;
 
-/// The limiter.
+/// Limits the number of concurrent large batches.
 #[derive(Debug)]
 pub struct LargeWriteLimiter {
     free: Semaphore,
     limit: AtomicUsize,
 }
 
-/// A permit; free again when this is dropped.
+/// The permit for one large batch. Dropping it releases it.
 #[derive(Debug)]
 pub struct LargeWritePermit<'a> {
     limiter: &'a LargeWriteLimiter,
@@ -43,7 +43,7 @@ impl Default for LargeWriteLimiter {
 }
 
 impl LargeWriteLimiter {
-    /// Waits until a batch that writes so much may begin; `None` if it is small.
+    /// Waits until a batch of this size may start. Returns `None` for a small batch, which needs no permit.
     pub async fn take(&self, written_bytes: usize) -> Option<LargeWritePermit<'_>> {
         if !is_large(written_bytes) {
             return None;
@@ -59,7 +59,7 @@ impl LargeWriteLimiter {
 }
 
 impl LargeWritePermit<'_> {
-    /// The batch is done. It took so long, of the time that a request has.
+    /// Releases the permit, and adapts the limit to the share of the request timeout that the batch took.
     pub fn ended(self, took: Duration, request_timeout: Duration) {
         let long = request_timeout / 4;
         if took > long {
@@ -72,12 +72,12 @@ impl LargeWritePermit<'_> {
     }
 }
 
-/// Whether a batch that writes so much takes turns.
+/// Whether a batch of this size needs a permit.
 pub fn is_large(written_bytes: usize) -> bool {
     written_bytes > FREE_BYTES
 }
 
-/// What a batch writes.
+/// The number of bytes that a batch writes.
 pub fn written_bytes(operations: &[Operation]) -> usize {
     operations.iter().map(|operation| operation.kind.written_bytes()).sum()
 }
@@ -109,7 +109,7 @@ mod tests {
         }
     }
 
-    /// As many turns as can be had at once.
+    /// Takes all available permits.
     fn all(limiter: &LargeWriteLimiter) -> Vec<LargeWritePermit<'_>> {
         let large = written_bytes(&batch(FREE_BYTES + 1));
         std::iter::from_fn(|| now(limiter.take(large)).flatten()).collect()
@@ -122,19 +122,19 @@ mod tests {
         assert_eq!(taken.len(), LIMIT_FIRST);
         assert!(
             now(limiter.take(written_bytes(&batch(FREE_BYTES)))).is_some_and(|turn| turn.is_none()),
-            "a letter goes over the counter"
+            "a small batch needs no permit"
         );
         taken.pop();
         assert_eq!(all(&limiter).len(), 1);
     }
 
     #[test]
-    fn slow_batches_close_ramps_to_the_last_and_quick_ones_open_them_to_the_most() {
+    fn slow_batches_lower_the_limit_to_one_and_fast_ones_raise_it_to_the_maximum() {
         let limiter = LargeWriteLimiter::default();
         for _ in 0..3 {
             all(&limiter).into_iter().for_each(|turn| turn.ended(TIMEOUT / 3, TIMEOUT));
         }
-        assert_eq!(all(&limiter).len(), 1, "one stays");
+        assert_eq!(all(&limiter).len(), 1, "the limit never falls below 1");
         all(&limiter).into_iter().for_each(|turn| turn.ended(TIMEOUT / 6, TIMEOUT));
         assert_eq!(all(&limiter).len(), 1, "neither slow nor quick");
         for _ in 0..6 {

@@ -11,21 +11,21 @@
 use crate::domain::key::Token;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// How long a home that can be reached takes to get a write, at most, as a rule.
+/// The time within which a write usually reaches every reachable home node.
 const KEPT_MS: u64 = 1_000;
-/// The unit of the times that are kept.
+/// The resolution of the stored times.
 const TICK_MS: u64 = 64;
-/// 512 KiB in all: a second's writes, as long as fewer than these are handed on in it.
+/// The slots take 512 KiB. They cover a second of forwarded writes, unless there are more writes than slots.
 const SLOTS: usize = 1 << 16;
-/// How much of a token is compared.
+/// The number of a token's bits that are compared.
 const TAG_BITS: u32 = 32;
 
-/// See the module.
+/// The node to which each key's last write was forwarded.
 #[derive(Debug)]
 pub struct LastCoordinators {
-    /// Each: the upper half of a token, a node of the view, and when, in ticks.
+    /// Each slot packs the upper half of a token, a node's index in the view, and a time in ticks.
     slots: Box<[AtomicU64]>,
-    /// Until when anything is kept, in milliseconds: most nodes hand on nothing, and look no further.
+    /// When the newest entry expires, in milliseconds. Most nodes forward nothing, so this spares them the lookup.
     until_ms: AtomicU64,
 }
 
@@ -36,25 +36,25 @@ impl Default for LastCoordinators {
 }
 
 impl LastCoordinators {
-    /// A write was handed to a node.
+    /// Records that a write was forwarded to a node.
     pub fn note(&self, token: Token, node: u16, now_ms: u64) {
         let ticks = (now_ms / TICK_MS) & 0xffff;
         self.slot(token).store(tag(token) | (u64::from(node) << 16) | ticks, Ordering::Relaxed);
         let until_ms = now_ms + KEPT_MS;
-        // Read first: the line is shared by all cores.
+        // Loads before it writes, because all cores share this cache line.
         if self.until_ms.load(Ordering::Relaxed) < until_ms {
             self.until_ms.fetch_max(until_ms, Ordering::Relaxed);
         }
     }
 
-    /// This node has coordinated a write, which has seen those before it.
+    /// Removes a key's entry after this node has coordinated a write that covers the earlier ones.
     pub fn forget(&self, token: Token, now_ms: u64) {
         if self.of(token, now_ms).is_some() {
             self.slot(token).store(0, Ordering::Relaxed);
         }
     }
 
-    /// Who was handed the last write, if others may not have it yet.
+    /// The node that received the key's last write, if other replicas may not have that write yet.
     pub fn of(&self, token: Token, now_ms: u64) -> Option<u16> {
         if now_ms >= self.until_ms.load(Ordering::Relaxed) {
             return None;
@@ -87,7 +87,11 @@ mod tests {
         assert_eq!([now_ms, now_ms + 900].map(|at| last.of(token, at)), [Some(7); 2]);
         assert_eq!([last.of(other, now_ms), last.of(token, now_ms + 1_100)], [None; 2]);
         last.note(other, 8, now_ms + 2_000);
-        assert_eq!([other, token].map(|token| last.of(token, now_ms + 2_000)), [Some(8), None], "one slot");
+        assert_eq!(
+            [other, token].map(|token| last.of(token, now_ms + 2_000)),
+            [Some(8), None],
+            "both tokens share one slot"
+        );
         last.forget(token, now_ms + 2_000);
         assert_eq!(last.of(other, now_ms + 2_000), Some(8));
         last.forget(other, now_ms + 2_000);

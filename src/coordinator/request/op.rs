@@ -96,10 +96,10 @@ impl OpState {
     }
 }
 
-/// The most new timestamps for one write. Each attempt has met a replica with a higher watermark than the last.
+/// The maximum number of new timestamps for one write. Each retry means that a replica had a still higher watermark.
 const TIMESTAMPS_MAX: u8 = 4;
 
-/// The most catch-ups for one operation. After that, whole objects are sent.
+/// The maximum number of catch-ups for one operation. After that, whole objects are sent.
 const CATCH_UPS_MAX: u8 = 8;
 
 impl Op {
@@ -194,7 +194,7 @@ impl Op {
         self.decided
     }
 
-    /// Whether WAIT could not count more than it does now.
+    /// Whether the number of acknowledgements that WAIT counts is final.
     pub fn is_settled(&self) -> bool {
         match &self.state {
             OpState::Put { machine, .. } => machine.all_answered(),
@@ -396,14 +396,14 @@ mod tests {
     use crate::dynamo::quorum::Candidate;
 
     #[test]
-    fn only_a_store_that_surely_wrote_nothing_says_that_nothing_was_changed() {
+    fn a_failed_commit_reports_no_change_only_if_that_is_certain() {
         let failure = |error: StorageError| {
             let alone = [Candidate { node: 0, home: true, other_home: false, reachable: true }].into_iter().collect();
             let wanted = put::Wanted { needs: put::Thresholds { n: 1, w: 1, dw: 0 }, other: None, sloppy: true };
             let (mut machine, _) = put::Put::start(0, alone, wanted).unwrap();
             machine.failed(0, error.is_in_doubt());
             let failure = put_failure(&machine, Some(&error.to_string()));
-            assert_eq!(lone_failure(&error), failure, "the short way says the same");
+            assert_eq!(lone_failure(&error), failure, "the fast path reports the same failure");
             failure
         };
         let unsure = Failure::WriteUnsure { acknowledged: 0, needed: 1 };

@@ -15,7 +15,7 @@ use crate::replica::write::increment::Reading;
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-/// The place of an operation that has none yet.
+/// The placeholder position of an operation that has not been added to the batch yet.
 pub const UNPLACED: u32 = u32::MAX;
 
 /// An operation whose quorum read has finished.
@@ -45,28 +45,28 @@ pub enum Next {
     Confirm(Outcome),
 }
 
-/// A write that a replica did not take, because it is stamped in a past which that one has settled.
+/// A write that a replica has refused, because its timestamp is not above that replica's watermark.
 pub struct Behind {
-    /// The place of the next try in the batch.
+    /// The position of the next attempt in the batch.
     pub at: u32,
     /// The key.
     pub key: StorageKey,
-    /// The quorum of the last try.
+    /// The quorum machine of the last attempt.
     pub machine: put::Put,
     /// What was sent.
     pub written: Stored,
-    /// How often it may be stamped anew after this.
+    /// How many more new timestamps it may get after this one.
     pub timestamps_left: u8,
 }
 
-/// What is to be sent to one peer.
+/// The requests to send to one peer.
 #[derive(Default)]
 pub struct Frame {
     /// The requests.
     pub requests: Requests,
-    /// The place of each in the batch.
+    /// The position of each request's operation in the batch.
     pub ops: Vec<u32>,
-    /// Whether some operation in it could turn to another node before the request's time is up.
+    /// Whether one of its operations could still try another node, so that the call should time out early.
     pub hurry: bool,
     /// Whether some operation in it is a read.
     pub reads: bool,
@@ -75,19 +75,19 @@ pub struct Frame {
 /// Everything a step sends, gathered while the lock is held.
 #[derive(Default)]
 pub struct Outbound {
-    /// A frame for each peer; one for this node itself means: fsync what is stored.
+    /// A frame for each peer. A frame for this node only requests an fsync.
     pub frames: SmallVec<[(u16, Frame); 2]>,
     /// Objects for replicas that were found stale.
     pub repairs: Vec<(u16, Requests)>,
-    /// The same for this node.
+    /// Objects for this node, if its own copies were stale.
     pub own_repairs: Vec<(StorageKey, Object, Hlc)>,
-    /// Slots handed to other coordinators.
+    /// The positions of the operations to forward, for each coordinator.
     pub away: Vec<(u16, Vec<u32>)>,
-    /// Increments that can go on.
+    /// Operations whose quorum reads have finished.
     pub ready: Vec<Ready>,
-    /// Writes that are to be stamped anew.
+    /// Writes that need a new timestamp.
     pub behind: Vec<Behind>,
-    /// Operations on collections of which this node or another one has missed something.
+    /// Operations on collections that must wait for this node or another one to catch up.
     pub catch_ups: Vec<Waiting>,
 }
 
@@ -113,7 +113,7 @@ impl Outbound {
         self.ready.push(Ready { at: UNPLACED, operation, next });
     }
 
-    /// Hands an operation to another coordinator.
+    /// Forwards an operation to another coordinator.
     pub fn hand_on(&mut self, node: u16, at: u32) {
         match self.away.iter_mut().find(|(to, _)| *to == node) {
             Some((_, ops)) => ops.push(at),
@@ -121,7 +121,7 @@ impl Outbound {
         }
     }
 
-    /// After the first operation of a batch: so many more are likely to send as much to the same peers.
+    /// Reserves space for `more` operations, assuming that they resemble the batch's first one in size and destination.
     pub fn reserve(&mut self, more: usize) {
         for (_, frame) in &mut self.frames {
             frame.requests.reserve(more);
@@ -138,14 +138,14 @@ impl Outbound {
         &mut self.frames[at].1
     }
 
-    /// Reads all that a peer holds under a key, however much of it this node has.
+    /// Requests a peer's whole copy of a key, even if this node has the same one.
     pub fn read_whole(&mut self, node: u16, key: &StorageKey, at: u32) {
         let frame = self.frame(node);
         frame.requests.read(key, Digest::default());
         frame.ops.push(at);
     }
 
-    /// A repair for a peer.
+    /// Adds a read repair for a peer.
     pub fn repair(&mut self, node: u16, key: &StorageKey, object: &Bytes, gc_watermark: Hlc) {
         let at = self.repairs.iter().position(|(to, _)| *to == node).unwrap_or_else(|| {
             self.repairs.push((node, Requests::default()));

@@ -18,13 +18,13 @@ use tokio::time::{Instant, sleep};
 /// How long after its deadline a batch may still wait for this node's own disk.
 const GRACE: Duration = Duration::from_secs(5);
 
-/// How long any other batch may wait. It can spend several waits for transactions, each of which has its own limit.
+/// How long any other batch may wait. It may wait for transactions several times, and each wait has its own limit.
 const WAITING_MAX: Duration = Duration::from_secs(90);
 
-/// How often it is looked for such batches.
+/// How often the watchdog checks for overdue batches.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The batches that are waited for.
+/// The batches whose callers are waiting.
 #[derive(Default)]
 pub struct Overdue(Mutex<Places>);
 
@@ -34,14 +34,14 @@ struct Places {
     free: Vec<usize>,
 }
 
-/// A batch's place; free again when this is dropped.
+/// A batch's entry in the watchdog's list. Dropping it removes the entry.
 pub struct Awaited<'a> {
     overdue: &'a Overdue,
     place: usize,
 }
 
 impl Overdue {
-    /// A batch is waited for as long as what this gives lives.
+    /// Watches a batch until the returned guard is dropped.
     pub fn watch_batch(&self, in_flight: &Arc<InFlightBatch>) -> Awaited<'_> {
         let mut places = self.0.lock();
         let place = places.free.pop().unwrap_or_else(|| {
@@ -52,7 +52,7 @@ impl Overdue {
         Awaited { overdue: self, place }
     }
 
-    /// Looks for batches that have waited for too long, for ever.
+    /// Runs forever, and abandons the batches that have waited for too long.
     pub async fn watch(&self) {
         loop {
             sleep(POLL_INTERVAL).await;

@@ -11,15 +11,15 @@ use std::pin::Pin;
 use std::sync::Arc;
 use tokio::time::Instant;
 
-/// The longest value that fits into a frame to another node: Redis's longest.
+/// The largest value that fits into a frame to another node. It equals Redis's limit.
 pub const SENT_BYTES_MAX: usize = 512 << 20;
 
-/// What [`Coordinator::run_from`] gives.
+/// The result of [`Coordinator::run_from`].
 type Ran = (Vec<Outcome>, Times);
 
 impl Coordinator {
-    /// As [`Coordinator::run_from`], where something may come to nothing ([`may_be_oversized`]): nobody is asked about that. An error: nothing
-    /// does, and the operations are still to be run.
+    /// Like [`Coordinator::run_from`], but answers [oversized](may_be_oversized) operations without contacting a
+    /// replica. If none turns out to be oversized, returns the operations as the error, without running them.
     pub(in crate::coordinator) fn run_others<'a>(
         self: &'a Arc<Self>,
         operations: Vec<Operation>,
@@ -41,20 +41,20 @@ impl Coordinator {
     }
 }
 
-/// Whether it may come to nothing for its length.
+/// Whether the operation's key or value may be too large.
 pub(in crate::coordinator) fn may_be_oversized(operation: &Operation) -> bool {
     let value = if let OperationKind::Put(put) = &operation.kind { put.value.as_ref() } else { None };
     !operation.key.is_storable() || value.is_some_and(|value| value.len() > SENT_BYTES_MAX)
 }
 
-/// What comes of an operation that is too long; `None` if it is not.
+/// The outcome of an oversized operation; `None` if it is within the limits.
 fn outcome(view: &View, operation: &Operation) -> Option<Outcome> {
     match operation.kind {
         _ if !may_be_oversized(operation) => None,
         OperationKind::Get | OperationKind::GetString | OperationKind::Ask(_) => Some(Outcome::Got(Object::default())),
         OperationKind::GetMetadata | OperationKind::Probe => Some(Outcome::GotMetadata(Box::default())),
         _ if !operation.key.is_storable() => Some(Outcome::Failed(Failure::KeyTooLong)),
-        // Who keeps the only copy need not send it.
+        // With N = 1, the value does not have to be sent to other replicas.
         _ => (policy(view, operation).n > 1).then_some(Outcome::Failed(Failure::ValueTooLong)),
     }
 }
@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_that_is_too_long_is_empty_and_stays_so() {
+    fn an_oversized_key_reads_as_absent_and_cannot_be_written() {
         let view = View::five();
         let of = |bytes: usize, kind| {
             outcome(
@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_that_no_frame_holds_is_refused_where_others_are_to_have_it() {
+    fn a_value_larger_than_a_frame_is_refused_if_it_must_be_replicated() {
         let mut view = View::five();
         let value = Bytes::from(vec![0; SENT_BYTES_MAX + 1]);
         let write = |value: Bytes| Operation {

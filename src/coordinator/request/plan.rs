@@ -89,7 +89,7 @@ pub fn plan(operation: &Operation, facts: KeyFacts, view: &View, forwarding: For
     // Home nodes may have refused a forwarded read only for lack of memory. Avoiding too many of them would leave the
     // read to fallback nodes, which do not have the key, so they are asked for their copies instead.
     let asks_all_homes = is_read && !has_quorum && !avoid.is_empty();
-    // Any node can count a read, which takes fewer messages than a second coordinator would.
+    // Any node can coordinate a read, which takes fewer messages than a second coordinator would.
     let counts_here = has_quorum && !facts.is_unable;
     if may_leave
         && !asks_all_homes

@@ -24,25 +24,25 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-/// What is kept at a time to begin with.
+/// The initial size of a read budget.
 const FIRST_BYTES: u64 = 8 << 20;
 
 /// The bytes of small values that a batch may have without asking the budget, and so without its lock.
 const SMALL_BYTES_FREE: u64 = 2 << 20;
 
-/// The most reads that one client has in flight.
+/// The maximum number of reads that one client has in flight.
 pub const READS_AT_ONCE: usize = 1024;
 
 /// How many reads one read of a whole collection counts as, since a decoded collection is many times its stored size.
 pub(super) const COLLECTION_READ_WEIGHT: usize = 16;
 
-/// By how much the ration grows when it was too small for a single request.
+/// The factor by which the budget grows if it was too small for a single request.
 const GROWTH: u64 = 8;
 
-/// What even a slow network and disk take in a millisecond (16 MB/s).
+/// The throughput that even a slow network and disk achieve (16 MB/s).
 const BYTES_PER_MS_MIN: u64 = 16 << 10;
 
-/// How much more time a request has that reads or writes so many bytes.
+/// The additional time that a request gets for reading or writing this many bytes.
 pub(super) fn time_to_move(bytes: u64) -> Duration {
     Duration::from_millis(bytes / BYTES_PER_MS_MIN)
 }
@@ -56,35 +56,35 @@ fn first_bytes(holder: &Holder) -> u64 {
     }
 }
 
-/// A ration. See the module.
+/// The memory that one client's requests may hold.
 pub struct ReadBudget {
-    /// Who holds what is kept.
+    /// The client's account in the node's memory budget.
     pub holder: Arc<Holder>,
     most_bytes: AtomicU64,
     kept_bytes: AtomicU64,
-    /// What the first value that was left out takes.
+    /// The bytes that the deferred reads need.
     wanted_bytes: AtomicU64,
-    /// What commands have claimed since the ration was last widened.
+    /// The bytes that commands have claimed since the budget was last widened.
     claimed_bytes: AtomicU64,
     small_bytes: AtomicU64,
-    /// The ration could not be widened, so deferring a claim is of no use.
+    /// Set if the budget could not be widened, so that deferring a claim would not help.
     is_last_try: AtomicBool,
 }
 
 impl ReadBudget {
-    /// The ration of whoever holds nothing yet.
+    /// Creates an unused budget.
     pub fn new(holder: Arc<Holder>) -> Arc<ReadBudget> {
         let [kept_bytes, wanted_bytes, claimed_bytes, small_bytes] = [0; 4].map(AtomicU64::new);
         let (most_bytes, is_last_try) = (AtomicU64::new(first_bytes(&holder)), AtomicBool::new(false));
         Arc::new(ReadBudget { holder, most_bytes, kept_bytes, wanted_bytes, claimed_bytes, small_bytes, is_last_try })
     }
 
-    /// A ration of whatever there is.
+    /// Creates a budget that is backed by unlimited memory.
     pub fn unlimited() -> Arc<ReadBudget> {
         ReadBudget::new(Memory::new(u64::MAX).holder(Lane::Client))
     }
 
-    /// Whether something was left out: whatever is asked for now would only be in the way of that.
+    /// Whether a read or claim has been deferred. Further reads would only take the memory that it needs.
     pub fn is_over(&self) -> bool {
         self.wanted_bytes.load(Relaxed) > 0
     }
@@ -94,7 +94,7 @@ impl ReadBudget {
         self.kept_bytes.load(Relaxed)
     }
 
-    /// Keeps what was read; `None` if it is left out.
+    /// Charges an object to the budget. Returns `None` if its read must be deferred.
     pub(super) fn keep(&self, object: Object) -> Option<Object> {
         match self.share(object.decoded_bytes()) {
             None => Some(object),
@@ -102,7 +102,8 @@ impl ReadBudget {
         }
     }
 
-    /// The share of something that was read; `None` if that is small, and `Some(None)` if it is left out.
+    /// Takes memory for a value that was read. Returns `None` if the value is exempt, and `Some(None)` if it is
+    /// deferred.
     fn share(&self, bytes: u64) -> Option<Option<Share>> {
         if self.is_free(bytes) {
             return None;
@@ -115,7 +116,7 @@ impl ReadBudget {
         Some(share)
     }
 
-    /// Whether something is small, and among the first small things of its batch.
+    /// Whether a value is exempt from the budget, because it is among the first small values of its batch.
     fn is_free(&self, bytes: u64) -> bool {
         bytes == 0
             || (bytes < BUDGETED_BYTES_MIN as u64 && self.small_bytes.fetch_add(bytes, Relaxed) < SMALL_BYTES_FREE)
@@ -131,12 +132,12 @@ impl ReadBudget {
         if self.is_free(bytes) { Claim::default() } else { Claim::of(self.holder.take(bytes)) }
     }
 
-    /// Whether it is a client of this node that asks: others cannot be told members one after the other.
+    /// Whether the budget belongs to a client of this node. Only such a client can receive a streamed reply.
     pub(super) fn is_clients(&self) -> bool {
         self.holder.lane() == Lane::Client
     }
 
-    /// Keeps a listing; `None` if it is left out.
+    /// Charges a listing to the budget. Returns `None` if it must be deferred.
     pub(super) fn keep_listing(&self, listing: Listing) -> Option<Listing> {
         let bytes = listing.bytes() as u64;
         match self.share(bytes) {
@@ -145,7 +146,7 @@ impl ReadBudget {
         }
     }
 
-    /// What was kept is written: as much may be kept again.
+    /// Resets the budget after the replies have been written.
     pub fn renew(&self) {
         self.holder.give_back();
         self.most_bytes.store(first_bytes(&self.holder), Relaxed);
@@ -154,20 +155,20 @@ impl ReadBudget {
         self.read_again();
     }
 
-    /// What was kept since the last time is not, after all.
+    /// Resets the counts, because the values that were read have been dropped.
     pub(super) fn read_again(&self) {
         self.claimed_bytes.store(0, Relaxed);
         self.kept_bytes.store(0, Relaxed);
         self.wanted_bytes.store(0, Relaxed);
     }
 
-    /// Leaves out all that is read until the ration is widened.
+    /// Defers all reads until the budget is widened.
     pub fn close(&self) {
         self.is_last_try.store(false, Relaxed);
         self.wanted_bytes.store(1, Relaxed);
     }
 
-    /// Whether there is room for a value that another node is about to send; how large it is will show.
+    /// Whether there is memory for a large value of unknown size that another node is about to send.
     pub(super) fn expects_long(&self) -> bool {
         let has_room = self.holder.try_reserve(BUDGETED_BYTES_MIN as u64);
         if !has_room {
@@ -176,7 +177,7 @@ impl ReadBudget {
         has_room
     }
 
-    /// Keeps what came from another node, and cannot be left out any more.
+    /// Charges an object that another node has sent, which it is too late to defer.
     pub(super) fn take_in(&self, object: Object) -> Object {
         match self.arrived(object.decoded_bytes()) {
             None => object,
@@ -184,7 +185,7 @@ impl ReadBudget {
         }
     }
 
-    /// The same for what another coordinator has answered. The answer to a read is left out if the client would exceed its limit with it.
+    /// Charges another coordinator's outcome. A read is deferred if its result would put the client over its limit.
     pub(in crate::coordinator) fn take_in_outcome(&self, mut outcome: Outcome, is_read: bool) -> Outcome {
         let bytes = match &outcome {
             Outcome::Got(object) => object.decoded_bytes(),
@@ -205,7 +206,8 @@ impl ReadBudget {
         outcome
     }
 
-    /// The share of something that another node has sent; `None` if it is free. Without room for it, the reads that follow are left out.
+    /// Takes memory for a value that another node has sent; `None` if it is exempt. If it does not fit, later reads are
+    /// deferred.
     fn arrived(&self, bytes: u64) -> Option<Share> {
         if self.is_free(bytes) {
             return None;
@@ -219,8 +221,9 @@ impl ReadBudget {
         Some(share.unwrap_or_else(|| self.holder.take(bytes)))
     }
 
-    /// Makes room for what was left out; waits for it. `got_on`: something could be answered since the last time. False: it is more
-    /// than one request may have, or others held the memory for too long.
+    /// Waits for enough memory for the deferred reads. `got_on` says whether any request has been answered since the
+    /// last call. Returns false if they need more than one request may use, or if other clients hold the memory for too
+    /// long.
     pub async fn widen(&self, got_on: bool) -> bool {
         let wanted = self.wanted_bytes.swap(0, Relaxed);
         let most =
@@ -249,7 +252,8 @@ impl Account for ReadBudget {
         }
         let take = || self.is_within_limit(bytes).then(|| self.holder.try_overdraw(bytes)).flatten();
         if !may_defer || self.is_last_try.load(Relaxed) {
-            // It cannot wait for other clients, so it does not fail because of them while it holds little.
+            // This claim cannot wait for other clients, so a client that holds little memory gets it regardless of
+            // them.
             let holds_little = self.holder.used_bytes() + bytes <= FIRST_BYTES.min(self.holder.request_bytes_max());
             let share = if holds_little { Some(self.holder.take(bytes)) } else { take() };
             return share.map(Claim::of).ok_or(Refused::NoMemory);
@@ -283,7 +287,8 @@ pub(in crate::coordinator) fn set_allowances(operations: &mut [Operation], read_
     }
 }
 
-/// The object with its share. Each large name or value counts for as long as a copy of it exists, and the rest as long as the first one does.
+/// Attaches a memory share to an object. Each large name or value stays charged while a copy of it exists. The rest of
+/// the share is tied to the object's first name or value.
 fn covered(mut object: Object, mut share: Share) -> Object {
     let mut pieces = object
         .siblings
@@ -313,7 +318,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_few_large_values_are_kept_at_a_time_and_all_small_ones() {
+    async fn large_values_are_limited_by_the_budget_and_small_ones_are_exempt() {
         let memory = Memory::new(64 << 20);
         let read_budget = ReadBudget::new(memory.holder(Lane::Client));
         let kept: Vec<_> = (0..9).map_while(|_| read_budget.keep(value(1 << 20))).collect();
@@ -321,15 +326,15 @@ mod tests {
         assert!(read_budget.is_over() && read_budget.keep(value(BUDGETED_BYTES_MIN - 1)).is_some());
         drop(kept);
         assert!(read_budget.widen(true).await && !read_budget.is_over());
-        assert!(read_budget.keep(value(9 << 20)).is_some(), "one alone always fits");
+        assert!(read_budget.keep(value(9 << 20)).is_some(), "a single value always fits");
         assert!(read_budget.keep(value(BUDGETED_BYTES_MIN)).is_none());
         assert!(read_budget.widen(false).await);
         let kept: Vec<_> = (0..70).map_while(|_| read_budget.keep(value(1 << 20))).collect();
-        assert_eq!(kept.len(), 64, "who could not be answered gets more");
+        assert_eq!(kept.len(), 64, "the budget grows if no request could be answered");
     }
 
     #[tokio::test]
-    async fn no_request_gets_more_than_there_may_be_for_one() {
+    async fn the_budget_never_grows_beyond_the_limit_of_one_request() {
         let memory = Memory::new(1 << 20);
         let read_budget = ReadBudget::new(memory.holder(Lane::Client));
         let mut held = Vec::new();

@@ -50,7 +50,7 @@ pub struct ReadOp<V = Bytes> {
     /// The summary of this node's copy of a paged collection. If it is present, the replicas only report whether they
     /// are ahead.
     pub known: Option<Box<Summary>>,
-    /// Where the read is forwarded if another home node knows more than that. Otherwise this node catches up.
+    /// Where the read is forwarded if another home node is ahead of that summary. Otherwise this node catches up.
     pub if_behind: Option<u16>,
     /// This node's undecoded record. It is decoded only if a replica's copy differs.
     pub record: Option<Bytes>,
@@ -260,7 +260,8 @@ impl<V: ReadValue> ReadOp<V> {
         asked
     }
 
-    /// Asks another replica in place of one that has not shown its copy. `refusal` is absent if it has not responded.
+    /// Asks another replica in place of one that has not returned its copy. `refusal` is absent if it has not
+    /// responded.
     pub fn failed(
         &mut self,
         key: &StorageKey,
@@ -297,7 +298,7 @@ impl<V: ReadValue> ReadOp<V> {
                 None => frame.requests.read(key, V::known(self.own)),
             }
             frame.ops.push(at);
-            // A home node that is only late is not given up for a fallback node, unless that can answer.
+            // A late home node is replaced by a fallback node only if fallback nodes may answer this read.
             frame.hurry |= if self.allows_fallbacks { self.machine.has_spare() } else { self.machine.can_hedge() };
             frame.reads = true;
         }

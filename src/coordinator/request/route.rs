@@ -13,13 +13,13 @@ use crate::dynamo::quorum::latency::rank;
 use crate::dynamo::quorum::{Candidate, Candidates, put};
 use crate::membership::view::View;
 
-/// The most fallback nodes for one request. More would be needed only if all of these failed during it.
+/// The maximum number of fallback nodes for one request. More would be needed only if all of these failed during it.
 const FALLBACKS_MAX: usize = 8;
 
-/// Whether an operation may be handed to another coordinator.
+/// Whether an operation may be forwarded to another coordinator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Forwarding {
-    /// If this node is no home of the key.
+    /// It may be forwarded once, for example if this node is not a home node of the key.
     Once,
     /// Only to the first home: it was forwarded already, or no other node could be reached.
     Never,
@@ -141,7 +141,7 @@ pub fn readable(view: &View, mut candidates: Candidates) -> Candidates {
     candidates
 }
 
-/// Whether this node is the key's home node only in the ring that takes only writes.
+/// Whether this node is a home node of the key in the write-only ring, but not in the ring that serves reads.
 pub fn is_other_home(view: &View, key: &StorageKey) -> bool {
     let (me, partition) = (view.me as u16, view.ring.partitions().of(key.token()));
     let is_other = other_homes(view, partition, key.database()).is_some_and(|homes| homes.contains(&me));
@@ -157,7 +157,7 @@ mod tests {
     use std::sync::Arc;
 
     #[test]
-    fn nothing_is_forwarded_to_a_home_that_is_about_to_stop_while_there_is_another() {
+    fn forwarding_avoids_a_stopping_home_node_if_there_is_another() {
         let view = View::five();
         let mut forwarded = 0;
         for at in 0..50u8 {
@@ -176,12 +176,12 @@ mod tests {
             leave(homes[2]);
             assert_eq!(placed(), Some(homes[1]));
             leave(homes[1]);
-            assert_eq!(placed(), Some(homes[0]), "better than none");
+            assert_eq!(placed(), Some(homes[0]), "a stopping node is the last resort");
         }
         assert!(forwarded > 5);
     }
 
-    /// The first of five nodes' view, during a change to a ring of `members`.
+    /// The view of the first of five nodes, during a change to a ring of `members`.
     fn changing(phase: Phase, members: &[u8]) -> View {
         let view = View::five();
         let ids: Vec<NodeId> = view.nodes.iter().map(|node| node.id).collect();
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn rules_4_and_5_writes_go_to_the_homes_of_both_rings_and_reads_to_those_of_one() {
+    fn rules_4_and_5_writes_use_both_rings_and_reads_use_one() {
         for phase in [Phase::Transfer, Phase::Switched] {
             let view = changing(phase, &[1, 2, 3]);
             for key in keys() {
@@ -213,7 +213,7 @@ mod tests {
                 assert_eq!((of(&|of| of.home), of(&|of| of.other_home)), (read.clone(), vec![1, 2, 3]));
                 let asked = readable(&view, candidates.clone());
                 let copies = asked.iter().any(|of| of.other_home && !of.home);
-                assert_eq!(copies, phase == Phase::Switched && read != [1, 2, 3], "who copies is not asked");
+                assert_eq!(copies, phase == Phase::Switched && read != [1, 2, 3], "a node that is copying is not read");
                 let wanted = wanted(&view, &key, Policy { w: 3, ..view.policies[0] }, Some(3));
                 assert_eq!((wanted.needs.w, wanted.other.map(|needs| needs.w)), (3, Some(3)));
             }
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn rule_17_who_is_in_no_ring_takes_part_in_no_write() {
+    fn rule_17_a_node_outside_both_rings_takes_part_in_no_write() {
         let view = changing(Phase::Switched, &[1, 2, 3]);
         assert!(view.is_in_ring(0));
         let other = view.other.unwrap();

@@ -38,12 +38,12 @@ const MEMORY_PAUSE_MAX: Duration = Duration::from_millis(500);
 
 /// The state that the rounds of a batch share.
 struct Rounds {
-    /// Without it, everything runs here, even if another node is the first home.
+    /// With `None`, everything runs here, even if another node is the first home.
     forwarding: Option<Forwarding>,
     deadline: Instant,
     /// The nodes that have refused an operation.
     avoid: SmallVec<[u16; 4]>,
-    /// Those that have refused a write. A node that has refused only a read is still the first home of its keys.
+    /// The nodes that have refused a write. A node that has refused only a read is still the first home of its keys.
     not_writing: SmallVec<[u16; 4]>,
 }
 
@@ -109,7 +109,8 @@ impl Coordinator {
         (outcomes, times)
     }
 
-    /// Runs reads for a command that the scheduler cannot restart: waits for memory itself, and repeats those that were left out.
+    /// Runs reads for a command that the scheduler cannot restart: waits for memory itself, and repeats those that were
+    /// deferred.
     pub async fn read_within(
         self: &Arc<Self>,
         reads: Vec<Operation>,

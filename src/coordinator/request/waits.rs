@@ -8,21 +8,21 @@ use crate::domain::causality::NodeTag;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// See the module.
+/// The time that a batch has spent waiting, by cause.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Waits {
-    /// For its turn among large writes, and for memory, in microseconds.
+    /// The wait for memory and for a large-write permit, in microseconds.
     pub turn_us: u64,
-    /// For other nodes.
+    /// The wait for other nodes.
     pub peers_us: u64,
-    /// For this node's log to be forced to the disk.
+    /// The wait for an fsync of this node's log.
     pub fsync_us: u64,
     /// The node that was waited for last, or that was so slow that another one was asked.
     pub slowest: Option<NodeTag>,
 }
 
 impl Waits {
-    /// Both, one after the other.
+    /// Adds the waits of a later round.
     #[must_use]
     pub fn and(self, other: Waits) -> Waits {
         Waits {
@@ -33,7 +33,7 @@ impl Waits {
         }
     }
 
-    /// The same within a time: what is counted twice is cut.
+    /// Caps the parts so that their sum is at most `took_us`, because waits can overlap.
     #[must_use]
     pub fn within(self, took_us: u64) -> Waits {
         let turn_us = self.turn_us.min(took_us);
@@ -41,18 +41,18 @@ impl Waits {
         Waits { turn_us, peers_us, fsync_us: self.fsync_us.min(took_us - turn_us - peers_us), ..self }
     }
 
-    /// What is left of a time: this node's own storage and processor.
+    /// The remainder of `took_us`, which was spent in this node's storage or on its CPU.
     pub fn own_us(self, took_us: u64) -> u64 {
         took_us.saturating_sub(self.turn_us).saturating_sub(self.peers_us).saturating_sub(self.fsync_us)
     }
 }
 
-/// When a batch began and ended, its turn having come, and what it waited for.
+/// When a batch started and ended, and what it waited for.
 #[derive(Clone, Copy, Debug)]
 pub struct Times {
-    /// Its turn had come.
+    /// When it started, after any wait for a permit.
     pub begun: Instant,
-    /// All was decided.
+    /// When its last operation was decided.
     pub ended: Instant,
     /// What it waited for.
     pub waits: Waits,
@@ -71,30 +71,30 @@ impl Times {
     }
 }
 
-/// What an operation was brought on by.
+/// The event that advanced an operation.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Cause {
-    /// This node's own commit, for which its log was forced to the disk for so long.
+    /// This node's own commit.
     Own {
-        /// In microseconds.
+        /// The duration of its fsync, in microseconds.
         fsync_us: u64,
     },
-    /// An answer of another node; when it came, if the clock was read.
+    /// A response from another node, with its arrival time if the clock was read.
     Peer(u16, Option<Instant>),
 }
 
 /// Gathers what a batch waits for while it is in flight.
 #[derive(Debug, Default)]
 pub(super) struct WaitLog {
-    /// The last answer that brought anything on, and when it came.
+    /// The last node whose response advanced an operation, and when that response arrived.
     peer: Option<(u16, Option<Instant>)>,
     fsync_us: u64,
-    /// Who was so slow that others were asked.
+    /// The first node that was so slow that a read was hedged.
     late: Option<u16>,
 }
 
 impl WaitLog {
-    /// An operation was decided, or went on.
+    /// Records the event that decided or advanced an operation.
     pub fn ended_by(&mut self, cause: Cause) {
         match cause {
             Cause::Own { fsync_us } => self.fsync_us = self.fsync_us.max(fsync_us),
@@ -102,16 +102,16 @@ impl WaitLog {
         }
     }
 
-    /// Others are asked, because this one takes long.
+    /// Records that a read is hedged because this node is slow.
     pub fn is_late(&mut self, node: u16) {
         self.late.get_or_insert(node);
     }
 
-    /// What was waited for by a batch that has sent its first frame then.
+    /// The waits of a batch that sent its first frame at `sent`.
     pub fn waits(&self, sent: Option<Instant>, tag: impl Fn(u16) -> NodeTag) -> Waits {
         let peers = self.peer.map(|(_, at)| match (at, sent) {
             (Some(at), Some(sent)) => at.saturating_duration_since(sent),
-            // Nobody read the clock: all the time there was.
+            // The clock was not read, so all the remaining time is attributed to the peers.
             _ => Duration::MAX,
         });
         Waits {
@@ -140,17 +140,17 @@ mod tests {
     }
 
     #[test]
-    fn of_several_rounds_the_node_is_named_that_took_longest() {
+    fn combined_waits_name_the_node_of_the_slowest_round() {
         assert_eq!(waits(0, 20, 0, 1).and(waits(1, 30, 2, 2)), waits(1, 50, 2, 2));
         assert_eq!(waits(0, 20, 0, 1).and(waits(1, 10, 2, 2)), waits(1, 30, 2, 1));
         assert_eq!(waits(0, 20, 0, 1).and(Waits::default()), waits(0, 20, 0, 1));
     }
 
     #[test]
-    fn the_answer_that_was_waited_for_counts_and_who_was_late_is_named() {
+    fn the_log_times_the_deciding_response_and_names_the_late_node() {
         let (sent, tag) = (Instant::now(), |node: u16| NodeTag(node.into()));
         let mut log = WaitLog::default();
-        assert_eq!(log.waits(None, tag), Waits::default(), "nobody else was needed");
+        assert_eq!(log.waits(None, tag), Waits::default(), "no peer was needed");
         log.ended_by(Cause::Peer(1, Some(sent + Duration::from_micros(70))));
         log.ended_by(Cause::Own { fsync_us: 9 });
         assert_eq!(log.waits(Some(sent), tag), waits(0, 70, 9, 1));
@@ -158,6 +158,6 @@ mod tests {
         log.is_late(3);
         assert_eq!(log.waits(Some(sent), tag), waits(0, 70, 9, 2));
         log.ended_by(Cause::Peer(1, None));
-        assert_eq!(log.waits(Some(sent), tag).peers_us, u64::MAX, "until the end");
+        assert_eq!(log.waits(Some(sent), tag).peers_us, u64::MAX, "the wait lasts until the batch ends");
     }
 }

@@ -10,16 +10,16 @@ use bytes::Bytes;
 use std::sync::Arc;
 use tokio::task::JoinSet;
 
-/// How many scans answer one KEYS side by side.
+/// The number of concurrent scans for one KEYS.
 const SCANS: usize = 4;
 
-/// How often a scan tries a step that nodes do not answer in time, all its steps together.
+/// A scan fails once this many of its steps have timed out in total.
 const STEP_TRIES: u32 = 6;
 
-/// How many keys such a scan asks for at a time from then on.
+/// The number of keys that a scan requests at a time after a step has timed out.
 const KEYS_WHEN_SLOW: usize = 256;
 
-/// How much a scan asks for at a time, and how often it tries again.
+/// Tracks a scan's failed steps, which determine its page size and whether it retries.
 #[derive(Debug, Default)]
 struct Retries {
     failed: u32,
@@ -30,19 +30,19 @@ impl Retries {
         if self.failed == 0 { usize::MAX } else { KEYS_WHEN_SLOW }
     }
 
-    /// A step failed; whether to try again. Whoever is slow may be quick enough with less.
+    /// Records a failed step, and returns whether to retry. A slow node may respond in time to a smaller request.
     fn allows_another(&mut self, failure: &Failure) -> bool {
         self.failed += 1;
         matches!(failure, Failure::ReadShort { .. }) && self.failed < STEP_TRIES
     }
 }
 
-/// Says of a key whether it is wanted.
+/// A filter for keys.
 pub type Wanted = dyn Fn(&[u8]) -> bool + Send + Sync;
 
 impl Coordinator {
-    /// The keys of a database that `keep` says are wanted, in no particular order, several scans going side by side. All of
-    /// them are held in memory at once.
+    /// Returns the keys of a database that pass `keep`, in no particular order. Several scans run concurrently, and the
+    /// whole result is held in memory.
     pub async fn keys(
         self: &Arc<Self>,
         database: u8,
@@ -67,7 +67,7 @@ impl Coordinator {
                         },
                     };
                     let wanted = told.keys.iter().map(StorageKey::user_key).filter(|key| keep(key));
-                    // Copied: a slice would hold on to all of its page.
+                    // The keys are copied, because a slice would keep its whole page alive.
                     kept.extend(wanted.map(Bytes::copy_from_slice));
                 }
                 Ok(kept)
@@ -80,8 +80,9 @@ impl Coordinator {
         Ok(keys)
     }
 
-    /// Any live key of a database in the slots of `cover`; `None` if there is none. Every key may be the one. Keys of slots that
-    /// this node keeps are about equally likely; of others those with a long way behind them are likelier.
+    /// Returns a random live key in the slots of `cover`, or `None` if there is none. Every key can be chosen. Keys in
+    /// the slots that this node stores are about equally likely; in other slots, a key that follows a large gap is more
+    /// likely.
     pub async fn random_key(
         self: &Arc<Self>,
         database: u8,
@@ -100,7 +101,7 @@ impl Coordinator {
             let mut scan = Scan::new(self, database, r, cover.clone(), from);
             while !scan.is_over() {
                 let keys = scan.step(1).await?.keys;
-                // Any of those that come next, not just the first: names lie unevenly.
+                // Picks any of the next keys rather than the first, because tokens are unevenly spaced.
                 if let Some(at) = which.checked_rem(keys.len() as u64) {
                     return Ok(Some(Bytes::copy_from_slice(keys[at as usize].user_key())));
                 }
@@ -115,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_walk_that_is_not_answered_in_time_asks_for_less_a_few_times() {
+    fn a_scan_that_times_out_retries_a_few_times_with_smaller_pages() {
         let (mut retries, slow) = (Retries::default(), Failure::ReadShort { answered: 1, needed: 2 });
         assert_eq!(retries.keys_max(), usize::MAX);
         for _ in 1..STEP_TRIES {
@@ -124,6 +125,6 @@ mod tests {
         }
         assert!(!retries.allows_another(&slow));
         let gone = Failure::NoReplicas { reachable: 0, needed: 2 };
-        assert!(!Retries::default().allows_another(&gone), "that is known at once, and will be again");
+        assert!(!Retries::default().allows_another(&gone), "a retry would fail in the same way");
     }
 }

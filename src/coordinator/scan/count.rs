@@ -24,8 +24,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 impl Coordinator {
-    /// How many live keys a database holds in the slots of `cover`, in the whole cluster. `r`: how many copies are asked;
-    /// `None`: as the database says.
+    /// Counts the live keys of a database in the slots of `cover`, across the cluster. `r` overrides the database's R.
     pub async fn count(self: &Arc<Self>, database: u8, r: Option<u8>, cover: &SlotRanges) -> Result<u64, Failure> {
         let mut counted = self.count_kept(database, r, cover).await?;
         if counted.is_none() && self.replica.is_backfilling() {
@@ -38,14 +37,15 @@ impl Coordinator {
         }
     }
 
-    /// The sum of what nodes keep count of; `None` if too few could tell, and some said so.
+    /// Adds up the nodes' key counts. Returns `None` if the quorum was missed and some node has reported that it has no
+    /// count.
     async fn count_kept(
         self: &Arc<Self>,
         database: u8,
         r: Option<u8>,
         cover: &SlotRanges,
     ) -> Result<Option<u64>, Failure> {
-        // As for a scan.
+        // A ring change waits for this epoch, as it does for a scan.
         let _epoch = self.replica.in_flight.enter();
         let view = self.view();
         let unknown = Arc::new(AtomicBool::new(false));
@@ -86,7 +86,8 @@ impl Coordinator {
         Ok(live)
     }
 
-    /// What a node keeps count of in each run of slots; `None` if it does not answer, or is `unknown` to it.
+    /// Fetches a node's key count for each slot range. Returns `None` if the node does not respond or has no count, and
+    /// sets `unknown` in the latter case.
     async fn count_of(
         self: Arc<Self>,
         view: Arc<View>,
@@ -107,7 +108,8 @@ impl Coordinator {
         counted
     }
 
-    /// What this node keeps count of in each run of slots; `None` if it has lost copies, has not counted them yet, or cannot read them.
+    /// This node's key count for each slot range; `None` if it has lost copies, has not counted them yet, or cannot
+    /// read them.
     pub(in crate::coordinator) async fn count_own(self: &Arc<Self>, count: Count) -> Option<Vec<u64>> {
         if self.replica.is_incomplete_in(1 << count.database, &count.slots)
             || !count.slots.iter().all(|run| self.replica.is_counted(*run))
@@ -116,7 +118,7 @@ impl Coordinator {
         }
         let replica = self.replica.clone();
         let counting = spawn_blocking(move || {
-            // Where each key is looked at, only what is committed is seen.
+            // A count that has to scan the keys sees only committed writes.
             replica.store().commit_barrier()?;
             count.slots.iter().map(|run| replica.count(*run, count.database)).collect()
         });

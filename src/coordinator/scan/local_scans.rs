@@ -9,10 +9,10 @@ use crate::runtime::env::spawn_blocking;
 use std::sync::Arc;
 use tokio::sync::Semaphore;
 
-/// How many look at the same time.
+/// The maximum number of concurrent scans.
 const LOCAL_SCANS_MAX: usize = 4;
 
-/// See the module.
+/// Limits the number of concurrent scans of this node's keys.
 pub(in crate::coordinator) struct LocalScans(Arc<Semaphore>);
 
 impl Default for LocalScans {
@@ -45,7 +45,7 @@ mod tests {
     use tokio::time::timeout;
 
     #[tokio::test]
-    async fn work_that_nobody_waits_for_any_more_keeps_its_place_until_it_ends() {
+    async fn abandoned_work_keeps_its_slot_until_it_ends() {
         let (local_scans, soon) = (LocalScans::default(), Duration::from_millis(20));
         let mut ends = Vec::new();
         for _ in 0..LOCAL_SCANS_MAX {

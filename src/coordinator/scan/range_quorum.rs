@@ -14,18 +14,18 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-/// The slots that a question is about.
+/// The slots that a request covers.
 pub fn slots(question: &RangeRequest, partition_ranges: &[PartitionRange]) -> Vec<Slots> {
     question.partition_ranges.iter().map(|at| partition_ranges[*at].slots).collect()
 }
 
-/// The reads of a database, with its policy: with another R if one was asked for.
+/// Pairs a database with its read policy. `r` overrides the database's R.
 pub fn policy(view: &View, database: u8, r: Option<u8>) -> (u8, Policy) {
     (database, with_r(view.policies[usize::from(database)], r))
 }
 
-/// Asks about each range of a database until R have answered, at least one of them a home node. `ask` puts a question to its node, which may take so long, and gives nothing
-/// when that refused or failed. The answers come with their questions.
+/// Queries each range of a database until R nodes have responded, including at least one home node. `ask` sends one
+/// request with a timeout, and yields `None` if the node refuses or fails. Returns each response with its request.
 pub async fn survey<A, F>(
     view: &View,
     (database, policy): (u8, Policy),
@@ -57,7 +57,7 @@ where
                 answers.push((question, answer));
             }
             Some(Ok((question, None))) => survey.failed(&question),
-            // A task that broke off: what it asked for stays unanswered.
+            // The task has panicked or was cancelled, so its request stays unanswered.
             Some(Err(_)) => {}
             None => break,
         }
@@ -79,7 +79,7 @@ fn start(
     }
     let me = view.me as u16;
     quickest_first(&mut candidates, me, |node| typical_us(view, node), |_| false);
-    // Nothing is merged by it, so the GC watermark does not matter.
+    // This machine merges no objects, so the GC watermark does not matter.
     let wanted =
         Wanted { n: policy.n, r: policy.r, sloppy: policy.sloppy, conflict: policy.conflict, gc_watermark: Hlc(0) };
     Get::start(me, candidates, wanted)

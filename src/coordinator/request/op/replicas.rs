@@ -55,7 +55,7 @@ impl Op {
         }
     }
 
-    /// This node's own store has committed the write, or not.
+    /// Handles the result of the local commit.
     pub fn committed(
         &mut self,
         me: u16,
@@ -77,7 +77,7 @@ impl Op {
         self.send(&sends, at, ctx, outbound);
     }
 
-    /// A replica has answered.
+    /// Handles a replica's response.
     pub fn answered(&mut self, node: u16, answer: Response, at: u32, ctx: &Ctx<'_>, outbound: &mut Outbound) {
         match &mut self.state {
             _ if matches!(answer, Response::Same) => {}
