@@ -66,7 +66,7 @@ use summary::merkle_trees::state::Trees;
 use summary::slot_counter::SlotCounters;
 use write::merge::locks::SlowMerges;
 
-/// What this node did with its copies since it started.
+/// Counters of the replica's work since this node started.
 #[derive(Debug, Default)]
 pub struct ReplicaStats {
     /// Records that failed their CRC.
@@ -79,45 +79,45 @@ pub struct ReplicaStats {
     pub commits_failed: AtomicU64,
     /// The most siblings ever stored in one object.
     pub siblings_max: AtomicU64,
-    /// Copies taken in for another home.
+    /// Copies stored on behalf of a home node.
     pub hints_taken: AtomicU64,
-    /// Hints whose home has acknowledged the copy.
+    /// Hints whose home node has acknowledged the copy.
     pub hints_delivered: AtomicU64,
-    /// Hints dropped, or not noted, because there were too many or they were too old. The copies stay.
+    /// Hints dropped, or never recorded, because there were too many or they were too old. The copies stay.
     pub hints_dropped: AtomicU64,
-    /// Bytes of objects sent to homes for hints.
+    /// Bytes of objects sent to home nodes by hinted handoff.
     pub handoff_bytes: AtomicU64,
-    /// Copies deleted here because their homes have them.
+    /// Copies deleted here because their home nodes have them.
     pub copies_given_back: AtomicU64,
-    /// Other homes compared with, from beginning to end.
+    /// Completed anti-entropy exchanges.
     pub exchanges: AtomicU64,
-    /// Keys that such a comparison found different, and made equal here or there.
+    /// Keys that an exchange has repaired on either node.
     pub keys_repaired: AtomicU64,
-    /// Bytes of questions and answers of the comparisons that this node began, repairs included.
+    /// Bytes sent and received in the exchanges that this node started, including repairs.
     pub exchange_bytes: AtomicU64,
-    /// Siblings of old copies that were not taken in, because every other home had forgotten them.
+    /// Siblings of old copies that were ignored, because every other home node had garbage-collected them.
     pub resurrections_refused: AtomicU64,
     /// Keys whose values had expired, and were removed from the disk.
     pub expired: AtomicU64,
-    /// Records deleted because all they held were settled tombstones and expired values.
+    /// Records deleted because they held only causally stable tombstones and expired values.
     pub tombstones_reaped: AtomicU64,
 }
 
-/// As many records stay in a processor's own memory until they are used.
+/// The maximum number of records to prefetch. This many stay in the CPU cache until they are used.
 const KEYS_AHEAD_MAX: usize = 256;
 
-/// Called before a copy is merged that comes by repair or handoff, long after it was written. It must not block.
+/// Called before merging a copy that arrives by repair or handoff, long after it was written. It must not block.
 pub type OnLateCopy = Box<dyn Fn(&StorageKey) + Send + Sync>;
 
-/// This node's copies. Shared by all who read and write them.
+/// This node's copies of keys, shared by all readers and writers.
 pub struct Replica {
     store: Arc<Store>,
     tag: NodeTag,
     /// The node's clock.
     pub clock: Arc<NodeClock>,
-    /// Actors of an epoch before this are void.
+    /// Actors with an earlier epoch are invalid.
     actor_epochs_valid_from: AtomicU64,
-    /// The store's losses that this takes into account.
+    /// The number of the store's lost batches that `actor_epochs_valid_from` accounts for.
     losses_seen: AtomicU64,
     /// The store's failed commits when the last backfill for them began.
     failures_recounted: AtomicU64,
@@ -131,7 +131,7 @@ pub struct Replica {
     counts: SlotCounters,
     hints: Hints,
     flushes: Flushes,
-    /// The version of the ring by which there are no [strays](strays).
+    /// The version of the ring under which this node has no [strays](strays).
     strays_gone: AtomicU64,
     is_retired: AtomicBool,
     damaged_values: DamagedValues,
@@ -140,27 +140,27 @@ pub struct Replica {
     slow_merges: SlowMerges,
     /// Striped locks, held from evaluating an update of a paged collection until it is applied.
     paged_updates: [parking_lot::Mutex<()>; 32],
-    /// What the copies add up to.
+    /// The Merkle trees of the copies.
     pub trees: Trees,
-    /// Who compares with this node now.
+    /// Held by the node that is running an exchange with this one.
     pub repair_lock: RepairLock,
-    /// What work in the background draws from.
+    /// The budget for background work.
     pub throttle: RepairThrottle,
-    /// Requests and copies that are under way from here.
+    /// The requests and copies that this node has in flight.
     pub in_flight: InFlightEpochs,
-    /// Where something may be forgotten some day.
+    /// Tracks where there is data for future garbage collection.
     pub gc_candidates: GcCandidates,
     evaluator: OnceLock<Evaluator>,
     on_late_copy: OnceLock<OnLateCopy>,
-    /// What has expired, for who wants to know.
+    /// The keys that have expired, recorded while expiry is being watched.
     pub expired: ExpiredKeys,
     /// Counters for INFO.
     pub stats: ReplicaStats,
 }
 
 impl Replica {
-    /// A replica over a store. Actors of an epoch before `actor_epochs_valid_from` are void: pass the clock's start after an unclean
-    /// stop, zero after a clean one.
+    /// Creates a replica over a store. Actors with an epoch before `actor_epochs_valid_from` are invalid: pass the
+    /// clock's start after an unclean stop, zero after a clean one.
     pub fn new(
         store: Arc<Store>,
         tag: NodeTag,
@@ -204,53 +204,57 @@ impl Replica {
         }
     }
 
-    /// Some keys are about to be read or written here, one by one: that takes less time once what is given has ended, however it does. `None`:
-    /// there is nothing to wait for. Of many keys only the first are fetched: others would be pushed out again before their turn.
+    /// Prefetches the records of keys that are about to be read or written one by one. The caller should await the
+    /// returned future, if any, and can ignore its result. Only the first keys are fetched, because more would be
+    /// evicted before their use.
     #[must_use]
     pub fn fetch_ahead<'a>(&self, keys: impl Iterator<Item = &'a StorageKey>) -> Option<Pending> {
         let first = keys.take(KEYS_AHEAD_MAX).map(StorageKey::as_bytes);
         self.store.fetch_ahead(&first.collect::<SmallVec<[_; 16]>>())
     }
 
-    /// What this node holds of a key, without what was flushed; an empty object when it holds nothing.
+    /// Reads this node's copy of a key, without flushed siblings. A missing key yields an empty object.
     pub fn read(&self, key: &StorageKey) -> Result<Object, Refusal> {
         self.copy_of(key).map_err(|trouble| self.refused(key, trouble))
     }
 
-    /// As [`Replica::read`], but nobody is told what is wrong.
+    /// Like [`Replica::read`], but neither logs nor records a failure.
     fn copy_of(&self, key: &StorageKey) -> Result<Object, Trouble> {
         self.completed(key, self.glance(key)?)
     }
 
-    /// The highest GC watermark this node has written down: everything at or below it is on the disks of all homes
+    /// The highest GC watermark this node has saved: everything at or below it is on the disks of all home nodes
     /// ([`crate::dynamo::stability`]).
     pub fn gc_watermark(&self) -> Hlc {
         Hlc(self.gc_watermark.load(Ordering::Acquire))
     }
 
-    /// The GC watermark that a copy read here now bears as this node's own, a home's: none while copies are missing here.
+    /// The GC watermark to send with a copy that this node reads now as a home node. It is zero during a rebuild.
     pub fn gc_watermark_sent(&self) -> Hlc {
         if self.is_rebuilding() { Hlc(0) } else { self.gc_watermark().max(Hlc(1)) }
     }
 
-    /// A higher GC watermark has been written down. Nothing is stamped below it.
+    /// Adopts a higher GC watermark that has been saved. All later timestamps are above it.
     pub fn raise_gc_watermark(&self, gc_watermark: Hlc) {
         self.pass(gc_watermark);
         self.gc_watermark.fetch_max(gc_watermark.0, Ordering::AcqRel);
     }
 
-    /// The cluster watermark has risen: the GC watermark of any member may follow as soon as it has something to collect.
+    /// Raises the cluster watermark. Any node may raise its GC watermark that far as soon as it has something to
+    /// collect.
     pub fn raise_cluster_watermark(&self, cluster_watermark: Hlc) {
         self.pass(cluster_watermark);
         self.cluster_watermark.fetch_max(cluster_watermark.0, Ordering::AcqRel);
     }
 
-    /// What is stamped at or below this may be collected at any time. Nothing new is taken in there ([`Replica::merge_put`]).
+    /// Data at or below this timestamp may be garbage-collected at any time, so [`Replica::merge_put`] refuses new
+    /// writes that are so old.
     pub fn collectable_up_to(&self) -> Hlc {
         Hlc(self.cluster_watermark.load(Ordering::Acquire)).max(self.gc_watermark())
     }
 
-    /// Everything up to here is settled at some member: nothing is stamped there any more ([`Replica::merge_put`]).
+    /// Advances the clock past a timestamp that some node considers causally stable, because that node would refuse
+    /// older writes ([`Replica::merge_put`]).
     pub fn pass(&self, settled: Hlc) {
         if accepts_stable_timestamps() {
             return;
@@ -258,39 +262,40 @@ impl Replica {
         self.clock.pass(settled);
     }
 
-    /// No GC watermark of any home was higher when a copy was read there that has come here by now.
+    /// An upper bound on the GC watermark that any home node had when it read a copy that has arrived here.
     pub fn gc_watermark_max(&self) -> Hlc {
         Hlc(self.gc_watermark_max.load(Ordering::Acquire)).max(self.gc_watermark())
     }
 
-    /// No GC watermark of any home is higher ([`crate::dynamo::stability::StabilityTracker::cluster_watermark_max`]).
+    /// Raises the upper bound on the GC watermarks of all home nodes
+    /// ([`crate::dynamo::stability::StabilityTracker::cluster_watermark_max`]).
     pub fn raise_gc_watermark_max(&self, gc_watermark: Hlc) {
         self.gc_watermark_max.fetch_max(gc_watermark.0, Ordering::AcqRel);
     }
 
-    /// Copies were lost, and with them perhaps what covered older ones: only copies of complete homes are taken in until
-    /// [`Replica::gc_watermark_known`].
+    /// Records that copies were lost, possibly including those that superseded older ones. Until
+    /// [`Replica::gc_watermark_known`] is called, only copies from complete home nodes are accepted.
     pub fn gc_watermark_unknown(&self) {
         self.gc_watermark_unknown.store(true, Ordering::Release);
     }
 
-    /// The greatest GC watermark of all members has been taken over.
+    /// Records that this node has adopted the highest GC watermark of all nodes.
     pub fn gc_watermark_known(&self) {
         self.gc_watermark_unknown.store(false, Ordering::Release);
     }
 
-    /// Whether this node's GC watermark is no lower than any member's was when this incarnation began.
+    /// Whether this node's GC watermark is at least the highest that any node had when this incarnation began.
     pub fn knows_gc_watermark(&self) -> bool {
         !self.gc_watermark_unknown.load(Ordering::Acquire)
     }
 
-    /// Whether a copy that bears this GC watermark can be judged here.
+    /// Whether this node can check a copy with this GC watermark for garbage-collected siblings.
     fn can_evaluate(&self, gc_watermark: Hlc) -> bool {
         gc_watermark > Hlc(0) || self.knows_gc_watermark()
     }
 
-    /// Hands a batch to the store. A batch that cannot be committed makes this node forget what it has said to others
-    /// already, so all actors are void from then on.
+    /// Submits a batch to the store. If the commit fails, this node loses writes that it has already sent to other
+    /// nodes, so all its actors become invalid.
     pub fn submit(
         self: &Arc<Self>,
         batch: Batch,
@@ -314,8 +319,8 @@ impl Replica {
         self.store.submit(batch, sync, told);
     }
 
-    /// Actors of an epoch before this are void. Ask after reading the record and before stamping: a batch that was lost may be
-    /// found here before its writers are told.
+    /// Actors with an epoch before the returned one are invalid. Call this after reading the record and before taking a
+    /// timestamp, because the loss of a batch may be visible before its writers are notified.
     fn actor_epochs_valid_from(&self) -> Hlc {
         let losses = self.store.losses();
         if self.losses_seen.load(Ordering::Acquire) != losses {
@@ -325,12 +330,12 @@ impl Replica {
         Hlc(self.actor_epochs_valid_from.load(Ordering::Acquire))
     }
 
-    /// Whether this node's store takes writes: its disk has room and works.
+    /// Whether the store accepts writes, because its disk works and has free space.
     pub fn is_writable(&self) -> bool {
         self.store.is_writable()
     }
 
-    /// Whether this node's store takes an operation: a full disk takes what removes.
+    /// Whether the store accepts an operation. A full disk still accepts writes that free space.
     pub fn takes(&self, kind: &OperationKind) -> bool {
         kind.is_read() || self.is_writable() || (kind.frees_space() && self.store.takes_removals())
     }
@@ -358,7 +363,7 @@ impl Replica {
     fn note_damage(&self, key: &StorageKey, damage: &Damaged) -> Refusal {
         self.stats.damaged.fetch_add(1, Ordering::Relaxed);
         self.suspects.add(key);
-        // When it was added up it may have been sound.
+        // The record may have been intact when it was added to the Merkle tree.
         self.trees.mark_dirty(key.database(), Run::leaf_of(key.token()));
         tracing::error!(key = %key.user_key().escape_ascii(), %damage, "a record is damaged and will be restored from the other home nodes; check this node's disk if this \
              happens again");
@@ -372,7 +377,7 @@ enum Trouble {
     Record(Damaged),
 }
 
-/// What to answer when the store failed. What it says of every key as long as it lasts is not logged for each.
+/// Converts a storage error into a refusal. Persistent errors that affect every key are not logged each time.
 fn refusal(what: &str, error: &StorageError) -> Refusal {
     if !matches!(
         error,
@@ -383,8 +388,8 @@ fn refusal(what: &str, error: &StorageError) -> Refusal {
     if error.is_in_doubt() { Refusal::Storage } else { Refusal::Unwritable }
 }
 
-/// Whether writes are stamped, and taken in, at or below what is settled.
+/// Whether an injected fault allows writes with timestamps that are already causally stable.
 fn accepts_stable_timestamps() -> bool {
-    // What a newcomer stamps too low would be refused, and stamped anew: this is what is left of its rule then.
+    // A new node's low timestamps would normally be refused and replaced, which would hide the second mutation.
     is_broken(Mutation::StableTimestampsAccepted) || is_broken(Mutation::NewcomerTimestampsLow)
 }

@@ -39,25 +39,26 @@ use std::sync::atomic::Ordering;
 /// A write that was stored here and goes to the other replicas.
 #[derive(Clone, Debug, Default)]
 pub struct Stored {
-    /// The object's bytes as they are here now; `None`: large values lie apart, see [`Replica::object_now`].
+    /// The encoded object; `None` if it has values in blob files (see [`Replica::object_now`]).
     pub object: Option<Bytes>,
-    /// The object's head, if those who have its values need no more: only registers were set.
+    /// The object's metadata, if the write has only set registers. That is enough for replicas that have the values.
     pub head: Option<Bytes>,
-    /// What was changed of a long collection, for those who hold all that it was changed from.
+    /// The deltas of a large collection, for replicas that have the state before them.
     pub changes: Option<Bytes>,
-    /// The highest stamp in its siblings, where the object's bytes do not say it.
+    /// The highest timestamp of its siblings, if `object` is absent.
     pub newest: Hlc,
-    /// How many bytes the whole object has, about.
+    /// The approximate size of the whole object.
     pub bytes: usize,
-    /// Its context: covers the write and all that was seen here. For the outcome, which takes it.
+    /// The context, which covers the write and everything that this node has seen. It is moved into the outcome.
     pub context: Context,
-    /// What the copy bears where it is sent: the GC watermark of this node from before the write, if it is a complete home.
+    /// The watermark that is sent with the copy: this node's GC watermark from before the write, if it is a complete
+    /// home node.
     pub gc_watermark: Hlc,
-    /// What was counted, if the write is an increment. For the outcome as well.
+    /// The result of an increment. It is moved into the outcome.
     pub counted: Option<Box<Counted>>,
-    /// What became of an [edit](edit). For the outcome as well.
+    /// The result of an [edit](edit). It is moved into the outcome.
     pub edited: Option<Box<Edited>>,
-    /// The first stamp of an edit, which may have given several.
+    /// The first timestamp of an edit, which may have used several.
     pub first: Hlc,
 }
 
@@ -70,7 +71,7 @@ impl Stored {
     }
 }
 
-/// What came of a write, and the key's new record if it has one.
+/// The result of a write, and the key's new record if it has one.
 type Written = (Result<Stored, NotStored>, Option<KeyValue>);
 
 /// What an expiry command sets.
@@ -78,7 +79,7 @@ type Written = (Result<Stored, NotStored>, Option<KeyValue>);
 pub struct Expiry<'a> {
     /// What the command has read.
     pub seen: &'a Metadata,
-    /// What homes hold, if that was read because values were missing here.
+    /// The home nodes' merged copies, if they were read because values were missing here.
     pub reading: Option<&'a Object>,
     /// Absolute Unix milliseconds; `None`: the key no longer expires.
     pub at: Option<u64>,
@@ -87,9 +88,9 @@ pub struct Expiry<'a> {
 /// Why a write was not made here.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NotStored {
-    /// This node holds something the writer's reading did not show ([`Basis::Seen`]).
+    /// This node has a version that the writer's read did not return ([`Basis::Seen`]).
     Raced,
-    /// A value that was seen is not here: read it, and try again.
+    /// This node lacks a value that the writer has seen. The caller must read it and retry.
     Lacks,
     /// There was nothing to change.
     Unchanged(Box<Edited>),
@@ -104,7 +105,8 @@ impl From<Failure> for NotStored {
 }
 
 impl Replica {
-    /// Puts a value (or a delete) under a new dot. `home`: the home this node stands in for, when it is only a fallback.
+    /// Stores a value or a tombstone under a new dot. On a fallback node, `home` is the home node for which the copy is
+    /// kept.
     pub fn put(
         &self,
         batch: &mut Batch,
@@ -128,7 +130,7 @@ impl Replica {
         })
     }
 
-    /// Sets the expiry register of every live sibling, after taking in what the command has seen.
+    /// Sets the expiry register of every live sibling, after merging what the command has seen.
     pub fn expire(
         &self,
         batch: &mut Batch,
@@ -149,11 +151,11 @@ impl Replica {
             object.expire(now_ms, timestamp, expiry.at);
             Ok(Some(Record { actor_epoch: record.actor_epoch, object }))
         })?;
-        // A short value travels as soon as its head would.
+        // A small value is sent whole, because its metadata would not arrive any sooner.
         Ok(self.with_head(key, stored))
     }
 
-    /// A write of which only the head need travel, if its object is long.
+    /// Adds the metadata to a write of a large object, so that its values need not be sent.
     fn with_head(&self, key: &StorageKey, stored: Stored) -> Stored {
         let head = stored.object.is_none().then(|| self.peek(key).ok()).flatten().map(|copy| {
             let mut head = Vec::new();
@@ -163,8 +165,8 @@ impl Replica {
         Stored { head, ..stored }
     }
 
-    /// Gives a write that was stored here a stamp above all that is settled, as far as this node knows by now. What has been
-    /// overwritten meanwhile stays so: then what is here is to be sent instead.
+    /// Gives a locally stored write a new timestamp, above everything that this node now knows to be causally stable.
+    /// If the write has been overwritten meanwhile, it stays overwritten, and the current copy is returned for sending.
     pub fn restamp(
         &self,
         batch: &mut Batch,
@@ -181,7 +183,7 @@ impl Replica {
         let stored = self.change(batch, key, (home, now_ms), |replica, record| {
             let (timestamp, actor_epoch) = replica.name(record.actor_epoch, now_ms, record.object.highest())?;
             let mut object = record.object.clone();
-            // A request's name stays.
+            // An actor that is derived from a request ID is kept.
             let name =
                 |actor: Actor| if actor.node == self.tag { Actor { node: self.tag, actor_epoch } } else { actor };
             if written.first != Hlc(0) {
@@ -202,7 +204,7 @@ impl Replica {
         Ok(if written.head.is_some() { self.with_head(key, stored) } else { stored })
     }
 
-    /// Takes notice of the stamps of another replica's copy.
+    /// Lets the clock observe the timestamps in another replica's copy.
     pub(super) fn hear<V: Value>(&self, object: &Object<V>) {
         self.observe_timestamp(self.clock.now_ms(), object.highest(), || object.latest_writer());
     }
@@ -221,7 +223,7 @@ impl Replica {
         }
     }
 
-    /// Changes a record, and notes for which home it is held, if for another: `home` as for [`Replica::put`].
+    /// Changes a record. If `home` is set, as for [`Replica::put`], it also records a hint.
     pub(super) fn change(
         &self,
         batch: &mut Batch,
@@ -232,7 +234,7 @@ impl Replica {
         self.rewrite(batch, key, (home, now_ms), |old| self.change_decoded(key, old, |record| change(self, record)))
     }
 
-    /// The same, by the record's bytes.
+    /// Like [`Replica::change`], but works on the encoded record.
     #[inline]
     fn rewrite(
         &self,
@@ -244,7 +246,7 @@ impl Replica {
         self.trees.prefetch(key);
         let _held = self.hints.hold(key, home);
         let flushed = self.flushes.version();
-        // Not handed through the store: it would be copied at each step.
+        // The result is not returned through the store, which would copy it at each step.
         let mut stored = Err(NotStored::Raced);
         let changed = self.store.update(batch, key.as_bytes(), |old| {
             let new;
@@ -259,7 +261,7 @@ impl Replica {
         stored
     }
 
-    /// Decodes a record, has it changed, and encodes it. Under the key's lock.
+    /// Decodes a record, applies `change`, and encodes the result. The caller holds the key's lock.
     fn change_decoded(
         &self,
         key: &StorageKey,
@@ -347,7 +349,7 @@ impl Replica {
         Ok(Some(Record { actor_epoch: Some(actor_epoch), object }))
     }
 
-    /// As [`Replica::take_unraced`], for who overwrites all of it: values do not matter, and are left out.
+    /// Like [`Replica::take_unraced`], for a write that replaces all values, which are therefore left empty.
     fn take_overwritten(
         &self,
         record: &Record,
@@ -361,8 +363,9 @@ impl Replica {
         Ok(hollow)
     }
 
-    /// What is here together with what the command has seen, unless something is here that it has not seen, or it has seen
-    /// something that has been settled since and is not here any more. A tombstone that only this home has forgotten is neither.
+    /// Merges the local copy with what the command has seen. Reports a race if the local copy has a version that the
+    /// command has not seen, or if the command has seen one that has since been garbage-collected here. A tombstone
+    /// that only this home node has collected is not a race.
     fn take_unraced(
         &self,
         record: &Record,
@@ -379,7 +382,7 @@ impl Replica {
                 return Err(NotStored::Raced);
             }
         }
-        // What this home remembers of a past that is settled others may have forgotten: a reader need not have seen it.
+        // Other nodes may have garbage-collected causally stable entries, so a reader need not have seen them.
         let settled = self.collectable_up_to();
         let is_known =
             |(actor, hlc): &(Actor, Hlc)| *hlc <= settled || seen.context.get(actor).is_some_and(|at| at >= *hlc);
@@ -391,14 +394,15 @@ impl Replica {
         if digest == whole.digest(key) && is_known { Ok(whole) } else { Err(NotStored::Raced) }
     }
 
-    /// A new stamp, and the epoch of the actor to write a record under: a new one when it has `kept` no valid one.
+    /// Returns a new timestamp and the actor epoch to write under. The epoch is new unless the record has `kept` a
+    /// valid one.
     pub(super) fn name(&self, kept: Option<Hlc>, now_ms: u64, above: Hlc) -> Result<(Hlc, Hlc), Failure> {
         let valid_from = self.actor_epochs_valid_from();
         let timestamp = self.timestamp(now_ms, above)?;
         Ok((timestamp, kept.filter(|actor_epoch| *actor_epoch >= valid_from).unwrap_or(timestamp)))
     }
 
-    /// The same actor, for who stamps later.
+    /// Chooses the actor as [`Replica::name`] does, for a caller that takes its timestamps later.
     fn actor(&self, kept: Option<Hlc>, now_ms: u64, above: Hlc) -> Result<Actor, Failure> {
         let valid_from = self.actor_epochs_valid_from();
         let kept = kept.filter(|actor_epoch| *actor_epoch >= valid_from);
@@ -417,12 +421,13 @@ impl Replica {
         self.clock.timestamp(now_ms, above.max(self.flushes.own())).map_err(|_| Failure::ClockSpent)
     }
 
-    /// Keeps counters and trees in step with a record. Under the key's lock.
+    /// Updates the key counts and Merkle trees after a record has changed. The caller holds the key's lock.
     pub(super) fn note_change(&self, key: &StorageKey, before: &Object<Held>, after: &Object<Held>) {
         self.note_change_from(key, (before, before.digest(key)), (after, None));
     }
 
-    /// The same, of an object with this digest of which a part is enough to tell whether it lived, and for how long. The new digest may be known, too.
+    /// Like [`Replica::note_change`], but takes the old digest and, optionally, the new one. `before` may be any part
+    /// of the old object that shows whether it was live and when it would expire.
     fn note_change_from(
         &self,
         key: &StorageKey,
@@ -449,7 +454,7 @@ impl Replica {
     }
 }
 
-/// A record as the store takes it.
+/// Encodes a record with its key for the store.
 pub(super) fn keyed(key: &StorageKey, record: &Record) -> KeyValue {
     let key = key.as_bytes();
     KeyValue::new(record.encode_behind(key), key.len())
@@ -462,7 +467,7 @@ fn stored(bytes: &Bytes, record: Record) -> Stored {
     Stored { object, newest, bytes, context: record.object.context, ..Stored::default() }
 }
 
-/// What a client names, a context or an id, does not make an object's context longer than a client's context may be.
+/// Fails if a context or request ID from a client would grow the object's context beyond the limit for client contexts.
 fn check_context(before: &Object<Held>, after: &Object<Held>, named: bool) -> Result<(), Failure> {
     let entries = after.context.entries().len();
     let grows = entries > before.context.entries().len();

@@ -12,14 +12,14 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 
-/// Between two looks at a collection.
+/// The interval between two checks of a collection.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// After so many batches for one collection others have their turn.
+/// The maximum number of batches for one collection before the task moves on to the next.
 const BATCHES_MAX: usize = 4096;
 
 impl Replica {
-    /// Writes back for ever.
+    /// Runs the write-back task forever.
     pub async fn write_back(self: Arc<Self>) {
         loop {
             sleep(PAUSE).await;
@@ -33,12 +33,12 @@ impl Replica {
         }
     }
 
-    /// Whether there is more to write.
+    /// Writes back one batch, and returns whether there is more to write.
     async fn write_back_some(self: &Arc<Self>, key: Bytes) -> bool {
         let (replica, (told, hear)) = (self.clone(), oneshot::channel());
         let writing = spawn_blocking(move || {
             let mut batch = Batch::new();
-            // Whoever reads the key next meets the same error, and tells it.
+            // The next read of the key will hit the same error and report it.
             let goes_on = replica.store.write_back(&mut batch, &key).unwrap_or_default();
             match batch.is_empty() {
                 true => _ = told.send(goes_on),

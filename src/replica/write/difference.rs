@@ -18,10 +18,10 @@ use crate::replica::clock::wall_ms;
 use crate::storage::commit::batch::Batch;
 use crate::storage::key_value::KeyValue;
 
-/// A difference brings much that is slow, and has one in so many of the bytes that are held.
+/// A difference is large if it is too slow to merge inline and exceeds 1/`SHARE` of the stored collection.
 const SHARE: usize = 16;
 
-/// A difference, and by what it is taken in.
+/// An incoming difference, with the parameters for merging it.
 #[derive(Clone)]
 struct Arriving<'a> {
     asked: &'a Outline,
@@ -31,13 +31,14 @@ struct Arriving<'a> {
 }
 
 impl Replica {
-    /// What to ask another replica with, to learn what differs; `None` if the key has no index. Looks at every member.
+    /// Builds the outline from which another replica computes a difference; `None` if the key has no index. This reads
+    /// every member.
     pub fn outline(&self, key: &StorageKey) -> Option<Outline> {
         self.own_snapshot(key)?.outline(key)
     }
 
-    /// As [`Replica::merge`], of what another replica has answered to an [outline](Replica::outline). Gives the summary of what is held then; `None` if the whole has to be
-    /// judged, and nothing was changed.
+    /// Like [`Replica::merge`], for another replica's response to an [outline](Replica::outline). Returns the summary
+    /// of the merged collection, or `None` if the whole copy is needed and nothing was changed.
     pub fn merge_difference(
         &self,
         batch: &mut Batch,
@@ -71,14 +72,14 @@ impl Replica {
         Some(summary)
     }
 
-    /// Unlike [`Replica::snapshot_indexed`] also while rebuilding: it is shown to nobody.
+    /// Unlike [`Replica::snapshot_indexed`], this also works during a rebuild, because the snapshot serves no reads.
     fn own_snapshot(&self, key: &StorageKey) -> Option<Indexed> {
         let now_ms = self.clock.now_ms();
         let snapshot = |indexed: &Indexed| self.is_current(key, indexed, now_ms).then(|| indexed.snapshot());
         self.store.read_indexed(key.as_bytes(), snapshot).ok()??
     }
 
-    /// Changes an index, and gives the changes.
+    /// Applies a difference to an index, and returns the deltas.
     fn take_difference(&self, key: &StorageKey, indexed: &mut Indexed, arriving: Arriving<'_>) -> Option<Vec<Delta>> {
         let Arriving { asked, mut difference, gc_watermark, home } = arriving;
         let (own_gc_watermark, past) = (if home.is_none() { self.gc_watermark() } else { Hlc(0) }, indexed.past());
@@ -87,13 +88,14 @@ impl Replica {
             return None;
         }
         if indexed.highest().max(difference.summary.seen.highest()) <= own_gc_watermark {
-            // As `Object::drop_reaped`: homes that reap by turns would hand tombstones to each other for ever.
+            // As in `Object::drop_reaped`: home nodes that collect garbage at different times would otherwise exchange
+            // tombstones forever.
             difference.part.siblings.retain(|sibling| sibling.value.is_some() || past.siblings.contains(sibling));
         }
         indexed.merge_difference(key, asked, difference)
     }
 
-    /// `None` also where nothing changes.
+    /// Builds the merged record without holding the key's lock. Returns `None` if that fails or nothing would change.
     fn made_beforehand(&self, key: &StorageKey, arriving: Arriving<'_>) -> Option<Made> {
         let seen = self.own_snapshot(key)?;
         let mut indexed = Indexed::of(seen.record()?)?;
@@ -101,7 +103,7 @@ impl Replica {
         Some(Made { seen: version(key, &seen), record: keyed(key, &indexed.record()?), indexed, deltas })
     }
 
-    /// `None` if the collection has changed meanwhile, and stays so.
+    /// Stores a prepared record. If the collection has changed meanwhile, returns `None` and leaves it as it is.
     fn store_made(&self, batch: &mut Batch, key: &StorageKey, made: Made) -> Option<Summary> {
         let Made { seen, record, indexed, deltas } = made;
         let summary = indexed.summary(key);
@@ -112,14 +114,14 @@ impl Replica {
     }
 }
 
-/// By what a collection is known to be unchanged.
+/// The state that is compared to detect a change to a collection.
 type Version = (Summary, Context, Option<Hlc>);
 
 fn version(key: &StorageKey, indexed: &Indexed) -> Version {
     (indexed.summary(key), indexed.context().clone(), indexed.actor_epoch())
 }
 
-/// What a difference makes of a collection as it was seen.
+/// The result of applying a difference to a snapshot of a collection.
 struct Made {
     seen: Version,
     record: KeyValue,
@@ -137,7 +139,7 @@ mod tests {
     use crate::storage::commit::paged::deltas::IndexState;
 
     #[test]
-    fn much_becomes_a_new_record_with_its_index_unless_something_has_come_meanwhile() {
+    fn a_large_difference_becomes_a_new_indexed_record_unless_a_write_intervenes() {
         let own = hash(1, FIELDS);
         let more: Vec<_> = (FIELDS - 9..3 * FIELDS).map(|field| (field, field >= FIELDS)).collect();
         let (theirs, later) = (edited(own.clone(), 2, &more), edited(own.clone(), 3, &[(7, false)]));
@@ -157,7 +159,7 @@ mod tests {
             assert_eq!(committed(&replica, |batch| replica.store_made(batch, &key(), made)).is_none(), is_overtaken);
             assert!(matches!(replica.index_state(&key()), IndexState::Warm(_)));
             assert!(held(&replica) == *if is_overtaken { &later } else { &theirs });
-            // Deltas go on behind the new record.
+            // Later deltas are appended after the new record.
             [later.clone(), theirs.clone()].into_iter().try_for_each(merge).unwrap();
             let both = theirs.merged(later.clone(), Conflict::Siblings);
             let stored = replica.store.get(key().as_bytes()).unwrap().unwrap();

@@ -31,16 +31,16 @@ use crate::storage::commit::batch::Batch;
 use crate::util::simulated::is_simulated;
 use bytes::Bytes;
 
-/// The most bytes a collection may have: what two sides of a cut have made of it still fits into one frame.
+/// The maximum size of a collection. The merge of two such copies after a network partition still fits into one frame.
 pub const COLLECTION_BYTES_MAX: usize = 256 << 20;
 
-/// The most members it may have: whoever needs all of them takes about a microsecond for each.
+/// The maximum number of members. An operation that needs all of them takes about a microsecond for each.
 pub const COLLECTION_MEMBERS_MAX: usize = 3_000_000;
 
 /// The error returned when a change would make a collection exceed one of these limits.
 pub const TOO_LONG: &str = "ERR this collection would exceed 268435456 bytes or 3000000 members; nothing was changed; spread it over several keys";
 
-/// How long a collection is.
+/// The size of a collection.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Size {
     pub(super) bytes: usize,
@@ -52,7 +52,7 @@ impl Size {
         Size { bytes: object.encoded_bytes(), members: object.siblings.len() }
     }
 
-    /// Whether it is within the limits also after writes of [so many bytes](Write::bytes).
+    /// Whether the collection stays within the limits after writes of `added` [bytes](Write::bytes).
     pub(super) fn has_room(self, added: usize) -> bool {
         self.bytes + added <= COLLECTION_BYTES_MAX && self.members + added / MEMBER_BYTES <= COLLECTION_MEMBERS_MAX
     }
@@ -83,26 +83,26 @@ struct RecordEdit<'a> {
     actor: Actor,
     now_ms: u64,
     doubtful: &'a dyn Fn(&Sibling<Held>) -> bool,
-    /// The first stamp that was given.
+    /// The first timestamp that the edit has used.
     first: Option<Hlc>,
     is_changed: bool,
     entry: Option<Entry>,
 }
 
 impl Replica {
-    /// Who judges commands. A second call changes nothing.
+    /// Sets the functions that evaluate commands. A second call changes nothing.
     pub fn set_evaluator(&self, evaluator: Evaluator) {
         let _ = self.evaluator.set(evaluator);
     }
 
-    /// Finds out what a request of another node has to see: that one may know less of the commands.
+    /// Recomputes the access pattern of a forwarded request, because its sender may know less about the command.
     pub fn find_access_pattern(&self, request: &mut Request) {
         if let (Query::Command, Some(evaluator)) = (request.query, self.evaluator.get()) {
             request.needs = (evaluator.needs)(&request.arguments);
         }
     }
 
-    /// Changes what a key holds, after taking in what was read. `home` as for [`Replica::put`](Replica::put).
+    /// Merges the result of the quorum read, and then edits the key. See [`Replica::put`](Replica::put) for `home`.
     pub fn edit(
         &self,
         batch: &mut Batch,
@@ -119,7 +119,7 @@ impl Replica {
         })
     }
 
-    /// The general way of [`Replica::edit`]. Under the key's lock.
+    /// The general path of [`Replica::edit`]. The caller holds the key's lock.
     pub(super) fn edit_decoded(
         &self,
         key: &StorageKey,
@@ -128,7 +128,8 @@ impl Replica {
         (conflict, at_home): (Conflict, bool),
         now_ms: u64,
     ) -> Written {
-        // A complete home gains nothing by merging its record with itself. Others have to know what homes have shown.
+        // A complete home node gains nothing by merging its record with itself. Any other node must know which siblings
+        // the home nodes have returned.
         let adds_nothing = |read: &Bytes| Some(read) == old.as_ref() && at_home && !self.is_incomplete(key);
         if let Some(read) = change.reading.record.take().filter(|read| !adds_nothing(read)) {
             let Ok(object) = Record::decode_whole(&read) else { return (Err(Failure::Damaged.into()), None) };
@@ -179,7 +180,7 @@ impl Replica {
         };
         let work = decided.as_ref().unwrap_or(&edit.work);
         let actor = self.actor(record.actor_epoch, now_ms, object.highest())?;
-        // Others need not be sent the whole of a long collection.
+        // The old state of a large collection is kept, so that other replicas can be sent only a delta.
         let before = (object.has_members() && object.encoded_bytes() >= paged_bytes_min()).then(|| object.clone());
         let mut editing = RecordEdit {
             replica: self,
@@ -203,7 +204,8 @@ impl Replica {
             Work::Write { if_absent: true, .. } if editing.object.shown(now_ms).is_some() => {
                 return Err(NotStored::Raced);
             }
-            // Since its command has looked. Members beside another type are kept by no index.
+            // The key's type has changed since the command read it. An index cannot hold members alongside another
+            // type.
             Work::Write { writes, .. } if adds_other_kind(writes, &editing.object, now_ms) => {
                 return Err(Failure::WrongType.into());
             }
@@ -257,33 +259,33 @@ impl Replica {
     }
 }
 
-/// Whether these begin by adding members to a key that holds another type.
+/// Whether the writes begin by adding members to a key that holds another type.
 fn adds_other_kind(writes: &[Write], object: &Object<Held>, now_ms: u64) -> bool {
     let Some(write @ Write::Change(kind, _)) = writes.first() else { return false };
     !write.frees_space() && object.shown(now_ms).is_some_and(|shown| shown.kind() != Some(*kind))
 }
 
-/// What an edit has come to.
+/// The result of an edit.
 pub(super) struct Made {
     pub(super) result: EditResult,
-    /// Where a number was added last.
+    /// The counter entry that was incremented last.
     pub(super) entry: Option<Entry>,
-    /// The first stamp.
+    /// The edit's first timestamp.
     first: Hlc,
-    /// As of [`Stored::changes`].
+    /// See [`Stored::changes`].
     changes: Option<Bytes>,
     /// See [`Stored::head`].
     head: Option<Bytes>,
 }
 
-/// What is full.
+/// The limit that an edit would exceed.
 enum Full {
     Collection,
     Position,
 }
 
 impl RecordEdit<'_> {
-    /// Judges a command by what is here now, and carries it out.
+    /// Evaluates a command on the current object, and applies its writes.
     fn run(&mut self, request: &Request, evaluator: Evaluator) -> Result<EncodedReply, Failure> {
         let Evaluation { told, writes } =
             (evaluator.evaluate)(request, &self.object.select(request, self.now_ms), self.now_ms);
@@ -302,13 +304,13 @@ impl RecordEdit<'_> {
         let at = at.ok_or(NotStored::Raced)?;
         let hlc = self.replica.timestamp(self.now_ms, self.object.highest())?;
         self.object.expire(self.now_ms, hlc, at);
-        // By the context WAIT knows who has it.
+        // WAIT uses the context to check which replicas have the write.
         self.object.context.add(Dot { hlc, actor: self.actor });
         (self.first, self.is_changed) = (Some(hlc), true);
         Ok(())
     }
 
-    /// Writes what a command has decided on, all of it or nothing.
+    /// Applies all of a command's writes, or none.
     fn write(&mut self, writes: &[Write], expiry: Option<u64>) -> Result<Result<(), Full>, Failure> {
         if writes.is_empty() {
             return Ok(Ok(()));
@@ -318,8 +320,8 @@ impl RecordEdit<'_> {
         })
     }
 
-    /// Changes the object, wholly or not at all. `added`: how many bytes that may add; `may_fail`: whether it may be refused half
-    /// way.
+    /// Changes the object atomically. `added` bounds the bytes that the change adds, and `may_fail` says whether it can
+    /// fail halfway.
     fn change(
         &mut self,
         added: usize,
@@ -368,7 +370,7 @@ impl Full {
     }
 }
 
-/// Whether an element is to come between others.
+/// Whether a write inserts a list element between two others.
 fn inserts(writes: &[Write]) -> bool {
     use crate::domain::collection::Change;
     writes.iter().any(|write| match write {

@@ -33,7 +33,7 @@ use crate::util::simulated::is_simulated;
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-/// Each name is looked for among all members, so only so many are.
+/// The maximum number of names in an edit, because each one takes a linear search through the members.
 const NAMES_MAX: usize = 16;
 
 /// The members that commands have put, each name once.
@@ -57,7 +57,7 @@ impl Replica {
         Some((Some(record), found))
     }
 
-    /// As [`Replica::put`]. Under the key's lock.
+    /// The fast path of [`Replica::put`]. The caller holds the key's lock.
     pub(super) fn put_packed(&self, key: &StorageKey, old: Option<&Bytes>, put: &Put, now_ms: u64) -> Option<Written> {
         let Put { value: Some(value), expiry, basis: Basis::Local, id: None } = put else { return None };
         let held = match old {
@@ -79,7 +79,8 @@ impl Replica {
         Some((Ok(Stored::whole(&new, context)), Some(new)))
     }
 
-    /// As [`Replica::edit`], where all that was read is the record that is here. Under the key's lock.
+    /// The fast path of [`Replica::edit`], if the quorum read has found only the local record. The caller holds the
+    /// key's lock.
     pub(super) fn edit_packed(
         &self,
         key: &StorageKey,
@@ -97,7 +98,7 @@ impl Replica {
         {
             return None;
         }
-        // A packed object has one register: that rule cannot be broken in it.
+        // A packed object has a single expiry register, so this mutation needs the general path.
         let (kept, held) = self.current(key, old, now_ms).filter(|_| !is_broken(Mutation::NewMemberHasOwnExpiry))?;
         let (kind, mut puts, mut context) = (held.kind()?, Puts::new(), held.context());
         let mut told = Vec::with_capacity(requests.len());
@@ -116,7 +117,7 @@ impl Replica {
             context.add(dot);
             members.push((dot, member));
         }
-        // Far below any limit of collections: those are for the general way to enforce.
+        // This stays far below the limits on collections, which the general path enforces.
         let bytes = Some(held.bytes_with(&members)).filter(|bytes| *bytes < 2 * paged_bytes_min())?;
         let mut totals = Totals::default();
         let new = whole_behind(key.as_bytes(), Some(actor.actor_epoch), bytes, |out| {
@@ -127,7 +128,8 @@ impl Replica {
         Some((Ok(stored), Some(new)))
     }
 
-    /// Judges a request by what is held and what those before it have put. `None` if it does more than put.
+    /// Evaluates a request on the stored members and the puts of earlier requests. Returns `None` if it makes any
+    /// change other than a put.
     fn evaluate_packed(
         &self,
         request: &Request,
@@ -158,7 +160,7 @@ impl Replica {
         Some(told)
     }
 
-    /// As [`Replica::merge_put`] at a home. Whether the copy was taken in.
+    /// The fast path of [`Replica::merge_put`] on a home node. Returns whether it has stored the copy.
     pub(in crate::replica) fn merge_packed(
         &self,
         batch: &mut Batch,
@@ -202,11 +204,11 @@ impl Replica {
         let merged =
             self.store.update(batch, key.as_bytes(), |old| merge(old).map_or((false, None), |new| (true, Some(new))));
         self.drop_flushed_since(flushed, batch, key);
-        // The general way meets the same error, and tells it.
+        // The general path will hit the same error and report it.
         merged.unwrap_or(false)
     }
 
-    /// Epoch and object of a record in which nothing has expired or was flushed.
+    /// Returns a record's actor epoch and packed object, unless something in it has expired or was flushed.
     #[inline]
     fn current<'a>(&self, key: &StorageKey, record: &'a [u8], now_ms: u64) -> Option<(Option<Hlc>, Packed<'a>)> {
         record::packed(record).filter(|(_, held)| self.is_packed_current(key, held, now_ms))
@@ -216,7 +218,7 @@ impl Replica {
         object.register().1.is_none_or(|at| at > now_ms) && self.flushes.spares(key.database(), object.lowest())
     }
 
-    /// As [`Replica::note_change`]. Gives the new record, which lies behind its key, as the store takes it.
+    /// Like [`Replica::note_change`]. `new` holds the key followed by the record, and is returned in the store's form.
     fn noted(&self, key: &StorageKey, before: Option<&Packed<'_>>, new: Bytes, after: &Totals) -> KeyValue {
         let new = KeyValue::new(new, key.as_bytes().len());
         let decoded = || Record::decode(&new.shared_value().unwrap_or_default()).unwrap_or_default().object;

@@ -25,38 +25,38 @@ use crate::storage::commit::batch::Batch;
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-/// What R replicas held a moment ago.
+/// The result of a quorum read.
 #[derive(Clone, Debug, Default)]
 pub struct Reading {
-    /// What they hold together.
+    /// The merge of the replicas' copies.
     pub object: Object,
-    /// Instead of that, for an edit: this node's own record, which is sound, where all others hold the same.
+    /// For an edit, this node's verified record replaces `object` if all the replicas have the same copy.
     pub record: Option<Bytes>,
-    /// What was settled, here, before they were asked; zero: a fallback copy is in it.
+    /// This node's GC watermark from before the read; zero if the result includes a fallback node's copy.
     pub gc_watermark: Hlc,
-    /// Whether a home was among them.
+    /// Whether a home node has responded.
     pub of_home: bool,
 }
 
 impl Reading {
-    /// That of a home which has nobody to ask.
+    /// The reading of a home node that needs no other replica's copy.
     pub fn own(gc_watermark: Hlc) -> Reading {
         Reading { gc_watermark: gc_watermark.max(Hlc(1)), of_home: true, ..Reading::default() }
     }
 }
 
-/// What is to be added.
+/// The input of an increment.
 #[derive(Clone, Debug)]
 pub struct Addition<'a> {
-    /// One after the other.
+    /// The amounts, which are added in order.
     pub amounts: &'a [i64],
-    /// To what was read, and what is here.
+    /// The result of the quorum read, which is merged with the local copy first.
     pub reading: Reading,
 }
 
 impl Replica {
-    /// Adds amounts to the number that GET would show, after taking in what was read. `home` as for
-    /// [`Replica::put`](Replica::put).
+    /// Merges the result of the quorum read, and then adds the amounts to the number that GET would return. See
+    /// [`Replica::put`](Replica::put) for `home`.
     pub fn increment(
         &self,
         batch: &mut Batch,
@@ -117,14 +117,14 @@ impl Replica {
         Ok((Record { actor_epoch: Some(actor_epoch), object }, added))
     }
 
-    /// Whether a reading is too old to be taken in by a home: see [`Replica::merge`].
+    /// Whether a reading is too old for a home node to merge: see [`Replica::merge`].
     pub(super) fn may_be_forgotten(&self, reading: &Reading, held: &Object<Held>) -> bool {
         let gc_watermark = self.gc_watermark();
         !self.can_evaluate(reading.gc_watermark)
             || (reading.gc_watermark < gc_watermark && reading.object.has_forgotten(gc_watermark, held))
     }
 
-    /// What nothing may be added to; `None` if there is no such thing at a complete home.
+    /// The siblings that must not be incremented. A complete home node has none, and returns `None`.
     pub(super) fn doubts(&self, key: &StorageKey, reading: &Reading, at_home: bool) -> Option<Doubts> {
         if at_home && !self.is_incomplete(key) {
             return None;
@@ -136,7 +136,7 @@ impl Replica {
     }
 }
 
-/// What lies at or below the GC watermark and was not shown by a home just now.
+/// Identifies the siblings at or below the GC watermark that no home node has just returned.
 pub(super) struct Doubts {
     gc_watermark: Hlc,
     shown: SmallVec<[Dot; 2]>,

@@ -37,11 +37,11 @@ use std::collections::BTreeSet;
 pub(super) enum Stop {
     /// It needs the whole collection.
     NeedsAll,
-    /// The collection would be too long.
+    /// The collection would be too large.
     Full,
-    /// The clock may go no further now.
+    /// The clock lease has run out.
     ClockSpent,
-    /// Somebody has set another expiry, or has touched what a transaction watches.
+    /// Another write has changed the expiry, or a key that a transaction watches.
     Raced,
 }
 
@@ -59,10 +59,10 @@ struct IndexEdit<'a> {
     replica: &'a Replica,
     indexed: &'a mut Indexed,
     now_ms: u64,
-    /// The first stamp that was given.
+    /// The first timestamp that the edit has used.
     first: Option<Hlc>,
     deltas: Vec<Delta>,
-    /// What comes behind those.
+    /// The changes after `deltas` that have not been turned into a delta yet.
     unlogged: Unlogged,
     entry: Option<Entry>,
 }
@@ -78,18 +78,20 @@ pub(super) struct IndexChanges {
     pub(super) entry: Option<Entry>,
 }
 
-/// What commands have come to.
+/// The result of an edit's commands.
 struct Made {
     told: Vec<EncodedReply>,
     context: Context,
     first: Option<Hlc>,
     entry: Option<Entry>,
-    /// The newest stamp, and what other replicas are sent, if not the whole; `None` if nothing was changed.
+    /// The newest timestamp, and the changes to send unless the whole collection is sent; `None` if nothing was
+    /// changed.
     changed: Option<(Hlc, Option<Bytes>)>,
 }
 
 impl Replica {
-    /// As [`Replica::edit`], at a home, after other homes were found to know no more. `None` if it needs the whole collection, and nothing was changed.
+    /// Like [`Replica::edit`], on a home node that has found no other replica to be ahead. Returns `None` if the whole
+    /// collection is needed, and nothing was changed.
     pub fn edit_indexed(
         &self,
         batch: &mut Batch,
@@ -123,7 +125,7 @@ impl Replica {
             let changed = deltas.last().map(|delta| {
                 let sent = if matches!(edit.work, Work::Expire(_)) { std::slice::from_ref(delta) } else { &deltas };
                 let changes = encode_changes(&before, sent);
-                // Of what has lost nearly all the rest is less.
+                // If nearly all members were removed, the remaining collection is smaller than the changes.
                 (
                     delta.written.newest(),
                     Some(changes).filter(|changes| changes.len() < indexed.bytes().max(paged_bytes_min())),
@@ -181,8 +183,8 @@ impl Replica {
         Ok(IndexChanges { told: told?, deltas, first, entry })
     }
 
-    /// As [`Replica::merge_put`], of changes without the object that they were made to. [`Refusal::Lacks`]: what they build on is not all here, and nothing
-    /// was changed.
+    /// Like [`Replica::merge_put`], but takes deltas instead of an object. [`Refusal::Lacks`] means that this node
+    /// lacks part of their base state, and nothing was changed.
     pub fn merge_changes(
         &self,
         batch: &mut Batch,
@@ -201,7 +203,7 @@ impl Replica {
         if timestamps().max().is_none_or(|newest| newest <= settled) {
             return Err(Refusal::Behind);
         }
-        // Not of tombstones: a new expiry brings along those that are there, however old.
+        // Tombstones are exempt, because a new expiry carries the existing ones, however old they are.
         let is_settled = |sibling: &crate::domain::object::Sibling<Held>| {
             sibling.value.is_some()
                 && sibling.dot.hlc <= settled
@@ -226,9 +228,9 @@ impl Replica {
         let flushed = self.flushes.version();
         let applied = match self.has_index(key) {
             true => self.store.edit_indexed(batch, key.as_bytes(), apply),
-            // Where it is just about to become long here.
+            // The local copy is still small, and is about to become paged.
             false => self.store.update(batch, key.as_bytes(), |old| {
-                // A copy may have come while the lock was waited for: its index is not made here.
+                // A large copy may have arrived during the wait for the lock. Its index must not be built here.
                 let record = old.filter(|_| !self.has_index(key)).and_then(|old| Record::decode(&old).ok());
                 let Some(mut indexed) = record.and_then(Indexed::of) else { return (None, None) };
                 match apply(&mut indexed).and_then(|_| indexed.record()) {
@@ -247,7 +249,8 @@ impl Replica {
         Ok(())
     }
 
-    /// Keeps trees and counters in step with a long collection. Under the key's lock. `None` if a page was missing: then the changes do not count.
+    /// Updates the Merkle trees and key counts after a large collection has changed. The caller holds the key's lock.
+    /// Returns `None` if a page was missing, in which case the changes are discarded.
     pub(in crate::replica) fn note_changes(
         &self,
         key: &StorageKey,
@@ -298,7 +301,7 @@ impl IndexEdit<'_> {
         }
     }
 
-    /// In whose name this node writes.
+    /// The actor under which this node writes.
     fn actor(&self) -> Result<Actor, Stop> {
         self.replica
             .actor(self.indexed.actor_epoch(), self.now_ms, self.indexed.highest())
@@ -360,7 +363,7 @@ impl IndexEdit<'_> {
             bytes: (size.bytes + after.encoded_bytes()).saturating_sub(before.encoded_bytes()),
             members: (size.members + members(&after)).saturating_sub(members(&before)),
         };
-        // A tombstone may be longer than the member that it is left for.
+        // A tombstone may be larger than the member that it replaces.
         if size_after.outgrows(size) && !writes.iter().all(Write::frees_space) {
             return Err(Stop::Full);
         }

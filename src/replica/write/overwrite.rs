@@ -27,7 +27,7 @@ use crate::storage::key_value::KeyValue;
 use crate::util::simulated::is_simulated;
 
 impl Replica {
-    /// As [`Replica::put`] at a home.
+    /// Like [`Replica::put`], for a paged collection on a home node.
     #[cold]
     pub(super) fn put_indexed(
         &self,
@@ -66,7 +66,7 @@ impl Replica {
         .transpose()
     }
 
-    /// As [`Replica::edit_indexed`], of an edit that deletes the key.
+    /// The part of [`Replica::edit_indexed`] that deletes the key.
     pub(super) fn delete_indexed(
         &self,
         batch: &mut Batch,
@@ -87,7 +87,7 @@ impl Replica {
         edited(deleted, first)
     }
 
-    /// As [`Replica::edit_indexed`], of an edit that puts something in the key's place.
+    /// The part of [`Replica::edit_indexed`] that replaces the key's value.
     pub(super) fn replace_indexed(
         &self,
         batch: &mut Batch,
@@ -99,7 +99,8 @@ impl Replica {
         let mut first = None;
         let replaced = self.overwrite(batch, key, now_ms, |indexed| {
             let is_touched = edit.seen.as_ref().is_some_and(|seen| seen.is_touched_by(&indexed.watch_version(key)));
-            // What comes has to outbid every register that has passed, also those of members that are left out here.
+            // The new value must supersede every expired register, including those of the members that are not loaded
+            // here.
             if is_touched || indexed.may_have_passed_register(now_ms) {
                 return None;
             }
@@ -120,7 +121,8 @@ impl Replica {
         edited(replaced, first.unwrap_or_default())
     }
 
-    /// As [`Replica::merge`] at a home, of what is all new. Whether the copy was taken in.
+    /// Like [`Replica::merge`] on a home node, for a copy whose siblings are all new. Returns whether it has merged the
+    /// copy.
     #[cold]
     pub(super) fn merge_over_index(
         &self,
@@ -137,12 +139,12 @@ impl Replica {
         }
         let now_ms = self.clock.now_ms();
         let merged = self.overwrite(batch, key, now_ms, |indexed| {
-            // A member that both hold would be left out here, and taken for removed.
+            // A member that both copies contain would not be loaded here, and would look removed.
             if copy.siblings.iter().any(|sibling| indexed.context().covers(&sibling.dot)) {
                 return None;
             }
             let own = indexed.unseen_by(&copy.context)?;
-            // Else the members that are left out have a say in when the others expire.
+            // Otherwise the members that are not loaded would affect the expiry of the others.
             let has_own_expiry = own.lifetime == indexed.summary(key).newest;
             let is_decided = match own.has_members() {
                 true => has_own_expiry && copy.lifetime <= own.lifetime,
@@ -154,11 +156,12 @@ impl Replica {
             }
             Some(Record { actor_epoch: indexed.actor_epoch(), object })
         });
-        // The general way meets the same error, and tells it.
+        // The general path will hit the same error and report it.
         matches!(merged, Ok(Some(_)))
     }
 
-    /// Removes the record of a long collection that is kept here no longer, if it `is_meant`. Whether it has.
+    /// Removes a large collection that this node no longer needs, if `is_meant` accepts it. Returns whether it was
+    /// removed.
     pub(in crate::replica) fn remove_indexed(
         &self,
         batch: &mut Batch,
@@ -181,7 +184,7 @@ impl Replica {
         Some((Dot { hlc, actor: Actor { node: self.tag, actor_epoch } }, actor_epoch))
     }
 
-    /// Puts the record that `replace` makes in the place of a long collection. `None` if it makes none.
+    /// Replaces a large collection with the record that `replace` returns. Returns `None` if there is no such record.
     fn overwrite(
         &self,
         batch: &mut Batch,
@@ -203,7 +206,7 @@ impl Replica {
     }
 }
 
-/// What an edit that has overwritten a collection, from the stamp `first` on, comes to.
+/// The result of an edit that has overwritten a collection, using timestamps from `first` on.
 fn edited(overwritten: Result<Option<Stored>, StorageError>, first: Hlc) -> Option<Result<Stored, NotStored>> {
     let edited = |stored: Stored| {
         let edited = Edited { result: EditResult::Changed, context: stored.context.clone(), entry: None };

@@ -16,7 +16,7 @@ use crate::dynamo::message::operation::{Edit, EditResult, Edited, Failure, NewEx
 use crate::replica::Replica;
 use crate::storage::commit::batch::Batch;
 
-/// The edit that makes an update, unless it changes nothing.
+/// The edit that applies an update; `None` if the update changes nothing.
 pub fn work_for(update: Update) -> Option<Work> {
     Some(match update {
         Update::Keep => return None,

@@ -30,7 +30,7 @@ enum Step {
     Take(usize),
 }
 
-/// Every state that a home had.
+/// Generates a history, and returns every state that a home node had in it.
 fn states() -> impl Strategy<Value = Vec<Object>> {
     let name = || select(&["a", "b", "ab"][..]);
     let step = prop_oneof![
@@ -56,7 +56,7 @@ fn states() -> impl Strategy<Value = Vec<Object>> {
     })
 }
 
-/// `set key name value …`, and `add`, which leaves alone what is there. Both tell the values before.
+/// Evaluates `set key name value …`, and `add`, which keeps existing fields. Both return the previous values.
 fn evaluate(request: &Request, selection: &Selection, _: u64) -> Evaluation {
     let hash = match &selection.held {
         Held::Collection(hash) if hash.kind == Kind::Hash => hash,
@@ -74,7 +74,7 @@ fn request(line: &'static str) -> Request {
     Request::new(arguments, needs)
 }
 
-/// Two replicas that hold the same: one for the fast path, one for the general way.
+/// Two replicas with the same data: one for the fast path, and one for the general path.
 struct Twins {
     fast: Arc<Replica>,
     general: Arc<Replica>,
@@ -82,7 +82,7 @@ struct Twins {
 }
 
 impl Twins {
-    /// A new key under which both hold an object.
+    /// Stores an object under a new key in both replicas, and returns the key.
     fn holding(&mut self, object: &Object) -> StorageKey {
         self.keys += 1;
         let key = StorageKey::any(0, &self.keys.to_be_bytes());
@@ -100,13 +100,13 @@ impl Twins {
     }
 }
 
-/// What is kept beside the records.
+/// The counters and Merkle sums that a replica derives from its records.
 fn sums(replica: &Replica) -> impl PartialEq + std::fmt::Debug {
     let garbage = (replica.gc_candidates.tombstones(), replica.gc_candidates.collectable_from());
     (replica.keyspace(0), replica.trees.sums(0, &[Run { bits: 0, index: 0 }]), garbage, replica.seen_saver()(0))
 }
 
-/// `compare` gives how often the fast path was taken.
+/// Runs `compare` on random histories. It must return how often the fast path was taken.
 fn on_histories(compare: impl Fn(&mut Twins, &[Object]) -> usize) {
     let (taken, moment) = (Cell::new(0), || prop_oneof![2 => Just(0), 1 => 1..10u64].prop_map(Hlc::from_ms));
     proptest!(ProptestConfig::with_cases(150), |(states in states(), settled in moment(), flushed in moment())| {
@@ -130,7 +130,7 @@ fn encoded(object: &Object) -> Vec<u8> {
 }
 
 #[test]
-fn a_digest_is_that_of_the_decoded_object() {
+fn the_packed_digest_equals_the_decoded_digest() {
     on_histories(|twins, states| {
         let compare = |state| {
             let key = twins.holding(state);
@@ -168,7 +168,7 @@ fn an_edit_writes_the_same_bytes() {
             let edit =
                 &Edit { work: Work::Run(lines.iter().copied().map(request).collect()), seen: None, is_atomic: false };
             let change = Change { edit, reading: Reading::own(Hlc(1)) };
-            // The general way may take a stamp though it changes nothing.
+            // The general path may use a timestamp even if it changes nothing.
             twins.fast.clock.raise(twins.general.clock.last());
             let fast = twins.fast.edit_packed(&key, &twins.record(&key)?, &change, now_ms)?;
             let general = twins.general.edit_decoded(&key, twins.record(&key), change, (Siblings, true), now_ms);
@@ -180,7 +180,7 @@ fn an_edit_writes_the_same_bytes() {
 }
 
 #[test]
-fn an_edit_takes_in_a_record_that_was_read_and_is_not_here_any_more() {
+fn an_edit_merges_a_read_record_that_differs_from_the_stored_one() {
     let (mut twins, mut home) = (Twins { fast: replica_behind(), general: replica_behind(), keys: 0 }, Home::new(6));
     twins.fast.set_evaluator(Evaluator {
         update: |_, _, _| unreachable!(),
@@ -200,7 +200,7 @@ fn an_edit_takes_in_a_record_that_was_read_and_is_not_here_any_more() {
 }
 
 #[test]
-fn a_copy_is_stored_as_it_comes_only_where_a_merge_would_give_it() {
+fn a_copy_is_stored_as_received_only_if_a_merge_has_the_same_result() {
     on_histories(|twins, states| {
         let compare = |(held, copy): (_, &Object)| {
             let key = twins.holding(held);
@@ -216,9 +216,9 @@ fn a_copy_is_stored_as_it_comes_only_where_a_merge_would_give_it() {
 }
 
 proptest! {
-    /// A copy is stored without being decoded, so nothing may pass that could not be.
+    /// A packed copy is stored without being decoded, so bytes that cannot be decoded must be rejected.
     #[test]
-    fn what_is_taken_for_packed_can_be_decoded(states in states(), flips in vec((0..200usize, 0..8u8), 8)) {
+    fn bytes_accepted_as_packed_can_be_decoded(states in states(), flips in vec((0..200usize, 0..8u8), 8)) {
         let key = crate::replica::tests::key();
         for (state, (at, bit)) in states.iter().flat_map(|state| flips.iter().map(move |flip| (state, flip))) {
             let mut bytes = encoded(state);

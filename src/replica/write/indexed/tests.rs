@@ -17,7 +17,8 @@ use bytes::Bytes;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// `push value` at the end, `pop` at the head, `rush value` as push but by looking at everything, `length`.
+/// Evaluates the test commands: `push value` appends, `pop` removes the head, `rush value` appends but reads the whole
+/// list, and `length` counts.
 fn evaluate(request: &Request, selection: &crate::domain::collection::Selection, _: u64) -> Evaluation {
     let members = match &selection.held {
         crate::domain::collection::Held::Collection(collection) => &collection.members[..],
@@ -56,7 +57,7 @@ fn request_of(arguments: &[Bytes]) -> Request {
     Request::new(arguments.to_vec(), needs)
 }
 
-/// Runs a command as a home does that has read the others; whether that was done by index.
+/// Runs a command as a home node does after its quorum read. Returns the reply, and whether the index was used.
 fn run(replica: &Arc<Replica>, line: &str) -> (String, bool) {
     let (stored, is_indexed) = store(replica, line);
     (String::from_utf8(stored.result.replies()[0].clone().unwrap().to_vec()).unwrap(), is_indexed)
@@ -67,7 +68,7 @@ fn store(replica: &Arc<Replica>, line: &str) -> (Edited, bool) {
     (edited, is_indexed)
 }
 
-/// Gives what other homes are sent, too.
+/// Runs a command, and also returns the changes for the other home nodes.
 fn change(replica: &Arc<Replica>, line: &str) -> (Edited, Option<Bytes>, bool) {
     let OperationKind::Edit(edit) = Edit::kind(Work::Run(vec![request(line)])) else { panic!("an edit") };
     let mut batch = Batch::new();
@@ -92,7 +93,7 @@ fn sum(replica: &Replica) -> Sum {
 }
 
 #[test]
-fn a_long_list_is_changed_by_index_and_adds_up_as_if_it_were_not() {
+fn indexed_edits_of_a_large_list_keep_its_contents_and_merkle_sum_correct() {
     let replica = replica();
     replica.set_evaluator(EVALUATOR);
     let (mut model, mut indexed) = (VecDeque::new(), 0);
@@ -104,7 +105,7 @@ fn a_long_list_is_changed_by_index_and_adds_up_as_if_it_were_not() {
             }
             _ => {
                 model.push_back(number.to_string());
-                // Now and then somebody looks at everything.
+                // Occasionally a command reads the whole list.
                 let verb = if number % 500 == 0 { "rush" } else { "push" };
                 let (told, is_indexed) = run(&replica, &format!("{verb} {number}"));
                 (told, model.len().to_string(), is_indexed)
@@ -126,7 +127,7 @@ fn a_long_list_is_changed_by_index_and_adds_up_as_if_it_were_not() {
 }
 
 #[test]
-fn nothing_that_was_flushed_is_seen_by_index() {
+fn the_index_never_returns_flushed_members() {
     let replica = replica();
     replica.set_evaluator(EVALUATOR);
     (0..600).for_each(|number| drop(run(&replica, &format!("push {number}"))));
@@ -138,7 +139,7 @@ fn nothing_that_was_flushed_is_seen_by_index() {
 }
 
 #[test]
-fn another_home_applies_changes_in_their_order_and_adds_up_alike() {
+fn another_home_node_applies_deltas_in_order_and_reaches_the_same_state() {
     let [writer, reader] = [replica(), replica()];
     writer.set_evaluator(EVALUATOR);
     (0..600).for_each(|number| drop(run(&writer, &format!("push {number}"))));
@@ -156,13 +157,13 @@ fn another_home_applies_changes_in_their_order_and_adds_up_alike() {
     let whole = writer.read(&key()).unwrap();
     reader.merge(&mut batch, &key(), whole, Hlc(1), Conflict::Siblings, None).unwrap();
     reader.submit(batch, false, |result| assert!(result.is_ok()));
-    // One by index, one by looking at everything, one that removes.
+    // One command uses the index, one reads the whole list, and one removes an element.
     let changes = ["push second", "rush third", "pop"].map(|line| change(&writer, line).1.unwrap());
-    assert_eq!(reader.compare(&key(), &known(&writer)), Response::Same, "it knows no more");
+    assert_eq!(reader.compare(&key(), &known(&writer)), Response::Same, "the reader is not ahead");
     assert_eq!(writer.compare(&key(), &known(&reader)), Response::Refused(Refusal::Ahead));
-    assert_eq!(take(&changes[1]), Err(Refusal::Lacks), "one has overtaken the other");
+    assert_eq!(take(&changes[1]), Err(Refusal::Lacks), "the delta is out of order");
     for changes in changes.iter().chain(&changes) {
-        assert_eq!(take(changes), Ok(()), "once more changes nothing");
+        assert_eq!(take(changes), Ok(()), "applying a delta is idempotent");
     }
     assert_eq!(reader.read(&key()).unwrap(), writer.read(&key()).unwrap());
     assert_eq!(sum(&reader), sum(&writer));

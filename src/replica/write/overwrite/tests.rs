@@ -26,7 +26,7 @@ fn field(number: usize) -> Change {
     Change::Put(Member { name: number.to_string().into(), value: Bytes::from_static(&[b'v'; 40]) })
 }
 
-/// A long hash as a reader saw it, and as it is after so many more changes.
+/// A large hash as a reader saw it, and the same hash after further changes.
 fn history(expires: bool, added: usize, removes: bool) -> (Object, Object) {
     let mut seen = Object::default();
     edit(&mut seen, (0..300).map(field));
@@ -45,7 +45,7 @@ pub(in crate::replica::write) fn committed<T>(replica: &Arc<Replica>, write: imp
     answer
 }
 
-/// A home that holds this, and has its index.
+/// Creates a home node that stores this object and has loaded its index.
 fn holding(object: &Object) -> Arc<Replica> {
     let replica = replica();
     replica.set_evaluator(Evaluator {
@@ -61,7 +61,7 @@ fn holding(object: &Object) -> Arc<Replica> {
     replica
 }
 
-/// What a home holds, if its tree and counts are those of that.
+/// Returns a replica's copy, after checking that its Merkle tree and counts match a recount.
 pub(in crate::replica::write) fn held(replica: &Replica) -> Object {
     let sums = || {
         (replica.trees.sums(0, &[Run { bits: 0, index: 0 }]), replica.keyspace(0), replica.gc_candidates.tombstones())
@@ -76,7 +76,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
     #[test]
-    fn a_put_and_its_copy_come_to_the_same_as_on_the_whole(
+    fn an_indexed_put_and_its_replication_match_the_general_path(
         (expires, added, removes) in (any::<bool>(), 0..4usize, any::<bool>()),
         (is_given, is_delete, is_newest, other_lags) in any::<(bool, bool, bool, bool)>(),
     ) {
@@ -99,7 +99,7 @@ proptest! {
     }
 
     #[test]
-    fn a_collection_in_the_place_of_another_and_its_copy_come_to_the_same_as_on_the_whole(
+    fn an_indexed_replacement_and_its_replication_match_the_general_path(
         (expires, added, removes) in (any::<bool>(), 0..4usize, any::<bool>()),
         (members, new_expires, other_lags) in (prop::sample::select(vec![0, 1, 400]), any::<bool>(), any::<bool>()),
     ) {
@@ -115,7 +115,7 @@ proptest! {
         let stored = stored.unwrap().unwrap();
         let copy = Object::decode(&stored.object.unwrap()).unwrap();
 
-        // The same stamps, given to an edit of the whole.
+        // Edits the whole collection with the same timestamps.
         let (mut whole, actor) = (own.clone(), copy.siblings[0].dot.actor);
         let register = Some(stored.first).filter(|first| *first != copy.siblings[0].dot.hlc);
         let mut timestamps = register.into_iter().chain(copy.siblings.iter().map(|sibling| sibling.dot.hlc));
@@ -131,7 +131,7 @@ proptest! {
 }
 
 #[test]
-fn a_watched_collection_is_changed_or_deleted_only_as_it_was_seen() {
+fn a_watched_collection_is_changed_or_deleted_only_if_it_is_untouched() {
     let (seen, mut later) = history(false, 0, true);
     let watched = WatchVersion::of(&key(), &later, wall_ms(), Hlc(0));
     let untouched = later.clone();
