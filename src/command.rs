@@ -73,7 +73,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use step::Step;
 
-/// The version of Redis whose behaviour we answer with: clients read features off it.
+/// The version of Redis that Dynamis emulates. Clients use it to detect features.
 pub const REDIS_VERSION: &str = "7.2.4";
 
 /// Our own version.
@@ -82,7 +82,7 @@ pub const DYNAMIS_VERSION: &str = env!("CARGO_PKG_VERSION");
 /// The most memory that a script may use, unless a request may use less.
 const SCRIPT_BYTES_MAX: u64 = 256 << 20;
 
-/// What else is to be done when settings changed.
+/// A callback that applies changed settings.
 pub type Apply = Box<dyn Fn(&Config) + Send + Sync>;
 
 /// Runs one command for a script; `None` if the client was killed meanwhile.
@@ -91,34 +91,34 @@ pub type RunCommand =
 
 /// What all connections share.
 pub struct Server {
-    /// Runs operations, and knows the members.
+    /// Runs operations, and provides the view of the cluster.
     pub coordinator: Arc<Coordinator>,
-    /// The settings; `CONFIG SET` swaps a whole new one in.
+    /// The settings. `CONFIG SET` replaces them as a whole.
     pub config: ArcSwap<Config>,
-    /// Everyone connected.
+    /// The connected clients.
     pub clients: Arc<Clients>,
     /// The keys that clients have cached.
     pub tracker: Arc<Tracker>,
-    /// Everyone who can log in.
+    /// The ACL users.
     pub users: Users,
-    /// What this node shows to those who come by TLS.
+    /// This node's TLS credentials.
     pub tls: Arc<Tls>,
-    /// What cluster clients are told, and how many there are.
+    /// The slot map for cluster clients, and the number of those clients.
     pub cluster_maps: ClusterMapCache,
-    /// Whether they are held up.
+    /// The state of `CLIENT PAUSE`.
     pub pause: Pause,
     /// The clients that are blocked on keys.
     pub waiters: Arc<Waiters>,
     /// Lua scripts.
     pub scripts: Scripts,
     run_command: RunCommand,
-    /// What was counted.
+    /// The statistics for INFO.
     pub stats: Stats,
     /// Which keyspace events are published.
     pub keyspace_events: Switch,
-    /// The commands that took long.
+    /// The slow log.
     pub slow_log: Mutex<SlowLog>,
-    /// What took long, by event.
+    /// The latency monitor's events.
     pub events: Mutex<Events>,
     /// When the process started.
     pub started: Instant,
@@ -126,39 +126,40 @@ pub struct Server {
     pub startup_bytes: u64,
     /// The memory budgets, which were fixed at the start.
     pub sizes: Sizes,
-    /// How much is happening just now.
+    /// The current rates of commands and traffic.
     pub rates: Rates,
     /// The throughput and latency of the last minutes.
     pub traffic: Mutex<Traffic>,
     /// The recent growth of the counters that have alerts.
     pub alerts: Mutex<Alerts>,
-    /// How fast work in the background goes.
+    /// The speed of the background tasks.
     pub paces: Mutex<Paces>,
-    /// How long keys that expire have left.
+    /// The remaining time to live of expiring keys.
     pub lifetimes: Arc<Lifetimes>,
     /// Limits the RDB exports that run at once.
     pub exports: tokio::sync::Semaphore,
     /// What SAVE and BGSAVE did.
     pub saves: Saves,
-    /// Whether the node is not in its cluster yet: then only what Redis answers while it loads is answered.
+    /// Set until the node has joined its cluster. Meanwhile it serves only the commands that Redis serves while
+    /// loading.
     loading: AtomicBool,
     /// Whether the node is about to stop.
     stopping: AtomicBool,
-    /// Where SHUTDOWN rings.
+    /// The signal that SHUTDOWN raises.
     pub shutdown: Shutdown,
     /// 40 hex digits, new at each start.
     pub run_id: String,
     /// The configuration file, if there is one.
     pub config_file: Option<PathBuf>,
-    /// Held by a `CONFIG SET` that changes where this node is to be found, until it is done.
+    /// Held for the duration of a `CONFIG SET` that changes this node's announced address.
     pub announcing: tokio::sync::Mutex<()>,
-    /// Carries settings that changed to where they take effect.
+    /// Applies changed settings to the other modules.
     pub apply: Apply,
 }
 
 impl Server {
-    /// Keeps an eye on how much is happening, and on what the cluster view's clients are told: what this node leads meanwhile
-    /// must be known even if nobody asks it just then. For ever.
+    /// Samples the rates forever. It also refreshes the cluster map, because the node must know which slots it has led
+    /// even if no client asked at that time.
     pub async fn watch_rates(self: Arc<Self>) {
         let mut ticks = tokio::time::interval(observe::rate::SAMPLE_EVERY);
         for tick in 0_u64.. {
@@ -174,7 +175,8 @@ impl Server {
         }
     }
 
-    /// A server of a node that looks for its cluster. `apply` is called after each `CONFIG SET`, with the new settings.
+    /// Creates the server of a node that has not joined its cluster yet. `apply` is called after each `CONFIG SET`,
+    /// with the new settings.
     pub fn new(
         coordinator: Arc<Coordinator>,
         config: Config,
@@ -228,12 +230,12 @@ impl Server {
         self.loading.load(Ordering::Relaxed)
     }
 
-    /// The node is in its cluster: from now on everything is answered.
+    /// Starts serving all commands, because the node has joined its cluster.
     pub fn found_cluster(&self) {
         self.loading.store(false, Ordering::Relaxed);
     }
 
-    /// The node has come to another cluster, and has no place there yet.
+    /// Returns to the loading state, because the node has moved to another cluster and has no place in it yet.
     pub fn seek_cluster(&self) {
         self.loading.store(true, Ordering::Relaxed);
     }
@@ -243,7 +245,7 @@ impl Server {
         self.stopping.load(Ordering::Relaxed)
     }
 
-    /// The node stops: clients that have a choice should go elsewhere.
+    /// Marks the node as stopping, so that clients move to another node if they can.
     pub fn begin_stop(&self) {
         self.stopping.store(true, Ordering::Relaxed);
     }
@@ -253,22 +255,22 @@ impl Server {
         self.scripts.catalog(self.coordinator.registers.get())
     }
 
-    /// What cluster clients are told now.
+    /// The current slot map for cluster clients.
     pub fn cluster_map(&self) -> Arc<ClusterMap> {
         self.cluster_maps
             .current(self.coordinator.membership(), self.coordinator.registers.get(), || self.coordinator.now_ms())
     }
 }
 
-/// What a handler is given.
+/// The context in which a handler runs.
 pub struct CommandContext<'a> {
-    /// The connection that asks.
+    /// The connection that sent the command.
     pub session: &'a mut Session,
     /// What all connections share.
     pub server: &'a Arc<Server>,
-    /// The wall clock in Unix milliseconds, one reading for all that begin together.
+    /// The wall clock in Unix milliseconds. Commands that start together share one reading.
     pub now_ms: u64,
-    /// Whether it may keep the connection waiting: not inside EXEC or a script.
+    /// Whether the command may block the connection. It may not inside EXEC or a script.
     pub may_wait: bool,
 }
 
@@ -289,7 +291,7 @@ impl CommandContext<'_> {
     }
 }
 
-/// An error when a key is too long to be stored. For commands that write several keys: none of them is to be written then.
+/// Fails if a key is too long to store. A command that writes several keys checks all of them before it writes any.
 pub fn storable(key: &[u8]) -> Result<(), Reply> {
     if key.len() > KEY_BYTES_MAX { Err(failure::reply(Failure::KeyTooLong)) } else { Ok(()) }
 }
@@ -299,12 +301,12 @@ pub fn done(reply: Reply) -> Step {
     Step::Reply(reply)
 }
 
-/// A word as text for a reply: what is not UTF-8 is replaced.
+/// Converts an argument to text for a reply, replacing invalid UTF-8.
 pub fn text(argument: &[u8]) -> std::borrow::Cow<'_, str> {
     String::from_utf8_lossy(argument)
 }
 
-/// An array of simple lines: what the HELP subcommands answer.
+/// Builds the reply of a HELP subcommand, which is an array of simple strings.
 pub fn help_lines(title: &'static str, lines: &[&'static str]) -> Step {
     let lines = [title].into_iter().chain(lines.iter().copied()).chain(["HELP", "    Print this help."]);
     done(Reply::Array(lines.map(Reply::Simple).collect()))

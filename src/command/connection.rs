@@ -25,7 +25,7 @@ const NO_PASSWORD: &str = "ERR AUTH <password> called without any password confi
 const WRONG_PASSWORD: &str = "WRONGPASS invalid username-password pair or user is disabled.";
 const HELLO_UNAUTHENTICATED: &str = "NOAUTH HELLO must be called with the client already authenticated, otherwise the \
                                      HELLO AUTH <user> <pass> option can be used to authenticate the client and select the RESP protocol version at the same time";
-/// What a name with a space or control character is told.
+/// The error for a client name that contains a space or control character.
 pub const BAD_NAME: &str = "ERR Client names cannot contain spaces, newlines or special characters.";
 
 /// `PING [message]`
@@ -65,13 +65,13 @@ pub fn asking(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     done(Reply::Ok)
 }
 
-/// `READONLY`: any owner of a key may answer what this connection reads, though its master has come back.
+/// `READONLY`: any owner of a key may serve this connection's reads, even after the key's master has returned.
 pub fn readonly(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     context.session.cluster_session.reads_anywhere = true;
     done(Reply::Ok)
 }
 
-/// `READWRITE`: takes READONLY back.
+/// `READWRITE`: undoes READONLY.
 pub fn readwrite(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     context.session.cluster_session.reads_anywhere = false;
     done(Reply::Ok)
@@ -105,7 +105,7 @@ pub fn hello(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     done(greet(context.session, &arguments[1..], users).unwrap_or_else(|refusal| told(context, &arguments[0], refusal)))
 }
 
-/// Why a login, or a greeting with one, is refused.
+/// Why AUTH or HELLO is refused.
 #[derive(Debug, PartialEq)]
 enum Refusal {
     /// Anything but a wrong password.
@@ -120,7 +120,7 @@ impl From<Reply> for Refusal {
     }
 }
 
-/// The reply to a refusal; of a wrong password ACL LOG tells.
+/// The reply to a refusal. A wrong password is also recorded in ACL LOG.
 fn told(context: &CommandContext, command: &Bytes, refusal: Refusal) -> Reply {
     let name = match refusal {
         Refusal::Other(reply) => return reply,
@@ -148,7 +148,7 @@ fn log_in(session: &mut Session, arguments: &[Bytes], users: &Users) -> Result<(
         Some(user) => {
             session.become_user(user, true);
             if !users.has(&session.user) {
-                // Deleted since the look at the password, by somebody who may not have seen this connection.
+                // The user was deleted after the password check, and that deletion may have missed this connection.
                 session.client.kill();
             }
             Ok(())
@@ -222,7 +222,7 @@ fn greet(session: &mut Session, arguments: &[Bytes], users: &Users) -> Result<Re
     ]))
 }
 
-/// Whether a name can stand in `CLIENT LIST`: printable ASCII without spaces.
+/// Whether a name can appear in `CLIENT LIST`: printable ASCII without spaces.
 pub fn is_printable(name: &[u8]) -> bool {
     name.iter().all(|byte| (b'!'..=b'~').contains(byte))
 }
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn hello_refuses_in_redis_s_words() {
+    fn hello_returns_the_same_errors_as_redis() {
         let mut session = session(true);
         assert_eq!(refusal(&mut session, "4", ""), "NOPROTO unsupported protocol version");
         assert_eq!(refusal(&mut session, "x", ""), "ERR Protocol version is not an integer or out of range");
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn hello_logs_in_names_and_switches_at_once_or_not_at_all() {
+    fn hello_applies_all_its_options_or_none() {
         let mut session = session(false);
         assert_eq!(refusal(&mut session, "3", "secret"), HELLO_UNAUTHENTICATED);
         assert_eq!(refusal(&mut session, "3 AUTH default wrong SETNAME x", "secret"), "wrong for default");
@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn auth_wants_the_password_of_the_user_it_names() {
+    fn auth_requires_the_password_of_the_named_user() {
         let mut session = session(false);
         let mut tell = |text: &str, password: &str| log_in(&mut session, &arguments(text), &users(password));
         assert_eq!(tell("a", ""), Err(Reply::error(NO_PASSWORD).into()));

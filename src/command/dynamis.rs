@@ -38,8 +38,8 @@ pub use options::ID_BYTES_MAX;
 use options::{GetOptions, WriteOptions, wrote};
 use smallvec::smallvec;
 
-/// `DYN.GET key [FIELD name] [R n] [LOCAL]`: context, and every live value in the order of their dots. With LOCAL this node's own copy,
-/// nobody asked. The context is nil only when nothing was ever seen of the key.
+/// `DYN.GET key [FIELD name] [R n] [LOCAL]`: returns the context and every live value, ordered by dot. LOCAL reads only
+/// this node's copy. The context is nil only if there is no record of the key.
 pub fn get(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     or_reply(get_or_local(context, arguments))
 }
@@ -49,7 +49,7 @@ fn get_or_local(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Ste
     let copies = policy::configured(context, target.key().database()).n;
     let options = GetOptions::read(&arguments[2..], copies)?;
     if options.local {
-        // What this node holds is no key of the round: everything before it must have been written.
+        // The scheduler does not order a local read by its key, so it waits for all earlier commands.
         let (coordinator, key) = (context.server.coordinator.clone(), target.key().clone());
         let allowance = context.allowance();
         return Ok(Step::Wait(Box::pin(async move {
@@ -78,7 +78,7 @@ pub fn set(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
         let copies = policy::configured(context, target.key().database()).n;
         match field::named(&arguments[2..]) {
             Some((name, [value, options @ ..])) => {
-                // A string of that name, with options: so it was before there were fields.
+                // Before fields existed, these arguments meant the string value `FIELD`, followed by options.
                 let instead = set_at(target.clone(), arguments, copies, now_ms).ok();
                 let options = match (WriteOptions::read(options, copies), instead) {
                     (Err(_), Some(instead)) => return Ok(instead),
@@ -91,7 +91,8 @@ pub fn set(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     }))
 }
 
-/// `DYN.DEL key [CONTEXT c] [W n]`: the context of the write. Without a context: everything the coordinator holds.
+/// `DYN.DEL key [CONTEXT c] [W n]`: the context of the write. Without a context, it deletes everything that the
+/// coordinator holds.
 pub fn del(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     or_reply(dynamo_target(context, &arguments[1]).and_then(|target| {
         let copies = policy::configured(context, target.key().database()).n;
@@ -255,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn keepttl_looks_first_and_still_replaces_only_what_the_context_names() {
+    fn keepttl_reads_first_and_still_replaces_only_what_the_context_covers() {
         let expiring = object(&[(1, Some("v"), Some(NOW_MS + 5))]);
         let (kept, _) = put(after_get(set_step("KEEPTTL CONTEXT TOKEN"), expiring));
         assert_eq!(kept.expiry, Some(NOW_MS + 5));
@@ -273,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_forms_ask_nothing() {
+    fn malformed_commands_issue_no_operations() {
         for text in ["context", "w", "id", "nx", "persist", "ex 1 px 1", "keepttl ex 1", "context TOKEN w"] {
             assert_eq!(replies(set_step(text)), syntax_error(), "{text}");
         }

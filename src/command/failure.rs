@@ -26,16 +26,16 @@ use crate::resp::reply::Reply;
 
 const NOTHING_CHANGED: &str = "nothing was changed";
 
-/// What a node answers that has not found its cluster yet.
+/// The error that a node returns until it has found its cluster.
 pub const LOOKING: &str = "LOADING Dynamis is looking for its cluster; nothing was changed; try again";
 
-/// What Redis says to a command on a key that holds something it is not for.
+/// Redis's error for a command on a key of the wrong type.
 pub const WRONG_TYPE: &str = "WRONGTYPE Operation against a key holding the wrong kind of value";
 
 const TOO_FEW_TO_WRITE: &str = "NOREPLICAS Not enough good replicas to write.";
 const TOO_FEW_TO_READ: &str = "NOREPLICAS Not enough good replicas to read.";
 
-/// The answer to a write that failed.
+/// The reply to a failed write.
 pub fn reply(failure: Failure) -> Reply {
     if let Some(arguments) = redis_words(&failure) {
         return Reply::error(arguments);
@@ -47,15 +47,15 @@ pub fn reply(failure: Failure) -> Reply {
     })
 }
 
-/// The answer to a read that failed, also where a command reads before it writes.
+/// The reply to a failed read, including the read that precedes a write.
 pub fn reply_to_read(failure: Failure) -> Reply {
     let advice = if in_doubt(&failure).is_some() { "try again" } else { advice(&failure) };
     let (prefix, known) = (prefix(&failure, TOO_FEW_TO_READ), known(&failure));
     Reply::Error(format!("{prefix} {known}; {NOTHING_CHANGED}; {advice}"))
 }
 
-/// The answer to a command that wrote `keys` keys of which `acknowledged` were acknowledged. The worst failure speaks:
-/// one that leaves a write in doubt before one that changed nothing. `None` if nothing failed.
+/// The reply to a command that wrote `keys` keys, of which `acknowledged` succeeded. It reports the worst failure, so a
+/// write in doubt takes precedence over one that changed nothing. Returns `None` if nothing failed.
 pub fn reply_to_many(failures: &[Failure], acknowledged: usize, keys: usize) -> Option<Reply> {
     let worst = failures.iter().find(|failure| in_doubt(failure).is_some()).or_else(|| failures.first())?;
     let (known, advice) = (known(worst), advice(worst));
@@ -69,7 +69,7 @@ pub fn reply_to_many(failures: &[Failure], acknowledged: usize, keys: usize) -> 
     }))
 }
 
-/// The answer to a command that all nodes were to carry out; `noun` and `participle` name what it does: "flush", "flushed".
+/// The reply to a command that runs on all nodes. `noun` and `participle` name its action, as in "flush" and "flushed".
 pub fn of_all_nodes(outcome: Result<(), NotDone>, noun: &str, participle: &str) -> Reply {
     let one_line = |why: String| why.replace(char::is_control, " ");
     match outcome {
@@ -81,14 +81,14 @@ pub fn of_all_nodes(outcome: Result<(), NotDone>, noun: &str, participle: &str) 
     }
 }
 
-/// The answer to a command on several keys of which `changed` were changed and another failed with `line`.
+/// The reply to a multi-key command that changed `changed` keys, but failed on another with the error `line`.
 pub fn of_another_key(changed: i64, line: &str) -> Reply {
     Reply::Error(format!(
         "NOQUORUM {changed} keys of this command were changed and remain changed; another key failed: {line}"
     ))
 }
 
-/// The answer to a command that is half done: what is known of the half that was done, and the line of the other.
+/// The reply to a partly completed command. `known` describes what was done, and `line` is the error that stopped it.
 pub fn of_half_done(known: &str, line: &str) -> Reply {
     Reply::Error(format!("NOQUORUM {known}: {line}"))
 }
@@ -98,7 +98,8 @@ pub fn is_in_doubt(line: &str) -> bool {
     line.starts_with("NOQUORUM ")
 }
 
-/// The answer when a command and its runner fell out of step: a defect of ours, told without guessing about the key.
+/// The reply if a command receives an unexpected outcome. That is a bug, so the error makes no claim about the key's
+/// state.
 pub fn out_of_step() -> Reply {
     Reply::error(
         "NOQUORUM this node lost track of the request (this is a bug; please report it); a write may have taken \
@@ -106,7 +107,8 @@ pub fn out_of_step() -> Reply {
     )
 }
 
-/// What Redis says of a number that cannot be added to; it has always meant that nothing was changed.
+/// The fixed text of a failure, if it has one, such as Redis's errors for increments and wrong types. All of them mean
+/// that nothing was changed.
 fn redis_words(failure: &Failure) -> Option<&'static str> {
     match failure {
         Failure::NotInteger => Some("ERR value is not an integer or out of range"),
@@ -118,7 +120,7 @@ fn redis_words(failure: &Failure) -> Option<&'static str> {
     }
 }
 
-/// What opens the line when nothing was changed.
+/// The prefix of the error if nothing was changed.
 fn prefix(failure: &Failure, too_few: &'static str) -> &'static str {
     match failure {
         Failure::NoReplicas { .. } | Failure::ReadShort { .. } | Failure::DataLost { .. } => too_few,
@@ -137,7 +139,7 @@ fn prefix(failure: &Failure, too_few: &'static str) -> &'static str {
     }
 }
 
-/// What is known.
+/// The part of the error that says what failed.
 fn known(failure: &Failure) -> String {
     match failure {
         Failure::NoReplicas { reachable, needed } => format!("{reachable} of {needed} needed replicas can be reached"),
@@ -185,7 +187,7 @@ fn known(failure: &Failure) -> String {
     }
 }
 
-/// Whether a write may have changed something; `None` if it did not.
+/// Describes the state of a write that may have changed something; `None` if it certainly has not.
 fn in_doubt(failure: &Failure) -> Option<&'static str> {
     match failure {
         Failure::WriteUnsure { .. } => Some("the write may still take effect"),
@@ -197,7 +199,7 @@ fn in_doubt(failure: &Failure) -> Option<&'static str> {
     }
 }
 
-/// What to do now.
+/// The part of the error that says what to do.
 fn advice(failure: &Failure) -> &'static str {
     match failure {
         Failure::NoReplicas { .. } | Failure::ValueUnknown => {
@@ -236,7 +238,7 @@ fn advice(failure: &Failure) -> &'static str {
     }
 }
 
-/// Text that fits an error line.
+/// Replaces control characters, which an error line must not contain.
 fn one_line(text: &str) -> String {
     text.chars().map(|letter| if letter.is_control() { ' ' } else { letter }).collect()
 }
@@ -279,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_changed_on_all_nodes_is_told_by_the_first_word() {
+    fn the_prefix_says_whether_a_cluster_wide_command_changed_anything() {
         let line = |why| text(of_all_nodes(Err(why), "flush", "flushed"));
         assert_eq!(line(NotDone::NothingChanged("disk\r\nfull".into())), "ERR nothing was flushed: disk  full");
         assert_eq!(line(NotDone::NotEverywhere("it spreads".into())), "NOQUORUM the flush is not complete: it spreads");
@@ -287,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn the_two_lines_operators_know() {
+    fn noreplicas_and_noquorum_keep_their_wording() {
         let too_few = "NOREPLICAS Not enough good replicas to write. 1 of 2 needed replicas can be reached; \
                        nothing was changed";
         assert!(text(reply(TOO_FEW)).starts_with(too_few));
@@ -312,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn of_many_keys_the_one_in_doubt_speaks() {
+    fn a_multi_key_error_reports_the_write_in_doubt() {
         let line = text(reply_to_many(&[TOO_FEW, UNSURE], 3, 5).unwrap());
         assert!(
             line.starts_with("NOQUORUM 1 of 2 replicas acknowledged; the write may still take effect; 3 of 5 keys")
@@ -320,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn of_many_keys_a_refusal_beside_a_success_is_no_refusal_of_the_command() {
+    fn a_partly_acknowledged_multi_key_write_returns_noquorum() {
         let line = text(reply_to_many(&[TOO_FEW], 1, 2).unwrap());
         assert!(
             line.starts_with("NOQUORUM ") && line.contains("1 of 2 keys of this command were acknowledged"),
@@ -330,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn of_many_keys_none_acknowledged_and_none_in_doubt_changed_nothing() {
+    fn a_fully_refused_multi_key_write_reports_no_change() {
         let line = text(reply_to_many(&[TOO_FEW, TOO_FEW], 0, 2).unwrap());
         assert!(line.starts_with("NOREPLICAS ") && line.contains(NOTHING_CHANGED), "{line}");
         assert_eq!(reply_to_many(&[], 2, 2), None);

@@ -257,7 +257,7 @@ async fn examine(server: &Server, source: &Bytes) -> Result<Library, Reply> {
     }
 }
 
-/// Checks that a node could load a library. An error is an error line.
+/// Checks that a node could load a library. A failure returns the text of the error reply.
 pub fn check_library(source: &Bytes) -> Result<(), String> {
     let source = source.clone();
     let check = move || library_of(&mut Interpreter::new(SCRIPT_BYTES_MAX as usize)?, &source).map(drop);

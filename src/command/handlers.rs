@@ -16,7 +16,7 @@ use super::{CommandContext, acl, cluster, connection, dynamis, function, script}
 use bytes::Bytes;
 use std::sync::LazyLock;
 
-/// Runs a command. The first word is its name.
+/// Runs a command. The first argument is its name.
 pub type Handler = for<'a, 'b, 'c> fn(&'a mut CommandContext<'b>, &'c [Bytes]) -> Step;
 
 /// Commands with an evaluator are not listed, because [`collection::run`] and [`stream::run`] run them all.
@@ -281,7 +281,7 @@ const HANDLERS: &[(&str, Handler)] = &[
     ("dyn.background|resume", background::resume),
 ];
 
-/// By the commands' numbers.
+/// The handlers, indexed by command number.
 static BY_NUMBER: LazyLock<Vec<Option<Handler>>> = LazyLock::new(|| {
     let evaluated = |entry: &Entry| match entry.command.evaluate_stream {
         Some(_) => Some(stream::run as Handler),
@@ -297,7 +297,7 @@ static BY_NUMBER: LazyLock<Vec<Option<Handler>>> = LazyLock::new(|| {
     handlers
 });
 
-/// Who runs a command; `None`: only its subcommands can be run.
+/// A command's handler; `None` if only its subcommands can run.
 pub fn handler(entry: &Entry) -> Option<Handler> {
     BY_NUMBER[usize::from(entry.number)]
 }
@@ -308,7 +308,7 @@ mod tests {
     use std::collections::HashSet;
 
     #[test]
-    fn every_command_that_can_be_run_is_bound_and_nothing_else() {
+    fn exactly_the_runnable_commands_have_handlers() {
         let mut names = HashSet::new();
         for (name, _) in HANDLERS {
             assert!(names.insert(name) && table().whole_name(name.as_bytes()).is_some(), "{name}");

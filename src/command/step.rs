@@ -11,28 +11,28 @@ use std::pin::Pin;
 /// The operations of one step; most commands have one.
 pub type Operations = SmallVec<[Operation; 1]>;
 
-/// What became of them, in the same order.
+/// The outcomes of a step's operations, in the same order.
 pub type Outcomes = SmallVec<[Outcome; 1]>;
 
 /// What a command does next.
 pub enum Step {
-    /// It is done.
+    /// The command has finished with this reply.
     Reply(Reply),
-    /// Run these operations, then go on with their outcomes. Whatever keys the command may touch later, its first such step
-    /// names ([`super::run::scheduler`]). An [`Outcome::Raced`] reaches no [`Then`] but
-    /// [`Then::Committed`]: the runner starts the whole command again instead.
+    /// Runs these operations, and continues with their outcomes. The first such step must name every key that the
+    /// command may use later ([`super::run::scheduler`]). Only [`Then::Committed`] receives an [`Outcome::Raced`]; for
+    /// any other [`Then`], the runner restarts the command.
     Ask(Operations, Then),
-    /// Something of the whole cluster or of time (WAIT, DBSIZE, DYN.EXPLAIN …). Runs after all earlier commands of the
-    /// connection have been answered; nothing later is started meanwhile. As a later step it only reckons (LCS): it touches
-    /// nothing that others do.
+    /// Work that involves the whole cluster or a delay, such as WAIT, DBSIZE or DYN.EXPLAIN. It runs after all earlier
+    /// commands of the connection have their replies, and blocks the later ones. After a command's first step, it may
+    /// only compute (as LCS does), and must not touch shared state.
     Wait(Waiting),
-    /// As [`Step::Wait`], but what comes later is started as soon as this has begun: its reply comes when it may
-    /// (PUBLISH: what was sent is on its way in order, and who received it is known a little later).
+    /// Like [`Step::Wait`], but later commands start as soon as this one has started. PUBLISH uses it to send messages
+    /// in order without waiting for the number of receivers.
     Start(Box<dyn FnOnce() -> Waiting + Send>),
 }
 
 impl Step {
-    /// The same step, which keeps a claim until its operations have run.
+    /// Makes the step keep a memory claim until its operations have run.
     pub fn holding(self, claim: Claim) -> Step {
         match self {
             Step::Ask(operations, then) if !claim.is_empty() => Step::Ask(operations, then.holding(claim)),
@@ -46,27 +46,29 @@ impl Step {
     }
 }
 
-/// A reply to come.
+/// A pending reply.
 pub type Waiting = Pin<Box<dyn Future<Output = Reply> + Send>>;
 
-/// How a command goes on. The number is the coordinator's wall clock in Unix milliseconds, one reading for the round.
+/// The continuation of a command. Its second parameter is the coordinator's wall clock in Unix milliseconds, which is
+/// read once per round.
 ///
-/// One that answers cannot ask again: by that [`super::run::scheduler`] knows a command's last step when it sees it, and lets what
-/// comes after it go along. What may go on keeps the keys of its first step to itself until it is done.
+/// A continuation that returns a reply cannot request more operations. [`super::run::scheduler`] can therefore
+/// recognize a command's last step, and let later commands share its round. Any other command holds the keys of its
+/// first step until it finishes.
 pub enum Then {
-    /// Answers, without anything to remember: no allocation on the hot path.
+    /// Replies without captured state, which avoids an allocation on the hot path.
     Plain(fn(Outcomes, u64) -> Reply),
-    /// Answers, with what the command remembers.
+    /// Replies using captured state.
     Answer(Box<dyn FnOnce(Outcomes, u64) -> Reply + Send>),
-    /// May go on, with what the command remembers.
+    /// Returns the next step, using captured state.
     With(Box<dyn FnOnce(Outcomes, u64) -> Step + Send>),
-    /// As [`Then::With`], and with every outcome, [`Outcome::Raced`] included: it has changed something already, so it must not
-    /// begin again, and says itself how it goes on.
+    /// Like [`Then::With`], but also receives [`Outcome::Raced`]. The command has already changed something, so it must
+    /// handle a race itself instead of restarting.
     Committed(Box<dyn FnOnce(Outcomes, u64) -> Step + Send>),
 }
 
 impl Then {
-    /// Goes on.
+    /// Runs the continuation.
     pub fn run(self, outcomes: Outcomes, now_ms: u64) -> Step {
         match self {
             Then::Plain(then) => Step::Reply(then(outcomes, now_ms)),
@@ -90,7 +92,7 @@ impl Then {
         }
     }
 
-    /// Whether the command is answered after this, whatever the outcomes (a race begins it again).
+    /// Whether the command is certain to reply after this step, unless a race restarts it.
     pub fn answers(&self) -> bool {
         matches!(self, Then::Plain(_) | Then::Answer(_))
     }

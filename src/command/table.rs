@@ -54,7 +54,7 @@ pub use place::Keys;
 pub use row::Command;
 use std::sync::LazyLock;
 
-/// The longest name we look for, in bytes.
+/// The maximum length of a command name, in bytes.
 const NAME_BYTES_MAX: usize = 32;
 
 /// A command with its place in the table.
@@ -62,30 +62,30 @@ const NAME_BYTES_MAX: usize = 32;
 pub struct Entry {
     /// The command.
     pub command: &'static Command,
-    /// Its number, for statistics: below [`Table::entries`]' length.
+    /// Its index in [`Table::entries`], which the statistics use.
     pub number: u16,
-    /// Its whole name: `get`, `client|id`.
+    /// Its full name: `get`, `client|id`.
     pub name: String,
-    /// Its subcommands' numbers: from, up to.
+    /// The half-open range of its subcommands' numbers.
     subcommands: (u16, u16),
 }
 
-/// All commands, and where their names lead.
+/// All commands, with an index by name.
 pub struct Table {
     /// Every command and subcommand; a container is followed by its subcommands.
     pub entries: Vec<Entry>,
-    /// Entry number + 1 by hash of the name, open addressing; 0: free.
+    /// An open-addressing hash table of the names. A slot holds an entry's number plus 1, or 0 if it is free.
     places: Vec<u16>,
 }
 
-/// What the words of a request name.
+/// The result of looking up a request's command.
 #[derive(Debug)]
 pub enum Found {
     /// A command that can be run, or a container named alone.
     Command(&'static Entry),
-    /// A container whose second word is none of its subcommands.
+    /// A container, followed by an unknown subcommand.
     NoSubcommand(&'static Entry),
-    /// Nothing.
+    /// An unknown command.
     Unknown,
 }
 
@@ -127,7 +127,7 @@ pub fn table() -> &'static Table {
     &TABLE
 }
 
-/// Finds what a request's words name.
+/// Looks up the command that a request names.
 pub fn find(arguments: &[Bytes]) -> Found {
     let Some(entry) = arguments.first().and_then(|name| TABLE.named(name)) else { return Found::Unknown };
     match arguments.get(1) {
@@ -140,7 +140,7 @@ pub fn find(arguments: &[Bytes]) -> Found {
 }
 
 impl Entry {
-    /// Whether it tells, or forgets, which commands ran and how long they took.
+    /// Whether it reports or resets the statistics on commands and their latency.
     pub fn tells_of_commands(&self) -> bool {
         matches!(&self.name[..], "info" | "config|resetstat" | "dyn.slowlog")
             || self.name.starts_with("slowlog|")
@@ -206,7 +206,7 @@ impl Table {
         &self.entries[usize::from(container.subcommands.0)..usize::from(container.subcommands.1)]
     }
 
-    /// The command or subcommand of that whole name: `get`, `client|id`.
+    /// The command or subcommand with this full name: `get`, `client|id`.
     pub fn whole_name(&'static self, name: &[u8]) -> Option<&'static Entry> {
         match name.iter().position(|byte| *byte == b'|') {
             None => self.named(name),

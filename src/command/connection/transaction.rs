@@ -42,10 +42,10 @@ use crate::session::{PortKind, Session};
 use bytes::Bytes;
 use std::sync::Arc;
 
-/// What [`exec`] answers when the queue is to be run: the runner then answers with the replies.
+/// The reply with which [`exec`] tells the runner to run the queue. The client receives the queue's replies instead.
 pub const GO: Reply = Reply::Ok;
 
-/// What a command that was queued is answered.
+/// The reply to a command that was queued.
 pub const QUEUED: Reply = Reply::Simple("QUEUED");
 
 /// `MULTI`
@@ -116,8 +116,8 @@ pub fn exec(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     }
 }
 
-/// The watched keys to be looked at before the queue is run; they are watched no longer, unless there is no transaction.
-/// `refuse` says why a queue is not run here.
+/// Returns the watched keys to check before the queue runs, and stops watching them unless there is no transaction.
+/// `refuse` returns the error if the queue may not run on this node.
 fn to_compare(session: &Session, refuse: impl Fn(&[Request]) -> Option<Reply>) -> Result<Vec<Watched>, Reply> {
     let Some(transaction) = &session.transaction else { return Err(Reply::error("ERR EXEC without MULTI")) };
     let unsure = session.watches.has_failed();
@@ -136,17 +136,17 @@ fn to_compare(session: &Session, refuse: impl Fn(&[Request]) -> Option<Reply>) -
     Ok(watched)
 }
 
-/// The look at watched keys: runs beside the session, while nothing else of the connection does.
+/// Reads watched keys without borrowing the session. No other command of the connection runs meanwhile.
 struct WatchedState {
     coordinator: Arc<Coordinator>,
     acks: Arc<AckLog>,
     watches: Arc<WatchList>,
-    /// What the indexes mean.
+    /// The mapping from indexes to stored databases.
     places: Places,
 }
 
 impl WatchedState {
-    /// What is looked at, and what the commands of an EXEC are then run on, are the same databases.
+    /// Also updates the session's databases, so that EXEC runs its commands on the databases that it has checked.
     fn of(context: &mut CommandContext) -> WatchedState {
         let places = context.server.coordinator.view().places;
         context.session.databases = places.databases();
@@ -158,7 +158,7 @@ impl WatchedState {
         }
     }
 
-    /// A read that is told the version of a long collection, and not its members.
+    /// Makes a read return only the version of a large collection, instead of its members.
     fn by_version(&self, get: Operation) -> Operation {
         if !self.coordinator.asks(&get.key) {
             return get;
@@ -166,10 +166,11 @@ impl WatchedState {
         Operation { kind: excerpt::ask(AccessPattern::Version, []), ..get }
     }
 
-    /// Takes marks of keys.
+    /// Reads the keys and records their versions.
     async fn remember(self, looks: Vec<Operation>, index: u8) -> Reply {
         let outcomes = self.coordinator.run(looks.clone(), &self.acks).await;
-        // The home that was read may have forgotten more than this node knows to be settled, and the next one less.
+        // The home node that was read may have garbage-collected beyond this node's watermark, and the next one may
+        // have collected less.
         let gc_watermark = self.coordinator.replica().gc_watermark_max();
         let now_ms = self.coordinator.now_ms();
         match marks(looks, outcomes, (index, self.places.of(index)), now_ms, gc_watermark) {
@@ -182,7 +183,7 @@ impl WatchedState {
         Reply::Ok
     }
 
-    /// Whether none of the keys was touched.
+    /// Returns [`GO`] if none of the keys has changed.
     async fn compare(self, watched: Vec<Watched>) -> Reply {
         let Some(watched) = Watched::follow(watched, &self.places) else { return Reply::NullArray };
         let get = |watched: &Watched| Operation {
@@ -200,7 +201,7 @@ impl WatchedState {
     }
 }
 
-/// The marks of keys that were read under an index, which means this place, or the first failure.
+/// The versions of the keys that were read from the database at `index` and `place`, or the first failure.
 fn marks(
     looks: Vec<Operation>,
     outcomes: Vec<Outcome>,
@@ -231,7 +232,7 @@ fn verdict(watched: Vec<Watched>, outcomes: Vec<Outcome>, now_ms: u64) -> Reply 
         match read(&key, outcome, now_ms) {
             Ok(now) if version.is_touched_by(&now) => verdict = Reply::NullArray,
             Ok(_) => {}
-            // One key known to be touched is enough to know that nothing is to run.
+            // One changed key already decides that nothing runs.
             Err(_) if verdict == Reply::NullArray => {}
             Err(Reply::Error(line)) => {
                 verdict = Reply::error(format!(

@@ -17,7 +17,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 const UNBLOCKED: &str = "UNBLOCKED client unblocked via CLIENT UNBLOCK";
 
-/// `WAIT numreplicas timeout`: the timeout is in milliseconds; 0: for ever.
+/// `WAIT numreplicas timeout`: the timeout is in milliseconds, and 0 waits forever.
 pub fn wait(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let (replicas, timeout) = match read(&arguments[1], &arguments[2]) {
         Ok(read) => read,
@@ -92,7 +92,7 @@ fn copies(context: &CommandContext) -> usize {
     usize::from(view.policies[usize::from(context.session.stored())].n).min(view.nodes.len())
 }
 
-/// How many replicas, and how long; a negative number of replicas is none.
+/// Parses the number of replicas and the timeout. A negative number of replicas counts as zero.
 fn read(replicas: &[u8], timeout: &[u8]) -> Result<(usize, Option<Duration>), Reply> {
     let replicas = integer(replicas)?;
     match parse_integer(timeout) {
@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn arguments_are_refused_in_redis_s_words() {
+    fn invalid_arguments_return_the_same_errors_as_redis() {
         let refused = |a: &str, b: &str| read(a.as_bytes(), b.as_bytes()).unwrap_err();
         assert_eq!(refused("x", "1"), Reply::error("ERR value is not an integer or out of range"));
         assert_eq!(refused("1", "x"), Reply::error("ERR timeout is not an integer or out of range"));

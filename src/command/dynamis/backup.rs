@@ -2,7 +2,7 @@
 //!
 //! # Contract
 //! `DYN.SCAN` and `DYN.DUMP` read a majority of the home nodes, whatever the policy says. Fallback nodes never count,
-//! because they would report a key as absent whose home nodes are down.
+//! because they would report a key as absent while its home nodes are down.
 
 use crate::command::arguments::target::{Target, or_reply};
 use crate::command::arguments::{integer, is, syntax_error};

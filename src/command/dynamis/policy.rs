@@ -15,13 +15,13 @@ use crate::membership::NotDone;
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 
-/// The policy of a stored database as it was set. A cluster with fewer members than N keeps fewer copies until it has grown; a
-/// client may ask for R and W up to N all the same, so that what runs on many nodes also runs on one.
+/// The configured policy of a stored database. A cluster with fewer than N nodes keeps fewer copies until it grows. A
+/// client may still request R and W up to N, so that an application for many nodes also runs on one.
 pub fn configured(context: &CommandContext, database: u8) -> Policy {
     of(&context.server.coordinator.view().configured, database)
 }
 
-/// The policy in force: N, R, W and DW are at most the number of members.
+/// The policy in force: N, R, W and DW are at most the number of nodes.
 pub fn in_force(context: &CommandContext, database: u8) -> Policy {
     of(&context.server.coordinator.view().policies, database)
 }
@@ -30,8 +30,8 @@ fn of(policies: &[Policy], database: u8) -> Policy {
     policies.get(usize::from(database)).copied().unwrap_or_default()
 }
 
-/// `DYN.QUORUM [R r] [W w]`: sets this connection's quorums for its next commands; 0 or DEFAULT takes the database's
-/// again. Without arguments: the quorums in force.
+/// `DYN.QUORUM [R r] [W w]`: sets this connection's quorums for its next commands; 0 or DEFAULT restores the
+/// database's. Without arguments, it returns the quorums in force.
 pub fn quorums(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let database = context.session.stored();
     let now = Quorums { r: context.session.r, w: context.session.w };
@@ -48,7 +48,7 @@ pub fn quorums(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     })
 }
 
-/// A connection's own quorums; `None`: the database's.
+/// A connection's own quorums. `None` selects the database's.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Quorums {
     r: Option<u8>,
@@ -204,7 +204,7 @@ mod tests {
     use crate::command::arguments::target::trial::arguments;
 
     #[test]
-    fn a_connection_sets_one_quorum_or_both_and_takes_them_back() {
+    fn a_connection_sets_and_resets_its_quorums() {
         let none = Quorums::default();
         let set = none.changed(&arguments("r 1"), 3).unwrap();
         assert_eq!(set, Quorums { r: Some(1), w: None });
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn a_connection_cannot_ask_for_more_than_is_kept() {
+    fn a_connection_cannot_set_a_quorum_above_n() {
         let none = Quorums::default();
         for text in ["r 4", "w 300", "r -1", "r 1 w 4", "r x"] {
             assert!(
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn a_policy_is_changed_where_it_is_named() {
+    fn only_the_named_settings_of_a_policy_change() {
         let (next, best_effort) =
             changed(Policy::default(), &arguments("w 3 Sloppy NO conflict newest DW 1 r 1 n 4")).unwrap();
         let expected = Policy { n: 4, r: 1, w: 3, dw: 1, sloppy: false, conflict: Conflict::Newest };
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn databases_are_numbered_as_select_does() {
+    fn database_indexes_are_parsed_as_for_select() {
         assert_eq!(index(b"15"), Ok(15));
         for text in ["16", "-1", "256"] {
             assert_eq!(index(text.as_bytes()), Err(Reply::error("ERR DB index is out of range")), "{text}");
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn a_policy_that_the_cluster_did_not_take_is_one_line() {
+    fn the_error_for_a_failed_policy_change_is_one_line() {
         assert_eq!(set_answer(3, Ok(())), Reply::Ok);
         let line = "ERR could not set the policy of database 3: no majority";
         assert_eq!(set_answer(3, Err(NotDone::NothingChanged("no\nmajority".to_owned()))), Reply::error(line));

@@ -81,7 +81,7 @@ impl Options {
     }
 }
 
-/// What a RESTORE is to put down.
+/// The value that a RESTORE writes.
 struct Restored {
     held: Held,
     /// Absolute Unix milliseconds.
@@ -107,7 +107,7 @@ impl Restored {
         let claim = meter.finish()?;
         let held = held.map_err(|error| Reply::error(format!("ERR {error}")))?;
         let form = if absolute { Form::PxAt } else { Form::Px };
-        // So far ahead that it does not fit is never.
+        // An expiry that overflows counts as no expiry.
         let expiry = form.absolute_ms(amount, now_ms).filter(|_| amount > 0).and_then(|at| u64::try_from(at).ok());
         Ok(Restored { held, expiry, claim })
     }

@@ -9,7 +9,7 @@ use crate::command::step::Step;
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 
-/// `TTL key`: seconds left, rounded; -1: does not expire; -2: no such key.
+/// `TTL key`: the remaining seconds, rounded. Returns -1 if the key does not expire, and -2 if it does not exist.
 pub fn ttl(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     show(context, arguments, |at, now_ms| seconds(at.saturating_sub(now_ms)))
 }
@@ -19,7 +19,7 @@ pub fn pttl(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     show(context, arguments, |at, now_ms| at.saturating_sub(now_ms))
 }
 
-/// `EXPIRETIME key`: the Unix second at which it expires; -1: does not; -2: no such key.
+/// `EXPIRETIME key`: the expiry in Unix seconds. Returns -1 if the key does not expire, and -2 if it does not exist.
 pub fn expiretime(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     show(context, arguments, |at, _| seconds(at))
 }
@@ -60,7 +60,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_left_is_rounded_to_seconds() {
+    fn ttl_is_rounded_to_seconds() {
         let left = |object| replies(after_get(show_at(target(), |at, now_ms| seconds(at - now_ms)), object));
         assert_eq!(left(Object::default()), Reply::Integer(-2));
         assert_eq!(left(object(&[(1, Some("v"), Some(NOW_MS))])), Reply::Integer(-2));
@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn the_sibling_that_get_shows_tells_the_time() {
+    fn the_expiry_comes_from_the_sibling_that_get_returns() {
         let siblings = object(&[(1, Some("v"), Some(NOW_MS + 9_000)), (2, Some("w"), None)]);
         assert_eq!(replies(after_get(show_at(target(), |at, _| at), siblings)), Reply::Integer(-1));
     }

@@ -41,7 +41,7 @@ fn name_type(outcomes: Outcomes, now_ms: u64) -> Reply {
     told(looked_one(outcomes).map(|head| Reply::Simple(type_name(&head, now_ms))))
 }
 
-/// What TYPE calls what a key holds.
+/// The name that TYPE returns for an object.
 pub fn type_name<V: Value>(object: &Object<V>, now_ms: u64) -> &'static str {
     object.shown(now_ms).map_or("none", |shown| shown.kind().map_or("string", Kind::name))
 }

@@ -20,19 +20,19 @@ use crate::resp::reply::Reply;
 use bytes::Bytes;
 use smallvec::smallvec;
 
-/// So many members of a long collection stand for all: more than Redis keeps in a compact encoding, unless it is told to.
+/// The number of members sampled from a large collection. By default, Redis keeps fewer in a compact encoding.
 const SAMPLES: usize = 1024;
 
-/// The longest string that Redis keeps with its head in one piece, in bytes.
+/// The longest string for which Redis uses the `embstr` encoding, in bytes.
 const EMBEDDED_BYTES_MAX: usize = 44;
 
 /// What a short element adds to a listpack, in addition to its own bytes.
 const LISTPACK_ENTRY_BYTES: usize = 2;
 
-/// Below it Redis keeps one copy of each number for all keys…
+/// Redis shares one object among all keys for each integer below this.
 const SHARED_NUMBERS: i64 = 10_000;
 
-/// … which counts as referred to so often.
+/// The reference count that Redis reports for a shared object.
 const SHARED_REFERENCES: i64 = i32::MAX as i64;
 
 const NOT_LFU: &str = "ERR An LFU maxmemory policy is not selected, access frequency not tracked. Please note that when \
@@ -41,7 +41,7 @@ const NOT_LFU: &str = "ERR An LFU maxmemory policy is not selected, access frequ
 const NOT_TRACKED: &str =
     "ERR access frequency is not tracked; in Dynamis, the LFU policies evict the least recently written keys";
 
-/// `OBJECT ENCODING key`: `int`, `embstr` or `raw`; of collections what the settings say.
+/// `OBJECT ENCODING key`: `int`, `embstr` or `raw` for a string. A collection's encoding depends on the settings.
 pub fn encoding(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let config = context.server.config.load_full();
     tell(context, arguments, move |Excerpt { held, omitted }| {
@@ -78,7 +78,7 @@ pub fn help(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     done(Reply::Array(HELP.map(Reply::Simple).to_vec()))
 }
 
-/// Redis's text, but for IDLETIME.
+/// Redis's text, except for IDLETIME.
 const HELP: [&str; 15] = [
     "OBJECT <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
     "ENCODING <key>",
@@ -115,7 +115,7 @@ fn tell_by(read: Operation, what: impl FnOnce(&Excerpt) -> Reply + Send + 'stati
     Step::Ask(smallvec![read], Then::Answer(Box::new(then)))
 }
 
-/// How Redis 7.2 would hold it, if a collection has `omitted` members in addition to these.
+/// The encoding that Redis 7.2 would use, if a collection has `omitted` members in addition to these.
 pub fn encoding_of(held: &Held, omitted: usize, config: &Config) -> &'static str {
     let Collection { kind, members } = match held {
         Held::Nothing => return "none",
@@ -163,7 +163,7 @@ fn fits_listpack(elements: &[Member], omitted: usize, config: &Config) -> bool {
     }
 }
 
-/// How Redis would hold a string.
+/// The encoding that Redis would use for a string.
 pub fn encoding_of_string(value: &[u8]) -> &'static str {
     match value.len() {
         _ if parse_integer(value).is_some() => "int",
@@ -180,7 +180,7 @@ mod tests {
     use crate::dynamo::message::operation::OperationKind;
 
     #[test]
-    fn encodings_are_those_of_redis() {
+    fn string_encodings_match_redis() {
         for (value, encoding) in [
             ("0", "int"),
             ("-9223372036854775808", "int"),

@@ -37,7 +37,8 @@ pub fn renamenx(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     within(context, arguments, Transfer { moves: true, replaces: false, answers })
 }
 
-/// `COPY source destination [DB index] [REPLACE]`: 1, or 0 when there is nothing to copy or something in the way.
+/// `COPY source destination [DB index] [REPLACE]`: 1, or 0 if the source is missing, or if the destination exists and
+/// `REPLACE` is not given.
 pub fn copy(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     or_reply(CopyOptions::read(&arguments[3..], context.session.database).and_then(|options| {
         let transfer = Transfer { moves: false, replaces: options.replaces, answers: Answers::count() };
@@ -45,7 +46,7 @@ pub fn copy(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     }))
 }
 
-/// `MOVE key index`: 1, or 0 when there is nothing to move or something in the way.
+/// `MOVE key index`: 1, or 0 if the source is missing or the destination exists.
 pub fn move_to(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     or_reply(database(&arguments[2]).and_then(|database| {
         let transfer = Transfer { moves: true, replaces: false, answers: Answers::count() };
@@ -53,7 +54,7 @@ pub fn move_to(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     }))
 }
 
-/// RENAME and RENAMENX. A key that is given its own name is only looked for.
+/// RENAME and RENAMENX. Renaming a key to itself only checks that it exists.
 fn within(context: &mut CommandContext, arguments: &[Bytes], transfer: Transfer) -> Step {
     or_reply(Target::named(context, &arguments[1]).and_then(|from| {
         let to = Target::named(context, &arguments[2])?;
@@ -84,22 +85,22 @@ impl CopyOptions {
     }
 }
 
-/// What a command of this kind does.
+/// The behaviour of one of these commands.
 #[derive(Clone, Debug)]
 struct Transfer {
-    /// Whether the old key goes.
+    /// Whether the old key is deleted.
     moves: bool,
     /// Whether a value under the new key is replaced; otherwise the answer is 0.
     replaces: bool,
     answers: Answers,
 }
 
-/// What it answers.
+/// A command's replies.
 #[derive(Clone, Debug)]
 struct Answers {
-    /// To a key without a value.
+    /// The reply if the source is missing.
     missing: Reply,
-    /// When it is done.
+    /// The reply on success.
     done: Reply,
 }
 
@@ -110,7 +111,7 @@ impl Answers {
 }
 
 impl Transfer {
-    /// From the session's database to another.
+    /// Transfers a key from the session's database to `database`.
     fn across(self, context: &mut CommandContext, from: &Bytes, to: &Bytes, database: u8) -> Result<Step, Reply> {
         let (from, to) = (Target::named(context, from)?, Target::in_database(context, database, to)?);
         if from.key() == to.key() {
@@ -150,7 +151,7 @@ impl Transfer {
     }
 }
 
-/// What is to be carried.
+/// The value that is copied.
 enum Carried {
     /// Values, each with its expiry: the oldest, and the others in the order of their dots.
     Strings { oldest: (Bytes, Option<u64>), others: Vec<(Bytes, Option<u64>)> },
@@ -159,7 +160,7 @@ enum Carried {
 }
 
 impl Carried {
-    /// What a key holds; `None`: no live value.
+    /// Extracts a key's live value, if it has one.
     fn of(object: &Object, now_ms: u64) -> Option<Carried> {
         if let Some(kind) = object.shown(now_ms)?.kind() {
             let members = object.all_members(kind, now_ms);
@@ -180,7 +181,7 @@ struct Way {
 }
 
 impl Way {
-    /// What deletes the old key if it is as it was read; `None` if it is to stay.
+    /// The operation that deletes the old key unless it has changed since the read; `None` if the key is only copied.
     fn removal(&self, old: Object, now_ms: u64) -> Option<OperationKind> {
         self.moves.then(|| {
             if old.has_members() && old.encoded_bytes() >= paged_bytes_min() {
@@ -191,7 +192,7 @@ impl Way {
         })
     }
 
-    /// Writes the oldest value in place of the new key's values, then the others beside it.
+    /// Replaces the new key's values with the oldest value, and then adds the others as siblings.
     fn carry(self, carried: Carried, removal: Option<OperationKind>) -> Step {
         let (oldest, others) = match carried {
             Carried::Strings { oldest, others } => (oldest, others),
@@ -210,7 +211,7 @@ impl Way {
         Step::Ask(smallvec![first], Then::With(Box::new(then)))
     }
 
-    /// Puts a collection in the place of what the new key holds.
+    /// Replaces the new key's value with a collection.
     fn carry_whole(self, collection: Collection, expiry: Option<u64>, removal: Option<OperationKind>) -> Step {
         let whole = self.to.clone().operation(put_held(Held::Collection(collection), expiry, !self.replaces));
         let then = move |mut outcomes: Outcomes, _| match outcomes.pop() {
@@ -232,7 +233,7 @@ impl Way {
         Step::Ask(others, Then::With(Box::new(then)))
     }
 
-    /// What is answered when nothing was carried.
+    /// The reply if the first write to the new key has failed.
     fn not_carried(&self, reply: Reply) -> Reply {
         match &reply {
             Reply::Error(line) if failure::is_in_doubt(line) => {
@@ -242,7 +243,7 @@ impl Way {
         }
     }
 
-    /// Deletes the old key, if it is as it was read.
+    /// Deletes the old key, unless it has changed since the read.
     fn clear(self, removal: Option<OperationKind>) -> Step {
         let Some(removal) = removal else { return Step::Reply(self.done) };
         let delete = self.from.clone().operation(removal);

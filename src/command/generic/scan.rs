@@ -33,19 +33,19 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use std::sync::Arc;
 
-/// One SCAN looks at so many keys at least, if there are so many that are dead.
+/// The lowest limit on the keys that one SCAN examines, which matters if most of them are deleted or expired.
 const LOOKED_MIN: usize = 1_000;
 
-/// Doubling its width, a walk through nothing takes 15 steps for the most partitions there may be.
+/// Each step doubles its width, so an empty database with the maximum number of partitions takes 15 steps.
 const STEPS_MAX: usize = 16;
 
-/// So many keys are asked for their types at a time.
+/// The number of keys whose types are read in one batch.
 const LOOKS_AT_ONCE: usize = 1_000;
 
-/// Bytes of names after which a SCAN ends.
+/// A SCAN call ends once its key names reach this size.
 const REPLY_BYTES: usize = 8 << 20;
 
-/// The slots that a connection's commands about all keys cover.
+/// The slots that a connection's keyspace-wide commands cover.
 pub fn cover(context: &CommandContext) -> SlotRanges {
     match context.session.port_kind {
         PortKind::Plain => SlotRanges::all(),
@@ -53,8 +53,8 @@ pub fn cover(context: &CommandContext) -> SlotRanges {
     }
 }
 
-/// As [`cover`]; on the cluster view moreover what was handed back while this SCAN may have been under way: whoever began it
-/// does not ask the node that came back. Those keys may be told twice.
+/// Like [`cover`]. In the cluster view it adds the slots that may have been handed back during this SCAN, because the
+/// client will not ask the node that has returned. Their keys may be returned twice.
 fn cover_of_scan(context: &CommandContext) -> SlotRanges {
     let cover = cover(context);
     match context.session.port_kind {
@@ -104,7 +104,7 @@ pub fn scan(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     }))
 }
 
-/// Keys of one type.
+/// A filter for keys of one type.
 struct OfType {
     coordinator: Arc<Coordinator>,
     acks: Arc<AckLog>,
@@ -114,7 +114,7 @@ struct OfType {
 }
 
 impl OfType {
-    /// Those that are of the type, which is looked up: no list of keys says it.
+    /// Keeps the keys of this type. Key listings do not include types, so each key is probed.
     async fn among(&self, keys: Vec<Reply>) -> Result<Vec<Reply>, Failure> {
         let mut found = Vec::new();
         let mut rest = keys.into_iter().peekable();
@@ -145,7 +145,7 @@ impl OfType {
     }
 }
 
-/// Walks on from a cursor until there is enough to tell: where to go on, and the keys.
+/// Scans from a cursor until there is enough for a reply. Returns the next cursor and the keys.
 async fn go_on(mut walk: Scan, from: Cursor, options: &Options) -> Result<(u64, Vec<Reply>), Failure> {
     let looked_max = options.count.saturating_mul(10).max(LOOKED_MIN);
     let (mut keys, mut live, mut looked, mut bytes, mut step) = (Vec::new(), 0, 0, 0, 0);
@@ -166,14 +166,14 @@ async fn go_on(mut walk: Scan, from: Cursor, options: &Options) -> Result<(u64, 
             (Err(failed), None) => return Err(failed),
         }
         let enough = live >= options.count || looked >= looked_max || bytes >= REPLY_BYTES || step >= STEPS_MAX;
-        // Keys that no cursor can part are told together.
+        // Keys that no cursor can separate are returned together.
         if let Some(next) = next(&walk).filter(|_| enough || walk.is_over()) {
             return Ok(ended_at(next, keys));
         }
     }
 }
 
-/// What is told when a SCAN is to go on there: keys with their tokens, but for those that it will tell then.
+/// The cursor and keys of a reply that ends at `next`. It omits the keys that the next call will return.
 fn ended_at(next: Next, keys: Vec<(u64, Bytes)>) -> (u64, Vec<Reply>) {
     let is_now = |token: u64| next.token.is_none_or(|until| token < until);
     (next.number, keys.into_iter().filter(|(token, _)| is_now(*token)).map(|(_, key)| Reply::Bulk(key)).collect())
@@ -183,7 +183,7 @@ fn told(cursor: u64, keys: Vec<Reply>) -> Reply {
     Reply::Array(vec![Reply::text(cursor.to_string()), Reply::Array(keys)])
 }
 
-/// What was found, or why nothing was.
+/// Converts the result of a read into a reply or an error.
 fn answer<T>(found: Result<T, Failure>, reply: impl FnOnce(T) -> Reply) -> Reply {
     found.map_or_else(failure::reply_to_read, reply)
 }
@@ -230,7 +230,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_behind_the_cursor_are_left_for_the_next_call() {
+    fn keys_after_the_cursor_are_left_for_the_next_call() {
         let keys = || [3, 5, 5, 8].map(|token| (token, Bytes::from(token.to_string()))).to_vec();
         let told = |token| ended_at(Next { number: 9, token }, keys()).1;
         assert_eq!(told(Some(5)), [Reply::text("3")]);

@@ -40,7 +40,7 @@ fn publish(coordinator: &Coordinator, acks: Option<&AckLog>, wanted: KeyspaceEve
     let (name, key) = (Bytes::from_static(event.name.as_bytes()), Bytes::copy_from_slice(event.key.user_key()));
     let send = |channel: Vec<u8>, message: &Bytes| {
         let published = Published { shard: false, channel: channel.into(), message: message.clone() };
-        // It is on its way; nobody asks who received it.
+        // The message is sent regardless, and the number of receivers is not needed.
         drop(coordinator.publish_after_commit(acks, published));
     };
     if wanted.has(b'K') {
@@ -69,9 +69,9 @@ pub fn tell_evicted(server: &Server, key: &StorageKey) {
 /// The commands of a batch whose events are to be published.
 pub struct Watching {
     wanted: KeyspaceEvents,
-    /// Those that are under way, by their numbers in the batch.
+    /// The traces of the running commands, by their numbers in the batch.
     traces: BTreeMap<usize, Arc<Mutex<Trace>>>,
-    /// The events of those that were answered before others that began earlier.
+    /// The events of finished commands that are waiting for an earlier command.
     waiting: BTreeMap<usize, Vec<Event>>,
 }
 
@@ -82,7 +82,7 @@ impl Watching {
         wanted.is_on().then(|| Watching { wanted, traces: BTreeMap::new(), waiting: BTreeMap::new() })
     }
 
-    /// Listens to a command that begins, or begins again. `database`: where it runs.
+    /// Traces a command that starts or restarts in `database`.
     pub fn listen(&mut self, (number, entry): (usize, &Entry), arguments: &[Bytes], database: u8, step: Step) -> Step {
         let writes = entry.command.is(flag::WRITE);
         let reads = entry.command.is(flag::READONLY) && self.wanted.has(b'm');
@@ -101,7 +101,7 @@ impl Watching {
         step
     }
 
-    /// A command is answered. Gives the events that may be published now: all commands before theirs are answered.
+    /// Records a command's reply. Returns the events that no longer wait for an earlier command.
     pub fn answered(&mut self, number: usize, entry: Option<&Entry>, arguments: &[Bytes], reply: &Reply) -> Vec<Event> {
         let Some(trace) = self.traces.remove(&number) else { return Vec::new() };
         let events = entry.map(|entry| rules::events(entry, arguments, reply, &trace.lock())).unwrap_or_default();
@@ -113,7 +113,7 @@ impl Watching {
         std::mem::replace(&mut self.waiting, still).into_values().flatten().collect()
     }
 
-    /// The client is gone: what is left to be published of what was done.
+    /// Takes the unpublished events of the finished commands, after the client has disconnected.
     pub fn rest(&mut self) -> Vec<Event> {
         std::mem::take(&mut self.waiting).into_values().flatten().collect()
     }
@@ -124,7 +124,7 @@ impl Watching {
     }
 }
 
-/// A SORT by keys that follow from others: what it stored is known by its answer.
+/// Traces a SORT with key patterns. Only its reply shows what it has stored.
 fn sorted(waiting: Waiting, arguments: &[Bytes], database: u8, trace: &Arc<Mutex<Trace>>) -> Step {
     let store = arguments
         .iter()

@@ -47,12 +47,12 @@ mod many;
 mod popping;
 mod stream;
 
-/// Runs any of them.
+/// The handler of all collection commands.
 pub fn run(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     or_reply(begin(context, arguments))
 }
 
-/// What a request of one key comes to, by what that key holds.
+/// Evaluates a single-key request on the selected members of its key.
 pub fn evaluate_request(request: &Request, selection: &Selection, now_ms: u64) -> Evaluation {
     let effect = match request.query {
         Query::Command => evaluate_command(request, selection, now_ms),
@@ -73,7 +73,7 @@ fn encode(request: &Request, effect: Result<Effect, Reply>) -> Evaluation {
         Err(Reply::Error(line)) => return Evaluation { told: Err(line), writes: Vec::new() },
         Err(reply) => (reply, Vec::new()),
     };
-    // A reply shares its values, however often it names them; encoding copies each.
+    // A reply shares a value that it repeats, but encoding copies every occurrence.
     match request.allowance.claim(reply.bytes()) {
         Ok(claim) => Evaluation {
             told: Ok(claim.cover(reply.encoded(protocol(request)))),
@@ -123,7 +123,7 @@ pub fn tell(request: &Request, elements: &[&[u8]]) -> Option<Bytes> {
     entry.command.in_place?(request, elements, protocol(request))
 }
 
-/// What a request with these words has to see of its key.
+/// The members that a command with these arguments needs from its key.
 pub fn needs(arguments: &[Bytes]) -> AccessPattern {
     match find(arguments) {
         Found::Command(entry)
@@ -143,7 +143,7 @@ fn evaluated(arguments: &[Bytes]) -> Option<(&'static Entry, Evaluate)> {
     }
 }
 
-/// A command as it travels.
+/// Builds the request in which a command is sent to a home node.
 pub fn request(entry: &Entry, arguments: &[Bytes], needs: AccessPattern, protocol: Protocol) -> Request {
     Request {
         resp3: protocol == Protocol::Resp3,
@@ -154,7 +154,7 @@ pub fn request(entry: &Entry, arguments: &[Bytes], needs: AccessPattern, protoco
     }
 }
 
-/// Whether a command, whatever its words, is judged and carried out where the key lies that its second word names.
+/// Whether a command always runs as an edit of the key in `arguments[1]`, whatever its other arguments are.
 pub fn edits_one_key(entry: &Entry) -> bool {
     let Command { keys, .. } = entry.command;
     entry.command.is(flag::WRITE)
@@ -185,12 +185,13 @@ fn begin(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Repl
             }
             Ok(Step::Ask(smallvec![operation], Then::Plain(answer)))
         }
-        // Whoever asks in one transaction how many there are now is told another number than anybody else who adds one.
+        // The read joins the transaction's edit, so that clients that each add a member and then count get different
+        // numbers.
         (false, [place]) if !context.may_wait && further_keys.is_none() && has_changed(context, &arguments[*place]) => {
             let operation = context.operation(&arguments[*place], Edit::kind(Work::Run(vec![request])))?;
             Ok(Step::Ask(smallvec![operation], Then::Plain(answer)))
         }
-        // An element that goes from one end of a list to the other.
+        // The element moves within one list.
         (true, [from, to]) if command.multi_key == MultiKey::MovesElement && arguments[*from] == arguments[*to] => {
             let operation = context.operation(&arguments[*from], Edit::kind(Work::Run(vec![request])))?;
             Ok(Step::Ask(smallvec![operation], Then::Plain(answer)))
@@ -243,14 +244,14 @@ fn without_repeats<'a>(
     own.iter().chain(sources.iter().filter(move |place| seen.insert(&arguments[**place])))
 }
 
-/// Whether the EXEC being run has changed this key last.
+/// Whether this is the key that the running EXEC has changed most recently.
 fn has_changed(context: &CommandContext, key: &[u8]) -> bool {
     let changed = context.session.changed.as_ref();
     changed.is_some_and(|changed| changed.user_key() == key && changed.database() == context.session.stored())
 }
 
-/// The keys that follow from what others hold. No round can hold them for their command, so it runs when all before it are
-/// answered, and nothing meanwhile.
+/// Reads the keys whose names depend on the contents of other keys. The scheduler cannot reserve them, so their command
+/// runs alone, after all earlier ones have been answered.
 struct Others {
     further: FurtherKeys,
     database: u8,
@@ -259,7 +260,7 @@ struct Others {
 }
 
 impl Others {
-    /// Reads all that the command needs, then does what it has decided on.
+    /// Reads everything that the command needs, evaluates it, and applies its writes.
     async fn run(self, many: Many, coordinator: &Arc<Coordinator>, acks: &AckLog) -> Result<Reply, Reply> {
         let allowance = &Allowance::immediate(self.read_budget.clone());
         let (mut held, mut meter) = (Vec::new(), allowance.meter());
@@ -300,7 +301,7 @@ impl Others {
     }
 }
 
-/// Adds what was read.
+/// Appends the values that were read to `held`.
 fn read_into(held: &mut Vec<Held>, outcomes: Vec<Outcome>, now_ms: u64, meter: &mut Meter) -> Result<(), Reply> {
     meter.add(outcomes.len() * size_of::<Held>())?;
     for outcome in outcomes {
@@ -310,7 +311,7 @@ fn read_into(held: &mut Vec<Held>, outcomes: Vec<Outcome>, now_ms: u64, meter: &
 }
 
 impl Many {
-    /// Whether it may be judged where its only key lies.
+    /// Whether the command may be evaluated on a node that stores its only key.
     fn asks(&self, coordinator: &Coordinator) -> bool {
         self.targets.iter().all(|target| match self.request.needs {
             AccessPattern::All => false,
@@ -319,7 +320,8 @@ impl Many {
         })
     }
 
-    /// Has it judged where its only key is read, if that can be done; else judges it by what was read.
+    /// Evaluates the command on the node that reads its only key. If that node returns the value instead, evaluates it
+    /// here.
     fn ask(self) -> Step {
         let kind = || OperationKind::Ask(Box::new(self.request.clone()));
         let operations = self.targets.iter().map(|target| target.clone().operation(kind())).collect();

@@ -63,13 +63,13 @@ use std::collections::hash_map::Entry;
 use std::num::NonZeroU32;
 use std::ops::Range;
 
-/// How often one command begins before it gives up.
+/// The maximum number of attempts for one command.
 pub const ATTEMPTS_MAX: u16 = 1000;
 
-/// What a command that raced [`ATTEMPTS_MAX`] times answers.
+/// The error for a command that has raced [`ATTEMPTS_MAX`] times.
 pub const RACED_OUT: &str = "ERR key changed too often while this command ran; nothing was changed";
 
-/// A command that began.
+/// A command that has started.
 pub struct Begun {
     /// What it does first.
     pub step: Step,
@@ -77,21 +77,21 @@ pub struct Begun {
     pub reads_only: bool,
 }
 
-/// Who begins commands and runs operations.
+/// The batch as the scheduler sees it: it starts commands and runs their operations.
 pub trait Host {
     /// How many commands the batch has.
     fn count(&self) -> usize;
 
-    /// Begins a command, for the first time in order, or again after a race.
+    /// Starts a command. First attempts come in request order, and `again` marks a restart.
     fn begin(&mut self, number: usize, again: bool) -> Begun;
 
-    /// Whether neither this command nor any after it is to begin (the connection closes).
+    /// Whether the connection is closing, so that neither this command nor a later one may start.
     fn is_closing(&self, next: usize) -> bool;
 
     /// Whether a command must not begin yet (CLIENT PAUSE, or large replies that are to be written first).
     fn is_held(&self, next: usize) -> bool;
 
-    /// Whether what a command does or answers depends on more than the connection and keys that it names.
+    /// Whether a command's effect or reply depends on more than its connection and the keys that it names.
     fn looks_around(&self, next: usize) -> bool;
     /// Whether other clients wait for this command's write, as for a push to a queue.
     fn is_signal(&self, number: usize) -> bool;
@@ -106,23 +106,23 @@ pub trait Host {
     /// Ends or starts that transaction. Afterwards there is no boundary before the command, unless it may not begin.
     fn cross_boundary(&mut self, next: usize) -> impl Future<Output = ()> + Send;
 
-    /// Takes a command's answer. Called once for each command that began.
+    /// Receives a command's reply. It is called once for each command that has started.
     fn answer(&mut self, number: usize, reply: Reply);
 
-    /// Runs operations; those on one key in order.
+    /// Runs operations. Those on the same key run in order.
     fn run(&mut self, operations: Vec<Operation>) -> impl Future<Output = Vec<Outcome>> + Send;
 
-    /// What a command's operations came to, before it goes on.
+    /// Reports the outcomes of a command's operations before the command continues.
     fn came(&mut self, number: usize, outcomes: &Outcomes, now_ms: u64);
 
-    /// Waits for a [`Step::Wait`], or until the client is gone (then nothing is to be answered).
+    /// Waits for a [`Step::Wait`]. Returns `None` if the client disconnects first.
     fn wait(&mut self, waiting: Waiting) -> impl Future<Output = Option<Reply>> + Send;
 
-    /// The wall clock in Unix milliseconds, by which commands that begin from now on go.
+    /// Reads the wall clock in Unix milliseconds. Commands that start later use this reading.
     fn now_ms(&mut self) -> u64;
 }
 
-/// What nothing may pass.
+/// A step that later commands may not overtake.
 enum Barrier {
     /// A [`Step::Wait`].
     Wait(Waiting),
@@ -130,10 +130,10 @@ enum Barrier {
     Start(Box<dyn FnOnce() -> Waiting + Send>),
 }
 
-/// What began and is not answered yet.
+/// The [`Step::Start`] commands whose replies are pending.
 type Started = Vec<(usize, Waiting)>;
 
-/// A key's place: its token, and its stored database. Two keys that share one only wait for each other.
+/// Identifies a key by its token and stored database. A collision only makes two keys wait for each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Place(Token, u8);
 
@@ -150,7 +150,8 @@ type Declared = SmallVec<[Place; 1]>;
 struct Task {
     number: usize,
     operations: Operations,
-    /// What it holds until it is answered; empty when this step is its only one, and holds its own keys.
+    /// The keys that it holds until it replies. This is empty for a single-step command, which holds the keys of its
+    /// operations.
     declared: Declared,
     then: Then,
     access: Access,
@@ -159,24 +160,24 @@ struct Task {
     attempts: u16,
 }
 
-/// How a step goes with others on its keys.
+/// Whether a step can share a round with other steps on the same keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Access {
-    /// The command only reads, or is surely answered after it: whatever comes after it may go with it.
+    /// The command only reads, or is certain to reply after this step, so later commands may share its round.
     SurelyDone,
-    /// It only adds to a number: others that do may go with it.
+    /// It is an increment, which may share its round with other increments.
     Adds,
-    /// It is judged where its only key is kept: others that are may go with it.
+    /// It is a single-key edit, which may share its round with other edits.
     Edits,
     /// It is an update, which may share its round with other updates.
     Updates,
-    /// Nothing on its keys may go with it.
+    /// No other step on its keys may share its round.
     Alone,
 }
 
 /// Where a task's outcomes are among those of its round.
 enum Share {
-    /// Those of these operations.
+    /// The outcomes of this range of operations.
     Own(Range<usize>),
     /// Some amounts, or requests, of an operation that several tasks share.
     Amounts { operation: usize, amounts: Range<usize> },
@@ -185,11 +186,11 @@ enum Share {
 /// How the rounds of a batch ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ended {
-    /// Every command is answered, or was not to begin.
+    /// Every command that was allowed to start has its reply.
     Done,
     /// The client went away.
     Gone,
-    /// This command is held up; all before it are answered, and it has not begun.
+    /// This command is blocked and has not started. All earlier commands have their replies.
     Held(usize),
 }
 
@@ -232,7 +233,7 @@ pub async fn run<H: Host + Send>(host: &mut H) -> Ended {
     if held { Ended::Held(next) } else { Ended::Done }
 }
 
-/// Waits at a barrier, or starts what stands there. False: the client went away meanwhile.
+/// Waits for a barrier's reply, or only starts it. Returns false if the client has disconnected.
 async fn pass<H: Host + Send>(host: &mut H, number: usize, barrier: Barrier, started: &mut Started) -> bool {
     match barrier {
         Barrier::Wait(waiting) => return answer_later(host, number, waiting).await,
@@ -241,7 +242,7 @@ async fn pass<H: Host + Send>(host: &mut H, number: usize, barrier: Barrier, sta
     true
 }
 
-/// Answers a command when its reply has come. False: the client went away meanwhile.
+/// Waits for a command's reply and passes it to the host. Returns false if the client has disconnected.
 async fn answer_later<H: Host + Send>(host: &mut H, number: usize, waiting: Waiting) -> bool {
     let reply = host.wait(waiting).await;
     let is_here = reply.is_some();
@@ -249,7 +250,8 @@ async fn answer_later<H: Host + Send>(host: &mut H, number: usize, waiting: Wait
     is_here
 }
 
-/// Answers a step, or keeps it as a task; gives back what nothing may pass. `declared`: by an earlier step.
+/// Handles a step: passes a reply to the host, queues operations as a task, or returns a barrier. `declared` holds the
+/// keys of an earlier step.
 fn take<H: Host>(
     host: &mut H,
     tasks: &mut Vec<Task>,
@@ -309,7 +311,7 @@ fn covers(declared: &Declared, operations: &Operations) -> bool {
     operations.iter().all(|operation| declared.contains(&Place::of(operation)))
 }
 
-/// Whether an operation writes whatever is there, so that it cannot race and nothing follows from what it finds.
+/// Whether an operation is a blind write, which cannot race and does not depend on the key's state.
 fn writes_blindly(operation: &Operation) -> bool {
     matches!(&operation.kind, OperationKind::Put(put) if !put.basis.may_race())
 }
@@ -343,7 +345,8 @@ async fn finish<H: Host + Send>(host: &mut H, mut tasks: Vec<Task>, started: &mu
     true
 }
 
-/// The operations of a round, and which of their outcomes are whose. What several tasks add to one key is one operation.
+/// Collects the operations of a round, and each task's share of the outcomes. Increments, edits or updates of one key
+/// become one operation.
 fn gather(going: &mut [Task]) -> (Vec<Operation>, Vec<Share>) {
     let mut operations: Vec<Operation> = Vec::with_capacity(going.len());
     let mut shares = Vec::with_capacity(going.len());
@@ -372,12 +375,12 @@ fn gather(going: &mut [Task]) -> (Vec<Operation>, Vec<Share>) {
     (operations, shares)
 }
 
-/// Takes an outcome that nobody else will look at.
+/// Moves out an outcome that no other task needs.
 fn take_outcome(outcome: &mut Outcome) -> Outcome {
     std::mem::replace(outcome, Outcome::Raced)
 }
 
-/// Goes on with a task whose operations ran.
+/// Continues a task whose operations have run.
 fn advance<H: Host>(
     host: &mut H,
     tasks: &mut Vec<Task>,
@@ -387,7 +390,7 @@ fn advance<H: Host>(
 ) -> Option<(usize, Barrier)> {
     let begins_again = !matches!(task.then, Then::Committed(_));
     if begins_again && outcomes.iter().any(|outcome| matches!(outcome, Outcome::Deferred)) {
-        // Nothing was in its way but what else the client asked for.
+        // The command only lacked memory, so this does not count as an attempt.
         let begun = host.begin(task.number, true);
         return take(host, tasks, task.number, begun, task.declared, task.attempts);
     }
@@ -410,7 +413,7 @@ fn advance<H: Host>(
     take(host, tasks, task.number, begun, task.declared, attempts)
 }
 
-/// The outcomes of a command that cannot begin again: what was left out has failed.
+/// Turns deferred reads into failures, for a command that cannot restart.
 fn without_deferred(mut outcomes: Outcomes) -> Outcomes {
     let left_out = outcomes.iter_mut().filter(|outcome| matches!(outcome, Outcome::Deferred));
     left_out.for_each(|outcome| *outcome = Outcome::Failed(Failure::NoMemory));
@@ -434,7 +437,8 @@ fn part(tasks: Vec<Task>, can_join: impl Fn() -> bool) -> (Vec<Task>, Vec<Task>)
     (going, staying)
 }
 
-/// Whether no task can wait for another, whatever their keys: no number of writes, nor of reads behind them, does; nor do edits among themselves.
+/// Whether the tasks can share a round whatever their keys are. That holds for blind writes followed by reads, for
+/// edits alone, and for updates alone.
 fn go_together(tasks: &[Task]) -> bool {
     let mut has_read = false;
     tasks.len() == 1
@@ -472,19 +476,19 @@ fn waiting(tasks: &[Task], is_joined: bool) -> Vec<bool> {
     waits
 }
 
-/// Whom a task that comes before keeps from a key.
+/// Which later tasks an earlier task excludes from a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LockMode {
-    /// Who writes it: it is being read.
+    /// Writers, because the key is being read.
     Writers,
     /// All tasks except those that can be combined with it.
     AllBut(Access),
-    /// Everybody.
+    /// All tasks.
     All,
 }
 
 impl LockMode {
-    /// What a task, which waits or not, holds of its keys.
+    /// The lock that a task holds on its keys.
     fn by(task: &Task, is_waiting: bool) -> Option<LockMode> {
         match task.access {
             _ if is_waiting => Some(LockMode::All),
@@ -494,7 +498,7 @@ impl LockMode {
         }
     }
 
-    /// Keeps others from a key, as those before do.
+    /// Adds this lock to those that earlier tasks hold on a key.
     fn lay(self, locks: &mut HashMap<Place, LockMode>, place: Place) {
         match locks.entry(place) {
             Entry::Vacant(free) => drop(free.insert(self)),

@@ -11,21 +11,21 @@ use crate::coordinator::request::waits::Waits;
 use smallvec::SmallVec;
 use tokio::time::Instant;
 
-/// A moment of a batch: so many readings came before it.
+/// A point in a batch, identified by the number of clock readings before it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Reading(u32);
 
-/// The readings.
+/// The clock readings of a batch.
 #[derive(Debug)]
 pub struct Timings {
     started: Instant,
     readings_us: SmallVec<[u64; 8]>,
-    /// What rounds waited for, each with how many readings there were when it had ended.
+    /// The waits of each round, with the number of readings at its end.
     waits: SmallVec<[(u32, Waits); 1]>,
 }
 
 impl Timings {
-    /// The batch begins.
+    /// Starts timing a batch.
     pub fn start() -> Timings {
         Timings { started: Instant::now(), readings_us: SmallVec::new(), waits: SmallVec::new() }
     }
@@ -35,35 +35,35 @@ impl Timings {
         self.started
     }
 
-    /// Reads the clock; gives the microseconds since the start.
+    /// Reads the clock, and returns the microseconds since the start.
     pub fn read(&mut self) -> u64 {
         self.note(Instant::now())
     }
 
-    /// Somebody has read the clock just now; gives the microseconds since the start.
+    /// Records a reading that the caller has just taken, and returns the microseconds since the start.
     pub fn note(&mut self, now: Instant) -> u64 {
         let us = now.duration_since(self.started).as_micros() as u64;
         self.readings_us.push(us);
         us
     }
 
-    /// A round has ended at the last reading, which waited for this.
+    /// Records the waits of the round that ended at the last reading.
     pub fn note_waits(&mut self, waits: Waits) {
         self.waits.push((self.now().0, waits));
     }
 
-    /// What was waited for in all rounds from one moment to a later one.
+    /// The total waits of the rounds between two points.
     pub fn waits_between(&self, began: Reading, answered: Reading) -> Waits {
         let rounds = self.waits.iter().filter(|(ended, _)| began.0 < *ended && *ended <= answered.0);
         rounds.fold(Waits::default(), |all, (_, waits)| all.and(*waits))
     }
 
-    /// What happens now.
+    /// The current point in the batch.
     pub fn now(&self) -> Reading {
         Reading(self.readings_us.len() as u32)
     }
 
-    /// Microseconds from one moment to a later one, once the clock has been read after it.
+    /// The microseconds between two points. Read the clock after the later point before calling this.
     pub fn between_us(&self, began: Reading, answered: Reading) -> u64 {
         let before = began.0.checked_sub(1).and_then(|at| self.readings_us.get(at as usize)).copied().unwrap_or(0);
         let after = self.readings_us.get(answered.0 as usize).or(self.readings_us.last()).copied().unwrap_or(0);
@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_command_has_the_time_of_the_readings_around_it() {
+    fn a_command_is_timed_by_the_readings_around_it() {
         let readings_us = SmallVec::from_slice(&[10, 110, 120, 500]);
         let timings = Timings { started: Instant::now(), readings_us, waits: SmallVec::new() };
         let at = Reading;
@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_waited_for_what_the_rounds_did_that_it_was_in() {
+    fn a_command_gets_the_waits_of_its_own_rounds() {
         let mut timings = Timings::start();
         let round = |timings: &mut Timings, peers_us| {
             let began = timings.now();

@@ -34,14 +34,14 @@ pub fn bitcount(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     or_reply(Target::named(context, &arguments[1]).map(|target| bitcount_at(target, arguments[2..].to_vec())))
 }
 
-/// `BITPOS key bit [start [end [BYTE|BIT]]]`: where the first such bit is; -1: nowhere. Without an end the row goes on
-/// in the dark, so a clear bit is always found.
+/// `BITPOS key bit [start [end [BYTE|BIT]]]`: the position of the first such bit, or -1. Without `end`, the string
+/// counts as padded with zeros, so a clear bit is always found.
 pub fn bitpos(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     or_reply(Target::named(context, &arguments[1]).and_then(|target| bitpos_at(target, arguments)))
 }
 
-/// `BITOP AND|OR|XOR|NOT destkey key [key …]`: the length of the result, which replaces `destkey`; without any bytes,
-/// `destkey` is deleted.
+/// `BITOP AND|OR|XOR|NOT destkey key [key …]`: the length of the result, which replaces `destkey`. An empty result
+/// deletes `destkey`.
 pub fn bitop(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     or_reply(Join::named(arguments).and_then(|join| {
         let targets: Result<Vec<Target>, Reply> =
@@ -80,7 +80,7 @@ fn bitcount_at(target: Target, arguments: Vec<Bytes>) -> Step {
             [] => Some(0..value.len() as u64 * 8),
             [start, end, unit @ ..] if unit.len() <= 1 => {
                 let (start, end) = (integer(start)?, integer(end)?);
-                // Redis looks at the unit only after it has seen that the range may hold something.
+                // Redis parses the unit only after its check for an empty range.
                 let is_empty = start < 0 && end < 0 && start > end;
                 let in_bits = !is_empty && unit.first().map_or(Ok(false), |unit| counts_bits(unit))?;
                 bits_of(start, end, in_bits, value.len()).filter(|_| !is_empty)
@@ -113,7 +113,8 @@ fn bitpos_at(target: Target, arguments: &[Bytes]) -> Result<Step, Reply> {
             }
             _ => return Err(syntax_error()),
         };
-        // Beyond the last byte all is clear; a range without an end reaches there, if it begins in the value at all.
+        // All bits after the last byte are clear. A range without an end includes them, provided that it starts within
+        // the value.
         let beyond = (!wanted && arguments.len() < 2).then_some(value.len() as u64 * 8);
         let found = searched.and_then(|bits| bitmap::first(&value, bits, wanted).or(beyond));
         Ok(Step::Reply(Reply::Integer(found.map_or(-1, |at| at as i64))))
@@ -136,7 +137,7 @@ fn bitop_at(join: Join, targets: Vec<Target>) -> Step {
     Step::Ask(reads, Then::With(Box::new(then)))
 }
 
-/// Writes a result where `there` is; nothing is kept as nothing.
+/// Stores the result in the destination, whose current value is `there`. An empty result deletes it.
 fn keep(writer: Target, there: Object, result: Vec<u8>, now_ms: u64) -> Step {
     let reply = Reply::Integer(result.len() as i64);
     if !result.is_empty() {

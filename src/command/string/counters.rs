@@ -20,22 +20,22 @@ use crate::resp::reply::Reply;
 use bytes::Bytes;
 use smallvec::smallvec;
 
-/// `INCR key`: the number after it.
+/// `INCR key`: returns the new value.
 pub fn incr(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     add(context, &arguments[1], 1)
 }
 
-/// `DECR key`: the number after it.
+/// `DECR key`: returns the new value.
 pub fn decr(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     add(context, &arguments[1], -1)
 }
 
-/// `INCRBY key increment`: the number after it.
+/// `INCRBY key increment`: returns the new value.
 pub fn incrby(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     or_reply(integer(&arguments[2]).map(|amount| add(context, &arguments[1], amount)))
 }
 
-/// `DECRBY key decrement`: the number after it.
+/// `DECRBY key decrement`: returns the new value.
 pub fn decrby(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     or_reply(decrement(&arguments[2]).map(|amount| add(context, &arguments[1], amount)))
 }
@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn the_number_after_it_is_answered() {
+    fn an_increment_returns_the_new_value_or_its_error() {
         assert_eq!(told(Some(-7)), Reply::Integer(-7));
         assert_eq!(told(None), Reply::error("ERR increment or decrement would overflow"));
         let failed = |failure| counted(smallvec![Outcome::Failed(failure)], 0);
@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn the_least_number_cannot_be_turned_round() {
+    fn decrby_rejects_the_minimum_integer() {
         assert_eq!(decrement(b"5"), Ok(-5));
         assert_eq!(decrement(b"-9223372036854775807"), Ok(i64::MAX));
         assert_eq!(decrement(b"-9223372036854775808"), Err(Reply::error("ERR decrement would overflow")));

@@ -19,10 +19,10 @@ use crate::resp::reply::Reply;
 use bytes::Bytes;
 use chart::{Chart, Match};
 
-/// The largest chart drawn where the request runs: about a millisecond.
+/// The largest table that is computed on the serving thread. It takes about a millisecond.
 pub const CELLS_AT_ONCE: u64 = 1 << 20;
 
-/// Bytes a cell of Redis's chart takes.
+/// The size of a cell in Redis's table.
 const CELL_BYTES: u64 = 4;
 
 /// `LCS key1 key2 [LEN|IDX] [MINMATCHLEN n] [WITHMATCHLEN]`
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn the_example_of_redis() {
+    fn matches_the_example_in_the_redis_documentation() {
         assert_eq!(of(""), Reply::Bulk("mytext".into()));
         assert_eq!(of("LEN"), Reply::Integer(6));
         let pair = |from, to| Reply::Array(vec![Reply::Integer(from), Reply::Integer(to)]);
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_options_ask_nothing() {
+    fn invalid_options_issue_no_operations() {
         assert_eq!(of("FOO"), syntax_error());
         assert_eq!(of("MINMATCHLEN"), syntax_error());
         assert!(matches!(of("LEN IDX"), Reply::Error(line) if line.contains("please just use IDX")));
@@ -172,18 +172,18 @@ mod tests {
     }
 
     #[test]
-    fn a_chart_beyond_the_limit_is_refused() {
+    fn a_table_beyond_the_limit_is_refused() {
         let refused = |limit| asked("LEN", one("abc"), one("abc"), limit);
         assert_eq!(replies(refused(64)), Reply::Integer(3));
         assert!(matches!(replies(refused(63)), Reply::Error(line) if line.starts_with("ERR Insufficient memory")));
     }
 
     #[tokio::test]
-    async fn a_large_chart_is_drawn_elsewhere() {
+    async fn a_large_table_is_computed_on_another_thread() {
         let long = "ab".repeat(600);
         match asked("LEN", one(&long), one(&long), LIMIT) {
             Step::Wait(drawn) => assert_eq!(drawn.await, Reply::Integer(1200)),
-            _ => panic!("drawn on the spot at {NOW_MS}"),
+            _ => panic!("the table was computed inline at {NOW_MS}"),
         }
     }
 }

@@ -7,22 +7,22 @@ use rustc_apfloat::{Float, FloatConvert, Round};
 /// Digits after the point.
 const DECIMALS: u32 = 17;
 
-/// Longer texts are no numbers.
+/// Text of this length or more is not parsed as a number.
 const TEXT_BYTES_MAX: usize = 5 * 1024;
 
-/// What the exponent's 15 bits stand above, for a mantissa that is a whole number.
+/// The bias of the 15-bit exponent, if the mantissa is read as an integer.
 const EXPONENT_BIAS: i32 = 16_383 + 63;
 
-/// So much a limb of a big number holds.
+/// The base of a big integer's limbs.
 const LIMB: u64 = 1_000_000_000;
 
-/// A number.
+/// An 80-bit floating-point number.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct LongDouble(X87DoubleExtended);
 
 impl LongDouble {
-    /// Reads decimal or hexadecimal digits with point and exponent, or an infinity. `None`: no such text, not a number, or one
-    /// that is too great or too small.
+    /// Parses a decimal or hexadecimal number, or an infinity. Returns `None` for invalid text, NaN, overflow and
+    /// underflow.
     pub fn parse(text: &[u8]) -> Option<LongDouble> {
         let text = std::str::from_utf8(text).ok().filter(|text| text.len() < TEXT_BYTES_MAX)?;
         let (sign, rest) = match text.as_bytes().first()? {
@@ -38,13 +38,13 @@ impl LongDouble {
         Some(LongDouble(if sign { -number } else { number }))
     }
 
-    /// The sum; `None` if it is no number, or infinite.
+    /// The sum; `None` if it is NaN or infinite.
     pub fn plus(self, other: LongDouble) -> Option<LongDouble> {
         let sum = (self.0 + other.0).value;
         sum.is_finite().then_some(LongDouble(sum))
     }
 
-    /// As Redis writes it.
+    /// Formats the number as Redis does.
     pub fn text(self) -> String {
         let bits = self.0.to_bits();
         let (mantissa, exponent) = (bits as u64, (bits >> 64 & 0x7fff) as i32);
@@ -59,14 +59,14 @@ impl LongDouble {
 }
 
 impl From<f64> for LongDouble {
-    /// The same number: a long double holds every double.
+    /// The conversion is exact, because a long double can represent every double.
     fn from(number: f64) -> LongDouble {
         LongDouble(Double::from_bits(number.to_bits().into()).convert(&mut false).value)
     }
 }
 
-/// Reads decimal or hexadecimal digits in lower case, without a sign, as a number of any format; `None`: no such text, or one that is too
-/// great or too small.
+/// Parses unsigned, lowercase decimal or hexadecimal text into any float format. Returns `None` for invalid text,
+/// overflow and underflow.
 pub(in crate::command) fn digits<F: Float>(text: &str) -> Option<F> {
     let hexadecimal = text.strip_prefix("0x");
     let bare = hexadecimal.unwrap_or(text);
@@ -81,7 +81,7 @@ pub(in crate::command) fn digits<F: Float>(text: &str) -> Option<F> {
     if !all_digits || power.is_empty() || !power.bytes().all(|byte| byte.is_ascii_digit()) {
         return None;
     }
-    // A sign that the parser below knows how to read, and digits on both sides of the point.
+    // Normalizes the text for the parser below: no plus sign, and digits on both sides of the point.
     let exponent = exponent.strip_prefix('+').unwrap_or(exponent);
     let whole = if whole.is_empty() { "0" } else { whole };
     let decimals = if decimals.is_empty() { "0" } else { decimals };
@@ -94,7 +94,7 @@ pub(in crate::command) fn digits<F: Float>(text: &str) -> Option<F> {
     (number.is_finite() && (is_nought || !number.is_zero())).then_some(number)
 }
 
-/// A mantissa times a power of two: the whole part in decimal, and [`DECIMALS`] digits of the rest, rounded to even.
+/// Splits `mantissa * 2^power` into its integer part in decimal and [`DECIMALS`] fractional digits, rounded to even.
 fn parts(mantissa: u64, power: i32) -> (String, u64) {
     if power >= 0 {
         return (doubled(mantissa, power as u32), 0);
@@ -115,7 +115,7 @@ fn parts(mantissa: u64, power: i32) -> (String, u64) {
     }
 }
 
-/// A number doubled so many times, in decimal.
+/// Formats `number * 2^times` in decimal.
 fn doubled(number: u64, times: u32) -> String {
     let mut limbs: Vec<u64> = vec![number % LIMB, number / LIMB % LIMB, number / LIMB / LIMB];
     let mut left = times;
@@ -149,9 +149,9 @@ mod tests {
         Some(LongDouble::parse(a.as_bytes())?.plus(LongDouble::parse(b.as_bytes())?)?.text())
     }
 
-    /// Every line was asked of Redis 7.0.15.
+    /// Every expected value comes from Redis 7.0.15.
     #[test]
-    fn sums_are_those_of_redis() {
+    fn sums_match_redis() {
         for (a, b, wanted) in [
             ("10.5", "0.1", "10.6"),
             ("3.0", "1.1", "4.1"),
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn what_redis_refuses_is_no_number() {
+    fn text_that_redis_rejects_is_rejected() {
         for text in [
             "",
             " 1",
@@ -219,12 +219,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn whole_numbers_come_back(number: i64) {
+        fn integers_round_trip(number: i64) {
             prop_assert_eq!(LongDouble::parse(number.to_string().as_bytes()).unwrap().text(), number.to_string());
         }
 
         #[test]
-        fn seventeen_decimals_of_a_small_number_come_back(whole in 0u64..8, decimals in 0u64..100_000_000_000_000_000) {
+        fn small_numbers_round_trip_with_seventeen_decimals(whole in 0u64..8, decimals in 0u64..100_000_000_000_000_000) {
             let text = format!("{whole}.{decimals:017}");
             let shown = LongDouble::parse(text.as_bytes()).unwrap().text();
             prop_assert_eq!(shown.as_str(), text.trim_end_matches('0').trim_end_matches('.'));

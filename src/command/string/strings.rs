@@ -23,7 +23,7 @@ pub fn get(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     })
 }
 
-/// `STRLEN key`: the value's length in bytes; 0 without one.
+/// `STRLEN key`: the value's length in bytes; 0 if the key is missing.
 pub fn strlen(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     ask(context.operation(&arguments[1], OperationKind::GetString), |outcomes, now_ms| {
         told(got_one(outcomes).map(|object| {
@@ -32,8 +32,8 @@ pub fn strlen(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     })
 }
 
-/// `MGET key [key …]`: each value or nil, in order. One key that cannot be read fails the command: half an answer would
-/// look like missing keys.
+/// `MGET key [key …]`: each value or nil, in order. The command fails if any key cannot be read, because a partial
+/// reply would look like missing keys.
 pub fn mget(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let operations: Result<Operations, Reply> =
         arguments[1..].iter().map(|key| context.operation(key, OperationKind::GetString)).collect();
@@ -92,7 +92,8 @@ pub fn mset(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     }
 }
 
-/// `MSETNX key value [key value …]`: 1 when none of the keys had a value and all are written; 0, and nothing is, otherwise.
+/// `MSETNX key value [key value …]`: writes all keys and returns 1 if none of them exists. Otherwise it writes nothing
+/// and returns 0.
 pub fn msetnx(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     if arguments.len().is_multiple_of(2) {
         return Step::Reply(wrong_number_of_arguments("msetnx"));
@@ -129,7 +130,7 @@ fn mset_answer(outcomes: Outcomes, _now_ms: u64) -> Reply {
     told(acknowledged(outcomes).map(|_| Reply::Ok))
 }
 
-/// The pairs of key and value, each key once with its last value, at the place of its first.
+/// Removes repeated keys. Each key keeps its first position and its last value.
 fn last_values(pairs: &[Bytes]) -> Vec<(&Bytes, &Bytes)> {
     let mut places: HashMap<&Bytes, usize> = HashMap::with_capacity(pairs.len() / 2);
     let mut distinct: Vec<(&Bytes, &Bytes)> = Vec::with_capacity(pairs.len() / 2);
@@ -153,17 +154,17 @@ fn ask(operation: Result<Operation, Reply>, then: fn(Outcomes, u64) -> Reply) ->
     }
 }
 
-/// What GET shows of an object.
+/// The reply of GET for an object.
 pub fn value_or_null(object: &Object, now_ms: u64) -> Reply {
     told(string(object, now_ms).map(|value| value.map_or(Reply::Null, Reply::Bulk)))
 }
 
-/// The same, where a value of another type is none.
+/// Like [`value_or_null`], but returns nil for a value of another type.
 fn string_or_null(object: &Object, now_ms: u64) -> Reply {
     object.shown_value(now_ms).map_or(Reply::Null, Reply::Bulk)
 }
 
-/// Writes without looking: one round, and nothing to remember.
+/// A blind write, which takes one step and captures no state.
 fn write(target: Target, value: Bytes, expiry: Option<u64>) -> Step {
     Step::Ask(smallvec![target.operation(put(Some(value), expiry, Basis::Local))], Then::Plain(ok))
 }

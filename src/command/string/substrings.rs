@@ -32,8 +32,8 @@ fn getrange_at(target: Target, arguments: &[Bytes]) -> Result<Step, Reply> {
     }))
 }
 
-/// The places `start` to `end` name in something of that length, as from and up to; `None`: an empty range. Both are
-/// included, negative ones count from the end, and what lies outside is cut off.
+/// Converts inclusive indexes into a half-open range, clamped to `length`. Negative indexes count from the end. Returns
+/// `None` if the range is empty.
 pub fn range(start: i64, end: i64, length: u64) -> Option<(u64, u64)> {
     if start < 0 && end < 0 && start > end {
         return None;
@@ -41,7 +41,7 @@ pub fn range(start: i64, end: i64, length: u64) -> Option<(u64, u64)> {
     clamped_range(start, end, length)
 }
 
-/// As [`range`], but negative indexes are compared only after they were cut off at the first place, as in Redis's BITPOS.
+/// Like [`range`], but compares negative indexes only after clamping them to zero, as Redis's BITPOS does.
 pub fn clamped_range(start: i64, end: i64, length: u64) -> Option<(u64, u64)> {
     let place = |index: i64| match index {
         0.. => index as u64,

@@ -15,7 +15,7 @@ pub enum Kind {
     Pattern,
     /// A point in time.
     UnixTime,
-    /// A fixed word that stands for itself.
+    /// A keyword without a value.
     PureToken,
     /// One of the arguments inside.
     OneOf,
@@ -47,17 +47,17 @@ pub struct Argument {
     pub name: &'static str,
     /// Its kind.
     pub kind: Kind,
-    /// The fixed word before it.
+    /// The keyword that precedes it.
     pub token: Option<&'static str>,
     /// Whether it may be left out.
     pub optional: bool,
-    /// Whether it may come several times.
+    /// Whether it may be repeated.
     pub multiple: bool,
-    /// Whether its fixed word comes again each time.
+    /// Whether its keyword is repeated with it.
     pub multiple_token: bool,
-    /// Of a key: which of the command's key specifications speaks of it.
+    /// For a key, the index of the key specification that describes it.
     pub specification: u8,
-    /// What is inside.
+    /// The nested arguments.
     pub inside: &'static [Argument],
 }
 
@@ -81,32 +81,32 @@ impl Argument {
         self
     }
 
-    /// It may come several times.
+    /// It may be repeated.
     pub const fn multiple(mut self) -> Argument {
         self.multiple = true;
         self
     }
 
-    /// It may come several times, each time with its fixed word.
+    /// It may be repeated, each time with its keyword.
     pub const fn multiple_with_token(mut self) -> Argument {
         self.multiple = true;
         self.multiple_token = true;
         self
     }
 
-    /// It is a key of the command's second kind of keys.
+    /// It is a key of the command's second key specification.
     pub const fn of_second_keys(mut self) -> Argument {
         self.specification = 1;
         self
     }
 
-    /// It is a key of the command's third kind of keys.
+    /// It is a key of the command's third key specification.
     pub const fn of_third_keys(mut self) -> Argument {
         self.specification = 2;
         self
     }
 
-    /// A fixed word stands before it.
+    /// A keyword precedes it.
     pub const fn after(mut self, token: &'static str) -> Argument {
         self.token = Some(token);
         self
@@ -143,7 +143,7 @@ pub const fn unix_time(name: &'static str) -> Argument {
     Argument::of(name, Kind::UnixTime)
 }
 
-/// A fixed word.
+/// A keyword.
 pub const fn token(name: &'static str, token: &'static str) -> Argument {
     Argument::of(name, Kind::PureToken).after(token)
 }

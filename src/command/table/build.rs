@@ -188,14 +188,14 @@ impl Command {
         self
     }
 
-    /// Its sentence of help, and the first version that had it.
+    /// Sets the version that introduced it, and its one-sentence summary.
     pub const fn help(mut self, since: &'static str, summary: &'static str) -> Command {
         self.since = since;
         self.summary = summary;
         self
     }
 
-    /// What it costs, where that is not O(1).
+    /// Sets its time complexity, which is O(1) by default.
     pub const fn costs(mut self, complexity: &'static str) -> Command {
         self.complexity = complexity;
         self
@@ -206,17 +206,17 @@ impl Command {
         self.keys(1, 1, access)
     }
 
-    /// Every `step`th word up to `last` is a key.
+    /// Every `step`th argument up to `last` is a key.
     pub const fn keys(self, last: i32, step: i32, access: &'static [&'static str]) -> Command {
         self.keys_from(1, last, step, access)
     }
 
-    /// Every `step`th word from `first` up to `last` is a key. Said a second time, it adds keys of another kind.
+    /// Every `step`th argument from `first` up to `last` is a key. A second call adds another key specification.
     pub const fn keys_from(self, first: i32, last: i32, step: i32, access: &'static [&'static str]) -> Command {
         self.keys_found(Keys { first, find: Find::Range { last, step }, access, note: None })
     }
 
-    /// The word at `place` says how many keys stand behind it.
+    /// The argument at `place` is the number of keys that follow it.
     pub const fn counted_keys(self, place: i32, access: &'static [&'static str]) -> Command {
         self.keys_found(Keys { first: place, find: Find::Counted, access, note: None })
     }
@@ -237,12 +237,12 @@ impl Command {
         self.keys_found(Keys { first, find: Find::Behind(keyword, options), access, note: None })
     }
 
-    /// There may be keys that nobody finds among the words; `note` says why. The command names them itself.
+    /// It may use keys that it derives itself, and that are not among its arguments; `note` says why.
     pub const fn hidden_keys(self, access: &'static [&'static str], note: &'static str) -> Command {
         self.keys_found(Keys { first: 0, find: Find::Hidden(None), access, note: Some(note) })
     }
 
-    /// The word behind `keyword` is a key, but proxies are told that they cannot find it; `note` says why.
+    /// The argument after `keyword` is a key, but proxies are told that they cannot find it; `note` says why.
     pub const fn hidden_key_behind(
         self,
         keyword: &'static str,
@@ -262,7 +262,7 @@ impl Command {
         self
     }
 
-    /// Why what was said of its first keys is so.
+    /// Adds an explanatory note to its first key specification.
     pub const fn note(mut self, note: &'static str) -> Command {
         if let Some(keys) = self.keys[0] {
             self.keys[0] = Some(Keys { note: Some(note), ..keys });
@@ -270,7 +270,7 @@ impl Command {
         self
     }
 
-    /// Redis advises against it since then, and names something else instead.
+    /// Redis has deprecated it since this version, and recommends `instead`.
     pub const fn deprecated(mut self, since: &'static str, instead: &'static str) -> Command {
         self.deprecated = Some((since, instead));
         self
@@ -288,7 +288,7 @@ impl Command {
         self
     }
 
-    /// What it takes.
+    /// Sets its arguments for `COMMAND DOCS`.
     pub const fn takes_arguments(mut self, arguments: &'static [Argument]) -> Command {
         self.arguments = arguments;
         self

@@ -12,7 +12,7 @@ const NODE: &[Argument] = &[string("node-id")];
 const SLOTS: &[Argument] = &[integer("slot").multiple()];
 const RUNS: &[Argument] = &[block("start-slot_end-slot", &[integer("start-slot"), integer("end-slot")]).multiple()];
 
-/// A subcommand that would change who answers for what.
+/// A subcommand that is refused, because it would change the slots or roles of nodes by hand.
 const fn refused(name: &'static str, arity: i8, since: &'static str) -> Command {
     command(name, arity, CHANGES, Group::Cluster)
         .help(since, "Not supported: slots are assigned automatically, and nodes join through their seeds.")

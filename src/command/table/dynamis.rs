@@ -11,7 +11,7 @@ const CONTEXT: Argument = string("context").after("CONTEXT").optional();
 const R: Argument = integer("r").after("R").optional();
 const W: Argument = integer("w").after("W").optional();
 const SINCE: &str = "0.1.0";
-/// For operators; also while this node waits for its place in the ring.
+/// The flags of administrative commands that also work while this node waits for its place in the ring.
 const CHANGES: u16 = ADMIN | LOADING;
 
 pub(super) const COMMANDS: &[Command] = &[
@@ -138,7 +138,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .costs("O(N) in the number of entries")
         .help(SINCE, "Shows where slow commands spent their time, and which replica they waited for.")
         .takes_arguments(&[integer("count").optional(), token("cluster", "CLUSTER").optional()]),
-    // These two wait for a slow node as often as a console polls, which would fill the slow log.
+    // A console polls these two commands, so a slow node would make them fill the slow log.
     command("dyn.status", 1, READONLY | SKIP_SLOWLOG, Group::Dynamis)
         .categories(&["dangerous"])
         .tips(&["nondeterministic_output"])

@@ -8,7 +8,7 @@ pub const READONLY: u16 = 1 << 1;
 pub const DENYOOM: u16 = 1 << 2;
 /// For operators.
 pub const ADMIN: u16 = 1 << 3;
-/// About channels and who listens to them.
+/// Belongs to pub/sub.
 pub const PUBSUB: u16 = 1 << 4;
 /// Not for scripts.
 pub const NOSCRIPT: u16 = 1 << 5;
@@ -18,13 +18,13 @@ pub const LOADING: u16 = 1 << 6;
 pub const STALE: u16 = 1 << 7;
 /// Not shown by MONITOR.
 pub const SKIP_MONITOR: u16 = 1 << 8;
-/// Not noted by SLOWLOG.
+/// Not recorded by SLOWLOG.
 pub const SKIP_SLOWLOG: u16 = 1 << 9;
 /// Takes constant time.
 pub const FAST: u16 = 1 << 10;
 /// Allowed before authentication.
 pub const NO_AUTH: u16 = 1 << 11;
-/// Not allowed while a replica loads beside serving (which never happens here).
+/// Not allowed while a replica loads its data asynchronously, which never happens in Dynamis.
 pub const NO_ASYNC_LOADING: u16 = 1 << 12;
 /// Not allowed in a transaction.
 pub const NO_MULTI: u16 = 1 << 13;

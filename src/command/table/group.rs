@@ -7,9 +7,9 @@ use crate::domain::collection::Kind;
 pub enum Group {
     /// Strings.
     String,
-    /// Bits of strings.
+    /// Bitmaps.
     Bitmap,
-    /// Estimates of how many different things there are.
+    /// HyperLogLog cardinality estimates.
     Hyperloglog,
     /// Hashes.
     Hash,
@@ -17,7 +17,7 @@ pub enum Group {
     Set,
     /// Sorted sets.
     SortedSet,
-    /// Sorted sets of places on earth.
+    /// Geospatial indexes.
     Geo,
     /// Lists.
     List,
@@ -31,9 +31,9 @@ pub enum Group {
     Server,
     /// The cluster.
     Cluster,
-    /// Several commands back to back.
+    /// Transactions.
     Transactions,
-    /// Channels and who listens to them.
+    /// Pub/sub.
     Pubsub,
     /// Lua scripts and functions.
     Scripting,

@@ -3,36 +3,36 @@
 use crate::util::codec::integer::parse_integer;
 use bytes::Bytes;
 
-/// Keys that are alike: where they are among the words, and what is done with them.
+/// A key specification: where some keys are among the arguments, and how they are accessed.
 #[derive(Clone, Copy, Debug)]
 pub struct Keys {
-    /// Where to begin; the name is at 0.
+    /// The position at which the search starts. The command's name is at 0.
     pub first: i32,
-    /// How to go on from there.
+    /// How the keys are found from that position.
     pub find: Find,
-    /// Redis's words for what is done with them.
+    /// Redis's access flags for these keys.
     pub access: &'static [&'static str],
-    /// Why that is so, where it surprises.
+    /// An explanation, if the specification is surprising.
     pub note: Option<&'static str>,
 }
 
 /// How keys are found.
 #[derive(Clone, Copy, Debug)]
 pub enum Find {
-    /// The first word is a key, and every `step`th up to `last`; negative: counted from the end.
+    /// Every `step`th argument from the start up to `last` is a key. A negative `last` counts from the end.
     Range {
         /// The last key's place.
         last: i32,
-        /// From one key to the next.
+        /// The distance between two keys.
         step: i32,
     },
-    /// The first word says how many keys stand behind it.
+    /// The argument at the start is the number of keys that follow it.
     Counted,
     /// The key is the argument of this option. If the option is repeated, the last one counts.
     Behind(&'static str, Options),
     /// The keys are the first half of the arguments after `STREAMS`.
     Streams,
-    /// Proxies are told that they cannot find them: there is none among the words, or one as for [`Find::Behind`].
+    /// Reported to proxies as unknown. The arguments contain either no key, or one as for [`Find::Behind`].
     Hidden(Option<(&'static str, Options)>),
 }
 
@@ -58,7 +58,7 @@ impl Options {
 }
 
 impl Keys {
-    /// The places of these keys among a request's words.
+    /// The positions of these keys among a request's arguments.
     pub fn places(self, arguments: &[Bytes]) -> impl Iterator<Item = usize> + use<> {
         let first = i64::from(self.first);
         let end = arguments.len() as i64 - 1;
@@ -87,8 +87,8 @@ impl Keys {
         (first..=last).step_by(step).map(|place| place as usize)
     }
 
-    /// First, last and step over the keys of a command that stand at fixed places, as clients older than key specifications read
-    /// it; zeros: none.
+    /// The first position, last position and step of the keys at fixed positions, for clients that predate key
+    /// specifications. All are zero if there are no such keys.
     pub fn range(all: &[Option<Keys>]) -> (i32, i32, i32) {
         let mut known = all.iter().flatten().filter_map(|keys| match keys.find {
             Find::Range { last, step } => Some((keys.first, last, step)),
@@ -98,7 +98,7 @@ impl Keys {
         (first, known.next_back().map_or(last, |(_, last, _)| last), step)
     }
 
-    /// Whether the words themselves say where these keys are.
+    /// Whether the positions of these keys depend on the arguments.
     pub fn move_about(&self) -> bool {
         !matches!(self.find, Find::Range { .. })
     }
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn two_kinds_of_keys_make_one_range() {
+    fn two_key_specifications_combine_into_one_range() {
         assert_eq!(Keys::range(&[None, None]), (0, 0, 0));
         assert_eq!(Keys::range(&[Some(range(1, 1)), None]), (1, 1, 1));
         assert_eq!(Keys::range(&[Some(range(1, 1)), Some(range(2, 2))]), (1, 2, 1));
@@ -133,14 +133,14 @@ mod tests {
     }
 
     #[test]
-    fn places_stop_where_the_words_do() {
+    fn key_positions_end_at_the_last_argument() {
         assert_eq!(places(range(2, -1), "a b c d e"), [2, 3, 4]);
         assert_eq!(places(range(1, 2), "a b"), [1]);
         assert_eq!(places(range(2, -1), "a b"), [0; 0]);
     }
 
     #[test]
-    fn words_say_where_keys_are() {
+    fn movable_keys_are_found_from_the_arguments() {
         let counted = keys(1, Find::Counted);
         assert_eq!(places(counted, "zunion 2 a b WITHSCORES"), [2, 3]);
         assert_eq!(places(counted, "zunion 9 a b"), [2, 3]);

@@ -25,11 +25,11 @@ use std::ops::Range;
 pub struct Command {
     /// Its name, or its subcommand's name.
     pub name: &'static str,
-    /// How many words it takes, its names included; negative: at least so many.
+    /// The number of arguments, including its names. A negative number is a minimum.
     pub arity: i8,
     /// Bits of [`flag`].
     pub flags: u16,
-    /// Its keys, if it takes any: one description for all that are alike.
+    /// Its key specifications.
     pub keys: [Option<Keys>; 3],
     /// Its categories beyond those that follow from the flags.
     pub categories: &'static [&'static str],
@@ -39,13 +39,13 @@ pub struct Command {
     pub summary: &'static str,
     /// The first version that had it.
     pub since: &'static str,
-    /// Since when Redis advises against it, and what it names instead.
+    /// The Redis version that deprecated it, and its replacement.
     pub deprecated: Option<(&'static str, &'static str)>,
     /// Its group in the documentation.
     pub group: Group,
-    /// What it costs.
+    /// Its time complexity.
     pub complexity: &'static str,
-    /// What it takes.
+    /// Its arguments, for `COMMAND DOCS`.
     pub arguments: &'static [Argument],
     /// Its subcommands, if it is a container.
     pub subcommands: &'static [Command],
@@ -87,7 +87,7 @@ impl Command {
         self.flags & flag != 0
     }
 
-    /// Whether it may be given so many words.
+    /// Whether it accepts this number of arguments.
     pub fn takes(&self, arguments: usize) -> bool {
         let arity = i64::from(self.arity);
         if arity >= 0 { arguments as i64 == arity } else { arguments as i64 >= -arity }
@@ -179,17 +179,17 @@ impl Command {
         self.group == Group::Scripting && self.keys[0].is_some()
     }
 
-    /// Whether other nodes hear of it though it changes nothing: PUBLISH and SPUBLISH.
+    /// Whether it is PUBLISH or SPUBLISH, which reach other nodes without changing data.
     pub fn publishes(&self) -> bool {
         self.is(flag::PUBSUB) && matches!(self.name, "publish" | "spublish")
     }
 
-    /// Whether the indexes of databases may mean something else after it.
+    /// Whether it changes which stored database an index refers to.
     pub fn swaps_databases(&self) -> bool {
         self.is(flag::WRITE) && self.name == "swapdb"
     }
 
-    /// Whether what it does or answers depends on more than its connection and the keys it names.
+    /// Whether its effect or reply depends on more than its connection and the keys it names.
     pub fn looks_around(&self) -> bool {
         self.keys[0].is_none()
             && !matches!(self.group, Group::Connection | Group::Transactions | Group::Pubsub)
@@ -239,12 +239,12 @@ impl Command {
         names
     }
 
-    /// What is said of its keys.
+    /// Its key specifications.
     pub fn key_specifications(&self) -> impl Iterator<Item = &Keys> {
         self.keys.iter().flatten()
     }
 
-    /// The places of the keys among a request's words.
+    /// The positions of the keys among a request's arguments.
     pub fn key_places(&self, arguments: &[Bytes]) -> impl Iterator<Item = usize> {
         self.keys.into_iter().flatten().flat_map(move |keys| keys.places(arguments))
     }

@@ -14,10 +14,10 @@ fn found(text: &str) -> Option<&'static str> {
 }
 
 #[test]
-fn every_command_is_found_in_any_case_and_no_name_stands_twice() {
+fn command_names_are_unique_and_case_insensitive() {
     let mut names = HashSet::new();
     for entry in &table().entries {
-        assert!(names.insert(&entry.name), "{} stands twice", entry.name);
+        assert!(names.insert(&entry.name), "{} appears twice", entry.name);
         assert!(std::ptr::eq(table().whole_name(entry.name.to_uppercase().as_bytes()).unwrap(), entry));
         assert_eq!(table().entries[usize::from(entry.number)].name, entry.name);
     }
@@ -33,7 +33,7 @@ fn every_command_is_found_in_any_case_and_no_name_stands_twice() {
 }
 
 #[test]
-fn names_are_lower_case_and_rows_are_whole() {
+fn names_are_lowercase_and_rows_are_complete() {
     for entry in &table().entries {
         let command = entry.command;
         assert_eq!(entry.name, entry.name.to_lowercase());
@@ -54,14 +54,14 @@ fn keys_and_flags_agree() {
         assert!(!(writes && reads), "{} both writes and only reads", entry.name);
         let access: Vec<&str> = command.key_specifications().flat_map(|keys| keys.access).copied().collect();
         if access.is_empty() {
-            // What names no key and writes concerns all of them; Redis gives SWAPDB no hint that it does.
+            // A write without keys affects all keys. Redis has no such hint for SWAPDB.
             let all = command.tips.contains(&"request_policy:all_shards") || entry.name == "swapdb";
             assert!(!writes || all, "{} writes but has no key", entry.name);
             continue;
         }
         if access == ["not_key"] {
-            // Where the word stands says which node a cluster library asks; no data hangs on it.
-            assert!(!writes && !reads, "{} reads or writes what is no key", entry.name);
+            // This argument only lets a cluster library choose a node. It names no data.
+            assert!(!writes && !reads, "{} reads or writes an argument that is not a key", entry.name);
             continue;
         }
         if command.group == super::Group::Scripting {
@@ -69,7 +69,7 @@ fn keys_and_flags_agree() {
             assert!(!writes && reads == entry.name.ends_with("_ro"), "{}", entry.name);
             continue;
         }
-        // WATCH looks at keys; Redis gives it neither flag.
+        // WATCH reads keys, but Redis gives it neither flag.
         let reads = reads || entry.name == "watch";
         assert!(writes || reads, "{} has a key but neither reads nor writes", entry.name);
         assert_eq!(access.iter().all(|argument| !matches!(*argument, "RW" | "OW" | "RM")), reads, "{}", entry.name);
@@ -90,7 +90,7 @@ fn every_collection_command_has_an_evaluator_and_every_write_an_event() {
 }
 
 #[test]
-fn words_are_counted_as_redis_counts_them() {
+fn arity_is_checked_as_in_redis() {
     let takes = |name: &str, count| table().whole_name(name.as_bytes()).unwrap().command.takes(count);
     assert!(takes("get", 2) && !takes("get", 1) && !takes("get", 3));
     assert!(takes("set", 3) && takes("set", 9) && !takes("set", 2));
@@ -99,7 +99,7 @@ fn words_are_counted_as_redis_counts_them() {
 }
 
 #[test]
-fn keys_stand_where_they_should() {
+fn keys_are_at_the_expected_positions() {
     let places = |name: &str, arguments| {
         let command = table().whole_name(name.as_bytes()).unwrap().command;
         command.key_places(&vec![Bytes::new(); arguments]).collect::<Vec<_>>()

@@ -32,7 +32,7 @@ pub fn bitfield(request: &Request, state: &KeyState, _now_ms: u64) -> Updated {
     Ok((Reply::Array(replies), Update::Put(claim.cover(row.into()), state.expiry)))
 }
 
-/// Reads the offset of a bit. `width`: what `#n` counts in, where that may stand.
+/// Parses a bit offset. If `width` is given, `#n` stands for `n` times that width.
 pub fn offset(word: &[u8], width: Option<u8>, limit: u64) -> Result<u64, Reply> {
     let (digits, scale) = match (word, width) {
         ([b'#', digits @ ..], Some(width)) => (digits, u64::from(width)),
@@ -43,7 +43,7 @@ pub fn offset(word: &[u8], width: Option<u8>, limit: u64) -> Result<u64, Reply> 
     bits.ok_or_else(|| Reply::error("ERR bit offset is not an integer or out of range"))
 }
 
-/// One thing to do with one field.
+/// One subcommand of `BITFIELD`.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct FieldOperation {
     kind: Kind,
@@ -95,7 +95,7 @@ fn overflow_named(word: &[u8]) -> Result<Overflow, Reply> {
     named.ok_or_else(|| Reply::error("ERR Invalid OVERFLOW type specified"))
 }
 
-/// The last bit that a list of operations may write; `None` if it only gets.
+/// The last bit that a list of operations may write; `None` if it only reads.
 pub fn last_written(operations: &[FieldOperation]) -> Option<u64> {
     let written = operations.iter().filter(|operation| operation.action != FieldAction::Get);
     written.map(|operation| operation.at + u64::from(operation.kind.bits) - 1).max()
@@ -107,7 +107,7 @@ impl FieldOperation {
         number(self.kind.read(row, self.at))
     }
 
-    /// Does it: what it answers.
+    /// Applies the subcommand, and returns its reply.
     fn run(&self, row: &mut [u8]) -> Reply {
         let old = self.kind.read(row, self.at);
         let (wanted, overflow) = match self.action {
@@ -121,7 +121,7 @@ impl FieldOperation {
     }
 }
 
-/// A field's number: at most 63 bits without, 64 with a sign, so it is an i64.
+/// The reply for a field's value. A field has at most 63 unsigned or 64 signed bits, so it fits into an `i64`.
 fn number(number: i128) -> Reply {
     Reply::Integer(number as i64)
 }

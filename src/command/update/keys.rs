@@ -49,16 +49,16 @@ fn only_if(condition: bool, update: Update) -> Updated {
     Ok((Reply::Integer(condition.into()), if condition { update } else { Update::Keep }))
 }
 
-/// When a new expiry is set.
+/// The conditions for setting a new expiry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Conditions {
-    /// NX: only where there is none.
+    /// NX: only if the key has no expiry.
     absent: bool,
-    /// XX: only where there is one.
+    /// XX: only if the key has an expiry.
     present: bool,
-    /// GT: only to a later one; none at all is the latest.
+    /// GT: only if the new expiry is later. A missing expiry counts as infinite.
     later: bool,
-    /// LT: only to an earlier one.
+    /// LT: only if the new expiry is earlier.
     earlier: bool,
 }
 

@@ -8,7 +8,7 @@ use crate::session::tracking::{Options, Tracking};
 use bytes::Bytes;
 use std::sync::atomic::Ordering::Relaxed;
 
-/// The most prefixes of one client. Each changed key is compared with all of them.
+/// The maximum number of prefixes for one client. Each changed key is compared with all of them.
 const PREFIXES_MAX: usize = 1000;
 
 /// `CLIENT TRACKING ON|OFF [REDIRECT client-id] [PREFIX prefix …] [BCAST] [OPTIN] [OPTOUT] [NOLOOP]`
@@ -74,7 +74,7 @@ fn turn_on(context: &mut CommandContext, mut options: Options, is_broadcast: boo
     Ok(Step::Wait(Box::pin(async { Reply::Ok })))
 }
 
-/// Checks the combination of modes, in Redis's order and words.
+/// Checks the combination of modes, in the same order and with the same errors as Redis.
 fn check_modes(old: Option<&Options>, new: &Options, is_broadcast: bool) -> Result<(), &'static str> {
     if !is_broadcast && !new.prefixes.is_empty() {
         Err("ERR PREFIX option requires BCAST mode to be enabled")

@@ -13,7 +13,7 @@ fn watched(key: &str, object: &Object) -> Watched {
     Watched { version: WatchVersion::of(&key, object, NOW_MS, Hlc(0)), key, index: 0, place: place(), r: None }
 }
 
-/// What index 0 means where nothing was ever swapped.
+/// The place of database 0 if nothing was ever swapped.
 fn place() -> Place {
     Places::default().of(0)
 }
@@ -34,11 +34,11 @@ fn too_few() -> Outcome {
 }
 
 #[test]
-fn exec_looks_at_what_is_watched_and_watches_it_no_longer() {
+fn exec_takes_the_watched_keys_and_unwatches_them() {
     let mut session = session();
     session.watches.add([watched("k", &one("v"))]);
     assert_eq!(refused(&session), "ERR EXEC without MULTI");
-    assert_eq!(session.watches.len(), 1, "a transaction to come depends on it");
+    assert_eq!(session.watches.len(), 1, "a later transaction still needs the watch");
     session.begin_transaction();
     assert_eq!(to_compare(&session, |_| None).unwrap().len(), 1);
     assert!(session.watches.is_empty());
@@ -46,7 +46,7 @@ fn exec_looks_at_what_is_watched_and_watches_it_no_longer() {
 }
 
 #[test]
-fn a_spoilt_transaction_a_failed_watch_and_foreign_keys_run_nothing_and_leave_nothing_watched() {
+fn a_refused_exec_runs_nothing_and_unwatches_all_keys() {
     let mut session = session();
     session.begin_transaction();
     let watch = |session: &Session| {
@@ -55,7 +55,7 @@ fn a_spoilt_transaction_a_failed_watch_and_foreign_keys_run_nothing_and_leave_no
     };
     watch(&session);
     let moved = Reply::error("MOVED 1 a:1");
-    assert_eq!(to_compare(&session, |_| Some(moved.clone())).unwrap_err(), moved, "before the WATCH is looked at");
+    assert_eq!(to_compare(&session, |_| Some(moved.clone())).unwrap_err(), moved, "the redirect comes first");
     assert!(session.watches.is_empty() && !session.watches.has_failed());
     watch(&session);
     let unsure = refused(&session);
@@ -68,14 +68,14 @@ fn a_spoilt_transaction_a_failed_watch_and_foreign_keys_run_nothing_and_leave_no
 }
 
 #[test]
-fn untouched_keys_let_the_queue_run_and_are_what_exec_saw() {
+fn unchanged_keys_let_the_queue_run() {
     let outcomes = vec![Outcome::Got(one("v")), Outcome::Got(Object::default())];
     let reply = verdict(vec![watched("k", &one("v")), watched("l", &Object::default())], outcomes, NOW_MS);
     assert_eq!(reply, GO);
 }
 
 #[test]
-fn one_touched_key_is_nil_whatever_became_of_the_others() {
+fn exec_returns_nil_if_any_watched_key_has_changed() {
     let touched = || Outcome::Got(object(&[(1, Some("v"), None), (2, Some("w"), None)]));
     let same = || Outcome::Got(one("v"));
     for outcomes in
@@ -95,7 +95,7 @@ fn a_key_that_cannot_be_read_discards_the_transaction() {
 }
 
 #[test]
-fn marks_bear_the_index_and_the_r_they_were_read_with_and_one_failure_is_enough() {
+fn watch_records_the_index_and_r_and_fails_if_any_read_fails() {
     let look = |key| Operation { r: Some(3), ..target_named(key).operation(OperationKind::Get) };
     let version = |key: &StorageKey, object: &Object| WatchVersion::of(key, object, NOW_MS, Hlc(7));
     let read = marks(vec![look("k")], vec![Outcome::Got(one("v"))], (2, place()), NOW_MS, Hlc(7)).unwrap();

@@ -16,7 +16,7 @@ fn dumped() -> Vec<u8> {
 }
 
 #[test]
-fn without_replace_it_looks_first_and_what_is_there_speaks_before_the_parcel() {
+fn without_replace_an_existing_key_is_reported_before_a_bad_payload() {
     let busy = Reply::error("BUSYKEY Target key name already exists.");
     assert_eq!(replies(after_get(restore_of(&[b"restore", b"k", b"-1", b"nonsense"]), one("w"))), busy);
     let deleted = object(&[(1, None, None)]);
@@ -27,13 +27,13 @@ fn without_replace_it_looks_first_and_what_is_there_speaks_before_the_parcel() {
 }
 
 #[test]
-fn with_replace_it_writes_without_looking() {
+fn with_replace_restore_is_a_blind_write() {
     let (put, _) = writes(restore_of(&[b"restore", b"k", b"0", &dumped(), b"replace"]));
     assert!(put.expiry.is_none() && matches!(put.basis, Basis::Local));
 }
 
 #[test]
-fn a_lifetime_that_is_over_leaves_nothing() {
+fn an_expiry_in_the_past_leaves_no_key() {
     let past = [b"restore", &b"k"[..], b"1", &dumped(), b"absttl"];
     assert_eq!(replies(after_get(restore_of(&past), Object::default())), Reply::Ok);
     let replacing: Vec<&[u8]> = past.into_iter().chain([&b"replace"[..]]).collect();
@@ -42,7 +42,7 @@ fn a_lifetime_that_is_over_leaves_nothing() {
 }
 
 #[test]
-fn wrong_parcels_and_lifetimes_change_nothing() {
+fn invalid_payloads_and_ttls_change_nothing() {
     let refused = |arguments: &[&[u8]]| match replies(after_get(restore_of(arguments), Object::default())) {
         Reply::Error(line) => line,
         other => panic!("{other:?}"),
@@ -55,7 +55,7 @@ fn wrong_parcels_and_lifetimes_change_nothing() {
 }
 
 #[test]
-fn wrong_options_ask_nothing() {
+fn invalid_options_issue_no_operations() {
     let refused = |arguments: &[&[u8]]| {
         let all: Vec<&[u8]> = [&b"restore"[..], b"k", b"0", b""].iter().chain(arguments).copied().collect();
         replies(restore_of(&all))
@@ -67,7 +67,7 @@ fn wrong_options_ask_nothing() {
 }
 
 #[test]
-fn a_dump_that_is_restored_is_written_as_it_was() {
+fn restore_writes_the_dumped_value() {
     let step = restore_of(&[b"restore", b"k", b"0", &payload::pack(b"12345"), b"replace"]);
     let Step::Ask(operations, _) = step else { panic!("answered") };
     assert!(matches!(&operations[0].kind, OperationKind::Put(put) if put.value.as_deref() == Some(b"12345")));

@@ -21,7 +21,7 @@ fn written(hlc: u64) -> Outcome {
     Outcome::Written(object(&[(hlc, None, None)]).context)
 }
 
-/// Expects a put, and goes on with this outcome.
+/// Expects a put, and continues with this outcome.
 fn after_put(step: Step, outcome: Outcome) -> (Vec<u8>, Put, Step) {
     let (operation, then) = asks(step);
     let key = operation.key.user_key().to_vec();
@@ -49,7 +49,7 @@ fn the_new_key_is_written_before_the_old_one_is_deleted() {
 }
 
 #[test]
-fn all_siblings_are_carried_in_order_and_nothing_that_is_not_live() {
+fn only_live_siblings_are_copied_and_they_keep_their_order() {
     let five = object(&[
         (1, Some("a"), None),
         (2, None, None),
@@ -72,7 +72,7 @@ fn all_siblings_are_carried_in_order_and_nothing_that_is_not_live() {
 }
 
 #[test]
-fn a_key_without_a_value_and_one_in_the_way_stop_it() {
+fn a_missing_source_or_an_existing_destination_stops_the_transfer() {
     let deleted = object(&[(1, None, None)]);
     assert_eq!(replies(begun(transfer(true, true), deleted.clone(), one("w"))), Reply::Null);
     assert_eq!(replies(begun(transfer(true, false), one("v"), one("w"))), Reply::Integer(0));
@@ -80,7 +80,7 @@ fn a_key_without_a_value_and_one_in_the_way_stop_it() {
 }
 
 #[test]
-fn a_key_given_its_own_name_is_only_looked_for() {
+fn renaming_a_key_to_itself_only_checks_that_it_exists() {
     let step = |replaces, old| feed(transfer(true, replaces).onto_itself(target_named("k")), [Outcome::Got(old)]);
     assert_eq!(replies(step(true, one("v"))), Reply::Ok);
     assert_eq!(replies(step(false, one("v"))), Reply::Integer(0));
@@ -88,7 +88,7 @@ fn a_key_given_its_own_name_is_only_looked_for() {
 }
 
 #[test]
-fn a_failure_says_how_far_it_came() {
+fn an_error_says_how_far_the_transfer_got() {
     let begin = |old| begun(transfer(true, true), old, Object::default());
     let (_, _, step) = after_put(begin(one("v")), Outcome::Failed(REFUSED));
     assert!(line(step).starts_with("NOREPLICAS "));
@@ -125,7 +125,7 @@ fn options_of_copy() {
 }
 
 #[test]
-fn a_long_collection_is_deleted_by_its_digest() {
+fn a_large_collection_is_deleted_only_if_its_version_matches() {
     let mut long = object(&[(1, Some("value"), None); 300]);
     for (number, sibling) in long.siblings.iter_mut().enumerate() {
         sibling.name = Some(Name { kind: Kind::Hash, name: number.to_string().into() });

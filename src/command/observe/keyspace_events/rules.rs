@@ -31,7 +31,7 @@ impl Event {
     }
 }
 
-/// Events as they come up.
+/// Collects events in order.
 #[derive(Default)]
 struct Events(Vec<Event>);
 
@@ -40,7 +40,7 @@ impl Events {
         self.0.push(Event { class, name, key: key.clone() });
     }
 
-    /// A key holds something where there was nothing.
+    /// Adds the `new` event if the key did not exist before.
     fn add_new(&mut self, traced: &Traced) {
         if traced.members == Some(0) {
             self.add(b'n', "new", &traced.key);
@@ -88,7 +88,7 @@ pub fn events(entry: &Entry, arguments: &[Bytes], reply: &Reply, trace: &Trace) 
     events.0
 }
 
-/// A key was written by itself.
+/// Adds the events for a write that concerns only this key.
 fn one(command: &Command, arguments: &[Bytes], traced: &Traced, written: Written, events: &mut Events) {
     let key = &traced.key;
     match written {
@@ -117,7 +117,7 @@ fn one(command: &Command, arguments: &[Bytes], traced: &Traced, written: Written
                         events.add(b'g', "expire", key);
                     }
                 }
-                // It holds nothing any more, if it held anything.
+                // The key is now empty, and was not known to be empty before.
                 _ if members == 0 && traced.members != Some(0) => events.add(b'g', "del", key),
                 _ => {}
             }
@@ -125,7 +125,7 @@ fn one(command: &Command, arguments: &[Bytes], traced: &Traced, written: Written
     }
 }
 
-/// Members were taken away; the last ones, perhaps.
+/// Adds the event for removed members, followed by `del` if none are left.
 fn lost(traced: &Traced, (class, name): (u8, &'static str), events: &mut Events) {
     events.add(class, name, &traced.key);
     if matches!(traced.written, Some(Written::Holds { members: 0, .. })) {
@@ -133,7 +133,7 @@ fn lost(traced: &Traced, (class, name): (u8, &'static str), events: &mut Events)
     }
 }
 
-/// An element went from one end to another.
+/// Adds the events for an element that has moved between list ends.
 fn moved(arguments: &[Bytes], keys: &[Traced], events: &mut Events) {
     let (Some(from), Some(to)) = (keys.first(), keys.last()) else { return };
     if from.written.is_none() || to.written.is_none() || from.members == Some(0) {
@@ -146,7 +146,7 @@ fn moved(arguments: &[Bytes], keys: &[Traced], events: &mut Events) {
     lost(from, (b'l', if is_left(3, false) { "lpop" } else { "rpop" }), events);
 }
 
-/// Keys that were read for their own sake and hold nothing.
+/// Adds `keymiss` for each missing key that the command has read for the client.
 fn misses(entry: &Entry, arguments: &[Bytes], trace: &Trace, events: &mut Events) {
     // Subcommands such as OBJECT ENCODING only inspect a key.
     if entry.name.contains('|') {

@@ -9,17 +9,17 @@ use std::sync::atomic::{AtomicU32, Ordering};
 pub struct Switch(AtomicU32);
 
 impl Switch {
-    /// Publishes these from now on.
+    /// Sets the enabled classes.
     pub fn set(&self, events: KeyspaceEvents) {
         self.0.store(events.into(), Ordering::Relaxed);
     }
 
-    /// Those that are published.
+    /// The enabled classes.
     pub fn get(&self) -> KeyspaceEvents {
         self.0.load(Ordering::Relaxed).into()
     }
 
-    /// Whether there may be something to publish of a command.
+    /// Whether a command may publish an event.
     pub fn concerns(&self, entry: &Entry) -> bool {
         let events = self.get();
         events.is_on() && (events.has(b'm') || !entry.command.is(flag::READONLY))

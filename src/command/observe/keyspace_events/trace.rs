@@ -23,45 +23,45 @@ use parking_lot::Mutex;
 use std::collections::HashSet;
 use std::sync::Arc;
 
-/// What became of a key.
+/// How a command has changed a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Written {
-    /// It has another expiry.
+    /// Its expiry was set.
     Expires,
-    /// It has none any more.
+    /// Its expiry was removed.
     Persists,
-    /// It holds something else.
+    /// Its value was written.
     Holds {
-        /// How many members it has now; 0: it is gone. A string is one.
+        /// Its new number of members, or 0 if it is gone. A string counts as one.
         members: usize,
         /// Whether the string that was written expires.
         expires: bool,
-        /// Whether it differs, as far as the command tells.
+        /// Whether the value has changed, as far as the command's reply shows.
         is_changed: bool,
     },
 }
 
-/// A key that a command has looked at or written.
+/// A key that a command has read or written.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Traced {
     /// The key.
     pub key: StorageKey,
-    /// How many members it had, if anybody looked.
+    /// Its previous number of members, if that is known.
     pub members: Option<usize>,
     /// What was written last.
     pub written: Option<Written>,
-    /// Of what one member was written, where the command does not say it.
+    /// The type of the collection in which one member was written, if the command does not imply it.
     pub settled: Option<Kind>,
     /// The members' names, where a command of several keys has read them.
     names: HashSet<Bytes>,
-    /// How many members it has not read.
+    /// The number of members that the command has not read.
     unread: usize,
 }
 
-/// See the module.
+/// The reads and writes of one command.
 #[derive(Debug, Default)]
 pub struct Trace {
-    /// The keys, in the order in which the command came to them.
+    /// The keys, in the order in which the command first used them.
     pub keys: Vec<Traced>,
     /// The position of each key in `keys`.
     pub positions: foldhash::HashMap<StorageKey, usize>,
@@ -69,7 +69,7 @@ pub struct Trace {
     pub reads: Vec<(StorageKey, bool)>,
     /// The events that a stream command has reported for its keys.
     pub reported: Vec<(StorageKey, Events)>,
-    /// Whether the command may change collections by what it has read of them.
+    /// Whether the command may change collections based on the members that it has read.
     pub needs_names: bool,
 }
 
@@ -89,7 +89,7 @@ impl Trace {
         &mut self.keys[at]
     }
 
-    /// A key was written, by a way that is not listened to.
+    /// Records a write that has bypassed the trace.
     pub fn wrote(&mut self, key: &StorageKey, members: usize) {
         self.of(key).written = Some(Written::Holds { members, expires: false, is_changed: true });
     }
@@ -109,7 +109,7 @@ impl Trace {
         });
     }
 
-    /// What an operation came to.
+    /// Records the outcome of an operation.
     fn came(&mut self, plan: &Plan, outcome: &mut Outcome, now_ms: u64) {
         let holds = |members, expires| Written::Holds { members, expires, is_changed: true };
         let key = &plan.key;
@@ -155,7 +155,7 @@ impl Trace {
                             traced.members = before;
                             (after.unwrap_or(1), before != after)
                         }
-                        // It says whether it has changed anything.
+                        // The reply itself says whether anything has changed.
                         false => (1, count(Some(&answer)) != Some(0)),
                     };
                     let is_changed = is_changed.unwrap_or(differs);
@@ -216,7 +216,7 @@ fn left(names: &mut HashSet<Bytes>, writes: &[Write]) -> usize {
     names.len() + others
 }
 
-/// An operation, and what is to be learnt of it.
+/// An operation's key, and how to interpret its outcome.
 struct Plan {
     key: StorageKey,
     what: What,
@@ -227,7 +227,7 @@ enum What {
     ReadsExcerpt,
     /// A stream command was asked to report its own events.
     Reports,
-    /// The command was given others around it.
+    /// The command may have been surrounded by auxiliary commands.
     Counts {
         /// Whether the first and the last count the members.
         counts: bool,
@@ -238,24 +238,25 @@ enum What {
         expires: bool,
     },
     Adds,
-    /// A member of this.
+    /// Writes one member of a collection of this type.
     Settles(Kind),
     Updates,
     Writes(Vec<Write>),
 }
 
-/// How the answer to a command is found among those of the others around it.
+/// How to extract a command's reply from those of the auxiliary commands around it.
 enum Notification {
     /// It is the one before the last, or the only one.
     Itself,
-    /// It was asked how many members it has changed; the client is told how many are new, or that, if it has asked for it.
+    /// `CH` was added, so the reply counts the changed members. The client gets the number of new members instead,
+    /// unless it has sent `CH` itself.
     Changes { are_asked_for: bool },
-    /// It tells a score, which was asked for before, too.
+    /// The reply is a score, which was also read before the command.
     Score,
 }
 
 impl Notification {
-    /// The answer, and whether anything has changed, if that is known by it.
+    /// Returns the client's reply, and whether anything has changed if the reply shows that.
     fn of(&self, all: &[EncodedReply]) -> (EncodedReply, Option<bool>) {
         let own = if all.len() > 1 { all.len() - 2 } else { 0 };
         let Some(answer) = all.get(own).cloned() else { return (Err("ERR no answer".to_owned()), None) };
@@ -285,7 +286,7 @@ fn count(reply: Option<&EncodedReply>) -> Option<usize> {
 }
 
 impl Plan {
-    /// What is to be learnt of an operation, which may be given more to tell.
+    /// Plans the tracing of an operation, and adds auxiliary commands to it if necessary.
     fn of(operation: &mut Operation) -> Plan {
         let what = match &mut operation.kind {
             OperationKind::Ask(request) if request.query == Query::Excerpt => What::ReadsExcerpt,
@@ -308,7 +309,7 @@ impl Plan {
     }
 }
 
-/// Has the members counted before and after the only request.
+/// Adds commands that count the members before and after the only request.
 fn surround(requests: &mut Vec<Request>) -> What {
     let [request] = &mut requests[..] else { return What::Counts { counts: false, told: Notification::Itself } };
     let arguments = request.arguments.clone();
@@ -354,7 +355,8 @@ fn surround(requests: &mut Vec<Request>) -> What {
     What::Counts { counts: true, told }
 }
 
-/// A command's step, listened to. `looks_first`: whether what it writes is to be looked at before, if it does not do that itself.
+/// Wraps a step so that its operations are traced. With `looks_first`, its keys are probed before a write that does not
+/// report their previous state.
 pub fn listen(step: Step, trace: &Arc<Mutex<Trace>>, looks_first: bool) -> Step {
     let Step::Ask(mut operations, then) = step else { return step };
     let writes = operations.iter().any(|operation| !operation.kind.is_read());
@@ -390,7 +392,7 @@ pub fn listen(step: Step, trace: &Arc<Mutex<Trace>>, looks_first: bool) -> Step 
     Step::Ask(operations, then)
 }
 
-/// Whether an operation tells by itself how many members there were.
+/// Whether an operation's own outcome shows how many members the key had.
 fn is_counted(operation: &Operation) -> bool {
     let OperationKind::Edit(edit) = &operation.kind else { return false };
     let Work::Run(requests) = &edit.work else { return matches!(edit.work, Work::Update(_)) };
@@ -401,7 +403,7 @@ fn is_counted(operation: &Operation) -> bool {
     requests.iter().all(counted)
 }
 
-/// Looks at the keys of a step before it is run.
+/// Probes the keys of a step before running it.
 fn look_first(operations: Operations, then: Then, trace: &Arc<Mutex<Trace>>) -> Step {
     let look = |operation: &Operation| Operation {
         key: operation.key.clone(),
@@ -442,7 +444,8 @@ mod tests {
         Request::new(arguments.clone(), collection::needs(&arguments))
     }
 
-    /// What a command that is judged where its key lies asks for, what its client is told when that is answered so, and what is known then.
+    /// Traces a single-key edit whose requests get the replies `told`. Returns those requests, the client's reply and
+    /// the trace of the key.
     fn evaluated(line: &str, told: &[&'static str]) -> (Vec<String>, Reply, Option<Traced>) {
         let operation = target().operation(Edit::kind(Work::Run(vec![request(line)])));
         let answer = |mut outcomes: Outcomes, _| match outcomes.pop() {
@@ -453,8 +456,8 @@ mod tests {
         };
         let trace = Arc::new(Mutex::new(Trace::default()));
         let (operation, then) = asks(listen(Step::Ask(smallvec![operation], Then::Plain(answer)), &trace, true));
-        let OperationKind::Edit(edit) = operation.kind else { panic!("it is judged there") };
-        let Work::Run(requests) = edit.work else { panic!("it is judged there") };
+        let OperationKind::Edit(edit) = operation.kind else { panic!("expected an edit that runs commands") };
+        let Work::Run(requests) = edit.work else { panic!("expected an edit that runs commands") };
         let line = |request: Request| {
             request
                 .arguments
@@ -474,7 +477,7 @@ mod tests {
     }
 
     #[test]
-    fn members_are_counted_around_a_command_and_its_client_is_told_the_same() {
+    fn counting_members_around_a_command_does_not_change_its_reply() {
         let (asked, reply, traced) = evaluated("hdel k f", &[":1", ":1", ":0"]);
         assert_eq!(asked, ["hlen k", "hdel k f", "hlen k"]);
         assert_eq!(reply, Reply::Encoded(Bytes::from_static(b":1\r\n")));
@@ -483,7 +486,7 @@ mod tests {
     }
 
     #[test]
-    fn a_score_that_changes_is_a_change_though_no_member_is_new() {
+    fn a_new_score_counts_as_a_change_without_a_new_member() {
         for (line, told) in [("zadd k 2 a", ":0\r\n"), ("zadd k ch 2 a", ":1\r\n")] {
             let (asked, reply, traced) = evaluated(line, &[":1", ":1", ":1"]);
             assert!(asked[1].starts_with("zadd k CH "), "{asked:?}");
@@ -501,7 +504,7 @@ mod tests {
     }
 
     #[test]
-    fn a_blind_write_is_looked_at_first_where_that_is_wanted() {
+    fn a_blind_write_probes_its_key_first_only_on_request() {
         let put = crate::command::arguments::target::put;
         let write = || {
             let kind = put(Some(Bytes::from_static(b"v")), None, crate::dynamo::message::operation::Basis::Local);
@@ -520,7 +523,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_left_of_a_collection_follows_from_its_changes() {
+    fn the_remaining_member_count_is_derived_from_the_writes() {
         let names = |text: &str| -> HashSet<Bytes> { arguments(text).into_iter().collect() };
         let remove =
             |name: &'static str| Write::Change(Kind::Set, vec![Change::Remove(Bytes::from_static(name.as_bytes()))]);

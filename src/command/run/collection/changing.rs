@@ -8,13 +8,13 @@ use crate::domain::collection::Write;
 use crate::dynamo::message::operation::{Edit, OperationKind, Outcome, Work};
 use crate::resp::reply::Reply;
 
-/// How often a key is tried that was read anew meanwhile.
+/// The maximum number of retries for a write that races with other changes to its key.
 const ATTEMPTS_MAX: u8 = 16;
 
-/// What is to be changed of a key.
+/// A key and the writes to apply to it.
 type Change = (Target, Vec<Write>);
 
-/// The changes key by key: of those that gain something, and of those that merely lose.
+/// Groups the writes by key. Returns the keys that gain members, and then those that only lose members.
 fn sorted(targets: &[Target], writes: Vec<(usize, Write)>) -> (Vec<Change>, Vec<Change>) {
     let mut changes: Vec<Change> = Vec::new();
     for (place, write) in writes {
@@ -29,7 +29,7 @@ fn sorted(targets: &[Target], writes: Vec<(usize, Write)>) -> (Vec<Change>, Vec<
 
 /// A command that has begun to change its keys.
 pub(super) struct Changing {
-    /// Comes after what is written now.
+    /// The changes to make after the current ones.
     waiting: Vec<Change>,
     reply: Reply,
     changed: i64,
@@ -39,7 +39,7 @@ pub(super) struct Changing {
 }
 
 impl Changing {
-    /// The first step of a command that has decided.
+    /// Starts applying the writes of an evaluated command.
     pub(super) fn begin(targets: &[Target], effect: Effect) -> Step {
         let (gaining, losing) = sorted(targets, effect.writes);
         let is_named_twice = |(own, _): &Change| targets.iter().filter(|other| other.key() == own.key()).count() > 1;

@@ -14,20 +14,20 @@ use serde::{Deserialize, Serialize};
 /// Some members of a collection.
 #[derive(Serialize, Deserialize)]
 pub struct Excerpt {
-    /// Those that were asked for.
+    /// The requested members.
     pub held: Held,
     /// How many others there are.
     pub omitted: usize,
 }
 
 impl Excerpt {
-    /// What is told to who [asks](ask).
+    /// Encodes the response to an [excerpt request](ask).
     pub(super) fn told(selection: &Selection) -> Bytes {
         let excerpt = Excerpt { held: selection.held.clone(), omitted: selection.omitted() };
         postcard::to_allocvec(&excerpt).unwrap_or_default().into()
     }
 
-    /// What a read came to that may have been one of an excerpt.
+    /// Converts the outcome of a read, which may have returned an excerpt or the whole value.
     pub fn of(outcome: Outcome, now_ms: u64) -> Result<Excerpt, Reply> {
         match outcome {
             Outcome::Edited(edited) => Excerpt::read(&edited),
@@ -40,12 +40,12 @@ impl Excerpt {
         if let Held::Collection(collection) = &self.held { &collection.members } else { &[] }
     }
 
-    /// How many the whole has.
+    /// The number of members in the whole collection.
     pub fn length(&self) -> usize {
         self.members().len() + self.omitted
     }
 
-    /// Reads what was told.
+    /// Decodes a response.
     pub fn read(edited: &Edited) -> Result<Excerpt, Reply> {
         match edited.result.replies().first() {
             Some(Ok(told)) => postcard::from_bytes(told).map_err(|_| failure::out_of_step()),
@@ -55,12 +55,13 @@ impl Excerpt {
     }
 }
 
-/// The read of an excerpt. Of a key that has no index it gets all.
+/// The operation that reads an excerpt. For a key without an index, it returns the whole value.
 pub fn ask(needs: AccessPattern, names: impl IntoIterator<Item = Bytes>) -> OperationKind {
     OperationKind::Ask(Box::new(Request::excerpt(needs, names)))
 }
 
-/// Reads a key for who is content with so many members of a long collection: the first in the order of its index, which for all but lists is by chance.
+/// Reads a key, but only the first `count` members of a large collection. They come in index order, which is arbitrary
+/// for unordered collections.
 pub fn sample(coordinator: &Coordinator, target: Target, count: usize) -> Operation {
     let may_be_long = coordinator.asks(target.key());
     target.operation(if may_be_long { ask(AccessPattern::First(count), []) } else { OperationKind::Get })

@@ -21,14 +21,14 @@ use crate::dynamo::message::operation::OperationKind;
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 
-/// Where more names would have to be sent, a collection is read whole.
+/// The maximum number of names to send. If more are needed, the collection is read whole.
 const NAMES_MAX: usize = 1 << 16;
 
-/// How the keys of a command bear on each other.
+/// How a command combines its keys.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Join {
     kind: JoinKind,
-    /// The place of the first key that is no destination.
+    /// The position of the first source key.
     first: usize,
 }
 
@@ -36,7 +36,7 @@ pub(super) struct Join {
 enum JoinKind {
     Intersection,
     Difference,
-    /// So much of the only source.
+    /// This range of the only source.
     Range(AccessPattern),
 }
 
@@ -49,7 +49,7 @@ struct Joining {
 }
 
 impl Join {
-    /// `None` if the command needs all of its keys, or none of them can be long.
+    /// Plans the join. Returns `None` if the command needs its keys whole, or if none of them can be large.
     pub(super) fn of(many: &Many, coordinator: &Coordinator) -> Option<Join> {
         let kind = match many.command.multi_key {
             MultiKey::Intersection => JoinKind::Intersection,
@@ -74,14 +74,14 @@ impl Join {
     }
 }
 
-/// What ZRANGESTORE has to see of its source.
+/// The members that ZRANGESTORE needs from its source.
 fn range(arguments: &[Bytes]) -> Option<AccessPattern> {
     let zrange = [&[Bytes::from_static(b"ZRANGE")], arguments.get(2..)?].concat();
     Some(needs::span(&zrange)).filter(|needs| *needs != AccessPattern::Number)
 }
 
 impl Joining {
-    /// Reads some of the keys, and goes on.
+    /// Reads some of the keys, and continues with `next`.
     fn read(mut self, reads: Vec<(usize, OperationKind)>, next: fn(Joining, u64) -> Result<Step, Reply>) -> Step {
         let (places, acts): (Vec<usize>, Vec<OperationKind>) = reads.into_iter().unzip();
         let operations = places.iter().zip(acts).map(|(place, kind)| self.many.targets[*place].clone().operation(kind));
@@ -120,7 +120,7 @@ impl Joining {
         }
     }
 
-    /// ZRANGESTORE was shown its range and nothing else.
+    /// Rewrites the arguments of ZRANGESTORE to select everything, because the excerpt holds only its range.
     fn ask_for_all(&mut self, needs: AccessPattern) {
         let arguments = &mut self.many.request.arguments;
         match needs {

@@ -11,7 +11,7 @@ use crate::domain::collection::{AccessPattern, Held, Request};
 use crate::dynamo::message::operation::{OperationKind, Outcome};
 use crate::resp::reply::Reply;
 
-/// A command that looks at all its keys before it does anything.
+/// A command that reads all its keys before it does anything.
 pub(super) struct Many {
     pub(super) command: &'static Command,
     pub(super) evaluate: Evaluate,
@@ -33,20 +33,20 @@ impl Many {
         self.targets.iter().enumerate().map(|(place, target)| target.clone().operation(kind(place))).collect()
     }
 
-    /// What it comes to, by what its keys hold.
+    /// Evaluates the command on the outcomes of its reads.
     pub(super) fn evaluate(&self, outcomes: Outcomes, now_ms: u64) -> Result<Effect, Reply> {
         let held = outcomes.into_iter().map(|outcome| Excerpt::of(outcome, now_ms).map(|excerpt| excerpt.held));
         self.evaluate_held(&held.collect::<Result<Vec<Held>, Reply>>()?, now_ms)
     }
 
-    /// The same, by what was made of the reads.
+    /// Evaluates the command on the contents of its keys.
     pub(super) fn evaluate_held(&self, held: &[Held], now_ms: u64) -> Result<Effect, Reply> {
         let Request { arguments, resp3, seed, allowance, .. } = &self.request;
         (self.evaluate)(&Call { arguments, now_ms, resp3: *resp3, seed: *seed, allowance }, held)
     }
 }
 
-/// What became of a request of one key.
+/// Converts the outcome of a single-key request into its reply.
 pub(super) fn answer(mut outcomes: Outcomes, _now_ms: u64) -> Reply {
     match outcomes.pop() {
         Some(Outcome::Edited(edited)) => match edited.result.into_replies().pop() {

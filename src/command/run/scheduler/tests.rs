@@ -29,35 +29,35 @@ enum Order {
     Update(u8),
     /// Adds to a key.
     Add(u8, i8),
-    /// Reads two keys, writes the first one's value to the second, then 0 to the first; tells the value.
+    /// Reads two keys, writes the first one's value to the second, then 0 to the first; returns the value.
     Move(u8, u8),
-    /// Reads two keys; when both are 0, writes this to the first, then to the second. Tells what it found.
+    /// Reads two keys; when both are 0, writes this to the first, then to the second. Returns the sum that it read.
     Claim(u8, u8, u8),
-    /// Reads two keys, then the second again; tells what it saw of that.
+    /// Reads two keys, then reads the second again and returns its value.
     Look(u8, u8),
     /// Breaks the rule: reads a key, then another.
     Stray(u8, u8),
-    /// Has changed something elsewhere already; tells whether its write raced.
+    /// A write that cannot restart. Returns whether it raced.
     Commit(u8),
     /// Answers at once.
     Now,
-    /// Answers at once how many rounds have run: what others did is a matter of its answer.
+    /// Immediately returns the number of rounds so far, so its reply depends on other commands.
     Around,
     /// A barrier.
     Wait,
-    /// Started behind what came before; its answer comes once so many others have been started, and says how many rounds
-    /// had run when it started.
+    /// Starts after the earlier commands, and replies once this many others have started. Returns the number of rounds
+    /// before its start.
     Start(usize),
-    /// Puts these behind itself once it is answered, at once or as a barrier.
+    /// Inserts these commands after itself. It replies immediately or, with the flag, as a barrier.
     Open(Vec<Order>, bool),
-    /// As [`Order::Get`], and is held up first.
+    /// Like [`Order::Get`], but the host blocks it first.
     Held(u8),
-    /// Closes.
+    /// Closes the connection.
     Quit,
 }
 
-/// A host whose store is a map; values travel in the expiry of an empty object, so that objects need no dots. Its reads are
-/// answered as late as they may be: they see every write of their round, those behind them, too.
+/// A host whose store is a map. Values travel in the context of an empty object, so objects need no siblings. Reads run
+/// as late as possible: they see every write of their round, including later ones.
 struct Fake {
     orders: Vec<Order>,
     store: Mutex<BTreeMap<Vec<u8>, u64>>,
@@ -69,7 +69,7 @@ struct Fake {
     joints: Vec<u32>,
     is_single_node: bool,
     closing: bool,
-    /// How many held commands may go on.
+    /// How many blocked commands may continue.
     released: usize,
 }
 
@@ -358,7 +358,7 @@ async fn plain_commands_cost_one_round() {
 }
 
 #[tokio::test]
-async fn reads_of_one_key_go_together_and_so_do_writes() {
+async fn reads_of_one_key_share_a_round_and_so_do_writes() {
     let (answers, rounds) = rounds_of(vec![Order::Set(1, 1), Order::Set(1, 2), Order::Set(1, 3)]).await;
     assert_eq!((answers.len(), rounds), (3, vec![3]));
     let (answers, rounds) = rounds_of(vec![Order::Get(1), Order::Get(1), Order::Get(1)]).await;
@@ -366,7 +366,7 @@ async fn reads_of_one_key_go_together_and_so_do_writes() {
 }
 
 #[tokio::test]
-async fn a_write_waits_for_the_reads_of_its_key_before_it_and_for_no_others() {
+async fn a_write_waits_only_for_earlier_reads_of_its_key() {
     let orders =
         vec![Order::Get(1), Order::Get(2), Order::Set(1, 7), Order::Set(3, 8), Order::Get(1), Order::Set(1, 9)];
     let (answers, rounds) = rounds_of(orders).await;
@@ -379,7 +379,7 @@ async fn a_write_waits_for_the_reads_of_its_key_before_it_and_for_no_others() {
 }
 
 #[tokio::test]
-async fn a_second_step_goes_with_others_and_holds_only_its_keys() {
+async fn a_second_step_shares_its_round_and_holds_only_its_keys() {
     let orders = vec![Order::Bump(vec![1]), Order::Bump(vec![2]), Order::Get(3), Order::Get(1)];
     let (answers, rounds) = rounds_of(orders).await;
     assert_eq!(answers, ["Some(Integer(1))", "Some(Integer(1))", "Some(Integer(0))", "Some(Integer(1))"]);
@@ -395,7 +395,7 @@ async fn waits_are_barriers_and_nothing_begins_after_quit() {
 }
 
 #[tokio::test]
-async fn who_looks_around_sees_what_came_before_and_costs_a_round_only_then() {
+async fn a_command_that_reads_server_state_waits_for_earlier_commands() {
     let orders = vec![Order::Around, Order::Set(1, 1), Order::Around, Order::Around, Order::Get(1), Order::Get(2)];
     let (answers, rounds) = rounds_of(orders).await;
     let wanted = ["Some(Integer(0))", "Some(Ok)", "Some(Integer(1))", "Some(Integer(1))", "Some(Integer(1))"];
@@ -408,29 +408,29 @@ async fn a_command_holds_the_keys_of_its_first_step_until_it_is_answered() {
     let orders = vec![Order::Move(1, 2), Order::Set(1, 7), Order::Get(3), Order::Get(2)];
     let (answers, rounds) = rounds_of(orders).await;
     assert_eq!(answers, ["Some(Integer(0))", "Some(Ok)", "Some(Integer(0))", "Some(Integer(0))"]);
-    assert_eq!(rounds, [3, 1, 3], "both keys are read, one is written, then the other is, and the rest goes with it");
+    assert_eq!(rounds, [3, 1, 3], "the move takes three rounds, and the waiting commands share its last one");
 }
 
 #[tokio::test]
 #[should_panic(expected = "keys that the first did not")]
-async fn a_later_step_that_asks_for_another_key_is_found_out() {
+async fn a_later_step_that_uses_an_undeclared_key_panics() {
     rounds_of(vec![Order::Stray(1, 2)]).await;
 }
 
 #[tokio::test]
-async fn what_is_started_waits_for_what_came_before_and_holds_up_nothing() {
+async fn a_start_step_waits_for_earlier_commands_and_does_not_block_later_ones() {
     let orders = vec![Order::Set(1, 1), Order::Start(1), Order::Get(1), Order::Start(1), Order::Start(0)];
     let (answers, rounds) = rounds_of(orders).await;
     assert_eq!(
         answers,
         ["Some(Ok)", "Some(Integer(1))", "Some(Integer(1))", "Some(Integer(2))", "Some(Integer(2))"],
-        "the first is answered only when another has been started behind it"
+        "the first one replies only after a later one has started"
     );
     assert_eq!(rounds, [1, 1]);
 }
 
 #[tokio::test]
-async fn races_begin_again_up_to_a_bound() {
+async fn a_raced_command_restarts_a_limited_number_of_times() {
     let mut fake = Fake::new(vec![Order::Bump(vec![1]), Order::Get(1)]);
     fake.races_left = Mutex::new(u32::from(ATTEMPTS_MAX) - 1);
     assert_eq!(run(&mut fake).await, Ended::Done);
@@ -443,7 +443,7 @@ async fn races_begin_again_up_to_a_bound() {
 }
 
 #[tokio::test]
-async fn a_command_that_has_changed_something_is_told_of_a_race_and_does_not_begin_again() {
+async fn a_committed_command_handles_a_race_instead_of_restarting() {
     for (races, told) in [(1, 1), (0, 0)] {
         let mut fake = Fake::new(vec![Order::Commit(1), Order::Get(1)]);
         fake.races_left = Mutex::new(races);
@@ -453,7 +453,7 @@ async fn a_command_that_has_changed_something_is_told_of_a_race_and_does_not_beg
 }
 
 #[tokio::test]
-async fn what_is_added_to_one_key_is_one_operation() {
+async fn increments_of_one_key_become_one_operation() {
     let orders = vec![Order::Set(1, 5), Order::Add(1, 1), Order::Add(2, 1), Order::Add(1, 2), Order::Get(3)];
     let (answers, rounds) = rounds_of(orders).await;
     assert_eq!(answers, ["Some(Ok)", "Some(Integer(6))", "Some(Integer(1))", "Some(Integer(8))", "Some(Integer(0))"]);
@@ -461,16 +461,16 @@ async fn what_is_added_to_one_key_is_one_operation() {
 }
 
 #[tokio::test]
-async fn whoever_reads_or_writes_a_number_waits_for_what_is_added_before() {
+async fn reads_and_writes_wait_for_earlier_increments() {
     let orders = vec![Order::Add(1, 1), Order::Get(1), Order::Add(1, 1), Order::Set(1, 5), Order::Add(1, 2)];
     let (answers, rounds) = rounds_of(orders).await;
     let wanted = ["Some(Integer(1))", "Some(Integer(1))", "Some(Integer(2))", "Some(Ok)", "Some(Integer(7))"];
     assert_eq!(answers, wanted);
-    assert_eq!(rounds, [1, 1, 1, 2], "a write and what comes after it go together");
+    assert_eq!(rounds, [1, 1, 1, 2], "a write shares its round with the next increment");
 }
 
 #[tokio::test]
-async fn what_is_put_behind_a_command_runs_there_and_shares_rounds() {
+async fn inserted_commands_run_in_place_and_share_rounds() {
     for (waits, wanted) in [(false, vec![2, 2]), (true, vec![1, 1, 2])] {
         let opened = Order::Open(vec![Order::Get(1), Order::Set(1, 2)], waits);
         let (answers, rounds) = rounds_of(vec![Order::Set(1, 1), opened, Order::Get(1)]).await;
@@ -480,7 +480,7 @@ async fn what_is_put_behind_a_command_runs_there_and_shares_rounds() {
 }
 
 #[tokio::test]
-async fn at_what_is_held_up_the_rounds_end() {
+async fn the_rounds_end_at_a_blocked_command() {
     let orders = vec![Order::Held(1), Order::Set(1, 1), Order::Held(1), Order::Get(1)];
     let mut fake = Fake::new(orders.clone());
     fake.released = 1;
@@ -529,7 +529,7 @@ async fn consecutive_updates_of_a_key_become_one_operation() {
     assert_eq!(schedule(&[Update(1), Get(1), Update(1), Add(1, 5)], false).await.0, [1, 1, 1, 1]);
 }
 
-/// The commands run one after the other.
+/// The replies that the commands return if they run one at a time.
 fn one_by_one(orders: &[Order]) -> Vec<Option<Reply>> {
     let mut store = BTreeMap::<u8, i64>::new();
     let mut answers = Vec::new();
@@ -598,7 +598,7 @@ fn any_order() -> impl Strategy<Value = Order> {
 
 proptest! {
     #[test]
-    fn answers_are_those_of_one_by_one(orders in proptest::collection::vec(any_order(), 0..30), races in 0u32..20) {
+    fn replies_match_sequential_execution(orders in proptest::collection::vec(any_order(), 0..30), races in 0u32..20) {
         // Commands with several keys may be written in part before a race on another key: only one-key commands race here.
         let several = |order: &Order| match order {
             Order::Bump(keys) => keys.len() > 1,

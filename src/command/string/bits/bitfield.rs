@@ -66,13 +66,13 @@ mod tests {
     }
 
     #[test]
-    fn what_only_gets_writes_nothing() {
+    fn get_subcommands_write_nothing() {
         assert_eq!(numbers(replies(after_get(step("GET u8 0 GET i8 #9"), one("a")))), [Some(97), Some(0)]);
         assert_eq!(numbers(replies(after_get(step("OVERFLOW FAIL"), one("a")))), []);
     }
 
     #[test]
-    fn wrong_operations_ask_nothing() {
+    fn invalid_subcommands_issue_no_operations() {
         assert_eq!(replies(step("GET u8")), syntax_error());
         assert_eq!(replies(step("OVERFLOW")), syntax_error());
         assert_eq!(replies(step("OVERFLOW x")), Reply::error("ERR Invalid OVERFLOW type specified"));

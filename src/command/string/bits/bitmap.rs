@@ -6,21 +6,21 @@ use crate::resp::reply::Reply;
 use bytes::Bytes;
 use std::ops::Range;
 
-/// How several rows become one.
+/// The operation with which BITOP combines bitmaps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Join {
-    /// Set where all are.
+    /// Sets the bits that are set in all sources.
     And,
-    /// Set where any is.
+    /// Sets the bits that are set in any source.
     Or,
-    /// Set where an odd number is.
+    /// Sets the bits that are set in an odd number of sources.
     Xor,
-    /// Set where the only one is not.
+    /// Inverts the only source.
     Not,
 }
 
 impl Join {
-    /// The operation that BITOP's words name.
+    /// Parses the operation from BITOP's arguments.
     pub fn named(arguments: &[Bytes]) -> Result<Join, Reply> {
         let names = [("AND", Join::And), ("OR", Join::Or), ("XOR", Join::Xor), ("NOT", Join::Not)];
         let join = names.iter().find(|(name, _)| is(&arguments[1], name)).map(|(_, join)| *join);
@@ -32,7 +32,7 @@ impl Join {
         }
     }
 
-    /// The row made of these: as long as the longest, the shorter ones filled with clear bits.
+    /// Combines the bitmaps. Shorter ones are padded with zeros to the length of the longest.
     pub fn of(self, rows: &[Bytes]) -> Vec<u8> {
         let longest = rows.iter().map(Bytes::len).max().unwrap_or(0);
         let mut rows = rows.iter();
@@ -67,7 +67,7 @@ pub fn bit(row: &[u8], at: u64) -> bool {
     usize::try_from(at / 8).ok().and_then(|byte| row.get(byte)).is_some_and(|byte| byte & mask(at) != 0)
 }
 
-/// The row with one bit as it should be; longer, where it must be.
+/// A copy of the bitmap with one bit set or cleared, extended if necessary.
 pub fn with_bit(row: &[u8], at: u64, on: bool) -> Vec<u8> {
     let mut new = grown(row, at);
     let byte = &mut new[(at / 8) as usize];
@@ -75,12 +75,12 @@ pub fn with_bit(row: &[u8], at: u64, on: bool) -> Vec<u8> {
     new
 }
 
-/// The length of the row once it reaches at least to bit `at`.
+/// The length of the bitmap after extending it to include bit `at`.
 pub fn grown_bytes(row: &[u8], at: u64) -> usize {
     row.len().max((at / 8) as usize + 1)
 }
 
-/// A copy of the row that reaches at least to bit `at`.
+/// A copy of the bitmap, extended to include bit `at`.
 pub fn grown(row: &[u8], at: u64) -> Vec<u8> {
     let bytes = grown_bytes(row, at);
     let mut new = Vec::with_capacity(bytes);
@@ -89,12 +89,12 @@ pub fn grown(row: &[u8], at: u64) -> Vec<u8> {
     new
 }
 
-/// How many of the bits in a range within the row are set.
+/// Counts the set bits in a range of the bitmap.
 pub fn count(row: &[u8], bits: Range<u64>) -> u64 {
     pieces(row, bits).map(|piece| u64::from(piece.word(row, false).count_ones())).sum()
 }
 
-/// The first bit in a range within the row that is as wanted.
+/// Finds the first bit in a range of the bitmap that equals `wanted`.
 pub fn first(row: &[u8], bits: Range<u64>, wanted: bool) -> Option<u64> {
     pieces(row, bits).find_map(|piece| {
         let zeros = piece.word(row, !wanted).leading_zeros();
@@ -102,7 +102,7 @@ pub fn first(row: &[u8], bits: Range<u64>, wanted: bool) -> Option<u64> {
     })
 }
 
-/// The part of a range of bits that lies in one run of eight bytes.
+/// The part of a bit range that falls into one 64-bit word.
 struct Piece {
     from: u64,
     to: u64,
@@ -121,8 +121,7 @@ fn pieces(row: &[u8], bits: Range<u64>) -> impl Iterator<Item = Piece> {
 }
 
 impl Piece {
-    /// The piece's bits (or, inverted, their opposites) at their places in a word whose highest bit is the first of the
-    /// eight bytes; clear elsewhere.
+    /// The piece's big-endian word, optionally inverted, with all bits outside the piece cleared.
     fn word(&self, row: &[u8], inverted: bool) -> u64 {
         let begin = (self.from / 64 * 8) as usize;
         let bytes = &row[begin..row.len().min(begin + 8)];
@@ -150,7 +149,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn counting_and_finding_agree_with_looking_at_each(row in row(), from in 0u64..400, length in 0u64..400, wanted: bool) {
+        fn count_and_search_match_a_bit_by_bit_scan(row in row(), from in 0u64..400, length in 0u64..400, wanted: bool) {
             let bits = from..from + length;
             let lamps = naive(&row);
             let within = |at: &usize| bits.contains(&(*at as u64));
@@ -161,7 +160,7 @@ mod tests {
         }
 
         #[test]
-        fn one_bit_changes_and_the_rest_stays(row in row(), at in 0u64..400, on: bool) {
+        fn setting_a_bit_leaves_the_others_unchanged(row in row(), at in 0u64..400, on: bool) {
             let new = with_bit(&row, at, on);
             prop_assert_eq!(new.len(), row.len().max(at as usize / 8 + 1));
             for place in 0..new.len() as u64 * 8 {

@@ -40,14 +40,13 @@ impl Kind {
         if self.signed { (-(1 << (bits - 1)), (1 << (bits - 1)) - 1) } else { (0, (1 << bits) - 1) }
     }
 
-    /// The number whose lowest bits these are.
+    /// Interprets the low bits of `bits` as a number of this type.
     fn number(self, bits: u64) -> i128 {
         let unused = 64 - u32::from(self.bits);
         if self.signed { i128::from((bits << unused) as i64 >> unused) } else { i128::from(bits << unused >> unused) }
     }
 
-    /// The number that is written for `wanted`; `None` if nothing is. What is given as an unsigned field's new value counts
-    /// as Redis counts it: a negative one is a very large one.
+    /// Applies the overflow rule to `wanted`. Returns the number to write, or `None` if nothing is written.
     pub fn fitted(self, wanted: i128, overflow: Overflow) -> Option<i128> {
         let (least, greatest) = self.bounds();
         match overflow {
@@ -58,7 +57,7 @@ impl Kind {
         }
     }
 
-    /// A value to be set, as a number.
+    /// Converts the argument of `SET`. As in Redis, a negative value counts as a very large one in an unsigned field.
     pub fn given(self, value: i64) -> i128 {
         if self.signed { i128::from(value) } else { i128::from(value as u64) }
     }
@@ -70,7 +69,7 @@ impl Kind {
         self.number(bits)
     }
 
-    /// Writes the field at bit `at`. The row must reach to the field's last bit.
+    /// Writes the field at bit `at`. The bitmap must include the field's last bit.
     pub fn write(self, row: &mut [u8], at: u64, number: i128) {
         for place in 0..u64::from(self.bits) {
             let on = number >> (u64::from(self.bits) - 1 - place) & 1 == 1;
@@ -95,7 +94,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_was_written_is_read_and_the_rest_stays(
+        fn a_field_round_trips_and_leaves_other_bits_unchanged(
             kind in kind(), row in proptest::collection::vec(any::<u8>(), 20), at in 0u64..90, value: i64
         ) {
             let number = kind.fitted(kind.given(value), Overflow::Wrap).unwrap();
@@ -108,7 +107,7 @@ mod tests {
         }
 
         #[test]
-        fn numbers_that_do_not_fit_go_by_the_rule(kind in kind(), value: i64, step: i64) {
+        fn out_of_range_numbers_follow_the_overflow_rule(kind in kind(), value: i64, step: i64) {
             let (least, greatest) = kind.bounds();
             let wanted = i128::from(value) + i128::from(step);
             let fits = least <= wanted && wanted <= greatest;
@@ -122,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn kinds_are_named_strictly() {
+    fn type_names_are_parsed_strictly() {
         assert_eq!(Kind::named(b"i64"), Some(Kind { signed: true, bits: 64 }));
         assert_eq!(Kind::named(b"u63"), Some(Kind { signed: false, bits: 63 }));
         for wrong in ["", "i", "u0", "u64", "i65", "I8", "i+8", "i08", "8", "u-1", "u256", "i99999999999999999999"] {
@@ -131,11 +130,11 @@ mod tests {
     }
 
     #[test]
-    fn bits_lie_as_in_redis() {
+    fn the_bit_layout_matches_redis() {
         let mut row = [0, 0];
         Kind::named(b"u5").unwrap().write(&mut row, 7, 23);
         assert_eq!(row, [0b0000_0001, 0b0111_0000]);
         assert_eq!(Kind::named(b"i5").unwrap().read(&row, 7), -9);
-        assert_eq!(Kind::named(b"u8").unwrap().read(&row, 12), 0, "beyond the end all is clear");
+        assert_eq!(Kind::named(b"u8").unwrap().read(&row, 12), 0, "bits after the end are zero");
     }
 }

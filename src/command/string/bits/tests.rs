@@ -39,7 +39,7 @@ fn bits_are_counted_in_bytes_or_in_bits() {
 }
 
 #[test]
-fn a_clear_bit_is_found_beyond_the_end_only_without_an_end() {
+fn bitpos_finds_a_clear_bit_after_the_string_only_in_an_open_range() {
     let full = || object(&[(1, Some("\u{7f}"), None)]);
     assert_eq!(position("bitpos k 0", full()), Reply::Integer(0));
     assert_eq!(position("bitpos k 0 0 -1 BIT", full()), Reply::Integer(0));
@@ -54,7 +54,7 @@ fn a_clear_bit_is_found_beyond_the_end_only_without_an_end() {
 }
 
 #[test]
-fn a_joined_row_replaces_what_was_at_its_place_and_has_no_expiry() {
+fn bitop_replaces_the_destination_and_clears_its_expiry() {
     let there = object(&[(1, Some("old"), Some(NOW_MS + 5))]);
     let step = |objects: Vec<Object>| {
         let targets = ["dest", "a", "b"].map(target_named).to_vec();

@@ -5,11 +5,11 @@
 //!   Redis, matches are returned from last to first.
 //! - The table uses two rows of lengths, and one bit per cell for backtracking.
 
-/// A drawn chart.
+/// A computed table.
 pub struct Chart<'a> {
     a: &'a [u8],
     b: &'a [u8],
-    /// For each cell, row by row of `a`: whether the way back shortens `a`, where the characters differ.
+    /// One bit for each cell, with a row for each byte of `a`: whether backtracking shortens `a` if the bytes differ.
     shortens_a: Vec<u64>,
     /// The length of the longest common subsequence.
     pub length: usize,
@@ -26,12 +26,12 @@ pub struct Match {
     pub bytes: usize,
 }
 
-/// How long the longest common subsequence is; needs no way back.
+/// The length of the longest common subsequence, which needs no backtracking.
 pub fn length(a: &[u8], b: &[u8]) -> usize {
     fill(a, b, |_| {})
 }
 
-/// Fills the chart row by row; `shortens_a` is called with each cell from which the way back shortens the first string.
+/// Fills the table row by row, and calls `shortens_a` for each cell at which backtracking shortens the first string.
 fn fill(a: &[u8], b: &[u8], mut shortens_a: impl FnMut(usize)) -> usize {
     let mut above = vec![0u32; b.len() + 1];
     for (row, in_a) in a.iter().enumerate() {
@@ -54,7 +54,7 @@ fn fill(a: &[u8], b: &[u8], mut shortens_a: impl FnMut(usize)) -> usize {
 }
 
 impl<'a> Chart<'a> {
-    /// Draws the chart of two strings; takes a step for each pair of their characters.
+    /// Computes the table of two strings, in one step for each pair of their bytes.
     pub fn draw(a: &'a [u8], b: &'a [u8]) -> Chart<'a> {
         let mut bits = vec![0u64; (a.len() * b.len()).div_ceil(64)];
         let length = fill(a, b, |cell| bits[cell / 64] |= 1 << (cell % 64));
@@ -98,7 +98,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    /// All subsequences of `a`, tried one by one.
+    /// Finds the length by trying every subsequence of `a`.
     fn longest_by_trying(a: &[u8], b: &[u8]) -> usize {
         let is_in = |mask: u32| {
             let mut rest = b.iter();
@@ -109,7 +109,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_is_the_longest_and_lies_in_both(
+        fn the_result_is_a_longest_subsequence_of_both_strings(
             a in proptest::collection::vec(0u8..4, 0..9), b in proptest::collection::vec(0u8..4, 0..9)
         ) {
             let chart = Chart::draw(&a, &b);
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_has_nothing_in_common() {
+    fn empty_and_disjoint_strings_have_no_common_subsequence() {
         assert_eq!(Chart::draw(b"", b"abc").common(), b"");
         assert_eq!(Chart::draw(b"abc", b"def").matches().count(), 0);
     }

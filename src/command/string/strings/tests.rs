@@ -24,7 +24,7 @@ fn plain_set_is_one_overwrite_and_reports_its_outcome() {
 }
 
 #[test]
-fn setex_and_psetex_write_without_looking() {
+fn setex_and_psetex_are_blind_writes() {
     let step = |text: &str, form| or_reply(set_until(target(), &arguments(text), form, "setex", NOW_MS));
     for (form, expiry) in [(Form::Ex, NOW_MS + 7_000), (Form::Px, NOW_MS + 7)] {
         let (put, reply) = writes(step("setex k 7 v", form));
@@ -36,7 +36,7 @@ fn setex_and_psetex_write_without_looking() {
 }
 
 #[test]
-fn mget_answers_all_or_fails() {
+fn mget_returns_all_values_or_fails() {
     let outcomes = || vec![Outcome::Got(one("a")), Outcome::Got(Object::default()), Outcome::Got(one("a"))];
     let answer = mget_answer(outcomes().into(), NOW_MS);
     assert_eq!(answer, Reply::Array(vec![bulk("a"), Reply::Null, bulk("a")]));
@@ -47,7 +47,7 @@ fn mget_answers_all_or_fails() {
 }
 
 #[test]
-fn mset_is_ok_only_when_every_key_is() {
+fn mset_returns_ok_only_if_every_key_is_acknowledged() {
     let written = || Outcome::Written(Context::new());
     assert_eq!(mset_answer(smallvec![written(), written()], NOW_MS), Reply::Ok);
     let Reply::Error(line) = mset_answer(smallvec![written(), Outcome::Failed(UNSURE)], NOW_MS) else {

@@ -18,7 +18,7 @@ fn getrange_of_a_missing_key_is_empty() {
 
 proptest! {
     #[test]
-    fn a_range_is_the_indexes_between_both(start in -9i64..9, end in -9i64..9, length in 0i64..7) {
+    fn a_range_contains_the_indexes_from_start_to_end(start in -9i64..9, end in -9i64..9, length in 0i64..7) {
         let naive: Vec<i64> = (0..length)
             .filter(|at| {
                 let from = if start < 0 { start + length } else { start };
@@ -31,7 +31,7 @@ proptest! {
     }
 
     #[test]
-    fn any_range_lies_inside(start: i64, end: i64, length: u64) {
+    fn a_range_never_exceeds_the_length(start: i64, end: i64, length: u64) {
         if let Some((from, to)) = range(start, end, length) {
             prop_assert!(from < to && to <= length);
         }
