@@ -17,10 +17,11 @@ use crate::resp::request::Request;
 use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
 
-/// A request this large lies in memory of its own anyway, in bytes ([`crate::resp::request_parser::KEPT_ROOM`]).
+/// A request of this many bytes already has its own allocation ([`crate::resp::request_parser::KEPT_ROOM`]).
 const OWN_MEMORY_BYTES: usize = crate::resp::request_parser::KEPT_ROOM;
 
-/// The memory that EXEC takes for each command beside its words: the scheduler's state, an operation and a small reply.
+/// The memory that EXEC takes for each command in addition to its arguments: the scheduler's state, an operation and a
+/// small reply.
 const COMMAND_BYTES: usize = 512;
 
 /// The commands between MULTI and EXEC.
@@ -28,14 +29,14 @@ const COMMAND_BYTES: usize = 512;
 pub struct Transaction {
     queue: Vec<Request>,
     bytes: usize,
-    /// How many of the queue lie in memory of their own.
+    /// The number of queued requests that no longer share the read buffer.
     copied: usize,
     corrupted: bool,
 }
 
 impl Transaction {
-    /// Queues a request; its words may still be slices of a read buffer ([`Transaction::keep`]). In a spoilt one it is
-    /// dropped, as in Redis.
+    /// Queues a request, whose arguments may still be slices of a read buffer ([`Transaction::keep`]). As in Redis, an
+    /// aborted transaction drops it.
     pub fn push(&mut self, request: Request) {
         if !self.corrupted {
             self.bytes += request.arguments.iter().map(|word| word.len() + size_of::<Bytes>()).sum::<usize>();
@@ -43,7 +44,7 @@ impl Transaction {
         }
     }
 
-    /// A command was refused: EXEC will fail. What was queued is let go.
+    /// Aborts the transaction because a command was refused. The queue is dropped, and EXEC will fail.
     pub fn corrupt(&mut self) {
         *self = Transaction { corrupted: true, ..Transaction::default() };
     }
@@ -68,7 +69,7 @@ impl Transaction {
         self.bytes
     }
 
-    /// About how much memory EXEC takes to run the queue, beside large values and replies.
+    /// About how much memory EXEC takes to run the queue, excluding large values and replies.
     pub fn running_bytes(&self) -> usize {
         self.bytes + self.queue.len() * COMMAND_BYTES
     }
@@ -83,8 +84,8 @@ impl Transaction {
         self.queue
     }
 
-    /// Copies what is still part of a read buffer: the queue outlives the batch, and a few queued bytes must not hold
-    /// many that were read with them.
+    /// Copies the arguments out of the read buffer. The queue outlives the batch, and a few queued bytes must not keep
+    /// a large buffer alive.
     pub fn keep(&mut self) {
         for request in &mut self.queue[self.copied..] {
             let bytes = request.arguments.iter().map(|word| word.len()).sum();
@@ -106,19 +107,20 @@ pub struct Watched {
     pub key: StorageKey,
     /// The index under which it was watched.
     pub index: u8,
-    /// What the index meant.
+    /// The stored database that the index referred to.
     pub place: Place,
-    /// R for looking at it again (`DYN.QUORUM`); `None`: the database's.
+    /// R for reading it again (`DYN.QUORUM`); `None` selects the database's.
     pub r: Option<u8>,
-    /// How it was when it was first watched.
+    /// Its version when it was first watched.
     pub version: WatchVersion,
 }
 
 impl Watched {
-    /// The keys to look at before EXEC, now that indexes mean `places`; `None`: something is known to be touched.
+    /// The keys to check before EXEC, given the current database mapping. Returns `None` if a swap alone counts as a
+    /// change.
     ///
-    /// Where databases were swapped under a key, it is untouched only if it had no value, and has none in either database. When
-    /// there was more than one swap, or it means the same again, the client may have looked at yet another.
+    /// If a key's database was swapped, the key is unchanged only if it had no value and has none in either database.
+    /// After several swaps, even if they restore the mapping, the client may have read from yet another database.
     pub fn follow(mut watched: Vec<Watched>, places: &Places) -> Option<Vec<Watched>> {
         let mut more = Vec::new();
         for Watched { key, index, place, r, .. } in &watched {
@@ -138,13 +140,14 @@ impl Watched {
         Some(watched)
     }
 
-    /// Whether a client would say that it is the same key.
+    /// Whether both have the same name and database index.
     fn is_same(&self, other: &Watched) -> bool {
         self.index == other.index && self.key.user_key() == other.key.user_key()
     }
 }
 
-/// The keys a connection watches. Shared with the command that looks at them, which runs beside the session.
+/// The keys that a connection watches. The list is shared with WATCH and EXEC, which read them without borrowing the
+/// session.
 #[derive(Debug, Default)]
 pub struct WatchList(Mutex<Watches>);
 
@@ -155,7 +158,7 @@ struct Watches {
 }
 
 impl WatchList {
-    /// Watches keys. One that is watched already stays as it was first seen.
+    /// Watches keys. A key that is already watched keeps its first version.
     pub fn add(&self, watched: impl IntoIterator<Item = Watched>) {
         let mut watches = self.0.lock();
         for new in watched {
@@ -165,7 +168,7 @@ impl WatchList {
         }
     }
 
-    /// A WATCH failed: the transaction that was to depend on it must not run, even if the client did not look.
+    /// Records a failed WATCH. The next transaction must not run, even if the client has ignored the error.
     pub fn fail(&self) {
         self.0.lock().failed = true;
     }
@@ -190,12 +193,12 @@ impl WatchList {
         self.len() == 0
     }
 
-    /// About how much memory the notes take, in bytes.
+    /// About how much memory the watched keys take, in bytes.
     pub fn bytes(&self) -> usize {
         self.0.lock().keys.iter().map(|watched| watched.version.bytes() + watched.key.as_bytes().len()).sum()
     }
 
-    /// Forgets all keys and gives them back.
+    /// Stops watching all keys, and returns them.
     pub fn take(&self) -> Vec<Watched> {
         std::mem::take(&mut *self.0.lock()).keys
     }
@@ -213,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_kept_does_not_hold_the_read_buffer() {
+    fn kept_requests_release_the_read_buffer() {
         let buffer = Bytes::from("SETkv".to_owned() + &"x".repeat(1000));
         let mut transaction = Transaction::default();
         transaction
@@ -225,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn a_spoilt_one_keeps_nothing() {
+    fn an_aborted_transaction_queues_nothing() {
         let mut transaction = Transaction::default();
         transaction.push(request(&["SET", "k", "v"]));
         assert!(transaction.bytes() >= 5);
@@ -235,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn a_swap_of_its_database_sets_a_key_to_where_there_must_be_nothing() {
+    fn after_a_swap_a_watched_key_must_be_absent_from_both_databases() {
         let mut swaps = Swaps::default();
         let before = swaps.places();
         let key = StorageKey::new(2, b"k").unwrap();
@@ -257,11 +260,11 @@ mod tests {
         assert_eq!(followed((2, 7)), None, "swapped twice");
         let mut back = Swaps::default();
         (0..2).for_each(|_| back.swap((2, 3), 1, NodeTag(1), [].into_iter()).unwrap());
-        assert!(Watched::follow(watched(), &back.places()).is_none(), "there and back");
+        assert!(Watched::follow(watched(), &back.places()).is_none(), "swapped and swapped back");
     }
 
     #[test]
-    fn a_key_stays_as_it_was_first_watched() {
+    fn watching_a_key_again_keeps_its_first_version() {
         let key = StorageKey::new(0, b"k").unwrap();
         let elsewhere = StorageKey::new(3, b"k").unwrap();
         let watched = |index, key: &StorageKey, gc_watermark| Watched {
