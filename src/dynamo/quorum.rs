@@ -26,25 +26,25 @@ use smallvec::SmallVec;
 pub struct Candidate {
     /// The node, as an index into the coordinator's view.
     pub node: u16,
-    /// Whether it is one of the key's N homes; else a fallback.
+    /// Whether it is one of the key's N home nodes, rather than a fallback node.
     pub home: bool,
-    /// Whether it is one in the other ring, which is written to as well while the ring changes.
+    /// Whether it is a home node in the other ring, which also receives writes during a ring change.
     pub other_home: bool,
-    /// Whether it seems to answer.
+    /// Whether it is considered reachable.
     pub reachable: bool,
 }
 
 /// One of the rings a write is counted in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ring {
-    /// The one that is read.
+    /// The ring that serves reads.
     Read,
     /// The other one, while the ring changes.
     Other,
 }
 
 impl Candidate {
-    /// Whether it is a home in that ring.
+    /// Whether it is a home node in that ring.
     pub fn is_home_in(&self, ring: Ring) -> bool {
         match ring {
             Ring::Read => self.home,
@@ -52,7 +52,7 @@ impl Candidate {
         }
     }
 
-    /// Whether it is a home in any ring.
+    /// Whether it is a home node in any ring.
     pub fn is_home(&self) -> bool {
         self.home || self.other_home
     }
@@ -61,18 +61,18 @@ impl Candidate {
 /// Candidates in preference order.
 pub type Candidates = SmallVec<[Candidate; 4]>;
 
-/// How a request stands.
+/// The status of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// Not enough answers yet, but there may be.
+    /// The quorum has not been reached, but still can be.
     Pending,
-    /// Enough.
+    /// The quorum has been reached.
     Won,
-    /// There can never be enough.
+    /// The quorum can no longer be reached.
     Lost,
 }
 
-/// Too few candidates can be reached for the request to be won. Nothing was sent.
+/// Too few candidates are reachable for a quorum. Nothing was sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TooFew {
     /// How many could count.
@@ -81,13 +81,14 @@ pub struct TooFew {
     pub needed: u8,
 }
 
-/// How many of the candidates that `may` count towards a quorum could do so now.
+/// The number of reachable candidates that `may` count towards a quorum, capped at `n`.
 fn countable(candidates: &[Candidate], n: u8, may: impl Fn(&Candidate) -> bool) -> u8 {
     let able = candidates.iter().filter(|candidate| candidate.reachable && may(candidate)).count();
     u8::try_from(able).unwrap_or(u8::MAX).min(n)
 }
 
-/// Candidates for tests, one letter each: H a home, O one in the other ring, B in both, F a fallback; lower case: unreachable.
+/// Builds test candidates from letters: H is a home node, O a home node in the other ring, B one in both rings, and F a
+/// fallback node. Lowercase means unreachable.
 #[cfg(test)]
 fn candidates(spec: &str) -> Candidates {
     let read = |(node, letter): (usize, char)| Candidate {

@@ -34,29 +34,29 @@ use std::time::Duration;
 /// The largest packet made or read, in bytes.
 pub const PACKET_BYTES_MAX: usize = 8192;
 
-/// How many members that are away [`Detector::tick`] announces this node to at a time.
+/// The maximum number of down nodes to which one [`Detector::tick`] announces this node.
 const ANNOUNCES_PER_TICK: usize = 8;
 
-/// The pace of detection.
+/// The timing of the failure detector.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Settings {
-    /// One member is probed each such period.
+    /// The interval between two probes. Each probe goes to one node.
     pub probe_period: Duration,
-    /// A probed member that has not answered after this long is probed through others. Less than half the period.
+    /// A node that has not answered a probe after this long is probed indirectly. It is less than half the period.
     pub probe_rtt: Duration,
-    /// A suspected member that has not contradicted after this long is down.
+    /// A suspected node is marked as down unless it refutes the suspicion within this time.
     pub suspicion: Duration,
 }
 
 impl Settings {
-    /// One member is probed each such period; the rest follows from it.
+    /// Creates settings, deriving the probe timeout from the probe period.
     pub fn paced(probe_period: Duration, suspicion: Duration) -> Settings {
         Settings { probe_period, probe_rtt: probe_period * 3 / 8, suspicion }
     }
 
-    /// The longest time until a node of so many members that falls silent is held to be away by this one, if no packet is
-    /// lost: probes go round in an order drawn anew each time, so two to one member lie at most two rounds apart; then come
-    /// the probe's own period and the suspicion. Others mostly find out sooner and say so.
+    /// The longest time until this node marks a silent node as down, if no packet is lost. Each round of probes is
+    /// shuffled, so two probes of one node are at most two rounds apart. The probe's own period and the suspicion time
+    /// follow. Usually another node detects the failure sooner and reports it.
     pub fn detection_max(&self, members: usize) -> Duration {
         let others = u32::try_from(members.saturating_sub(1)).unwrap_or(u32::MAX);
         self.probe_period.saturating_mul(others.saturating_mul(2)).saturating_add(self.suspicion)
@@ -76,13 +76,13 @@ pub enum Effect {
     SendTo(NodeId, Vec<u8>),
     /// Hand this token to [`Detector::handle_timer`] after this long.
     Timer(Duration, u64),
-    /// The node is there.
+    /// The node is up.
     Up(NodeId),
-    /// The node is away.
+    /// The node is down.
     Down(NodeId),
-    /// The node did not answer somebody, and has not contradicted yet.
+    /// The node has missed a probe, and has not refuted the suspicion yet.
     Suspected(NodeId),
-    /// The node is not suspected any more: it is well, or it is away.
+    /// The suspicion has ended, because it was refuted or the node is down.
     Cleared(NodeId),
 }
 
@@ -94,7 +94,7 @@ struct Incarnation {
 }
 
 impl Incarnation {
-    /// The start number in the high half leaves room for four thousand million refutations.
+    /// The start number in the high half leaves room for four billion refutations.
     fn new(id: NodeId, start_number: u64) -> Incarnation {
         Incarnation { id, bump: start_number << 32 }
     }
@@ -148,7 +148,7 @@ impl Detector {
         }
     }
 
-    /// Tells who belongs to the cluster (the own node may be among them). New ones hear of this node at once.
+    /// Sets the cluster's nodes, which may include this one. It announces this node to the new ones immediately.
     pub fn set_members(&mut self, members: impl IntoIterator<Item = NodeId>) -> Vec<Effect> {
         let members: BTreeSet<NodeId> = members.into_iter().filter(|id| *id != self.me).collect();
         let new: Vec<NodeId> = members.difference(&self.members).copied().collect();
@@ -159,7 +159,7 @@ impl Detector {
         self.effects()
     }
 
-    /// Announces this node to one member now: a link to it has just come up.
+    /// Announces this node to a node whose link has just come up.
     pub fn announce_to(&mut self, id: NodeId) -> Vec<Effect> {
         if self.members.contains(&id) {
             self.announce(id);
@@ -167,7 +167,7 @@ impl Detector {
         self.effects()
     }
 
-    /// A packet came in.
+    /// Handles an incoming packet.
     pub fn handle_data(&mut self, packet: &[u8]) -> Vec<Effect> {
         let result = self.foca.handle_data(packet, &mut self.runtime);
         self.note(result)
@@ -184,7 +184,7 @@ impl Detector {
         }
     }
 
-    /// To be called each second: announces this node to some of the members that are away, in turn.
+    /// Announces this node to some of the nodes that are down, in rotation. Call this once a second.
     pub fn tick(&mut self) -> Vec<Effect> {
         let away: Vec<NodeId> = self.members.difference(&self.up).copied().collect();
         for step in 0..away.len().min(ANNOUNCES_PER_TICK) {
@@ -194,24 +194,25 @@ impl Detector {
         self.effects()
     }
 
-    /// Says goodbye: the others need not find out. Nothing but [`Detector::refused`] is to be called afterwards.
+    /// Announces that this node is leaving, so that the others need not detect it. Only [`Detector::refused`] may be
+    /// called afterwards.
     pub fn leave(&mut self) -> Vec<Effect> {
         let result = self.foca.leave_cluster(&mut self.runtime);
         self.note(result)
     }
 
-    /// How many packets or timers could not be made sense of.
+    /// The number of invalid packets and timers.
     pub fn refused(&self) -> u64 {
         self.refused
     }
 
-    /// Members that are there, the own node not counted.
+    /// The other nodes that are up.
     pub fn up(&self) -> &BTreeSet<NodeId> {
         &self.up
     }
 
     fn announce(&mut self, id: NodeId) {
-        // An announcement may name any incarnation of who gets it, so the lowest will do.
+        // An announcement may name any incarnation of its receiver, so the lowest will do.
         let contacted = Incarnation { id, bump: 0 };
         if self.foca.announce(contacted, &mut self.runtime).is_err() {
             self.refused += 1;
@@ -250,7 +251,7 @@ impl Detector {
         effects
     }
 
-    /// Foca tells of no suspicion, so the few that there are, are compared with those of last time.
+    /// Foca does not report suspicions, so the few current suspects are compared with the previous ones.
     fn suspicions(&mut self, effects: &mut Vec<Effect>) {
         let suspects = self.foca.iter_members().filter(|member| member.state() == State::Suspect);
         let suspected: BTreeSet<NodeId> = suspects.map(|member| member.id().id).collect();
@@ -274,7 +275,7 @@ fn config(settings: Settings) -> Config {
         remove_down_after: None,
         max_packet_size: some(PACKET_BYTES_MAX),
         notify_down_members: true,
-        // `tick` does this, also when everybody else is away, which foca would not.
+        // `tick` does this instead, because foca would stop while all other nodes are down.
         periodic_announce: None,
         periodic_announce_to_down_members: None,
         periodic_gossip: Some(gossip),

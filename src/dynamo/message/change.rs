@@ -10,69 +10,69 @@ use serde::{Deserialize, Serialize};
 /// The longest [`Progress::trouble`] in bytes.
 pub const TROUBLE_BYTES_MAX: usize = 200;
 
-/// How far a member is in the change under way.
+/// A node's progress in the current ring change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Progress {
-    /// The configuration that all of this is about.
+    /// The version of the configuration that this report refers to.
     pub version: u64,
-    /// No request that began under an earlier version runs there any more.
+    /// Whether all the node's requests that began under an earlier version have ended.
     pub knows: bool,
-    /// It has, fsynced, all that it is home of in the ring that the cluster is on its way to.
+    /// Whether it has copied and fsynced all its partitions in the target ring.
     pub complete: bool,
-    /// It keeps nothing that is not its own by the ring read by.
+    /// Whether it stores only the partitions that it owns in the ring that serves reads.
     pub empty: bool,
     /// How many partitions are to be copied to it.
     pub partitions: u32,
-    /// How many of them are.
+    /// How many of them have been copied.
     pub partitions_done: u32,
-    /// About how many bytes those are; 0: not known.
+    /// The approximate size of the partitions to copy; 0 if unknown.
     pub bytes: u64,
-    /// How many have come.
+    /// The bytes received so far.
     pub bytes_done: u64,
-    /// How many come each second.
+    /// The bytes received per second.
     pub bytes_per_s: u64,
-    /// Of how many partitions it still keeps copies that are not its own.
+    /// The number of partitions that it no longer owns but still has copies of.
     pub to_hand_over: u32,
-    /// Why it does not go on; empty: it does. At most [`TROUBLE_BYTES_MAX`].
+    /// Why the node is stalled, or empty if it is not. It has at most [`TROUBLE_BYTES_MAX`] bytes.
     pub trouble: String,
 }
 
-/// A member's progress, and which configuration it means.
+/// A node's progress, and the configuration that it refers to.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangeReport {
-    /// The digest of the configuration: two of one version may differ, if two clusters have grown from one.
+    /// The digest of the configuration. Two configurations of the same version can differ if a cluster has split.
     pub digest: u64,
-    /// How far it is.
+    /// The node's progress.
     pub progress: Progress,
 }
 
-/// The number of a proposal; the greater one goes first.
+/// The number of a proposal. A higher one takes precedence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Ballot {
     /// Rises with each try.
     pub round: u64,
-    /// Who proposes.
+    /// The proposer.
     pub by: NodeTag,
 }
 
 impl Default for Ballot {
-    /// Below every other.
+    /// The lowest ballot.
     fn default() -> Ballot {
         Ballot { round: 0, by: NodeTag(0) }
     }
 }
 
-/// What is voted about: the next configuration, and the wishes that it fulfils. Who hears of the one must not lack the other,
-/// or it would propose to take them back.
+/// The subject of a vote: the next configuration, and the requested changes that it fulfils. They travel together,
+/// because a node that had only the configuration would propose to undo the changes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Proposal {
     /// The next configuration.
     pub configuration: Configuration,
-    /// What its proposer knew to be wished for.
+    /// The requested changes that its proposer knew of.
     pub desired_state: DesiredState,
 }
 
-/// A question to a voter.
+/// A request to a voter.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VoteRequest {
     /// The version that is to be decided.
@@ -81,21 +81,21 @@ pub struct VoteRequest {
     pub before: u64,
     /// The proposal's number.
     pub ballot: Ballot,
-    /// What is to be accepted; `None`: the voter is asked to promise that it accepts nothing with a lower number.
+    /// The proposal to accept. With `None`, the voter is asked to promise not to accept a lower ballot.
     pub proposal: Option<Proposal>,
 }
 
-/// A voter's answer. It is on its disk.
+/// A voter's response, which it has already saved to disk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum VoteResponse {
-    /// Nothing with a lower number will be accepted; this was accepted before, with its number.
+    /// The voter will accept no lower ballot. This includes the proposal that it has accepted before, if any.
     Promised(Option<Box<(Ballot, Proposal)>>),
     /// It is accepted.
     Accepted,
-    /// A promise was given for this number.
+    /// The voter has already promised this ballot.
     Outbid(Ballot),
     /// That version is decided already.
     Decided,
-    /// The voter does not know the configuration before it yet.
+    /// The voter does not know the previous configuration yet.
     Behind,
 }

@@ -23,93 +23,98 @@ pub const CONTROL_BYTES_MAX: usize = 4 << 20;
 
 const VERSION: u8 = 2;
 
-/// One message about the cluster. Requests name the answers they get.
+/// A control plane message. The description of each request names its responses.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Control {
-    /// "May I move in, or: I am back." Answered by [`Control::JoinResponse`].
+    /// Asks to join the cluster, or announces a node's return. Answered by [`Control::JoinResponse`].
     Join(JoinRequest),
-    /// The encoded cluster state with the asker in it, or why not.
+    /// The encoded cluster state including the requester, or the reason for refusing it.
     JoinResponse(Result<Vec<u8>, Refusal>),
     /// A packet of the failure detector. No answer.
     Swim(Vec<u8>),
-    /// "This is what I know of the cluster." Answered by [`Control::Same`], [`Control::State`], or [`Control::Refused`].
+    /// The summary of the sender's cluster state. Answered by [`Control::Same`], [`Control::State`], or
+    /// [`Control::Refused`].
     Digest(Summary),
-    /// "So do I."
+    /// The responder has the same state, or simply acknowledges the request.
     Same,
-    /// "Tell me what you know." Answered by [`Control::State`].
+    /// Requests the receiver's cluster state. Answered by [`Control::State`].
     Pull,
     /// An encoded cluster state, as an answer.
     State(Vec<u8>),
-    /// "Take this in." Answered by [`Control::Taken`] once it is merged and saved, or by [`Control::Refused`].
+    /// An encoded cluster state to merge. Answered by [`Control::Taken`] once it is merged and saved, or by
+    /// [`Control::Refused`].
     SetState(Vec<u8>),
-    /// What was sent by [`Control::SetState`] is merged and saved here; this is what results.
+    /// Confirms that a [`Control::SetState`] was merged and saved, and summarizes the result.
     Taken(Summary),
-    /// "Are you well?" Answered by [`Control::Pong`].
+    /// Checks that the receiver responds. Answered by [`Control::Pong`].
     Ping,
-    /// "I am."
+    /// The response to [`Control::Ping`].
     Pong,
-    /// "Do you hold any data?" Answered by [`Control::Holding`].
+    /// Asks whether the receiver holds any data. Answered by [`Control::Holding`].
     Survey,
     /// Whether the node holds data.
     Holding(bool),
     /// The request was not carried out, and nothing changed.
     Refused(Refusal),
-    /// "What does your clock show?" Answered by [`Control::ClockShows`].
+    /// Requests the receiver's wall clock. Answered by [`Control::ClockShows`].
     Clock,
-    /// The wall clock, whether right or wrong, in Unix milliseconds.
+    /// The uncorrected wall clock, in Unix milliseconds.
     ClockShows(u64),
-    /// "These databases are to be flushed (bit 0 is database 0): how far has everyone written there?" Answered by
-    /// [`Control::Reached`].
+    /// Prepares a flush of these databases (bit 0 is database 0) by requesting each node's latest write timestamp in
+    /// them. Answered by [`Control::Reached`].
     Reach(u16),
-    /// How far everyone has written, as far as this node knows.
+    /// Each node's latest write timestamp, as far as the responder knows.
     Reached(Reached),
-    /// A member's word and how far it is in the present round. No answer.
+    /// A node's watermark and its progress in the current stability round. It has no response.
     Report(Report),
-    /// "I am about to stop: in this incarnation (start number) send clients elsewhere." Answered by [`Control::Same`].
+    /// Announces that this incarnation (start number) of the sender is about to stop, so clients should be sent
+    /// elsewhere. Answered by [`Control::Same`].
     Leaving(u64),
-    /// "There is data already: let me in, and move what I am to keep." Answered by [`Control::JoinResponse`].
+    /// Asks to join a cluster that already holds data, which requires moving the sender's share to it. Answered by
+    /// [`Control::JoinResponse`].
     TakePlace(PlaceRequest),
-    /// How far a member is in the change of the ring. No answer.
+    /// A node's progress in a ring change. It has no response.
     Progress(ChangeReport),
-    /// A question of a vote. Answered by [`Control::Voted`] or [`Control::Refused`].
+    /// A request to a voter. Answered by [`Control::Voted`] or [`Control::Refused`].
     Vote(VoteRequest),
     /// The answer of a voter.
     Voted(VoteResponse),
-    /// "Is the configuration of this version and digest the latest?" Answered by [`Control::Latest`].
+    /// Asks whether the configuration with this version and digest is the latest. Answered by [`Control::Latest`].
     IsLatest(u64, u64),
-    /// Whether it is, as far as this voter knows.
+    /// Whether that configuration is the latest, as far as this voter knows.
     Latest(bool),
-    /// "Come to my cluster: I am at this address." Answered by [`Control::Invited`].
+    /// Invites the receiver to join the cluster of the sender at this address. Answered by [`Control::Invited`].
     Invite(String),
-    /// Whether the invited node has come.
+    /// Whether the invited node has joined.
     Invited(Result<(), Refusal>),
-    /// "These are my shared registers", by the hash of them. Answered by [`Control::Same`] or [`Control::RegistersAre`].
+    /// The hash of the sender's shared registers. Answered by [`Control::Same`] or [`Control::RegistersAre`].
     Registers(u64),
     /// Encoded shared registers, as an answer.
     RegistersAre(Vec<u8>),
-    /// "Take these in." Answered by [`Control::Same`] once they are merged and saved, or by [`Control::Refused`].
+    /// Encoded shared registers to merge. Answered by [`Control::Same`] once they are merged and saved, or by
+    /// [`Control::Refused`].
     SetRegisters(Vec<u8>),
-    /// [`Control::SetState`] or [`Control::Vote`], told as what differs from the asker's cluster state. Answered as that is, or by
-    /// [`Control::Pull`] from who has another state.
+    /// A [`Control::SetState`] or [`Control::Vote`], encoded as a patch against the sender's cluster state. It is
+    /// answered like that message, or by [`Control::Pull`] if the receiver has a different state.
     Patched(Patched),
 }
 
-/// An encoded message as what differs from an encoded cluster state.
+/// A message that is encoded as a patch against an encoded cluster state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Patched {
     /// The digest of that state.
     pub known: u64,
-    /// How the message is made of it.
+    /// The pieces from which the message is rebuilt.
     pub pieces: Vec<Piece>,
 }
 
 impl Patched {
-    /// What tells an encoded state from every other; as [`Summary::digest`].
+    /// The digest of an encoded state, as in [`Summary::digest`].
     pub fn digest(state: &[u8]) -> u64 {
         xxhash_rust::xxh3::xxh3_64(state)
     }
 
-    /// The message, for who has that state.
+    /// Rebuilds the message from the state that it was patched against.
     pub fn message(&self, known: &[u8]) -> Result<Control, ControlError> {
         let bytes = patch::apply(known, &self.pieces, CONTROL_BYTES_MAX).ok_or(ControlError::Damaged)?;
         match Control::decode(&bytes)? {
@@ -122,25 +127,25 @@ impl Patched {
 /// A request for a place in the ring of a cluster that holds data.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlaceRequest {
-    /// Who asks.
+    /// The joining node.
     pub joiner: JoinRequest,
-    /// The dead member whose place it is to take; `None`: one of its own.
+    /// The dead node that it replaces; `None` if it requests a new place.
     pub instead_of: Option<NodeId>,
 }
 
-/// How far everyone has written, as one node knows it.
+/// Each node's latest write timestamp, as one node knows it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reached {
-    /// The node's own clock: whatever it stamps after this answer is above.
+    /// The responder's own clock. All its later timestamps are higher.
     pub own: Hlc,
-    /// Database, node, and the highest dot of that node among the copies this one has taken in.
+    /// For each database and node, that node's highest timestamp among the copies that the responder has merged.
     pub seen: Vec<(u8, NodeTag, Hlc)>,
 }
 
 /// A cluster state in three numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Summary {
-    /// Which cluster.
+    /// The cluster's id.
     pub cluster_id: u64,
     /// Rises with every change of the members.
     pub epoch: u64,
@@ -148,14 +153,14 @@ pub struct Summary {
     pub digest: u64,
 }
 
-/// What a node says of itself when it asks to join, or returns.
+/// The description that a node sends when it joins or returns.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinRequest {
-    /// The cluster it means.
+    /// The name of the cluster that it wants to join.
     pub cluster_name: String,
     /// The cluster its directory belongs to; `None` if it belongs to none yet.
     pub cluster_id: Option<u64>,
-    /// Its name for life.
+    /// Its permanent id.
     pub id: NodeId,
     /// The host name or address under which the others reach it.
     pub host: String,
@@ -169,20 +174,20 @@ pub struct JoinRequest {
     pub weight: u32,
     /// How often it has been started.
     pub start_number: u64,
-    /// What cluster clients are told of it.
+    /// The address that is announced to cluster clients.
     pub announced: Announced,
 }
 
-/// What cluster clients are told of a node beside its host.
+/// The parts of a node's address, other than its host, that are announced to cluster clients.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Announced {
-    /// The port of its cluster view; 0: the one for clients.
+    /// The port of its cluster view, or 0 to announce the client port.
     pub port: u16,
     /// `cluster-announce-hostname`; empty: none.
     pub hostname: String,
 }
 
-/// Why a node is not let in, or a message not acted on.
+/// Why a join or another request was refused.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
     /// The node asked is itself still looking for a cluster.
@@ -222,7 +227,7 @@ pub enum Refusal {
     AddressTaken {
         /// host:port asked for.
         address: String,
-        /// Who has it.
+        /// The node that has this address.
         member: NodeId,
     },
     /// The cluster holds data or has changed its ring. The joining node follows up with [`Control::TakePlace`].
@@ -234,7 +239,7 @@ pub enum Refusal {
     /// Whether the cluster holds data cannot be known now.
     #[error("could not check whether node {0} holds data; nothing changed; retry when it is up")]
     MemberDown(NodeId),
-    /// The member was told to leave, for good.
+    /// The node was told to leave the cluster permanently.
     #[error(
         "node {0} was told to leave the cluster; nothing changed; to join as a new node, move this directory aside \
          and restart"
@@ -247,9 +252,9 @@ pub enum Refusal {
          new node with --replace"
     )]
     OlderIncarnation {
-        /// What the request says.
+        /// The start number in the request.
         asked: u64,
-        /// What the cluster knows.
+        /// The start number that the cluster has recorded.
         known: u64,
     },
     /// The request names another node than the one that sent it, or its values are out of range.
@@ -267,7 +272,7 @@ pub enum Refusal {
          those nodes are up"
     )]
     OlderRelease(String),
-    /// Two clusters have grown from one.
+    /// The cluster has split into two.
     #[error(
         "the cluster has split into two since configuration {0} (this happens after FORGET with FORCE on both sides \
          of a network partition); they do not merge; nothing changed; each may hold writes that the other lacks, so \
@@ -275,30 +280,30 @@ pub enum Refusal {
          as new nodes"
     )]
     Forked(u64),
-    /// A wish that cannot be fulfilled.
+    /// The requested change is impossible.
     #[error("{0}; nothing changed")]
     Impossible(String),
 }
 
-/// Bytes that are no control message.
+/// Why a control message cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ControlError {
     /// Longer than allowed.
     #[error("a control message of {0} bytes is longer than {CONTROL_BYTES_MAX}; it was not read")]
     TooLong(usize),
-    /// Not the two bytes every control message begins with.
+    /// The two header bytes are wrong.
     #[error(
         "the message is not a control message of version {VERSION}; it was ignored; check that all nodes run the same \
          release"
     )]
     Header,
-    /// What follows cannot be read.
+    /// The bytes after the header cannot be decoded.
     #[error("a control message is damaged; it was ignored")]
     Damaged,
 }
 
 impl Control {
-    /// The bytes as they travel; see the module's layout.
+    /// Encodes the message in the layout that the module describes.
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = vec![CONTROL, VERSION];
         // Writing to a vector fails only for types whose length is unknown, which this one does not contain; a receiver
@@ -326,7 +331,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn what_is_written_can_be_read() {
+    fn messages_round_trip() {
         let request = JoinRequest {
             cluster_name: "town".into(),
             cluster_id: Some(7),
@@ -360,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_told_as_a_difference_is_what_was_meant_and_nothing_else() {
+    fn a_patch_restores_its_message_and_invalid_patches_are_refused() {
         let known: Vec<u8> = (0..200).collect();
         let patched = |message: &Control| Patched {
             known: Patched::digest(&known),
@@ -384,14 +389,14 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_for_data_says_so_and_that_nothing_changed() {
+    fn the_holds_data_refusal_says_that_nothing_changed() {
         let text = Refusal::HoldsData.to_string();
         assert!(text.contains("holds data") && text.contains("nothing changed"), "{text}");
     }
 
     proptest! {
         #[test]
-        fn any_bytes_are_read_or_refused_and_what_was_read_is_written_alike(tail in proptest::collection::vec(any::<u8>(), 0..80)) {
+        fn arbitrary_bytes_are_refused_or_round_trip(tail in proptest::collection::vec(any::<u8>(), 0..80)) {
             let mut bytes = vec![CONTROL, VERSION];
             bytes.extend(tail);
             if let Ok(message) = Control::decode(&bytes) {

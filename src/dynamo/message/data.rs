@@ -44,22 +44,22 @@ const REFUSED: u8 = 3;
 const BEHIND: u8 = 4;
 const HEAD: u8 = 5;
 
-/// What a write takes beside its key and object.
+/// The size of a write, excluding its key and object.
 const WRITE_HEAD_BYTES: usize = 26;
 
-/// What an asker gives as its digest that has no copy and asks several replicas, of which each would send its own: a long one
-/// is refused then ([`Refusal::Long`]), and need not travel more than once.
+/// The digest that a requester without a copy sends when it reads several replicas. They then refuse to return a large
+/// object ([`Refusal::Long`]), so that it is transferred only once.
 pub const ONE_OF_SEVERAL: Digest = Digest(u128::MAX);
 
-/// The upper half of a digest that asks for a head.
+/// The upper half of a digest that requests only metadata.
 const LOOKING: u64 = 0xffff_ffff_ffff_fffe;
 
-/// What an asker gives as the digest of what it has, if it wants no values.
+/// Marks the requester's digest to request only metadata.
 pub fn looking(own: Digest) -> Digest {
     Digest(u128::from(LOOKING) << 64 | u128::from(own.0 as u64))
 }
 
-/// Whether a read that gives this as its digest wants no values; then whether the asker has what bears this one.
+/// If `known` requests only metadata, returns whether the requester's copy matches the digest `own`.
 pub fn looks_for(known: Digest, own: Digest) -> Option<bool> {
     ((known.0 >> 64) as u64 == LOOKING).then_some(known.0 as u64 == own.0 as u64)
 }
@@ -68,56 +68,56 @@ pub fn looks_for(known: Digest, own: Digest) -> Option<bool> {
 /// request.
 pub const SEND_ONCE_BYTES_MIN: usize = 16 * 1024;
 
-/// Room for a short write or two.
+/// The initial capacity of a frame, which is enough for one or two small writes.
 const BYTES_TYPICAL: usize = 512;
 
-/// Room is made for so many requests at most before they are there.
+/// The maximum number of requests for which space is reserved in advance.
 const REQUESTS_TYPICAL: usize = 64;
 
-/// One thing asked of a replica.
+/// A request to a replica.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Request {
-    /// What do you hold, if it is not this?
+    /// Returns the replica's copy, unless the requester has the same one.
     Read {
         /// The key.
         key: StorageKey,
-        /// The digest of what the asker has.
+        /// The digest of the requester's copy.
         known: Digest,
     },
-    /// Merge this into what you hold, if you hold the values that it names: then they need not travel.
+    /// Merges metadata, provided that the replica already has the values that it refers to.
     WriteMetadata {
         /// The key.
         key: StorageKey,
-        /// The head.
+        /// The metadata.
         head: Box<Metadata>,
-        /// As of [`Request::Write`].
+        /// See [`Request::Write`].
         sync: bool,
-        /// As of [`Request::Write`].
+        /// See [`Request::Write`].
         home: Option<NodeTag>,
-        /// As of [`Request::Write`].
+        /// See [`Request::Write`].
         gc_watermark: Hlc,
     },
-    /// Make these changes to what you hold, if you have seen all that they were made to: then that need not travel.
+    /// Applies deltas, provided that the replica has seen the state that they are based on.
     WriteChanges {
         /// The key.
         key: StorageKey,
-        /// The changes' bytes; decoded where they are made.
+        /// The encoded changes, which are decoded when they are applied.
         changes: Bytes,
-        /// As of [`Request::Write`].
+        /// See [`Request::Write`].
         sync: bool,
-        /// As of [`Request::Write`].
+        /// See [`Request::Write`].
         home: Option<NodeTag>,
-        /// As of [`Request::Write`].
+        /// See [`Request::Write`].
         gc_watermark: Hlc,
     },
-    /// Do you know anything of a key that this does not include?
+    /// Asks whether the replica is ahead of the requester's copy.
     Compare {
         /// The key.
         key: StorageKey,
-        /// What the asker has.
+        /// The summary of the requester's copy.
         known: Box<Summary>,
     },
-    /// Merge this into what you hold.
+    /// Merges an object into the replica's copy.
     Write {
         /// The key.
         key: StorageKey,
@@ -125,10 +125,10 @@ pub enum Request {
         object: Bytes,
         /// Answer only when it is fsynced.
         sync: bool,
-        /// The home this copy is meant for, when the receiver is only its fallback (§4.6).
+        /// If the receiver is a fallback node, the home node for which it keeps this copy (§4.6).
         home: Option<NodeTag>,
-        /// What the copy's source knew to be settled when it was read there ([`crate::dynamo::stability`]); zero: the source is no
-        /// complete home, or does not say.
+        /// The source's GC watermark when the copy was read ([`crate::dynamo::stability`]). It is zero if the source is
+        /// not a complete home node, or did not report one.
         gc_watermark: Hlc,
     },
 }
@@ -168,17 +168,17 @@ impl Requests {
         self.count += 1;
     }
 
-    /// Appends a write; `object` is the object's bytes, `gc_watermark` that of [`Request::Write`].
+    /// Appends a [`Request::Write`] of an encoded object.
     pub fn write(&mut self, key: &StorageKey, object: &Bytes, sync: bool, home: Option<NodeTag>, gc_watermark: Hlc) {
         self.put_write(WRITE, key, object, sync, home, gc_watermark);
     }
 
-    /// Appends a write of a head, given as its bytes.
+    /// Appends a write of encoded metadata.
     pub fn write_head(&mut self, key: &StorageKey, head: &Bytes, sync: bool, home: Option<NodeTag>, gc_watermark: Hlc) {
         self.put_write(WRITE_METADATA, key, head, sync, home, gc_watermark);
     }
 
-    /// Appends changes, given as their bytes.
+    /// Appends a write of encoded changes.
     pub fn write_changes(
         &mut self,
         key: &StorageKey,
@@ -190,7 +190,7 @@ impl Requests {
         self.put_write(WRITE_CHANGES, key, changes, sync, home, gc_watermark);
     }
 
-    /// Appends a question whether the receiver knows more.
+    /// Appends a [`Request::Compare`].
     pub fn compare(&mut self, key: &StorageKey, known: &Summary) {
         let out = self.body.end();
         put_u8(out, COMPARE);
@@ -220,7 +220,7 @@ impl Requests {
         self.count += 1;
     }
 
-    /// Makes room for so many more that are as long as the first one, within bounds.
+    /// Reserves space, up to a limit, for `more` requests of the size of the first.
     pub fn reserve(&mut self, more: usize) {
         if self.count == 1 {
             let out = self.body.end();
@@ -239,13 +239,14 @@ impl Requests {
         self.into_body()
     }
 
-    /// The body; it shares long objects. Replicas merge what comes, in whatever order.
+    /// The frame's body, which shares large objects instead of copying them. It may be reordered, because replicas
+    /// merge writes in any order.
     pub fn into_body(self) -> Body {
         self.body.unordered()
     }
 }
 
-/// Reads the requests of a body, its first two bytes taken off.
+/// Decodes the requests in a body without its first two bytes.
 pub fn read_requests(body: &Bytes) -> Result<Vec<Request>, Damaged> {
     let mut reader = Reader::over(body);
     let mut requests = Vec::new();
@@ -275,7 +276,7 @@ pub fn read_requests(body: &Bytes) -> Result<Vec<Request>, Damaged> {
             _ => return Err(Damaged::Malformed("kind of request")),
         });
         if requests.len() == 1 {
-            // Those of one frame are mostly alike.
+            // The requests of one frame usually have similar sizes.
             requests.reserve((reader.remaining() / (body.len() - reader.remaining())).min(REQUESTS_TYPICAL));
         }
     }
@@ -287,24 +288,25 @@ pub(super) fn read_key(reader: &mut Reader<'_>) -> Result<StorageKey, Damaged> {
     StorageKey::from_bytes(reader.shared()?).ok_or(Damaged::Malformed("storage key"))
 }
 
-/// What a replica answers to one request.
+/// A replica's response to one request.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Response {
-    /// The replica holds what the asker has.
+    /// The replica has the same copy as the requester.
     Same,
     /// What the replica holds.
     Object(Object),
-    /// The same without values: none were wanted.
+    /// The replica's metadata, if no values were requested.
     Metadata(Box<Metadata>),
-    /// The write is merged and has left the process; `durable`: it is fsynced.
+    /// The write has been merged and handed to the operating system.
     Applied {
         /// Whether it is fsynced.
         durable: bool,
     },
     /// Nothing was read or written.
     Refused(Refusal),
-    /// Nothing was written: the put is stamped at or below what the replica has settled, so it would be taken for a copy of
-    /// something forgotten, and everything that overwrites it be forgotten too early. It is to be stamped above this.
+    /// Nothing was written, because the put's timestamp is not above this watermark of the replica. It would look like
+    /// a copy of garbage-collected data, and writes that replace it would be collected too early. The put needs a
+    /// higher timestamp.
     Behind(Hlc),
 }
 
@@ -314,31 +316,32 @@ pub enum Response {
 pub enum Refusal {
     /// Its record of the key is damaged.
     Damaged = 0,
-    /// Its storage failed; the write may be there all the same.
+    /// Its storage failed, but the write may still have been stored.
     Storage = 1,
     /// It could not read the request.
     Malformed = 2,
-    /// It lost copies on disk and is rebuilding from the other homes: it answers no reads.
+    /// It has lost copies on disk, and serves no reads while it rebuilds them from the other home nodes.
     Rebuilding = 3,
     /// Its storage takes no writes now, or could not be read; nothing was changed.
     Unwritable = 4,
-    /// The copy may be older than something that was forgotten, and not every other home could be asked: nothing was
-    /// stored ([`crate::dynamo::stability`]).
+    /// The copy may be older than something that was garbage-collected, and not every other home node could be asked.
+    /// Nothing was stored ([`crate::dynamo::stability`]).
     Old = 5,
-    /// The object is long, and the asker has others send it, too: one of them should be asked to coordinate.
+    /// The object is large, and the requester is reading several replicas. It should forward the read to one of them.
     Long = 6,
-    /// The put is stamped at or below what is settled here. Travels as [`Response::Behind`].
+    /// The put's timestamp is already causally stable here. This is sent as [`Response::Behind`].
     Behind = 7,
-    /// It has not all the values of a head that is to be merged, or not all that changes were made to: it needs the whole object.
+    /// It needs the whole object, because it lacks a value that the metadata refers to, or the base state of the
+    /// changes.
     Lacks = 8,
-    /// It knows more than the asker, who is to read it.
+    /// It is ahead of the requester, which has to catch up.
     Ahead = 9,
     /// A transaction has held the key for too long.
     Locked = 10,
 }
 
 impl Response {
-    /// Appends the answer.
+    /// Appends the encoded response.
     pub fn encode(&self, out: &mut Vec<u8>) {
         match self {
             Response::Same => put_u8(out, SAME),
@@ -390,14 +393,14 @@ impl Response {
     }
 }
 
-/// The body of these answers.
+/// Encodes responses as a frame's body.
 pub fn responses_body(answers: &[Response]) -> Vec<u8> {
     let mut body = Vec::with_capacity(2 * answers.len());
     answers.iter().for_each(|answer| answer.encode(&mut body));
     body
 }
 
-/// Reads a body of exactly `count` answers.
+/// Decodes a body of exactly `count` responses.
 pub fn read_responses(body: &Bytes, count: usize) -> Result<Vec<Response>, Damaged> {
     let mut reader = Reader::over(body);
     let mut answers = Vec::with_capacity(count.min(body.len()));
@@ -423,7 +426,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_of_requests_comes_back_as_it_went() {
+    fn a_frame_of_requests_round_trips() {
         let key = StorageKey::new(2, b"key").unwrap();
         let mut bytes = Vec::new();
         object().encode(&mut bytes);
@@ -471,7 +474,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_come_back_and_must_be_as_many_as_asked() {
+    fn responses_round_trip_and_their_count_must_match() {
         let answers = vec![
             Response::Same,
             Response::Object(object()),
@@ -491,7 +494,7 @@ mod tests {
     }
 
     #[test]
-    fn who_looks_says_what_he_has_and_never_asks_for_the_rest() {
+    fn a_metadata_digest_identifies_the_copy_and_differs_from_a_plain_one() {
         let [own, other] = [Digest(u128::MAX / 3), Digest(7)];
         assert_eq!([looks_for(looking(own), own), looks_for(looking(own), other)], [Some(true), Some(false)]);
         assert_eq!([looks_for(own, own), looks_for(ONE_OF_SEVERAL, own)], [None, None]);

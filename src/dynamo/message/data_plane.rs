@@ -14,14 +14,14 @@ pub enum RequestKind {
     Replicate = 0,
     /// Operations for another coordinator: [`super::forward`].
     Forward = 1,
-    /// How many keys a node holds in some runs of slots: [`super::keys::Count`].
+    /// How many keys a node holds in some slot ranges: [`super::keys::Count`].
     Count = 2,
-    /// A page of objects, for a home that rebuilds: [`super::rebuild`].
+    /// A page of objects, for a home node that is rebuilding: [`super::rebuild`].
     Rebuild = 3,
-    /// Sums of runs of tokens, or the keys of leaves: [`super::exchange`].
+    /// Merkle sums of token ranges, or the keys of leaves: [`super::exchange`].
     Exchange = 4,
-    /// Answered, with nothing, once all that the asker had sent on this link is fsynced, and what ran meanwhile has ended:
-    /// [`super::stability`].
+    /// Gets an empty response once everything that the requester has sent on this link is fsynced, and the requests
+    /// that were running have ended: [`super::stability`].
     Durable = 5,
     /// A message for the subscribers of a channel: [`super::publish`].
     Publish = 6,
@@ -31,7 +31,7 @@ pub enum RequestKind {
     Keys = 8,
     /// As [`RequestKind::Replicate`], but every write is a coordinator's put: [`super::data`].
     Put = 9,
-    /// What differs of a long collection: [`super::reconcile`].
+    /// The difference between two copies of a large collection: [`super::reconcile`].
     Reconcile = 10,
     /// A node's status, and a lease: [`super::probe`].
     Probe = 11,

@@ -22,36 +22,37 @@ use bytes::Bytes;
 const SUMS: u8 = 0;
 const KEYS: u8 = 1;
 
-/// An entry's bytes at least: an empty piece, digest, length.
+/// The minimum size of an entry: an empty piece, a digest and a length.
 const ENTRY_BYTES_MIN: usize = 24;
 
-/// One question about a database.
+/// An anti-entropy request for one database.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExchangeRequest {
     /// The database.
     pub database: u8,
-    /// What the asker does.
+    /// The requester's role.
     pub asker: Asker,
     /// What is asked.
     pub asked: Asked,
 }
 
-/// What a node does that compares.
+/// The role of the requester in an exchange.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Asker {
-    /// It looks for differences; if it repaired any, it has come to the end.
+    /// It is looking for differences, and has finished any earlier repair.
     Looks = 0,
-    /// It has found some and repairs them, which only one may at a time.
+    /// It is repairing differences. Only one node may do so at a time.
     Repairs = 1,
-    /// It copies one way, for a change of the ring: any number may at a time. Releases before that do not know it.
+    /// It is copying in one direction for a ring change, which several nodes may do at once. Releases without ring
+    /// changes do not know this role.
     Copies = 2,
 }
 
 /// What is asked.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Asked {
-    /// The sums of runs; at most [`SUMS_MAX`].
+    /// The sums of token ranges; at most [`SUMS_MAX`].
     Sums(Vec<Run>),
     /// The keys of leaves.
     Keys {
@@ -84,7 +85,7 @@ impl ExchangeRequest {
         out
     }
 
-    /// Reads a body, its first two bytes taken off.
+    /// Decodes a body without its first two bytes.
     pub fn read(body: &Bytes) -> Result<ExchangeRequest, Damaged> {
         let mut reader = Reader::over(body);
         let database = reader.u8()?;
@@ -127,26 +128,27 @@ fn read_runs(reader: &mut Reader<'_>, bits: u8, most: usize) -> Result<Vec<Run>,
     (0..count).map(run).collect()
 }
 
-/// Whether the sender can be compared with.
+/// Whether the responder is available for an exchange.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Standing {
-    /// It can.
+    /// It is available.
     Open = 0,
-    /// It has lost copies and is being rebuilt: its sums say nothing.
+    /// It is rebuilding lost copies, so its sums are meaningless.
     Rebuilding = 1,
-    /// It is being repaired by another, or repairs another, or purges away what was flushed, or adds up its copies: ask again soon.
+    /// It is taking part in another repair, purging flushed data or recomputing its sums. The requester should retry
+    /// soon.
     Busy = 2,
 }
 
 /// The answer to [`Asked::Sums`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Sums {
-    /// Whether the sender can be compared with; if not, there are no sums.
+    /// Whether the responder is available. If it is not, there are no sums.
     pub standing: Standing,
-    /// The databases it holds anything of: bit 0 is database 0.
+    /// The databases in which it has data; bit 0 is database 0.
     pub databases: u16,
-    /// The sums, as many as asked, in that order.
+    /// The sums, in the order of the request.
     pub sums: Vec<Sum>,
 }
 
@@ -212,7 +214,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn questions_and_answers_come_back_as_they_went() {
+    fn requests_and_responses_round_trip() {
         let key = StorageKey::new(2, b"key").unwrap();
         let runs = [3, 255].into_iter().map(|index| Run::new(8, index).unwrap()).collect();
         for (asker, asked) in [
@@ -235,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn questions_beyond_the_tree_are_refused() {
+    fn requests_outside_the_tree_are_refused() {
         let refused = |database, bits, index| {
             let asked = Asked::Sums(vec![Run { bits, index }]);
             let body = Bytes::from(ExchangeRequest { database, asker: Asker::Looks, asked }.into_body());

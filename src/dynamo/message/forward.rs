@@ -62,7 +62,7 @@ pub fn request_body<'a>(operations: impl Iterator<Item = &'a Operation>) -> Vec<
     out
 }
 
-/// Reads the operations of a body, its first two bytes taken off.
+/// Decodes the operations in a body without its first two bytes.
 pub fn read_request(body: &Bytes) -> Result<Vec<Operation>, Damaged> {
     let mut reader = Reader::over(body);
     let mut operations = Vec::new();
@@ -72,7 +72,7 @@ pub fn read_request(body: &Bytes) -> Result<Vec<Operation>, Damaged> {
     Ok(operations)
 }
 
-/// The body that answers.
+/// Encodes outcomes as the body of a response.
 pub fn answer_body(outcomes: &[Outcome]) -> Vec<u8> {
     let told_bytes = |outcome: &Outcome| match outcome {
         Outcome::Edited(edited) => {
@@ -105,7 +105,7 @@ pub fn answer_body(outcomes: &[Outcome]) -> Vec<u8> {
             }
             Outcome::Raced => put_u8(&mut out, 2),
             Outcome::Failed(failure) => put_failure(&mut out, failure),
-            // Whoever asked can do so elsewhere.
+            // The sender can retry on another node.
             Outcome::Deferred | Outcome::Listed(_) | Outcome::Packed(_) => put_failure(&mut out, &Failure::NotHome),
         }
     }
@@ -266,7 +266,7 @@ fn put_put(out: &mut Vec<u8>, put: &Put) {
             put_context(out, context);
         }
         Basis::Nothing => put_u8(out, 2),
-        // What was seen is compared by its dots: the values stay here.
+        // Only the dots are compared, so the values are not sent.
         Basis::Seen(object) => put_hollow(out, Object::clone(object).into_metadata()),
         Basis::GotMetadata(head) => put_hollow(out, Metadata::clone(head)),
     }
@@ -421,7 +421,7 @@ mod tests {
     }
 
     #[test]
-    fn operations_come_back_as_they_went() {
+    fn operations_round_trip() {
         let acts = [
             OperationKind::Get,
             OperationKind::GetString,
@@ -461,7 +461,7 @@ mod tests {
     }
 
     #[test]
-    fn outcomes_come_back_as_they_went() {
+    fn outcomes_round_trip() {
         let outcomes = vec![
             Outcome::Got(object()),
             Outcome::GotMetadata(Box::new(object().into_metadata())),

@@ -28,7 +28,7 @@ const VOID: u8 = 1;
 const LASTING: u8 = 2;
 const PASSING: u8 = 3;
 
-/// A run's bytes.
+/// The encoded size of a slot range.
 const SLOTS_BYTES: usize = 4;
 
 /// Asks for a page of keys.
@@ -36,11 +36,11 @@ const SLOTS_BYTES: usize = 4;
 pub struct KeysRequest {
     /// The database.
     pub database: u8,
-    /// The first bytes, in the order of storage keys, that are asked for.
+    /// The start of the page, in the order of storage keys.
     pub from: Bytes,
-    /// How many keys are wanted. The keys of one token come together, so it may be some more.
+    /// The number of keys to return. The page may have a few more, because the keys of one token stay together.
     pub keys_max: u32,
-    /// Where to look.
+    /// The slots to list.
     pub slots: Vec<Slots>,
 }
 
@@ -49,32 +49,33 @@ pub struct KeysRequest {
 pub struct KeysPage {
     /// The digest of the flush vector that was applied.
     pub flush_digest: u64,
-    /// Everything asked for that lies before this is told; `None`: everything is.
+    /// The exclusive end of the page; `None` if the page covers the rest of the requested slots.
     pub until: Option<Bytes>,
-    /// The keys, in order. Those of which only tombstones are left, or nothing but a context, are among them.
+    /// The keys in order, including those that have only tombstones or only a context.
     pub keys: Vec<Listed>,
 }
 
-/// What a node holds of a key.
+/// One key in a page.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Listed {
     /// The key.
     pub key: StorageKey,
-    /// How it stands; `None` if the record is damaged.
+    /// Its state; `None` if the record is damaged.
     pub state: Option<State>,
 }
 
-/// How a key stands at one node.
+/// The state of a key on one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct State {
-    /// The object's.
+    /// The object's digest.
     pub digest: Digest,
-    /// Unix milliseconds until which it shows a value: 0 when it has none, `u64::MAX` when one lives for ever.
+    /// The time until which the key has a value, in Unix milliseconds. It is 0 without a value, and `u64::MAX` if a
+    /// value never expires.
     pub until_ms: u64,
 }
 
 impl State {
-    /// How an object stands.
+    /// The state of an object.
     pub fn of<V: Value>(key: &StorageKey, object: &Object<V>) -> State {
         State { digest: object.digest(key), until_ms: State::until_ms_of(object) }
     }
@@ -102,7 +103,7 @@ impl KeysRequest {
         out
     }
 
-    /// Reads a body, its first two bytes taken off.
+    /// Decodes a body without its first two bytes.
     pub fn read(body: &Bytes) -> Result<KeysRequest, Damaged> {
         let mut reader = Reader::over(body);
         let database = read_database(&mut reader)?;
@@ -166,7 +167,7 @@ impl KeysPage {
 }
 
 impl Listed {
-    /// Its bytes in a page.
+    /// Its maximum encoded size in a page.
     pub fn bytes(&self) -> usize {
         self.key.as_bytes().len() + 29
     }
@@ -187,7 +188,7 @@ fn read_state(reader: &mut Reader<'_>) -> Result<Option<State>, Damaged> {
     Ok(Some(State { digest, until_ms }))
 }
 
-/// How many keys of a database a node holds in some runs of slots.
+/// Asks how many keys of a database a node holds in each of some slot ranges.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Count {
     /// The database.
@@ -204,7 +205,7 @@ impl Count {
         out
     }
 
-    /// Reads a body, its first two bytes taken off.
+    /// Decodes a body without its first two bytes.
     pub fn read(body: &Bytes) -> Result<Count, Damaged> {
         let mut reader = Reader::over(body);
         let database = read_database(&mut reader)?;
@@ -214,12 +215,12 @@ impl Count {
     }
 }
 
-/// The body of the counts of so many runs.
+/// Encodes one count for each slot range.
 pub fn counts_body(counts: &[u64]) -> Vec<u8> {
     counts.iter().flat_map(|count| count.to_le_bytes()).collect()
 }
 
-/// Reads the counts of `runs` runs; `None`: the node refused.
+/// Decodes the counts of `runs` slot ranges. Returns `None` if the node has refused.
 pub fn read_counts(body: &Bytes, runs: usize) -> Result<Option<Vec<u64>>, Damaged> {
     if body.is_empty() {
         return Ok(None);
@@ -279,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_and_pages_come_back_as_they_went() {
+    fn requests_and_pages_round_trip() {
         let slots = vec![Slots { first: 0, last: 0 }, Slots { first: 3, last: SLOTS - 1 }];
         let request =
             KeysRequest { database: 3, from: Bytes::from_static(b"from"), keys_max: 10, slots: slots.clone() };
@@ -297,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_sense_is_refused() {
+    fn invalid_slot_ranges_and_unordered_pages_are_refused() {
         let count = |database, slots: &[(u16, u16)]| {
             let slots = slots.iter().map(|&(first, last)| Slots { first, last }).collect();
             Count::read(&Bytes::from(Count { database, slots }.into_body()).slice(2..))

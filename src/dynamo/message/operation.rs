@@ -17,7 +17,7 @@ use std::ops::Range;
 /// A value of R that stands for a majority of the home nodes, without fallback nodes. It is larger than any N.
 pub const MAJORITY_OF_HOMES: u8 = u8::MAX;
 
-/// One thing to do with one key.
+/// A read or write of one key.
 #[derive(Clone, Debug)]
 pub struct Operation {
     /// The key, with its database.
@@ -67,14 +67,14 @@ impl Operation {
 pub enum OperationKind {
     /// Read at R: [`Outcome::Got`].
     Get,
-    /// The same for who has no use for members: one of them may stand for all of a long collection.
+    /// A quorum read for string commands. It may return just one member of a large collection.
     GetString,
-    /// The same for a command that names no other key and changes nothing. Where it can be judged at once the outcome is
+    /// A quorum read for a read-only command on one key. If the reading node can evaluate the command, the outcome is
     /// [`Outcome::Edited`].
     Ask(Box<Request>),
-    /// The same without values, which nobody reads or sends: [`Outcome::GotMetadata`].
+    /// A quorum read that neither loads nor sends values: [`Outcome::GotMetadata`].
     GetMetadata,
-    /// The same for who only asks whether a key holds anything, of what type and until when: one member may stand for all of a long collection.
+    /// A metadata read for a key's existence, type and expiry. It may return just one member of a large collection.
     Probe,
     /// Write at W: [`Outcome::Written`].
     Put(Put),
@@ -82,7 +82,7 @@ pub enum OperationKind {
     Expire {
         /// Absolute Unix milliseconds; `None`: the key no longer expires.
         at: Option<u64>,
-        /// What the command read just before (it gets at R first).
+        /// The result of the command's preceding quorum read.
         seen: Box<Metadata>,
     },
     /// Read at R, then add these amounts to the number that is there, at W: [`Outcome::Counted`].
@@ -91,14 +91,15 @@ pub enum OperationKind {
     Edit(Box<Edit>),
 }
 
-/// A change of what a key holds that follows from what it holds.
+/// A change that depends on the key's current contents.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Edit {
     /// What to do.
     pub work: Work,
     /// A version of the key. If the key has changed since, the outcome is [`Outcome::Raced`].
     pub seen: Option<WatchVersion>,
-    /// Whether it is one step however long it is: it overwrites what it was made of, which a first chunk alone would lose.
+    /// Whether it must not be split into chunks. An edit that overwrites its own source would lose data if only its
+    /// first chunk were stored.
     #[serde(skip)]
     pub is_atomic: bool,
 }
@@ -106,24 +107,24 @@ pub struct Edit {
 /// What an [`Edit`] does.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Work {
-    /// Run commands that name no other key: each sees what those before it left.
+    /// Runs single-key commands. Each sees the result of the earlier ones.
     Run(Vec<Request>),
-    /// Write what a command of several keys has decided on.
+    /// Applies the writes that a multi-key command has computed.
     Write {
-        /// In this order.
+        /// The writes, in order.
         writes: Vec<Write>,
-        /// The expiry of what is put in the key's place, in absolute Unix milliseconds.
+        /// The expiry of a value that replaces the key, in absolute Unix milliseconds.
         expiry: Option<u64>,
-        /// Only where the key holds nothing; else the outcome is [`Outcome::Raced`].
+        /// Whether the key must be absent. If it exists, the outcome is [`Outcome::Raced`].
         if_absent: bool,
     },
-    /// Give a member a value that replaces what was seen of it, and nothing else.
+    /// Writes one member, and replaces only those of its siblings that the client has seen.
     Settle {
-        /// Of what.
+        /// The type of the collection.
         kind: Kind,
         /// The member, and its value.
         member: Member,
-        /// What was seen.
+        /// The client's context.
         seen: Context,
     },
     /// Sets the key's expiry.
@@ -135,23 +136,25 @@ pub enum Work {
 /// When a collection is to expire.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NewExpiry {
-    /// So many milliseconds after it is set, under the key's lock: of several clients that ask for the same none brings it forward.
+    /// After this many milliseconds, measured under the key's lock, so that clients that set the same TTL never shorten
+    /// the expiry.
     In(u64),
     /// At this Unix millisecond.
     At(u64),
-    /// The same, if nobody has set another meanwhile.
+    /// At a Unix millisecond, unless another client has changed the expiry meanwhile.
     Instead {
         /// The expiry that was read.
         of: Option<u64>,
         /// The new one.
         at: u64,
     },
-    /// Never, if it is still to expire.
+    /// Never, provided that the collection still has an expiry to remove.
     Never,
 }
 
 impl NewExpiry {
-    /// The Unix millisecond or never, for a collection that has this expiry now; `None`: somebody was quicker.
+    /// Computes the new expiry from the current one. Returns `Some(None)` for no expiry, and `None` if another client
+    /// has changed it first.
     pub fn at(self, current: Option<u64>, now_ms: u64) -> Option<Option<u64>> {
         match self {
             NewExpiry::In(ms) => Some(Some(now_ms.saturating_add(ms))),
@@ -173,7 +176,7 @@ impl Work {
         matches!(self, Work::Write { writes, if_absent: false, .. } if writes[..] == [Write::Replace(Held::Nothing)])
     }
 
-    /// Whether it puts something in the key's place, whatever that holds by then.
+    /// Whether it unconditionally replaces the key's value with a new one.
     pub fn replaces(&self) -> bool {
         matches!(self, Work::Write { writes, if_absent: false, .. } if matches!(writes[..], [Write::Replace(_)]))
             && !self.deletes()
@@ -190,12 +193,13 @@ impl Work {
 }
 
 impl Edit {
-    /// The operation that does this, whatever was seen before.
+    /// An operation that does this work without a version check.
     pub fn kind(work: Work) -> OperationKind {
         OperationKind::Edit(Box::new(Edit { work, seen: None, is_atomic: false }))
     }
 
-    /// Whether it may be done by the index of a long collection: it changes members or their expiry, or removes or replaces all.
+    /// Whether it can use the index of a large collection, because it changes members or their expiry, or deletes or
+    /// replaces the key.
     pub fn goes_by_index(&self) -> bool {
         match &self.work {
             Work::Run(_) | Work::Update(_) | Work::Expire(_) | Work::Settle { .. } => true,
@@ -217,7 +221,7 @@ impl Edit {
         }
     }
 
-    /// How many bytes it brings, about.
+    /// The approximate size of the data that it carries.
     pub fn bytes(&self) -> usize {
         match &self.work {
             Work::Run(requests) => requests.iter().flat_map(|request| &request.arguments).map(Bytes::len).sum(),
@@ -230,7 +234,7 @@ impl Edit {
 }
 
 impl OperationKind {
-    /// Whether it only removes, now or later: that is taken also where there is no room for more.
+    /// Whether it only removes data, now or by expiry. Such a write is accepted even if the disk is full.
     pub fn frees_space(&self) -> bool {
         match self {
             OperationKind::Put(put) => put.value.is_none(),
@@ -245,7 +249,7 @@ impl OperationKind {
         }
     }
 
-    /// The commands in it that are judged where the key lies.
+    /// The collection commands in it, which are evaluated on a node that stores the key.
     pub fn requests(&mut self) -> &mut [Request] {
         match self {
             OperationKind::Ask(request) => std::slice::from_mut(request),
@@ -333,7 +337,7 @@ impl OperationKind {
     }
 }
 
-/// A write. Small, for operations are moved about by the batch: what few writes have lies apart.
+/// A write. Rarely used fields are boxed to keep it small, because a batch moves its operations around.
 #[derive(Clone, Debug)]
 pub struct Put {
     /// The new value; `None`: a delete, which leaves a tombstone.
@@ -342,7 +346,7 @@ pub struct Put {
     pub expiry: Option<u64>,
     /// What the write has seen, and so replaces.
     pub basis: Basis,
-    /// A retried request's name (`ID`): the same id never makes a second sibling.
+    /// The request ID (`ID`). A retry with the same ID never creates a second sibling.
     pub id: Option<Box<Bytes>>,
 }
 
@@ -357,10 +361,10 @@ pub enum Basis {
     Given(Box<Context>),
     /// Nothing: the value becomes a new sibling.
     Nothing,
-    /// What a command read just before it decided to write (DEL, SET NX, GETSET …). If the coordinator holds anything
-    /// that reading did not show, nothing is written and the outcome is [`Outcome::Raced`]: read again, decide again.
+    /// The object that a command read before it decided to write. If the coordinator holds a version that this read did
+    /// not return, nothing is written and the outcome is [`Outcome::Raced`], so the command has to read again.
     Seen(Box<Object>),
-    /// The same, of a command that needed no values.
+    /// Like [`Basis::Seen`], for a command that has read only metadata.
     GotMetadata(Box<Metadata>),
 }
 
@@ -381,15 +385,16 @@ impl Basis {
     }
 }
 
-/// What became of an operation.
+/// The result of an operation.
 #[derive(Clone, Debug)]
 pub enum Outcome {
     /// The merge of what R replicas hold; an empty object when none holds anything.
     Got(Object),
-    /// The same for who [takes it so](crate::coordinator::Asker): this node's record, where all that were read have the same. It is sound and
-    /// short, and its object is [packed](crate::domain::object::packed).
+    /// This node's undecoded record, if all the replicas that were read agree and the caller [accepts this
+    /// form](crate::coordinator::Asker). The record is small and verified, and its object is
+    /// [packed](crate::domain::object::packed).
     Packed(Bytes),
-    /// The same without values.
+    /// The merged metadata of R replicas.
     GotMetadata(Box<Metadata>),
     /// Acknowledged W times. The context covers the write and everything its coordinator had seen.
     Written(Context),
@@ -397,12 +402,12 @@ pub enum Outcome {
     Counted(Box<Counted>),
     /// Changed and acknowledged W times, or found to need no change.
     Edited(Box<Edited>),
-    /// What an [`OperationKind::Ask`] is told, if that is long. It never leaves its node.
+    /// The streamed result of an [`OperationKind::Ask`] with a large reply. It never leaves its node.
     Listed(Box<Listing>),
     /// See [`Basis::Seen`]. Nothing was written.
     Raced,
-    /// A read that was left out, since large values read beside it take all the room there is; to be asked for again. It never
-    /// leaves its node.
+    /// The read was skipped because other large values have used up the budget, and must be repeated. It never leaves
+    /// its node.
     Deferred,
     /// Not done, or not known to be done: the failure says which.
     Failed(Failure),
@@ -427,7 +432,7 @@ impl Outcome {
         }
     }
 
-    /// That of commands which have changed nothing.
+    /// The outcome of commands that have changed nothing.
     pub fn told(told: Vec<EncodedReply>) -> Outcome {
         Outcome::Edited(Box::new(Edited { result: EditResult::Replies(told), context: Context::new(), entry: None }))
     }
@@ -439,25 +444,25 @@ impl From<Failure> for Outcome {
     }
 }
 
-/// What an [`OperationKind::Increment`] came to.
+/// The result of an [`OperationKind::Increment`].
 #[derive(Clone, Debug, PartialEq)]
 pub struct Counted {
     /// The number after each amount.
     pub numbers: Numbers,
     /// Covers everything the coordinator had seen.
     pub context: Context,
-    /// Where it was added: who holds this holds the write.
+    /// The counter entry. A replica that has it has the write.
     pub entry: Entry,
 }
 
-/// What an [`OperationKind::Edit`] came to.
+/// The result of an [`OperationKind::Edit`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Edited {
     /// The replies, or whether the key changed.
     pub result: EditResult,
     /// Covers everything the coordinator had seen.
     pub context: Context,
-    /// Where a number was added last.
+    /// The counter entry that was incremented last.
     pub entry: Option<Entry>,
 }
 
@@ -489,7 +494,7 @@ impl EditResult {
     }
 }
 
-/// Why an operation failed, and whether state changed. `command` turns it into Redis's words.
+/// Why an operation failed, and whether state changed. `command` turns it into a Redis error.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Failure {
     /// Too few replicas can be reached; nothing was applied anywhere.
@@ -524,39 +529,40 @@ pub enum Failure {
     ContextFromFuture,
     /// This node's clock lease could not be renewed (its disk does not answer); nothing was applied.
     ClockSpent,
-    /// This node's record of the key is damaged and no other replica could mend it; nothing was applied.
+    /// This node's record of the key is damaged and no other replica could repair it; nothing was applied.
     Damaged,
     /// This node's storage refuses writes; nothing was applied here.
     Storage(String),
-    /// The key's context would have more entries than one may have; nothing was applied.
+    /// The key's context would have too many entries; nothing was applied.
     ContextFull {
-        /// The most entries.
+        /// The maximum number of entries.
         limit: u32,
     },
     /// Forwarded to a node that does not coordinate it, because it has only just started; nothing was applied.
     NotHome,
-    /// What is there is no 64-bit integer; nothing was added.
+    /// The value is not a 64-bit integer; nothing was added.
     NotInteger,
     /// The number would not fit 64 bits any more; nothing was added.
     Overflow,
-    /// The key is longer than one that can be stored; nothing was written. No other node is asked, and none says it.
+    /// The key is too long to store; nothing was written. The client's node detects this, so it never leaves its node.
     KeyTooLong,
-    /// The value is longer than one that can be sent to other homes; nothing was written.
+    /// The value is too large to send to other home nodes; nothing was written.
     ValueTooLong,
     /// There was no memory for the large values of the request; nothing was applied. It never leaves its node.
     NoMemory,
     /// The key holds another kind of value; nothing was applied.
     WrongType,
-    /// A collection would have more bytes than one may have; nothing was applied.
+    /// A collection would exceed the size limit; nothing was applied.
     CollectionFull {
-        /// The most bytes.
+        /// The maximum size in bytes.
         limit: u32,
     },
-    /// A list's element would have a longer position than one may have; nothing was applied.
+    /// The position of a list element would be too long; nothing was applied.
     PositionFull,
-    /// Of a very long collection the first chunks were stored, or may have been, and one failed so. It never leaves its node.
+    /// A chunk of a very large collection failed for this reason, and the first chunks were or may have been stored. It
+    /// never leaves its node.
     InPart(Box<Failure>),
-    /// A chunk was [raced](Outcome::Raced) as often as it is tried; nothing of it was applied. It never leaves its node.
+    /// A chunk was [raced](Outcome::Raced) on every attempt; nothing of it was applied. It never leaves its node.
     RacedOut,
     /// Data was lost in the slot of the key, and no operator has accepted that yet; nothing was applied. It never leaves its node.
     DataLost {
@@ -567,7 +573,7 @@ pub enum Failure {
     Busy,
     /// A transaction lost a lock or a draft before it was committed; nothing was applied.
     Aborted,
-    /// A transaction was not seen to end. It takes effect completely or not at all.
+    /// The outcome of a transaction is unknown. It takes effect completely or not at all.
     InDoubt,
     /// A script exceeded the size limits of a transaction; nothing was applied.
     TransactionTooLarge,

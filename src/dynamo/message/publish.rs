@@ -40,7 +40,7 @@ impl Published {
         out
     }
 
-    /// Reads a body, its first two bytes taken off.
+    /// Decodes a body without its first two bytes.
     pub fn read(body: &Bytes) -> Result<Published, Damaged> {
         let mut reader = Reader::over(body);
         let (shard, channel) = (reader.flag()?, reader.shared()?);
@@ -52,13 +52,13 @@ impl Published {
 /// Which names are asked about.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Names {
-    /// Those that somebody subscribes to: all, or those that match a glob pattern.
+    /// The names that have subscribers, optionally filtered by a glob pattern.
     Matching(Option<Bytes>),
     /// Exactly these.
     These(Vec<Bytes>),
 }
 
-/// "What are your clients subscribed to?"
+/// Requests the subscriptions of a node's clients.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Survey {
     /// 0 channels, 1 patterns, 2 shard channels.
@@ -67,7 +67,7 @@ pub struct Survey {
     pub names: Names,
 }
 
-/// The kinds there are.
+/// The number of kinds of subscriptions.
 const KINDS: u8 = 3;
 
 impl Survey {
@@ -84,7 +84,7 @@ impl Survey {
         out
     }
 
-    /// Reads a body, its first two bytes taken off.
+    /// Decodes a body without its first two bytes.
     pub fn read(body: &Bytes) -> Result<Survey, Damaged> {
         let mut reader = Reader::over(body);
         let kind = reader.u8()?;
@@ -147,7 +147,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_written_can_be_read(shard: bool, channel in bytes(), message in bytes(), kind in 0..KINDS, names in names()) {
+        fn requests_round_trip(shard: bool, channel in bytes(), message in bytes(), kind in 0..KINDS, names in names()) {
             let published = Published { shard, channel, message };
             prop_assert_eq!(Published::read(&rest(published.body())), Ok(published));
             let survey = Survey { kind, names };
@@ -155,7 +155,7 @@ mod tests {
         }
 
         #[test]
-        fn answers_too(subscribed in prop::collection::vec((bytes(), any::<u32>()), 0..4)) {
+        fn responses_round_trip(subscribed in prop::collection::vec((bytes(), any::<u32>()), 0..4)) {
             prop_assert_eq!(read_surveyed(&surveyed_body(&subscribed).into()), Ok(subscribed));
         }
 
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn kinds_and_patterns_there_are_not_are_refused() {
+    fn unknown_kinds_and_multiple_patterns_are_refused() {
         let survey = Survey { kind: KINDS, names: Names::Matching(None) };
         assert_eq!(Survey::read(&rest(survey.body())), Err(Damaged::Malformed("kind of subscription")));
         let mut two = Survey { kind: 0, names: Names::These(vec![Bytes::new(), Bytes::new()]) }.body();

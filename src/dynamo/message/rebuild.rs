@@ -33,7 +33,7 @@ impl RebuildRequest {
         out
     }
 
-    /// Reads a body, its first two bytes taken off.
+    /// Decodes a body without its first two bytes.
     pub fn read(body: &Bytes) -> Result<RebuildRequest, Damaged> {
         let mut reader = Reader::over(body);
         let partition = reader.u16()?;
@@ -50,13 +50,13 @@ impl RebuildRequest {
 /// A page of objects.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Page {
-    /// Whether the sender has lost copies itself: this is not all it should hold.
+    /// Whether the sender has lost copies itself, so that the page may be incomplete.
     pub rebuilding: bool,
     /// Whether there are more after it.
     pub more: bool,
-    /// The sender's GC watermark, from before it looked.
+    /// The sender's GC watermark, from before it read the page.
     pub gc_watermark: Hlc,
-    /// Keys and the bytes of their objects; `None`: a damaged record.
+    /// The keys with their encoded objects.
     pub objects: Vec<(StorageKey, Bytes)>,
 }
 
@@ -94,7 +94,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn pages_and_requests_come_back_as_they_went() {
+    fn pages_and_requests_round_trip() {
         let key = StorageKey::new(2, b"key").unwrap();
         for after in [None, Some(key.clone())] {
             let request = RebuildRequest { partition: 7, after };

@@ -18,15 +18,15 @@ use crate::domain::object::summary::Summary;
 use crate::util::codec::{Damaged, Reader, put_bytes, put_count, put_flag, put_u64};
 use bytes::Bytes;
 
-/// The answer of who has taken in what the asker holds.
+/// The response of a node that has merged the requester's copy.
 pub const TAKEN: &[u8] = &[1];
 
-/// A question about one collection.
+/// A request to reconcile one collection.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ReconcileRequest {
     /// Its key.
     pub key: StorageKey,
-    /// What the asker holds; `None`: the receiver is to ask with its own.
+    /// The outline of the requester's copy. With `None`, the receiver should fetch the difference from the requester.
     pub outline: Option<Outline>,
 }
 
@@ -45,7 +45,7 @@ pub fn request_body(key: &StorageKey, outline: Option<&Outline>) -> Vec<u8> {
 }
 
 impl ReconcileRequest {
-    /// Reads a body, its first two bytes taken off.
+    /// Decodes a body without its first two bytes.
     pub fn read(body: &Bytes) -> Result<ReconcileRequest, Damaged> {
         let mut reader = Reader::over(body);
         let key = read_key(&mut reader)?;
@@ -91,7 +91,7 @@ mod tests {
     use crate::domain::causality::{Actor, Context, Hlc, NodeTag};
 
     #[test]
-    fn what_is_written_is_read_and_no_part_of_it() {
+    fn messages_round_trip_and_truncated_ones_are_refused() {
         let key = StorageKey::new(3, b"key").unwrap();
         let context: Context = [(Actor { node: NodeTag(3), actor_epoch: Hlc(4) }, Hlc(9))].into_iter().collect();
         let summary = Summary { seen: context.clone(), ..Summary::default() };

@@ -8,26 +8,26 @@
 use crate::domain::causality::Hlc;
 use serde::{Deserialize, Serialize};
 
-/// How far a member is in the round that follows a change of members, lives or policies.
+/// A node's progress in the round that follows a change of nodes, incarnations or policies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Stage {
-    /// Something of older incarnations may still be on its way there.
+    /// Messages from older incarnations may still be in transit to the node.
     Draining,
-    /// Nothing of older incarnations is.
+    /// No messages from older incarnations are in transit to it.
     Closed,
-    /// It has compared with all homes, and all have fsynced.
+    /// It has completed an exchange with every home node, and all of them have fsynced.
     Compared,
 }
 
-/// A member's watermark and what it rests on.
+/// A node's watermark and its progress in the stability round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
-    /// Which members, lives and policies the stage is about.
+    /// Identifies the nodes, incarnations and policies that the stage refers to.
     pub tag: u64,
-    /// How far it is.
+    /// Its progress in the round.
     pub stage: Stage,
-    /// Everything it coordinated up to here is on the disks of all homes.
+    /// Every write that it has coordinated up to this timestamp is on the disks of all home nodes.
     pub watermark: Hlc,
-    /// The highest cluster watermark it has written down.
+    /// The highest cluster watermark that it has saved.
     pub gc_watermark: Hlc,
 }

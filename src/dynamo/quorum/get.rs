@@ -12,7 +12,7 @@ use crate::domain::policy::Conflict;
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-/// What a read asks for.
+/// The parameters of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Wanted {
     /// N.
@@ -23,7 +23,7 @@ pub struct Wanted {
     pub sloppy: bool,
     /// How replicas' answers are merged.
     pub conflict: Conflict,
-    /// Everything at or below is on the disks of all homes ([`crate::dynamo::stability`]).
+    /// Every write up to this timestamp is on the disks of all home nodes ([`crate::dynamo::stability`]).
     pub gc_watermark: Hlc,
 }
 
@@ -41,12 +41,12 @@ enum State {
 /// Nodes to ask.
 pub type Asks = SmallVec<[u16; 4]>;
 
-/// The most homes one read asks because others are slow.
+/// The maximum number of hedges for one read.
 pub const HEDGES_MAX: u32 = 2;
 
-/// Puts the quickest homes first, by the microseconds that each takes as a rule; of those about equally quick the ones that
-/// are `written_to` anyway, and else they stay in preference order. Fallbacks stay behind the homes and in their order, for only
-/// the first healthy ones of them count.
+/// Sorts the home nodes by their typical response time. Among similarly fast ones, those that are being `written_to`
+/// anyway come first, and then preference order applies. Fallback nodes stay last and in order, because only the first
+/// healthy ones count.
 pub fn quickest_first(
     candidates: &mut Candidates,
     me: u16,
@@ -65,19 +65,19 @@ pub fn quickest_first(
     homes.iter_mut().zip(&ranked).for_each(|(home, (_, next))| *home = *next);
 }
 
-/// Whether the copy that `me` holds, if it is one of the `homes`, is all a read needs: then there is nothing to count.
+/// Whether the copy of `me` is enough for a read, so that no quorum machine is needed.
 pub fn needs_only(me: u16, mut homes: impl Iterator<Item = u16>, r: u8) -> bool {
     r <= 1 && homes.any(|home| home == me)
 }
 
-/// One read being counted: of whole objects, or of heads.
+/// The quorum machine of one read, of whole objects or of metadata.
 #[derive(Clone, Debug)]
 pub struct Get<V = Bytes> {
     candidates: Candidates,
     states: SmallVec<[State; 4]>,
     wanted: Wanted,
     merged: Object<V>,
-    /// What fallbacks hold, as long as no home has answered.
+    /// The copies of fallback nodes, kept until a home node responds.
     fallback_copies: Vec<(u16, Object<V>)>,
     used_fallbacks: bool,
     needs_home: bool,
@@ -114,10 +114,10 @@ impl<V: Value> Get<V> {
         Ok((get, asks))
     }
 
-    /// A replica answered with what it holds; `None`: the same as the coordinator's own copy.
+    /// Handles a replica's response. `None` means that it has the same copy as the coordinator.
     pub fn answered(&mut self, key: &StorageKey, node: u16, own: Digest, object: Option<Object<V>>) {
         let Some(at) = self.position(node) else { return };
-        // Digests are compared between answers: a lone one needs none.
+        // Digests only serve to compare responses, so a single response needs none.
         let digest = match &object {
             Some(object) if self.wanted.r > 1 => object.digest(key),
             Some(_) => Digest::default(),
@@ -134,26 +134,27 @@ impl<V: Value> Get<V> {
             if self.home_answered() {
                 self.take_fallback_copy(object);
             } else {
-                // While no home has answered, it is all there is.
+                // Until a home node responds, the fallback copies are the result.
                 self.fallback_copies.push((node, object.clone()));
                 self.take(Some(object));
             }
         }
     }
 
-    /// A replica answered a question whose answers are not merged here (a list of keys, a number): it only counts.
+    /// Counts a response whose content, such as a list of keys or a number, is not merged here.
     pub fn counted(&mut self, node: u16) {
         if let Some(at) = self.position(node) {
             self.states[at] = State::Answered(Digest::default());
         }
     }
 
-    /// Whether a node is a home; else a fallback.
+    /// Whether a node is a home node, rather than a fallback node.
     pub fn is_home(&self, node: u16) -> bool {
         self.position(node).is_some_and(|at| self.candidates[at].home)
     }
 
-    /// The first home has answered: copies of fallbacks are judged by that. `None`: it has what this node keeps for others.
+    /// Handles the first response from a home node, and checks the fallback copies against it. `None` means that it
+    /// matches this node's own fallback copy.
     fn begin_with(&mut self, object: Option<Object<V>>) {
         let fallback_copies = std::mem::take(&mut self.fallback_copies);
         let own = || fallback_copies.iter().find(|(node, _)| *node == self.me).map(|(_, own)| own.clone());
@@ -169,8 +170,8 @@ impl<V: Value> Get<V> {
         }
     }
 
-    /// A fallback's copy may be older than what all homes have forgotten: what every home must have, and this one does not,
-    /// is no more.
+    /// Merges a fallback node's copy, which may predate garbage collection. A causally stable sibling that the home
+    /// nodes lack has been removed, so it is dropped.
     fn take_fallback_copy(&mut self, mut copy: Object<V>) {
         copy.drop_forgotten(self.wanted.gc_watermark, &self.merged);
         self.take(Some(copy));
@@ -188,7 +189,7 @@ impl<V: Value> Get<V> {
         self.candidates.iter().zip(&self.states).filter(answered).count()
     }
 
-    /// Whether any copy of a fallback is in it.
+    /// Whether the result includes a fallback node's copy.
     pub fn has_fallback_copies(&self) -> bool {
         self.used_fallbacks
     }
@@ -204,7 +205,7 @@ impl<V: Value> Get<V> {
         self.needs_home |= self.is_home(node);
     }
 
-    /// A replica refused, broke off, or is too late: whom to ask instead.
+    /// Handles a refusal, a broken link or a timeout. Returns the nodes to ask instead.
     pub fn failed(&mut self, node: u16) -> Asks {
         if let Some(at) = self.position(node).filter(|at| !matches!(self.states[*at], State::Answered(_))) {
             self.states[at] = State::Failed;
@@ -212,7 +213,7 @@ impl<V: Value> Get<V> {
         self.ask_more()
     }
 
-    /// A replica cannot read its record: whom to ask instead. It is repaired with the others.
+    /// Handles a replica whose record is damaged, and marks it for read repair. Returns the nodes to ask instead.
     pub fn damaged(&mut self, node: u16) -> Asks {
         self.unreadable(node);
         if let Some(at) = self.position(node).filter(|at| self.states[*at] == State::Asked) {
@@ -221,7 +222,7 @@ impl<V: Value> Get<V> {
         self.ask_more()
     }
 
-    /// Whom to ask as well, because those who were asked take long: the next home, if there is one and it is still open.
+    /// Returns one more home node to ask because the others are slow, if there is one and the read is still pending.
     pub fn hedge(&mut self) -> Asks {
         let spare = (0..self.candidates.len()).find(|at| self.is_spare(*at) && self.candidates[*at].home);
         let Some(at) = spare.filter(|_| self.verdict() == Verdict::Pending) else { return Asks::new() };
@@ -229,23 +230,23 @@ impl<V: Value> Get<V> {
         Asks::from_slice(&[self.candidates[at].node])
     }
 
-    /// The first of those who were asked and have not answered yet.
+    /// The first node whose response is outstanding.
     pub fn awaited(&self) -> Option<u16> {
         self.states.iter().position(|state| *state == State::Asked).map(|at| self.candidates[at].node)
     }
 
-    /// The homes that could answer, asked or not.
+    /// The reachable home nodes, whether or not they have been asked.
     pub fn reachable_homes(&self) -> impl Iterator<Item = u16> {
         self.candidates.iter().filter(|candidate| candidate.home && candidate.reachable).map(|candidate| candidate.node)
     }
 
-    /// Whether [`Get::hedge`] would ask somebody.
+    /// Whether [`Get::hedge`] would ask another node.
     pub fn can_hedge(&self) -> bool {
         let spare = |at: usize| self.is_spare(at) && self.candidates[at].home;
         self.verdict() == Verdict::Pending && (0..self.candidates.len()).any(spare)
     }
 
-    /// How it stands.
+    /// The status of the read.
     pub fn verdict(&self) -> Verdict {
         let answered = self.answers();
         if self.lacks_home() {
@@ -271,7 +272,7 @@ impl<V: Value> Get<V> {
         if self.lacks_home() { 0 } else { self.answers() }
     }
 
-    /// The digest of what a node answered with, if it has; the default where one answer is enough.
+    /// The digest of a node's response, if it has responded. With R = 1, this is the default digest.
     pub fn digest_of(&self, node: u16) -> Option<Digest> {
         match self.states[self.position(node)?] {
             State::Answered(digest) => Some(digest),
@@ -285,19 +286,19 @@ impl<V: Value> Get<V> {
         u8::try_from(answered).unwrap_or(u8::MAX)
     }
 
-    /// What those who answered hold together.
+    /// The merge of the responses so far.
     pub fn merged(&self) -> &Object<V> {
         &self.merged
     }
 
-    /// As [`Get::merged`], for the last time: what is answered later is merged with nothing.
+    /// Takes the result of [`Get::merged`]. Later responses are merged into an empty object.
     pub fn take_merged(&mut self) -> Object<V> {
         std::mem::take(&mut self.merged)
     }
 
-    /// The *homes* that answered with less than [`Get::merged`], and those whose record is damaged: they are to be repaired
-    /// (§5). Fallbacks are not: they only keep their copies for homes. A damaged record may have been the newest, so it is replaced only
-    /// by what most of N hold together.
+    /// The home nodes that need read repair (§5), because they are behind [`Get::merged`] or their record is damaged.
+    /// Fallback nodes are not repaired, since they only keep copies for home nodes. A damaged record may have been the
+    /// newest, so only the merge of a majority replaces it.
     pub fn stale(&self, key: &StorageKey) -> SmallVec<[u16; 4]> {
         let answers = self.answers();
         let mends = answers > self.wanted.n / 2 && !self.merged.is_empty();
@@ -335,15 +336,15 @@ impl<V: Value> Get<V> {
         candidate.reachable && (self.wanted.sloppy || candidate.home)
     }
 
-    /// Whether a fallback is needed, and among the first N healthy nodes. What was written before a home was lost is at the
-    /// other homes, and with no fallback.
+    /// Whether a fallback node is needed, and is among the first N healthy nodes. Home nodes are preferred, because
+    /// only they have the writes from before the failure.
     fn stands_in(&self, at: usize) -> bool {
         let reachable = || self.candidates[..at].iter().filter(|candidate| candidate.reachable);
         let homes = reachable().filter(|candidate| candidate.home).count();
         homes < usize::from(self.wanted.r) && reachable().count() < usize::from(self.wanted.n)
     }
 
-    /// Asks until R are answered or on their way, in the candidates' order.
+    /// Asks candidates in order until R responses have arrived or are outstanding.
     fn ask_more(&mut self) -> Asks {
         let on_the_way = |state: &&State| matches!(state, State::Asked | State::Answered(_));
         let mut missing = usize::from(self.wanted.r).saturating_sub(self.states.iter().filter(on_the_way).count());
@@ -397,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_that_needs_only_this_home_is_won_by_its_copy_alone() {
+    fn needs_only_agrees_with_the_quorum_machine() {
         let homes =
             |spec| candidates(spec).into_iter().filter(|candidate| candidate.home).map(|candidate| candidate.node);
         for (me, spec, r) in [(0, "HHHF", 1), (2, "HhH", 1), (1, "HH", 2), (3, "HHHF", 1), (3, "hhhF", 1), (0, "H", 1)]
@@ -428,7 +429,7 @@ mod tests {
     }
 
     #[test]
-    fn who_fails_is_replaced_and_when_nobody_is_left_it_is_lost() {
+    fn a_failed_replica_is_replaced_until_no_candidate_is_left() {
         let (mut get, asks) = Get::<Bytes>::start(0, candidates("HHHF"), wanted(2, true)).unwrap();
         assert_eq!(asks.as_slice(), [0, 1]);
         assert_eq!(get.failed(1).as_slice(), [2]);
@@ -443,7 +444,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_home_does_not_count_and_is_mended_by_what_most_hold() {
+    fn a_damaged_home_node_does_not_count_and_is_repaired_from_a_majority() {
         let (mut get, asks) = Get::<Bytes>::start(0, candidates("HHH"), wanted(2, true)).unwrap();
         assert_eq!(asks.as_slice(), [0, 1]);
         assert_eq!(get.damaged(0).as_slice(), [2]);
@@ -459,7 +460,7 @@ mod tests {
     }
 
     #[test]
-    fn strict_asks_homes_only() {
+    fn a_strict_quorum_asks_only_home_nodes() {
         let (mut get, asks) = Get::<Bytes>::start(0, candidates("HhHF"), wanted(2, false)).unwrap();
         assert_eq!(asks.as_slice(), [0, 2]);
         assert!(get.failed(2).is_empty());
@@ -467,7 +468,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fallback_that_coordinates_counts_only_when_a_home_is_away() {
+    fn a_coordinating_fallback_node_counts_only_if_too_few_home_nodes_are_up() {
         let (_, asks) = Get::<Bytes>::start(3, candidates("HHHF"), wanted(2, true)).unwrap();
         assert_eq!(asks.as_slice(), [0, 1]);
         let (_, asks) = Get::<Bytes>::start(3, candidates("hHHF"), wanted(2, true)).unwrap();
@@ -477,20 +478,20 @@ mod tests {
     }
 
     #[test]
-    fn the_quickest_homes_come_first_and_fallbacks_never_do() {
+    fn the_fastest_home_nodes_come_first_and_fallback_nodes_stay_last() {
         let mut list = candidates("HHHFF");
         let nodes = |list: &Candidates| list.iter().map(|candidate| candidate.node).collect::<Vec<_>>();
         quickest_first(&mut list, 2, |node| [9000, 3000, 0, 0, 9][usize::from(node)], |_| false);
         assert_eq!(nodes(&list), [1, 2, 0, 3, 4]);
         let (_, asks) = Get::<Bytes>::start(2, list, wanted(2, true)).unwrap();
-        assert_eq!(asks.as_slice(), [2, 1], "its own copy needs no way");
+        assert_eq!(asks.as_slice(), [2, 1], "the local copy comes first");
         let mut equals = candidates("HHHFF");
         quickest_first(&mut equals, 4, |node| u32::from(node) * 100, |node| node > 1);
-        assert_eq!(nodes(&equals), [2, 0, 1, 3, 4], "who is written to anyway");
+        assert_eq!(nodes(&equals), [2, 0, 1, 3, 4], "a node that gets a frame anyway is preferred");
     }
 
     #[test]
-    fn a_slow_home_is_hedged_by_a_home_and_counts_all_the_same_when_it_comes_first() {
+    fn a_read_is_hedged_to_a_home_node_and_the_slow_response_still_counts() {
         let (mut get, asks) = Get::<Bytes>::start(0, candidates("HHHF"), wanted(2, true)).unwrap();
         assert_eq!(asks.as_slice(), [0, 1]);
         get.answered(&key(), 0, Digest(0), None);
@@ -499,7 +500,7 @@ mod tests {
         assert!(!get.can_hedge() && get.hedge().is_empty(), "no fallback has what the homes have");
         get.answered(&key(), 1, Digest(0), None);
         assert_eq!(get.verdict(), Verdict::Won);
-        // The one that is asked as well takes the place of one that then fails.
+        // The hedged request replaces a replica that fails later.
         let (mut get, _) = Get::<Bytes>::start(0, candidates("HHHF"), wanted(2, true)).unwrap();
         get.answered(&key(), 0, Digest(0), None);
         get.hedge();
@@ -510,17 +511,18 @@ mod tests {
     }
 
     #[test]
-    fn a_fallbacks_forgotten_sibling_is_shown_only_while_no_home_has_answered() {
+    fn a_collected_sibling_from_a_fallback_node_is_dropped_once_a_home_node_responds() {
         let settled = Wanted { gc_watermark: Hlc(10), ..wanted(2, true) };
         let (old, new) = (object(7, 10), object(8, 11));
-        // The fallback answers first: it is all there is, until a home that has forgotten the sibling answers.
+        // The fallback node responds first. Its copy is the result until a home node that has collected the sibling
+        // responds.
         let (mut get, asks) = Get::<Bytes>::start(0, candidates("hHhF"), settled).unwrap();
         assert_eq!(asks.as_slice(), [1, 3]);
         get.answered(&key(), 3, Digest(0), Some(old.clone()));
         assert_eq!((get.merged(), get.has_fallback_copies()), (&old, true));
         get.answered(&key(), 1, Digest(0), Some(Object::default()));
         assert!(get.merged().siblings.is_empty());
-        // The home answers first; what is not settled is shown, and so is what the home has, too.
+        // The home node responds first. A sibling is kept if it is not causally stable, or if the home node has it too.
         for (copy, held, shown) in [(&old, &Object::default(), 0), (&new, &Object::default(), 1), (&old, &old, 1)] {
             let (mut get, _) = Get::<Bytes>::start(0, candidates("hHhF"), settled).unwrap();
             get.answered(&key(), 1, Digest(0), Some(held.clone()));

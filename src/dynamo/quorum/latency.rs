@@ -16,19 +16,19 @@ use crate::util::histogram::{self, bucket, greatest};
 /// Four [buckets](crate::util::histogram) for each doubling.
 const BITS: u32 = 2;
 
-/// Those of all numbers of 32 bits: over an hour.
+/// Enough buckets for any 32-bit number of microseconds, which is over an hour.
 const BUCKETS: usize = bucket(u32::MAX as u64, BITS) + 1;
 
-/// What one measurement weighs when it is new; it then loses an eighth each second.
+/// The weight of a new sample. It decays by one eighth each second.
 const WEIGHT: u32 = 1 << 10;
 
-/// With less weight in all than so many new measurements, nothing is said of the tail.
+/// The tail is estimated only if the total weight is at least that of this many new samples.
 const MEASUREMENTS_MIN: u32 = 16;
 
 /// Below this, peers count as equally fast: asking the preferred one is worth more than some microseconds.
 const SAME_US: u32 = 1000;
 
-/// Answer times of one peer. See the module.
+/// The response times of one peer.
 #[derive(Clone, Debug)]
 pub struct Latency {
     typical_us: u32,
@@ -44,23 +44,23 @@ impl Default for Latency {
 }
 
 impl Latency {
-    /// A read was answered after so long, or not yet.
+    /// Records the duration of a read that was answered or has timed out.
     pub fn answered(&mut self, took_us: u32) {
         self.heard(took_us);
         let bucket = &mut self.buckets[bucket(took_us.into(), BITS)];
         *bucket = bucket.saturating_add(WEIGHT);
     }
 
-    /// Something else was answered after so long: it says how fast the peer is, not how long reads take.
+    /// Records the duration of any other request. It affects the typical latency, but not the tail latency of reads.
     pub fn heard(&mut self, took_us: u32) {
         let (old, new) = (u64::from(self.typical_us), u64::from(took_us));
         let mixed = if old == 0 { new } else { (old * 7 + new).div_ceil(8) };
-        // Both were 32 bits long.
+        // The mean of two 32-bit numbers fits into 32 bits.
         self.typical_us = mixed as u32;
         self.measured = true;
     }
 
-    /// A second has passed.
+    /// Decays the samples. Call this once a second.
     pub fn age(&mut self) {
         self.buckets.iter_mut().for_each(|weight| *weight -= weight.div_ceil(8));
         if !std::mem::take(&mut self.measured) {
@@ -68,12 +68,12 @@ impl Latency {
         }
     }
 
-    /// How long an answer takes as a rule, in microseconds; 0: nobody knows.
+    /// The typical response time in microseconds; 0 if unknown.
     pub fn typical_us(&self) -> u32 {
         self.typical_us
     }
 
-    /// Within how many microseconds so many of a hundred answers to reads come; `None` if there were too few to say.
+    /// The given percentile of the read latency, in microseconds; `None` if there are too few samples.
     pub fn tail_us(&self, percentile: u8) -> Option<u32> {
         let weights = self.buckets.iter().map(|weight| u64::from(*weight));
         if weights.clone().sum::<u64>() < u64::from(MEASUREMENTS_MIN * WEIGHT) {
@@ -84,8 +84,8 @@ impl Latency {
     }
 }
 
-/// The rank of a peer beside the quickest of those that could be asked: 0 for all that are not twice as slow, so that load is
-/// not driven to and fro among equals.
+/// Ranks a peer relative to the fastest candidate. All peers that are less than twice as slow get rank 0, so that load
+/// does not oscillate between similar ones.
 pub fn rank(typical_us: u32, quickest_us: u32) -> u32 {
     (typical_us.max(SAME_US) / quickest_us.max(SAME_US)).max(1).ilog2()
 }
@@ -96,7 +96,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn a_peer_that_turns_slow_is_known_after_one_answer_and_forgiven_after_some() {
+    fn one_slow_response_demotes_a_peer_and_fast_ones_restore_it() {
         let mut latency = Latency::default();
         (0..100).for_each(|_| latency.answered(300));
         assert_eq!((latency.typical_us(), rank(latency.typical_us(), 300)), (300, 0));
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_not_asked_any_more_is_tried_again_some_day() {
+    fn an_avoided_peer_is_eventually_tried_again() {
         let mut latency = Latency::default();
         latency.answered(200_000);
         latency.age();
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn too_few_answers_say_nothing_of_the_tail_and_old_ones_fade() {
+    fn the_tail_needs_enough_samples_and_old_ones_decay() {
         let mut latency = Latency::default();
         (0..15).for_each(|_| latency.answered(100));
         assert_eq!(latency.tail_us(99), None);
@@ -134,14 +134,14 @@ mod tests {
     }
 
     #[test]
-    fn equals_are_equal_however_slow() {
+    fn peers_with_similar_latency_have_the_same_rank() {
         assert_eq!((rank(0, 0), rank(999, 0), rank(1999, 0), rank(2000, 0)), (0, 0, 0, 1));
         assert_eq!((rank(9000, 5000), rank(5000, 9000), rank(10_000, 5000), rank(u32::MAX, 5000)), (0, 0, 1, 19));
     }
 
     proptest! {
         #[test]
-        fn the_tail_is_the_sorted_list_s_within_a_quarter(
+        fn the_tail_overestimates_the_exact_percentile_by_at_most_a_quarter(
             mut took in proptest::collection::vec(1u32..100_000_000, 16..200), percentile in 1u8..=100
         ) {
             let mut latency = Latency::default();
@@ -153,7 +153,7 @@ mod tests {
         }
 
         #[test]
-        fn no_time_is_too_long(took in any::<u32>()) {
+        fn any_duration_can_be_recorded(took in any::<u32>()) {
             let mut latency = Latency::default();
             (0..20).for_each(|_| latency.answered(took));
             prop_assert!(latency.tail_us(100).is_some_and(|tail| tail >= took));

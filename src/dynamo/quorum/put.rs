@@ -5,7 +5,7 @@
 use super::{Candidate, Candidates, Ring, TooFew, Verdict, countable};
 use smallvec::SmallVec;
 
-/// What a write asks for in one ring.
+/// The thresholds of a write in one ring.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Thresholds {
     /// N.
@@ -16,12 +16,12 @@ pub struct Thresholds {
     pub dw: u8,
 }
 
-/// What a write asks for.
+/// The parameters of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Wanted {
-    /// In the ring that is read.
+    /// The thresholds in the ring that serves reads.
     pub needs: Thresholds,
-    /// In the other one, while the ring changes.
+    /// The thresholds in the other ring, during a ring change.
     pub other: Option<Thresholds>,
     /// Whether fallbacks count.
     pub sloppy: bool,
@@ -30,9 +30,9 @@ pub struct Wanted {
 /// A copy to be sent to a node (perhaps the coordinator's own store).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Send {
-    /// To whom.
+    /// The receiver.
     pub to: u16,
-    /// The home this copy is meant for, when `to` is only its fallback.
+    /// If `to` is a fallback node, the home node for which it keeps this copy.
     pub home: Option<u16>,
     /// Whether it must be fsynced before it is acknowledged.
     pub sync: bool,
@@ -53,26 +53,26 @@ enum State {
     Failed,
 }
 
-/// What is known of an acknowledged copy's disk.
+/// The durability of an acknowledged copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Disk {
     /// Not asked to fsync.
     Unasked,
-    /// Asked after it had applied; the answer is on its way.
+    /// Asked to fsync after it had applied the write. The response is outstanding.
     Asked,
     /// Fsynced.
     Durable,
-    /// Could not, or did not say so in time. Not asked again: the copy still counts towards W.
+    /// The fsync failed or timed out, and is not retried. The copy still counts towards W.
     Volatile,
 }
 
-/// One write being counted. Invariant: no home's copy is placed on two fallbacks while the first has not failed; else both
-/// would hand it to that home and let go, and one copy be left of two acknowledged ones.
+/// The quorum machine of one write. A home node's copy goes to a second fallback node only after the first has failed.
+/// Otherwise both would hand it to that home node and delete it, leaving one copy for two acknowledgements.
 #[derive(Clone, Debug)]
 pub struct Put {
     candidates: Candidates,
     states: SmallVec<[State; 4]>,
-    /// For each candidate, the home its copy is meant for.
+    /// For each fallback node, the home node for which it keeps its copy.
     meant: SmallVec<[Option<u16>; 4]>,
     wanted: Wanted,
     /// Whether some replica may have applied it without saying so.
@@ -80,9 +80,9 @@ pub struct Put {
 }
 
 impl Put {
-    /// Starts a write coordinated by `me`, which must be among the candidates. The first sends are returned; the one to
-    /// `me` means: store it here. `me` takes part though it is only a fallback, in the place of the first home that is
-    /// unreachable, or beside all of them when all are reachable.
+    /// Starts a write coordinated by `me`, which must be a candidate. Returns the first sends, where the one to `me`
+    /// stands for the local store. `me` takes part even if it is a fallback node: it replaces the first unreachable
+    /// home node, or keeps an extra copy if all are reachable.
     pub fn start(me: u16, candidates: Candidates, wanted: Wanted) -> Result<(Put, Sends), TooFew> {
         for (ring, needs) in wanted.rings() {
             let may = |node: &Candidate| node.is_home_in(ring) || (wanted.sloppy && !node.is_home());
@@ -101,7 +101,7 @@ impl Put {
             syncs = syncs.saturating_sub(1);
             sync
         };
-        // The coordinator first: its own disk is the nearest to fsync.
+        // The coordinator comes first, because a local fsync needs no round trip.
         let mine = put.position(me);
         let own_home = mine.and_then(|at| if put.candidates[at].is_home() { None } else { put.first_orphan(&sends) });
         mine.iter().for_each(|at| put.send(*at, own_home, fsync(), &mut sends));
@@ -121,7 +121,7 @@ impl Put {
         Ok((put, sends))
     }
 
-    /// The same write once more, from the beginning: what was sent before is as good as not sent.
+    /// Restarts the write, ignoring everything that was sent before.
     pub fn again(self, me: u16) -> Result<(Put, Sends), TooFew> {
         Put::start(me, self.candidates, self.wanted)
     }
@@ -137,7 +137,7 @@ impl Put {
         self.ask_durable()
     }
 
-    /// A replica refused, broke off, or is too late. `sent`: it may have applied the write all the same.
+    /// Handles a refusal, a broken link or a timeout. `sent` means that the replica may have applied the write anyway.
     pub fn failed(&mut self, node: u16, sent: bool) -> Sends {
         let Some(at) = self.position(node) else { return Sends::new() };
         match self.states[at] {
@@ -154,7 +154,8 @@ impl Put {
         sends
     }
 
-    /// Sends to homes that could not be reached when the write began, and can be now: for a write that would be lost without them.
+    /// Sends the write to the home nodes that have become reachable since it began. This is for a write that would
+    /// otherwise fail.
     pub fn reach_again(&mut self, is_reachable: impl Fn(u16) -> bool) -> Sends {
         let mut sends = Sends::new();
         for home in self.orphans() {
@@ -167,7 +168,7 @@ impl Put {
         sends
     }
 
-    /// What a node is to be sent once more, since it could make nothing of what it got.
+    /// The send to repeat for a node that could not apply what it received.
     pub fn send_again(&self, node: u16) -> Option<Send> {
         let at = self.position(node)?;
         match self.states[at] {
@@ -176,7 +177,7 @@ impl Put {
         }
     }
 
-    /// How it stands.
+    /// The status of the write.
     pub fn verdict(&self) -> Verdict {
         let verdict = self.verdict_in(Ring::Read, self.wanted.needs);
         match self.wanted.other.map(|needs| self.verdict_in(Ring::Other, needs)) {
@@ -189,23 +190,24 @@ impl Put {
 
     fn verdict_in(&self, ring: Ring, needs: Thresholds) -> Verdict {
         let applied = self.count(ring, is_applied);
-        // Most ask for no durable copy: then none is counted.
+        // Most writes need no durable copy, so the count is skipped.
         let lacks_durable = needs.dw > 0 && self.durable(ring) < needs.dw;
         if applied >= needs.w && !lacks_durable {
             return Verdict::Won;
         }
         let open = self.count(ring, |state| matches!(state, State::Sent { .. }));
-        // Whoever has yet to answer can be asked to fsync once it has.
+        // A replica that has not responded yet can still be asked to fsync afterwards.
         let can_last = !lacks_durable || self.durable(ring).saturating_add(self.may_sync(ring)) >= needs.dw;
         if applied.saturating_add(open) < needs.w || !can_last { Verdict::Lost } else { Verdict::Pending }
     }
 
-    /// How many replicas that count have acknowledged; while the ring changes in the ring that lacks most.
+    /// The number of acknowledgements that count. During a ring change, it refers to the ring that is furthest from its
+    /// quorum.
     pub fn acknowledged(&self) -> u8 {
         self.weakest().0
     }
 
-    /// How many have acknowledged, and how many are needed, in the ring that lacks most.
+    /// How many have acknowledged, and how many are needed, in the ring that is furthest from its quorum.
     fn weakest(&self) -> (u8, u8) {
         let standing = |ring, needs: Thresholds| (self.count(ring, is_applied), needs.w);
         let read = standing(Ring::Read, self.wanted.needs);
@@ -226,22 +228,22 @@ impl Put {
         !self.states.iter().any(|state| matches!(state, State::Sent { .. }))
     }
 
-    /// How many are needed, where [`Put::acknowledged`] have.
+    /// W in the ring that [`Put::acknowledged`] refers to.
     pub fn needed(&self) -> u8 {
         self.weakest().1
     }
 
-    /// Whether a node is a home of the key, in any ring.
+    /// Whether a node is a home node of the key, in any ring.
     pub fn is_home(&self, node: u16) -> bool {
         self.position(node).is_some_and(|at| self.candidates[at].is_home())
     }
 
-    /// Whether a node is a home of the key in the ring that is read.
+    /// Whether a node is a home node of the key in the ring that serves reads.
     pub fn is_read(&self, node: u16) -> bool {
         self.position(node).is_some_and(|at| self.candidates[at].home)
     }
 
-    /// The homes that were not even sent the write.
+    /// The home nodes to which the write was not sent, or at which it has failed.
     pub fn homes_left_out(&self) -> impl Iterator<Item = u16> {
         let left_out = |(candidate, state): (&Candidate, &State)| {
             (candidate.is_home() && matches!(state, State::Failed | State::Idle)).then_some(candidate.node)
@@ -278,7 +280,7 @@ impl Put {
         u8::try_from(count.count()).unwrap_or(u8::MAX)
     }
 
-    /// Whether what a node has counts in a ring: its own homes do, and who stands in for one of them.
+    /// Whether a node counts in a ring, because it is a home node there or the fallback node for one.
     fn counts(&self, at: usize, ring: Ring) -> bool {
         let candidate = &self.candidates[at];
         if candidate.is_home_in(ring) {
@@ -300,14 +302,14 @@ impl Put {
         sends.push(Send { to: self.candidates[at].node, home, sync });
     }
 
-    /// The first unreachable home for which none of `sends` is meant.
+    /// The first unreachable home node that has no fallback node in `sends`.
     fn first_orphan(&self, sends: &Sends) -> Option<u16> {
         let meant = |node: u16| sends.iter().any(|send| send.home == Some(node));
         self.candidates.iter().find(|c| c.is_home() && !c.reachable && !meant(c.node)).map(|candidate| candidate.node)
     }
 
-    /// The failed homes for which nobody stands in. A coordinator that is no home and was sent nobody's copy stands in for the first
-    /// home that fails.
+    /// The failed home nodes that have no fallback node. A coordinator that keeps an extra copy acts as the fallback
+    /// node for the first of them.
     fn orphans(&self) -> SmallVec<[u16; 4]> {
         let standing = |meant: &dyn Fn(Option<u16>) -> bool| {
             let stands = |at: &usize| {
@@ -325,7 +327,7 @@ impl Put {
             .collect()
     }
 
-    /// Gives the copy of each failed home to the next reachable fallback that has none yet.
+    /// Sends the copy of each failed home node to the next unused, reachable fallback node.
     fn place_orphans(&mut self, sends: &mut Sends, fsync: &mut impl FnMut() -> bool) {
         for home in self.orphans() {
             let fallback = (0..self.candidates.len()).find(|at| {
@@ -337,7 +339,7 @@ impl Put {
         }
     }
 
-    /// Asks replicas that have applied to fsync too, when those first asked can no longer make up DW.
+    /// Asks more replicas to fsync if those that were asked first can no longer reach DW.
     fn ask_durable(&mut self) -> Sends {
         let mut sends = Sends::new();
         if self.wanted.dw() == 0 {
@@ -365,7 +367,7 @@ impl Wanted {
             .filter_map(|(ring, needs)| Some((ring, needs?)))
     }
 
-    /// The most durable copies that a ring asks for.
+    /// The higher DW of the two rings.
     fn dw(&self) -> u8 {
         self.needs.dw.max(self.other.map_or(0, |needs| needs.dw))
     }
@@ -396,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn all_homes_are_sent_to_and_w_answers_win() {
+    fn a_write_goes_to_all_home_nodes_and_succeeds_at_w_acknowledgements() {
         let (mut put, sends) = Put::start(1, candidates("HHHF"), wanted(2, 0, true)).unwrap();
         assert_eq!(sends.as_slice(), [send(1, None, false), send(0, None, false), send(2, None, false)]);
         assert_eq!(put.verdict(), Verdict::Pending);
@@ -411,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unreachable_home_is_stood_in_for_when_sloppy_and_not_when_strict() {
+    fn only_a_sloppy_quorum_replaces_an_unreachable_home_node() {
         let (_, sends) = Put::start(0, candidates("HhHFF"), wanted(2, 0, true)).unwrap();
         assert_eq!(sends.as_slice(), [send(0, None, false), send(2, None, false), send(3, Some(1), false)]);
         let (put, sends) = Put::start(0, candidates("HhHFF"), wanted(2, 0, false)).unwrap();
@@ -424,7 +426,7 @@ mod tests {
     }
 
     #[test]
-    fn a_home_that_fails_on_the_way_is_stood_in_for() {
+    fn a_fallback_node_replaces_a_home_node_that_fails_during_the_write() {
         let (mut put, _) = Put::start(0, candidates("HHHFF"), wanted(3, 0, true)).unwrap();
         put.applied(0, false);
         assert_eq!(put.failed(1, true).as_slice(), [send(3, Some(1), false)]);
@@ -437,7 +439,7 @@ mod tests {
     }
 
     #[test]
-    fn a_home_that_is_back_saves_a_write_that_another_leaves() {
+    fn a_returning_home_node_rescues_a_write_after_another_has_failed() {
         let (mut put, _) = Put::start(0, candidates("HhH"), wanted(2, 0, true)).unwrap();
         put.applied(0, false);
         assert_eq!(put.failed(2, true).as_slice(), []);
@@ -449,11 +451,7 @@ mod tests {
         assert_eq!(put.reach_again(|_| true).as_slice(), [], "once");
         let (mut put, _) = Put::start(0, candidates("HhHF"), wanted(3, 0, true)).unwrap();
         put.failed(2, false);
-        assert_eq!(
-            put.reach_again(|_| true).as_slice(),
-            [],
-            "a fallback has its copy, and would hand it over and let go"
-        );
+        assert_eq!(put.reach_again(|_| true).as_slice(), [], "a fallback node already counts for that home node");
     }
 
     #[test]
@@ -469,13 +467,13 @@ mod tests {
     }
 
     #[test]
-    fn a_fallback_coordinates_in_the_place_of_a_home_that_is_away() {
+    fn a_coordinating_fallback_node_replaces_a_home_node_that_is_down() {
         let (_, sends) = Put::start(3, candidates("hhhF"), wanted(1, 0, true)).unwrap();
         assert_eq!(sends.as_slice(), [send(3, Some(0), false)]);
     }
 
     #[test]
-    fn what_can_no_longer_be_won_is_lost_at_once() {
+    fn a_write_fails_as_soon_as_its_quorum_is_out_of_reach() {
         let (mut put, _) = Put::start(0, candidates("HHH"), wanted(2, 0, true)).unwrap();
         put.applied(0, false);
         put.failed(1, false);
@@ -487,7 +485,7 @@ mod tests {
     }
 
     #[test]
-    fn durable_writes_are_asked_of_the_nearest_and_then_of_others() {
+    fn the_coordinator_is_asked_to_fsync_before_the_other_replicas() {
         let (mut put, sends) = Put::start(0, candidates("HHH"), wanted(2, 1, true)).unwrap();
         assert_eq!(sends.as_slice(), [send(0, None, true), send(1, None, false), send(2, None, false)]);
         assert!(put.applied(1, false).is_empty());
@@ -500,7 +498,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_fsync_passes_to_the_next_and_then_is_lost() {
+    fn a_failed_fsync_moves_to_the_next_replica_until_none_is_left() {
         let (mut put, _) = Put::start(
             0,
             candidates("HH"),
@@ -509,11 +507,11 @@ mod tests {
         .unwrap();
         put.applied(1, false);
         assert_eq!(put.failed(0, false).as_slice(), [send(1, None, true)]);
-        assert!(put.failed(1, false).is_empty(), "a disk that fails is not asked for ever");
+        assert!(put.failed(1, false).is_empty(), "a failed fsync is not retried");
         assert_eq!((put.verdict(), put.acknowledged()), (Verdict::Lost, 1));
     }
 
-    /// Who has acknowledged, one letter of `spec` each, and how the write stands then.
+    /// The verdict after the candidates at these positions in `spec` have acknowledged.
     fn stands(spec: &str, w: u8, acknowledged: &[u16]) -> Verdict {
         let (mut put, sends) = Put::start(0, candidates(spec), wanted_in_both(w, 0, false)).unwrap();
         let homes = spec.chars().filter(|letter| *letter != 'F').count();
@@ -522,26 +520,27 @@ mod tests {
         put.verdict()
     }
 
-    /// Old homes a b c, new ones a x y; R=W=2. After the switch nothing else would tell who reads a x, or b c, of it.
+    /// The old home nodes are a, b and c, and the new ones a, x and y, with R = W = 2. With a quorum in only one ring,
+    /// a read of a and x, or of b and c, could miss the write.
     #[test]
     fn rule_4_while_the_ring_changes_a_write_needs_w_in_both_rings() {
         assert_eq!(stands("BHHOO", 2, &[3, 4]), Verdict::Pending, "x y have it; b c are read");
         assert_eq!(stands("BHHOO", 2, &[1, 2]), Verdict::Pending, "b c have it; a x will be read");
         assert_eq!(stands("BHHOO", 2, &[1, 2, 3]), Verdict::Pending);
         assert_eq!(stands("BHHOO", 2, &[1, 2, 3, 4]), Verdict::Won);
-        assert_eq!(stands("BHHOO", 2, &[0, 1, 3]), Verdict::Won, "who is home in both counts in both");
+        assert_eq!(stands("BHHOO", 2, &[0, 1, 3]), Verdict::Won, "a node in both rings counts in both");
         assert_eq!(stands("BBHO", 2, &[2, 3]), Verdict::Pending);
         assert_eq!(stands("BBHO", 2, &[0, 1]), Verdict::Won);
     }
 
     #[test]
-    fn each_ring_has_needs_of_its_own() {
+    fn each_ring_has_its_own_thresholds() {
         let wanted = Wanted {
             needs: Thresholds { n: 3, w: 2, dw: 0 },
             other: Some(Thresholds { n: 2, w: 2, dw: 1 }),
             sloppy: false,
         };
-        // a b c before, a x after.
+        // The home nodes change from a, b and c to a and x.
         let (mut put, _) = Put::start(1, candidates("BHHO"), wanted).unwrap();
         put.applied(1, true);
         put.applied(2, true);
@@ -556,8 +555,8 @@ mod tests {
     }
 
     #[test]
-    fn who_stands_in_for_a_home_counts_where_that_is_one() {
-        // a b c before, a b x after; x is away, and f stands in for it.
+    fn a_fallback_node_counts_in_the_ring_of_the_node_that_it_replaces() {
+        // The home nodes change from a, b and c to a, b and x. x is down, and f is its fallback node.
         let (mut put, sends) = Put::start(0, candidates("BBHoF"), wanted_in_both(2, 0, true)).unwrap();
         assert_eq!(sends.last(), Some(&send(4, Some(3), false)));
         put.applied(0, false);
@@ -592,7 +591,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_verdict_is_that_of_counting_sets(
+        fn the_verdict_matches_a_naive_model(
             letters in proptest::collection::vec(prop_oneof![Just('f'), Just('F')], 0..3),
             homes in proptest::collection::vec(any::<bool>(), 3),
             w in 1u8..=3,
@@ -635,7 +634,7 @@ mod tests {
         }
 
         #[test]
-        fn in_two_rings_the_verdict_is_that_of_counting_sets(
+        fn the_verdict_in_two_rings_matches_a_naive_model(
             spec in "B[BHO]{1,5}",
             w in 1u8..=3,
             other_w in 1u8..=3,

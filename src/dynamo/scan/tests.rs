@@ -19,13 +19,13 @@ const NOW_MS: u64 = 50;
 
 type Home = BTreeMap<StorageKey, Object>;
 
-/// A key at a place of our choosing.
+/// A key with a chosen token.
 fn key(token: u64, database: u8, name: &str) -> StorageKey {
     let head = [&token.to_be_bytes()[..], &[database], &(name.len() as u16).to_be_bytes(), name.as_bytes()];
     StorageKey::from_bytes(Bytes::from(head.concat())).unwrap()
 }
 
-/// A page of a home, made as a replica makes it.
+/// Builds a page from a home node's copies, as a replica does.
 fn page(home: &Home, database: u8, from: &Position, keys_max: u32) -> KeysPage {
     let mut page = PageBuilder::new(keys_max);
     let mut until = None;
@@ -58,7 +58,8 @@ fn merged_object(homes: &[&Home], key: &StorageKey) -> Object {
     copies.fold(Object::default(), |merged, copy| merged.merge(copy, Conflict::Siblings))
 }
 
-/// Three homes with some keys of a few tokens, each key with a history of its own, of which a home may lack all.
+/// Generates three home nodes with keys that share a few tokens. Each key has its own history, and may be missing from
+/// a node.
 fn homes() -> impl Strategy<Value = [Home; 3]> {
     let entry = (0u64..8, 0u8..2, 0u32..4, steps(), proptest::collection::vec(0u8..5, 3));
     proptest::collection::vec(entry, 0..25).prop_map(|entries| {
@@ -78,9 +79,9 @@ fn homes() -> impl Strategy<Value = [Home; 3]> {
 }
 
 proptest! {
-    /// Every key of which the merge of the copies asked shows a value is told exactly once, in order; no other is.
+    /// A scan returns each key whose merged copies have a value exactly once and in order, and no other key.
     #[test]
-    fn a_walk_tells_what_merging_all_copies_would_show(
+    fn a_scan_returns_the_keys_that_are_live_in_the_merged_copies(
         homes in homes(),
         asked in 1usize..=3,
         limits in proptest::collection::vec(1u32..6, 1..10),
@@ -105,14 +106,14 @@ proptest! {
                 }
             }
             let Some(until) = until else { break };
-            prop_assert!(until > from && until.as_token().is_some_and(|token| token > 0), "a cursor parts no token");
+            prop_assert!(until > from && until.as_token().is_some_and(|token| token > 0), "a cursor must not split a token");
             from = until;
         }
         prop_assert_eq!(told, live);
     }
 
     #[test]
-    fn covers_tile_what_they_were_made_of(
+    fn slot_ranges_cover_exactly_their_input(
         runs in proptest::collection::vec((0u16..64, 0u16..20), 0..8),
         bits in 0u32..=14,
         from in 0u16..80,
@@ -163,7 +164,7 @@ fn found(pages: Vec<NodePage>) -> Vec<Found> {
 }
 
 #[test]
-fn what_one_home_lacks_the_other_tells_and_what_differs_is_to_be_read() {
+fn one_copy_is_enough_to_list_a_key_and_differing_copies_need_a_read() {
     let live = || whole(vec![listed("a", 1, u64::MAX)]);
     let deleted = || whole(vec![listed("a", 2, 0)]);
     let expired = || whole(vec![listed("a", 3, NOW_MS)]);
@@ -177,7 +178,7 @@ fn what_one_home_lacks_the_other_tells_and_what_differs_is_to_be_read() {
 }
 
 #[test]
-fn a_fallback_copy_or_a_copy_under_another_flush_line_counts_only_beside_a_sure_one() {
+fn a_fallback_copy_or_one_with_another_flush_digest_needs_confirmation() {
     let live = || whole(vec![listed("a", 1, u64::MAX)]);
     let fallback = || NodePage { page: live(), from_fallback: true };
     let unflushed = || given(KeysPage { flush_digest: LINE + 1, ..live() });
@@ -188,7 +189,7 @@ fn a_fallback_copy_or_a_copy_under_another_flush_line_counts_only_beside_a_sure_
 }
 
 #[test]
-fn only_what_all_pages_have_told_counts() {
+fn a_merge_ends_where_the_shortest_page_ends() {
     let keys = || vec![listed("a", 1, u64::MAX), listed("b", 1, u64::MAX), listed("c", 1, u64::MAX)];
     let end = key(9, 0, "c").as_bytes().to_vec();
     let shorter = KeysPage { until: Some(end.clone().into()), keys: keys()[..1].to_vec(), ..whole(vec![]) };
@@ -198,7 +199,7 @@ fn only_what_all_pages_have_told_counts() {
 }
 
 #[test]
-fn a_page_ends_between_tokens_and_only_if_it_must_among_the_keys_of_one() {
+fn a_page_splits_the_keys_of_one_token_only_if_it_must() {
     let fill = |name_bytes: usize, keys: usize, keys_max: u32| {
         let mut page = PageBuilder::new(keys_max);
         for number in 0..keys {
@@ -221,7 +222,7 @@ fn a_page_ends_between_tokens_and_only_if_it_must_among_the_keys_of_one() {
 }
 
 #[test]
-fn a_page_ends_when_its_names_are_long_or_when_much_was_looked_through() {
+fn a_page_ends_at_its_limits_on_name_bytes_and_scanned_bytes() {
     let (mut page, name) = (PageBuilder::new(u32::MAX), "n".repeat(30_000));
     let end = (0..100).find_map(|token| {
         let key = key(token, 0, &name);

@@ -5,7 +5,7 @@ use proptest::prelude::*;
 
 const TICK_MS: u64 = 1000;
 
-/// A little world: time, packets under way, timers, and who is cut off.
+/// A simulated network: its clock, packets in transit, timers and isolated nodes.
 struct World {
     now_ms: u64,
     nodes: Vec<Detector>,
@@ -90,7 +90,7 @@ impl World {
 
     fn saw(&mut self, n: usize, other: NodeId, up: bool) {
         let other = usize::from(other.0[0]);
-        assert_ne!(n, other, "nobody reports on himself");
+        assert_ne!(n, other, "a node never reports on itself");
         assert_ne!(self.seen.insert((n, other), up).unwrap_or(false), up, "up and down alternate, up comes first");
     }
 
@@ -113,7 +113,7 @@ impl World {
         self.now_ms = end;
     }
 
-    /// Whether everyone not silent sees exactly those up that are not silent.
+    /// Whether each connected node considers exactly the connected nodes to be up.
     fn agrees(&self) -> bool {
         let heard = |n: &usize| !self.silent.contains(n);
         (0..self.nodes.len()).filter(heard).all(|n| {
@@ -133,7 +133,7 @@ impl World {
 }
 
 #[test]
-fn three_find_each_other_miss_one_and_see_it_return() {
+fn three_nodes_detect_each_other_a_failure_and_a_recovery() {
     for seed in 0..20 {
         let mut world = World::new(3, seed * 100, 0);
         assert!(world.until_agreed(2000) <= 100);
@@ -143,7 +143,7 @@ fn three_find_each_other_miss_one_and_see_it_return() {
         let detection_ms = world.until_agreed(5000);
         assert!((1000..=3000).contains(&detection_ms), "{detection_ms}");
         world.run(20_000);
-        assert!(world.agrees(), "who is silent stays away");
+        assert!(world.agrees(), "a silent node stays down");
         world.silent.clear();
         assert!(world.until_agreed(5000) <= 2500);
         assert_eq!(world.nodes.iter().map(Detector::refused).sum::<u64>(), 0);
@@ -151,7 +151,7 @@ fn three_find_each_other_miss_one_and_see_it_return() {
 }
 
 #[test]
-fn the_bound_that_is_shown_holds_at_any_pace() {
+fn the_reported_detection_bound_holds_for_different_settings() {
     assert_eq!(Settings::default().probe_rtt, Duration::from_millis(150));
     for (count, period_ms, suspicion_ms) in [(2, 400, 1200), (3, 100, 300), (5, 1000, 500), (9, 200, 2000)] {
         let settings = Settings::paced(Duration::from_millis(period_ms), Duration::from_millis(suspicion_ms));
@@ -168,12 +168,12 @@ fn the_bound_that_is_shown_holds_at_any_pace() {
 }
 
 #[test]
-fn who_falls_silent_is_suspected_by_all_well_before_it_is_away() {
+fn all_nodes_suspect_a_silent_node_before_it_is_marked_down() {
     for seed in 0..20 {
         let mut world = World::new(3, seed * 100, 0);
         world.until_agreed(2000);
         world.run(2000 + seed * 137);
-        assert!(world.suspected.is_empty(), "nobody is suspected for nothing");
+        assert!(world.suspected.is_empty(), "no healthy node is suspected");
         world.silent.insert(2);
         let start_ms = world.now_ms;
         while !(world.suspected.contains(&(0, 2)) && world.suspected.contains(&(1, 2))) {
@@ -183,10 +183,13 @@ fn who_falls_silent_is_suspected_by_all_well_before_it_is_away() {
         assert!(world.seen[&(0, 2)] && world.seen[&(1, 2)], "suspected, and still there");
         world.silent.clear();
         world.run(1000);
-        assert!(world.suspected.is_empty() && world.agrees(), "it has contradicted");
+        assert!(world.suspected.is_empty() && world.agrees(), "it has refuted the suspicion");
         world.silent.insert(2);
         world.until_agreed(5000);
-        assert!(!world.suspected.contains(&(0, 2)) && !world.suspected.contains(&(1, 2)), "who is away is no suspect");
+        assert!(
+            !world.suspected.contains(&(0, 2)) && !world.suspected.contains(&(1, 2)),
+            "a down node is not a suspect"
+        );
     }
 }
 
@@ -203,7 +206,7 @@ fn a_restarted_node_is_seen_at_once() {
     let effects = world.nodes[1].set_members((0..3).map(id));
     world.carry_out(1, effects);
     assert!(world.until_agreed(2000) <= 300);
-    // Restarted before anybody missed it, with timers of its old incarnation still due.
+    // The node restarts before its failure is detected, while timers of its old incarnation are still pending.
     world.nodes[1] = Detector::new(id(1), 3, 98, Settings::default());
     world.seen.retain(|(n, _), _| *n != 1);
     world.suspected.retain(|(n, _)| *n != 1);
@@ -215,7 +218,7 @@ fn a_restarted_node_is_seen_at_once() {
 }
 
 #[test]
-fn who_leaves_is_away_at_once() {
+fn a_node_that_leaves_is_marked_down_at_once() {
     let mut world = World::new(3, 3, 0);
     world.until_agreed(2000);
     let effects = world.nodes[0].leave();
@@ -226,7 +229,7 @@ fn who_leaves_is_away_at_once() {
 }
 
 #[test]
-fn two_that_lost_each_other_heal() {
+fn two_nodes_recover_from_a_partition() {
     let mut world = World::new(2, 5, 0);
     world.until_agreed(2000);
     world.silent.extend([0, 1]);
@@ -248,7 +251,7 @@ fn a_tenth_of_all_packets_may_be_lost() {
 
 proptest! {
     #[test]
-    fn any_packet_is_survived(packets in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..100), 1..20)) {
+    fn arbitrary_packets_do_not_panic(packets in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..100), 1..20)) {
         let mut detector = Detector::new(id(0), 1, 1, Settings::default());
         detector.set_members((0..3).map(id));
         for packet in packets {
