@@ -16,7 +16,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize, Serializer};
 use std::ops::Range;
 
-/// What a key holds. The numbers are stored.
+/// The type of a collection. The numbers are part of the storage format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[repr(u8)]
 pub enum Kind {
@@ -60,16 +60,16 @@ impl Kind {
 /// One member as a reader sees it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// Hash: the field. Set, sorted set: the member. List: the element's position, which is opaque and differs from all others.
+    /// Hash: the field. Set, sorted set: the member. List: the element's position, which is opaque and unique.
     pub name: Bytes,
     /// Hash: the field's value. Set: empty. Sorted set: the score ([`score_bytes`]). List: the element.
     pub value: Bytes,
 }
 
-/// A collection as a reader sees it. It has at least one member: an empty one is a key that is not there.
+/// A collection as a reader sees it. It has at least one member, because a key without members does not exist.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Collection {
-    /// What it is.
+    /// Its type.
     pub kind: Kind,
     /// Its members, each name once.
     pub members: Vec<Member>,
@@ -128,11 +128,12 @@ pub enum Held {
 /// A change of one member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Change {
-    /// Hash, set, sorted set: the member has this value from now on. List: so has the element at this position (LSET).
+    /// Sets the value of a member or, in a list, of the element at this position (LSET).
     Put(Member),
-    /// The member of this name goes.
+    /// Removes the member with this name.
     Remove(Bytes),
-    /// Hash, sorted set: adds a whole number to a member that is there or not. Increments of several nodes at once all count.
+    /// Hash, sorted set: adds an integer to a member, creating it if necessary. Concurrent increments on several nodes
+    /// all count.
     Add(Bytes, i64),
     /// List: a new first element.
     PushHead(Bytes),
@@ -142,7 +143,7 @@ pub enum Change {
     Insert {
         /// The position before it; `None`: it becomes the first.
         after: Option<Bytes>,
-        /// The position behind it; `None`: it becomes the last.
+        /// The position after it; `None`: it becomes the last.
         before: Option<Bytes>,
         /// The element.
         value: Bytes,
@@ -152,99 +153,103 @@ pub enum Change {
 /// What a command does to one key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Write {
-    /// Changes members, in this order; makes the collection where there is none. What is left empty is gone.
+    /// Changes members in order. It creates a missing collection, and deletes one that becomes empty.
     Change(Kind, Vec<Change>),
-    /// Puts something else in the key's place, without an expiry; [`Held::Nothing`] deletes it. A list comes without positions: its
-    /// elements get them then, in their order.
+    /// Replaces the key's value and clears its expiry; [`Held::Nothing`] deletes the key. The elements of a list get
+    /// new positions, in their given order.
     Replace(Held),
-    /// Puts a string that was made from the one before in its place; the expiry stays.
+    /// Replaces a string with one that was derived from it, and keeps the expiry.
     Update(Bytes),
 }
 
-/// Which members of its key a command has to see to be judged.
+/// The members that a command needs for its evaluation. Arguments are counted from the command's name, so the third
+/// follows the key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AccessPattern {
     /// All.
     #[default]
     All,
-    /// Those that its words name, from the third on.
+    /// The members that the arguments name, from the third on.
     Named,
-    /// List: so many from the head on.
+    /// List: this many elements from the head.
     First(usize),
-    /// List: so many before the end.
+    /// List: this many elements from the tail.
     Last(usize),
-    /// None, but how many there are.
+    /// Only the number of members.
     Number,
-    /// List, sorted set: those between two ranks, both included and counted from the end where they are negative. From its third word on it
-    /// names these ranks, and is judged as if there were no other members.
+    /// List, sorted set: the members between two inclusive ranks, where negative ranks count from the end. The ranks
+    /// start at the third argument, and the command is evaluated as if there were no other members.
     Ranks {
         /// The first.
         start: i64,
         /// The last.
         end: i64,
-        /// Whether the last member is the first.
+        /// Whether ranks are counted in reverse order.
         is_reverse: bool,
-        /// How many words name them.
+        /// The number of arguments that give the ranks.
         arguments: u8,
     },
-    /// List: all but those between two indexes, as if there were no others. Its third word and fourth name these indexes.
+    /// List: the elements outside the index range in the third and fourth arguments, as if there were no others.
     Outside {
         /// The first that is not needed.
         start: i64,
-        /// The last that is not.
+        /// The last that is not needed.
         end: i64,
     },
-    /// Sorted set: so many with the least scores.
+    /// Sorted set: this many members with the lowest scores.
     Least(usize),
-    /// Sorted set: so many with the greatest scores.
+    /// Sorted set: this many members with the highest scores.
     Greatest(usize),
-    /// Sorted set: some of those between two ends. It is judged as if there were no others, and it had not asked to skip any.
+    /// Sorted set: part of a range. The command is evaluated as if there were no other members and it had no offset.
     Span {
-        /// The ends.
+        /// The bounds of the range.
         ends: Ends,
-        /// Whether the greatest are the first.
+        /// Whether the order is descending.
         is_reverse: bool,
-        /// So many of the first are left out.
+        /// The number of members to skip.
         skipped: usize,
-        /// So many are wanted.
+        /// The number of members to return.
         count: usize,
     },
-    /// Sorted set: none, but how many lie between two ends.
+    /// Sorted set: only the number of members in a range.
     Between(Ends),
-    /// Sorted set: the member that its third word names, and how many come before it, or behind it.
+    /// Sorted set: the member that the third argument names, and the number of members before or after it.
     Place {
-        /// Whether those behind it count.
+        /// Whether to count the members after it.
         is_reverse: bool,
     },
-    /// So many drawn by chance.
+    /// This many distinct random members.
     Drawn(usize),
-    /// About so many from a place on, in an order that is the same on every node; and the place of the next one, or 0.
+    /// About `count` members from a cursor, in an order that is the same on every node, and the next cursor or 0.
     Page {
-        /// The place.
+        /// The cursor.
         from: u64,
-        /// How many.
+        /// The approximate number of members.
         count: usize,
     },
-    /// All, to be told one after the other.
+    /// All members, for a reply that can be streamed.
     Each,
-    /// Those named in the pairs that its words end with, from the third on.
+    /// The members named in the trailing pairs of arguments, from the third argument on.
     Paired {
         /// Whether the name is the second one of each pair.
         is_second: bool,
     },
-    /// List: so many elements that are equal to its last word; counted from the end where this is negative, all where it is 0.
+    /// List: this many elements that equal the last argument. A negative number searches from the tail, and 0 selects
+    /// all matches.
     Equal(i64),
-    /// List: the first element that is equal to its fourth word, and those on both sides of it.
+    /// List: the first element that equals the fourth argument, and its neighbours.
     Pivot,
-    /// List: all elements, for who only compares them, and tells what it has found.
+    /// List: all elements, for a command that only compares them and returns what it finds.
     Elements,
-    /// So many, each drawn from all. It is judged as if its third word asked for just these.
+    /// This many random members, with repetition. The command is evaluated as if its third argument asked for exactly
+    /// these.
     Repeated(usize),
-    /// None, but the version that WATCH remembers.
+    /// Only the version that WATCH records.
     Version,
-    /// None, but an object with all siblings of the member that its third word names.
+    /// Only an object with all siblings of the member that the third argument names.
     Siblings,
-    /// Sorted set: those that its words name, any other one, and those whose scores lie in the ranges that follow from these.
+    /// Sorted set: the members that the arguments name, one arbitrary other member, and the members in the score ranges
+    /// that are computed from them.
     #[serde(skip)]
     Ranges(FindRanges),
     /// Stream: those that it looks up itself, through [`Evaluator::evaluate_stream`].
@@ -252,20 +257,20 @@ pub enum AccessPattern {
     Ordered,
 }
 
-/// The ends of a range of a sorted set.
+/// The bounds of a range in a sorted set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Ends {
-    /// From one score to below another, by [`score_order`].
+    /// A half-open range of scores, encoded by [`score_order`].
     Scores(u64, u64),
-    /// The names that the third word and the fourth are, as in `ZRANGEBYLEX`.
+    /// The names in the third and fourth arguments, as in `ZRANGEBYLEX`.
     Names,
 }
 
-/// Finds ranges of scores by a request's words and the members that they name.
+/// Computes score ranges from a request's arguments and the members that they name.
 #[derive(Clone, Copy, Debug)]
 pub struct FindRanges(pub fn(&[Bytes], &[Member]) -> Vec<ScoreRange>);
 
-/// From one score to below another, by [`score_order`].
+/// A half-open range of scores, encoded by [`score_order`].
 pub type ScoreRange = (u64, u64);
 
 impl PartialEq for FindRanges {
@@ -302,21 +307,22 @@ pub enum Query {
     Excerpt,
 }
 
-/// A command of one key, as it travels to where the key is kept: there it is judged by what lies there, and carried out, in one step.
+/// A single-key command, in the form in which it is sent to a node that stores the key. That node evaluates and applies
+/// it in one step.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Request {
     /// What it asks for.
     #[serde(skip)]
     pub query: Query,
-    /// The request's words, the command's name first. Slices of a read buffer: copy what is to be kept.
+    /// The arguments, starting with the command's name. They are slices of a read buffer, so copy any that you keep.
     pub arguments: Vec<Bytes>,
     /// Whether the client speaks RESP3.
     pub resp3: bool,
-    /// Chance, for commands that draw.
+    /// The seed for commands that choose random members.
     pub seed: u64,
-    /// Whether it may be taken where there is no room for more.
+    /// Whether it is accepted even if the disk is full.
     pub frees_space: bool,
-    /// What it has to see. Whoever gets it from another node asks [`Evaluator::needs`] anew.
+    /// The members that it needs. A node that receives the request recomputes this with [`Evaluator::needs`].
     #[serde(serialize_with = "AccessPattern::told")]
     pub needs: AccessPattern,
     /// Whether it only adds members, so that it may run without knowing what the key holds.
@@ -347,7 +353,7 @@ impl Request {
         Request { query: Query::Excerpt, ..Request::new(arguments, needs) }
     }
 
-    /// The names of the members that it has to see; `None` if it does not go by names.
+    /// The names of the members that it needs; `None` if it does not select members by name.
     pub fn names(&self) -> Option<impl ExactSizeIterator<Item = &Bytes> + Clone> {
         let (skipped, step) = match self.needs {
             AccessPattern::Named => (0, 1),
@@ -358,14 +364,14 @@ impl Request {
     }
 }
 
-/// What a request is shown of its key: at least what it [needs](AccessPattern).
+/// The part of a key on which a request is evaluated. It includes at least what the request [needs](AccessPattern).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Selection {
     /// What the key holds, perhaps without some members.
     pub held: Held,
     /// What the reply needs to know about the other members.
     pub rest: Rest,
-    /// The words that ask for the same among the members that are shown, if those are not its own.
+    /// The arguments, rewritten for the selected members, if they differ from the request's own.
     pub arguments: Option<Vec<Bytes>>,
 }
 
@@ -394,35 +400,35 @@ impl From<Held> for Selection {
     }
 }
 
-/// What a request of one key comes to.
+/// The result of evaluating a single-key request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Evaluation {
-    /// What the client is told.
+    /// The reply for the client.
     pub told: EncodedReply,
-    /// What changes, in this order.
+    /// The writes to apply, in order.
     pub writes: Vec<Write>,
 }
 
-/// What a client is told: a reply in its own protocol, or the line of an error.
+/// A reply that is encoded in the client's protocol, or the text of an error.
 pub type EncodedReply = Result<Bytes, String>;
 
-/// Who knows the commands.
+/// The functions through which lower layers evaluate commands.
 #[derive(Clone, Copy, Debug)]
 pub struct Evaluator {
-    /// Judges a request by what its key holds at a time, in Unix milliseconds.
+    /// Evaluates a request on the contents of its key, at a time in Unix milliseconds.
     pub evaluate: fn(&Request, &Selection, u64) -> Evaluation,
     /// Evaluates a request whose access pattern is [`AccessPattern::Ordered`] on the index of a stream.
     pub evaluate_stream: fn(&Request, &dyn Ordered, u64) -> Evaluation,
-    /// The reply to a request that needs these elements of a list, if all it does is tell them, or of them.
+    /// Builds a reply directly from the elements of a list, if the request only returns or inspects them.
     pub tell: fn(&Request, &[&[u8]]) -> Option<Bytes>,
-    /// What a request with these words has to see.
+    /// Computes the access pattern from a request's arguments.
     pub needs: fn(&[Bytes]) -> AccessPattern,
     /// Evaluates a command that changes a key as a whole.
     pub update: update::Evaluate,
 }
 
 impl Write {
-    /// How many bytes it may add, about.
+    /// Approximately how many bytes it may add.
     pub fn bytes(&self) -> usize {
         let member = |member: &Member| member.name.len() + member.value.len();
         match self {
@@ -455,7 +461,7 @@ impl Write {
     }
 }
 
-/// What a member takes beside its name and value, at most.
+/// The maximum overhead of a member, in addition to its name and value.
 pub const MEMBER_BYTES: usize = 64;
 
 /// The maximum size of a set that Redis stores as a sorted array of integers, by default (`set-max-intset-entries`).
@@ -468,17 +474,17 @@ pub fn sort_integer_set<T>(members: &mut [T], name: impl Fn(&T) -> &[u8]) {
     }
 }
 
-/// A score as it is kept: the bits of an IEEE 754 double, big-endian.
+/// Encodes a score as a big-endian IEEE 754 double.
 pub fn score_bytes(score: f64) -> Bytes {
     Bytes::copy_from_slice(&score.to_be_bytes())
 }
 
-/// The score in a member's value; `None` if it is none.
+/// The score in a member's value; `None` if the value is not a score.
 pub fn score(value: &[u8]) -> Option<f64> {
     value.try_into().map(f64::from_be_bytes).ok()
 }
 
-/// A number that rises with the score; 0 and −0 are one.
+/// Maps a score to an integer with the same order. 0 and −0 are equal.
 pub fn score_order(score: f64) -> u64 {
     let bits = (score + 0.0).to_bits();
     if bits >> 63 == 0 { bits | 1 << 63 } else { !bits }

@@ -10,13 +10,13 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Conflict {
-    /// Keep them all until a write that has seen them (§4.4).
+    /// Keep them all until a write that has seen them replaces them (§4.4).
     Siblings,
     /// Keep the one with the greatest (HLC, actor): §6's timestamp reconciliation.
     Newest,
 }
 
-/// One database's policy. Invariants, held by [`Policy::check`]: 1 ≤ r ≤ n, 1 ≤ w ≤ n, dw ≤ w, n ≤ [`COPIES_MAX`].
+/// One database's policy. Invariants, enforced by [`Policy::check`]: 1 ≤ r ≤ n, 1 ≤ w ≤ n, dw ≤ w, n ≤ [`COPIES_MAX`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Policy {
     /// N: copies kept of each key.
@@ -27,13 +27,13 @@ pub struct Policy {
     pub w: u8,
     /// DW: how many of those W must come from replicas that have fsynced (§6.1).
     pub dw: u8,
-    /// Whether fallbacks count towards R and W when homes are away (§4.6).
+    /// Whether fallback nodes count towards R and W while home nodes are down (§4.6).
     pub sloppy: bool,
     /// What merging does with siblings.
     pub conflict: Conflict,
 }
 
-/// The most copies a policy may ask for.
+/// The maximum value of N.
 pub const COPIES_MAX: u8 = 16;
 
 impl Default for Policy {
@@ -51,7 +51,7 @@ pub enum PolicyError {
     /// A quorum is zero.
     #[error("{0} must be at least 1")]
     Zero(&'static str),
-    /// A quorum asks for more than there is.
+    /// One setting exceeds the setting that bounds it.
     #[error("{small} ({small_value}) must not exceed {large} ({large_value})")]
     Exceeds {
         /// The setting that is too large.
@@ -66,7 +66,7 @@ pub enum PolicyError {
 }
 
 impl Policy {
-    /// Whether every read meets every write that was acknowledged before it: R + W > N (§4.5).
+    /// Whether every read sees every write that was acknowledged before it: R + W > N (§4.5).
     pub fn quorums_overlap(&self) -> bool {
         u16::from(self.r) + u16::from(self.w) > u16::from(self.n)
     }
@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn contradictions_are_named() {
+    fn an_invalid_policy_names_the_conflicting_settings() {
         let policy = Policy { r: 4, ..Policy::default() };
         assert_eq!(policy.check().unwrap_err().to_string(), "r (4) must not exceed n (3)");
         let policy = Policy { w: 0, ..Policy::default() };
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn one_node_serves_one_copy() {
+    fn a_single_node_caps_the_policy_at_one_copy() {
         let capped = Policy::default().capped(1);
         assert_eq!((capped.n, capped.r, capped.w, capped.dw), (1, 1, 1, 0));
         assert_eq!(Policy::default().capped(5), Policy::default());

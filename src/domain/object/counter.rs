@@ -31,32 +31,32 @@ const BASE: &[u8] = b"0";
 /// Amounts to be added one after the other.
 pub type Amounts = SmallVec<[i64; 1]>;
 
-/// For each amount the number after it; `None` if that would not fit 64 bits, and the amount was not added.
+/// The counter's value after each amount; `None` if that amount was skipped because it would overflow 64 bits.
 pub type Numbers = SmallVec<[Option<i64>; 1]>;
 
-/// Who adds what, when.
+/// The amounts, writer and time of an increment.
 #[derive(Clone, Copy, Debug)]
 pub struct Increment<'a> {
-    /// One after the other.
+    /// The amounts, which are added in order.
     pub amounts: &'a [i64],
-    /// In whose name.
+    /// The actor whose entry is changed.
     pub actor: Actor,
     /// Which node mints the dot, should one be needed.
     pub writer: NodeTag,
     /// Above [`Object::highest`].
     pub timestamp: Hlc,
-    /// The time, in Unix milliseconds: what has expired is not added to.
+    /// The time in Unix milliseconds. An expired sibling is not incremented.
     pub now_ms: u64,
 }
 
-/// Where something was added.
+/// Identifies the counter entry that an increment has changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Entry {
     /// The sibling.
     pub sibling: Dot,
-    /// Whose entry.
+    /// The entry's actor.
     pub actor: Actor,
-    /// Its stamp.
+    /// The entry's timestamp.
     pub hlc: Hlc,
 }
 
@@ -65,23 +65,22 @@ pub struct Entry {
 pub enum NotAdded {
     /// The key holds a collection.
     Collection,
-    /// What GET shows is no 64-bit integer.
+    /// The value that GET returns is not a 64-bit integer.
     NotInteger,
-    /// No amount could be added without leaving 64 bits.
+    /// Every amount would overflow 64 bits.
     Overflow,
-    /// The actor's own sum would leave 64 bits, the number would not: add under a new name.
+    /// The actor's own sum would overflow, although the total would not. The caller should retry with a new actor.
     ActorFull,
 }
 
 impl Object {
-    /// The bytes GET shows; none also where a collection is held.
+    /// The value that GET returns; `None` if the key is absent or holds a collection.
     pub fn shown_value(&self, now_ms: u64) -> Option<Bytes> {
         let shown = self.shown(now_ms).filter(|sibling| sibling.name.is_none());
         shown.and_then(|sibling| self.value_of(sibling, now_ms))
     }
 
-    /// Every value that none of the others replaces, in the order of their dots; counter siblings as one, at the place of
-    /// the last.
+    /// All concurrent values, ordered by dot. Counter siblings appear as one value, at the position of the last.
     pub fn shown_values(&self, now_ms: u64) -> impl Iterator<Item = Bytes> {
         self.shown_siblings(now_ms).map(|(_, value)| value)
     }
@@ -98,7 +97,7 @@ impl Object {
 }
 
 impl<V: Value> Object<V> {
-    /// What a string sibling shows, if its value is here.
+    /// The visible value of a string sibling, if its bytes are loaded.
     pub(super) fn value_of(&self, sibling: &Sibling<V>, now_ms: u64) -> Option<Bytes> {
         if !sibling.counter && sibling.increments.is_empty() {
             return sibling.value.as_ref().and_then(V::shared);
@@ -112,11 +111,11 @@ impl<V: Value> Object<V> {
         self.live(now_ms).filter(|sibling| sibling.name.is_none())
     }
 
-    /// The number a live sibling stands for; `None` if it is none.
+    /// The numeric value of a live sibling; `None` if it is not an integer.
     fn number_of(&self, sibling: &Sibling<V>, now_ms: u64) -> Option<i128> {
         match sibling.counter {
             true => Some(self.live_strings(now_ms).filter(|sibling| sibling.counter).map(Sibling::added).sum()),
-            // What lies apart is longer than any number.
+            // A value in a blob file is too long to be a number.
             false => {
                 let base = sibling.value.as_ref().and_then(V::at_hand).and_then(parse_integer);
                 base.map(|base| i128::from(base) + sibling.added())
@@ -124,8 +123,8 @@ impl<V: Value> Object<V> {
         }
     }
 
-    /// Adds to what GET shows. A *doubtful* sibling, of which one cannot tell whether it is already forgotten elsewhere, is
-    /// neither added to nor replaced.
+    /// Increments the value that GET returns. A *doubtful* sibling, which another node may already have
+    /// garbage-collected, is neither incremented nor replaced.
     pub fn increment(
         &mut self,
         increment: &Increment<'_>,
@@ -177,7 +176,7 @@ impl<V: Value> Object<V> {
         dot
     }
 
-    /// Whether what was added there is here, or the sibling it was added to has been replaced.
+    /// Whether this object contains the increment, or has replaced the incremented sibling.
     pub fn has_entry(&self, entry: &Entry) -> bool {
         match self.siblings.iter().find(|sibling| sibling.dot == entry.sibling) {
             Some(sibling) => {
@@ -189,7 +188,7 @@ impl<V: Value> Object<V> {
 }
 
 impl<V> Sibling<V> {
-    /// What was added to it, by all.
+    /// The sum of all actors' increments.
     pub fn added(&self) -> i128 {
         self.increments.iter().map(|(_, _, sum)| i128::from(*sum)).sum()
     }
@@ -207,7 +206,7 @@ impl<V> Sibling<V> {
     }
 }
 
-/// The number after each amount, and after all.
+/// The value after each amount, and the final value.
 fn add_up(before: i128, amounts: &[i64]) -> (Numbers, i128) {
     let mut number = before;
     let add = |amount: &i64| {

@@ -29,50 +29,50 @@ use std::collections::HashMap;
 /// The longest position of a list's element, in bytes.
 pub const POSITION_BYTES_MAX: usize = 4096;
 
-/// One step of a position: a moment, and who.
+/// The size of one step of a position: a time and a node's tag.
 const STEP_BYTES: usize = 16;
 
-/// Where positions begin: what is pushed at the end lies above it, at the head below.
+/// The origin of positions. Elements pushed at the tail are above it, and those pushed at the head are below it.
 pub(super) const MIDDLE: u64 = 1 << 63;
 
-/// So few names are compared one by one.
+/// Up to this many names are searched linearly instead of being hashed.
 const FEW: usize = 8;
 
-/// Who writes, and when.
+/// The identity and clock with which an edit writes.
 pub struct Editor<'a, V> {
-    /// In whose name.
+    /// The actor of the new dots.
     pub actor: Actor,
     /// Which node mints the dots.
     pub writer: NodeTag,
     /// The time, in Unix milliseconds.
     pub now_ms: u64,
-    /// A new stamp above the one given, and above all it gave before; `None`: the clock may go no further now.
+    /// Returns a timestamp above its argument and above all earlier ones, or `None` if the clock lease has run out.
     pub timestamp: &'a mut dyn FnMut(Hlc) -> Option<Hlc>,
-    /// Whether a sibling may be forgotten elsewhere: nothing is added to it, it is written anew instead.
+    /// Whether another node may have garbage-collected a sibling. Such a sibling is rewritten instead of incremented.
     pub doubtful: &'a dyn Fn(&Sibling<V>) -> bool,
 }
 
 /// Why nothing was changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NotEdited {
-    /// The clock may go no further now.
+    /// The clock lease has run out.
     ClockSpent,
     /// An element's position would be longer than [`POSITION_BYTES_MAX`].
     PositionFull,
 }
 
-/// What an edit left behind.
+/// The result of an edit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Edited {
     /// Whether anything was changed.
     pub is_changed: bool,
-    /// The last number that was added, if any was.
+    /// The counter entry that was incremented last, if any.
     pub entry: Option<Entry>,
 }
 
 impl<V: Value> Object<V> {
-    /// Carries out what a command has decided on. `expiry`: that of what is put in the key's place. Where an error comes back the object is to be
-    /// thrown away.
+    /// Applies a command's write. `expiry` applies if the write replaces the key's value. After an error, the object
+    /// must be discarded.
     pub fn edit(
         &mut self,
         write: &Write,
@@ -111,7 +111,7 @@ impl<V: Value> Object<V> {
         })
     }
 
-    /// Gives a member a value beside those of its siblings that were not `seen`.
+    /// Writes a member, and keeps those of its siblings that were not `seen`.
     pub fn settle_member(
         &mut self,
         (kind, member): (Kind, &Member),
@@ -132,9 +132,9 @@ impl<V: Value> Object<V> {
 struct Session<'a, 'b, V> {
     object: &'a mut Object<V>,
     editor: &'a mut Editor<'b, V>,
-    /// The last stamp that was given.
+    /// The last timestamp that the edit has used.
     last: Hlc,
-    /// That of members that are written.
+    /// The expiry register for the members that are written.
     register: Register,
     edited: Edited,
 }
@@ -154,7 +154,7 @@ impl<V: Value> Session<'_, '_, V> {
         for (at, change) in changes.iter().enumerate() {
             is_written |= match change {
                 Change::Remove(_) => continue,
-                // Of several values for one name the last counts.
+                // If a name is written several times, the last value wins.
                 Change::Put(member) if names.last(&member.name) != Some(at) => continue,
                 Change::Put(Member { name, value }) => self.put(kind, name.clone(), value.clone())?,
                 Change::Add(name, amount) => self.add(kind, name, *amount)?,
@@ -188,7 +188,7 @@ impl<V: Value> Session<'_, '_, V> {
             return Ok(());
         }
         let Held::Collection(collection) = held else { return Ok(()) };
-        // Nothing of what is there is alive for what comes.
+        // The new members must not inherit an expiry from the old contents.
         let passed = self.object.siblings.iter().filter_map(|sibling| sibling.expiry.1).chain(self.object.lifetime.1);
         let passed = passed.filter(|at| *at <= self.editor.now_ms).max().map(Hlc::from_ms).unwrap_or_default();
         let is_new = self.object.is_empty() && expiry.is_none();
@@ -202,7 +202,7 @@ impl<V: Value> Session<'_, '_, V> {
         self.object.lifetime = self.register;
         for Member { name, value } in &collection.members {
             match collection.kind {
-                // Positions are those of the list they come from.
+                // The names are positions in the source list, so the elements get new ones.
                 Kind::List => self.push(value, |timestamp| MIDDLE + timestamp.0)?,
                 kind => self.put(kind, name.clone(), value.clone())?,
             };
@@ -237,7 +237,7 @@ impl<V: Value> Session<'_, '_, V> {
         Ok(())
     }
 
-    /// Its dot is above all others, so it comes last.
+    /// Appends a sibling. Its dot is the highest, so the siblings stay sorted.
     fn write(&mut self, sibling: Sibling<V>) {
         self.object.context.add(sibling.dot);
         self.object.siblings.push(sibling);
@@ -280,7 +280,7 @@ impl<V: Value> Session<'_, '_, V> {
         Ok(true)
     }
 
-    /// Adds to a member's newest sibling; where there is none begins one at zero.
+    /// Increments a member's newest sibling, or starts a counter at zero if there is none.
     fn add(&mut self, kind: Kind, name: &Bytes, amount: i64) -> Result<bool, NotEdited> {
         let hlc = self.timestamp()?;
         let Editor { actor, writer, now_ms, doubtful, .. } = *self.editor;
@@ -310,7 +310,7 @@ impl<V: Value> Session<'_, '_, V> {
     }
 }
 
-/// The sum as a value.
+/// Adds an amount to an encoded value.
 fn plus(kind: Kind, value: &[u8], amount: i64) -> Bytes {
     match kind {
         Kind::SortedSet => score_bytes(collection::score(value).unwrap_or_default() + amount as f64),
@@ -326,7 +326,7 @@ pub(super) fn step(moment: u64, node: NodeTag) -> [u8; STEP_BYTES] {
     (u128::from(moment) << 64 | u128::from(node.0)).to_be_bytes()
 }
 
-/// The names whose siblings go, each with the place of its last change.
+/// The names whose siblings are removed, each with the index of its last change.
 enum Names<'a> {
     Few(Vec<(&'a Bytes, usize)>),
     Many(HashMap<&'a Bytes, usize>),

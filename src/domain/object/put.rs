@@ -6,8 +6,8 @@ use crate::domain::causality::{Context, Hlc};
 use crate::domain::policy::Conflict;
 
 impl<V: Value> Object<V> {
-    /// Writes. What the writer had seen (`seen`) goes; what it had not seen stays beside the new sibling. The context
-    /// becomes this object's, joined with the writer's and the new dot.
+    /// Adds a sibling, removes those that the writer has `seen`, and keeps the others. The writer's context and the new
+    /// dot are joined into the object's context.
     ///
     /// The new sibling's dot must be above [`Object::highest`] and above everything in `seen`.
     pub fn put(&mut self, seen: &Context, sibling: Sibling<V>, conflict: Conflict) {
@@ -19,12 +19,13 @@ impl<V: Value> Object<V> {
         self.apply_conflict_rule(conflict);
     }
 
-    /// Overwrites everything: plain SET and DEL, which have seen all their coordinator holds.
+    /// Replaces all siblings. This serves plain SET and DEL, which cover everything that their coordinator holds.
     pub fn overwrite(&mut self, sibling: Sibling<V>) {
         *self = self.overwritten(sibling);
     }
 
-    /// As [`Object::overwrite`] would leave it. The sibling's dot must be above [`Object::highest`].
+    /// Returns the object that [`Object::overwrite`] would produce. The sibling's dot must be above
+    /// [`Object::highest`].
     pub fn overwritten(&self, sibling: Sibling<V>) -> Object<V> {
         debug_assert!(sibling.dot.hlc > self.highest());
         let mut context = self.context.clone();

@@ -19,59 +19,61 @@ use crate::domain::key::StorageKey;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// A key as a reader saw it. See the module.
+/// The state of a key when it was read.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct WatchVersion {
-    /// What was live.
+    /// The digest of the live siblings.
     live: Digest,
-    /// All that had been seen.
+    /// The object's context.
     seen: Context,
-    /// What was seen lacks nothing from above it: no home had forgotten that.
+    /// The context is complete above this timestamp, because no home node had garbage-collected further.
     gc_watermark: Hlc,
 }
 
 impl WatchVersion {
-    /// Takes the mark of what was read at `now_ms`. `gc_watermark`: no home that was read had a higher one.
+    /// The version of an object that was read at `now_ms`. `gc_watermark` is an upper bound for the home nodes that
+    /// were read.
     pub fn of(key: &StorageKey, object: &Object, now_ms: u64, gc_watermark: Hlc) -> WatchVersion {
         WatchVersion { live: live(key, object, now_ms), seen: object.context.clone(), gc_watermark }
     }
 
-    /// The mark of a key whose live siblings have this digest, and which has seen that; as if nothing were settled.
+    /// Builds a version from the digest of the live siblings and a context, assuming that nothing has been
+    /// garbage-collected.
     pub(super) fn with(live: Digest, seen: Context) -> WatchVersion {
         WatchVersion { live, seen, gc_watermark: Hlc(0) }
     }
 
-    /// The same mark, where no home that was read had a higher GC watermark than this.
+    /// Sets the upper bound on the GC watermarks of the home nodes that were read.
     pub fn settled(self, gc_watermark: Hlc) -> WatchVersion {
         WatchVersion { gc_watermark, ..self }
     }
 
-    /// As it is told to who has [asked](crate::domain::collection::AccessPattern::Version) for it.
+    /// Encodes the version as the reply to a [request](crate::domain::collection::AccessPattern::Version) for it.
     pub fn encoded(&self) -> Bytes {
         postcard::to_allocvec(self).unwrap_or_default().into()
     }
 
-    /// Reads that.
+    /// Decodes the output of [`WatchVersion::encoded`].
     pub fn decode(told: &[u8]) -> Option<WatchVersion> {
         postcard::from_bytes(told).ok()
     }
 
-    /// The mark of a key without a value: only a live one touches it, whatever was there before.
+    /// The version of a key without a value. Only a live value counts as a change, whatever the key's history is.
     pub fn of_nothing(key: &StorageKey) -> WatchVersion {
         WatchVersion::of_live(key, &Metadata::default(), 0)
     }
 
-    /// The mark of what lives alone: what came and went meanwhile does not touch it.
+    /// A version that covers only the live siblings, and ignores values that are written and removed in between.
     pub fn of_live<V: Value>(key: &StorageKey, object: &Object<V>, now_ms: u64) -> WatchVersion {
         WatchVersion { live: live(key, object, now_ms), seen: Context::new(), gc_watermark: Hlc(u64::MAX) }
     }
 
-    /// Whether the key was touched since, as far as the object, read at `now_ms`, shows.
+    /// Whether an object that was read at `now_ms` has changed since this version.
     pub fn is_touched<V: Value>(&self, key: &StorageKey, object: &Object<V>, now_ms: u64) -> bool {
         self.is_touched_by(&WatchVersion::with(live(key, object, now_ms), object.context.clone()))
     }
 
-    /// The same, as far as a later mark shows.
+    /// Whether a later version shows a change since this one.
     pub fn is_touched_by(&self, later: &WatchVersion) -> bool {
         let unseen =
             |(actor, hlc): &(_, Hlc)| *hlc > self.gc_watermark && self.seen.get(actor).is_none_or(|seen| seen < *hlc);
@@ -87,7 +89,7 @@ impl WatchVersion {
 /// The digest of what a reader sees.
 fn live<V: Value>(key: &StorageKey, object: &Object<V>, now_ms: u64) -> Digest {
     if object.live(now_ms).any(|sibling| sibling.name.is_some()) {
-        // They may be millions, and are not copied.
+        // There may be millions of members, so they are not copied.
         let digests = object.live(now_ms).fold(0u128, |sum, sibling| sum.wrapping_add(sibling.digest()));
         return of_members(digests, object.lifetime, key);
     }
@@ -113,7 +115,7 @@ mod tests {
         Dot { hlc: Hlc(hlc), actor: Actor { node: NodeTag(node), actor_epoch: Hlc(1) } }
     }
 
-    /// A sibling of node 1; `value` `None`: a tombstone.
+    /// A sibling of node 1, or a tombstone if `value` is `None`.
     fn sibling(hlc: u64, value: Option<&'static str>, expiry: Option<u64>) -> Sibling {
         Sibling::new(dot(1, hlc), NodeTag(1), value.map(Bytes::from), expiry)
     }
@@ -129,17 +131,17 @@ mod tests {
     }
 
     #[test]
-    fn a_value_that_expired_since_is_touched_and_one_that_had_expired_before_is_not() {
+    fn only_an_expiry_after_the_watch_counts_as_a_change() {
         let expiring = object(vec![sibling(5, Some("v"), Some(NOW_MS + 10))]);
         assert!(!touched(&expiring, &expiring, NOW_MS + 9));
         assert!(touched(&expiring, &expiring, NOW_MS + 10));
         let expired = object(vec![sibling(5, Some("v"), Some(NOW_MS))]);
         assert!(!touched(&expired, &expired, NOW_MS + 9));
-        assert!(!touched(&expired, &Object::default(), NOW_MS + 9), "and swept away meanwhile");
+        assert!(!touched(&expired, &Object::default(), NOW_MS + 9), "even after garbage collection");
     }
 
     #[test]
-    fn nothing_is_touched_by_what_lives_and_not_by_what_is_gone() {
+    fn only_a_live_value_changes_the_version_of_an_absent_key() {
         let nothing = WatchVersion::of_nothing(&key());
         let gone = object(vec![sibling(5, None, None), sibling(6, Some("v"), Some(NOW_MS))]);
         assert!(!nothing.is_touched(&key(), &Metadata::default(), NOW_MS));
@@ -148,13 +150,13 @@ mod tests {
     }
 
     #[test]
-    fn written_and_deleted_again_is_touched() {
+    fn a_write_followed_by_a_delete_counts_as_a_change() {
         assert!(touched(&Object::default(), &object(vec![sibling(9, None, None)]), NOW_MS));
         assert!(touched(&object(vec![sibling(5, None, None)]), &object(vec![sibling(9, None, None)]), NOW_MS));
     }
 
     #[test]
-    fn an_expiry_or_an_increment_is_a_touch() {
+    fn an_expiry_or_an_increment_counts_as_a_change() {
         let before = object(vec![sibling(5, Some("1"), None)]);
         let mut expires = before.clone();
         expires.expire(NOW_MS, Hlc(9), Some(NOW_MS + 100));
@@ -165,8 +167,9 @@ mod tests {
     }
 
     #[test]
-    fn what_another_home_has_not_forgotten_yet_is_no_touch() {
-        // The reader saw homes that had forgotten the tombstone and node 2's old write; the next one asked has not.
+    fn garbage_that_another_home_node_still_has_is_not_a_change() {
+        // The first read saw home nodes that had collected the tombstone and node 2's old write. The second sees one
+        // that has not.
         let mut longer = object(vec![sibling(5, None, None)]);
         longer.context.add(dot(2, 3));
         let mark = WatchVersion::of(&key(), &Object::default(), NOW_MS, Hlc(5));
@@ -175,9 +178,9 @@ mod tests {
     }
 
     proptest! {
-        /// Any write after the mark is noticed through any copy that has it; without one, no copy that was there counts.
+        /// Any copy that has a later write shows a change. Without such a write, no existing copy does.
         #[test]
-        fn whatever_is_written_is_noticed(
+        fn every_later_write_is_detected(
             before in proptest::collection::vec((1u64..4, any::<bool>()), 0..4),
             after in proptest::collection::vec((1u64..4, 0u8..3), 0..4),
         ) {
