@@ -30,10 +30,10 @@ const QUEUE: usize = 1024;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// How often a member that is late, or of which others say that it is away, is pinged.
+/// How often this node pings a node that is late, or that other nodes report as down.
 const PING_PERIOD: Duration = Duration::from_millis(100);
 
-/// How many members are asked each second whether they know the same.
+/// The number of nodes with which this node compares its state each second.
 const GOSSIP_PARTNERS: usize = 3;
 
 /// Time for the last packets to leave before the links are closed.
@@ -46,7 +46,7 @@ pub(super) struct Driver {
     pub(super) membership: Weak<Membership>,
     /// `None`: in no cluster yet.
     pub(super) state: Option<ClusterState>,
-    /// The state before that, encoded: what the others have when they are told of a change.
+    /// The previous state, encoded. Other nodes usually have it when they learn of a change.
     before: Vec<u8>,
     pub(super) rings: Option<Rings>,
     pub(super) changes: Changes,
@@ -56,7 +56,7 @@ pub(super) struct Driver {
     random: StdRng,
     /// Whether the others know the zone and weight that this node was started with.
     pub(super) is_weighed: bool,
-    /// What has been said in the log already and need not be said again.
+    /// The messages that have already been logged, and are not repeated.
     mentioned: BTreeSet<String>,
 }
 
@@ -98,7 +98,7 @@ impl Membership {
     }
 }
 
-/// Brings up the driver's task. What was saved is taken over before this returns.
+/// Starts the driver's task. The saved state is restored before this returns.
 async fn start(
     membership: Arc<Membership>,
     settings: Settings,
@@ -152,12 +152,12 @@ impl Driver {
         &self.settings.peers.own_address
     }
 
-    /// Takes over what an earlier incarnation saved, and notes in it that this incarnation has begun.
+    /// Restores the state that an earlier incarnation saved, and records this incarnation in it.
     async fn take_up(&mut self, bytes: &[u8]) -> Result<(), StartError> {
         let mut state = ClusterState::decode(bytes)?;
         let Some(line) = state.members.get(&self.me.id) else { return Err(StartError::NotAMember(self.me.id)) };
         if self.own_address().is_wanted() {
-            // Until something else is seen.
+            // The saved address applies until a new one is discovered.
             self.me.host = line.host.clone();
         }
         state.admit(&self.me, true)?;
@@ -181,7 +181,7 @@ impl Driver {
                 command = queue.recv() => match command {
                     Some(Command::Stop(done)) => {
                         self.leave().await;
-                        // Whoever asked may have stopped waiting.
+                        // The caller may have stopped waiting.
                         let _ = done.send(());
                         return;
                     }
@@ -189,7 +189,7 @@ impl Driver {
                     None => return self.leave().await,
                 },
             };
-            // Everybody depends on this task: one message that it stumbles over must not end it.
+            // The whole node depends on this task, so a panic on one message must not end it.
             if catch_panic(self.handle(event)).await.is_err() {
                 tracing::error!("dropped a membership event whose handler panicked; this is a bug, please report it");
             }
@@ -250,7 +250,7 @@ impl Driver {
         self.compare_with(partners);
     }
 
-    /// Compares what is known, and the clocks.
+    /// Compares the cluster state and the clock with these peers.
     fn compare_with(&self, partners: Vec<Peer>) {
         let Some(ours) = self.state.as_ref().map(ClusterState::summary) else { return };
         for peer in partners {
@@ -325,7 +325,7 @@ impl Driver {
                 };
                 answer(Control::JoinResponse(outcome).encode());
             }
-            // Whoever asked may have gone away meanwhile.
+            // The caller may have stopped waiting.
             Command::Vote { request, done } => drop(done.send(self.vote(&request).await)),
             Command::RequestChange { request, done } => {
                 drop(done.send(self.requested_change(request).await.map_err(|refusal| refusal.to_string())));
@@ -368,7 +368,7 @@ impl Driver {
             }
             Command::Swap { pair, done } => self.swap(pair, done).await,
             Command::Announce { announced_address, done } => {
-                // Whoever asked may have gone away meanwhile.
+                // The caller may have stopped waiting.
                 drop(done.send(self.announce(announced_address).await.map_err(|refusal| refusal.to_string())));
             }
             Command::Stop(done) => {
@@ -377,10 +377,10 @@ impl Driver {
         }
     }
 
-    /// Lets a node in and tells the others. Gives the encoded state.
+    /// Admits a node, notifies the others, and returns the encoded state.
     pub(super) async fn admit(&mut self, request: &JoinRequest, holds_data: bool) -> Result<Vec<u8>, Refusal> {
         let mut state = self.state.clone().ok_or(Refusal::NoClusterYet)?;
-        // Also what was written here while the others were asked counts.
+        // Data that was written here while the other nodes were being asked also counts.
         let admitted = state.admit(request, holds_data || (self.hooks.holds_data)())?;
         tracing::info!(member = %request.id, address = request.host, port = request.cluster_port, ?admitted, "join");
         self.adopt(state).await?;
@@ -427,7 +427,8 @@ impl Driver {
         Ok(())
     }
 
-    /// Merges another's state. What others believe of this node is put right, and the sender is told what it misses.
+    /// Merges another node's state. It corrects the entry for this node, and sends the result back if the sender lacks
+    /// part of it.
     pub(super) async fn merge(&mut self, from: Option<NodeId>, bytes: &[u8]) -> Result<(), Refusal> {
         let theirs = ClusterState::decode(bytes).map_err(|error| Refusal::Malformed(error.to_string()))?;
         let mut state = self.state.clone().ok_or(Refusal::NoClusterYet)?;
@@ -454,14 +455,14 @@ impl Driver {
         Ok(())
     }
 
-    /// What another member knows is known here.
+    /// Signals that this node has caught up with another node's state.
     fn compared(&self) {
         if let Some(membership) = self.membership.upgrade() {
             membership.compared.send_replace(true);
         }
     }
 
-    /// Saves a state, then acts on it and shows it.
+    /// Saves a state, applies it, and publishes the new view.
     pub(super) async fn adopt(&mut self, mut state: ClusterState) -> Result<(), Refusal> {
         state.compact_swaps(self.me.id.tag());
         (self.hooks.save)(state.encode()).await.map_err(Refusal::NotSaved)?;
@@ -481,7 +482,7 @@ impl Driver {
             self.hooks.clock.time.follow(self.peers.iter().map(|peer| peer.id));
         }
         if before.is_some_and(|before| before.cluster_id != state.cluster_id) {
-            // It has come to another cluster, and waits for a place there.
+            // This node has moved to another cluster, and waits for a place there.
             if let Some(membership) = self.membership.upgrade() {
                 membership.formed.send_replace(false);
             }
@@ -510,7 +511,7 @@ impl Driver {
         Ok(())
     }
 
-    /// This node is no member any more.
+    /// Stops this node, because it is no longer a member.
     fn go(&self, why: &str) {
         if let Some(membership) = self.membership.upgrade().filter(|membership| !*membership.gone.borrow()) {
             tracing::warn!(
@@ -521,7 +522,7 @@ impl Driver {
         }
     }
 
-    /// Has every member that can be reached save what is saved here, then tells whoever asked.
+    /// Has every reachable node save the current state, and then notifies the caller.
     pub(super) fn broadcast(&self, done: Done) {
         spawn(broadcast::broadcast(self.reachable(), self.news(), done));
     }
@@ -530,7 +531,7 @@ impl Driver {
         self.peers.reachable().cloned().collect()
     }
 
-    /// What is known here, for members that know what was known before.
+    /// The current state, encoded for nodes that have the previous one.
     pub(super) fn news(&self) -> LongRequest {
         LongRequest::new(&Control::SetState(self.encoded()), &self.before)
     }
@@ -539,7 +540,7 @@ impl Driver {
         self.state.as_ref().map(ClusterState::encode).unwrap_or_default()
     }
 
-    /// Says in the log what another node's message was refused for; once, however often it comes.
+    /// Logs why another node's message was refused. Each reason is logged only once.
     pub(super) fn mention(&mut self, refusal: &Refusal) {
         const MENTIONED_MAX: usize = 1000;
         if self.mentioned.len() < MENTIONED_MAX && self.mentioned.insert(refusal.to_string()) {

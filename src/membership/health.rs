@@ -20,10 +20,10 @@ use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
-/// So many answers in a row that did not come in time make a member unreachable.
+/// A node is unreachable after this many consecutive timeouts.
 pub const LATE_MAX: u32 = 3;
 
-/// The tail of the answer times is drawn anew after so many of them.
+/// The tail latency is recomputed after this many responses.
 const ANSWERS_PER_TAIL: u32 = 16;
 
 /// What is known of one member's reachability.
@@ -31,11 +31,11 @@ const ANSWERS_PER_TAIL: u32 = 16;
 pub struct Health {
     link_up: AtomicBool,
     swim_up: AtomicBool,
-    /// The failure detector holds it to be away, and that is not sure: it is pinged.
+    /// The failure detector reports the node as down, but this node is checking that with pings.
     disputed: AtomicBool,
-    /// It is disputed, and answers.
+    /// The node is disputed, but responds.
     vouched: AtomicBool,
-    /// Whether it has answered anything since the last look, and between that and the one before.
+    /// Whether the node has responded in the current interval, and in the previous one.
     heard: [AtomicBool; 2],
     suspected: AtomicBool,
     /// The incarnation (start number) in which it said that it is about to stop; 0: none.
@@ -51,13 +51,13 @@ pub struct Health {
     lates: AtomicU64,
     answers: AtomicU32,
     latency: Mutex<Latency>,
-    /// What the latency says, for all to read; 0: nothing.
+    /// Copies of the latency estimates that can be read without the lock; 0 if unknown.
     typical_us: AtomicU32,
     tail_us: AtomicU32,
 }
 
 impl Default for Health {
-    /// The link is not up yet; the failure detector has nothing against the member.
+    /// The link starts down, and the failure detector considers the node to be up.
     fn default() -> Health {
         Health {
             link_up: AtomicBool::new(false),
@@ -82,12 +82,12 @@ impl Default for Health {
 }
 
 impl Health {
-    /// Whether somebody suspects the member to be away, or the failure detector holds it to be.
+    /// Whether the failure detector suspects the node or has marked it as down.
     pub fn is_suspected(&self) -> bool {
         self.suspected.load(Ordering::Relaxed) || !self.swim_up.load(Ordering::Relaxed)
     }
 
-    /// The failure detector suspects the member, or does not any more.
+    /// Sets whether the failure detector suspects the node.
     pub fn suspect(&self, suspected: bool) {
         self.suspected.store(suspected, Ordering::Relaxed);
     }
@@ -112,13 +112,13 @@ impl Health {
         !self.is_link_up() && self.link_lost_ms.load(Ordering::Relaxed) <= ms
     }
 
-    /// Whether it makes sense to send the member anything.
+    /// Whether requests can be sent to the node.
     pub fn is_reachable(&self) -> bool {
         let is_there = || self.swim_up.load(Ordering::Relaxed) || self.vouched.load(Ordering::Relaxed);
         self.link_up.load(Ordering::Relaxed) && is_there() && !self.is_late()
     }
 
-    /// Whether the link stands.
+    /// Whether the link is up.
     pub fn is_link_up(&self) -> bool {
         self.link_up.load(Ordering::Relaxed)
     }
@@ -128,9 +128,9 @@ impl Health {
         self.late_in_a_row.load(Ordering::Relaxed) >= LATE_MAX
     }
 
-    /// The member answered something.
+    /// Records a response from the node.
     pub fn answered(&self) {
-        // Read first: the line is shared by all cores, and nearly always nothing changes.
+        // Loads before it writes, because all cores share this cache line and the value rarely changes.
         if self.late_in_a_row.load(Ordering::Relaxed) != 0 {
             self.late_in_a_row.store(0, Ordering::Relaxed);
         }
@@ -139,21 +139,21 @@ impl Health {
         }
     }
 
-    /// To be called every so often: what was answered before the last call is no news any more.
+    /// Starts a new interval, and forgets the responses from before the previous call. Call this periodically.
     pub fn rotate_heard(&self) {
         self.heard[1].store(self.heard[0].swap(false, Ordering::Relaxed), Ordering::Relaxed);
     }
 
-    /// The member did not answer something in time.
+    /// Records a request that has timed out.
     pub fn late(&self) {
-        // Wrapping after four thousand million would only make it reachable for a moment.
+        // Wrapping after four billion timeouts would only make the node reachable for a moment.
         if self.late_in_a_row.fetch_add(1, Ordering::Relaxed) + 1 == LATE_MAX {
             self.lates.fetch_add(1, Ordering::Relaxed);
         }
     }
 
-    /// A frame with reads was answered after so long, or has not been up to now. `percentile`: how much of the answers the
-    /// tail is to hold.
+    /// Records the duration of a frame with reads that was answered or has timed out. `percentile` defines the tail
+    /// latency.
     pub fn took(&self, took: Duration, percentile: u8) {
         let mut latency = self.latency.lock();
         latency.answered(micros(took));
@@ -163,32 +163,32 @@ impl Health {
         self.typical_us.store(latency.typical_us(), Ordering::Relaxed);
     }
 
-    /// Another question was answered after so long.
+    /// Records the duration of any other request.
     pub fn heard(&self, took: Duration) {
         let mut latency = self.latency.lock();
         latency.heard(micros(took));
         self.typical_us.store(latency.typical_us(), Ordering::Relaxed);
     }
 
-    /// A second has passed.
+    /// Decays the latency samples. Call this once a second.
     pub fn age(&self) {
         let mut latency = self.latency.lock();
         latency.age();
         self.typical_us.store(latency.typical_us(), Ordering::Relaxed);
     }
 
-    /// How long an answer takes as a rule, in microseconds; 0: nobody knows.
+    /// The typical response time in microseconds; 0 if unknown.
     pub fn typical_us(&self) -> u32 {
         self.typical_us.load(Ordering::Relaxed)
     }
 
-    /// Within which time nearly all answers to reads come.
+    /// The tail latency of reads, if it is known.
     pub fn tail(&self) -> Option<Duration> {
         let us = self.tail_us.load(Ordering::Relaxed);
         (us > 0).then(|| Duration::from_micros(us.into()))
     }
 
-    /// How often the failure detector held the member to be away, and how often it was for its late answers.
+    /// How often the node became unreachable because of the failure detector, and how often because of timeouts.
     pub fn fallen(&self) -> (u64, u64) {
         (self.downs.load(Ordering::Relaxed), self.lates.load(Ordering::Relaxed))
     }
@@ -204,8 +204,8 @@ impl Health {
         self.link_up.store(up, Ordering::Relaxed);
     }
 
-    /// The failure detector saw the member come or go; `left`: it said itself that it stops. Whether it can be reached all the
-    /// same is to be found out by a ping.
+    /// Records that the failure detector has marked the node as up or down. `left` means that the node has announced
+    /// its own shutdown. Otherwise a ping checks whether it is really down.
     pub fn swim(&self, up: bool, left: bool) {
         let disputed = !up && !left;
         let vouched = disputed && self.heard.iter().any(|heard| heard.load(Ordering::Relaxed));
@@ -216,14 +216,14 @@ impl Health {
         }
     }
 
-    /// Whether a ping should be sent now: the member is late or disputed, its link stands, and no ping is on its way. If so,
-    /// one is from now on, until [`Health::pinged`].
+    /// Whether to send a ping now, because the node is late or disputed, its link is up and no ping is outstanding. If
+    /// so, a ping counts as outstanding until [`Health::pinged`] is called.
     pub fn wants_ping(&self) -> bool {
         let in_doubt = self.is_late() || self.disputed.load(Ordering::Relaxed);
         in_doubt && self.is_link_up() && !self.pinging.swap(true, Ordering::Relaxed)
     }
 
-    /// A ping has been answered, or not in time.
+    /// Records whether a ping was answered in time.
     pub fn pinged(&self, answered: bool) {
         if answered {
             self.answered();
@@ -247,7 +247,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_fall_is_counted_once_and_the_tail_follows_the_answers() {
+    fn each_outage_is_counted_once_and_the_tail_tracks_reads() {
         let health = Health::default();
         health.link(true, 0);
         (0..2).for_each(|_| health.swim(false, false));
@@ -263,19 +263,19 @@ mod tests {
     }
 
     #[test]
-    fn who_said_goodbye_is_back_in_its_next_life_and_not_before() {
+    fn a_node_that_has_left_returns_only_with_a_new_incarnation() {
         let health = Health::default();
         assert!(!health.has_left(0) && !health.has_left(3));
         health.leaves(3);
         health.link(false, 1);
         health.link(true, 2);
-        assert!(health.has_left(3) && health.has_left(2), "an old line of it is no return");
+        assert!(health.has_left(3) && health.has_left(2), "an older incarnation has not returned");
         assert!(!health.has_left(4));
         assert_eq!(health.link_since_ms(), 2);
     }
 
     #[test]
-    fn all_three_must_hold() {
+    fn reachability_needs_both_the_link_and_the_failure_detector() {
         let health = Health::default();
         assert!(!health.is_reachable(), "no link yet");
         health.link(true, 0);
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn who_answers_is_not_away_because_others_say_so() {
+    fn a_responding_node_stays_reachable_when_others_report_it_down() {
         let health = Health::default();
         health.link(true, 0);
         health.answered();
@@ -302,14 +302,14 @@ mod tests {
         }
         assert!(health.wants_ping());
         health.pinged(false);
-        assert!(!health.is_reachable() && !health.wants_ping(), "one ring unanswered, and they were right");
+        assert!(!health.is_reachable() && !health.wants_ping(), "one missed ping confirms the report");
         assert_eq!(health.fallen(), (1, 0));
         health.swim(true, false);
         assert!(health.is_reachable() && !health.is_suspected());
     }
 
     #[test]
-    fn who_was_silent_for_a_while_is_away_until_it_answers_a_ping() {
+    fn a_silent_node_reported_down_is_unreachable_until_it_answers_a_ping() {
         let health = Health::default();
         health.link(true, 0);
         health.answered();
@@ -323,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn who_said_that_it_stops_is_away_though_it_answers() {
+    fn a_node_that_announced_its_shutdown_is_down_even_if_it_responds() {
         let health = Health::default();
         health.link(true, 0);
         health.answered();

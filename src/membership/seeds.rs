@@ -22,13 +22,13 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often the seeds are asked while a node is unreachable.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(2);
 
-/// What is needed to ask.
+/// Sends this node's join requests to the seeds.
 pub(super) struct SeedClient {
     pub(super) peers: Arc<PeerSettings>,
     pub(super) seeds: Vec<String>,
     pub(super) me: JoinRequest,
     pub(super) membership: Weak<Membership>,
-    /// The dead member whose place this node is to take.
+    /// The dead node that this node replaces.
     pub(super) instead_of: Option<NodeId>,
 }
 
@@ -59,12 +59,12 @@ impl SeedClient {
         }
     }
 
-    /// Asks each seed once. An outcome that repeats is mentioned once, not in every round.
+    /// Asks each seed once. An outcome that repeats is logged once, not in every round.
     async fn round(&self, bootstrap: &mut Bootstrap, mentioned: &mut BTreeSet<String>) -> Effect {
         loop {
             for seed in &self.seeds {
                 let (answer, sentence) = self.ask(seed).await;
-                // One's own name among the seeds is as it should be.
+                // It is normal for a node to be among its own seeds.
                 if !matches!(answer, SeedResponse::Myself) && mentioned.insert(format!("{seed} {sentence}")) {
                     match answer {
                         SeedResponse::Stranger | SeedResponse::Refused(_) => {
@@ -134,7 +134,7 @@ impl SeedClient {
         outcome.await.ok()
     }
 
-    /// This node, where it says now that it is.
+    /// This node's join request, with its current address.
     fn me_now(&self) -> JoinRequest {
         let Some(membership) = self.membership.upgrade() else { return self.me.clone() };
         let view = membership.view();
@@ -144,7 +144,7 @@ impl SeedClient {
         AnnouncedAddress { host, cluster_port, announced, is_found_out: false }.put_into(self.me.clone())
     }
 
-    /// Asks one seed; also says in a sentence what became of it.
+    /// Asks one seed. Returns its response and a description for the log.
     pub(super) async fn ask(&self, seed: &str) -> (SeedResponse, String) {
         self.ask_as_member_of(seed, self.me.cluster_id).await
     }
@@ -152,7 +152,7 @@ impl SeedClient {
     async fn ask_as_member_of(&self, seed: &str, cluster_id: Option<u64>) -> (SeedResponse, String) {
         let own_address = &self.peers.own_address;
         if own_address.is_wanted() && own_address.found().is_none() {
-            // What comes of it the question shows; the way there shows where this node is.
+            // Connecting reveals this node's own address. A failure is reported by the request below.
             drop(identify(&self.peers, seed).await);
         }
         let joiner = JoinRequest { cluster_id, ..self.me_now() };
@@ -162,7 +162,7 @@ impl SeedClient {
                 return (answer, sentence);
             }
         }
-        // There is data: what this node is to keep has to be moved first.
+        // The cluster holds data, so this node's share has to be moved to it first.
         self.put(seed, Control::TakePlace(PlaceRequest { joiner, instead_of: self.instead_of })).await
     }
 
@@ -198,7 +198,7 @@ fn classify(error: &AskError) -> SeedResponse {
             HandshakeError::Ours(SameNode) | HandshakeError::Theirs(SameNode),
         )) => SeedResponse::Myself,
         AskError::Dial(DialError::Io(_) | DialError::TimedOut) => SeedResponse::Unreachable,
-        // It shook hands, so it is a node of a cluster of this name; whether it has one already is not known.
+        // The handshake succeeded, so the seed has the same cluster name. Whether it has joined a cluster is unknown.
         AskError::Lost | AskError::Late => SeedResponse::Stranger,
         AskError::Dial(_) => SeedResponse::Stranger,
     }
@@ -209,7 +209,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answers_are_told_apart() {
+    fn seed_responses_are_classified() {
         let read = |message: Control| read_answer(&message.encode()).0;
         assert_eq!(read(Control::JoinResponse(Ok(vec![4]))), SeedResponse::Admitted(vec![4]));
         assert_eq!(read(Control::JoinResponse(Err(Refusal::NoClusterYet))), SeedResponse::NoClusterYet);
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn only_silence_counts_as_nobody() {
+    fn only_a_failure_to_connect_counts_as_unreachable() {
         let refused = std::io::Error::from(std::io::ErrorKind::ConnectionRefused);
         assert_eq!(classify(&DialError::Io(refused).into()), SeedResponse::Unreachable);
         assert_eq!(classify(&DialError::TimedOut.into()), SeedResponse::Unreachable);

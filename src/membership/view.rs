@@ -26,27 +26,28 @@ pub struct View {
     pub me: usize,
     /// The members, sorted by id.
     pub nodes: Vec<Node>,
-    /// Who keeps what: what reads go by. Not all of `nodes` have a place in it.
+    /// The ring that serves reads. Not all of `nodes` have a place in it.
     pub ring: Arc<Ring>,
-    /// The other ring while the members change; writes go to the homes of both.
+    /// The other ring during a ring change. Writes go to the home nodes of both.
     pub other: Option<Placement>,
-    /// How far that change is.
+    /// The phase of the ring change.
     pub phase: Phase,
     /// The version of the configuration; 0 until the members change for the first time while there is data.
     pub version: u64,
-    /// What the rings follow from.
+    /// The configuration from which the rings are computed.
     pub configuration: Arc<Configuration>,
     /// How many partitions the cluster was founded with.
     pub founded: Partitions,
     /// Rises with every change of the members; 0 while the node is in no cluster.
     pub epoch: u64,
-    /// What watermarks are about ([`crate::dynamo::stability`]); 0 while the node is in no cluster.
+    /// Identifies the membership that watermarks refer to ([`crate::dynamo::stability`]); 0 while the node is in no
+    /// cluster.
     pub membership_fingerprint: u64,
-    /// Which stored database each index means.
+    /// The mapping from database indexes to stored databases.
     pub places: Places,
-    /// The policies in force for `ring`, of the stored databases: capped by the number of members that have a place in it.
+    /// The effective policy of each stored database in `ring`, capped by the number of nodes in that ring.
     pub policies: Policies,
-    /// The policies as set.
+    /// The policies as configured, without that cap.
     pub configured: Policies,
     /// The cluster's name.
     pub cluster_name: String,
@@ -57,7 +58,7 @@ pub struct View {
 /// A ring and the policies that go with it.
 #[derive(Clone)]
 pub struct Placement {
-    /// Who keeps what; cut into as many partitions as the ring read by.
+    /// The ring, with as many partitions as the ring that serves reads.
     pub ring: Arc<Ring>,
     /// The policies in force, capped by the number of members that have a place in it.
     pub policies: Policies,
@@ -65,11 +66,11 @@ pub struct Placement {
 
 /// One member.
 pub struct Node {
-    /// Its name for life.
+    /// Its permanent id.
     pub id: NodeId,
     /// Its incarnation: its start number.
     pub incarnation: u64,
-    /// The first 64 bits of it.
+    /// The first 64 bits of its id.
     pub tag: NodeTag,
     /// The host name or address under which others reach it.
     pub host: String,
@@ -77,22 +78,23 @@ pub struct Node {
     pub port: u16,
     /// Its port for nodes.
     pub cluster_port: u16,
-    /// What cluster clients are told of it.
+    /// The address that is announced to cluster clients.
     pub announced: Announced,
     /// Its zone; empty: none.
     pub zone: String,
     /// Its share of the partitions, relative to the others'.
     pub weight: u32,
-    /// Whether it was declared dead, and only its place in the ring is left. It cannot be reached, whatever lives at its address.
+    /// Whether it was declared dead, and only its place in the ring is left. It counts as unreachable, even if a
+    /// process responds at its address.
     pub is_dead: bool,
-    /// The way to it; `None` if it is this node.
+    /// The link to it; `None` if it is this node.
     pub link: Option<Arc<Link>>,
     /// Whether it can be reached.
     pub health: Arc<Health>,
 }
 
 impl Node {
-    /// Whether it makes sense to ask this member for anything. This node itself can always be asked.
+    /// Whether requests can be sent to this node. The local node is always reachable.
     pub fn is_reachable(&self) -> bool {
         self.link.is_none() || self.health.is_reachable()
     }
@@ -119,7 +121,7 @@ impl Node {
 }
 
 impl View {
-    /// What a node sees that is in no cluster yet: itself.
+    /// The view of a node that has not joined a cluster yet, and so contains only that node.
     pub fn alone(me: &JoinRequest, partitions: Partitions, policies: &Policies) -> View {
         let position =
             RingPosition { joined: 1, id: me.id, left: None, node: me.id, zone: me.zone.clone(), weight: me.weight };
@@ -174,7 +176,7 @@ impl View {
             .map(|line| node(line, !state.is_present(line), way(&line.id)))
             .collect();
         for node in &mut nodes {
-            // Of who has a place its zone and weight say what it has, not what the node was started with.
+            // For a node in the ring, the zone and weight of its position override those that it was started with.
             let target = rings.configuration.target().position_of(&node.id);
             if let Some(position) = target.or_else(|| rings.configuration.position_of(&node.id)) {
                 (node.zone, node.weight) = (position.zone.clone(), position.weight);
@@ -205,7 +207,7 @@ impl View {
         })
     }
 
-    /// The ring that the cluster is on its way to, and its policies.
+    /// The target ring of the current change, or else the only ring, with its policies.
     pub fn newer(&self) -> (&Ring, &Policies) {
         match &self.other {
             Some(other) if self.phase == Phase::Transfer => (&other.ring, &other.policies),
@@ -213,7 +215,7 @@ impl View {
         }
     }
 
-    /// Whether a member has a place in one of the rings. Who has none runs no requests and takes no copies.
+    /// Whether a node has a place in either ring. A node without one runs no requests and accepts no copies.
     pub fn is_in_ring(&self, node: usize) -> bool {
         let rings = [Some(&self.ring), self.other.as_ref().map(|other| &other.ring)];
         rings.into_iter().flatten().any(|ring| is_in(ring, node))
@@ -249,15 +251,15 @@ fn is_in(ring: &Ring, node: usize) -> bool {
 pub(super) struct Rings {
     configuration: Arc<Configuration>,
     founded: Partitions,
-    /// All members, and the dead that still have a place; sorted by id.
+    /// All members, and the dead nodes that still have a place, sorted by id.
     nodes: Vec<NodeId>,
     read: Arc<Ring>,
     other: Option<Arc<Ring>>,
 }
 
 impl Rings {
-    /// The rings of a cluster state. Computing one takes its time where there are hundreds of members, so those of `known` are kept as
-    /// far as they follow from the same. `None` if the state has no possible number of partitions.
+    /// Computes the rings of a cluster state. That is slow with hundreds of nodes, so the rings in `known` are reused
+    /// if their inputs are unchanged. Returns `None` if the state's number of partitions is invalid.
     pub(super) fn of(state: &ClusterState, known: Option<Rings>) -> Option<Rings> {
         let configuration = state.configuration();
         let mut nodes = configuration.in_ring();
@@ -275,7 +277,7 @@ impl Rings {
         Some(Rings { configuration: Arc::new(configuration), founded, nodes, read, other })
     }
 
-    /// The ring that follows from the positions of a list, if it is one of these.
+    /// The ring that has already been computed for a list's positions, if any.
     fn ring_of(&self, list: &MemberList) -> Option<&Arc<Ring>> {
         let other = self.configuration.other.as_ref().zip(self.other.as_ref());
         let mut rings = [(&self.configuration.ring, &self.read)].into_iter().chain(other);
