@@ -41,16 +41,16 @@ const PROTOCOL_LEVEL: u32 = (1 << 16) - 1;
 
 type Seal = [u8; 32];
 
-/// What a node says of itself. The version is the first field for ever, so that any version can read it.
+/// A node's description of itself. The version must always stay the first field, so that every release can read it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
     /// The protocol it speaks.
     pub version: u16,
     /// Its cluster.
     pub cluster_name: String,
-    /// Its name.
+    /// Its id.
     pub node_id: NodeId,
-    /// Which of its lives this is.
+    /// Its incarnation.
     pub start_number: u64,
     /// The host under which it can be reached.
     pub host: String,
@@ -70,7 +70,7 @@ impl Hello {
     }
 }
 
-/// Why a node will not talk to another. Nothing was exchanged but greetings.
+/// Why a node refuses a connection. Only handshake messages have been exchanged.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
     /// The names of the clusters differ.
@@ -81,13 +81,13 @@ pub enum Refusal {
     /// The protocols differ.
     #[error("the nodes speak different protocols (the refusing node speaks {0}); run the same release on both")]
     Version(u16),
-    /// The seal does not fit.
+    /// The seal is invalid.
     #[error("the nodes do not share one secret; set the same `cluster-secret` on both")]
     Secret,
     /// Both have the same node id.
     #[error("both ends have the same node id: either they are the same node, or a data directory was copied")]
     SameNode,
-    /// Not a greeting, or not the one due.
+    /// The message is not the expected handshake message.
     #[error(
         "received something other than a handshake that this release understands; check that the address is a cluster \
          port"
@@ -100,7 +100,7 @@ pub enum Refusal {
          no`"
     )]
     Protected,
-    /// The node that is refused is no member any more, and will never be one again.
+    /// The refused node has been permanently removed from the cluster.
     #[error(
         "the refused node was permanently removed from the cluster, or declared dead; to join it as a new node, start \
          with an empty directory"
@@ -124,7 +124,7 @@ enum Handshake<'a> {
     Refused(Refusal),
 }
 
-/// How a handshake ends badly: who refused, and why.
+/// A failed handshake: which side refused, and why.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HandshakeError {
     /// The other side refused us.
@@ -141,14 +141,15 @@ pub struct Dialer {
 }
 
 impl Dialer {
-    /// The dialer, and the greeting it begins with.
+    /// Returns the dialer and its first message.
     pub fn start(identity: &Identity, nonce: [u8; 16]) -> (Dialer, Vec<u8>) {
         let hello = hello_bytes(identity, nonce);
         let handshake = encode(&Handshake::Hello(&hello));
         (Dialer { hello }, handshake)
     }
 
-    /// Checks the acceptor's welcome; gives its hello, the keys for what follows if there are any, and the greeting to answer with.
+    /// Checks the acceptor's welcome. Returns its hello, the session keys if there is a secret, and the next message to
+    /// send.
     pub fn welcome(
         &self,
         identity: &Identity,
@@ -164,7 +165,7 @@ impl Dialer {
         Ok((hello, keys, encode(&Handshake::Proof(proof))))
     }
 
-    /// Checks that the acceptor is content.
+    /// Checks that the acceptor has accepted the proof.
     pub fn accepted(&self, handshake: &[u8]) -> Result<(), HandshakeError> {
         match decode(handshake)? {
             Handshake::Accepted => Ok(()),
@@ -181,7 +182,7 @@ pub struct Acceptor {
 }
 
 impl Acceptor {
-    /// Checks a dialer's hello; gives the acceptor and the greeting to answer with.
+    /// Checks a dialer's hello. Returns the acceptor and the next message to send.
     pub fn start(
         identity: &Identity,
         nonce: [u8; 16],
@@ -194,13 +195,13 @@ impl Acceptor {
         let ours = hello_bytes(identity, nonce);
         let seal = seal_of(identity, b"accept", theirs, &ours);
         let proof = seal_of(identity, b"dial", theirs, &ours);
-        // What the dialer sends comes here.
+        // The dialer's outgoing key is the acceptor's incoming key.
         let keys = seal_keys(identity, theirs, &ours).map(|keys| SealKeys { out: keys.into, into: keys.out });
         Ok((Acceptor { hello, proof, keys }, encode(&Handshake::Welcome { hello: &ours, seal })))
     }
 
-    /// Checks the dialer's proof; gives its hello, now believed, the keys for what follows if there are any, and the greeting to
-    /// answer with.
+    /// Checks the dialer's proof. Returns its authenticated hello, the session keys if there is a secret, and the next
+    /// message to send.
     pub fn proof(self, handshake: &[u8]) -> Result<(Hello, Option<SealKeys>, Vec<u8>), HandshakeError> {
         let Handshake::Proof(seal) = decode(handshake)? else { return Err(HandshakeError::Ours(Refusal::Unreadable)) };
         check(&seal, &self.proof).map_err(HandshakeError::Ours)?;
@@ -208,7 +209,7 @@ impl Acceptor {
     }
 }
 
-/// The greeting that tells the other side why it is refused.
+/// The message that tells the other side why it is refused.
 pub fn refuse(refusal: &Refusal) -> Vec<u8> {
     encode(&Handshake::Refused(match refusal {
         Refusal::OldRelease(_) => Refusal::Version(PROTOCOL_VERSION),
@@ -231,7 +232,7 @@ fn hello_bytes(identity: &Identity, nonce: [u8; 16]) -> Vec<u8> {
     hello
 }
 
-/// The version is read and judged before the rest, which another version may have changed.
+/// Decodes a hello. The version is checked first, because another version may have a different layout.
 fn read_hello(identity: &Identity, bytes: &[u8]) -> Result<Hello, Refusal> {
     let (version, _) = postcard::take_from_bytes::<u16>(bytes).map_err(|_| Refusal::Unreadable)?;
     if version != PROTOCOL_VERSION {
@@ -315,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn two_of_one_cluster_learn_who_the_other_is() {
+    fn nodes_of_one_cluster_exchange_their_identities() {
         let (acceptor, dialer) = run(&identity(1), &identity(2)).unwrap();
         assert_eq!((acceptor.node_id, acceptor.nonce), (NodeId([2; 20]), [2; 16]));
         assert_eq!((dialer.node_id, dialer.start_number, dialer.host.as_str()), (NodeId([1; 20]), 7, "127.0.0.1"));
@@ -360,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn strangers_are_refused_with_the_reason() {
+    fn a_refused_handshake_reports_its_reason() {
         let other_town = Identity { cluster_name: "city".into(), ..identity(1) };
         assert_eq!(run(&other_town, &identity(2)), Err(HandshakeError::Ours(Refusal::Cluster("town".into()))));
         let other_secret = Identity { secret: b"simsim".to_vec(), ..identity(1) };
@@ -369,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn an_acceptor_does_not_believe_a_dialer_without_the_secret() {
+    fn an_acceptor_rejects_its_own_reflected_seal() {
         let (_, handshake) = Dialer::start(&identity(1), [1; 16]);
         let (acceptor, welcome) = Acceptor::start(&identity(2), [2; 16], &handshake).unwrap();
         let Ok(Handshake::Welcome { seal, .. }) = decode(&welcome) else { panic!("no welcome") };
@@ -378,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_protocol_is_named_whatever_else_it_changed() {
+    fn a_newer_protocol_version_is_reported_whatever_its_layout() {
         let mut hello = postcard::to_allocvec(&2u16).unwrap();
         hello.extend_from_slice(b"anything at all");
         let answer = Acceptor::start(&identity(2), [2; 16], &encode(&Handshake::Hello(&hello)));

@@ -43,13 +43,13 @@ mod fault_injection;
 mod reconnect;
 mod round_trip;
 
-/// The longest time a call is waited for, whatever it asks.
+/// The upper limit on a call's timeout.
 const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// Receives the outcome of one call.
 pub type Done = Box<dyn FnOnce(Result<Bytes, CallError>) + Send>;
 
-/// Is told when a peer's link comes up (true) and goes down (false).
+/// Called when a peer's link comes up (true) and goes down (false).
 pub type OnChange = Arc<dyn Fn(NodeId, bool) + Send + Sync>;
 
 /// Why a call has no answer.
@@ -66,7 +66,7 @@ pub enum CallError {
     Late,
 }
 
-/// Ends a call. A panic in what one caller does with the outcome ends neither the link nor the calls of others.
+/// Completes a call. A panic in its callback affects neither the link nor other calls.
 fn end(done: Done, outcome: Result<Bytes, CallError>) {
     if catch_unwind(AssertUnwindSafe(|| done(outcome))).is_err() {
         tracing::error!("the completion callback of a call panicked; this is a bug, please report it");
@@ -84,7 +84,7 @@ struct Pending {
 
 #[derive(Default)]
 struct State {
-    /// There while the link is up.
+    /// Present while the link is up.
     outbox: Option<Arc<Outbox>>,
     hello: Option<Hello>,
     /// Ordered, so that a broken link fails its calls in the order they were made.
@@ -115,8 +115,8 @@ pub struct Link {
 }
 
 impl Link {
-    /// Starts a link to `peer` at `address` (host and port, resolved anew at each try). It runs on the current runtime
-    /// until [`Link::stop`]; dropping the handle does not end it.
+    /// Starts a link to `peer` at `address` (host and port, resolved again for each attempt). It runs on the current
+    /// runtime until [`Link::stop`]; dropping the handle does not end it.
     pub fn start(settings: Arc<PeerSettings>, address: String, peer: NodeId, on_change: OnChange) -> Arc<Link> {
         let link = Arc::new(Link {
             settings,
@@ -148,7 +148,7 @@ impl Link {
         self.call_from(Instant::now(), body, timeout, done);
     }
 
-    /// As [`Link::call`], for who has read the clock just now.
+    /// Like [`Link::call`], for a caller that has just read the clock.
     pub fn call_from(&self, now: Instant, body: impl Into<Body>, timeout: Duration, done: Done) {
         if let Err(done) = self.try_call(now, body.into(), timeout, done) {
             done(Err(CallError::NotSent));
@@ -159,7 +159,7 @@ impl Link {
         let timeout = timeout.min(TIMEOUT_MAX);
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         let frame = OutgoingFrame::new(Kind::Call, id, body).counted(&self.settings.memory);
-        // Held over the push: the answer must not overtake the entry it belongs to.
+        // The lock is held during the push, so that the response cannot arrive before its call is registered.
         let mut state = self.state.lock();
         if is_simulated() {
             fault_injection::send_again(state.outbox.clone(), &frame.body);
@@ -175,7 +175,7 @@ impl Link {
         Ok(())
     }
 
-    /// Tells the peer something. Dropped when the link is down or its queue full; nobody learns whether it arrived.
+    /// Sends a message without a response or confirmation. It is dropped if the link is down or its queue is full.
     pub fn tell(&self, body: impl Into<Body>) {
         let frame = OutgoingFrame::new(Kind::Tell, 0, body.into());
         self.push(&self.state.lock(), frame);
@@ -193,15 +193,15 @@ impl Link {
         pushed.ok()
     }
 
-    /// [`Link::call`] for those who can wait.
+    /// The async form of [`Link::call`].
     pub async fn ask(&self, body: impl Into<Body>, timeout: Duration) -> Result<Bytes, CallError> {
         let (sender, receiver) = oneshot::channel();
-        // Whoever asked may have gone away meanwhile; then the answer is of no use to anybody.
+        // The caller may have stopped waiting.
         self.call(body, timeout, Box::new(move |outcome| drop(sender.send(outcome))));
         receiver.await.unwrap_or(Err(CallError::Lost))
     }
 
-    /// Whether the connection stands, as far as is known.
+    /// Whether the connection appears to be open.
     pub fn is_up(&self) -> bool {
         self.state.lock().outbox.is_some()
     }
@@ -214,7 +214,7 @@ impl Link {
         }
     }
 
-    /// Whom the link leads to.
+    /// The peer's id.
     pub fn peer(&self) -> NodeId {
         self.peer
     }
@@ -224,7 +224,7 @@ impl Link {
         &self.address
     }
 
-    /// What the peer said of itself, while the link is up.
+    /// The peer's hello, while the link is up.
     pub fn hello(&self) -> Option<Hello> {
         self.state.lock().hello.clone()
     }
@@ -279,7 +279,7 @@ impl Link {
         }
     }
 
-    /// Takes the connection away from callers; gives every pending call with what is known of it.
+    /// Closes the connection to new calls, and returns each pending call with its error.
     fn close(&self) -> Vec<(Done, CallError)> {
         let mut state = self.state.lock();
         state.hello = None;

@@ -26,7 +26,7 @@ impl Link {
         let (settings, sent) = (self.settings.clone(), outbox.clone());
         writer.spawn(async move { sent.write_out(write, &settings.stats).await });
         tokio::select! {
-            // In this order, or a peer that never pauses would keep overdue calls from being found.
+            // The order matters: a peer that never pauses would otherwise keep overdue calls from being found.
             biased;
             ending = self.expire_calls() => ending,
             joined = writer.join_next() => match joined {
@@ -100,9 +100,11 @@ impl Link {
         }
     }
 
-    /// Fails overdue calls, and ends a connection that stays silent after one. Rests while neither has to be watched.
+    /// Fails overdue calls, and ends a connection that stays silent after one. It sleeps while there is nothing to
+    /// check.
     async fn expire_calls(&self) -> Result<Infallible, Ending> {
-        // Since when it has been silent, if a call has become late meanwhile. No further one may come: nobody asks who is held to be away.
+        // The start of the silence, if a call has timed out during it. There may be no further call, because nodes that
+        // are marked as down get none.
         let mut silent_since = None;
         loop {
             sleep(self.settings.limits.sweep).await;

@@ -10,11 +10,11 @@ use crate::runtime::env::spawn;
 use crate::util::codec::body::Body;
 use std::sync::Arc;
 
-/// Ids that no call has: the answers are of no use to anybody.
+/// An id that no call has, so that the response is ignored.
 const NOBODY: u64 = u64::MAX;
 
-/// Perhaps sends a request for a replica once more, later, while the connection stands. Only what may be repeated: a
-/// forwarded request is never sent twice.
+/// Randomly sends a replica request a second time, after a delay and on the same connection. Only idempotent requests
+/// are repeated, so a forwarded request never is.
 pub(super) fn send_again(outbox: Option<Arc<Outbox>>, body: &Body) {
     let begins = |start: &[u8]| {
         [RequestKind::Replicate, RequestKind::Put, RequestKind::Transaction]

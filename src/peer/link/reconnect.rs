@@ -20,7 +20,7 @@ impl Link {
                 _ = stop.wait_for(|stopped| *stopped) => Ok(()),
                 ended = catch_panic(self.dial_in_a_loop(&mut up)) => ended,
             };
-            // Whatever became of it, nobody waits for answers that cannot come.
+            // However the loop has ended, the pending calls must fail.
             self.go_down(&mut up);
             self.mark_dialed();
             if ended.is_ok() {
@@ -65,7 +65,7 @@ impl Link {
         self.dialed.notify_waiters();
     }
 
-    /// A link that stays down is mentioned once per reason, not once per try.
+    /// Logs a failure to connect once for each reason, rather than for each attempt.
     fn note(&self, error: DialError, trouble: &mut String) {
         let sentence = error.to_string();
         if sentence != *trouble {
@@ -74,7 +74,7 @@ impl Link {
         }
     }
 
-    /// Runs one connection to its end; says how long it lasted.
+    /// Runs one connection to its end, and returns how long it lasted.
     async fn serve_connection(self: &Arc<Link>, line: Connection, up: &mut bool) -> Duration {
         let born = Instant::now();
         let limits = &self.settings.limits;
@@ -93,8 +93,7 @@ impl Link {
         tracing::info!(peer = %self.peer, address = self.address, "connected");
         (self.on_change)(self.peer, true);
         self.mark_dialed();
-        // A task of its own, so that a fault ends the connection and not the link. A set, so that the task ends with this
-        // function.
+        // A separate task confines a panic to this connection. The set aborts that task when this function ends.
         let mut tasks = JoinSet::new();
         tasks.spawn(self.clone().run_connection((line.reader, line.writer), line.buffer, outbox));
         match tasks.join_next().await {

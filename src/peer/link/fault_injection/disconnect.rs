@@ -3,7 +3,7 @@
 use crate::peer::link::Link;
 
 impl Link {
-    /// The kernel has given up on the connection: what was sent was not acknowledged for too long.
+    /// Breaks the connection, as the kernel does if sent data stays unacknowledged for too long.
     pub fn break_off(&self) {
         let outbox = self.state.lock().outbox.clone();
         if let Some(outbox) = outbox {
@@ -11,8 +11,8 @@ impl Link {
         }
     }
 
-    /// Its node was killed: nobody waits for anything any more. Calls that wait hold their round, which holds the links; a
-    /// process that dies does not mind, but here it would stay in memory, and its directory locked.
+    /// Drops the pending calls of a killed node. They hold their batches, which hold the links, so the simulated node
+    /// would otherwise stay in memory and keep its directory locked.
     pub fn forget(&self) {
         let pending = std::mem::take(&mut self.state.lock().pending);
         drop(pending);
