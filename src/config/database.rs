@@ -8,7 +8,7 @@ mod overrides;
 
 use super::value::{BestEffort, Conflict};
 
-/// One `[[database]]` table. What it leaves out is as at the top of the file.
+/// One `[[database]]` table. Omitted settings default to the top-level ones.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DatabaseSettings {
     /// Which database: 0 to 15.
@@ -30,10 +30,10 @@ pub struct DatabaseSettings {
 }
 
 impl DatabaseSettings {
-    /// The keys of a table: the index, then settings that mean what they mean at the top of the file.
+    /// The keys of a table: the index, and settings with the same meaning as at the top level.
     pub const KEYS: &[&str] = &["index", "n", "r", "w", "dw", "sloppy", "conflict", "best-effort"];
 
-    /// Whether the table says something of that setting.
+    /// Whether the table contains this setting.
     pub fn names(&self, setting: &str) -> bool {
         match setting {
             "n" => self.n.is_some(),

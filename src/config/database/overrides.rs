@@ -23,7 +23,7 @@ impl DatabaseSettings {
         Ok(DatabaseSettings { index: index.ok_or_else(missing)?, ..database })
     }
 
-    /// Takes one setting, by the same rule as at the top of the file.
+    /// Parses one setting with the same rules as at the top level.
     fn take(&mut self, key: &str, text: &str) -> Result<(), ConfigError> {
         let mut parsed = Config::default();
         parsed.set(key, text)?;
@@ -39,7 +39,7 @@ impl DatabaseSettings {
         Ok(())
     }
 
-    /// The settings with this table's laid over them.
+    /// The settings with this table's overrides applied.
     pub fn laid_over(&self, config: &Config) -> Config {
         Config {
             n: self.n.unwrap_or(config.n),
