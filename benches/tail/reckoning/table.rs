@@ -7,7 +7,7 @@ const HEAD: [&str; 2] = [
     "|--:|---|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|",
 ];
 
-/// A line for each phase, numbered as in the picture.
+/// A line for each phase, numbered as in the chart.
 pub fn lines(wanted_per_second: u64, phases: &[(Phase, Figures)]) -> Vec<String> {
     let row = |(at, (phase, figures)): (usize, &(Phase, Figures))| {
         let ms = |us: u64| format!("{:.2}", us as f64 / 1000.0);
