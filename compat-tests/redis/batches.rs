@@ -23,18 +23,18 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 use ways::{Server, Way, difference, send};
 
-/// How long each kind of cluster is tried if the environment says nothing, in seconds.
+/// The default duration of the test in seconds, which the three cluster sizes share.
 const SECONDS: u64 = 45;
-/// The first seed then: the same sequences each time.
+/// The default first seed, which gives the same sequences in every run.
 const SEED: u64 = 1;
-/// So many sequences that fail are told, then no more are tried.
+/// The test stops after this many failing sequences.
 const COMPLAINTS_MAX: usize = 5;
-/// How often a part of a sequence that failed is tried.
+/// The number of attempts to reproduce a failure with a shortened sequence.
 const TRIES: usize = 4;
 /// The longest sequence.
 const COMMANDS_MAX: usize = 16;
 
-/// Whoever adds a command says here what is to be sent of it, or why it is not.
+/// Each new command needs request templates, or a reason for having none.
 #[test]
 fn every_command_is_sent_or_left_out_for_a_reason() {
     let cluster = Cluster::single(&[]);
@@ -48,15 +48,14 @@ fn every_command_is_sent_or_left_out_for_a_reason() {
         .collect();
     assert!(missing.is_empty(), "compat-tests/redis/batches/commands.rs says nothing of {missing:?}");
     let unknown: Vec<&&str> = sent.union(&left_out).filter(|name| !listed.contains(**name)).collect();
-    assert!(unknown.is_empty(), "it names commands that there are not: {unknown:?}");
+    assert!(unknown.is_empty(), "the templates name unknown commands: {unknown:?}");
     let both: Vec<&&str> = sent.intersection(&left_out).collect();
-    assert!(both.is_empty(), "it sends and leaves out {both:?}");
+    assert!(both.is_empty(), "these commands are both sent and left out: {both:?}");
 }
 
-/// What a command does beyond its keys (the node's counts, its clock) is there for those behind it in one write, and in one
-/// MULTI.
+/// Later commands in a pipeline or MULTI see the effects of earlier ones on the node's counters and clock.
 #[test]
-fn what_tells_of_the_node_tells_of_what_came_before() {
+fn server_state_reflects_the_earlier_commands_of_a_batch() {
     let cluster = Cluster::single(&[("enable-debug-command", "yes")]);
     let sequence = [
         "SET a 1",
@@ -66,7 +65,7 @@ fn what_tells_of_the_node_tells_of_what_came_before() {
         "GET a",
         "INFO commandstats",
         "DYN.GET a LOCAL",
-        // What begins after a wait goes by the time it begins at.
+        // A command that starts after a wait uses the current time.
         "DEBUG SLEEP 0.6",
         "SET b soon PX 500",
         "GET b",
@@ -84,9 +83,8 @@ fn what_tells_of_the_node_tells_of_what_came_before() {
     }
 }
 
-/// One write, one MULTI, one by one: the same.
 #[test]
-fn one_write_one_multi_and_one_by_one_are_the_same() {
+fn pipelines_and_transactions_match_commands_sent_one_by_one() {
     let wish = |name: &str, default: u64| std::env::var(name).map_or(default, |text| text.parse().expect(name));
     let time = Duration::from_secs(wish("DYNAMIS_BATCHES_SECONDS", SECONDS));
     let mut seed = wish("DYNAMIS_BATCHES_SEED", SEED);
@@ -109,7 +107,7 @@ fn one_write_one_multi_and_one_by_one_are_the_same() {
     assert!(complaints.is_empty(), "{}", complaints.join("\n"));
 }
 
-/// What is wrong with the sequence of a seed, if anything is.
+/// Runs the sequence of a seed, and describes its failure, if any.
 fn try_seed(seed: u64, nodes: usize, server: Server, redis: Option<Server>) -> Option<String> {
     let mut random = Random::new(seed);
     // Every other sequence is one that Redis understands.
@@ -126,7 +124,7 @@ fn try_seed(seed: u64, nodes: usize, server: Server, redis: Option<Server>) -> O
     Some(format!("{head}\n{}", lines.join("\n")))
 }
 
-/// What differs between the ways, if anything does.
+/// Describes the first difference between the ways of sending a sequence, if any.
 fn complaint(sequence: &[Request], protocol: u8, server: Server, redis: Option<Server>) -> Option<String> {
     let right = server.run(Way::OneByOne, sequence, protocol);
     if let Some(redis) = redis
@@ -145,7 +143,7 @@ fn complaint(sequence: &[Request], protocol: u8, server: Server, redis: Option<S
     })
 }
 
-/// Leaves out whatever can be left out of a sequence that fails, and tells what is wrong with the rest.
+/// Shrinks a failing sequence, and returns it with the description of its failure.
 fn shrink(
     mut sequence: Vec<Request>,
     mut complaint: String,
@@ -155,7 +153,7 @@ fn shrink(
     while at < sequence.len() {
         let mut shorter = sequence.clone();
         shorter.remove(at);
-        // What fails by chance is tried more than once.
+        // A failure may be intermittent, so each candidate runs several times.
         match (0..TRIES).find_map(|_| wrong(&shorter)) {
             Some(found) => (sequence, complaint, at) = (shorter, found, 0),
             None => at += 1,

@@ -15,7 +15,7 @@ fn with<'a>(first: &[&'a str], addresses: &'a [String]) -> Vec<&'a str> {
     first.iter().copied().chain(addresses.iter().map(String::as_str)).collect()
 }
 
-/// redis-cli: one command, other database, RESP3, from standard input, and its own loops.
+/// redis-cli: single commands, another database, RESP3, standard input and its repeating modes.
 #[test]
 fn redis_cli_works() {
     let cluster = Cluster::start(3, &[]);
@@ -39,16 +39,16 @@ fn redis_cli_works() {
     assert!(docs.contains("summary"), "{docs}");
 }
 
-/// redis-cli on a terminal: hints, help, another database, a transaction, listening and coming back.
+/// redis-cli on a terminal: hints, help, another database, a transaction, and entering and leaving subscriber mode.
 #[test]
-fn redis_cli_works_for_a_person() {
+fn redis_cli_works_interactively() {
     let cluster = Cluster::start(3, &[]);
     python("interactive.py", &[&cluster.nodes[0].address.to_string()]);
 }
 
-/// redis-cli's loops: each runs for a moment and finds what it looks for.
+/// Runs each of redis-cli's monitoring and scanning modes briefly, and checks its output.
 #[test]
-fn redis_cli_s_own_loops_work() {
+fn redis_cli_monitoring_modes_work() {
     let cluster = Cluster::start(3, &[]);
     let address = cluster.nodes[0].address;
     cluster.connect(0).done("SET large 0123456789012345678901234567890123456789");
@@ -59,7 +59,7 @@ fn redis_cli_s_own_loops_work() {
     assert_eq!(cli(&["--scan", "--pattern", "small:*"]).lines().count(), 50);
     assert!(cli(&["-r", "2", "-i", "0.1", "INFO", "clients"]).matches("connected_clients:").count() == 2);
     let (host, port) = (address.ip().to_string(), address.port().to_string());
-    // What is cut off after two seconds has written line by line.
+    // The output is line-buffered, because the process is killed after two seconds.
     let briefly = |option: &str| {
         let arguments = ["-oL", "timeout", "2", "redis-cli", "-h", &host, "-p", &port, option];
         crate::harness::clients::run("stdbuf", &arguments)
@@ -70,7 +70,7 @@ fn redis_cli_s_own_loops_work() {
     assert!(latency.trim().split(' ').count() >= 4 && !latency.contains("ERR"), "{latency}");
 }
 
-/// The releases before: redis-py 7, node-redis 5, ioredis 5.
+/// The previous major versions: redis-py 7, node-redis 5, ioredis 5.
 #[test]
 fn older_libraries_work() {
     let cluster = Cluster::start(3, &[]);
@@ -92,7 +92,7 @@ fn older_libraries_work() {
     }
 }
 
-/// A library's work with its client for one node and with that for a cluster, told each protocol.
+/// Runs a library's checks with its standalone client and its cluster client, for each protocol.
 fn alone_and_in_a_cluster(protocols: &[&[&str]], work: impl Fn(&[&str])) {
     let cluster = Cluster::start(3, &[]);
     let addresses = addresses(&cluster);
@@ -102,7 +102,7 @@ fn alone_and_in_a_cluster(protocols: &[&[&str]], work: impl Fn(&[&str])) {
     }
 }
 
-/// redis-rb, one node and its cluster client.
+/// redis-rb, with its standalone and cluster clients.
 #[test]
 fn redis_rb_works() {
     alone_and_in_a_cluster(&[&[]], |words| ruby("client.rb", words));
@@ -165,27 +165,27 @@ fn redis_benchmark_works() {
     assert_eq!(values.items()[1].items().len(), 1, "one value, however often it was overwritten");
 }
 
-/// redis-py, RESP2 and RESP3, one node and its cluster client.
+/// redis-py's standalone and cluster clients, in RESP2 and RESP3.
 #[test]
 fn redis_py_works() {
     alone_and_in_a_cluster(&[&["2"], &["3"]], |words| python("client.py", words));
 }
 
-/// node-redis, RESP2 and RESP3, one node and its cluster client.
+/// node-redis's standalone and cluster clients, in RESP2 and RESP3.
 #[test]
 fn node_redis_works() {
     alone_and_in_a_cluster(&[&["2"], &["3"]], |words| node("node-redis.mjs", words));
 }
 
-/// ioredis, one node and its cluster client.
+/// ioredis, with its standalone and cluster clients.
 #[test]
 fn ioredis_works() {
     alone_and_in_a_cluster(&[&[]], |words| node("ioredis.mjs", words));
 }
 
-/// Rust's redis and fred, RESP2 and RESP3, one node and their cluster clients.
+/// The standalone and cluster clients of the redis and fred crates, in RESP2 and RESP3.
 #[test]
-fn rust_s_libraries_work() {
+fn rust_libraries_work() {
     let cluster = Cluster::start(3, &[]);
     let addresses = addresses(&cluster);
     for library in ["redis", "fred"] {
@@ -196,7 +196,7 @@ fn rust_s_libraries_work() {
     }
 }
 
-/// A script that says "ready" and goes on when it is told to.
+/// A script that prints "ready" and then waits for a signal to continue.
 struct Script {
     process: Child,
     input: ChildStdin,
@@ -244,7 +244,7 @@ fn kill(cluster: &mut Cluster, victim: usize) {
     others.iter().for_each(|at| cluster.wait_until_reachable(*at, &others));
 }
 
-/// Runs a script that does its work, says "ready", and does it again; in between a node is killed, and every other one knows.
+/// Runs a script that does its work twice. In between, a node is killed and all the others detect that.
 fn through_a_death(interpreter: &str, script: &str, words: &[&str], cluster: &mut Cluster, victim: usize) {
     let mut script = Script::start(interpreter, script, words);
     script.wait_until_ready();
@@ -253,8 +253,8 @@ fn through_a_death(interpreter: &str, script: &str, words: &[&str], cluster: &mu
     script.end_well();
 }
 
-/// Runs a script whose last node is killed between two of its rounds, so that no other node knows yet when it goes on, and is started again
-/// once the script has worked without it.
+/// Runs a script, and kills the last node between two of its rounds without waiting for the others to notice. The node
+/// is restarted once the script has worked without it.
 fn through_a_crash(interpreter: &str, script: &str) {
     let mut cluster = Cluster::start(3, &[]);
     let addresses = addresses(&cluster);
@@ -272,8 +272,7 @@ fn python_here() -> String {
     folder().join(".venv/bin/python").to_string_lossy().into_owned()
 }
 
-/// redis-py's cluster client, a node killed under it: after it has looked at CLUSTER SLOTS again, every key is there and can
-/// be written, and no call fails.
+/// After a node is killed and redis-py has refreshed CLUSTER SLOTS, it can read and write every key without an error.
 #[test]
 fn a_cluster_client_survives_the_death_of_a_node() {
     let mut cluster = Cluster::start(3, &[]);
@@ -281,9 +280,9 @@ fn a_cluster_client_survives_the_death_of_a_node() {
     through_a_death(&python_here(), "failover.py", &with(&[], &addresses), &mut cluster, 1);
 }
 
-/// phpredis's RedisCluster and its sessions, and redis-rb's cluster client, likewise.
+/// Covers phpredis's RedisCluster and its sessions, and redis-rb's cluster client.
 #[test]
-fn php_s_and_ruby_s_cluster_clients_survive_the_death_of_a_node() {
+fn php_and_ruby_cluster_clients_survive_the_death_of_a_node() {
     for (interpreter, script) in [("php", "client.php"), ("ruby", "client.rb")] {
         let mut cluster = Cluster::start(3, &[]);
         let addresses = addresses(&cluster);
@@ -291,31 +290,31 @@ fn php_s_and_ruby_s_cluster_clients_survive_the_death_of_a_node() {
     }
 }
 
-/// Django's cache and sessions, django-redis, Flask-Session, cachelib and dogpile.cache, unchanged, before and after a node dies
-/// that none of them is connected to.
+/// Django's cache and sessions, django-redis, Flask-Session, cachelib and dogpile.cache work unchanged, before and
+/// after the failure of a node that they are not connected to.
 #[test]
-fn python_s_caches_and_session_stores_work() {
+fn python_caches_and_session_stores_work() {
     let mut cluster = Cluster::start(3, &[]);
     let addresses = addresses(&cluster);
     through_a_death(&python_here(), "applications.py", &with(&[], &addresses[..2]), &mut cluster, 2);
 }
 
-/// keyv and connect-redis, likewise.
+/// keyv and connect-redis work unchanged, before and after another node fails.
 #[test]
-fn node_s_caches_and_session_stores_work() {
+fn nodejs_caches_and_session_stores_work() {
     let mut cluster = Cluster::start(3, &[]);
     let addresses = addresses(&cluster);
     through_a_death("node", "applications.mjs", &with(&[], &addresses[..1]), &mut cluster, 2);
 }
 
-/// Applications that keep hashes, sets, sorted sets and lists, unchanged: none of them notices that a node is killed and comes back.
+/// Unmodified applications that use hashes, sets, sorted sets and lists do not notice that a node is killed and
+/// restarted.
 #[test]
-fn python_s_applications_of_collections_work_through_a_crash() {
+fn python_applications_that_use_collections_survive_a_crash() {
     through_a_crash(&python_here(), "structures.py");
 }
 
-/// Ruby's, likewise.
 #[test]
-fn ruby_s_applications_of_collections_work_through_a_crash() {
+fn ruby_applications_that_use_collections_survive_a_crash() {
     through_a_crash("ruby", "structures.rb");
 }

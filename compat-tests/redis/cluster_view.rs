@@ -19,7 +19,7 @@ pub struct Listed {
     pub nodes: Vec<usize>,
 }
 
-/// CLUSTER SLOTS as a node tells it.
+/// Parses a CLUSTER SLOTS reply.
 pub fn listing(cluster: &Cluster, slots: &Value) -> Vec<Listed> {
     let node = |entry: &Value| cluster.node_at(&format!("{}:{}", entry.items()[0].text(), entry.items()[1].integer()));
     let range = |range: &Value| Listed {
@@ -36,12 +36,12 @@ pub fn is_listed(cluster: &Cluster, at: usize, node: usize) -> bool {
     listing(cluster, &slots).iter().any(|range| range.nodes.contains(&node))
 }
 
-/// Who answers for a slot: the master first.
+/// The owners of a slot, with the master first.
 fn owners(listing: &[Listed], slot: i64) -> &[usize] {
     &listing.iter().find(|range| (range.first..=range.last).contains(&slot)).expect("every slot is listed").nodes
 }
 
-/// A key whose homes are as `wanted`, its slot, and the homes in order.
+/// Finds a key whose home nodes satisfy `wanted`. Returns it with its slot and its home nodes in order.
 fn key_with(cluster: &Cluster, wanted: impl Fn(&[usize]) -> bool) -> (String, i64, Vec<usize>) {
     let keys = (0..1000).map(|at| format!("view:{at}"));
     let mut found = keys.map(|key| (cluster.homes(0, 0, &key), key)).filter(|(homes, _)| wanted(homes));
@@ -50,11 +50,11 @@ fn key_with(cluster: &Cluster, wanted: impl Fn(&[usize]) -> bool) -> (String, i6
     (key, slot, homes)
 }
 
-/// CLUSTER SLOTS is the same on every node and on both faces; each slot's owners are the homes of its keys, its first home as
-/// master; neighbours with the same owners are one range. Of the first ranges replicas are left out that were not named as
-/// masters yet: redis-py takes a node for what it hears of it first.
+/// CLUSTER SLOTS is the same on every node and both ports. A slot's owners are its home nodes, with the first as
+/// master, and adjacent slots with the same owners form one range. A node is not listed as a replica before it has
+/// appeared as a master, because redis-py keeps the first role that it sees.
 #[test]
-fn the_listing_is_the_same_everywhere_and_names_the_homes() {
+fn cluster_slots_is_the_same_everywhere_and_lists_the_home_nodes() {
     let cluster = Cluster::start(5, &[]);
     let slots = cluster.connect(0).done("CLUSTER SLOTS");
     for node in &cluster.nodes {
@@ -86,7 +86,7 @@ fn the_listing_is_the_same_everywhere_and_names_the_homes() {
     }
 }
 
-/// 256 partitions of three nodes are fewer ranges; one node alone is one range.
+/// On three nodes, 256 partitions form fewer than 256 ranges. A single node has one range.
 #[test]
 fn partitions_are_merged_into_ranges() {
     let alone = Cluster::single(&[]);
@@ -97,9 +97,10 @@ fn partitions_are_merged_into_ranges() {
     println!("256 partitions of three nodes make {ranges} ranges");
 }
 
-/// CLUSTER NODES: every line a master with its ranges; the same on all nodes but for `myself`; CLUSTER SHARDS names replicas.
+/// Each line of CLUSTER NODES is a master with its ranges, and only `myself` differs between nodes. CLUSTER SHARDS
+/// lists replicas.
 #[test]
-fn every_node_is_a_master_with_a_line() {
+fn cluster_nodes_lists_every_node_as_a_master() {
     let cluster = Cluster::start(4, &[("cluster-announce-hostname", "dynamis.example")]);
     let lines = |at: usize| cluster.connect(at).done("CLUSTER NODES").text();
     let first = lines(0);
@@ -138,9 +139,9 @@ fn every_node_is_a_master_with_a_line() {
     assert_eq!(led, 16384);
 }
 
-/// On the cluster view a key is served by every owner and MOVED by everybody else, to its master; `port` never moves anything.
+/// In the cluster view, every owner serves a key and other nodes return MOVED to its master. `port` never redirects.
 #[test]
-fn who_does_not_own_a_key_says_who_does() {
+fn a_node_that_does_not_own_a_key_redirects_to_its_master() {
     let cluster = Cluster::start(4, &[]);
     let (key, slot, owners) = key_with(&cluster, |owners| owners[0] == 2);
     let stranger = (0..4).find(|node| !owners.contains(node)).expect("one of four is no home");
@@ -165,9 +166,9 @@ fn who_does_not_own_a_key_says_who_does() {
     assert_eq!(cluster.connect(stranger).run(&format!("SET {key} plain")).to_string(), "+OK", "port takes any key");
 }
 
-/// Redis Cluster's other refusals, and that `port` has none of them.
+/// The cluster view has Redis Cluster's other restrictions, and `port` has none of them.
 #[test]
-fn one_slot_one_database() {
+fn the_view_allows_one_slot_per_request_and_one_database() {
     let cluster = Cluster::single(&[]);
     let (mut view, mut plain) = (cluster.nodes[0].connect_view(), cluster.connect(0));
     let crossing = "-CROSSSLOT Keys in request don't hash to the same slot";
@@ -210,10 +211,10 @@ fn one_slot_one_database() {
     );
 }
 
-/// A transaction is judged as Redis Cluster does: a command for another node spoils it while it is queued, and all keys must
-/// lie in one slot when it is to run.
+/// As in Redis Cluster, queueing a command for another node aborts a transaction, and EXEC requires all keys to be in
+/// one slot.
 #[test]
-fn a_transaction_is_about_one_slot_of_this_node() {
+fn a_transaction_must_use_one_slot_of_this_node() {
     let cluster = Cluster::start(4, &[]);
     let (key, slot, owners) = key_with(&cluster, |owners| owners[0] == 2);
     let (other, _, _) = key_with(&cluster, |homes| homes[0] != 2 && homes.contains(&2));
@@ -237,7 +238,7 @@ fn a_transaction_is_about_one_slot_of_this_node() {
     assert_eq!(cluster.connect(0).run(&format!("GET {other}")).to_string(), "nil", "nothing of it ran");
 }
 
-/// FLUSHALL on the cluster view is about the one database there is; one of the masters is enough.
+/// In the cluster view, FLUSHALL affects only database 0, and sending it to one master is enough.
 #[test]
 fn flushall_on_the_view_empties_database_0() {
     let cluster = Cluster::start(3, &[]);
@@ -262,7 +263,7 @@ fn cluster_subcommands_answer() {
     ["{s}1", "{s}2", "{s}3"].iter().for_each(|key| drop(plain.done(&format!("SET {key} v"))));
     plain.done("DEL {s}3");
     for at in 0..3 {
-        // W of the three have it at once, the third a moment later.
+        // Two of the three nodes have the keys immediately, and the third a moment later.
         wait::until("the copies are everywhere", VIEW_SECONDS, || {
             let keys = cluster.connect(at).done(&format!("CLUSTER GETKEYSINSLOT {slot} 10"));
             let mut keys: Vec<String> = keys.items().iter().map(Value::text).collect();
@@ -306,7 +307,8 @@ fn cluster_subcommands_answer() {
     assert!(connection.done("CLUSTER INFO").text().starts_with("cluster_state:ok\r\n"));
 }
 
-/// With `cluster-view-port 0` nobody listens there, and CLUSTER announces `port`; `cluster-announce-port` announces another.
+/// With `cluster-view-port 0` the view has no listener, and CLUSTER announces `port`; `cluster-announce-port` announces
+/// another.
 #[test]
 fn the_view_can_be_off_or_elsewhere() {
     let off = Cluster::single(&[("cluster-view-port", "0")]);
@@ -318,10 +320,10 @@ fn the_view_can_be_off_or_elsewhere() {
     assert!(elsewhere.connect(0).done("CLUSTER NODES").text().contains("127.0.0.1:1234@2345 "));
 }
 
-/// What a node is told to announce while it runs, all nodes list within a moment; another member's place is refused; a wrong
-/// address makes a member nobody can reach, until it is set right; CONFIG REWRITE keeps it.
+/// All nodes soon list a changed address, and another node's address is refused. A wrong address makes the node
+/// unreachable until it is corrected. CONFIG REWRITE saves the change.
 #[test]
-fn what_a_node_announces_changes_while_it_runs() {
+fn the_announced_address_can_change_at_runtime() {
     let mut cluster = Cluster::start(3, &[("bind", "127.0.0.1 127.0.0.2")]);
     let file = cluster.nodes[1].dir.with_extension("toml");
     std::fs::write(&file, "timeout = 0\n").unwrap();
@@ -373,15 +375,15 @@ fn what_a_node_announces_changes_while_it_runs() {
     assert!(nodes.contains(&format!("{id} 127.0.0.2:{view}@{bus} ")), "the next start announces the same: {nodes}");
 }
 
-/// Too few replicas, so nothing was changed: `NOREPLICAS` on port, `CLUSTERDOWN` on the view, which its clients repeat. What
-/// may have been applied is `NOQUORUM` on both.
+/// A request that changed nothing for lack of replicas returns `NOREPLICAS` on `port`, and `CLUSTERDOWN` in the view so
+/// that clients retry. A write in doubt returns `NOQUORUM` on both.
 #[test]
-fn failures_say_on_each_face_whether_to_repeat() {
+fn errors_on_both_ports_say_whether_to_retry() {
     let mut cluster = Cluster::start(3, &[("sloppy", "no"), ("request-timeout-ms", "300")]);
     cluster.connect(0).done("SET k v");
     cluster.nodes[1].freeze();
     cluster.nodes[2].freeze();
-    // Nobody knows yet that they do not answer: the write is sent.
+    // The failures have not been detected yet, so the write is sent.
     let (mut plain, mut view) = (cluster.connect(0), cluster.nodes[0].connect_view());
     for connection in [&mut plain, &mut view] {
         let unsure = connection.run("SET k w");

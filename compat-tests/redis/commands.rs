@@ -37,7 +37,7 @@ use crate::harness::resp::{Connection, Value};
 use crate::harness::table::{Row, check};
 use std::collections::BTreeSet;
 
-/// What the tests talk to: a node of its own, or the Redis that the tables are held against.
+/// The server under test: a new node, or the Redis server against which the tables are verified.
 struct Subject {
     cluster: Option<Cluster>,
 }
@@ -70,7 +70,7 @@ fn hold(tables: &[&[Row]]) {
     }
 }
 
-/// GET, SET with every option in any order, and their kin answer as in Redis 7.
+/// GET, SET with every option in any order, and related commands answer as in Redis 7.
 #[test]
 fn strings() {
     hold(&[tables::SET_AND_GET, tables::SET_OPTIONS, tables::SET_ERRORS, tables::OTHER_STRINGS, tables::GETEX]);
@@ -90,7 +90,8 @@ fn streams() {
     check(&mut Subject::start().connect(2), streams::GROUPS);
 }
 
-/// INCR, DECR, INCRBY, DECRBY and INCRBYFLOAT answer as in Redis 7, and every other command takes a counter for a string.
+/// INCR, DECR, INCRBY, DECRBY and INCRBYFLOAT answer as in Redis 7, and every other command treats a counter as a
+/// string.
 #[test]
 fn counters() {
     hold(&[counters::COUNTERS, counters::COUNTERS_EXPIRY, counters::COUNTERS_ERRORS, counters::FLOATS]);
@@ -127,7 +128,7 @@ fn hashes_and_sets() {
     check(&mut Subject::start().connect(3), collections::HASH_MAPS_RESP3);
 }
 
-/// Sorted sets, with places on earth for scores, too, answer as in Redis 7.
+/// The sorted set and geo commands reply as in Redis 7.
 #[test]
 fn sorted_sets() {
     hold(&[sorted_sets::SORTED_SETS, geo::GEO]);
@@ -137,7 +138,7 @@ fn sorted_sets() {
 
 /// Lists, SORT and HyperLogLogs answer as in Redis 7.
 #[test]
-fn lists_sort_and_estimates() {
+fn lists_sort_and_hyperloglogs() {
     hold(&[lists::LISTS, lists::SORT, hyperloglog::HYPERLOGLOG]);
 }
 
@@ -147,7 +148,7 @@ fn keys_that_move() {
     hold(&[transfer::RENAME, transfer::COPY, transfer::MOVE, transfer::SWAPDB]);
 }
 
-/// DUMP gives and RESTORE takes Redis's own bytes; OBJECT answers as in Redis 7.
+/// DUMP and RESTORE use Redis's exact format; OBJECT answers as in Redis 7.
 #[test]
 fn dump_restore_and_object() {
     hold(&[dump::PARCELS, dump::RESTORE, dump::OBJECT]);
@@ -165,7 +166,7 @@ fn lists_of_keys() {
     hold(&[scan::LISTS, scan::ERRORS]);
 }
 
-/// The same on five nodes, through one that is no home of most keys, while all events are published: neither changes a reply.
+/// Runs the tables on five nodes with all keyspace events enabled. Neither forwarding nor events may change a reply.
 #[test]
 fn forwarded_commands() {
     let cluster = Cluster::start(5, &[("storage-engine", "memory"), ("notify-keyspace-events", "KEAnm")]);
@@ -219,13 +220,13 @@ fn connections() {
     hold(&[tables::CONNECTION, tables::CLIENT, transactions::CLIENT]);
 }
 
-/// MULTI, EXEC, DISCARD, WATCH, UNWATCH answer as in Redis 7, whatever spoils a transaction included.
+/// MULTI, EXEC, DISCARD, WATCH, UNWATCH answer as in Redis 7, including the errors that abort a transaction.
 #[test]
 fn transactions() {
     hold(&[transactions::MULTI, transactions::WAIT, transactions::SPOILT, transactions::WATCH]);
 }
 
-/// Too few or too many words, unknown commands and subcommands: Redis's own sentences.
+/// Wrong numbers of arguments, and unknown commands and subcommands, return Redis's exact errors.
 #[test]
 fn arity_and_unknown_commands() {
     hold(&[tables::ARITY, tables::UNKNOWN]);
@@ -237,7 +238,7 @@ fn server_commands() {
     hold(&[tables::SERVER]);
 }
 
-/// The DYN.* commands: forms, options, and errors that say whether something was changed; and what is refused for good.
+/// The syntax, options and errors of the DYN.* commands, and the commands that Dynamis always refuses.
 #[test]
 fn dyn_commands() {
     let cluster = Cluster::single(&[]);
@@ -275,7 +276,7 @@ fn command_lists_what_works_and_nothing_else() {
     let promised = dynamis::PROMISED.split_whitespace().map(str::to_owned);
     let missing: Vec<String> = promised.filter(|name| !listed.contains(name)).collect();
     assert!(missing.is_empty(), "not listed: {missing:?}");
-    // Redis lists subcommands here, and counts them not.
+    // Redis lists subcommands here, but does not count them.
     let whole = listed.iter().filter(|name| !name.contains('|')).count();
     assert_eq!(connection.run("COMMAND COUNT").integer() as usize, whole);
     assert_eq!(connection.run("COMMAND").items().len(), whole);
@@ -288,7 +289,7 @@ fn command_lists_what_works_and_nothing_else() {
     }
 }
 
-/// Sends a listed command's bare name, and with one word more than it can have; neither may be unknown.
+/// Sends a listed command without arguments, and with too many. Neither request may be reported as unknown.
 fn answers_something(cluster: &Cluster, entry: &Value) {
     let fields = entry.items();
     assert_eq!(fields.len(), 10, "an entry of COMMAND has ten fields: {entry}");
@@ -306,14 +307,14 @@ fn answers_something(cluster: &Cluster, entry: &Value) {
     if arity < 0 && words.len() as i64 >= -arity {
         return;
     }
-    // Redis says of EXEC what it says of every EXEC that fails.
+    // Redis reports every failure of EXEC as EXECABORT.
     let start = if name == "exec" { "-EXECABORT Transaction discarded because of:" } else { "-ERR" };
     assert_eq!(reply, format!("{start} wrong number of arguments for '{name}' command"), "arity {arity}");
 }
 
-/// COMMAND INFO tells arity, flags and where the keys are, as cluster libraries need it.
+/// COMMAND INFO returns the arity, flags and key positions that cluster libraries need.
 #[test]
-fn command_info_tells_where_the_keys_are() {
+fn command_info_returns_key_positions() {
     let cluster = Cluster::single(&[]);
     let mut connection = cluster.connect(0);
     let wanted = [
@@ -338,7 +339,7 @@ fn command_info_tells_where_the_keys_are() {
     assert_eq!(connection.run("COMMAND INFO nosuch").to_string(), "[nil]");
 }
 
-/// COMMAND DOCS documents every listed command: redis-cli makes its hints and its help of it.
+/// COMMAND DOCS documents every listed command, because redis-cli builds its hints and help from it.
 #[test]
 fn command_docs_documents_every_command() {
     let cluster = Cluster::single(&[]);

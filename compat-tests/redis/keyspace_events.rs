@@ -6,10 +6,10 @@ use crate::harness::resp::{Connection, Value};
 use crate::harness::wait;
 use std::collections::BTreeSet;
 
-/// So that a busy machine is no reason to take a node for dead.
+/// Long timeouts, so that no node is marked as down on a busy machine.
 const PATIENT: [(&str, &str); 2] = [("suspicion-timeout-ms", "30000"), ("request-timeout-ms", "15000")];
 
-/// Listens at every node to keys that are deleted or expire, which node 0 alone was told to publish.
+/// Subscribes to `del` and `expired` events on every node. The events are enabled through node 0 only.
 fn listeners(cluster: &Cluster) -> Vec<Connection> {
     cluster.connect(0).done("CONFIG SET notify-keyspace-events Egx");
     (0..cluster.nodes.len())
@@ -33,10 +33,10 @@ fn event(listener: &mut Connection) -> (String, String) {
 }
 
 #[test]
-fn an_expiry_is_told_once_to_subscribers_of_every_node() {
+fn subscribers_on_every_node_receive_each_expiry_once() {
     let cluster = Cluster::start(3, &PATIENT);
     let mut listeners = listeners(&cluster);
-    // Whatever the first ones are told once more comes before the last ones.
+    // A duplicate from an early wave would arrive before the last wave.
     for wave in 0..3 {
         let expected: BTreeSet<String> = (0..20).map(|number| format!("{wave}-{number}")).collect();
         for (at, key) in expected.iter().enumerate() {
@@ -65,7 +65,7 @@ fn an_expiry_is_told_once_to_subscribers_of_every_node() {
 }
 
 #[test]
-fn what_a_dead_node_should_tell_the_others_do() {
+fn other_nodes_publish_the_expiries_of_a_dead_node() {
     let mut cluster = Cluster::start(3, &[]);
     let mut listener = listeners(&cluster).swap_remove(0);
     let mut missing: BTreeSet<String> = (0..30).map(|number| number.to_string()).collect();
@@ -79,9 +79,9 @@ fn what_a_dead_node_should_tell_the_others_do() {
     }
 }
 
-/// A node that was cut off when a key was given more time does not say that it has expired.
+/// A node that was partitioned while a key's TTL was extended does not report the key as expired.
 #[test]
-fn what_was_given_more_time_elsewhere_has_not_expired() {
+fn a_ttl_extended_elsewhere_publishes_no_expiry() {
     let Some(cluster) = Cluster::start_apart(3, &[]) else { return };
     let network = cluster.network.as_ref().expect("it was started with one");
     let mut listener = listeners(&cluster).swap_remove(0);
@@ -113,7 +113,7 @@ fn what_was_given_more_time_elsewhere_has_not_expired() {
 }
 
 #[test]
-fn moves_between_long_collections_are_told_as_those_between_short_ones() {
+fn moves_between_large_collections_publish_the_same_events_as_small_ones() {
     let cluster = Cluster::start(3, &PATIENT);
     let (mut connection, mut listener) = (cluster.connect(0), cluster.connect(0));
     for name in ["lpop", "rpush", "srem", "sadd", "del"] {
@@ -145,7 +145,7 @@ fn moves_between_long_collections_are_told_as_those_between_short_ones() {
 }
 
 #[test]
-fn the_end_of_a_long_collection_is_told_as_that_of_a_short_one() {
+fn removing_a_large_collection_publishes_the_same_events_as_a_small_one() {
     let cluster = Cluster::start(3, &PATIENT);
     let (mut connection, mut listener) = (cluster.connect(0), cluster.connect(0));
     for name in ["persist", "sinterstore", "del"] {

@@ -11,16 +11,16 @@ use std::time::Duration;
 
 /// Requests in one pipeline.
 const PIPELINE: usize = 10_000;
-/// Connections that announce a huge length and then say no more.
+/// Connections that announce a huge length and then send nothing.
 const BOASTERS: usize = 60;
-/// Memory a node may gain from them, in KiB: far below what one of them announced.
+/// The maximum growth of a node's memory, in KiB. It is far below the length that each connection announces.
 const BOASTED_KIB_MAX: u64 = 64 * 1024;
 /// Connections that send garbage.
 const GARBAGE_CONNECTIONS: u64 = 400;
 
-/// A request may have as many words as Redis 7 takes, which is more than Redis 6 took.
+/// A request may have as many arguments as Redis 7 accepts, which is more than Redis 6 did.
 #[test]
-fn a_million_words_and_more_are_one_request() {
+fn a_request_may_have_over_a_million_arguments() {
     let cluster = Cluster::single(&[]);
     let mut connection = cluster.connect(0);
     let words = vec!["PING"; 1024 * 1024 + 1];
@@ -28,7 +28,7 @@ fn a_million_words_and_more_are_one_request() {
     assert_eq!(connection.run("PING").to_string(), "+PONG");
 }
 
-/// Inline commands: words at spaces, quotes, empty lines, bare line feeds.
+/// Inline commands: splitting at spaces, quotes, empty lines, bare line feeds.
 #[test]
 fn inline_commands() {
     let cluster = Cluster::single(&[]);
@@ -50,8 +50,8 @@ fn inline_commands() {
     }
 }
 
-/// A pipeline of ten thousand requests is answered in order, though its replies are read only afterwards, and though the nodes
-/// compare what they hold all the time, which gives a replica a later write before it is asked for an earlier one.
+/// A pipeline of ten thousand requests is answered in order, even though its replies are read only afterwards.
+/// Anti-entropy runs constantly, and may give a replica a later write before an earlier read reaches it.
 #[test]
 fn a_deep_pipeline_keeps_its_order() {
     let cluster = Cluster::start(3, &[("exchange-interval-ms", "100"), ("request-timeout-ms", "15000")]);
@@ -117,9 +117,9 @@ fn requests_may_be_split_at_any_byte() {
     expect(&mut connection, 0);
 }
 
-/// Malformed requests get Redis's own sentence, after the replies of what came before, and the connection is closed.
+/// Malformed requests get Redis's exact error after the replies to earlier requests, and the connection is closed.
 #[test]
-fn malformed_requests_are_told_and_closed() {
+fn a_malformed_request_gets_an_error_and_closes_the_connection() {
     let cluster = Cluster::single(&[]);
     let long = "x".repeat(70_000);
     let cases: &[(&str, &str)] = &[
@@ -148,9 +148,9 @@ fn malformed_requests_are_told_and_closed() {
     }
 }
 
-/// A browser that was lured into speaking to a node is hung up on, and runs nothing.
+/// A browser that is tricked into contacting a node is disconnected, and runs no command.
 #[test]
-fn http_is_hung_up_on() {
+fn an_http_request_closes_the_connection() {
     let cluster = Cluster::single(&[]);
     for opening in ["POST / HTTP/1.1\r\n", "GET / HTTP/1.1\r\nHost: localhost\r\n"] {
         let mut connection = cluster.connect(0);
@@ -161,9 +161,9 @@ fn http_is_hung_up_on() {
     assert_eq!(cluster.connect(0).run("GET http").to_string(), "nil");
 }
 
-/// Who has not given the password cannot make a node hold much: few words, short ones.
+/// An unauthenticated client may send only a few short arguments, so it cannot use much memory.
 #[test]
-fn strangers_have_less_room() {
+fn unauthenticated_clients_have_lower_request_limits() {
     let mut cluster = Cluster::prepared(1, &[("requirepass", "s3cret")], None);
     cluster.nodes[0].start();
     wait::until("the node listens", 20, || cluster.nodes[0].try_connect().is_ok());
@@ -224,8 +224,8 @@ fn the_largest_value_is_kept_and_a_larger_one_refused() {
     assert_eq!(connection.rest().unwrap(), b"-ERR Protocol error: invalid bulk length\r\n");
 }
 
-/// Random bytes, random pieces of the protocol and mutilated commands, in random pieces: the node never falls over, its
-/// log tells of no panic, and other clients are served all the while.
+/// Sends random bytes, protocol fragments and corrupted commands. The node must not crash or log a panic, and must keep
+/// serving other clients.
 #[test]
 fn garbage_never_harms_a_node() {
     let cluster = Cluster::single(&[]);
@@ -249,7 +249,7 @@ fn garbage_never_harms_a_node() {
     assert!(!log.contains("panicked"), "{}", cluster.nodes[0].log_tail());
 }
 
-/// The bus port, too, takes any garbage: the link is closed and the cluster goes on.
+/// Garbage on the bus port closes that connection, and the cluster keeps working.
 #[test]
 fn garbage_on_the_bus_never_harms_a_node() {
     let cluster = Cluster::start(3, &[]);

@@ -8,11 +8,11 @@ use crate::harness::wait;
 use std::io::Read;
 use std::net::SocketAddr;
 
-/// What nodes are told whose messages are counted: a message is for those that can be reached, and who receives it counts if it
-/// answers in time. So that a busy machine is no reason, nobody is given up for being slow.
+/// Long timeouts for tests that count receivers. Only reachable nodes that respond in time are counted, so a busy
+/// machine must not cause a timeout.
 const PATIENT: [(&str, &str); 2] = [("suspicion-timeout-ms", "30000"), ("request-timeout-ms", "15000")];
 
-/// A connection that listens.
+/// Opens a subscribed connection.
 fn listener(cluster: &Cluster, at: usize, protocol: u8, request: &str) -> Connection {
     let mut connection = cluster.connect(at);
     connection.done(&format!("HELLO {protocol}"));
@@ -20,7 +20,7 @@ fn listener(cluster: &Cluster, at: usize, protocol: u8, request: &str) -> Connec
     connection
 }
 
-/// The next message, as its words.
+/// The parts of the next message.
 fn message(listener: &mut Connection) -> Vec<String> {
     listener.receive().expect("a message").items().iter().map(Value::text).collect()
 }
@@ -29,7 +29,8 @@ fn publish(publisher: &mut Connection, channel: &str, message: &str) -> i64 {
     publisher.ask(&["PUBLISH", channel, message]).integer()
 }
 
-/// Publishes until as many clients receive it as should; then all subscriptions and links stand.
+/// Publishes until the expected number of clients receive the message, which shows that all subscriptions and links are
+/// up.
 fn publish_to(publisher: &mut Connection, channel: &str, message: &str, receivers: i64) {
     wait::until(&format!("{receivers} receive what is published on {channel}"), 30, || {
         publish(publisher, channel, message) == receivers
@@ -38,7 +39,7 @@ fn publish_to(publisher: &mut Connection, channel: &str, message: &str, receiver
 
 /// Subscribers of both protocols on every node hear what is published on every node, each publisher's messages in order.
 #[test]
-fn what_is_published_anywhere_is_heard_everywhere_in_order() {
+fn messages_from_any_node_reach_all_subscribers_in_order() {
     const EACH: usize = 200;
     let cluster = Cluster::start(3, &PATIENT);
     let mut listeners = Vec::new();
@@ -78,9 +79,10 @@ fn what_is_published_anywhere_is_heard_everywhere_in_order() {
     }
 }
 
-/// What was set before it was published can be read by who hears of it, also in one pipeline and on other nodes.
+/// A subscriber can read a value that was set before the message was published, even from one pipeline and on another
+/// node.
 #[test]
-fn a_message_comes_after_what_was_set_before_it() {
+fn a_message_arrives_after_the_writes_that_preceded_it() {
     let cluster = Cluster::start(3, &PATIENT);
     let mut hears = listener(&cluster, 2, 2, "SUBSCRIBE changed");
     let (mut writer, mut reader) = (cluster.connect(0), cluster.connect(2));
@@ -95,9 +97,10 @@ fn a_message_comes_after_what_was_set_before_it() {
     }
 }
 
-/// A node dies: listeners of the others go on hearing each other's nodes; when it is back, its new listeners hear all.
+/// While a node is down, the others keep exchanging messages. After its restart, its new subscribers receive all
+/// messages.
 #[test]
-fn a_dead_node_is_missed_by_nobody_and_hears_again_when_it_is_back() {
+fn pubsub_continues_without_a_dead_node_and_includes_it_after_a_restart() {
     let mut cluster = Cluster::start(3, &[]);
     let mut stay: Vec<Connection> = (0..2).map(|at| listener(&cluster, at, 3, "SUBSCRIBE news")).collect();
     let gone = listener(&cluster, 2, 2, "SUBSCRIBE news");
@@ -123,9 +126,10 @@ fn a_dead_node_is_missed_by_nobody_and_hears_again_when_it_is_back() {
     }
 }
 
-/// On the cluster view a message reaches everyone, too; who listens is told by each node for itself, as clients add up.
+/// In the cluster view, a message still reaches all nodes. Each node reports only its own subscribers, because clients
+/// add them up.
 #[test]
-fn the_cluster_view_tells_of_its_own_node() {
+fn the_cluster_view_reports_only_local_subscribers() {
     let cluster = Cluster::start(2, &PATIENT);
     let mut listeners: Vec<Connection> = (0..2).map(|at| listener(&cluster, at, 3, "SUBSCRIBE news")).collect();
     listeners[0].done("PSUBSCRIBE n*");
@@ -139,9 +143,9 @@ fn the_cluster_view_tells_of_its_own_node() {
     assert_eq!(views[1].run("PUBSUB CHANNELS").to_string(), "[\"news\"]");
 }
 
-/// Who leaves, by whatever door, is no subscriber any more.
+/// A client's subscriptions end however it leaves.
 #[test]
-fn who_leaves_is_no_subscriber_any_more() {
+fn a_client_that_leaves_is_unsubscribed() {
     let cluster = Cluster::start(2, &PATIENT);
     let mut asker = cluster.connect(1);
     let mut listens = |count: i64| {
@@ -170,7 +174,7 @@ fn who_leaves_is_no_subscriber_any_more() {
     assert!(cluster.connect(0).done("INFO stats").text().contains("\r\npubsub_channels:0\r\n"));
 }
 
-/// Replies of one pipeline keep their places among each other, and no message comes after the word that it would not.
+/// The replies of a pipeline stay in order, and no message follows the confirmation of UNSUBSCRIBE.
 #[test]
 fn replies_and_messages_keep_their_order() {
     let cluster = Cluster::start(2, &PATIENT);
@@ -191,7 +195,7 @@ fn replies_and_messages_keep_their_order() {
         assert_eq!(listener.receive().unwrap().to_string(), expected);
     }
     for round in 0..100 {
-        // A pipeline of messages is under way while the listener turns away and back.
+        // A pipeline of messages is under way while the listener unsubscribes and subscribes again.
         let pipeline: Vec<u8> = (0..20).flat_map(|_| request(&["PUBLISH", "a", "x"])).collect();
         publisher.write(&pipeline).unwrap();
         listener.write(&[request(&["UNSUBSCRIBE", "a"]), request(&["SUBSCRIBE", "a"])].concat()).unwrap();
@@ -209,9 +213,9 @@ fn replies_and_messages_keep_their_order() {
     }
 }
 
-/// Who ends a subscription while messages are waiting gets all of them first, and none after the reply.
+/// A client that ends a subscription while messages are waiting gets all of them first, and none after the reply.
 #[test]
-fn what_waits_comes_before_the_end_of_the_subscription() {
+fn queued_messages_precede_the_unsubscribe_reply() {
     let cluster = Cluster::single(&[]);
     let mut publisher = cluster.connect(0);
     let mut late = cluster.connect(0);
@@ -232,9 +236,9 @@ fn what_waits_comes_before_the_end_of_the_subscription() {
     assert_eq!(late.run("PING").to_string(), "+PONG");
 }
 
-/// A client of RESP3 hears itself; the message follows the reply, as in Redis 7.2.
+/// A RESP3 client receives its own message, which follows the reply, as in Redis 7.2.
 #[test]
-fn who_publishes_may_listen_too() {
+fn a_publisher_receives_its_own_message() {
     let cluster = Cluster::single(&[]);
     let mut both = listener(&cluster, 0, 3, "SUBSCRIBE a");
     assert_eq!(both.run("PUBLISH a hi").to_string(), ":1");
@@ -243,16 +247,17 @@ fn who_publishes_may_listen_too() {
     assert_eq!(both.run("PUBLISH a hi").to_string(), ":0");
 }
 
-/// The bytes that wait for a listener, as CLIENT LIST tells them; none when it is gone.
+/// The bytes queued for a subscriber, according to CLIENT LIST; `None` if it has disconnected.
 fn waiting_bytes(asker: &mut Connection, id: i64) -> Option<usize> {
     let line = asker.done(&format!("CLIENT LIST ID {id}")).text();
     let after = line.split_once(" omem=")?.1;
     Some(after.split(' ').next().unwrap().parse().unwrap())
 }
 
-/// A listener that stops reading is cut at the hard limit, what waits for it is bounded, and others hear on.
+/// A subscriber that stops reading is disconnected at the hard limit. Its queue stays bounded, and other subscribers
+/// are unaffected.
 #[test]
-fn who_does_not_read_is_cut_and_costs_others_nothing() {
+fn a_stalled_subscriber_is_disconnected_without_affecting_others() {
     const LIMIT: usize = 1 << 20;
     const MESSAGE: usize = 64 << 10;
     let cluster = Cluster::start(2, &PATIENT);
@@ -267,10 +272,10 @@ fn who_does_not_read_is_cut_and_costs_others_nothing() {
     let mut most = 0;
     publish_to(&mut publisher, "a", "ready", 2);
     while message(&mut hears)[2] != "ready" {}
-    // What the system takes into its own buffers comes first, and is not counted.
+    // The kernel's buffers fill first, and are not counted.
     let sent = (1..4000).find(|_| {
         let receivers = publish(&mut publisher, "a", &text);
-        assert_eq!(message(&mut hears)[2].len(), MESSAGE, "the other one hears on");
+        assert_eq!(message(&mut hears)[2].len(), MESSAGE, "the other subscriber still receives messages");
         let waiting = waiting_bytes(&mut asker, id);
         most = most.max(waiting.unwrap_or(0));
         receivers == 1 && waiting.is_none()
@@ -294,9 +299,9 @@ fn reads_to_its_end(connection: &Connection) -> bool {
     }
 }
 
-/// Above the soft limit a listener is cut when it has not read for as long as it may, though nothing more comes.
+/// A subscriber that stays above the soft limit for too long is disconnected, even if no more messages arrive.
 #[test]
-fn who_pauses_for_too_long_is_cut() {
+fn a_subscriber_above_the_soft_limit_is_eventually_disconnected() {
     let cluster = Cluster::single(&[]);
     let mut asker = cluster.connect(0);
     asker.done("CONFIG SET client-output-buffer-limit \"pubsub 0 100kb 1\"");
@@ -314,7 +319,7 @@ fn who_pauses_for_too_long_is_cut() {
 
 /// A listener is not disconnected for being quiet, as in Redis.
 #[test]
-fn listeners_may_be_quiet() {
+fn idle_subscribers_do_not_time_out() {
     let cluster = Cluster::single(&[("timeout", "1")]);
     let mut quiet = listener(&cluster, 0, 2, "SUBSCRIBE a");
     let mut idle = cluster.connect(0);

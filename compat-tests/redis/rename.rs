@@ -10,8 +10,8 @@ fn values(connection: &mut Connection, key: &str) -> Vec<String> {
     reply.items()[1].items().iter().map(Value::text).collect()
 }
 
-/// Two values that nobody has merged are both there after a RENAME, a COPY and a MOVE, each with its expiry, and GET shows
-/// what it showed before; what the new key held is gone.
+/// RENAME, COPY and MOVE keep both siblings with their expiries, and GET returns the same value as before. The new
+/// key's old value is gone.
 #[test]
 fn siblings_move_together() {
     let cluster = Cluster::start(3, &[]);
@@ -38,10 +38,10 @@ fn siblings_move_together() {
     assert_eq!(values(&mut connection, "third"), ["both"], "the copies are known by the context read from them");
 }
 
-/// Somebody writes a key through one node while somebody else keeps renaming it through another: the last write that was
-/// acknowledged is under one of the two names.
+/// One client writes a key while another keeps renaming it through a different node. The last acknowledged write must
+/// be under one of the two names.
 #[test]
-fn what_is_written_while_it_is_renamed_is_not_lost() {
+fn a_write_during_a_rename_is_not_lost() {
     let cluster = Cluster::start(3, &[]);
     for _ in 0..5 {
         cluster.connect(0).done("DEL old new");

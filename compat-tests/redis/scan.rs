@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 type Key = Vec<u8>;
 
-/// What is told is looked at here, not how soon: many keys at once take their time on a busy machine.
+/// These tests check results rather than speed, and listing many keys takes long on a busy machine.
 const PATIENT: (&str, &str) = ("request-timeout-ms", "15000");
 
 fn bytes(value: &Value) -> Key {
@@ -20,13 +20,13 @@ fn bytes(value: &Value) -> Key {
     }
 }
 
-/// One call: where to go on, and the keys.
+/// Calls SCAN once, and returns the next cursor and the keys.
 fn scan_once(connection: &mut Connection, cursor: &str, options: &str) -> (String, Vec<Key>) {
     let reply = connection.done(&format!("SCAN {cursor} {options}"));
     (reply.items()[0].text(), reply.items()[1].items().iter().map(bytes).collect())
 }
 
-/// A whole scan; no key may come twice, for nothing is being written.
+/// Runs a whole scan. Nothing is being written, so no key may appear twice.
 fn scan(connection: &mut Connection, options: &str) -> BTreeSet<Key> {
     let (mut cursor, mut told) = ("0".to_owned(), BTreeSet::new());
     loop {
@@ -36,7 +36,7 @@ fn scan(connection: &mut Connection, options: &str) -> BTreeSet<Key> {
             return told;
         }
         let number = |text: &str| text.parse::<u64>().expect("a cursor is a number");
-        assert!(number(&next) > number(&cursor), "cursors go on");
+        assert!(number(&next) > number(&cursor), "cursors must advance");
         assert!(number(&next) < 1 << 53, "JavaScript keeps it in a double");
         cursor = next;
     }
@@ -71,10 +71,10 @@ fn all_kinds() -> BTreeSet<Key> {
     plain.chain(tagged).chain(binary).chain([Vec::new(), vec![b'k'; 20_000]]).collect()
 }
 
-/// From every node, with any COUNT, and with a call at each node in turn: every key once, hash tags and binary names
-/// included, and only those of the session's database.
+/// SCAN returns each key of the selected database once, including hash tags and binary names. This holds on every node,
+/// with any COUNT, and if the calls alternate between nodes.
 #[test]
-fn every_node_tells_every_key() {
+fn every_node_returns_every_key() {
     let cluster = Cluster::start(3, &[PATIENT]);
     let expected = all_kinds();
     set_all(&mut cluster.connect(0), &expected);
@@ -114,16 +114,16 @@ fn every_node_tells_every_key() {
     assert!(told == expected, "one scan at three nodes");
 }
 
-/// These are the keys of the database, by SCAN, KEYS and DBSIZE.
+/// Checks that SCAN, KEYS and DBSIZE report exactly these keys.
 fn assert_all_told(connection: &mut Connection, options: &str, expected: &BTreeSet<Key>, place: &str) {
     assert!(scan(connection, options) == *expected, "SCAN {place}");
     assert!(keys(connection, "*") == *expected, "KEYS {place}");
     assert_eq!(dbsize(connection), expected.len(), "DBSIZE {place}");
 }
 
-/// Fewer nodes than partitions' homes, and nodes that are no home of most keys.
+/// Covers clusters in which a node is not a home node of most keys.
 #[test]
-fn a_node_that_keeps_few_of_the_keys_tells_them_all() {
+fn a_node_that_stores_few_of_the_keys_returns_them_all() {
     let cluster = Cluster::start(5, &[("storage-engine", "memory"), PATIENT]);
     let expected: BTreeSet<Key> = (0..500).map(|at| format!("key:{at}").into_bytes()).collect();
     set_all(&mut cluster.connect(3), &expected);
@@ -141,8 +141,8 @@ fn a_node_that_keeps_few_of_the_keys_tells_them_all() {
     }
 }
 
-/// Keys that lie on one of two homes only are told and counted: absence covers nothing. (They were written while one copy
-/// was kept; nothing compares copies meanwhile.)
+/// A key that only one of two home nodes has is still returned and counted. The keys are written with N = 1, and
+/// anti-entropy does not run.
 #[test]
 fn a_home_that_lacks_keys_does_not_hide_them() {
     let cluster = Cluster::start(3, &[("exchange-interval-ms", "3600000"), PATIENT]);
@@ -182,7 +182,7 @@ fn listing_keys_fails_when_no_home_node_of_a_range_answers() {
     }
 }
 
-/// A node whose disk was wiped tells all keys from its first reply on, and hides none from the others.
+/// A node whose disk was wiped returns all keys from its first reply on, and hides none from the others.
 #[test]
 fn a_wiped_node_hides_nothing() {
     let mut cluster = Cluster::start(3, &[PATIENT]);
@@ -197,10 +197,9 @@ fn a_wiped_node_hides_nothing() {
     }
 }
 
-/// What was deleted, overwritten with an expiry that has passed, or flushed while a node was down is not told by it when it
-/// returns with the old copies.
+/// A node that returns with old copies does not list the keys that were deleted, expired or flushed while it was down.
 #[test]
-fn a_node_that_returns_with_old_copies_does_not_tell_them() {
+fn a_returning_node_does_not_list_its_stale_keys() {
     let mut cluster = Cluster::start(3, &[PATIENT]);
     let all: Vec<Key> = (0..600).map(|at| format!("key:{at}").into_bytes()).collect();
     set_all(&mut cluster.connect(0), &all);
@@ -225,10 +224,10 @@ fn a_node_that_returns_with_old_copies_does_not_tell_them() {
     }
 }
 
-/// While keys come and go, one node is killed and comes back, then another: whoever was there from start to end is told,
-/// by redis-cli and by a scan that goes on at other nodes; what was never written is not.
+/// Two nodes are killed in turn while keys are created and deleted. Both redis-cli and a scan that moves between nodes
+/// return every key that existed throughout, and none that was never written.
 #[test]
-fn who_is_there_from_start_to_end_is_told_whatever_happens_meanwhile() {
+fn a_scan_returns_every_stable_key_despite_failures() {
     let mut cluster = Cluster::start(3, &[PATIENT]);
     let stable: BTreeSet<Key> = (0..3000).map(|at| format!("stable:{at}").into_bytes()).collect();
     set_all(&mut cluster.connect(0), &stable);
@@ -249,7 +248,7 @@ fn who_is_there_from_start_to_end_is_told_whatever_happens_meanwhile() {
                 _ => {}
             }
             calls += 1;
-            // While a node's death is news a call may be refused: it is made again.
+            // A call may be refused until the failure is detected, so it is retried.
             let reply = wait::found("SCAN answers", 15, || {
                 let reply = cluster.nodes[at]
                     .try_connect()
@@ -273,7 +272,7 @@ fn who_is_there_from_start_to_end_is_told_whatever_happens_meanwhile() {
     });
 }
 
-/// Lets the other threads end, also when this one panics.
+/// Stops the other threads when it is dropped, even after a panic.
 struct Ends<'a>(&'a AtomicBool);
 
 impl Drop for Ends<'_> {
@@ -295,9 +294,9 @@ fn come_and_go(address: std::net::SocketAddr, over: &AtomicBool) {
     }
 }
 
-/// RANDOMKEY: every key is named sooner or later, also where all lie in one slot; none that was deleted or has expired.
+/// RANDOMKEY eventually returns every key, even if all share one slot, and never a deleted or expired one.
 #[test]
-fn every_key_may_be_the_random_one() {
+fn randomkey_can_return_every_key() {
     let cluster = Cluster::start(3, &[PATIENT]);
     let mut connection = cluster.connect(0);
     let expected: BTreeSet<Key> = (0..12).map(|at| format!("{{one-slot}}:{at}").into_bytes()).collect();
@@ -319,9 +318,9 @@ fn every_key_may_be_the_random_one() {
     assert_eq!(connection.done("RANDOMKEY").to_string(), "nil");
 }
 
-/// R counts: with one of three nodes up, a scan at R=2 of a strict database is refused in words that say so, one at R=1 is not.
+/// With one of three nodes up, a scan of a strict database fails with a clear error at R = 2, and succeeds at R = 1.
 #[test]
-fn the_sessions_r_counts() {
+fn a_scan_uses_the_read_quorum_of_its_session() {
     let mut cluster = Cluster::start(3, &[("storage-engine", "memory"), PATIENT]);
     cluster.set_policy(0, 0, "N 3 R 2 W 2 SLOPPY no");
     let mut connection = cluster.connect(0);

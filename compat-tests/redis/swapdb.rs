@@ -7,7 +7,7 @@ use crate::harness::resp::{Connection, Value, request};
 use crate::harness::table::words;
 use crate::harness::wait;
 
-/// How soon a node that returned knows what was swapped.
+/// The time within which a returning node must learn of a swap.
 const SOON_SECONDS: u64 = 15;
 
 /// A connection that has selected a database.
@@ -17,12 +17,12 @@ fn at(node: &Node, database: u8) -> Connection {
     connection
 }
 
-/// Writes into each of so many databases which one it is.
+/// Stores each database's index in it, for the first `databases` databases.
 fn mark(cluster: &Cluster, databases: u8) {
     (0..databases).for_each(|database| drop(at(&cluster.nodes[0], database).done(&format!("SET which {database}"))));
 }
 
-/// Which of the marked databases each index means at a node; none: it could not be read just now.
+/// The marked database that each index refers to on a node; `None` if a read has failed.
 fn order(node: &Node, databases: u8) -> Option<Vec<u8>> {
     let read = |database| match at(node, database).run("GET which") {
         Value::Bulk(which) => String::from_utf8_lossy(&which).parse().ok(),
@@ -45,16 +45,16 @@ fn says(connection: &mut Connection, script: &[(&str, &str)]) {
     }
 }
 
-/// The keys of a database in a node's records, as INFO tells.
+/// A node's INFO keyspace line for a database.
 fn recorded(node: &Node, database: u8) -> Option<String> {
     let keyspace = node.connect().done("INFO keyspace").text();
     keyspace.lines().find_map(|line| line.strip_prefix(&format!("db{database}:")).map(str::to_owned))
 }
 
-/// What belongs to a database goes with it: values, expiries, siblings, its policy, its counts; at every node, for new
-/// connections and for those that had selected it, as soon as it is answered.
+/// Values, expiries, siblings, the policy and the counts all move with a database. After the reply, this holds on every
+/// node, for both new and existing connections.
 #[test]
-fn all_that_belongs_to_a_database_goes_with_it() {
+fn a_swap_moves_the_data_policy_and_counts_of_a_database() {
     let cluster = Cluster::start(3, &[]);
     cluster.set_policy(0, 3, "CONFLICT newest R 1 W 3");
     let mut selected: Vec<Connection> = cluster.nodes.iter().map(|node| at(node, 2)).collect();
@@ -86,7 +86,7 @@ fn all_that_belongs_to_a_database_goes_with_it() {
         assert!(stats.contains("db.2") && stats.contains("db.3") && !stats.contains("db.0"), "{stats}");
         assert!(connection.done("CLIENT INFO").text().contains(" db=3 "), "the index is the client's");
     }
-    // What is set and flushed from now on concerns what the index means now.
+    // Later settings and flushes apply to the database that the index now refers to.
     cluster.set_policy(2, 3, "R 3");
     assert_eq!(cluster.connect(0).done("DYN.DATABASE 2").field("r").integer(), 1);
     says(&mut selected[2], &[("SET new 1", "+OK"), ("COPY new copied DB 3", ":1"), ("MOVE new 3", ":1")]);
@@ -102,7 +102,7 @@ fn all_that_belongs_to_a_database_goes_with_it() {
     }
 }
 
-/// In one buffer, each command goes by the swaps before it; inside EXEC too.
+/// Each command of a pipeline or an EXEC sees the swaps before it.
 #[test]
 fn a_swap_takes_effect_between_the_commands_of_one_buffer() {
     let cluster = Cluster::start(3, &[]);
@@ -136,9 +136,8 @@ fn a_swap_takes_effect_between_the_commands_of_one_buffer() {
     }
 }
 
-/// A transaction goes on with the databases that it began with, whoever swaps them meanwhile.
 #[test]
-fn what_an_exec_has_begun_on_it_goes_on_with() {
+fn a_running_exec_keeps_its_databases_during_a_swap() {
     let cluster = Cluster::start(3, &[("enable-debug-command", "yes")]);
     mark(&cluster, 2);
     let mut connection = cluster.connect(0);
@@ -155,8 +154,8 @@ fn what_an_exec_has_begun_on_it_goes_on_with() {
     assert_eq!(at(&cluster.nodes[2], 1).run("GET which").to_string(), "\"kept\"");
 }
 
-/// A watched key of a swapped database is touched, through any node, if there was or is anything under its name; also when it
-/// was swapped back. Another database's is not.
+/// A swap through any node triggers WATCH if the key exists before or after it, even if the swap is undone. Keys of
+/// other databases are unaffected.
 #[test]
 fn watched_keys_of_both_databases_are_touched() {
     let cluster = Cluster::start(3, &[]);
@@ -181,10 +180,9 @@ fn watched_keys_of_both_databases_are_touched() {
     assert_eq!(after(&["SELECT 1", "SET gone v", "DEL gone", "SELECT 0"], "gone", &["0 1"]), ran, "it was deleted");
 }
 
-/// Two who cannot reach each other both swap, and both are told OK: in the end both swaps are in effect, everywhere, in one
-/// order.
+/// Both sides of a partition accept a swap. After it heals, all nodes apply both swaps in the same order.
 #[test]
-fn swaps_on_both_sides_of_a_cut_are_both_in_effect() {
+fn swaps_on_both_sides_of_a_partition_both_take_effect() {
     let Some(cluster) = Cluster::start_apart(3, &[]) else { return };
     let network = cluster.network.as_ref().expect("it can be cut");
     mark(&cluster, 3);
@@ -201,7 +199,7 @@ fn swaps_on_both_sides_of_a_cut_are_both_in_effect() {
         |at: usize, pair: &str| assert_eq!(cluster.connect(at).run(&format!("SWAPDB {pair}")).to_string(), "+OK");
     apart(&|| {
         swap(0, "0 1");
-        assert_eq!(order(&cluster.nodes[1], 3), Some(vec![1, 0, 2]), "those that can be reached go by it");
+        assert_eq!(order(&cluster.nodes[1], 3), Some(vec![1, 0, 2]), "the reachable nodes apply the swap");
         swap(2, "0 1");
     });
     wait_for_order(&cluster, &[0, 1, 2]);
@@ -215,15 +213,15 @@ fn swaps_on_both_sides_of_a_cut_are_both_in_effect() {
         let same = cluster.nodes.iter().all(|node| order(node, 3).as_ref() == Some(&found));
         (same && one_after_the_other.iter().any(|both| found == *both)).then_some(found)
     });
-    // Nothing of it is forgotten, and nothing done again, by the next.
+    // The next swap neither loses nor repeats the earlier ones.
     swap(2, "0 1");
     wait_for_order(&cluster, &[found[1], found[0], found[2]]);
 }
 
-/// A node that was dead learns of a swap before its first client comes in; a killed one has not forgotten; and all can be
-/// killed.
+/// A node that was down learns of a swap before it serves a client. The swap also survives killing one node or all of
+/// them.
 #[test]
-fn a_node_that_was_dead_or_dies_goes_by_the_swap() {
+fn a_swap_reaches_a_node_that_was_down_and_survives_kills() {
     let mut cluster = Cluster::start(3, &[]);
     mark(&cluster, 3);
     cluster.nodes[2].kill9();
@@ -240,8 +238,8 @@ fn a_node_that_was_dead_or_dies_goes_by_the_swap() {
     wait_for_order(&cluster, &[1, 2, 0]);
 }
 
-/// A node that can be reached and cannot save the swap: the error says that it is done here and will spread, and it does. Where
-/// it cannot be saved itself, nothing changes.
+/// If another node cannot save the swap, the error says that it was applied here and will spread, which it does. If the
+/// client's own node cannot save it, nothing changes.
 #[test]
 fn a_node_that_cannot_save_the_swap_is_named() {
     let cluster = Cluster::start(3, &[]);
@@ -265,10 +263,10 @@ fn a_node_that_cannot_save_the_swap_is_named() {
     wait_for_order(&cluster, &[1, 0]);
 }
 
-/// Many at once at all nodes: every one answers OK and is in effect. Each swap makes an order even that was odd, and the
-/// reverse.
+/// Every concurrent swap returns OK and takes effect. Each one flips the parity of the permutation, which the test
+/// checks.
 #[test]
-fn swaps_at_once_are_all_in_effect() {
+fn concurrent_swaps_all_take_effect() {
     const SWAPS: [usize; 3] = [101, 80, 90];
     let cluster = Cluster::start(3, &[]);
     mark(&cluster, 4);

@@ -29,7 +29,7 @@ fn users_are_the_same_on_every_node_and_survive_restarts() {
         );
         assert_eq!(cluster.connect(at).run("AUTH alice simsim").error().split(' ').next(), Some("WRONGPASS"));
     }
-    // One that was away when a user was changed goes by it when it is back.
+    // A node that was down while a user changed applies the change when it returns.
     assert!(cluster.nodes[2].sigterm().success());
     cluster.connect(1).done("ACL SETUSER alice resetkeys ~new:*");
     cluster.connect(1).done("ACL SETUSER bob on nopass +ping");
@@ -49,7 +49,7 @@ fn users_are_the_same_on_every_node_and_survive_restarts() {
 }
 
 #[test]
-fn a_changed_user_s_connections_are_cut_where_redis_cuts_them() {
+fn changing_a_user_closes_the_same_connections_as_in_redis() {
     let cluster = Cluster::start(2, &[]);
     let mut admin = cluster.connect(0);
     admin.done("ACL SETUSER a on >p ~* &news +@all");
@@ -70,9 +70,9 @@ fn a_changed_user_s_connections_are_cut_where_redis_cuts_them() {
     assert!(itself.rest().expect("an end").is_empty());
 }
 
-/// What is queued is judged when it is queued and when it runs.
+/// Permissions are checked both when a command is queued and when it runs.
 #[test]
-fn a_transaction_is_judged_twice() {
+fn a_queued_command_is_checked_twice() {
     let cluster = Cluster::single(&[]);
     let mut admin = cluster.connect(0);
     admin.done("ACL SETUSER a on nopass ~* +@all");
@@ -92,7 +92,7 @@ fn a_transaction_is_judged_twice() {
 }
 
 #[test]
-fn the_configuration_names_users_where_the_cluster_knows_none() {
+fn configured_users_apply_only_if_the_cluster_does_not_know_them() {
     let mut cluster = Cluster::prepared(2, &[], None);
     cluster.nodes[0].set("user", "alice on >sesame ~* +@all\nbob on >other +ping");
     cluster.nodes[0].set("requirepass", "master");
@@ -109,7 +109,8 @@ fn the_configuration_names_users_where_the_cluster_knows_none() {
     let mut alice = logged_in(&cluster, 1, "alice", "sesame");
     alice.done("ACL SETUSER alice >more");
     assert!(cluster.connect(0).run("PING").to_string().starts_with("-NOAUTH"));
-    // The default user's password is each node's requirepass until somebody changes that user; from then on it is one.
+    // The default user's password is each node's requirepass until that user is changed. After that, all nodes share
+    // one password.
     alice.done("ACL SETUSER default -flushall");
     let mut default = logged_in(&cluster, 0, "default", "master");
     assert!(default.run("FLUSHALL").to_string().starts_with("-NOPERM"));
@@ -206,7 +207,7 @@ fn one_rule_never_turns_into_two() {
 }
 
 #[test]
-fn a_node_that_comes_to_another_cluster_forgets_its_own_users() {
+fn a_node_that_joins_another_cluster_forgets_its_own_users() {
     let mut cluster = Cluster::single(&[]);
     cluster.connect(0).done("ACL SETUSER alice on >sesame ~* +@all");
     cluster.connect(0).done("SET k v");

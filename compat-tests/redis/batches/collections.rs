@@ -2,7 +2,7 @@
 
 use super::commands::{Row, Told, row};
 
-/// What is sent.
+/// The request templates.
 pub const ROWS: &[Row] = &[
     // Hashes.
     row("hset", &["HSET $hash $fields", "HSET $hash $fields", "HSET $hash $value $value $value"]),
@@ -29,7 +29,7 @@ pub const ROWS: &[Row] = &[
     row("sismember", &["SISMEMBER $set $value"]),
     row("smismember", &["SMISMEMBER $set $values"]),
     row("smove", &["SMOVE $set $set $value"]),
-    // Which members fewer would be is open.
+    // A smaller count would pop unpredictable members.
     row("spop", &["SPOP $set 100", "SPOP $set 0"]).told(Told::AnyOrder),
     row("srandmember", &["SRANDMEMBER $set", "SRANDMEMBER $set $index"]).told(Told::Type),
     row("sinter", &["SINTER $set $set"]).told(Told::AnyOrder),
@@ -106,7 +106,7 @@ pub const ROWS: &[Row] = &[
     row("lmpop", &["LMPOP 2 $list $list RIGHT COUNT 2"]),
     row("sort", &["SORT $list ALPHA", "SORT $set ALPHA DESC LIMIT 0 2", "SORT $list ALPHA STORE $list"]),
     row("sort_ro", &["SORT_RO $list BY nosort GET #"]),
-    // Places on earth.
+    // Geo commands.
     row("geoadd", &["GEOADD places $index $bit $value", "GEOADD places 13.361389 38.115556 $value"]),
     row("geopos", &["GEOPOS places $values"]),
     row("geohash", &["GEOHASH places $values"]),
@@ -118,7 +118,7 @@ pub const ROWS: &[Row] = &[
     row("georadius_ro", &["GEORADIUS_RO places 1 1 500 km"]).told(Told::AnyOrder),
     row("georadiusbymember", &["GEORADIUSBYMEMBER places $value 500 km"]).told(Told::AnyOrder),
     row("georadiusbymember_ro", &["GEORADIUSBYMEMBER_RO places $value 500 km"]).told(Told::AnyOrder),
-    // Estimates.
+    // HyperLogLog.
     row("pfadd", &["PFADD estimate $values", "PFADD other $values"]),
     row("pfcount", &["PFCOUNT estimate", "PFCOUNT estimate other"]),
     row("pfmerge", &["PFMERGE estimate other"]),

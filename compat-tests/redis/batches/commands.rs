@@ -4,35 +4,35 @@
 
 use super::{collections, streams};
 
-/// How much of a reply is the same each time.
+/// The part of a reply that is deterministic, and is therefore compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Told {
     /// All.
     Exactly,
     /// The items of an array, in any order.
     AnyOrder,
-    /// The second part, in any order: that of SCAN.
+    /// The second part of a SCAN reply, in any order.
     Scan,
-    /// A number of seconds: about.
+    /// An approximate number of seconds.
     Seconds,
-    /// A number of milliseconds: about.
+    /// An approximate number of milliseconds.
     Milliseconds,
-    /// The values, not their context: that of DYN.GET.
+    /// The values of a DYN.GET reply, without their context.
     Values,
-    /// Only of what type it is.
+    /// Only the reply's type.
     Type,
 }
 
-/// A command, and what is sent of it.
+/// A command and its request templates.
 #[derive(Clone, Copy, Debug)]
 pub struct Row {
     /// Its whole name, as in `COMMAND LIST`.
     pub name: &'static str,
-    /// What is sent.
+    /// The request templates.
     pub forms: &'static [&'static str],
-    /// What of its reply is compared.
+    /// The part of its reply that is compared.
     pub told: Told,
-    /// It tells what one node holds: which of several that is, and when the last copy is there, is open.
+    /// It reports one node's own data, which is unpredictable in a cluster.
     pub one_node: bool,
     /// Why it is not compared with Redis, if it is not.
     pub not_redis: Option<&'static str>,
@@ -58,7 +58,7 @@ impl Row {
         self
     }
 
-    /// Whether it is about keys: those are sent most.
+    /// Whether it uses keys. Such commands are sent most often.
     pub fn has_keys(&self) -> bool {
         let is_key = |word: &str| {
             matches!(
@@ -78,7 +78,7 @@ pub fn rows() -> impl Iterator<Item = &'static Row> {
     ROWS.iter().chain(collections::ROWS).chain(streams::ROWS)
 }
 
-/// What is sent, but for collections.
+/// The main table of request templates.
 const ROWS: &[Row] = &[
     // Strings.
     row("get", &["GET $key"]),

@@ -8,13 +8,13 @@ use super::commands::{Row, rows};
 use crate::harness::random::Random;
 use crate::harness::resp::request;
 
-/// The keys there are.
+/// The general-purpose keys.
 pub const KEYS: [&str; 4] = ["a", "b", "c", "d"];
-/// More keys, each for one type, so that most commands find theirs.
+/// Additional keys for one type each, so that most commands find a value of the right type.
 pub const KEYS_OF_ONE_TYPE: [&str; 8] = ["hash1", "hash2", "set1", "set2", "scored1", "scored2", "list1", "list2"];
-/// Their slots.
+/// The slots of [`KEYS`].
 const SLOTS: [&str; 4] = ["15495", "3300", "7365", "11298"];
-/// The databases there are.
+/// The databases that the requests use.
 pub const DATABASES: [&str; 3] = ["0", "1", "2"];
 
 const VALUES: [&str; 10] = ["", "0", "7", "-3", "41", "2.5", "abc", "aXbXc", "ab", "xabcx"];
@@ -27,13 +27,13 @@ const MILLISECONDS: [&str; 3] = ["200000", "500000", "2000000"];
 const UNIX: [&str; 3] = ["4102444800", "4102445800", "1"];
 const UNIX_MILLISECONDS: [&str; 3] = ["4102446800000", "4102447800000", "1"];
 const PATTERNS: [&str; 4] = ["a", "[bc]", "?", "x*"];
-/// What Redis 7.0.15 dumps of `a` and of `127`.
+/// Redis 7.0.15's DUMP payloads for `a` and `127`.
 const DUMPS: [&[u8]; 2] = [b"\x00\x01a\n\x00\xbf\xfe\xef\x9b\x8f6}\xb4", b"\x00\xc0\x7f\n\x00\r\xb5\xeb1RT\xc5\x14"];
 
 /// Stands for the id of a request.
 const ID: &[u8] = b"$id";
 
-/// Of ten commands, so many are about keys.
+/// How many of every ten commands use keys.
 const WITH_KEYS_OF_TEN: usize = 9;
 
 /// A command that is sent.
@@ -41,19 +41,19 @@ const WITH_KEYS_OF_TEN: usize = 9;
 pub struct Request {
     /// Its row in the table.
     pub row: &'static Row,
-    /// Its words.
+    /// Its arguments.
     pub words: Vec<Vec<u8>>,
 }
 
 impl Request {
-    /// As it is sent. An id stands for one request of one run: FLUSHALL does not forget it.
+    /// Encodes the request. Each run uses its own request ID, because FLUSHALL does not forget IDs.
     pub fn bytes(&self, run: u64) -> Vec<u8> {
         let id = format!("run-{run}").into_bytes();
         let words: Vec<&Vec<u8>> = self.words.iter().map(|word| if word == ID { &id } else { word }).collect();
         request(&words)
     }
 
-    /// As one would type it.
+    /// The request as a user would type it.
     pub fn text(&self) -> String {
         let word = |word: &Vec<u8>| match word.escape_ascii().to_string() {
             text if text.is_empty() || text.contains([' ', '\\']) => format!("\"{text}\""),
@@ -63,7 +63,7 @@ impl Request {
     }
 }
 
-/// Some request of one of the rows that are allowed.
+/// A random request from one of the allowed rows.
 pub fn any_request(random: &mut Random, allowed: impl Fn(&Row) -> bool) -> Request {
     let with_keys = random.below(10) < WITH_KEYS_OF_TEN;
     let rows: Vec<&'static Row> = rows().filter(|row| row.has_keys() == with_keys && allowed(row)).collect();

@@ -4,7 +4,7 @@ use super::commands::{Row, Told, row};
 
 const NEWER: &str = "Redis 7.0 creates a consumer only when it receives an entry";
 
-/// What is sent.
+/// The request templates.
 pub const ROWS: &[Row] = &[
     row("xadd", &["XADD $key 1-* f $value", "XADD $key MAXLEN 1 2-* f $value"]),
     row("xlen", &["XLEN $key"]),

@@ -6,7 +6,7 @@ use crate::harness::resp::{Connection, Value, request};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Two times that differ by less are the same, in seconds: a sequence takes as long as the machine is busy.
+/// Times that differ by fewer seconds count as equal, because a sequence can take long on a busy machine.
 const TOLERANCE_S: i64 = 40;
 
 /// How many sequences were sent.
@@ -15,7 +15,7 @@ static RUNS: AtomicU64 = AtomicU64::new(0);
 /// How a sequence is sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Way {
-    /// The next when the one before is answered.
+    /// Each request waits for the previous reply.
     OneByOne,
     /// All in one write.
     OneWrite,
@@ -25,11 +25,11 @@ pub enum Way {
     PartlyMulti,
 }
 
-/// What came of it.
+/// The replies and final state of one run.
 pub struct Result {
     /// The replies, in order.
     pub replies: Vec<Value>,
-    /// Of each database each key's time to live in milliseconds, its value, and all its siblings; then how many keys there are.
+    /// For each database: every key's TTL in milliseconds, value and siblings, followed by the number of keys.
     pub left: Vec<Value>,
 }
 
@@ -54,7 +54,7 @@ impl Server {
         let mut connection = self.connect(protocol);
         connection.done("CONFIG SET slowlog-max-len 128");
         connection.done("FLUSHALL");
-        // Users outlive it, and each cluster but Redis is a new one.
+        // Users survive FLUSHALL, and the Redis server is reused while each cluster is new.
         connection.done("ACL DELUSER somebody");
         let run = RUNS.fetch_add(1, Ordering::Relaxed);
         let requests: Vec<Vec<u8>> = sequence.iter().map(|request| request.bytes(run)).collect();
@@ -62,7 +62,7 @@ impl Server {
         Result { replies, left: self.left() }
     }
 
-    /// What there is. All of it is only read, on a connection that has written nothing.
+    /// Reads the final state on a new connection.
     fn left(self) -> Vec<Value> {
         let mut connection = self.connect(2);
         let mut left = Vec::new();
@@ -83,14 +83,14 @@ impl Server {
                     },
                 });
             }
-            // Redis has found out by now what has expired.
+            // The reads above have made Redis remove the expired keys.
             left.push(connection.ask(&["DBSIZE"]));
         }
         left
     }
 }
 
-/// All that a collection holds, in one order if it has none.
+/// The members of a collection, sorted if it is unordered.
 fn members(connection: &mut Connection, key: &str) -> Value {
     match &connection.ask(&["TYPE", key]).text()[..] {
         "list" => connection.ask(&["LRANGE", key, "0", "-1"]),
@@ -105,7 +105,7 @@ fn members(connection: &mut Connection, key: &str) -> Value {
     }
 }
 
-/// Sends requests in one of the ways; gives their replies.
+/// Sends requests in one of the ways, and returns their replies.
 pub fn send(connection: &mut Connection, way: Way, requests: &[Vec<u8>]) -> Vec<Value> {
     let all = requests.len();
     let (from, to) = match way {
@@ -185,7 +185,7 @@ fn same(told: Told, one: &Value, other: &Value) -> bool {
     }
 }
 
-/// Whether two times are the same but for what passes between two looks. What is not above 0 is no time.
+/// Whether two times are equal within the tolerance. Values of 0 or less are not times, and must match exactly.
 fn near(one: i64, other: i64, a_second: i64) -> bool {
     one == other || (one > 0 && other > 0 && (one - other).abs() < TOLERANCE_S * a_second)
 }

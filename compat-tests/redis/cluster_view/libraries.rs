@@ -8,16 +8,16 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// How long a client goes on after the node is gone, before it is told to stop.
+/// How long a client continues after the node is gone, before it is told to stop.
 const AFTERWARDS: Duration = Duration::from_secs(3);
 
-/// A library that works.
+/// A client library that is generating load.
 struct Load {
     child: Child,
     output: BufReader<ChildStdout>,
 }
 
-/// What it told at the end.
+/// The client's final report.
 #[derive(Debug)]
 struct Told {
     operations: usize,
@@ -67,7 +67,8 @@ impl Load {
     }
 }
 
-/// Lets a library work on so many nodes while something happens to node 1, and for a while after the others have dropped it.
+/// Runs a library against `nodes` nodes while `happens` affects node 1, and for a while after the others have dropped
+/// that node.
 fn during(library: &str, nodes: usize, settings: &[(&str, &str)], happens: impl FnOnce(&mut Cluster)) -> Told {
     let mut cluster = Cluster::start(nodes, settings);
     let load = Load::start(library, &cluster);
@@ -78,7 +79,7 @@ fn during(library: &str, nodes: usize, settings: &[(&str, &str)], happens: impl 
     load.stop()
 }
 
-/// A node is told to stop: no library that follows MOVED loses one command.
+/// During a graceful stop, no library that follows MOVED loses a command.
 #[test]
 fn a_graceful_stop_fails_nothing() {
     for library in ["redis-py", "redis-py-7", "ioredis", "ioredis-5", "node-redis", "node-redis-5", "redis"] {
@@ -92,7 +93,7 @@ fn a_graceful_stop_fails_nothing() {
     }
 }
 
-/// A node of three or four is killed: these libraries find the next owner by themselves, within their own retries.
+/// One of three or four nodes is killed. These libraries find the next owner within their own retries.
 #[test]
 fn a_killed_node_costs_most_libraries_nothing() {
     // While the dead node is still listed fred tries to reach it, and everything waits.
@@ -113,7 +114,7 @@ fn a_killed_node_costs_most_libraries_nothing() {
     }
 }
 
-/// A node is killed: node-redis, which looks at CLUSTER SLOTS again only seconds later, heals by itself.
+/// node-redis recovers from a killed node by itself, although it takes seconds to refresh CLUSTER SLOTS.
 #[test]
 fn node_redis_heals_after_a_kill() {
     let mut cluster = Cluster::start(4, &[]);

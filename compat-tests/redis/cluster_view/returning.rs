@@ -9,13 +9,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::process::{Command, Stdio};
 
-/// The node that goes and comes back.
+/// The node that fails and returns.
 const AWAY: usize = 1;
 
-/// The keys that are there all the time.
+/// The number of keys that exist throughout.
 const KEYS: usize = 400;
 
-/// Three nodes with keys, one of them dead and listed by none.
+/// Starts three nodes with keys, and kills one. No node lists it afterwards.
 fn without_one() -> Cluster {
     let mut cluster = Cluster::start(3, &[]);
     let mut writer = cluster.connect(0);
@@ -30,10 +30,11 @@ fn bring_back(cluster: &mut Cluster) {
     wait::until("all list it", 10, || (0..3).all(|at| is_listed(cluster, at, AWAY)));
 }
 
-/// Who was there while a node stood in for another is sent to that one when it is back, so that it looks at the listing again;
-/// whoever comes afterwards, or has said READONLY and reads, is served: the stand-in owns the slot.
+/// A client that was connected while another node led a slot is redirected when the master returns, so that it
+/// refreshes its slot map. New clients and READONLY reads are still served, because the interim master also owns the
+/// slot.
 #[test]
-fn whoever_knew_the_stand_in_is_sent_to_the_returned_node() {
+fn clients_of_the_interim_master_are_redirected_to_the_returned_node() {
     let mut cluster = without_one();
     let old: Vec<Connection> = [0, 2].map(|at| cluster.nodes[at].connect_view()).into();
     let stood_in = |listed: &[super::Listed], slot| owners(listed, slot)[0];
@@ -59,7 +60,7 @@ fn whoever_knew_the_stand_in_is_sent_to_the_returned_node() {
         if !seen.insert(node) {
             continue;
         }
-        assert_eq!(cluster.nodes[node].connect_view().run(&get).to_string(), "\"v\"", "who comes afterwards is served");
+        assert_eq!(cluster.nodes[node].connect_view().run(&get).to_string(), "\"v\"", "a new client is served");
         connection.done("READONLY");
         assert_eq!(connection.run(&get).to_string(), "\"v\"");
         assert_eq!(connection.run(&format!("SET {key} v")).to_string(), moved);
@@ -78,7 +79,7 @@ fn whoever_knew_the_stand_in_is_sent_to_the_returned_node() {
     }
 }
 
-/// A SCAN of all masters that was begun while a node was away, and ends when it is back, tells every key.
+/// A SCAN of all masters returns every key, even if it starts while a node is down and ends after its return.
 #[test]
 fn a_scan_over_the_masters_misses_nothing_when_a_node_comes_back() {
     let mut cluster = without_one();
@@ -103,9 +104,9 @@ fn a_scan_over_the_masters_misses_nothing_when_a_node_comes_back() {
     assert_eq!(told.len(), KEYS);
 }
 
-/// redis-py's cluster client, open while a node goes and comes back: what it adds up over the masters is all there is.
+/// redis-py's cluster client stays open while a node fails and returns. Its totals over the masters must be complete.
 #[test]
-fn a_cluster_client_hears_of_a_returned_node() {
+fn a_cluster_client_discovers_a_returned_node() {
     let mut cluster = Cluster::start(3, &[]);
     let mut command = Command::new(folder().join(".venv/bin/python"));
     command.arg(folder().join("clients/returning.py")).args(cluster.nodes.iter().map(|node| node.view.to_string()));

@@ -32,7 +32,8 @@ fn a_killed_node_is_dropped_within_a_second() {
     wait::until("everybody lists it again", 20, || (0..3).all(|at| is_listed(&cluster, at, 2)));
 }
 
-/// A node that hangs is dropped once it is suspected, well before it is held to be away; and listed again once it answers.
+/// A node that hangs is dropped once it is suspected, well before it is marked as down, and is listed again once it
+/// answers.
 #[test]
 fn a_silent_node_is_dropped_when_it_is_suspected() {
     let _alone = alone();
@@ -41,14 +42,14 @@ fn a_silent_node_is_dropped_when_it_is_suspected() {
     cluster.nodes[2].freeze();
     let took = until_dropped(&cluster, 2, since);
     println!("frozen: dropped from all listings after {} ms", took.as_millis());
-    assert_eq!(cluster.info(0, "members_down_total"), 0, "it was not held to be away");
+    assert_eq!(cluster.info(0, "members_down_total"), 0, "it was not marked as down");
     let nodes = cluster.connect(0).done("CLUSTER NODES").text();
     assert!(nodes.contains(" master,fail"), "{nodes}");
     cluster.nodes[2].thaw();
     wait::until("everybody lists it again", 20, || (0..3).all(|at| is_listed(&cluster, at, 2)));
 }
 
-/// A client as small as can be that follows MOVED: what it was refused, and how many commands it ran.
+/// A minimal client that follows MOVED. Returns the number of commands that it ran, and its errors.
 fn follow(start: SocketAddr, key: &str, stop: &AtomicBool) -> (usize, Vec<String>) {
     let (mut ran, mut wrong) = (0, Vec::new());
     let mut connection = Connection::open(start).expect("the node is up");
@@ -70,8 +71,8 @@ fn follow(start: SocketAddr, key: &str, stop: &AtomicBool) -> (usize, Vec<String
     (ran, wrong)
 }
 
-/// SIGTERM: nobody lists the node any more while it still answers, everything on its view is MOVED, and clients that follow
-/// lose not one command. `port` serves until the door closes.
+/// After SIGTERM, the node is unlisted while it still responds. Its view returns MOVED for everything, so clients lose
+/// no command. `port` serves until the node closes it.
 #[test]
 fn a_node_that_stops_sends_its_clients_elsewhere_first() {
     let mut cluster = Cluster::start(4, &[("shutdown-drain-ms", "2000")]);
@@ -105,7 +106,7 @@ fn a_node_that_stops_sends_its_clients_elsewhere_first() {
     wait::until("everybody lists it again", 20, || (0..4).all(|at| is_listed(&cluster, at, 1)));
 }
 
-/// A node without clients on its view stops at once, however long it might drain.
+/// A node without clients on its view stops at once, however long its drain period is.
 #[test]
 fn without_cluster_clients_a_stop_does_not_wait() {
     let mut cluster = Cluster::start(2, &[("shutdown-drain-ms", "60000")]);

@@ -6,7 +6,8 @@ use crate::harness::cluster::Cluster;
 use crate::harness::resp::Value;
 use std::collections::BTreeSet;
 
-/// redis-cli -c is sent on by a node that does not own the key; --cluster check, info and call see one healthy cluster.
+/// redis-cli -c is redirected by a node that does not own the key; --cluster check, info and call see one healthy
+/// cluster.
 #[test]
 fn redis_cli_sees_a_cluster() {
     let mut cluster = Cluster::start(4, &[]);
@@ -41,7 +42,7 @@ fn redis_cli_sees_a_cluster() {
     assert!(check.output.contains("All nodes agree about slots configuration."), "{}", check.output);
 }
 
-/// redis-cli --cluster set-timeout sets what it wants on every node, though it has no effect, and finds no error.
+/// `redis-cli --cluster set-timeout` succeeds on every node, although the setting has no effect.
 #[test]
 fn redis_cli_sets_its_timeout() {
     let mut cluster = Cluster::prepared(2, &[], None);
@@ -60,8 +61,8 @@ fn redis_cli_sets_its_timeout() {
     }
 }
 
-/// DBSIZE, KEYS and SCAN of the masters add up to what there is, each key once, so `redis-cli --cluster info` tells the truth;
-/// RANDOMKEY names one of a node's own.
+/// DBSIZE, KEYS and SCAN over all masters cover each key once, so `redis-cli --cluster info` is accurate. RANDOMKEY
+/// returns one of the node's own keys.
 #[test]
 fn the_masters_sizes_add_up() {
     let cluster = Cluster::start(3, &[]);
@@ -94,9 +95,9 @@ fn the_masters_sizes_add_up() {
     assert!(info.output.contains("200 keys in 3 masters."), "{}", info.output);
 }
 
-/// redis-benchmark --cluster runs to its end, from either face; also when a member is dead from the start.
+/// `redis-benchmark --cluster` completes from either port, even if a node is down from the start.
 #[test]
-fn redis_benchmark_finds_its_way() {
+fn redis_benchmark_works_in_cluster_mode() {
     let mut cluster = Cluster::start(3, &[]);
     let run = |cluster: &Cluster, address| {
         let words = ["--cluster", "-t", "set,get,mset", "-n", "2000", "-c", "12", "-r", "500"];

@@ -3,7 +3,7 @@
 use super::hold;
 use crate::harness::table::Row;
 
-/// Users come and go; each table begins and ends without any.
+/// Creates and deletes users. Each table starts and ends with only the default user.
 const USERS: &[Row] = &[
     ("ACL WHOAMI", "\"default\""),
     ("ACL LIST", "[\"user default on nopass ~* &* +@all\"]"),

@@ -110,7 +110,7 @@ pub const HASH_MAPS_RESP2: &[Row] = &[
     ("DEL h", ":1"),
 ];
 
-/// The same in RESP3.
+/// Maps and pairs in RESP3.
 pub const HASH_MAPS_RESP3: &[Row] = &[
     ("HSET h a 1 b 2", ":2"),
     ("HGETALL h", "{\"a\": \"1\", \"b\": \"2\"}"),

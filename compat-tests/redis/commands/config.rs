@@ -11,7 +11,7 @@ const NAMES: &str = include_str!("config-names.txt");
 
 const FAILED: &str = "-ERR CONFIG SET failed (possibly related to argument '";
 
-/// What Redis answers, too.
+/// The replies that match Redis.
 const AS_REDIS: &[Row] = &[
     ("CONFIG GET", "-ERR wrong number of arguments for 'config|get' command"),
     ("CONFIG REWRITE x", "-ERR wrong number of arguments for 'config|rewrite' command"),
@@ -138,9 +138,9 @@ fn as_in_redis() {
     hold(&[&[("CONFIG RESETSTAT", "+OK"), ("CONFIG RESETSTAT x", "-ERR wrong number…")]]);
 }
 
-/// A value that would be a promise nobody keeps is refused with the reason, and nothing of the command takes effect.
+/// A value that Dynamis cannot honour is refused with the reason, and the whole command has no effect.
 #[test]
-fn promises_nobody_keeps_are_refused() {
+fn unsupported_values_are_refused() {
     let cluster = Cluster::single(&[]);
     let mut connection = cluster.connect(0);
     for (name, value, reason) in [
@@ -164,7 +164,7 @@ fn promises_nobody_keeps_are_refused() {
 
 /// Every name that Redis 7.0's CONFIG GET lists can be read here: those of `config-names.txt`.
 #[test]
-fn every_name_of_redis_can_be_read() {
+fn every_redis_setting_can_be_read() {
     let subject = super::Subject::start();
     let listed = subject.connect(2).done("CONFIG GET *");
     let known: BTreeSet<String> = listed.items().iter().step_by(2).map(Value::text).collect();
@@ -172,9 +172,9 @@ fn every_name_of_redis_can_be_read() {
     assert!(missing.is_empty(), "{missing:?}");
 }
 
-/// What has no effect is remembered, and one setting with two names is one.
+/// A setting without an effect still keeps its value, and aliases share one value.
 #[test]
-fn what_has_no_effect_is_remembered() {
+fn settings_without_effect_keep_their_values() {
     let cluster = Cluster::single(&[("hash-max-listpack-entries", "64")]);
     check(
         &mut cluster.connect(0),
@@ -186,7 +186,7 @@ fn what_has_no_effect_is_remembered() {
     );
 }
 
-/// CONFIG REWRITE enters what was set into the file, leaves notes and everything else, and the next start goes by it.
+/// CONFIG REWRITE saves the changed settings, preserves comments and other content, and applies at the next start.
 #[test]
 fn the_file_is_rewritten() {
     let mut cluster = Cluster::single(&[]);

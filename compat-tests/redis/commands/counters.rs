@@ -2,7 +2,7 @@
 
 use crate::harness::table::Row;
 
-/// Whole numbers, and what else one does with them.
+/// Integer counters, and other commands on them.
 pub const COUNTERS: &[Row] = &[
     ("DEL n", "*"),
     ("INCR n", ":1"),
@@ -48,7 +48,7 @@ pub const COUNTERS: &[Row] = &[
     ("INCR n", ":1"),
 ];
 
-/// A number keeps its expiry when it is added to.
+/// An increment keeps the key's expiry.
 pub const COUNTERS_EXPIRY: &[Row] = &[
     ("SET n 5 EX 100", "+OK"),
     ("INCR n", ":6"),
@@ -75,7 +75,7 @@ pub const COUNTERS_EXPIRY: &[Row] = &[
     ("TTL n", ":-1"),
 ];
 
-/// What is no number, or would not fit.
+/// Non-numeric values and overflows.
 pub const COUNTERS_ERRORS: &[Row] = &[
     ("SET n 9223372036854775806", "+OK"),
     ("INCR n", ":9223372036854775807"),

@@ -14,7 +14,7 @@ const DESCRIBED: &str = include_str!("described.txt");
 /// The groups of the documentation that the file covers.
 const GROUPS: &str = "string bitmap hyperloglog hash set sorted-set geo list generic connection server cluster transactions pubsub scripting";
 
-/// Commands that Redis 7.0 has not, and why we have them. A name that ends in `*` stands for all that begin so.
+/// Commands that Redis 7.0 lacks, and why Dynamis has them. A trailing `*` matches any suffix.
 const OURS: &[(&str, &str)] = &[
     ("dyn.*", "siblings, contexts and quorums"),
     ("client|setinfo", "Redis 7.2 has it, and libraries send it"),
@@ -113,7 +113,7 @@ fn file(described: &BTreeMap<String, Lines>) -> String {
     text
 }
 
-/// Everything that a server says of its commands.
+/// Collects a server's descriptions of all its commands.
 fn describe(connection: &mut Connection) -> BTreeMap<String, Lines> {
     let docs = connection.run("COMMAND DOCS");
     let mut described = BTreeMap::new();
@@ -159,7 +159,7 @@ fn optional<'a>(map: &'a Value, name: &str) -> Option<&'a Value> {
     entries.iter().find(|(key, _)| key.text() == name).map(|(_, value)| value)
 }
 
-/// The words of a set, in order; a text as it is.
+/// Formats a set as its sorted items, and a string unchanged.
 fn sorted(value: &Value) -> String {
     let Value::Array(items) = value else { return value.text() };
     let mut words: Vec<String> = items.iter().map(Value::text).collect();

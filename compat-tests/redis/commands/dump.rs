@@ -2,7 +2,7 @@
 
 use crate::harness::table::Row;
 
-/// Values that Redis does not compress: the very bytes of its parcels, there and back.
+/// Values that Redis does not compress. DUMP returns Redis's exact payloads, and RESTORE accepts them.
 pub const PARCELS: &[Row] = &[
     ("DEL k r", "*"),
     ("DUMP k", "nil"),
@@ -163,7 +163,8 @@ pub const RESTORE: &[Row] = &[
     ("DEL k", ":1"),
 ];
 
-/// What Redis 7.0 refuses: the values of later Redis and of Valkey are taken, and the rest is named.
+/// Payloads that Redis 7.0 refuses. Dynamis accepts those of later Redis versions and Valkey, and names any unsupported
+/// type.
 pub const LATER: &[Row] = &[
     ("DEL k s", "*"),
     ("RESTORE k 0 \"\\x00\\x03v11\\x0b\\x00\\x7f\\x0e\\x0a\\x86\\x88\\xa0\\xe3\\xba\" REPLACE", "+OK"),

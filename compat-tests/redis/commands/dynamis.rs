@@ -49,7 +49,7 @@ pub const ROWS: &[Row] = &[
     ("TTL d", "(:99..100)"),
     ("DYN.SET d three PXAT 4102444800123", "\"…"),
     ("PEXPIRETIME d", ":4102444800123"),
-    // R + W is not above N: nothing is said of a read behind it.
+    // R + W does not exceed N here, so a following read is not guaranteed to see this write.
     ("DYN.SET d four W 1", "\"…"),
     ("SET d plain", "+OK"),
     ("GET d", "\"plain\""),
@@ -90,7 +90,8 @@ pub const ROWS: &[Row] = &[
     ("DYN.SLOWLOG 1 2", "-ERR syntax error"),
 ];
 
-/// What changes slots and roles in a Redis Cluster, and what would need a leader: refused, in the words of what holds here.
+/// Commands that change slots or roles in Redis Cluster, or that need a leader. Each error explains how Dynamis works
+/// instead.
 pub const REFUSED: &[Row] = &[
     ("CLUSTER ADDSLOTS 1", "-ERR CLUSTER ADDSLOTS is not supported: slots are assigned automatically, …"),
     ("CLUSTER ADDSLOTSRANGE 1 2", "-ERR CLUSTER ADDSLOTSRANGE is not supported: …"),

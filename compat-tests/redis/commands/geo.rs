@@ -2,7 +2,7 @@
 
 use crate::harness::table::Row;
 
-/// Places on earth.
+/// The geo commands.
 pub const GEO: &[Row] = &[
     ("GEOADD g 13.361389 38.115556 Palermo 15.087269 37.502669 Catania", ":2"),
     ("GEOADD g NX 1 1 Palermo 13.583333 37.316667 Agrigento", ":1"),

@@ -2,7 +2,7 @@
 
 use crate::harness::table::Row;
 
-/// HyperLogLogs, and their bytes behind the place where Redis keeps its last estimate.
+/// HyperLogLog commands, and the stored bytes after Redis's cached estimate.
 pub const HYPERLOGLOG: &[Row] = &[
     ("PFADD p a b c d e f g", ":1"),
     ("PFADD p a b c", ":0"),

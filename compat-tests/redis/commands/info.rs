@@ -114,7 +114,8 @@ fn every_field_of_redis_is_there() {
     }
 }
 
-/// `default` leaves out what is long, `all` does not, and sections may be named together, in any case, once each.
+/// `default` omits the long sections, and `all` includes them. Several sections may be named, in any case, and each
+/// appears once.
 #[test]
 fn sections_are_chosen() {
     let subject = Subject::start();
@@ -135,7 +136,7 @@ fn sections_are_chosen() {
     assert_eq!(chosen("INFO nosuch"), [""; 0]);
 }
 
-/// Whoever sees a figure of ours finds it explained.
+/// The manual explains every field that is specific to Dynamis.
 #[test]
 fn every_figure_of_dynamis_is_explained() {
     let page =
@@ -147,7 +148,7 @@ fn every_figure_of_dynamis_is_explained() {
     assert!(names.len() > 60 && missing.is_empty(), "docs/monitoring.md does not explain {missing:?}");
 }
 
-/// What INFO counts moves with what happens.
+/// INFO's counters follow the node's activity.
 #[test]
 fn figures_are_measured() {
     let cluster = Cluster::single(&[]);
@@ -176,9 +177,9 @@ fn figures_are_measured() {
     assert_eq!((number(&mut connection, "keyspace_hits"), number(&mut connection, "keyspace_misses")), (1.0, 1.0));
 }
 
-/// What Redis 7.0.15 counts as found and as missed, command by command.
+/// Each command counts the same hits and misses as in Redis 7.0.15.
 #[test]
-fn keys_are_found_or_missed() {
+fn keyspace_hits_and_misses_match_redis() {
     let cluster = Cluster::single(&[]);
     let mut connection = cluster.connect(0);
     connection.done("MSET a 5 b x");
@@ -219,7 +220,7 @@ fn keys_are_found_or_missed() {
 
 /// The rate of commands is that of the last seconds: it rises with work and falls to nearly nothing after it.
 #[test]
-fn rates_are_of_just_now() {
+fn rates_cover_the_last_few_seconds() {
     let cluster = Cluster::single(&[("storage-engine", "memory")]);
     let mut connection = cluster.connect(0);
     let pings = [&b"PING\r\n"[..]; 500].concat();
@@ -237,7 +238,8 @@ fn rates_are_of_just_now() {
     assert!(number(&mut connection, "total_commands_processed") < 3.0);
 }
 
-/// What has expired and was removed from the disk is counted; while the reaper rests it is not removed, and not seen.
+/// An expired key is counted when it is removed from disk. While active expiry is off, it stays on disk but is
+/// invisible.
 #[test]
 fn expired_keys_are_counted_once_they_are_gone() {
     let cluster = Cluster::single(&[("enable-debug-command", "yes"), ("max-clock-drift-ms", "1")]);
@@ -254,9 +256,9 @@ fn expired_keys_are_counted_once_they_are_gone() {
     assert!(!text(&mut connection, "INFO keyspace").contains("db0:"));
 }
 
-/// `avg_ttl` is how long the keys that expire have left on average, each database for itself; 0 where none expires.
+/// `avg_ttl` is the mean TTL of a database's expiring keys, or 0 if it has none.
 #[test]
-fn keys_that_expire_have_so_long_left_on_average() {
+fn avg_ttl_is_the_mean_ttl_of_expiring_keys() {
     let cluster = Cluster::single(&[]);
     let mut connection = cluster.connect(0);
     let mut average = |request: &str| {

@@ -3,7 +3,8 @@
 use super::Subject;
 use crate::harness::resp::Connection;
 
-/// What was done before, a command, and the events it publishes, in order; of another database than 0 with its index.
+/// The setup commands, the command under test, and its events in order. Events outside database 0 include the
+/// database's index.
 type Row = (&'static str, &'static str, &'static str);
 
 const EVENTS: &[Row] = &[
@@ -258,7 +259,7 @@ const EVENTS: &[Row] = &[
 /// Every key of the table.
 const KEYS: &str = "DEL a b c d g h k l m s t x y z";
 
-/// The events up to a mark.
+/// Receives events until the marker arrives.
 fn heard(listener: &mut Connection, mark: &str) -> String {
     let mut events = Vec::new();
     loop {
@@ -277,10 +278,10 @@ fn heard(listener: &mut Connection, mark: &str) -> String {
 
 /// Each command publishes what it publishes in Redis 7, in the same order.
 #[test]
-fn every_command_publishes_redis_s_events() {
+fn every_command_publishes_the_same_events_as_redis() {
     let subject = Subject::start();
     let (mut writer, mut listener) = (subject.connect(2), subject.connect(2));
-    // All classes but that of expired keys, which comes when it likes.
+    // All classes except expired keys, whose timing is unpredictable.
     writer.done("CONFIG SET notify-keyspace-events Eg$lshzetdnm");
     listener.done("PSUBSCRIBE __keyevent@*");
     let mut wrong = Vec::new();
@@ -300,7 +301,7 @@ fn every_command_publishes_redis_s_events() {
     assert!(wrong.is_empty(), "{} of {} are wrong:\n{}", wrong.len(), EVENTS.len(), wrong.join("\n"));
 }
 
-/// The letters are taken and shown as by Redis 7.0, and both kinds of channels are served.
+/// The class letters are parsed and reported as in Redis 7.0, and events reach both kinds of channels.
 #[test]
 fn letters_and_channels() {
     let subject = Subject::start();

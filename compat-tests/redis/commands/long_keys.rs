@@ -3,7 +3,7 @@
 use crate::harness::cluster::Cluster;
 use crate::harness::resp::{Connection, Value};
 
-/// What every write of such a key is answered.
+/// The error for every write of such a key.
 const TOO_LONG: &str = "-ERR key is longer than 32768 bytes; nothing was changed; use a shorter key";
 
 /// Requests with the long key in place of `L` and another in place of `M`, and their replies. `short` holds `v`.
@@ -55,7 +55,7 @@ const ROWS: &[(&str, &str)] = &[
     ("GET short", "\"v\""),
 ];
 
-/// The words of a row, with long keys of so many bytes.
+/// The arguments of a row, with long keys of the given length.
 fn words(row: &str, bytes: usize) -> Vec<Vec<u8>> {
     let word = |word: &str| match word {
         "L" => vec![b'l'; bytes],
@@ -69,7 +69,7 @@ fn ask(connection: &mut Connection, row: &str, bytes: usize) -> String {
     connection.ask(&words(row, bytes)).to_string()
 }
 
-/// Whatever is done with a long key, at a home of it and at others, alone and in a transaction, is answered.
+/// Every command on an oversized key gets a reply, on home nodes and others, and inside and outside a transaction.
 #[test]
 fn keys_that_are_too_long_are_answered() {
     let cluster = Cluster::start(4, &[("storage-engine", "memory")]);
@@ -89,7 +89,7 @@ fn keys_that_are_too_long_are_answered() {
     assert!(!explained.is_error() && matches!(explained, Value::Array(_)), "{explained}");
 }
 
-/// The longest key there may be is as good as any.
+/// A key of the maximum length works like any other.
 #[test]
 fn the_longest_key_is_stored() {
     let cluster = Cluster::single(&[]);

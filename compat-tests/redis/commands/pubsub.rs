@@ -7,7 +7,7 @@ use crate::harness::resp::Connection;
 /// A request and its replies, in the text form of RESP2. RESP3's differ in that [`pushed`] ones are pushes.
 type Exchange = (&'static str, &'static [&'static str]);
 
-/// What both protocols answer.
+/// The exchanges that apply to both protocols.
 const BOTH: &[Exchange] = &[
     ("PUBLISH nobody hears", &[":0"]),
     ("SPUBLISH nobody hears", &[":0"]),
@@ -53,7 +53,7 @@ const BOTH: &[Exchange] = &[
     ("PUBSUB NUMSUB a", &["[\"a\", :0]"]),
 ];
 
-/// A subscriber of RESP2 may do nothing but listen.
+/// A RESP2 subscriber may not run ordinary commands.
 const RESP2: &[Exchange] = &[
     ("SSUBSCRIBE s", &["[\"ssubscribe\", \"s\", :1]"]),
     ("PING", &["[\"pong\", \"\"]"]),
@@ -85,7 +85,7 @@ const RESP2: &[Exchange] = &[
     ("QUIT", &["+OK"]),
 ];
 
-/// One of RESP3 may do everything.
+/// A RESP3 subscriber may run any command.
 const RESP3: &[Exchange] = &[
     ("SUBSCRIBE a", &["[\"subscribe\", \"a\", :1]"]),
     ("PING", &["+PONG"]),
@@ -134,9 +134,9 @@ fn subscriptions_answer_as_in_redis() {
     converse(&mut subject.connect(3), RESP3, true);
 }
 
-/// Messages by name, by pattern and of shard channels, to listeners of both protocols.
+/// Channel, pattern and shard messages, for subscribers of both protocols.
 #[test]
-fn messages_have_redis_s_forms() {
+fn messages_have_the_same_format_as_in_redis() {
     let subject = Subject::start();
     let mut publisher = subject.connect(2);
     for (protocol, form) in [(2, ""), (3, ">")] {

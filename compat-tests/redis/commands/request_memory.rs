@@ -28,7 +28,7 @@ fn start(nodes: usize) -> Option<Cluster> {
     Some(cluster)
 }
 
-/// The most memory that any of the nodes has had.
+/// The highest peak memory among the nodes.
 fn peak_bytes(cluster: &Cluster) -> usize {
     let of = |pid: u32| {
         let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("the node runs");
@@ -81,7 +81,7 @@ fn compressed_list() -> Vec<u8> {
     [payload, checksum.to_le_bytes().to_vec()].concat()
 }
 
-/// Small requests that multiply stored data, through a home node of the keys and through a node that is none.
+/// Small requests that multiply stored data, through a home node of the keys and through another node.
 #[test]
 fn a_request_beyond_the_limit_gets_oom_and_changes_nothing() {
     let Some(cluster) = start(2) else { return };
@@ -129,7 +129,7 @@ fn a_request_beyond_the_limit_gets_oom_and_changes_nothing() {
     wait_until_nothing_is_held(&cluster);
 }
 
-/// The limit is one on each request: a pipeline may need many times as much.
+/// The limit applies to each request, so a pipeline may need many times as much.
 #[test]
 fn a_pipeline_beyond_the_limit_is_answered_in_full() {
     let Some(cluster) = start(1) else { return };

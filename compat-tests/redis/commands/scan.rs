@@ -55,7 +55,7 @@ pub const LISTS: &[Row] = &[
     ("DBSIZE", ":0"),
 ];
 
-/// Requests that make no sense.
+/// Invalid requests.
 pub const ERRORS: &[Row] = &[
     ("SCAN x", "-ERR invalid cursor"),
     ("SCAN \" 0\"", "-ERR invalid cursor"),

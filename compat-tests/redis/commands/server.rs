@@ -11,7 +11,7 @@ fn ask3(cluster: &Cluster) -> Connection {
     connection
 }
 
-/// HELLO tells the protocol in a map (RESP3) or a flat array (RESP2), and the reply is in the new protocol already.
+/// HELLO reports the protocol in a map (RESP3) or a flat array (RESP2), and the reply is in the new protocol already.
 #[test]
 fn hello_switches_the_protocol() {
     let cluster = Cluster::single(&[]);
@@ -71,8 +71,8 @@ fn a_password_is_asked_for() {
     assert_eq!(cluster.connect(0).run("QUIT").to_string(), "+OK");
 }
 
-/// A node that does not find its cluster says so to everything that Redis refuses while it loads, on both ports, instead of
-/// letting clients wait; a connection from then is served once the cluster is found.
+/// A node that has not found its cluster returns LOADING on both ports wherever Redis would, instead of blocking. The
+/// same connections are served once it has joined.
 #[test]
 fn a_node_that_looks_for_its_cluster_says_loading() {
     let looking = "-LOADING Dynamis is looking for its cluster; nothing was changed; try again";
@@ -109,7 +109,6 @@ fn a_node_that_looks_for_its_cluster_says_loading() {
     assert!(early.done("INFO persistence").text().contains("loading:0\r\n"));
 }
 
-/// SHUTDOWN ends also a node that looks for its cluster.
 #[test]
 fn a_node_that_looks_for_its_cluster_can_be_shut_down() {
     let mut cluster = Cluster::prepared(2, &[], None);
@@ -128,7 +127,7 @@ fn quit_closes() {
     assert_eq!(connection.rest().unwrap(), b"+OK\r\n");
 }
 
-/// Each face tells its own port, as a Redis that listened there alone would.
+/// Each port reports its own number, as a Redis server on that port would.
 #[test]
 fn info_names_the_port_that_is_asked() {
     let cluster = Cluster::single(&[]);
@@ -184,7 +183,8 @@ fn info_has_what_tools_read() {
     assert!(!connection.done("INFO commandstats").text().contains("cmdstat_get:"));
 }
 
-/// CONFIG GET takes several globs and tells Redis's names and ours; CONFIG SET changes what may change, all or nothing.
+/// CONFIG GET accepts several globs, and returns the settings of both Redis and Dynamis. CONFIG SET changes mutable
+/// settings atomically.
 #[test]
 fn config_shows_and_changes_settings() {
     let cluster = Cluster::single(&[]);
@@ -208,9 +208,8 @@ fn config_shows_and_changes_settings() {
     assert_eq!(stars.field("n").text(), "3");
 }
 
-/// `io-threads` is no mere word: so many threads are there.
 #[test]
-fn as_many_threads_serve_as_are_asked_for() {
+fn io_threads_sets_the_number_of_serving_threads() {
     let cluster = Cluster::single(&[("io-threads", "100")]);
     let mut connection = cluster.connect(0);
     assert_eq!(connection.done("CONFIG GET io-threads").items()[1].text(), "100");
@@ -219,9 +218,9 @@ fn as_many_threads_serve_as_are_asked_for() {
     assert!(threads >= 100, "{threads}");
 }
 
-/// A changed setting takes effect: the limit of clients is told to the one too many, who is then closed.
+/// A new `maxclients` takes effect: a client beyond the limit gets an error and is disconnected.
 #[test]
-fn one_client_too_many_is_told_so() {
+fn a_client_beyond_maxclients_is_rejected() {
     let cluster = Cluster::single(&[]);
     let mut first = cluster.connect(0);
     first.done("CONFIG SET maxclients 2");
@@ -306,7 +305,7 @@ fn client_reply_silences() {
     }
 }
 
-/// CLUSTER tells slots, nodes and shards in the forms that cluster libraries read, the same on every node.
+/// CLUSTER reports slots, nodes and shards in the forms that cluster libraries read, the same on every node.
 #[test]
 fn cluster_commands_describe_three_nodes() {
     let cluster = Cluster::start(3, &[]);
@@ -375,7 +374,7 @@ fn every_slot_has_one_master(cluster: &Cluster, slots: &Value) {
     }
 }
 
-/// WAIT tells how many replicas acknowledged this connection's last write, beside the coordinator itself.
+/// WAIT returns how many replicas acknowledged this connection's last write, beside the coordinator itself.
 #[test]
 fn wait_counts_replicas() {
     let mut cluster = Cluster::start(3, &[]);

@@ -2,7 +2,7 @@
 
 use crate::harness::table::Row;
 
-/// Sorted sets, where no score is told.
+/// Sorted set commands whose replies contain no scores.
 pub const SORTED_SETS: &[Row] = &[
     ("ZADD z 1 a 2 b", ":2"),
     ("ZADD z 2 a 3 c", ":1"),
@@ -176,7 +176,7 @@ pub const SORTED_SETS: &[Row] = &[
     ("DEL s1 s2 s3 z", ":4"),
 ];
 
-/// Scores, which RESP2 tells as strings.
+/// Scores, which RESP2 returns as strings.
 pub const SCORES_RESP2: &[Row] = &[
     ("ZADD z 1 a 2.5 b -inf c 1e20 d", ":4"),
     ("ZSCORE z a", "\"1\""),

@@ -234,7 +234,7 @@ pub const CLIENT: &[Row] = &[
     ("CLIENT HELP", "[+CLIENT <subcommand> …"),
 ];
 
-/// Wrong numbers of words.
+/// Wrong numbers of arguments.
 pub const ARITY: &[Row] = &[
     ("GET", "-ERR wrong number of arguments for 'get' command"),
     ("GET a b", "-ERR wrong number of arguments for 'get' command"),
@@ -278,7 +278,7 @@ pub const ARITY: &[Row] = &[
     ("WAIT 1", "-ERR wrong number of arguments for 'wait' command"),
 ];
 
-/// What nobody knows.
+/// Unknown commands and subcommands.
 pub const UNKNOWN: &[Row] = &[
     ("NOSUCH", "-ERR unknown command 'NOSUCH', with args beginning with: "),
     ("NoSuch a b", "-ERR unknown command 'NoSuch', with args beginning with: 'a' 'b' "),

@@ -84,7 +84,7 @@ pub const MULTI: &[Row] = &[
     ("GET k", "\"v\""),
 ];
 
-/// What may not wait in a transaction, on a node that is alone.
+/// Commands that may not block inside a transaction, on a single node.
 pub const WAIT: &[Row] = &[
     ("MULTI", "+OK"),
     ("SSUBSCRIBE a", "+QUEUED"),
@@ -97,7 +97,7 @@ pub const WAIT: &[Row] = &[
     ("EXEC", "[:0, :0, -ERR value is not an integer or out of range, -ERR timeout is negative]"),
 ];
 
-/// A command that is refused while others are queued spoils the transaction.
+/// A command that is refused while others are queued aborts the transaction.
 pub const SPOILT: &[Row] = &[
     ("SET k v", "+OK"),
     ("MULTI", "+OK"),
@@ -178,7 +178,7 @@ pub const WATCH: &[Row] = &[
     ("INCR k", "+QUEUED"),
     ("SET k 1", "+QUEUED"),
     ("EXEC", "[:3, :2, :31, +OK]"),
-    // What changes nothing touches nothing.
+    // A command that changes nothing does not trigger WATCH.
     ("WATCH k none", "+OK"),
     ("GET k", "\"1\""),
     ("SET k 2 NX", "nil"),
@@ -235,7 +235,7 @@ pub const WATCH: &[Row] = &[
     ("SELECT 0", "+QUEUED"),
     ("SET k 2", "+QUEUED"),
     ("EXEC", "[+OK, +OK]"),
-    // Flushing touches what was there.
+    // A flush triggers WATCH only for keys that existed.
     ("WATCH k", "+OK"),
     ("FLUSHDB", "+OK"),
     ("MULTI", "+OK"),
@@ -251,7 +251,7 @@ pub const WATCH: &[Row] = &[
     ("EXEC", "nil"),
 ];
 
-/// Subcommands of CLIENT that hold clients up or let them go, and those about tracking.
+/// Subcommands of CLIENT that pause or release clients, and those about tracking.
 pub const CLIENT: &[Row] = &[
     ("CLIENT PAUSE", "-ERR wrong number of arguments for 'client|pause' command"),
     ("CLIENT PAUSE x", "-ERR timeout is not an integer or out of range"),

@@ -165,9 +165,9 @@ fn debug_is_refused_by_default() {
     check(&mut cluster.connect(0), &[("DEBUG SLEEP 0", "+OK")]);
 }
 
-/// What cluster clients say before they ask a replica, and what has no meaning here.
+/// The commands that cluster clients send before they read a replica, and commands that have no meaning in Dynamis.
 #[test]
-fn manners_are_taken_and_reloading_is_refused() {
+fn readonly_and_asking_are_accepted_and_debug_reload_is_refused() {
     let cluster = Cluster::single(&[("enable-debug-command", "yes")]);
     check(
         &mut cluster.connect(0),
@@ -186,7 +186,7 @@ fn manners_are_taken_and_reloading_is_refused() {
     assert!(picture.contains("Redis ver. ") && picture.contains("Dynamis ver. ") && picture.contains('a'), "{picture}");
 }
 
-/// A save in the background ends, is the last save then, and has forced everything to the disk.
+/// BGSAVE completes, updates LASTSAVE, and fsyncs all data.
 #[test]
 fn a_background_save_is_the_last_save() {
     let cluster = Cluster::single(&[("appendfsync", "no")]);
@@ -219,9 +219,9 @@ fn shutdown_stops_the_node_and_keeps_everything() {
     }
 }
 
-/// DEBUG SLEEP holds its own connection and no other.
+/// DEBUG SLEEP blocks its own connection and no other.
 #[test]
-fn debug_sleep_holds_one_connection() {
+fn debug_sleep_blocks_only_its_connection() {
     let cluster = Cluster::single(&[("enable-debug-command", "yes")]);
     let mut sleeper = cluster.connect(0);
     // This outlasts the other client's timeout, so that client gets a reply only if the node keeps serving.
@@ -232,7 +232,7 @@ fn debug_sleep_holds_one_connection() {
     assert!(begun.elapsed().as_millis() >= 690);
 }
 
-/// What a key takes grows with its value, and MEMORY STATS is a map of numbers.
+/// A key's memory usage grows with its value, and MEMORY STATS is a map of numbers.
 #[test]
 fn memory_is_measured() {
     let cluster = Cluster::single(&[]);

@@ -74,16 +74,16 @@ const ROWS: &[Row] = &[
     ("LATENCY HELP x", "-ERR wrong number of arguments for 'latency|help' command"),
 ];
 
-/// Words, errors and empty answers.
+/// Arguments, errors and empty replies.
 #[test]
-fn watching_commands_answer_as_in_redis() {
+fn monitoring_commands_reply_as_in_redis() {
     let subject = Subject::start();
     for protocol in [2, 3] {
         check(&mut subject.connect(protocol), ROWS);
     }
 }
 
-/// The slow log keeps what took long enough, shortened and without secrets, newest first.
+/// The slow log keeps the commands above its threshold, shortened and without secrets, newest first.
 #[test]
 fn the_slow_log_keeps_what_redis_keeps() {
     let subject = Subject::start();
@@ -169,7 +169,7 @@ fn shown(monitor: &mut Connection) -> String {
     format!("{database} {words}")
 }
 
-/// A monitor sees what other clients run, and not what is secret or for operators.
+/// A monitor sees the commands of other clients, except for secrets and administrative commands.
 #[test]
 fn a_monitor_sees_what_runs() {
     let subject = Subject::start();

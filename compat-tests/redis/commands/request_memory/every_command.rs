@@ -8,11 +8,12 @@ use std::collections::BTreeSet;
 /// How often an argument is repeated, and a request in a transaction.
 const TIMES: usize = 500;
 
-/// Commands that would end the test's connection, change what it means, or block it. Those with the flag `admin` are left out, too.
+/// Commands that would end the test's connection, change its state, or block it. Those with the flag `admin` are left
+/// out, too.
 const LEFT_OUT: &str = "quit reset hello select multi exec discard watch wait waitaof subscribe psubscribe ssubscribe unsubscribe \
     punsubscribe sunsubscribe client|reply client|tracking flushall flushdb swapdb dyn.quorum dyn.stable";
 
-/// What stands for every number in a request.
+/// The values that are substituted for each number in a request.
 const NUMBERS: [&str; 3] = ["-1", "500000000", "-900000"];
 
 /// The value of an entry of a map in RESP2.
