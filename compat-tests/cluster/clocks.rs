@@ -13,16 +13,16 @@ use std::time::{Duration, Instant};
 
 const HOUR_S: i64 = 3600;
 const HOUR_MS: i64 = 1000 * HOUR_S;
-/// `max-clock-drift-ms`, as is the default.
+/// The default of `max-clock-drift-ms`.
 const DRIFT_MS: i64 = 500;
-/// What reading a clock over a busy network may be wrong by, and the seconds that a slow machine takes between two readings.
+/// The tolerance for reading a clock over a busy network, and for the time between two readings on a slow machine.
 const SLACK_MS: i64 = 2_000;
 
 const FAST: usize = 0;
 const RIGHT: usize = 1;
 const SLOW: usize = 2;
 
-/// Three nodes, one an hour ahead, one an hour behind, that know it.
+/// Starts three nodes, one an hour ahead and one an hour behind, and waits until they have corrected their time.
 fn three(mut cluster: Cluster) -> Cluster {
     for (at, ahead_s) in [(FAST, HOUR_S), (RIGHT, 0), (SLOW, -HOUR_S)] {
         cluster.nodes[at].set_clock(ahead_s);
@@ -38,7 +38,7 @@ fn three_here(settings: &[(&str, &str)]) -> Cluster {
     three(Cluster::prepared(3, settings, None))
 }
 
-/// Waits until a node goes by a time that is not wrong by more than the bound, though its clock is wrong by so much.
+/// Waits until a node whose clock is `ahead_s` seconds ahead has corrected its time to within the bound.
 fn wait_until_ahead(cluster: &Cluster, at: usize, ahead_s: i64) {
     wait::until(&format!("node {at}, {ahead_s} s ahead, goes by the others' clocks"), 20, || {
         let wrong_by_ms = 1000 * ahead_s + info::number(cluster, at, "clock_correction_ms");
@@ -50,7 +50,7 @@ fn id(cluster: &Cluster, at: usize) -> String {
     cluster.connect(at).done("CLUSTER MYID").text()
 }
 
-/// The members that a node's INFO calls wrong: id, and milliseconds ahead.
+/// The nodes whose clocks a node's INFO reports as wrong, each with its offset in milliseconds.
 fn named(cluster: &Cluster, at: usize) -> Vec<(String, i64)> {
     let lines = (0..3).map_while(|number| info::text(cluster, at, &format!("clock_drift_node{number}")));
     let parts = lines.map(|line| {
@@ -61,9 +61,9 @@ fn named(cluster: &Cluster, at: usize) -> Vec<(String, i64)> {
     parts.collect()
 }
 
-/// INFO and log of every other node say which node's clock is wrong, and by how much; its own log says so, too.
+/// Every other node reports a wrong clock and its offset in INFO and in its log. The affected node logs it too.
 #[test]
-fn a_wrong_clock_is_named() {
+fn a_wrong_clock_is_reported() {
     let cluster = three_here(&[]);
     let about = |ahead_ms: i64, wanted_ms: i64| (ahead_ms - wanted_ms).abs() <= SLACK_MS;
     for (wrong, ahead_ms) in [(FAST, HOUR_MS), (SLOW, -HOUR_MS)] {
@@ -87,9 +87,9 @@ fn a_wrong_clock_is_named() {
     assert!(!cluster.nodes[RIGHT].log().contains("own clock"));
 }
 
-/// Two alone cannot know which is wrong, but each says that the other differs.
+/// Two nodes cannot know which clock is wrong, but each reports that the other's differs.
 #[test]
-fn two_that_differ_name_each_other() {
+fn two_nodes_with_different_clocks_report_each_other() {
     let mut cluster = Cluster::prepared(2, &[], None);
     cluster.nodes[0].set_clock(HOUR_S);
     cluster.start_all();
@@ -102,16 +102,17 @@ fn two_that_differ_name_each_other() {
     }
     // DYN.SET takes its timestamp from the client's node, whichever node is the key's first home.
     cluster.connect(0).done("DYN.SET k fast");
-    // It has to stamp an hour ahead of its own clock, and has not persisted its lease so far when it is asked first.
+    // The other node needs a timestamp an hour ahead of its own clock, and its saved lease does not reach that far at
+    // first.
     wait::until("the other overwrites it", 5, || !cluster.connect(1).run("SET k later").is_error());
-    assert_eq!(cluster.connect(0).run("GET k").text(), "later", "who has seen the other's write still wins");
+    assert_eq!(cluster.connect(0).run("GET k").text(), "later", "a write that has seen the other one still wins");
     let log = cluster.nodes[1].log();
     let tag = &id(&cluster, 0)[..16];
     assert!(log.contains("a write's timestamp is further ahead") && log.contains(tag), "{log}");
 }
 
-/// Every write overwrites the one before it, through whichever node, whatever that node's clock says: with siblings, none
-/// are made, and with `newest` none is lost.
+/// Each write replaces the previous one, whichever node and clock it uses. No siblings arise, and `newest` loses no
+/// write.
 #[test]
 fn later_writes_win_whatever_the_clocks() {
     let cluster = three_here(&[]);
@@ -135,8 +136,8 @@ fn later_writes_win_whatever_the_clocks() {
     }
 }
 
-/// An expiry set through any node means the same on all of them: a value with a minute to live is there, everywhere, and one
-/// with three seconds is gone everywhere after three seconds, give or take the bound.
+/// An expiry has the same effect on all nodes. A value with a TTL of a minute is visible everywhere, and one with three
+/// seconds disappears after that time, within the drift bound.
 #[test]
 fn expiries_mean_the_same_everywhere() {
     let cluster = three_here(&[]);
@@ -161,8 +162,8 @@ fn expiries_mean_the_same_everywhere() {
     }
 }
 
-/// Writes that have not seen each other, made on both sides of a cut: the later one is shown, and with `newest` it alone is
-/// kept, whichever node's clock is fast. (They lie the bound apart; nearer ones may go either way.)
+/// Of two concurrent writes across a partition, the later one is returned, and `newest` keeps only that one, whichever
+/// clock is fast. The writes are further apart than the drift bound; closer ones may go either way.
 #[test]
 fn a_fast_clock_wins_no_tie_by_more_than_the_bound() {
     let Some(cluster) = Cluster::prepared_apart(3, &[("r", "1"), ("w", "1")]) else { return };
@@ -201,10 +202,10 @@ fn a_fast_clock_wins_no_tie_by_more_than_the_bound() {
     }
 }
 
-/// The fast node is killed and started again with a right clock: it stamps no dot twice, takes writes at once, overwrites
-/// what it wrote before, and is named no more.
+/// The fast node is killed and restarted with a correct clock. It reuses no dot, accepts writes immediately, overwrites
+/// its earlier values, and is no longer reported.
 #[test]
-fn a_fast_node_whose_clock_is_put_right_goes_on() {
+fn a_fast_node_keeps_working_after_its_clock_is_corrected() {
     let mut cluster = three_here(&[]);
     let fast = id(&cluster, FAST);
     for at in 0..20 {
@@ -230,8 +231,8 @@ fn a_fast_node_whose_clock_is_put_right_goes_on() {
     }
 }
 
-/// A clock that is set an hour ahead, then an hour behind, while the node serves: no write is refused or lost, later ones
-/// win, expiries hold; put right, it is named no more.
+/// A running node's clock jumps an hour ahead and then an hour behind. No write is refused or lost, later writes win,
+/// and expiries stay correct. The clock is no longer reported once it is corrected.
 #[test]
 fn a_clock_that_jumps_while_the_node_runs_loses_nothing() {
     let mut cluster = Cluster::prepared(3, &[], None);
@@ -263,10 +264,10 @@ fn a_clock_that_jumps_while_the_node_runs_loses_nothing() {
     assert!((500..=600).contains(&left), "{left} s");
 }
 
-/// A clean stop leaves nothing to be careful about: however soon and often a node is started again, it stamps by the time
-/// that all go by.
+/// After a clean stop, a node needs no safety margin. However quickly and often it restarts, its timestamps follow the
+/// cluster's time.
 #[test]
-fn a_node_that_was_stopped_and_started_stamps_by_everybody_s_time() {
+fn clean_restarts_do_not_push_timestamps_ahead() {
     let mut cluster = Cluster::start(3, &[]);
     for round in 0..3 {
         assert_eq!(cluster.nodes[0].sigterm().code(), Some(0));
@@ -279,10 +280,10 @@ fn a_node_that_was_stopped_and_started_stamps_by_everybody_s_time() {
     assert!(ahead_ms < SLACK_MS, "{ahead_ms} ms");
 }
 
-/// After kill -9 nobody knows how far a node had stamped, so it stamps some seconds ahead, and again some after the next: who
-/// overwrites that elsewhere waits for its own clock to be stored as far, and is not refused; a pipeline keeps its order.
+/// After kill -9, a node does not know its last timestamp, so it jumps a few seconds ahead each time. A node that
+/// overwrites such a value waits for its own clock lease instead of failing, and a pipeline keeps its order.
 #[test]
-fn what_a_node_that_was_killed_stamps_ahead_is_overwritten_everywhere() {
+fn any_node_can_overwrite_the_future_timestamps_of_a_killed_node() {
     const KEYS: usize = 100;
     let mut cluster = Cluster::start(3, &[]);
     for _ in 0..3 {

@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 use std::time::Duration;
 
-/// All that is added in the great count.
+/// The total number of increments in the main test.
 const SENT: usize = 30_000;
 const CLIENTS: usize = 6;
 /// The longest pipeline of one client.
@@ -21,10 +21,10 @@ const BURST: usize = 32;
 const COUNTER: &str = "hits";
 /// How long a client waits for a reply before it goes to another node.
 const PATIENCE: Duration = Duration::from_secs(3);
-/// How long it waits before it asks again for what was refused.
+/// How long a client waits before it retries a refused increment.
 const PAUSE: Duration = Duration::from_millis(5);
 
-/// Somebody who adds one, and again, until so many were sent.
+/// A client that repeatedly increments the counter by one.
 struct Client<'a> {
     nodes: &'a [SocketAddr],
     at: usize,
@@ -35,7 +35,7 @@ struct Client<'a> {
 }
 
 impl Client<'_> {
-    /// Adds so many times one; how many were acknowledged.
+    /// Sends `times` increments, and returns how many were acknowledged.
     fn count(mut self, times: usize) -> usize {
         let (mut sent, mut acknowledged) = (0, 0);
         while sent < times {
@@ -53,7 +53,7 @@ impl Client<'_> {
         acknowledged
     }
 
-    /// How many of a pipeline were acknowledged, and how many may have counted.
+    /// Sends one pipeline. Returns the numbers of acknowledged and of uncertain increments.
     fn burst(&mut self, burst: usize) -> (usize, usize) {
         let Some(connection) = self.connected() else { return (0, 0) };
         if connection.write(&request(&["INCR", COUNTER]).repeat(burst)).is_err() {
@@ -85,13 +85,13 @@ impl Client<'_> {
     }
 }
 
-/// What a node's own disk says of the counter: every value that it would show.
+/// The values of the counter in a node's own copy.
 fn held(cluster: &Cluster, at: usize) -> Vec<String> {
     let reply = cluster.connect(at).done(&format!("DYN.GET {COUNTER} LOCAL"));
     reply.items()[1].items().iter().map(Value::text).collect()
 }
 
-/// Waits until every node's own disk says the same, and gives the number.
+/// Waits until all nodes' copies agree, and returns the counter's value.
 fn settled(cluster: &Cluster) -> usize {
     let all = || (0..cluster.nodes.len()).map(|at| held(cluster, at)).collect::<Vec<_>>();
     wait::until("all nodes hold the same", 60, || all().windows(2).all(|pair| pair[0] == pair[1]));
@@ -102,7 +102,7 @@ fn settled(cluster: &Cluster) -> usize {
 
 /// KeyDB kept 17,163 of 30,000.
 #[test]
-fn thirty_thousand_counted_at_three_nodes_under_partition_and_kill() {
+fn thirty_thousand_increments_survive_partitions_and_kills() {
     let Some(mut cluster) = Cluster::start_apart(3, &[("request-timeout-ms", "500")]) else { return };
     let nodes: Vec<SocketAddr> = cluster.nodes.iter().map(|node| node.address).collect();
     let sent = AtomicUsize::new(0);
@@ -131,7 +131,8 @@ fn thirty_thousand_counted_at_three_nodes_under_partition_and_kill() {
     }
 }
 
-/// One node after the other is cut off, killed, cut off and killed, or hears nothing, while clients go on.
+/// Subjects the nodes in turn to a partition, a kill, both together and a one-way partition, while the clients
+/// continue.
 fn fail_in_turn(cluster: &mut Cluster, reached: impl Fn(usize)) {
     let cut = |cluster: &Cluster, node: usize, those: &[usize]| network(cluster).cut(&[node], those);
     let heal = |cluster: &Cluster, node: usize, those: &[usize]| network(cluster).heal(&[node], those);
@@ -163,9 +164,10 @@ fn network(cluster: &Cluster) -> &crate::harness::network::Network {
     cluster.network.as_ref().expect("the nodes can be cut apart")
 }
 
-/// Both sides of a cut begin the same counter, and go on with it: all of it counts, and it is one value.
+/// Both sides of a partition create and increment the same counter. The result is one value that includes every
+/// increment.
 #[test]
-fn counters_begun_on_both_sides_of_a_cut_add_up() {
+fn counters_created_on_both_sides_of_a_partition_add_up() {
     let Some(cluster) = Cluster::start_apart(5, &[]) else { return };
     // By default, the side without a read quorum of home nodes refuses to start from zero.
     cluster.set_policy(0, 0, "BEST-EFFORT yes");
@@ -190,9 +192,9 @@ fn counters_begun_on_both_sides_of_a_cut_add_up() {
     assert_eq!(cluster.connect(4).done(&format!("INCR {COUNTER}")).integer(), 1, "a delete takes all of it");
 }
 
-/// Through nodes that are no home: replies, WAIT, and a pipeline that adds to one key and to others.
+/// Checks the replies, WAIT and a pipeline over several keys, through nodes that are not home nodes.
 #[test]
-fn forwarded_counts_are_counted_once_and_waited_for() {
+fn forwarded_increments_count_once_and_work_with_wait() {
     let cluster = Cluster::start(5, &[("storage-engine", "memory")]);
     for at in 0..5 {
         let mut connection = cluster.connect(at);

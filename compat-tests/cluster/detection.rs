@@ -7,9 +7,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// The member whose links suffer.
+/// The node whose links fail.
 const LONELY: usize = 2;
-/// How long they suffer.
+/// How long the fault lasts.
 const SUFFERING: Duration = Duration::from_secs(10);
 
 /// What a client at one node saw: refused commands, and the longest time without an answered one.
@@ -41,7 +41,7 @@ fn client(cluster: &Cluster, at: usize, stop: &AtomicBool) -> Seen {
     seen
 }
 
-/// Clients at the two others work while `suffer` does what it does to the links; gives what each saw.
+/// Runs clients on the other two nodes while `suffer` disrupts the links, and returns what each client saw.
 fn during(cluster: &Cluster, suffer: impl FnOnce()) -> [Seen; 2] {
     let stop = AtomicBool::new(false);
     thread::scope(|scope| {
@@ -72,10 +72,10 @@ fn assert_calm(cluster: &Cluster, seen: &[Seen], falls_max: usize) {
     (0..3).for_each(|at| cluster.wait_until_reachable(at, &[0, 1, 2]));
 }
 
-/// What one node sends another arrives nowhere; everything else is well. Those two cannot use each other, but nobody declares
-/// anybody dead again and again, and clients of the two whole nodes notice next to nothing.
+/// One direction of one link drops everything. Those two nodes cannot use each other, but no node is repeatedly marked
+/// as down, and the clients of the two healthy nodes barely notice.
 #[test]
-fn a_link_cut_one_way_makes_nobody_thrash() {
+fn a_one_way_link_failure_keeps_the_detector_stable() {
     let _alone = alone();
     let Some(cluster) = Cluster::start_apart(3, &[]) else { return };
     let network = cluster.network.as_ref().expect("it was given one");
@@ -88,9 +88,9 @@ fn a_link_cut_one_way_makes_nobody_thrash() {
     assert_calm(&cluster, &seen, 6);
 }
 
-/// A member's links go and come each 300 ms, for ten seconds: shorter than anybody needs to be declared dead.
+/// A node's links go down and up every 300 ms for ten seconds. Each outage is shorter than the detection time.
 #[test]
-fn a_flapping_link_makes_nobody_thrash() {
+fn a_flapping_link_keeps_the_detector_stable() {
     let _alone = alone();
     let Some(cluster) = Cluster::start_apart(3, &[]) else { return };
     let network = cluster.network.as_ref().expect("it was given one");
@@ -114,9 +114,9 @@ fn a_flapping_link_makes_nobody_thrash() {
     assert_calm(&cluster, &seen, 10);
 }
 
-/// A node that falls silent is away within the time that INFO names, and that time follows the settings.
+/// A silent node is marked as down within the time that INFO reports, which depends on the settings.
 #[test]
-fn a_silent_member_is_away_within_the_time_that_info_names() {
+fn a_silent_node_is_detected_within_the_reported_time() {
     let _alone = alone();
     let Some(cluster) = Cluster::start_apart(3, &[("probe-period-ms", "200"), ("suspicion-timeout-ms", "500")]) else {
         return;
@@ -127,7 +127,7 @@ fn a_silent_member_is_away_within_the_time_that_info_names() {
     let begun = Instant::now();
     network.cut(&[LONELY], &[0, 1]);
     [0, 1].iter().for_each(|at| cluster.wait_until_reachable(*at, &[0, 1]));
-    // Some time for a busy machine to look.
+    // The margin allows for a busy machine.
     assert!(begun.elapsed() < bound + Duration::from_secs(1), "{:?}", begun.elapsed());
     network.heal(&[LONELY], &[0, 1]);
     (0..3).for_each(|at| cluster.wait_until_reachable(at, &[0, 1, 2]));

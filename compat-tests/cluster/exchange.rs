@@ -46,7 +46,7 @@ fn held(cluster: &Cluster, node: usize, database: u8, keys: usize) -> Vec<String
     found
 }
 
-/// Waits until every node's own disk holds the same, which is given back.
+/// Waits until all nodes' own copies agree, and returns them.
 fn wait_until_same(cluster: &Cluster, database: u8, keys: usize) -> Vec<String> {
     wait::found("every node's own disk holds the same", WHOLE_WITHIN_SECONDS, || {
         let first = held(cluster, 0, database, keys);
@@ -66,16 +66,16 @@ fn total(cluster: &Cluster, nodes: std::ops::Range<usize>, name: &str) -> u64 {
     nodes.map(|node| number(cluster, node, name)).sum()
 }
 
-/// Waits until every pair of nodes has compared itself twice more.
+/// Waits until every pair of nodes has completed two more exchanges.
 fn wait_for_exchanges(cluster: &Cluster) {
     let nodes = cluster.nodes.len();
     let enough = total(cluster, 0..nodes, "exchanges") + (2 * nodes * nodes) as u64;
     wait::until("the nodes have compared themselves", 60, || total(cluster, 0..nodes, "exchanges") >= enough);
 }
 
-/// Three nodes with the same keys, which have found nothing to repair any more; the interval is short.
+/// Starts three nodes with the same keys and a short exchange interval, and waits until nothing is left to repair.
 fn three(keys: usize) -> Cluster {
-    // No write fails for being slow where many tests run at once.
+    // The long timeout keeps writes from failing while many tests run at once.
     let cluster = Cluster::start(3, &[("exchange-interval-ms", "100"), ("request-timeout-ms", "10000")]);
     set(&mut cluster.connect(0), 0..keys, "old");
     wait_until_same(&cluster, 0, keys);
@@ -85,7 +85,7 @@ fn three(keys: usize) -> Cluster {
 
 /// §4.7: new, overwritten and deleted keys, siblings and another database, all missed by a node that was killed.
 #[test]
-fn a_returned_node_becomes_whole_without_any_read() {
+fn a_returned_node_is_repaired_without_any_read() {
     const KEYS: usize = 4000;
     let mut cluster = three(3000);
     cluster.nodes[2].kill9();
@@ -109,10 +109,11 @@ fn a_returned_node_becomes_whole_without_any_read() {
     assert!(nine.iter().all(|reply| reply.contains("nine")));
 }
 
-/// What a comparison costs where nothing differs: who holds what, and the sums of 256 partitions.
+/// The size of an exchange that finds no difference: the databases in use, and the sums of 256 partitions.
 const IDLE_BYTES: u64 = 7200;
 
-/// Repair costs what differs, not what is held; and where nothing differs nothing is repaired.
+/// The cost of repair depends on the difference rather than on the total data. Without a difference, nothing is
+/// repaired.
 #[test]
 fn repair_grows_with_the_difference() {
     const KEYS: usize = 5000;
@@ -123,7 +124,7 @@ fn repair_grows_with_the_difference() {
     for (changed, killed) in [(20, true), (400, true), (50, false)] {
         match killed {
             true => cluster.nodes[2].kill9(),
-            // What its copies add up to is then read from a file instead of from all its copies.
+            // After a clean stop, the node loads its Merkle sums from a file instead of recomputing them.
             false => assert_eq!(cluster.nodes[2].sigterm().code(), Some(0), "a clean stop ends with 0"),
         }
         cluster.wait_until_reachable(0, &[0, 1]);
@@ -135,7 +136,7 @@ fn repair_grows_with_the_difference() {
         cluster.nodes[2].restart();
         wait_until_same(&cluster, 0, KEYS);
         wait_for_exchanges(&cluster);
-        // The third counts anew since it was started again.
+        // The third node's counters were reset by its restart.
         let after = counted(&cluster, 0..3);
         let [repaired, bytes, exchanges] = [0, 1, 2].map(|at| after[at] - before[at]);
         let least = changed as u64;
@@ -147,9 +148,9 @@ fn repair_grows_with_the_difference() {
     }
 }
 
-/// A database's keys are compared between the homes by its own N, and what fallbacks hold is nobody's difference.
+/// Each database is compared between its own N home nodes. Copies on fallback nodes do not count as differences.
 #[test]
-fn databases_of_different_n_become_whole_on_their_homes() {
+fn databases_with_different_n_converge_on_their_home_nodes() {
     const KEYS: usize = 150;
     let mut cluster = Cluster::start(4, &[("exchange-interval-ms", "100")]);
     cluster.set_policy(0, 1, "N 2 R 1 W 1");
@@ -163,7 +164,7 @@ fn databases_of_different_n_become_whole_on_their_homes() {
     }
     cluster.nodes[3].restart();
     (0..4).for_each(|at| cluster.wait_until_reachable(at, &[0, 1, 2, 3]));
-    // A database with N=1 has nobody to compare with.
+    // A database with N=1 has no other replica to compare with.
     for database in [0, 1] {
         let homes: Vec<_> = (0..KEYS).map(|at| cluster.homes(0, database, &format!("key:{at}"))).collect();
         wait::until("every home's own disk holds the same", WHOLE_WITHIN_SECONDS, || {
@@ -182,9 +183,9 @@ fn databases_of_different_n_become_whole_on_their_homes() {
     assert_eq!(total(&cluster, 0..4, "keys_repaired"), settled, "where homes agree nothing is repaired");
 }
 
-/// Writes that are on their way look like differences, and are not: they cost next to nothing.
+/// Writes in transit look like differences, but should cause almost no repair.
 #[test]
-fn writes_on_their_way_are_hardly_ever_repaired() {
+fn writes_in_transit_are_rarely_repaired() {
     let cluster = three(100);
     let before = total(&cluster, 0..3, "keys_repaired");
     let exchanges = total(&cluster, 0..3, "exchanges");
@@ -204,9 +205,10 @@ fn writes_on_their_way_are_hardly_ever_repaired() {
     assert!(repaired < writes / 50, "{repaired} repaired of {writes}");
 }
 
-/// A node that lost its disk while it was away is filled up, serves, and then holds what the others hold.
+/// A node that lost its disk while it was down is rebuilt, serves requests, and ends up with the same data as the
+/// others.
 #[test]
-fn a_wiped_node_fills_up_and_serves() {
+fn a_wiped_node_is_rebuilt_and_serves() {
     const KEYS: usize = 2000;
     let mut cluster = three(KEYS);
     cluster.nodes[2].kill9();

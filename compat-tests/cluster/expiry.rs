@@ -7,9 +7,9 @@ use crate::harness::resp::Connection;
 use crate::harness::wait;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// How soon nodes that were cut apart agree again.
+/// The time within which the nodes must agree after a partition.
 const SOON_SECONDS: u64 = 15;
-/// How much later than it should a value may be found gone, in milliseconds: this is a busy machine.
+/// How late an expiry may be observed on a busy machine, in milliseconds.
 const LATE_MS: i64 = 1_000;
 const ALL: [usize; 3] = [0, 1, 2];
 
@@ -17,7 +17,7 @@ fn now_ms() -> i64 {
     SystemTime::now().duration_since(UNIX_EPOCH).expect("it is after 1970").as_millis() as i64
 }
 
-/// Lets the wall clock go on, so that what comes next is stamped later on any node.
+/// Waits for the wall clock to advance, so that the next write gets a later timestamp on any node.
 fn later() {
     let until = now_ms() + 20;
     wait::until("the clock goes on", 5, || now_ms() > until);
@@ -30,7 +30,7 @@ fn lone(cluster: &Cluster, at: usize) -> Connection {
     connection
 }
 
-/// What each node itself holds of a key: its values, and when the shown one expires (-1: never, -2: nothing is shown).
+/// Each node's own values of a key, and the expiry of the visible one (-1 for none, -2 if there is no value).
 fn held(cluster: &Cluster, key: &str) -> Vec<(Vec<String>, i64)> {
     let at_node = |at: usize| {
         let mut connection = lone(cluster, at);
@@ -50,8 +50,8 @@ fn wait_until_held(cluster: &Cluster, key: &str, value: &str, expires: impl Fn(i
     })
 }
 
-/// Three nodes, the last of them cut off; a key that all hold is changed on either side, one after the other; then they
-/// meet again. None where the system forbids cutting.
+/// Partitions the last of three nodes, changes each key on both sides in turn, and heals the partition. Returns `None`
+/// if the system does not allow partitions.
 fn changed_apart(keys: &[(&str, [&str; 2])]) -> Option<Cluster> {
     let cluster = Cluster::start_apart(3, &[])?;
     for (key, _) in keys {
@@ -70,14 +70,14 @@ fn changed_apart(keys: &[(&str, [&str; 2])]) -> Option<Cluster> {
     Some(cluster)
 }
 
-/// A value expires at one moment, the same on every node, also on one that got its copy later; none shows it after, none
-/// hides it before, by quorum or alone, and none counts it.
+/// A value expires at the same moment on every node, including one that received its copy late. Quorum and local reads
+/// return it until then, and afterwards it is neither returned nor counted.
 #[test]
 fn a_value_expires_at_the_same_moment_on_every_node() {
     let mut cluster = Cluster::start(3, &[]);
     cluster.nodes[2].kill9();
     (0..2).for_each(|at| cluster.wait_until_reachable(at, &[0, 1]));
-    // Time enough for the third to come back, and for it to be looked at there.
+    // This leaves time to restart the third node and check its copy.
     let at = now_ms() + 10_000;
     cluster.connect(0).done(&format!("SET k short PXAT {at}"));
     cluster.connect(1).done("SET stays here");
@@ -107,10 +107,10 @@ fn a_value_expires_at_the_same_moment_on_every_node() {
     }
 }
 
-/// Whichever of two words about one value came later holds on every node, a shorter life as well as a longer, and PERSIST
-/// as well as EXPIRE; and neither makes a second value.
+/// The later of two expiry changes wins on every node, whether it shortens, extends or removes the expiry. Neither
+/// creates a sibling.
 #[test]
-fn of_expire_and_persist_on_two_sides_of_a_cut_the_later_holds_everywhere() {
+fn the_later_expiry_change_across_a_partition_wins_everywhere() {
     let keys = [
         ("persisted", ["PEXPIREAT KEY 4100000000000", "PERSIST KEY"]),
         ("expiring", ["PERSIST KEY", "PEXPIREAT KEY 4100000000001"]),
@@ -126,10 +126,10 @@ fn of_expire_and_persist_on_two_sides_of_a_cut_the_later_holds_everywhere() {
     }
 }
 
-/// An expiry belongs to its value: a value written on the other side of a cut, before or after, takes the old one's place
-/// with its own expiry or none, and a delete takes both.
+/// An expiry belongs to its value. A value that is written on the other side of a partition, earlier or later, replaces
+/// the old one and keeps its own expiry. A delete removes both the value and its expiry.
 #[test]
-fn an_expiry_set_on_the_other_side_of_a_cut_does_not_concern_a_new_value() {
+fn an_expiry_set_across_a_partition_does_not_affect_a_new_value() {
     let keys = [
         ("expire-then-set", ["PEXPIREAT KEY 3900000000000", "SET KEY new"]),
         ("set-then-expire", ["SET KEY new", "PEXPIREAT KEY 3900000000000"]),

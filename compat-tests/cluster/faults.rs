@@ -26,11 +26,11 @@ const NODES: usize = 5;
 const WRITES_PER_FAULT: usize = 400;
 /// Pairs of faults in a run.
 const PAIRS: usize = 4;
-/// How soon after the last fault all homes must hold the same.
+/// The time within which all home nodes must agree after the last fault.
 const WHOLE_SECONDS: u64 = 60;
-/// What makes a run; another one is run by `compat-tests/soak-processes --seed`.
+/// The default seed. `compat-tests/soak-processes --seed` runs another.
 const SEED: u64 = 7;
-/// Where the soak script leaves its wishes.
+/// The environment variables that the soak script sets.
 const SOAK_MINUTES: &str = "DYNAMIS_SOAK_MINUTES";
 const SOAK_SEED: &str = "DYNAMIS_SOAK_SEED";
 
@@ -41,7 +41,7 @@ fn faults_in_turn_and_together_lose_nothing() {
     run(&mut cluster, SEED);
 }
 
-/// The same with ever new seeds on one cluster, for as long as the environment says.
+/// Repeats the faults with new seeds on one cluster, for the time that the environment sets.
 #[test]
 #[ignore = "it takes minutes, with new seeds each time: compat-tests/soak-processes"]
 fn soak() {
@@ -60,7 +60,7 @@ fn soak() {
     }
 }
 
-/// One run; gives how many keys and writes were accounted for.
+/// Runs one seed, and returns the numbers of keys and writes that were checked.
 fn run(cluster: &mut Cluster, seed: u64) -> (usize, usize) {
     println!("seed {seed}; again: compat-tests/soak-processes --seed {seed} --minutes 0");
     let mut random = Random::new(seed);
@@ -115,7 +115,7 @@ fn held(cluster: &Cluster, at: usize, keys: &[(&str, Vec<usize>)]) -> Vec<Option
         .collect()
 }
 
-/// Waits until all homes of every key hold the same, and nobody else holds anything.
+/// Waits until the home nodes of every key agree, and no other node has a copy.
 fn wait_until_whole(cluster: &Cluster, keys: &[(&str, Vec<usize>)]) {
     let begun = Instant::now();
     let deadline = begun + Duration::from_secs(WHOLE_SECONDS);
@@ -145,7 +145,7 @@ fn wait_until_whole(cluster: &Cluster, keys: &[(&str, Vec<usize>)]) {
     }
 }
 
-/// What is wrong with the copies of the first home, which are those of all.
+/// Checks the copies of each key's first home node, which equal those of the others, and returns the violations.
 fn complaints(cluster: &Cluster, histories: &Histories, keys: &[(&str, Vec<usize>)]) -> Vec<String> {
     let held: Vec<_> = (0..NODES).map(|at| held(cluster, at, keys)).collect();
     let wrong = keys.iter().enumerate().filter_map(|(number, (key, homes))| {

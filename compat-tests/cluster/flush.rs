@@ -7,9 +7,9 @@ use crate::harness::permits::alone;
 use crate::harness::wait;
 use std::time::{Duration, Instant};
 
-/// How soon bytes are swept away, and how soon a returned node knows what was flushed.
+/// The time within which flushed data must be purged, and a returning node must learn of a flush.
 const SOON_SECONDS: u64 = 15;
-/// A flush takes no longer, whoever hangs.
+/// The longest time that a flush may take, even if a node hangs.
 const FLUSH_MAX: Duration = Duration::from_secs(6);
 
 fn dbsize(node: &Node, database: u8) -> i64 {
@@ -24,7 +24,7 @@ fn local(node: &Node, key: &str) -> Vec<String> {
     reply.items()[1].items().iter().map(|value| value.text()).collect()
 }
 
-/// How many keys of a database lie in a node's records, those not swept yet included.
+/// The number of a database's keys in a node's store, including those that have not been purged yet.
 fn recorded(node: &Node, database: u8) -> usize {
     let keyspace = node.connect().done("INFO keyspace").text();
     let line = keyspace.lines().find_map(|line| line.strip_prefix(&format!("db{database}:keys=")).map(str::to_owned));
@@ -45,7 +45,7 @@ fn write(cluster: &Cluster, at: &[usize], prefix: &str, keys: usize) {
     }
 }
 
-/// Waits until every home of every key written by [`write`] holds it.
+/// Waits until every home node of every key written by [`write`] holds it.
 fn wait_until_whole(cluster: &Cluster, at: &[usize], prefix: &str, keys: usize) {
     for key in (0..keys).map(|key| format!("{prefix}:{key}")) {
         wait::until(&format!("{key} is on all nodes"), SOON_SECONDS, || {
@@ -62,10 +62,10 @@ fn none_of(cluster: &Cluster, at: &[usize], prefix: &str, keys: usize) {
     }
 }
 
-/// After FLUSHALL every node holds nothing and counts nothing, at once, siblings and expiring keys included; what is
-/// written from then on lives, through any node; and comparing copies brings nothing back.
+/// FLUSHALL immediately empties every node, including siblings and expiring keys. Later writes through any node
+/// survive, and anti-entropy resurrects nothing.
 #[test]
-fn flushall_empties_every_node_at_once_and_what_comes_after_lives() {
+fn flushall_empties_every_node_at_once_and_spares_later_writes() {
     let cluster = Cluster::start(3, &[("exchange-interval-ms", "200")]);
     write(&cluster, &[0, 1, 2], "old", 300);
     let mut connection = cluster.connect(1);
@@ -86,7 +86,7 @@ fn flushall_empties_every_node_at_once_and_what_comes_after_lives() {
         assert_eq!(dbsize(node, 0), 35);
         wait::until("only what lives is recorded", SOON_SECONDS, || recorded(node, 0) == 35 && recorded(node, 9) == 0);
     }
-    // Of each two nodes one begins.
+    // In each pair of nodes, only one starts the exchange.
     let exchanges = || cluster.nodes.iter().map(|node| info(node, "exchanges")).sum::<usize>();
     let before = exchanges();
     wait::until("copies were compared", SOON_SECONDS, || exchanges() > before + 6);
@@ -96,8 +96,8 @@ fn flushall_empties_every_node_at_once_and_what_comes_after_lives() {
     }
 }
 
-/// FLUSHDB empties the session's database and no other; with SYNC this node's bytes are gone when it answers. Expiries set
-/// on what was flushed do not concern what is written under the same key later.
+/// FLUSHDB empties only the selected database. With SYNC, this node has purged the data before it replies. The expiry
+/// of a flushed value does not affect a later write of its key.
 #[test]
 fn flushdb_empties_one_database() {
     let cluster = Cluster::start(3, &[]);
@@ -130,10 +130,10 @@ fn a_flush_among_other_commands_flushes_what_came_before_it() {
     }
 }
 
-/// A node that was killed during the flush and returns with everything on its disk shows none of it, from its first reply
-/// on; also one that is killed after the flush, before its bytes were swept away.
+/// A node that was down during the flush returns none of its old data, from its first reply on. Neither does a node
+/// that is killed after the flush but before its purge.
 #[test]
-fn a_node_that_was_dead_or_dies_brings_nothing_back() {
+fn a_node_killed_before_or_after_a_flush_resurrects_nothing() {
     let mut cluster = Cluster::start(3, &[]);
     write(&cluster, &[0, 1, 2], "old", 200);
     wait_until_whole(&cluster, &[0, 1, 2], "old", 200);
@@ -152,7 +152,7 @@ fn a_node_that_was_dead_or_dies_brings_nothing_back() {
         wait::until("the bytes are gone", SOON_SECONDS, || recorded(&cluster.nodes[at], 0) == 0);
         assert_eq!(dbsize(&cluster.nodes[at], 0), 0);
     }
-    // A clean stop and start finds nothing either, and what was seen of others still counts.
+    // A clean restart resurrects nothing either, and the node remembers which writes of other nodes it has seen.
     write(&cluster, &[2], "young", 20);
     wait_until_whole(&cluster, &[0, 1, 2], "young", 20);
     cluster.nodes[1].sigterm();
@@ -160,16 +160,20 @@ fn a_node_that_was_dead_or_dies_brings_nothing_back() {
     cluster.nodes[2].kill9();
     cluster.nodes[0].kill9();
     cluster.wait_until_reachable(1, &[1]);
-    assert_eq!(cluster.connect(1).run("FLUSHALL").to_string(), "+OK", "alone, it speaks for those it has seen");
+    assert_eq!(
+        cluster.connect(1).run("FLUSHALL").to_string(),
+        "+OK",
+        "a lone node flushes the other nodes' writes that it has seen"
+    );
     cluster.nodes[0].restart();
     cluster.nodes[2].restart();
     none_of(&cluster, &[0, 1, 2], "young", 20);
 }
 
-/// A node that is cut off during the flush: what others have of its writes is dead, on it, too, when it is back; what it
-/// took alone lives and reaches everyone. Written over again it lives as well.
+/// A node is partitioned during the flush. Its writes that had reached other nodes are flushed, also from its own copy
+/// after the heal. Writes that only it had, including overwrites, survive and reach all nodes.
 #[test]
-fn what_only_a_cut_off_node_has_survives_and_nothing_else() {
+fn only_unreplicated_writes_of_a_partitioned_node_survive_a_flush() {
     let Some(cluster) = Cluster::start_apart(3, &[("r", "1"), ("w", "1")]) else { return };
     write(&cluster, &[2], "shared", 50);
     wait_until_whole(&cluster, &[0, 1, 2], "shared", 50);
@@ -197,9 +201,9 @@ fn what_only_a_cut_off_node_has_survives_and_nothing_else() {
     }
 }
 
-/// Copies kept for a home that was away, on a node that is away itself when the flush comes: they are delivered dead.
+/// A fallback node with hints is down during the flush. The copies that it delivers later must stay flushed.
 #[test]
-fn hints_of_what_was_flushed_bring_nothing_back() {
+fn hints_do_not_resurrect_flushed_keys() {
     let mut cluster = Cluster::start(4, &[]);
     cluster.nodes[3].kill9();
     (0..3).for_each(|at| cluster.wait_until_reachable(at, &[0, 1, 2]));
@@ -222,9 +226,9 @@ fn hints_of_what_was_flushed_bring_nothing_back() {
     all.iter().for_each(|at| assert_eq!(dbsize(&cluster.nodes[*at], 0), 0));
 }
 
-/// A node that hangs does not hold up a flush for long: it counts as away, and knows as soon as it goes on.
+/// A hanging node delays a flush only briefly. It is treated as down, and learns of the flush when it resumes.
 #[test]
-fn a_node_that_hangs_learns_of_the_flush_when_it_goes_on() {
+fn a_hanging_node_learns_of_the_flush_when_it_resumes() {
     let _alone = alone();
     let cluster = Cluster::start(3, &[]);
     write(&cluster, &[0, 1, 2], "old", 100);
@@ -234,19 +238,19 @@ fn a_node_that_hangs_learns_of_the_flush_when_it_goes_on() {
     let flushed = cluster.connect(0).run("FLUSHALL");
     assert!(begun.elapsed() < FLUSH_MAX, "{:?}", begun.elapsed());
     assert_eq!(flushed.to_string(), "+OK");
-    // Before, it may ask the one that hangs to count.
+    // Until the failure is detected, DBSIZE may ask the hanging node.
     (0..2).for_each(|at| cluster.wait_until_reachable(at, &[0, 1]));
     assert_eq!((dbsize(&cluster.nodes[0], 0), dbsize(&cluster.nodes[1], 0)), (0, 0));
     cluster.nodes[2].thaw();
-    // Through the others it is not seen for a moment, whatever it still believes.
+    // Reads through the other nodes never return the flushed keys, even while the resumed node still has them.
     (0..100).for_each(|key| assert_eq!(cluster.connect(0).run(&format!("GET old:{key}")).to_string(), "nil"));
     wait::until("it knows", SOON_SECONDS, || local(&cluster.nodes[2], "old:0").is_empty());
     none_of(&cluster, &[0, 1, 2], "old", 100);
     wait::until("it counts nothing", SOON_SECONDS, || dbsize(&cluster.nodes[2], 0) == 0);
 }
 
-/// A node that can be reached and cannot save the flush: the error says that it is done here and will spread, and it does.
-/// Meanwhile what it answers to others is read without what was flushed.
+/// If a reachable node cannot save the flush, the error says that it was applied here and will spread, which it does.
+/// Meanwhile, other nodes drop flushed values from that node's responses.
 #[test]
 fn a_node_that_cannot_save_the_flush_is_named() {
     let cluster = Cluster::start(3, &[("exchange-interval-ms", "600000")]);
@@ -254,7 +258,7 @@ fn a_node_that_cannot_save_the_flush_is_named() {
     cluster.set_policy(0, 6, "N 2 R 2 W 1");
     let shared =
         (0..).map(|at| format!("shared:{at}")).find(|key| cluster.homes(0, 6, key) == [2, 0]).expect("some key");
-    // Written while it had one home, so that the other has no copy which has seen this one.
+    // The key is written with N = 1, so that the second home node has no copy that covers this write.
     cluster.set_policy(0, 6, "N 1 R 1 W 1");
     let mut sixth = cluster.connect(0);
     sixth.done("SELECT 6");
@@ -287,10 +291,10 @@ fn a_node_that_cannot_save_the_flush_is_named() {
     assert_eq!(cluster.connect(2).run("FLUSHALL").to_string(), "+OK");
 }
 
-/// Two at once, on different nodes, while others write: both answer OK, all nodes agree, and what was written after both
-/// is there.
+/// Flushes run concurrently on different nodes while clients write. Each returns OK, all nodes agree, and later writes
+/// survive.
 #[test]
-fn flushes_at_once_and_among_writes_leave_every_node_alike() {
+fn concurrent_flushes_and_writes_converge() {
     let cluster = Cluster::start(3, &[("exchange-interval-ms", "200")]);
     write(&cluster, &[0, 1, 2], "old", 50);
     std::thread::scope(|scope| {

@@ -4,14 +4,14 @@
 use crate::harness::cluster::Cluster;
 use crate::harness::wait;
 
-/// Keys written while a home is away.
+/// The number of keys that are written while a home node is down.
 const KEYS: usize = 300;
-/// The node that goes away.
+/// The node that is killed.
 const AWAY: usize = 4;
-/// How soon a returned home must have what it missed.
+/// The time within which a returning home node must receive the writes that it missed.
 const DELIVERED_SECONDS: u64 = 15;
 
-/// A key and its homes.
+/// A key and its home nodes.
 type Homed = (String, Vec<usize>);
 
 /// Five nodes, N=3; one is killed, and keys are written through the others.
@@ -32,7 +32,7 @@ fn written_without_one(settings: &[(&str, &str)]) -> (Cluster, Vec<Homed>) {
     (cluster, keys)
 }
 
-/// Sets every key, through one node after the other; gives the errors.
+/// Sets every key, using the nodes in rotation, and returns the errors.
 fn write(cluster: &Cluster, keys: &[Homed], value: &str) -> Vec<String> {
     let mut connections: Vec<_> = (0..AWAY).map(|at| cluster.connect(at)).collect();
     let replies =
@@ -57,7 +57,7 @@ fn local(cluster: &Cluster, at: usize, key: &str) -> Option<Vec<String>> {
     known.then(|| reply.items()[1].items().iter().map(|value| value.text()).collect())
 }
 
-/// Every home holds every key, and nobody else holds anything.
+/// Asserts that each key is on all its home nodes and on no other node.
 fn assert_at_home(cluster: &Cluster, keys: &[Homed], value: &str) {
     let mut wrong = Vec::new();
     for (key, homes) in keys {
@@ -80,14 +80,14 @@ fn assert_at_home(cluster: &Cluster, keys: &[Homed], value: &str) {
     }
 }
 
-/// A home is killed, written without, and started again: within seconds it has every key it is home of on its own disk, no
-/// hint is pending anywhere, and whoever stood in holds nothing any more.
+/// A home node is killed, misses some writes, and restarts. Within seconds it has all its keys, no hint is pending, and
+/// the fallback nodes have deleted their copies.
 #[test]
-fn a_returned_home_gets_what_it_missed_and_fallbacks_let_go() {
+fn a_returned_home_node_gets_its_writes_and_fallback_nodes_delete_them() {
     let (mut cluster, keys) = written_without_one(&[]);
     let missed = keys.iter().filter(|(_, homes)| homes.contains(&AWAY)).count();
-    // More, when a living node was so slow that it was stood in for, too. The last copy may still be on its way: the client
-    // was answered by two others.
+    // There may be more hints if a running node was slow. The last copy may still be in transit, because two others
+    // were enough for the reply.
     wait::until("there is a hint for each key that the dead node is home of", DELIVERED_SECONDS, || {
         pending(&cluster, &[0, 1, 2, 3]).iter().sum::<usize>() >= missed
     });
@@ -110,8 +110,7 @@ fn a_returned_home_gets_what_it_missed_and_fallbacks_let_go() {
     assert!(given_back >= missed, "{given_back} of {missed} were let go of by nodes that are no homes");
 }
 
-/// The same, but whoever keeps copies for the dead home is killed, too, before it can deliver: started again, it knows how
-/// many hints it has, and delivers them.
+/// The fallback node is also killed before it can deliver. After its restart, it counts its hints and delivers them.
 #[test]
 fn hints_survive_the_death_of_their_holder() {
     let (mut cluster, keys) = written_without_one(&[]);
@@ -128,10 +127,11 @@ fn hints_survive_the_death_of_their_holder() {
     assert_at_home(&cluster, &keys, "v");
 }
 
-/// Keys are overwritten while their older versions are being handed back: the newest is on every home's disk in the end,
-/// no fallback keeps anything, and no write is refused. (While the home starts, a write forwarded to it may be in doubt.)
+/// Keys are overwritten during the handoff of their older versions. No write is refused, every home node ends up with
+/// the newest version, and no fallback node keeps a copy. A write that is forwarded to the starting node may be in
+/// doubt.
 #[test]
-fn writes_go_on_while_copies_are_handed_back() {
+fn writes_continue_during_handoff() {
     let (mut cluster, keys) = written_without_one(&[]);
     cluster.nodes[AWAY].start();
     for turn in 0..8 {
@@ -144,10 +144,10 @@ fn writes_go_on_while_copies_are_handed_back() {
     assert_at_home(&cluster, &keys, "last");
 }
 
-/// What a fallback coordinated for homes that are all away, deletes included, reaches them, and the next write it makes of
-/// such a key carries a name of its own: the one before is not mistaken for seen.
+/// Writes and deletes that a fallback node has coordinated reach the home nodes. Its next write of such a key uses a
+/// new actor, so that it does not appear to have seen the earlier one.
 #[test]
-fn a_fallback_that_gave_a_key_back_writes_it_under_a_new_name() {
+fn a_fallback_node_uses_a_new_actor_after_handing_a_key_back() {
     let mut cluster = Cluster::start(4, &[]);
     cluster.set_policy(0, 0, "N 1 R 1 W 1");
     let key = (0..).map(|at| format!("alone:{at}")).find(|key| cluster.homes(0, 0, key) == [3]).expect("some key");
@@ -174,8 +174,8 @@ fn sum(cluster: &Cluster, nodes: &[usize], name: &str) -> usize {
     nodes.iter().map(|at| cluster.info(*at, name)).sum()
 }
 
-/// More is written for a home that is away than may be noted for it: no client is refused, and when it is back it gets every
-/// key nevertheless, also from a holder that was killed in between; whoever stood in holds nothing in the end.
+/// The writes for a down node exceed the limit on hints. No write is refused, and the node still gets every key when it
+/// returns, even from a fallback node that was killed meanwhile. The fallback nodes then delete their copies.
 #[test]
 fn hints_beyond_the_bound_are_dropped_and_their_copies_are_found_again() {
     let (mut cluster, keys) = written_without_one(&[("hint-bytes-max", "1kb")]);
@@ -195,9 +195,9 @@ fn hints_beyond_the_bound_are_dropped_and_their_copies_are_found_again() {
     assert_at_home(&cluster, &keys, "w");
 }
 
-/// The same for hints that grew too old, where the copy is the only one there is (N=1): nobody else could bring it back.
+/// A copy is delivered even after its hint has expired. With N = 1, no other node could restore it.
 #[test]
-fn a_copy_that_is_the_only_one_outlives_its_hint() {
+fn the_only_copy_of_a_key_outlives_its_hint() {
     let mut cluster = Cluster::start(4, &[("hint-ttl-ms", "300")]);
     cluster.set_policy(0, 0, "N 1 R 1 W 1");
     let homed = |key: &String| cluster.homes(0, 0, key) == [3];

@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-/// Context (none: nil) and values of a DYN.GET.
+/// The context (`None` for nil) and values of a DYN.GET reply.
 fn context_and_values(reply: &Value) -> (Option<String>, Vec<String>) {
     let [context, values] = reply.items() else { panic!("DYN.GET answers context and values, not {reply}") };
     let context = matches!(context, Value::Bulk(_)).then(|| context.text());
@@ -25,8 +25,8 @@ fn local(cluster: &Cluster, at: usize, key: &str) -> Vec<String> {
     context_and_values(&cluster.connect(at).done(&format!("DYN.GET {key} LOCAL"))).1
 }
 
-/// §2.3 and §6: each service configures its own instance. Here each database has its own N, R, W and way of settling
-/// conflicts, side by side in one cluster.
+/// §2.3 and §6: each service configures its own instance. Here each database has its own N, R, W and conflict rule,
+/// side by side in one cluster.
 #[test]
 fn each_database_is_an_instance_with_its_own_policy() {
     let cluster = Cluster::start(3, &[]);
@@ -47,7 +47,7 @@ fn each_database_is_an_instance_with_its_own_policy() {
     assert_eq!(cluster.homes(0, 2, "k").len(), 1);
 }
 
-/// §4.1: get answers the object, or conflicting versions, with a context; put takes the context back.
+/// §4.1: get returns the object, or conflicting versions, with a context; put takes the context back.
 #[test]
 fn get_gives_a_context_and_put_takes_it() {
     let cluster = Cluster::start(3, &[]);
@@ -109,8 +109,8 @@ fn later_versions_replace_earlier_ones_and_concurrent_ones_stay() {
     assert_eq!(context_and_values(&cluster.connect(0).done("DYN.GET k")).1, ["merged"]);
 }
 
-/// §4.4: "an add to cart operation can never be forgotten or rejected". Shoppers on both sides of a cut add to one cart, each
-/// merging what it reads; afterwards every item is in it.
+/// §4.4: "an add to cart operation can never be forgotten or rejected". Shoppers on both sides of a partition add to
+/// one cart, each merging what it reads; afterwards every item is in it.
 #[test]
 fn an_add_to_the_cart_is_never_lost() {
     let Some(cluster) = Cluster::start_apart(3, &[("r", "1"), ("w", "1")]) else { return };
@@ -153,8 +153,8 @@ fn items(values: &[String]) -> BTreeSet<String> {
     values.iter().flat_map(|value| value.split(',')).map(str::to_owned).collect()
 }
 
-/// §4.5: any node takes any get and put, home or not, and with R + W > N a read sees the write that was acknowledged before
-/// it, wherever either came in.
+/// §4.5: every node accepts every get and put, even if it is not a home node. With R + W > N, a read through any node
+/// sees all previously acknowledged writes.
 #[test]
 fn any_node_takes_any_request() {
     let cluster = Cluster::start(5, &[("storage-engine", "memory")]);
@@ -173,10 +173,10 @@ fn any_node_takes_any_request() {
     assert!(values.items().iter().all(|value| value.to_string() == "\"v\""), "{values}");
 }
 
-/// §4.5 and §4.6: always writeable. With W=1 a single node of three takes writes; sloppy, a key whose homes are all
-/// but one away is written at W=2, on fallbacks that keep it for them; strict, it is refused.
+/// §4.5 and §4.6: always writeable. With W = 1, one node of three accepts writes. If only one home node is up, a sloppy
+/// quorum reaches W = 2 with fallback nodes, and a strict quorum refuses the write.
 #[test]
-fn writes_go_on_while_homes_are_away() {
+fn writes_continue_while_home_nodes_are_down() {
     let mut cluster = Cluster::start(5, &[("storage-engine", "memory")]);
     cluster.set_policy(0, 1, "SLOPPY no");
     let homes = cluster.homes(0, 0, "k");
@@ -209,10 +209,10 @@ fn writes_go_on_while_homes_are_away() {
     assert_eq!(last.run("GET k").text(), "last");
 }
 
-/// §4.8.3: failure is seen locally, from the traffic. Where one road is cut, both its ends serve at once with the third
-/// node's help, and the ring stays as it is; when the road is open again it is used again, unasked.
+/// §4.8.3: failures are detected locally from the traffic. If one link is cut, both ends keep serving with the third
+/// node, and the ring is unchanged. The link is used again automatically once it recovers.
 #[test]
-fn a_cut_road_is_gone_round() {
+fn nodes_route_around_a_cut_link() {
     let Some(cluster) = Cluster::start_apart(3, &[("request-timeout-ms", "1000")]) else { return };
     let network = cluster.network.as_ref().expect("it was started with one");
     let ring = cluster.connect(2).done("DYN.RING");
@@ -232,10 +232,10 @@ fn a_cut_road_is_gone_round() {
     });
 }
 
-/// §4.8.3: failure is each node's own view. Where a road is cut in one direction only, both its ends serve on, and the third
-/// node, to which nothing happened, sees everyone.
+/// §4.8.3: each node has its own view of failures. If a link is cut in one direction, both ends keep serving, and the
+/// third node still reaches all nodes.
 #[test]
-fn a_road_cut_in_one_direction_is_seen_by_its_ends_only() {
+fn a_one_way_link_failure_affects_only_its_ends() {
     let Some(cluster) = Cluster::start_apart(3, &[("request-timeout-ms", "1000")]) else { return };
     let network = cluster.network.as_ref().expect("it was started with one");
     network.cut_one_way(0, 1);
@@ -249,7 +249,7 @@ fn a_road_cut_in_one_direction_is_seen_by_its_ends_only() {
         }
         let members = cluster.connect(2).done("DYN.MEMBERS");
         let unseen = members.items().iter().filter(|member| member.field("reachable").text() != "yes").count();
-        assert_eq!(unseen, 0, "nothing happened to the third node's roads: {members}");
+        assert_eq!(unseen, 0, "the third node's links are unaffected: {members}");
         turn += 1;
     }
     network.heal(&[0], &[1]);
@@ -258,10 +258,10 @@ fn a_road_cut_in_one_direction_is_seen_by_its_ends_only() {
     });
 }
 
-/// §5: read repair. A node that missed a write gets it from the first read that finds it stale, after the reply.
+/// §5: read repair. A node that missed a write gets it from the first read that finds it stale.
 #[test]
 fn a_stale_replica_is_repaired_by_a_read() {
-    // No comparison of homes comes before the read.
+    // Anti-entropy must not run before the read.
     let mut cluster = Cluster::start(3, &[("exchange-interval-ms", "3600000")]);
     cluster.connect(0).done("DYN.SET k old W 3");
     cluster.nodes[2].kill9();
@@ -276,8 +276,8 @@ fn a_stale_replica_is_repaired_by_a_read() {
     });
 }
 
-/// §6: the three ways services use Dynamo ship as configurations that found a cluster with those policies: merged by the
-/// application, newest wins, read engine with R=1 and W=N.
+/// §6: the paper's three usage patterns ship as configuration files: merging by the application, newest wins, and a
+/// read engine with R = 1 and W = N.
 #[test]
 fn the_three_uses_ship_as_configurations() {
     let uses = [
@@ -299,7 +299,7 @@ fn the_three_uses_ship_as_configurations() {
 /// §6, "high performance read engine": with R=1 and W=N every copy has every acknowledged write, so any one node's answer is
 /// the newest.
 #[test]
-fn a_read_engine_reads_the_newest_from_one() {
+fn a_read_engine_gets_the_newest_value_from_one_replica() {
     let cluster = Cluster::start(3, &[("r", "1"), ("w", "3"), ("sloppy", "no")]);
     for at in 0..30 {
         cluster.connect(at % 3).done(&format!("SET page {at}"));

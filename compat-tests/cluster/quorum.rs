@@ -5,9 +5,9 @@ use crate::harness::resp::Value;
 use crate::harness::wait;
 use std::time::{Duration, Instant};
 
-/// The request timeout in these tests: so long that whoever waited for it is found out.
+/// The request timeout, which is so long that a request that waits for it fails the test.
 const TIMEOUT_MS: &str = "20000";
-/// What is known at once must be said within this.
+/// The time within which a request must fail if its quorum is known to be unreachable.
 const AT_ONCE: Duration = Duration::from_secs(4);
 /// Keys tried in each cell of the matrix.
 const KEYS: usize = 5;
@@ -18,12 +18,12 @@ struct Cell {
     n: usize,
     r: usize,
     w: usize,
-    /// Keys, each with the nodes that are its homes.
+    /// Keys with their home nodes.
     keys: Vec<(String, Vec<usize>)>,
 }
 
-/// Every N up to 3 with every R and W up to N, with three, two and one node up: strict databases serve exactly when
-/// enough homes are up; what fails says NOREPLICAS and that nothing was changed, at once.
+/// Tests every N up to 3 and every R and W up to N, with three, two and one node up. A strict database serves exactly
+/// when enough home nodes are up. Otherwise it immediately returns NOREPLICAS and says that nothing was changed.
 #[test]
 fn strict_quorums() {
     matrix(false);
@@ -35,9 +35,10 @@ fn sloppy_quorums() {
     matrix(true);
 }
 
-/// A node that is no home of a key reads it itself, unless its value is long: then one home does, so that it comes once.
+/// A node that is not a home node coordinates a read itself. It forwards the read of a large value, so that the value
+/// is sent only once.
 #[test]
-fn only_long_values_are_read_by_another_coordinator() {
+fn only_reads_of_large_values_are_forwarded() {
     let cluster = Cluster::start(5, &[("storage-engine", "memory")]);
     let abroad = |key: &String| !cluster.homes(0, 0, key).contains(&0);
     let keys: Vec<String> = (0..).map(|at| format!("key:{at}")).filter(abroad).take(10).collect();
@@ -52,9 +53,8 @@ fn only_long_values_are_read_by_another_coordinator() {
     }
 }
 
-/// A node that is no home of a key and reads it takes the place of a home that is away, and only then.
 #[test]
-fn who_reads_from_afar_stands_in_only_for_a_home_that_is_away() {
+fn a_reading_fallback_node_counts_only_for_a_home_node_that_is_down() {
     let mut cluster = Cluster::start(4, &[("n", "3"), ("r", "2"), ("w", "3"), ("storage-engine", "memory")]);
     let key = (0..).map(|at| format!("key:{at}")).find(|key| !cluster.homes(0, 0, key).contains(&0)).expect("a key");
     let mut connection = cluster.connect(0);
@@ -64,7 +64,7 @@ fn who_reads_from_afar_stands_in_only_for_a_home_that_is_away() {
     for _ in 0..20 {
         assert_eq!(connection.done(&format!("DYN.GET {key} R 1")).to_string().matches("value").count(), 1);
     }
-    // The second home is away, too, but nobody has noticed.
+    // The second home node also fails, but that has not been detected yet.
     cluster.nodes[2].freeze();
     assert_eq!(connection.done(&format!("GET {key}")).text(), "value");
 }
@@ -106,7 +106,7 @@ fn cells(cluster: &Cluster, sloppy: bool) -> Vec<Cell> {
     cells
 }
 
-/// Writes and reads one key through node `at`; says what was not as it must be.
+/// Writes and reads one key through node `at`, and returns the violations.
 fn tried(
     cluster: &Cluster,
     at: usize,
@@ -139,8 +139,8 @@ fn tried(
     wrong
 }
 
-/// A write that some replicas took and too few acknowledged in time says so: NOQUORUM, how many of how many, and that it
-/// may still take effect. It does not say OK, and it does not say that nothing happened.
+/// A write with too few acknowledgements returns NOQUORUM with their number, and says that it may still take effect. It
+/// reports neither success nor that nothing was changed.
 #[test]
 fn a_write_in_doubt_says_so() {
     let cluster = Cluster::start(3, &[("request-timeout-ms", "1200"), ("sloppy", "no")]);
@@ -194,7 +194,7 @@ fn a_frozen_node_does_not_slow_the_others_quorum() {
     assert!(took < Duration::from_secs(5), "100 requests took {took:?} while one of three nodes slept");
 }
 
-/// DYN.QUORUM holds for its own connection and no other; 0 and DEFAULT give the database's back.
+/// DYN.QUORUM affects only its own connection. 0 and DEFAULT restore the database's quorums.
 #[test]
 fn quorums_of_a_connection() {
     let mut cluster = Cluster::start(3, &[("sloppy", "no")]);
@@ -219,7 +219,7 @@ fn quorums_of_a_connection() {
     assert!(!one.run("DYN.GET k R 2").is_error());
 }
 
-/// A policy set on one node is the policy on every node, also on one that was away meanwhile, and after a restart.
+/// A policy applies on every node, including one that was down when it was set, and survives a restart.
 #[test]
 fn policies_are_cluster_state() {
     let mut cluster = Cluster::start(3, &[]);
@@ -243,7 +243,7 @@ fn policies_are_cluster_state() {
     }
 }
 
-/// DW: a write with durable acknowledgements is acknowledged, also when nobody syncs by himself (§6.1).
+/// A write with DW is acknowledged even with `appendfsync no` (§6.1).
 #[test]
 fn durable_writes_are_acknowledged() {
     let cluster = Cluster::start(3, &[("appendfsync", "no")]);
@@ -260,9 +260,10 @@ fn durable_writes_are_acknowledged() {
     assert!(reply.is_error(), "three durable acknowledgements cannot come from two nodes: {reply}");
 }
 
-/// The configuration founds a cluster; a later change of its policy is named in the log, with what changes it, and ignored.
+/// The configured policy applies only to a new cluster. A later change is ignored, and the log explains how to apply
+/// it.
 #[test]
-fn a_policy_changed_in_the_configuration_is_named_and_ignored() {
+fn a_policy_changed_in_the_configuration_is_logged_and_ignored() {
     const IGNORED: &str = "the configuration has no effect";
     let mut cluster = Cluster::single(&[("n", "2")]);
     let node = &mut cluster.nodes[0];

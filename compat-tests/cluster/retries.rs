@@ -9,7 +9,7 @@ use std::thread;
 const CLIENTS: usize = 4;
 const KEYS: usize = 150;
 
-/// Writes each of its keys once, without a context, whatever the answer; gives those that were acknowledged.
+/// Writes each of its keys once, without a context or retries. Returns the acknowledged keys.
 fn client(cluster: &Cluster, number: usize, written: &AtomicUsize) -> Vec<String> {
     let mut connection = cluster.connect(0);
     let mut acknowledged = Vec::new();
@@ -23,16 +23,15 @@ fn client(cluster: &Cluster, number: usize, written: &AtomicUsize) -> Vec<String
     acknowledged
 }
 
-/// Writes go through a node that hands most of them to other coordinators, which stand still or are killed at any point of
-/// it. No client repeats anything; so whatever became of a write, there is at most one version of it, and one if it was
-/// acknowledged.
+/// Most writes are forwarded to coordinators that are paused or killed at arbitrary moments. Clients never retry, so
+/// each write must leave at most one version, and exactly one if it was acknowledged.
 #[test]
-fn a_forwarded_write_has_one_version_whatever_becomes_of_its_coordinator() {
+fn a_forwarded_write_has_one_version_even_if_its_coordinator_fails() {
     let mut cluster = Cluster::start(5, &[("request-timeout-ms", "300")]);
     let written = AtomicUsize::new(0);
     let mut acknowledged = Vec::new();
     for turn in 0..2 {
-        // One stands still for longer than a request's time, then goes on with what has come meanwhile; one dies.
+        // One node pauses for longer than the request timeout and then processes its backlog. Another is killed.
         let (still, dead) = (1 + turn, 3 + turn);
         thread::scope(|scope| {
             let (cluster, written) = (&cluster, &written);

@@ -12,12 +12,12 @@ use crate::harness::wait;
 use load::{Load, Told};
 use std::net::SocketAddr;
 
-/// Keys that lie there before anything changes, and stay as they are.
+/// The number of keys that are written before the ring changes, and never modified.
 fn keys() -> usize {
     std::env::var("MOVING_RING_KEYS").ok().and_then(|keys| keys.parse().ok()).unwrap_or(3_000)
 }
 
-/// A cluster that holds these keys, and clients at work on it.
+/// Starts a cluster with those keys, and a load on it.
 fn loaded(nodes: usize) -> (Cluster, Load) {
     let cluster = Cluster::start(nodes, &[]);
     let mut connection = cluster.connect(0);
@@ -43,7 +43,7 @@ fn info(connection: &mut Connection, name: &str) -> String {
     line.unwrap_or_else(|| panic!("no {name} in {info}")).to_owned()
 }
 
-/// Every key shows on every node what it should.
+/// Checks that every node returns the expected value for every key.
 fn check(cluster: &Cluster, nodes: &[usize], told: &Told) {
     assert_eq!(told.errors, [""; 0], "clients saw errors");
     assert_eq!(told.hidden, [""; 0], "acknowledged writes were hidden");
@@ -78,7 +78,7 @@ fn a_node_joins_under_load() {
     load.wait_for(400);
     let told = load.stop();
     check(&cluster, &[0, 1, 2, 3], &told);
-    // Each key lies on three of four nodes, and those that gave copies away have deleted them.
+    // Each key is stored on three of four nodes, and those that gave copies away have deleted them.
     wait::until("no node keeps copies that are not its own", CHANGE_SECONDS, || {
         let held = |at: usize| cluster.connect(at).run("INFO keyspace").text();
         let held: Vec<usize> = (0..4).map(|at| keys_of(&held(at))).collect();
@@ -87,10 +87,10 @@ fn a_node_joins_under_load() {
     });
 }
 
-/// A fresh node has no room for its share: that holds the change up, and all can see why. Clients do not notice. Once there is room it
-/// goes on by itself.
+/// A new node without disk space for its share stalls the change, and the cluster reports why. Clients are unaffected,
+/// and the change resumes by itself once there is space.
 #[test]
-fn a_full_disk_on_a_new_home_holds_the_change_and_nothing_else() {
+fn a_full_disk_on_a_new_node_stalls_only_the_ring_change() {
     let (mut cluster, load) = loaded(3);
     let seeds = cluster.nodes[0].bus.to_string();
     cluster.add(&seeds, &[("free-space-min-bytes", "1048576gb")]).start();
@@ -109,16 +109,16 @@ fn a_full_disk_on_a_new_home_holds_the_change_and_nothing_else() {
     check(&cluster, &[0, 1, 2, 3], &told);
 }
 
-/// The number of keys in database 0, as INFO tells it.
+/// The number of keys in database 0, according to INFO.
 fn keys_of(info: &str) -> usize {
     let counts = info.lines().find_map(|line| line.strip_prefix("db0:keys="));
     counts.and_then(|counts| counts.split(',').next()?.parse().ok()).unwrap_or_default()
 }
 
-/// Three nodes become five, asked of two of them at once, while one that comes and one that gives are killed in the middle; then
-/// one leaves, and stops by itself.
+/// Two nodes join three through different seeds at once. A joining node and a donor are killed during the change. Then
+/// one node leaves and stops by itself.
 #[test]
-fn three_nodes_become_five_and_then_four_whoever_dies_meanwhile() {
+fn three_nodes_become_five_and_then_four_despite_kills() {
     let (mut cluster, load) = loaded(3);
     for seed in [1, 2] {
         let seeds = cluster.nodes[seed].bus.to_string();
@@ -155,7 +155,7 @@ fn three_nodes_become_five_and_then_four_whoever_dies_meanwhile() {
 fn five_nodes_join_at_once() {
     let (mut cluster, load) = loaded(3);
     let seeds = cluster.nodes[0].bus.to_string();
-    // They go by each step later than the others, for they have to save it first.
+    // A slow disk makes the new nodes adopt each step later than the others, because they must save it first.
     let disk = BadDisk::new();
     disk.iter().for_each(|disk| disk.slow(50));
     for _ in 0..5 {
@@ -171,9 +171,9 @@ fn five_nodes_join_at_once() {
     check(&cluster, &all, &told);
 }
 
-/// A node that is dead for good is forgotten: the others make up for its copies.
+/// After a permanently failed node is forgotten, the others replicate its data again.
 #[test]
-fn a_dead_node_is_made_up_for() {
+fn the_data_of_a_forgotten_node_is_replicated_again() {
     let (mut cluster, load) = loaded(4);
     let id = cluster.connect(3).run("CLUSTER MYID").text();
     load.turn_to(addresses(&cluster, &[0, 1, 2]));
@@ -186,7 +186,7 @@ fn a_dead_node_is_made_up_for() {
     check(&cluster, &[0, 1, 2], &told);
 }
 
-/// A fresh node takes the place of one that is dead for good: its partitions, and nothing else moves.
+/// A new node replaces a permanently failed one. It gets that node's partitions, and nothing else moves.
 #[test]
 fn a_dead_node_is_replaced() {
     let (mut cluster, load) = loaded(4);
@@ -210,9 +210,10 @@ fn a_dead_node_is_replaced() {
     }
 }
 
-/// Something is asked for on each side of a cut through the middle: nothing happens until it is healed, then both in one change.
+/// Each half of an evenly partitioned cluster receives a requested change. Nothing happens until the partition heals,
+/// and then both are applied in one change.
 #[test]
-fn two_sides_of_a_cut_do_not_change_the_ring_each_for_itself() {
+fn the_halves_of_a_partition_do_not_change_the_ring_separately() {
     let Some(cluster) = Cluster::start_apart(4, &[]) else { return };
     let network = cluster.network.as_ref().expect("it can be cut");
     let versions = || -> Vec<usize> { (0..4).map(|at| cluster.info(at, "ring_version")).collect() };

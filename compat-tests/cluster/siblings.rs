@@ -12,7 +12,7 @@ fn seen(reply: &Value) -> (Option<String>, Vec<String>) {
     (matches!(context, Value::Bulk(_)).then(|| context.text()), values)
 }
 
-/// What all N replicas together hold of a key, asked through node `at`, as soon as all can be asked.
+/// Reads a key from all N replicas through node `at`, retrying until all are reachable.
 fn all(cluster: &Cluster, at: usize, key: &str) -> (String, Vec<String>) {
     wait::found(&format!("node {at} reads {key} from all three"), 30, || {
         let reply = cluster.connect(at).run(&format!("DYN.GET {key} R 3"));
@@ -36,7 +36,7 @@ fn isolate_first_node(cluster: &Cluster) {
 /// Two DYN.SETs that saw nothing make two siblings; one context covers both; GET shows one of them, the same everywhere;
 /// a DYN.SET with that context leaves one.
 #[test]
-fn writes_that_saw_nothing_stand_side_by_side() {
+fn writes_without_a_context_become_siblings() {
     let cluster = Cluster::start(3, &[]);
     cluster.connect(0).done("DYN.SET cart apples");
     cluster.connect(1).done("DYN.SET cart pears");
@@ -66,9 +66,8 @@ fn a_context_does_not_cover_what_its_reader_did_not_see() {
     assert_eq!(all(&cluster, 2, "k").1, [""; 0]);
 }
 
-/// A plain SET replaces all its coordinator holds: whoever does not know of siblings makes none by writing in turn, once
-/// each write has reached every home. Behind a quorum of two the third home may be a write behind, and keeps what it has
-/// not seen beside its own; GET shows the last one everywhere all the same.
+/// Sequential plain SETs leave no siblings once each write has reached every home node. With W = 2, the third home node
+/// may lag by a write, but GET still returns the last value everywhere.
 #[test]
 fn plain_writes_in_turn_leave_one_value() {
     let cluster = Cluster::start(3, &[]);
@@ -82,10 +81,10 @@ fn plain_writes_in_turn_leave_one_value() {
     assert_eq!(all(&cluster, 0, "turn").1, ["29"]);
 }
 
-/// Two coordinators write one key while cut apart; after the cut both values come back with one context; a DYN.SET with
-/// that context leaves one, on every node.
+/// Both sides of a partition write one key. After the heal, both values are returned with one context, and a DYN.SET
+/// with that context leaves one value on every node.
 #[test]
-fn writes_on_both_sides_of_a_cut_come_back_as_siblings() {
+fn writes_on_both_sides_of_a_partition_become_siblings() {
     let Some(cluster) = Cluster::start_apart(3, &[]) else { return };
     let network = cluster.network.as_ref().expect("it was started with one");
     cluster.connect(0).done("SET k before");
@@ -94,8 +93,8 @@ fn writes_on_both_sides_of_a_cut_come_back_as_siblings() {
     lone(&cluster, 1).done("SET k right");
     assert_eq!(lone(&cluster, 0).run("GET k").text(), "left");
     assert_eq!(lone(&cluster, 1).run("GET k").text(), "right");
-    assert!(cluster.connect(0).run("DYN.GET k R 3").is_error(), "the cut is a cut");
-    assert!(cluster.connect(1).run("DYN.GET k R 3").is_error(), "the cut is a cut");
+    assert!(cluster.connect(0).run("DYN.GET k R 3").is_error(), "the partition is effective");
+    assert!(cluster.connect(1).run("DYN.GET k R 3").is_error(), "the partition is effective");
     network.heal(&[0], &[1, 2]);
     let (context, values) = all(&cluster, 2, "k");
     assert_eq!(values, ["left", "right"], "neither saw the other, both saw and replaced \"before\"");
@@ -108,9 +107,8 @@ fn writes_on_both_sides_of_a_cut_come_back_as_siblings() {
     }
 }
 
-/// A value written beside a delete that did not see it stays.
 #[test]
-fn a_write_beside_a_delete_stays() {
+fn a_write_survives_a_concurrent_delete() {
     let Some(cluster) = Cluster::start_apart(3, &[]) else { return };
     let network = cluster.network.as_ref().expect("it was started with one");
     cluster.connect(0).done("SET k before");
@@ -124,7 +122,7 @@ fn a_write_beside_a_delete_stays() {
     }
 }
 
-/// Where a database says `newest`, one value comes back after the cut, the later one, on every node (§6).
+/// With `newest`, every node keeps only the later value after a partition (§6).
 #[test]
 fn newest_keeps_the_later_one() {
     let Some(cluster) = Cluster::start_apart(3, &[]) else { return };
@@ -133,7 +131,7 @@ fn newest_keeps_the_later_one() {
     cluster.connect(0).done("SET k before");
     isolate_first_node(&cluster);
     lone(&cluster, 0).done("SET k earlier");
-    // The clocks of both sides are this machine's: two milliseconds make the order sure.
+    // Both sides use this machine's clock, so two milliseconds guarantee the order.
     std::thread::sleep(std::time::Duration::from_millis(2));
     lone(&cluster, 1).done("SET k later");
     network.heal(&[0], &[1, 2]);
@@ -193,9 +191,8 @@ fn a_retried_put_makes_no_second_sibling() {
     assert_eq!(all(&cluster, 2, "k").1, ["settled"], "a late retry does not bring back what was settled");
 }
 
-/// A retry on the other side of a cut, too.
 #[test]
-fn a_put_retried_across_a_cut_makes_no_second_sibling() {
+fn a_put_retried_across_a_partition_makes_no_second_sibling() {
     let Some(cluster) = Cluster::start_apart(3, &[]) else { return };
     let network = cluster.network.as_ref().expect("it was started with one");
     cluster.connect(0).done("SET unrelated v");
@@ -206,7 +203,7 @@ fn a_put_retried_across_a_cut_makes_no_second_sibling() {
     assert_eq!(all(&cluster, 2, "k").1, ["paid"]);
 }
 
-/// Siblings are bounded for clients, with an error that says what to do; settling makes room again.
+/// A write beyond the limit on siblings gets an error that says what to do. Merging them allows writes again.
 #[test]
 fn too_many_siblings_are_refused() {
     let cluster = Cluster::start(3, &[("max-siblings", "5")]);
@@ -221,7 +218,7 @@ fn too_many_siblings_are_refused() {
     assert_eq!(all(&cluster, 1, "k").1, ["merged", "one-more"]);
 }
 
-/// An expiry goes with the key and not with one sibling: EXPIRE makes no sibling and holds for all of them.
+/// EXPIRE applies to all of a key's siblings, and creates no new one.
 #[test]
 fn an_expiry_makes_no_sibling() {
     let cluster = Cluster::start(3, &[]);
@@ -236,9 +233,10 @@ fn an_expiry_makes_no_sibling() {
     });
 }
 
-/// What is decided at a key's first home, wherever that is, is replaced by the connection's next write, however soon that comes.
+/// A connection's next write replaces its conditional write, however soon it follows and wherever the key's first home
+/// is.
 #[test]
-fn what_a_connection_wrote_is_replaced_by_its_next_write() {
+fn a_connection_always_overwrites_its_own_previous_write() {
     let cluster = Cluster::start(5, &[("storage-engine", "memory")]);
     for at in 0..5 {
         let mut connection = cluster.connect(at);

@@ -13,7 +13,7 @@ const KEYS: usize = 600;
 /// How slow the slow node is.
 const DELAY_MS: u64 = 200;
 
-/// Writes a key; how soon is not what is tested.
+/// Writes a key with retries, because the latency of writes is not under test.
 fn write(connection: &mut Connection, key: &str, value: usize) {
     wait::until("it is written", 20, || connection.run(&format!("SET {key} {value}")).to_string() == "+OK");
 }
@@ -21,13 +21,13 @@ fn write(connection: &mut Connection, key: &str, value: usize) {
 fn write_keys(cluster: &Cluster) {
     let mut connection = cluster.connect(0);
     (0..KEYS).for_each(|at| write(&mut connection, &format!("slow:{at}"), at));
-    // So that nothing is on its way any more that a later answer would wait behind.
+    // Waits until no write is in transit that could delay a later response.
     wait::until("every node has every key", 20, || {
         (0..3).all(|at| cluster.connect(at).done("INFO keyspace").text().contains(&format!("db0:keys={KEYS},")))
     });
 }
 
-/// Reads every key through node 0, where each must be found; gives how long each took, the longest last.
+/// Reads and checks every key through node 0. Returns the latencies in ascending order.
 fn read_keys(cluster: &Cluster) -> Vec<Duration> {
     let mut connection = cluster.connect(0);
     let mut took: Vec<Duration> = (0..KEYS)
@@ -45,7 +45,7 @@ fn percentile(sorted: &[Duration], percentile: usize) -> Duration {
     sorted[sorted.len() * percentile / 100]
 }
 
-/// How many microseconds a node takes to answer node 0, as that believes.
+/// Node 0's estimate of another node's response time, in microseconds.
 fn answers_us(cluster: &Cluster, at: usize) -> i64 {
     let members = cluster.connect(0).done("DYN.MEMBERS");
     let address = cluster.nodes[at].address.to_string();
@@ -53,15 +53,15 @@ fn answers_us(cluster: &Cluster, at: usize) -> i64 {
     row.field("answers-us").integer()
 }
 
-/// The other node that node 0 surely asks, and the one that it may ask.
+/// The two other nodes, starting with the faster one, which node 0 asks first.
 fn quicker_first(cluster: &Cluster) -> [usize; 2] {
     if answers_us(cluster, 1) < answers_us(cluster, 2) { [1, 2] } else { [2, 1] }
 }
 
-/// A home stands still: reads at R=2 through another node do not notice, not even those that were to be answered by it before
-/// it is known to be away. Without hedging the first ones wait for it.
+/// A frozen home node does not delay reads at R = 2, even before it is marked as down. Without hedging, the first reads
+/// wait for it.
 #[test]
-fn reads_do_not_wait_for_a_home_that_stands_still() {
+fn reads_do_not_wait_for_a_frozen_home_node() {
     let _alone = alone();
     let cluster = Cluster::start(3, &[]);
     write_keys(&cluster);
@@ -77,18 +77,18 @@ fn reads_do_not_wait_for_a_home_that_stands_still() {
     (0..3).for_each(|at| cluster.wait_until_reachable(at, &[0, 1, 2]));
     cluster.connect(0).done("CONFIG SET hedge-percentile 0");
     let before = cluster.info(0, "hedged_reads");
-    // Most likely the other one now: the first is still remembered to be slow, and asked last.
+    // This is probably the other node now, because the first still counts as slow and is asked last.
     let [asked, _] = quicker_first(&cluster);
     cluster.nodes[asked].freeze();
     let took = read_keys(&cluster);
     cluster.nodes[asked].thaw();
-    assert!(took[KEYS - 1] >= Duration::from_millis(300), "nobody was hurt: {:?}", &took[KEYS - 20..]);
+    assert!(took[KEYS - 1] >= Duration::from_millis(300), "no read was delayed: {:?}", &took[KEYS - 20..]);
     assert_eq!(cluster.info(0, "hedged_reads"), before);
 }
 
-/// The same through a node that is no home of the keys.
+/// Reads are also hedged if their coordinator is not a home node.
 #[test]
-fn reads_from_afar_do_not_wait_for_a_home_that_stands_still() {
+fn reads_through_other_nodes_do_not_wait_for_a_frozen_home_node() {
     let _alone = alone();
     let cluster = Cluster::start(5, &[]);
     let abroad = |at: &usize| !cluster.homes(0, 0, &format!("far:{at}")).contains(&0);
@@ -106,20 +106,20 @@ fn reads_from_afar_do_not_wait_for_a_home_that_stands_still() {
         took
     };
     read();
-    // The quickest: of the keys it is a home of, some are surely asked of it, whoever else is held for as quick.
+    // Freezes the fastest node, which is certain to be asked for some of its keys even if others rank equally.
     let frozen = (1..5).min_by_key(|at| answers_us(&cluster, *at)).expect("there are four others");
     cluster.nodes[frozen].freeze();
     let took = read();
     cluster.nodes[frozen].thaw();
-    // Who waits for it waits a second, and then for another.
+    // Without hedging, a read would wait a second for it before asking another node.
     assert!(took[took.len() - 1] < Duration::from_millis(800), "{:?}", &took[took.len() - 20..]);
     assert!(cluster.info(0, "hedged_reads") > 0);
 }
 
-/// Everything sent to a home takes 200 ms: reads go round it, by a hedge at first and then by its latency, and no node holds
-/// it for dead. When the road is good again, it is asked again.
+/// Traffic to one home node is delayed by 200 ms. Reads avoid it, first by hedging and then by its measured latency,
+/// and no node marks it as down. It is used again once the link recovers.
 #[test]
-fn a_slow_home_is_gone_round_and_not_declared_dead() {
+fn a_slow_home_node_is_avoided_but_not_marked_down() {
     let _alone = alone();
     let Some(network) = Network::new(3) else { return };
     let mut cluster = Cluster::prepared(3, &[], Some(network));
@@ -140,12 +140,12 @@ fn a_slow_home_is_gone_round_and_not_declared_dead() {
     let begun = Instant::now();
     while begun.elapsed() < Duration::from_secs(6) {
         for at in [0, 3 - slow] {
-            assert_eq!(cluster.info(at, "members_down"), 0, "node {at} gave it up");
+            assert_eq!(cluster.info(at, "members_down"), 0, "node {at} marked it as unreachable");
         }
         cluster.connect(0).done("SET slow:0 0");
     }
     for at in [0, 3 - slow] {
-        assert_eq!(cluster.info(at, "members_down_total"), 0, "node {at} gave it up");
+        assert_eq!(cluster.info(at, "members_down_total"), 0, "node {at} marked it as unreachable");
     }
     assert!(answers_us(&cluster, slow) >= DELAY_MS as i64 * 500, "its slowness can be seen");
     relay.delay(0);

@@ -7,7 +7,7 @@ use crate::harness::{info, wait};
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-/// How soon what everyone has is forgotten by everyone.
+/// The time within which all nodes must collect causally stable garbage.
 const SOON_SECONDS: u64 = 25;
 const ALL: [usize; 3] = [0, 1, 2];
 const KEYS: Range<usize> = 0..20;
@@ -42,7 +42,7 @@ fn wait_until_all_reachable(cluster: &Cluster) {
 }
 
 #[test]
-fn deleted_keys_are_forgotten_and_stay_deleted() {
+fn deleted_keys_are_collected_and_stay_deleted() {
     let mut cluster = Cluster::start(3, &[]);
     for_all_keys(&cluster, &ALL, "DYN.SET KEY value W 3");
     for_all_keys(&cluster, &[1, 2, 0], "DEL KEY");
@@ -56,9 +56,9 @@ fn deleted_keys_are_forgotten_and_stay_deleted() {
     }
 }
 
-/// A member that keeps nothing of the only key there is, and hears of no write, holds nobody up.
+/// A node that stores no key and sees no write does not delay garbage collection.
 #[test]
-fn a_deletion_is_forgotten_though_one_member_knows_nothing_of_it() {
+fn a_tombstone_is_collected_even_if_one_node_never_saw_the_key() {
     let cluster = Cluster::start(4, &[]);
     let mut connection = cluster.connect(0);
     connection.done("SET key value");
@@ -68,16 +68,16 @@ fn a_deletion_is_forgotten_though_one_member_knows_nothing_of_it() {
     });
 }
 
-/// A node that holds the values while the others delete them holds up all forgetting; once it is back nothing lives again.
+/// A node that is down with the old values blocks garbage collection, and resurrects nothing when it returns.
 #[test]
-fn who_is_away_during_deletes_brings_nothing_back() {
+fn a_node_that_was_down_during_deletes_resurrects_nothing() {
     let mut cluster = Cluster::start(3, &[]);
     for_all_keys(&cluster, &ALL, "DYN.SET KEY value W 3");
     cluster.nodes[2].kill9();
     (0..2).for_each(|at| cluster.wait_until_reachable(at, &[0, 1]));
     for_all_keys(&cluster, &[0, 1], "DEL KEY");
     assert_nothing_lives(&cluster, &[0, 1]);
-    // That nothing happens takes time to see: with all three there it would all be forgotten by then.
+    // Waits long enough that the tombstones would have been collected with all three nodes up.
     let until = Instant::now() + Duration::from_secs(4);
     while Instant::now() < until {
         assert!((0..2).all(|at| info::number(&cluster, at, "tombstones") == KEYS.len() as i64), "nothing is forgotten");
@@ -89,7 +89,7 @@ fn who_is_away_during_deletes_brings_nothing_back() {
     assert_nothing_lives(&cluster, &ALL);
 }
 
-/// The context a node itself holds of a key, as printed; none: it holds no record.
+/// The context of a node's own copy of a key, as text; `None` if it has no record.
 fn local_context(cluster: &Cluster, at: usize, key: usize) -> Option<String> {
     match &cluster.connect(at).done(&format!("DYN.GET key:{key} LOCAL")).items()[0] {
         Value::Bulk(context) => Some(String::from_utf8_lossy(context).into_owned()),
@@ -97,10 +97,10 @@ fn local_context(cluster: &Cluster, at: usize, key: usize) -> Option<String> {
     }
 }
 
-/// A node that sleeps through the deletes with the values in its memory, longer than it takes to be given up, wakes up in
-/// the middle of everything it was doing: it brings nothing back.
+/// A node is paused during the deletes for long enough to be marked as down. It resumes with the old values in memory
+/// and its work half done, and must resurrect nothing.
 #[test]
-fn who_sleeps_through_deletes_brings_nothing_back() {
+fn a_node_that_was_paused_during_deletes_resurrects_nothing() {
     let cluster = Cluster::start(3, &[]);
     for_all_keys(&cluster, &ALL, "DYN.SET KEY value W 3");
     cluster.nodes[2].freeze();
@@ -113,9 +113,9 @@ fn who_sleeps_through_deletes_brings_nothing_back() {
     assert_nothing_lives(&cluster, &ALL);
 }
 
-/// What has expired leaves nothing behind on any node, whether one was away when it expired or not.
+/// An expired key leaves no record on any node, even one that was down when it expired.
 #[test]
-fn expired_values_are_forgotten_and_do_not_come_back() {
+fn expired_values_are_collected_and_do_not_come_back() {
     let mut cluster = Cluster::start(3, &[]);
     for_all_keys(&cluster, &ALL, "DYN.SET KEY value PX 1500 W 3");
     cluster.nodes[2].kill9();
@@ -131,7 +131,8 @@ fn expired_values_are_forgotten_and_do_not_come_back() {
     assert_nothing_lives(&cluster, &ALL);
 }
 
-/// A key that many have written, in many lives, remembers them only until all is settled; its value stays.
+/// A key's context keeps the entries of its many writers and incarnations only until they are causally stable. Its
+/// value stays.
 #[test]
 fn contexts_shrink_to_what_their_values_need() {
     let mut cluster = Cluster::start(3, &[]);
@@ -151,7 +152,7 @@ fn contexts_shrink_to_what_their_values_need() {
             wait_until_all_reachable(&cluster);
         }
     }
-    // One entry, as a key has that was written once.
+    // A key that was written once has a context with one entry.
     cluster.connect(0).done("DYN.SET once value W 3");
     let one = cluster.connect(0).done("DYN.GET once").items()[0].text().len();
     assert!(most > 3 * one, "{most} bytes of context, {one} for one writer: there is nothing to shrink");

@@ -16,8 +16,8 @@ fn named(connection: &mut Connection) -> Vec<String> {
     named
 }
 
-/// On machines of their own, none of which knows its address: they form a cluster, tell clients where all are, and still know it
-/// after a restart. The first is given no seeds: it learns from those who come to it where it is.
+/// Nodes on separate machines that do not know their addresses form a cluster, give clients all addresses, and remember
+/// them after a restart. The first node has no seeds, and learns its address from the nodes that connect to it.
 #[test]
 fn nodes_that_listen_everywhere_find_each_other() {
     let settings = [("bind", "*"), ("cluster-announce-ip", "")];
@@ -25,7 +25,7 @@ fn nodes_that_listen_everywhere_find_each_other() {
     cluster.nodes[0].set("seeds", "");
     cluster.nodes[0].start();
     cluster.nodes[0].wait_until_serving();
-    // Each looks for the others' addresses in the members it is told.
+    // Each node finds the others' addresses in the member list that it receives.
     cluster.start_all();
     let mut wanted: Vec<String> = cluster.nodes.iter().map(|node| node.view.to_string()).collect();
     wanted.sort();
@@ -38,9 +38,9 @@ fn nodes_that_listen_everywhere_find_each_other() {
     assert_eq!(named(&mut cluster.connect(2)), wanted);
 }
 
-/// A client is told the address at which it came, whichever of the node's that is; `cluster-announce-ip` goes first.
+/// A client is given the address that it connected to, unless `cluster-announce-ip` is set.
 #[test]
-fn clients_are_told_the_address_at_which_they_came() {
+fn clients_get_the_address_that_they_connected_to() {
     let cluster = Cluster::single(&[("bind", "0.0.0.0 -::")]);
     let node = &cluster.nodes[0];
     let at =

@@ -7,14 +7,14 @@
 //! coordinator holds when the write runs. A write with an unknown outcome may run late: it can wait in the socket of a
 //! paused node and then overwrite writes that were acknowledged in the meantime.
 
-/// What the writer was told of a write.
+/// The outcome of a write, as its client saw it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Told {
     /// It was acknowledged.
     Acknowledged,
     /// It may have taken effect: an error that says so, or a broken connection.
     Unknown,
-    /// Nothing was changed, said the node.
+    /// The node reported that nothing was changed.
     Refused,
 }
 
@@ -23,12 +23,12 @@ pub enum Told {
 pub struct History {
     /// Whether each write names the context of the last acknowledged one.
     pub chain: bool,
-    /// Value (none: a delete), and what was told.
+    /// Each write's value (`None` for a delete) and outcome.
     pub writes: Vec<(Option<String>, Told)>,
 }
 
 impl History {
-    /// What is wrong with a copy that holds these values; none: nothing.
+    /// Describes the violation, if any, in a copy that holds these values.
     pub fn complaint(&self, held: &[String]) -> Option<String> {
         let last = self.writes.iter().rposition(|(_, told)| *told == Told::Acknowledged);
         let (mut newest, mut late) = (None, false);
@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_acknowledged_must_be_there() {
+    fn an_acknowledged_write_must_be_present() {
         let writes = [("a", Acknowledged), ("b", Acknowledged), ("c", Unknown), ("d", Refused)];
         assert!(!complains(true, &writes, &["b"]));
         assert!(!complains(true, &writes, &["b", "c"]));
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_deleted_stays_deleted() {
+    fn a_deleted_value_must_stay_deleted() {
         let writes = [("a", Unknown), ("b", Acknowledged), ("", Acknowledged)];
         assert!(!complains(true, &writes, &[]));
         assert!(!complains(true, &writes, &["a"]), "the delete has not seen it");

@@ -16,18 +16,18 @@ use std::time::Duration;
 const WRITERS_PER_NODE: usize = 2;
 /// Keys of one writer.
 const KEYS_PER_WRITER: usize = 25;
-/// Of so many keys one is written by plain SETs, the others in chains.
+/// One in this many keys is written with plain SETs, and the others in chains.
 const ROW_EACH: usize = 5;
-/// Of so many writes of a chain one is a delete.
+/// One in this many writes of a chain is a delete.
 const DELETE_EACH: usize = 6;
 /// How long a client waits for a reply before it goes to another node.
 const PATIENCE: Duration = Duration::from_secs(3);
 /// How long a client waits before it tries the next node.
 const PAUSE: Duration = Duration::from_millis(20);
-/// How long so many writes may take to be acknowledged while nodes are at fault, in seconds.
+/// The timeout for a series of writes during a fault, in seconds.
 const PROGRESS_SECONDS: u64 = 60;
 
-/// Every key with what its writer was told.
+/// The history of every key.
 pub type Histories = BTreeMap<String, History>;
 
 #[derive(Default)]
@@ -63,14 +63,14 @@ impl Load {
         Load { writers: writers.collect(), shared }
     }
 
-    /// Waits until so many more writes were acknowledged.
+    /// Waits until this many more writes were acknowledged.
     pub fn wait_for(&self, writes: usize) {
         let count = || self.shared.acknowledged.load(Ordering::Relaxed);
         let goal = count() + writes;
         wait::until(&format!("{writes} more writes are acknowledged"), PROGRESS_SECONDS, || count() >= goal);
     }
 
-    /// Stops, and gives all that was told.
+    /// Stops the writers, and returns their histories.
     pub fn stop(self) -> Histories {
         self.shared.stop.store(true, Ordering::Relaxed);
         self.writers.into_iter().flat_map(|writer| writer.join().expect("a writer does not panic")).collect()
@@ -84,7 +84,7 @@ struct Writer {
     nodes: Vec<SocketAddr>,
     at: usize,
     connection: Option<Connection>,
-    /// Of each chain the context of the last acknowledged write.
+    /// The context of each chain's last acknowledged write.
     contexts: BTreeMap<String, String>,
     histories: Histories,
 }
@@ -114,7 +114,7 @@ impl Writer {
                     self.keep(connection, shared);
                 }
                 (Told::Acknowledged, _) => self.keep(connection, shared),
-                // As a client would: to another node.
+                // Switches to another node, as a real client would.
                 _ => self.at = self.random.below(self.nodes.len()),
             }
         }
@@ -126,7 +126,8 @@ impl Writer {
         shared.acknowledged.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// The open connection, or one to this writer's node; none: that refuses, and the next one is tried next.
+    /// Returns the open connection, or connects to this writer's node. If that fails, returns `None` and moves to the
+    /// next node.
     fn connected(&mut self) -> Option<Connection> {
         if let Some(connection) = self.connection.take() {
             return Some(connection);

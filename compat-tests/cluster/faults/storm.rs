@@ -3,7 +3,7 @@
 use crate::harness::cluster::Cluster;
 use crate::harness::random::Random;
 
-/// One thing that is wrong.
+/// A fault of one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
     /// kill -9; it ends with a restart.
@@ -12,11 +12,11 @@ pub enum Fault {
     Frozen(usize),
     /// Cut from all others, both ways.
     Cut(usize),
-    /// What it sends to the others arrives nowhere; it hears them.
+    /// Its outgoing traffic to other nodes is dropped, but it still receives theirs.
     Mute(usize),
-    /// It hears nothing of the others; what it sends arrives.
+    /// Its incoming traffic from other nodes is dropped, but they still receive its own.
     Deaf(usize),
-    /// What it sends, to clients too, arrives late, and not all of it.
+    /// Its outgoing packets, including those to clients, are delayed and partly lost.
     Rough(usize),
 }
 
@@ -25,7 +25,7 @@ const KINDS: [fn(usize) -> Fault; 6] =
     [Fault::Killed, Fault::Frozen, Fault::Cut, Fault::Mute, Fault::Deaf, Fault::Rough];
 
 impl Fault {
-    /// One of each kind, in an order and on nodes that the random numbers say.
+    /// One fault of each kind, in random order and on random nodes.
     pub fn each(random: &mut Random, nodes: usize) -> Vec<Fault> {
         let mut left = KINDS.to_vec();
         let mut faults = Vec::new();
@@ -50,7 +50,7 @@ impl Fault {
         }
     }
 
-    /// It begins.
+    /// Injects the fault.
     pub fn begin(self, cluster: &mut Cluster) {
         let node = self.node();
         let others: Vec<usize> = (0..cluster.nodes.len()).filter(|other| *other != node).collect();
@@ -65,7 +65,7 @@ impl Fault {
         }
     }
 
-    /// It ends. Roads that another fault blocks, too, are opened as well: the next fault blocks others.
+    /// Heals the fault. This also reopens links that a concurrent fault has blocked.
     pub fn end(self, cluster: &mut Cluster) {
         let node = self.node();
         let others: Vec<usize> = (0..cluster.nodes.len()).filter(|other| *other != node).collect();

@@ -42,7 +42,7 @@ fn partition(cluster: &Cluster, side: &[usize]) {
     }
 }
 
-/// Ends every cut, and waits until the fallback nodes have handed over their writes.
+/// Heals all partitions, and waits until the fallback nodes have handed over their writes.
 fn heal(cluster: &Cluster) {
     let all = others(cluster, &[]);
     cluster.links().heal(&all, &all);

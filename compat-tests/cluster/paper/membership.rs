@@ -14,7 +14,7 @@ fn known(cluster: &Cluster, at: usize) -> usize {
     members_of(&cluster.connect(at).done("DYN.MEMBERS")).len()
 }
 
-/// Whether a node answers PING within the time it is watched, other than that it looks for its cluster.
+/// Whether a node answers PING with anything but LOADING during the observation period.
 fn serves(address: SocketAddr) -> bool {
     let end = Instant::now() + WATCHED;
     while Instant::now() < end {
@@ -30,10 +30,10 @@ fn serves(address: SocketAddr) -> bool {
     false
 }
 
-/// §4.8.1: joining is explicit. A node started by accident, without seeds, is a cluster of its own and joins nobody, also
-/// with the same name.
+/// §4.8.1: joining is explicit. A node started by accident, without seeds, is a cluster of its own and joins no other,
+/// even one with the same name.
 #[test]
-fn an_accidental_start_joins_nobody() {
+fn a_node_without_seeds_joins_no_cluster() {
     let mut cluster = Cluster::start(3, &[]);
     cluster.add("", &[]);
     cluster.nodes[3].restart();
@@ -43,10 +43,9 @@ fn an_accidental_start_joins_nobody() {
     assert_eq!(known(&cluster, 0), 3);
 }
 
-/// §4.8.1: a node whose seeds are of another cluster, or that does not know the secret, is not let in, and never founds a
-/// cluster instead.
+/// §4.8.1: a node with the wrong cluster name or secret is refused, and never founds a cluster instead.
 #[test]
-fn strangers_are_not_let_in() {
+fn a_node_with_the_wrong_name_or_secret_is_refused() {
     let mut cluster = Cluster::start(2, &[("cluster-name", "shop"), ("cluster-secret", "s3cret")]);
     let seed = cluster.nodes[0].bus.to_string();
     for (name, secret) in [("bank", "s3cret"), ("shop", "guessed"), ("shop", "")] {
@@ -58,7 +57,7 @@ fn strangers_are_not_let_in() {
     }
 }
 
-/// §4.8.1: with seeds a node asks to join and never founds a cluster while they are away; when one comes up it joins.
+/// §4.8.1: with seeds a node asks to join and never founds a cluster while they are down; when one comes up it joins.
 #[test]
 fn a_node_with_seeds_waits_for_them() {
     let mut cluster = Cluster::prepared(3, &[], None);
@@ -86,7 +85,7 @@ fn a_cluster_is_founded_once() {
     assert_eq!(cluster.connect(0).done("GET k").text(), "v");
 }
 
-/// §4.8.1: nodes join one after the other, each asking the one that founded.
+/// §4.8.1: nodes join one after the other, each asking the founder.
 #[test]
 fn a_cluster_is_formed_one_by_one() {
     let mut cluster = Cluster::single(&[]);
@@ -100,10 +99,10 @@ fn a_cluster_is_formed_one_by_one() {
     assert_eq!(cluster.homes(2, 0, "k").len(), 3);
 }
 
-/// §4.8.1: a node that is away stays a member: the ring does not change, and nothing moves. It comes back as the member it
-/// was, from what it remembers itself, without seeds.
+/// §4.8.1: a node that is down stays a member, so the ring is unchanged and no data moves. It rejoins with the same
+/// identity from its saved state, without seeds.
 #[test]
-fn a_node_that_is_away_stays_a_member() {
+fn a_node_that_is_down_stays_a_member() {
     let mut cluster = Cluster::start(3, &[]);
     let ring = cluster.connect(0).done("DYN.RING");
     let id = cluster.connect(2).done("CLUSTER MYID");
@@ -114,13 +113,13 @@ fn a_node_that_is_away_stays_a_member() {
     cluster.nodes[2].restart();
     (0..3).for_each(|at| cluster.wait_until_reachable(at, &[0, 1, 2]));
     assert_eq!(cluster.connect(2).done("CLUSTER MYID"), id);
-    // The epoch is that of the member map, which notes each start of a member; what must not change is who keeps what.
+    // The epoch changes with every start of a node, so only the placement is compared.
     for at in 0..3 {
         assert_eq!(cluster.connect(at).done("DYN.RING").field("homes"), ring.field("homes"), "node {at}");
     }
 }
 
-/// §4.8.2: nodes find each other through whatever seed they know; two that were told of different nodes see each other.
+/// §4.8.2: nodes find each other even if they are configured with different seeds.
 #[test]
 fn seeds_prevent_logical_partitions() {
     let mut cluster = Cluster::prepared(4, &[], None);
@@ -133,10 +132,10 @@ fn seeds_prevent_logical_partitions() {
     assert!((0..4).all(|at| known(&cluster, at) == 4));
 }
 
-/// §4.8.3: the living route round the dead within seconds: CLUSTER SLOTS names a living node first for every slot, and back
-/// again when the dead return.
+/// §4.8.3: within seconds of a failure, CLUSTER SLOTS lists a running master for every slot. The failed node is listed
+/// again after it returns.
 #[test]
-fn the_dead_are_routed_round() {
+fn clients_are_routed_around_a_dead_node() {
     let mut cluster = Cluster::start(3, &[]);
     let dead = cluster.nodes[1].view;
     let masters = |cluster: &Cluster| -> Vec<String> {

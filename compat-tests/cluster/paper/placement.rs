@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Nodes in most of these tests.
 const NODES: usize = 5;
 
-/// How many partitions each member is a home of, by its address, as node `at` tells.
+/// The number of partitions that each node stores, by address, according to node `at`.
 fn shares(cluster: &Cluster, at: usize) -> BTreeMap<String, i64> {
     let members = cluster.connect(at).done("DYN.MEMBERS");
     let share = |member: &crate::harness::resp::Value| {
@@ -82,9 +82,9 @@ fn each_key_has_n_copies_on_n_nodes() {
     }
 }
 
-/// §4.3: keys with one {hash tag} lie together, as in Redis Cluster.
+/// §4.3: keys with one {hash tag} share their home nodes, as in Redis Cluster.
 #[test]
-fn keys_of_one_tag_lie_together() {
+fn keys_with_one_hash_tag_share_their_home_nodes() {
     let cluster = Cluster::start(NODES, &[("storage-engine", "memory")]);
     let homes = cluster.homes(0, 0, "{user:17}:cart");
     for key in ["{user:17}:name", "user:17", "a{user:17}b{other}"] {
@@ -92,10 +92,10 @@ fn keys_of_one_tag_lie_together() {
     }
 }
 
-/// §4.6: "each object is replicated across multiple data centers": the homes of a key lie in different zones as far as
-/// there are zones.
+/// §4.6: "each object is replicated across multiple data centers": a key's home nodes are in different zones, if there
+/// are enough zones.
 #[test]
-fn homes_lie_in_different_zones() {
+fn home_nodes_are_in_different_zones() {
     let mut cluster = Cluster::prepared(4, &[("storage-engine", "memory"), ("n", "2"), ("zone", "east")], None);
     cluster.nodes[2].set("zone", "west");
     cluster.nodes[3].set("zone", "west");
@@ -106,7 +106,7 @@ fn homes_lie_in_different_zones() {
     }
 }
 
-/// §4.4, §4.5: a write acknowledged at W reaches the other homes, too, without anybody asking.
+/// §4.4, §4.5: a write acknowledged at W also reaches the other home nodes, without any read.
 #[test]
 fn a_write_reaches_all_n_homes() {
     let cluster = Cluster::start(3, &[("w", "1")]);

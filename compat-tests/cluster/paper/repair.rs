@@ -4,7 +4,7 @@ use super::local;
 use crate::harness::cluster::Cluster;
 use crate::harness::{info, wait};
 
-/// Keys written while a home is away.
+/// The number of keys that are written while a home node is down.
 const KEYS: usize = 40;
 
 fn key(at: usize) -> String {
@@ -17,11 +17,11 @@ fn holders(cluster: &Cluster, key: &str) -> Vec<usize> {
     running.filter(|at| !local(cluster, *at, key).is_empty()).collect()
 }
 
-/// §4.6: while a home is away another node keeps its copy, with a hint that says whose it is, so that there are N copies at
-/// any time; the hint goes only after the home has the copy: whenever no hint is left, the home holds everything.
+/// §4.6: while a home node is down, a fallback node keeps its copy with a hint, so there are always N copies. The hint
+/// is deleted only after delivery, so the home node has every key once no hint is left.
 #[test]
-fn there_are_n_copies_while_a_home_is_away_and_hints_go_only_after_delivery() {
-    // No comparison of homes does the hints' work.
+fn fallback_nodes_keep_n_copies_and_delete_hints_only_after_delivery() {
+    // Anti-entropy must not deliver the copies instead of the hints.
     let mut cluster = Cluster::start(5, &[("exchange-interval-ms", "3600000")]);
     let away = cluster.homes(0, 0, &key(0))[0];
     let up: Vec<usize> = (0..5).filter(|at| *at != away).collect();
@@ -41,13 +41,14 @@ fn there_are_n_copies_while_a_home_is_away_and_hints_go_only_after_delivery() {
         let homes = cluster.homes(up[0], 0, key);
         let mut holders = holders(&cluster, key);
         holders.retain(|at| !homes.contains(at));
-        assert_eq!(holders, [0; 0], "{key}: whoever stood in has let go of it");
+        assert_eq!(holders, [0; 0], "{key}: the fallback node has deleted its copy");
     }
 }
 
-/// §4.6: a home that takes connections and answers nothing gets no hint struck off: only its acknowledgement does that.
+/// §4.6: only an acknowledgement deletes a hint, so hints remain for a home node that accepts connections but does not
+/// respond.
 #[test]
-fn a_home_that_does_not_answer_keeps_its_hints() {
+fn hints_remain_until_their_home_node_responds() {
     let cluster = Cluster::start(5, &[("exchange-interval-ms", "3600000")]);
     let away = cluster.homes(0, 0, &key(0))[0];
     let up: Vec<usize> = (0..5).filter(|at| *at != away).collect();
@@ -62,8 +63,8 @@ fn a_home_that_does_not_answer_keeps_its_hints() {
     assert_eq!(local(&cluster, away, &key(0)), ["v"]);
 }
 
-/// §4.6: objects are "replicated across multiple data centers": the loss of a whole one takes nothing along, and reads and
-/// writes go on in the other.
+/// §4.6: objects are "replicated across multiple data centers": losing a whole one loses no data, and reads and writes
+/// continue in the other.
 #[test]
 fn the_loss_of_a_whole_zone_loses_nothing() {
     let mut cluster = Cluster::prepared(4, &[("n", "2"), ("r", "1"), ("w", "1"), ("zone", "east")], None);
@@ -90,17 +91,17 @@ fn the_loss_of_a_whole_zone_loses_nothing() {
     }
 }
 
-/// §4.7: "Merkle trees … minimize the amount of data that needs to be transferred": what two homes send each other to become
-/// the same grows with what differs, not with what they hold.
+/// §4.7: "Merkle trees … minimize the amount of data that needs to be transferred": the repair traffic between two home
+/// nodes grows with their difference, not with their data.
 #[test]
 fn bytes_on_the_wire_grow_with_the_difference() {
     const HELD: usize = 12_000;
     const WIDE: usize = 1500;
     const NARROW: usize = 15;
     let value = "v".repeat(100);
-    // Strict, so that nobody keeps hints: comparing is all there is.
+    // The quorum is strict, so there are no hints and only anti-entropy repairs.
     let mut cluster = Cluster::start(2, &[("n", "2"), ("r", "1"), ("w", "1"), ("exchange-interval-ms", "200")]);
-    // Both hold it all when one of them is killed.
+    // W = 2 ensures that both nodes have all keys before one is killed.
     cluster.set_policy(0, 0, "W 2 SLOPPY no");
     let write = |cluster: &Cluster, keys: usize, text: &str| {
         let mut connection = cluster.connect(0);
@@ -123,7 +124,7 @@ fn bytes_on_the_wire_grow_with_the_difference() {
         wait::until("the returned node holds what was changed", 30, || {
             (0..changed).rev().step_by(7).all(|at| local(&cluster, 1, &key(at)) == [text.as_str()])
         });
-        // The returned node counts anew.
+        // The restart has reset the returned node's counter.
         let bytes = info::number(&cluster, 0, "exchange_bytes") - before + info::number(&cluster, 1, "exchange_bytes");
         println!("{changed} of {HELD} keys of 100 bytes differ: {bytes} bytes");
         spent.push(bytes);

@@ -13,9 +13,9 @@ fn item(name: &str) -> String {
     format!("{{cart}}:{name}")
 }
 
-/// §4.4: in the paper "deleted items can resurface" when carts are merged. Here each item is a key of the cart's hash tag: one
-/// that was taken out on one side of a cut, while the other side put others in, stays out; one that was put in anew on the other
-/// side, by somebody who did not see it taken out, stays in.
+/// §4.4: in the paper, "deleted items can resurface" when carts are merged. Here each item is a key with the cart's
+/// hash tag. An item that is removed on one side of a partition stays removed while the other side adds different
+/// items. If the other side concurrently adds the same item again, it stays.
 #[test]
 fn deleted_items_do_not_resurface() {
     let Some(cluster) = Cluster::start_apart(3, &[("r", "1"), ("w", "1")]) else { return };
@@ -39,7 +39,7 @@ fn deleted_items_do_not_resurface() {
         });
         assert_eq!(local(&cluster, at, &item("bread")), ["2"], "node {at}: only what was put in anew");
     }
-    // Whatever reads and comparisons do from here on, it stays out.
+    // The item stays deleted through later reads and exchanges.
     let compared = info::total(&cluster, "exchanges") + 6;
     wait::until("the homes compare themselves again", 30, || info::total(&cluster, "exchanges") >= compared);
     for at in 0..3 {
@@ -49,15 +49,16 @@ fn deleted_items_do_not_resurface() {
 
 /// Shoppers on each node.
 const SHOPPERS_PER_NODE: usize = 2;
-/// Adds of each.
+/// The number of items that each shopper adds.
 const ADDS: usize = 250;
 /// Carts of a shopper.
 const CARTS: usize = 10;
-/// One of so many adds goes to a cart that robots fill from everywhere.
+/// One in this many additions goes to the cart that robots fill through all nodes.
 const ROBOT_EACH: usize = 50;
 
-/// §6.3: "99.94 % of requests saw exactly one version", and what made more was not failures but "busy robots". Most carts have
-/// one shopper, who may come in at any node; one is filled by all at once. What share of the reads saw one version is printed.
+/// §6.3: "99.94 % of requests saw exactly one version", and siblings came from "busy robots" rather than failures. Most
+/// carts have one shopper, who may use any node, and all shoppers share one more. The test prints the share of reads
+/// that saw one version.
 #[test]
 fn nearly_all_reads_see_one_version() {
     let cluster = Cluster::start(3, &[]);
@@ -86,7 +87,7 @@ fn nearly_all_reads_see_one_version() {
     }
 }
 
-/// Adds items one by one, reading before; gives how many reads saw how many versions.
+/// Adds items one by one, reading the cart each time. Returns a histogram of the number of versions read.
 fn shop(cluster: &Cluster, shopper: usize) -> BTreeMap<usize, usize> {
     let mut random = Random::new(shopper as u64 + 1);
     let mut nodes: Vec<Connection> = (0..3).map(|at| cluster.connect(at)).collect();

@@ -19,15 +19,15 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-/// Clients at work.
+/// The number of clients.
 const WORKERS: usize = 4;
 /// Keys that each of them writes over and over.
 const KEYS: usize = 60;
 /// How long a client waits for a reply before it goes elsewhere.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// What a client is told of a write whose coordinator was killed.
+/// The error for a write whose coordinator was killed.
 const FORWARD_LOST: &str = "the node this request was forwarded to did not answer";
-/// After a node has refused a connection.
+/// The pause after an attempt to connect.
 const PAUSE: Duration = Duration::from_millis(10);
 
 #[derive(Default)]
@@ -38,7 +38,7 @@ struct Shared {
     told: Mutex<Told>,
 }
 
-/// What clients were told.
+/// What the clients have observed.
 #[derive(Debug, Default)]
 pub struct Told {
     /// Error replies, each with its node and command.
@@ -49,14 +49,14 @@ pub struct Told {
     pub acknowledged: BTreeMap<String, u64>,
 }
 
-/// A load on all nodes that it is told of.
+/// A load on a changing set of nodes.
 pub struct Load {
     shared: Arc<Shared>,
     workers: Vec<JoinHandle<()>>,
 }
 
 impl Load {
-    /// Starts clients that turn to these nodes.
+    /// Starts clients that use these nodes.
     pub fn start(nodes: Vec<SocketAddr>) -> Load {
         let shared = Arc::new(Shared { nodes: Mutex::new(nodes), ..Shared::default() });
         let worker = |number: usize| {
@@ -66,19 +66,19 @@ impl Load {
         Load { workers: (0..WORKERS).map(worker).collect(), shared }
     }
 
-    /// From now on clients turn to these nodes; open connections are used up to their end.
+    /// Directs new connections to these nodes. Open connections are used until they break.
     pub fn turn_to(&self, nodes: Vec<SocketAddr>) {
         *self.shared.nodes.lock().expect("no worker panicked") = nodes;
     }
 
-    /// Waits until so many more writes were acknowledged.
+    /// Waits until this many more writes were acknowledged.
     pub fn wait_for(&self, writes: u64) {
         let goal = self.shared.writes.load(Ordering::Relaxed) + writes;
         let reached = || self.shared.writes.load(Ordering::Relaxed) >= goal;
         wait::until(&format!("{writes} more writes are acknowledged"), 60, reached);
     }
 
-    /// Stops and tells.
+    /// Stops the clients, and returns what they have observed.
     pub fn stop(self) -> Told {
         self.shared.stop.store(true, Ordering::Relaxed);
         self.workers.into_iter().for_each(|worker| worker.join().expect("a worker does not panic"));
@@ -90,9 +90,9 @@ struct Worker {
     shared: Arc<Shared>,
     number: usize,
     random: Random,
-    /// Through which it writes.
+    /// The connection for writes.
     writes: Option<(SocketAddr, Connection)>,
-    /// Through which it reads, changed now and then.
+    /// The connection for reads, which is replaced occasionally.
     reads: Option<(SocketAddr, Connection)>,
     acknowledged: BTreeMap<String, u64>,
     /// Numbers that may have been written, or may yet be.
@@ -139,10 +139,10 @@ impl Worker {
                 self.shared.writes.fetch_add(1, Ordering::Relaxed);
                 self.writes = Some((node, connection));
             }
-            // It went with another node that was killed.
+            // The write was forwarded to a node that was killed.
             Ok(Value::Error(error)) if error.contains(FORWARD_LOST) => drop(self.unsure.insert(number)),
             Ok(reply) => self.complain(format!("{node}: SET {key}: {reply}")),
-            // It went with its connection.
+            // The connection broke, so the outcome is unknown.
             Err(_) => drop(self.unsure.insert(number)),
         }
     }
@@ -173,7 +173,7 @@ impl Worker {
         let node = nodes[self.random.below(nodes.len())];
         let opened = Connection::open(node);
         let patient = opened.and_then(|open| open.socket().set_read_timeout(Some(PATIENCE)).map(|()| open));
-        // Also for the sake of clocks: what is written elsewhere is later by a millisecond.
+        // The pause also gives a write through another node a later millisecond.
         std::thread::sleep(PAUSE);
         patient.ok().map(|connection| (node, connection))
     }
