@@ -18,7 +18,7 @@ fn pipeline(connection: &mut Connection, lines: &[&str]) {
     connection.write(&bytes).expect("the node reads");
 }
 
-/// Sends lines in one write; their replies.
+/// Sends lines in one write, and returns their replies.
 fn replies(connection: &mut Connection, lines: &[&str]) -> Vec<String> {
     pipeline(connection, lines);
     lines
@@ -27,9 +27,9 @@ fn replies(connection: &mut Connection, lines: &[&str]) -> Vec<String> {
         .collect()
 }
 
-/// redis-py: its default pipeline is a transaction, its WATCH loops lose no count at one node.
+/// redis-py's default pipeline is a transaction, and its WATCH loops on one node lose no increment.
 #[test]
-fn redis_py_s_transactions_work() {
+fn redis_py_transactions_work() {
     let cluster = Cluster::start(3, &[]);
     let addresses: Vec<String> = cluster.nodes.iter().map(|node| node.address.to_string()).collect();
     for protocol in ["2", "3"] {
@@ -40,7 +40,7 @@ fn redis_py_s_transactions_work() {
 
 /// Several transactions in one write, with plain commands between them, and one that comes in pieces.
 #[test]
-fn transactions_can_be_pipelined_and_cut_anywhere() {
+fn transactions_can_be_pipelined_and_split_anywhere() {
     let cluster = Cluster::start(3, &[]);
     let mut connection = cluster.connect(0);
     let lines = [
@@ -76,7 +76,7 @@ fn transactions_can_be_pipelined_and_cut_anywhere() {
         "\"2\"",
     ];
     assert_eq!(replies(&mut connection, &lines), wanted);
-    // Cut everywhere: each piece is a batch of its own.
+    // Sends the requests in small pieces, each of which is its own batch.
     let bytes: Vec<u8> = lines.iter().flat_map(|line| request(&words(line))).collect();
     for piece in bytes.chunks(7) {
         connection.socket().write_all(piece).unwrap();
@@ -92,7 +92,7 @@ fn transactions_can_be_pipelined_and_cut_anywhere() {
     assert_eq!(cluster.connect(1).done("GET long:2999").text(), "2999");
 }
 
-/// CLIENT REPLY holds for transactions as a whole, and HELLO in one changes the protocol.
+/// CLIENT REPLY applies to transactions as a whole, and HELLO in one changes the protocol.
 #[test]
 fn replies_of_a_transaction_are_whole_or_none() {
     let cluster = Cluster::single(&[]);
@@ -126,7 +126,8 @@ fn a_client_that_vanishes_before_exec_has_changed_nothing() {
     assert_eq!(connection.run("GET k"), Value::Nil);
 }
 
-/// What is queued counts as unread: beyond client-query-buffer-limit the connection is closed, and nothing of it runs.
+/// Queued commands count towards `client-query-buffer-limit`. Beyond it, the connection is closed and none of them
+/// runs.
 #[test]
 fn a_queue_is_bounded_by_the_query_buffer_limit() {
     let cluster = Cluster::single(&[("client-query-buffer-limit", "1mb")]);
@@ -162,7 +163,7 @@ fn watch_sees_what_other_nodes_did() {
     here.done("WATCH k");
     wait::until("it expires", 20, || here.run("GET k") == Value::Nil);
     assert_eq!(replies(&mut here, &["MULTI", "SET k mine", "EXEC"])[2], "nil");
-    // Expired before it was watched, and swept away meanwhile: nobody touched it.
+    // A key that expired before WATCH is unchanged, even if it is garbage-collected meanwhile.
     here.done("WATCH k");
     assert_eq!(replies(&mut here, &["MULTI", "SET k mine", "EXEC"])[2], "[+OK]");
 }
@@ -219,10 +220,10 @@ fn a_missed_quorum_aborts_a_transaction_unless_it_runs_as_plain_commands() {
     assert_eq!(got[4], "[+OK, \"2\"]");
 }
 
-/// A node dies while clients run transactions at the others: every EXEC is answered with an array, and a command that was
-/// answered OK in it is there, whatever became of the others.
+/// A node is killed while clients run transactions on the others. Every EXEC returns an array, and each command that
+/// returned OK in it has taken effect.
 #[test]
-fn a_node_that_dies_takes_no_acknowledged_command_of_a_transaction_with_it() {
+fn a_node_failure_loses_no_acknowledged_command_of_a_transaction() {
     let mut cluster = Cluster::start(3, &[]);
     let (stop, run) = (AtomicBool::new(false), AtomicUsize::new(0));
     let address = cluster.nodes[0].address;
@@ -278,9 +279,10 @@ fn line_of(connection: &mut Connection, id: i64) -> String {
     connection.done(&format!("CLIENT LIST ID {id}")).text()
 }
 
-/// CLIENT PAUSE WRITE holds writes and EXECs that write, at this node only, until UNPAUSE or its end; PAUSE ALL everything.
+/// CLIENT PAUSE WRITE blocks this node's writes and writing EXECs until UNPAUSE or its timeout. PAUSE ALL blocks every
+/// command.
 #[test]
-fn a_pause_holds_what_it_says() {
+fn client_pause_blocks_the_commands_of_its_mode() {
     let cluster = Cluster::start(3, &[]);
     let mut operator = cluster.connect(0);
     let (mut plain, mut queues) = (cluster.connect(0), cluster.connect(0));
@@ -306,7 +308,7 @@ fn a_pause_holds_what_it_says() {
     operator.done("CLIENT PAUSE 300");
     plain.done("PING");
     assert!(begun.elapsed() >= Duration::from_millis(300));
-    // Who goes away, or is shown out, while held up is gone.
+    // A paused client that disconnects or is killed is removed.
     operator.done("CLIENT PAUSE 100000 WRITE");
     pipeline(&mut plain, &["SET a 2"]);
     wait::until("it is held", 20, || line_of(&mut operator, id).contains(" flags=b "));
@@ -322,7 +324,7 @@ fn a_pause_holds_what_it_says() {
     assert_eq!(operator.done("GET a").text(), "1");
 }
 
-/// CLIENT UNBLOCK lets a WAIT go on, with what is known or with an error; inside EXEC WAIT never waits.
+/// CLIENT UNBLOCK ends a WAIT with the current count or with an error. Inside EXEC, WAIT never blocks.
 #[test]
 fn a_wait_can_be_ended() {
     let mut cluster = Cluster::start(3, &[]);
@@ -345,9 +347,9 @@ fn a_wait_can_be_ended() {
     assert!(got[3] == "[+OK, :1]" || got[3] == "[+OK, :0]", "{}", got[3]);
 }
 
-/// CLIENT LIST shows what a transaction holds, and CLIENT KILL filters hold together.
+/// CLIENT LIST shows the state of a transaction, and CLIENT KILL combines its filters.
 #[test]
-fn clients_are_listed_and_shown_out() {
+fn clients_are_listed_and_killed() {
     let cluster = Cluster::single(&[]);
     let mut operator = cluster.connect(0);
     let (mut a, mut b) = (cluster.connect(0), cluster.connect(0));
@@ -366,7 +368,7 @@ fn clients_are_listed_and_shown_out() {
     assert_eq!(operator.done(&format!("CLIENT KILL ID {} TYPE pubsub", ids[0])).integer(), 0);
     assert_eq!(operator.done(&format!("CLIENT KILL ID {} TYPE normal USER default", ids[0])).integer(), 1);
     assert!(a.rest().unwrap().is_empty());
-    // Whoever looked whether the node was up has closed; the node may have been too busy to hear of it.
+    // The readiness probe has disconnected, but a busy node may not have noticed yet.
     wait::until("only two are left", 10, || operator.done("CLIENT LIST").text().lines().count() == 2);
     assert_eq!(replies(&mut b, &["MULTI", "CLIENT KILL SKIPME no", "SET k 1", "EXEC"])[3], "[:2, +OK]");
     assert!(b.rest().unwrap().is_empty());
