@@ -224,7 +224,7 @@ mod tests {
         }
 
         #[test]
-        fn small_numbers_round_trip_with_seventeen_decimals(whole in 0u64..8, decimals in 0u64..100_000_000_000_000_000) {
+        fn seventeen_decimals_round_trip(whole in 0u64..8, decimals in 0u64..100_000_000_000_000_000) {
             let text = format!("{whole}.{decimals:017}");
             let shown = LongDouble::parse(text.as_bytes()).unwrap().text();
             prop_assert_eq!(shown.as_str(), text.trim_end_matches('0').trim_end_matches('.'));

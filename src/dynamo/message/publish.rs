@@ -147,7 +147,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn requests_round_trip(shard: bool, channel in bytes(), message in bytes(), kind in 0..KINDS, names in names()) {
+        fn requests_round_trip(
+            shard: bool, channel in bytes(), message in bytes(), kind in 0..KINDS, names in names()
+        ) {
             let published = Published { shard, channel, message };
             prop_assert_eq!(Published::read(&rest(published.body())), Ok(published));
             let survey = Survey { kind, names };

@@ -106,7 +106,7 @@ proptest! {
                 }
             }
             let Some(until) = until else { break };
-            prop_assert!(until > from && until.as_token().is_some_and(|token| token > 0), "a cursor must not split a token");
+            prop_assert!(until > from && until.as_token().is_some_and(|token| token > 0), "a token was split");
             from = until;
         }
         prop_assert_eq!(told, live);

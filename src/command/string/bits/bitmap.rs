@@ -149,7 +149,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn count_and_search_match_a_bit_by_bit_scan(row in row(), from in 0u64..400, length in 0u64..400, wanted: bool) {
+        fn count_and_search_match_a_naive_scan(row in row(), from in 0u64..400, length in 0u64..400, wanted: bool) {
             let bits = from..from + length;
             let lamps = naive(&row);
             let within = |at: &usize| bits.contains(&(*at as u64));

@@ -251,7 +251,9 @@ fn a_tenth_of_all_packets_may_be_lost() {
 
 proptest! {
     #[test]
-    fn arbitrary_packets_do_not_panic(packets in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..100), 1..20)) {
+    fn arbitrary_packets_do_not_panic(
+        packets in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..100), 1..20)
+    ) {
         let mut detector = Detector::new(id(0), 1, 1, Settings::default());
         detector.set_members((0..3).map(id));
         for packet in packets {
