@@ -50,7 +50,6 @@ fn a_write_during_a_rename_is_not_lost() {
 }
 
 fn write_while_renaming(cluster: &Cluster) {
-    // In a cluster, RENAME gives up if its key changes 64 times while it runs.
     const WRITES: usize = 60;
     let done = AtomicBool::new(false);
     std::thread::scope(|scope| {
