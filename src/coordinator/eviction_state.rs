@@ -19,7 +19,7 @@ pub struct Eviction {
     pub accesses: Accesses,
     /// The bytes per second that clients may write; 0 stands for no limit.
     pub(super) write_rate: AtomicU64,
-    /// When the writes so far are within that rate.
+    /// The time at which the writes so far will have been paid for at that rate.
     paid_at: Mutex<Option<Instant>>,
 }
 
