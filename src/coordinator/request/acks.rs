@@ -86,7 +86,7 @@ impl Log {
 
     /// The batches with writes that another coordinator ran.
     fn away(&self) -> Vec<Arc<InFlightBatch>> {
-        self.open.iter().filter(|in_flight| in_flight.is_down()).cloned().collect()
+        self.open.iter().filter(|in_flight| in_flight.has_forwarded_writes()).cloned().collect()
     }
 
     /// The fewest acknowledgements among the open batches and the finished writes that `finished` selects.

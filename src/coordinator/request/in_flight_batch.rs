@@ -5,44 +5,29 @@
 //! machines, and sends the messages that they request after releasing the lock. A write whose read has finished
 //! continues immediately on that thread.
 
-use super::catch_up::{CaughtUp, Waiting};
+mod continuing;
+mod sending;
+
 use super::ctx::Ctx;
-use super::dispatch::Dispatch;
-use super::dispatch::Followers;
+use super::dispatch::{Dispatch, Followers};
 use super::op::{Ended, Op, OpState};
-use super::outbound::Next;
-use super::outbound::{Behind, Frame, Outbound, Ready, UNPLACED};
+use super::outbound::{Outbound, UNPLACED};
 use super::read_budget::{ReadBudget, time_to_move};
 use super::route::Forwarding;
 use super::waits::{Cause, WaitLog, Waits};
 use crate::coordinator::first_homes::{Assignment, Turn};
 use crate::coordinator::{Asker, Coordinator};
-use crate::domain::causality::Hlc;
-use crate::domain::fault_injection::{Mutation, is_broken};
-use crate::domain::key::StorageKey;
-use crate::domain::object::Object;
 use crate::domain::object::record::inline_collection_bytes_max;
 use crate::dynamo::first_home::Generation;
-use crate::dynamo::message::data::read_responses;
-use crate::dynamo::message::data_plane::RequestKind;
-use crate::dynamo::message::forward;
-use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome, Work};
+use crate::dynamo::message::operation::{Operation, OperationKind, Work};
 use crate::membership::view::View;
-use crate::peer::link::CallError;
 use crate::replica::gc::in_flight::EpochGuard;
-use crate::runtime::env::{spawn, spawn_blocking};
-use crate::storage::commit::batch::Batch;
-use crate::storage::commit::store::Committed;
-use crate::storage::error::StorageError;
-use bytes::Bytes;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
-use std::pin::pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
-use std::time::Duration;
 use tokio::sync::{Notify, oneshot};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 
 /// How much longer a byte of a collection takes to process than a byte of a string.
 const MEMBERS_COST: u64 = 4;
@@ -70,13 +55,6 @@ pub struct InFlightBatch {
     /// When the first frame was sent.
     sent: OnceLock<Instant>,
     state: Mutex<State>,
-}
-
-/// When a frame was sent, how long its response took, and whether it contained reads.
-struct Timing {
-    sent: Instant,
-    took: Duration,
-    reads: bool,
 }
 
 /// The result of starting a batch.
@@ -246,11 +224,6 @@ impl InFlightBatch {
         *deadline = (*deadline).max(now + self.coordinator.request_timeout() / 2 + time_to_move(bytes as u64));
     }
 
-    /// Whether to ask a peer not to wait for locks. The previous release has no such request, but waits only briefly.
-    fn bypasses_locks_at(&self, node: u16) -> bool {
-        self.holds_locks && self.view.nodes[usize::from(node)].link.as_ref().is_some_and(|link| !link.is_outdated())
-    }
-
     /// Fails all undecided operations and wakes the caller.
     pub fn give_up(&self) {
         let waiter = {
@@ -330,7 +303,7 @@ impl InFlightBatch {
     }
 
     /// Whether the batch has forwarded writes that may have reached more replicas than their coordinator reported.
-    pub fn is_down(&self) -> bool {
+    pub fn has_forwarded_writes(&self) -> bool {
         self.state.lock().ops.iter().any(|op| op.away_write().is_some())
     }
 
@@ -353,138 +326,6 @@ impl InFlightBatch {
             view: &self.view,
             read_budget: self.read_budget.as_ref(),
             takes_packed: false,
-        }
-    }
-
-    fn left(&self) -> Duration {
-        self.deadline().saturating_duration_since(Instant::now())
-    }
-
-    /// Commits this node's own writes.
-    fn commit(self: &Arc<Self>, batch: Batch, sync: bool, ops: Vec<u32>) {
-        let in_flight = self.clone();
-        let me = self.view.me as u16;
-        let epoch = self.epoch.upgrade();
-        let done = move |result: Result<Committed, StorageError>| {
-            let _epoch = epoch;
-            let cause = Cause::Own { fsync_us: result.as_ref().map_or(0, |committed| committed.fsync_us) };
-            in_flight.event(&ops, cause, |op, ctx, outbound, at| op.committed(me, &result, at, ctx, outbound));
-        };
-        self.coordinator.replica.submit(batch, sync, done);
-    }
-
-    /// Sends the collected messages. The caller must not hold the batch's lock.
-    fn send(self: &Arc<Self>, outbound: Outbound) {
-        if outbound.is_empty() {
-            return;
-        }
-        for (node, ops) in outbound.away {
-            self.forward(node, ops);
-        }
-        let now = Instant::now();
-        let _ = self.sent.set(now);
-        let left = self.deadline().saturating_duration_since(now);
-        for (node, frame) in outbound.frames {
-            let Frame { requests, ops, hurry, reads } = frame;
-            if usize::from(node) == self.view.me {
-                // This node has already stored its copy, so the frame only asks for an fsync.
-                self.commit(Batch::new(), true, ops);
-                continue;
-            }
-            let (in_flight, epoch) = (self.clone(), self.epoch.upgrade());
-            self.unanswered.fetch_add(1, Ordering::Relaxed);
-            // Leave time to turn to another node, if there is one.
-            let timeout = if hurry { left * 2 / 5 } else { left };
-            let done = move |result: Result<Bytes, CallError>| {
-                let (timing, takes_long) =
-                    (Timing { sent: now, took: now.elapsed(), reads }, in_flight.reads_long && result.is_ok());
-                let answered = move || {
-                    let _epoch = epoch;
-                    in_flight.answered(node, &ops, result, timing);
-                    in_flight.unanswered.fetch_sub(1, Ordering::Release);
-                };
-                if takes_long { drop(spawn_blocking(answered)) } else { answered() }
-            };
-            let kind = if self.bypasses_locks_at(node) { RequestKind::PutLocked } else { RequestKind::Put };
-            match &self.view.nodes[usize::from(node)].link {
-                Some(link) => link.call_from(now, requests.into_body_as(kind), timeout, Box::new(done)),
-                None => done(Err(CallError::NotSent)),
-            }
-        }
-        for (node, requests) in outbound.repairs {
-            self.coordinator.stats.read_repairs.fetch_add(requests.count() as u64, Ordering::Relaxed);
-            let (in_flight, epoch, body) = (self.clone(), self.epoch.upgrade(), requests.into_body());
-            let (time, done) = (self.coordinator.time_for(body.len()), move |_| {
-                drop(epoch);
-                in_flight.repaired();
-            });
-            match &self.view.nodes[usize::from(node)].link {
-                Some(link) => link.call(body, time, Box::new(done)),
-                None => done(Err(CallError::NotSent)),
-            }
-        }
-        if !outbound.own_repairs.is_empty() {
-            self.repair_own(outbound.own_repairs);
-            self.repaired();
-        }
-    }
-
-    fn repair_own(&self, repairs: Vec<(StorageKey, Object, Hlc)>) {
-        let mut batch = Batch::new();
-        for (key, object, gc_watermark) in repairs {
-            let conflict = self.view.policies[usize::from(key.database())].conflict;
-            // A copy that cannot be stored is repaired by a later read.
-            if self.coordinator.replica.merge(&mut batch, &key, object, gc_watermark, conflict, None).is_ok() {
-                self.coordinator.stats.read_repairs.fetch_add(1, Ordering::Relaxed);
-            }
-        }
-        self.coordinator.replica.submit(batch, false, |_| {});
-    }
-
-    /// Ends the wait for one repair. A repair that has failed does not fail its read.
-    fn repaired(&self) {
-        let mut state = self.state.lock();
-        state.repairs = state.repairs.saturating_sub(1);
-        if let Some(waiter) = state.settle() {
-            let _ = waiter.send(());
-        }
-    }
-
-    /// Handles a peer's response to a frame, or the failure of the call.
-    fn answered(self: &Arc<Self>, node: u16, ops: &[u32], result: Result<Bytes, CallError>, timing: Timing) {
-        let health = &self.view.nodes[usize::from(node)].health;
-        if !matches!(result, Err(CallError::NotSent | CallError::Lost)) {
-            match timing.reads {
-                true => health.took(timing.took, self.coordinator.hedge_percentile()),
-                false => health.heard(timing.took),
-            }
-        }
-        let answers = match result {
-            Ok(body) => {
-                health.answered();
-                if timing.reads {
-                    self.extend_deadline(timing.sent + timing.took, 0);
-                }
-                read_responses(&body, ops.len()).map_err(|_| true)
-            }
-            Err(CallError::NotSent) => Err(false),
-            Err(error) => {
-                if matches!(error, CallError::Late) {
-                    health.late();
-                }
-                Err(true)
-            }
-        };
-        let cause = Cause::Peer(node, Some(timing.sent + timing.took));
-        match answers {
-            Ok(answers) => {
-                let mut answers = answers.into_iter();
-                self.event(ops, cause, |op, ctx, outbound, at| {
-                    let answer = answers.next();
-                    answer.into_iter().for_each(|answer| op.answered(node, answer, at, ctx, outbound));
-                });
-            }
-            Err(sent) => self.event(ops, cause, |op, ctx, outbound, at| op.failed(node, sent, at, ctx, outbound)),
         }
     }
 
@@ -529,184 +370,6 @@ impl InFlightBatch {
         self.go_on_when_unlocked(ready);
         if !behind.is_empty() {
             self.timestamp_again(behind);
-        }
-    }
-
-    /// Runs a catch-up, and continues the waiting operation when it ends or at the deadline.
-    fn catch_up(self: &Arc<Self>, waiting: Waiting) {
-        let (in_flight, epoch) = (self.clone(), self.epoch.upgrade());
-        spawn(async move {
-            let _epoch = epoch;
-            let mut catching_up = pin!(in_flight.coordinator.catch_up(&in_flight.view, &waiting));
-            let in_time = timeout_at(in_flight.deadline(), &mut catching_up).await.ok();
-            let caught_up = in_time.unwrap_or(CaughtUp::Failed);
-            in_flight.event(&[waiting.at], Cause::Peer(waiting.node, None), |op, ctx, outbound, at| {
-                op.caught_up(&waiting, caught_up, at, ctx, outbound);
-            });
-            if in_time.is_none() {
-                // The next request needs the catch-up too.
-                catching_up.await;
-            }
-        });
-    }
-
-    /// Gives writes new timestamps once the clock lease allows it.
-    fn timestamp_again(self: &Arc<Self>, behind: Vec<Behind>) {
-        let (in_flight, epoch) = (self.clone(), self.epoch.upgrade());
-        spawn(async move {
-            let _epoch = epoch;
-            in_flight.coordinator.replica.clock.leased().await;
-            in_flight.coordinator.stats.restamped_copy.fetch_add(behind.len() as u64, Ordering::Relaxed);
-            in_flight.go_on(Vec::new(), behind, None);
-        });
-    }
-
-    /// Continues the operations whose reads have finished. A transaction may have locked their keys during those reads.
-    fn go_on_when_unlocked(self: &Arc<Self>, ready: Vec<Ready>) {
-        if ready.is_empty() {
-            return;
-        }
-        let is_exempt = self.holds_locks || is_broken(Mutation::PlainWriteIgnoresLock);
-        let keys = || {
-            ready
-                .iter()
-                .filter(|ready| !is_exempt && !matches!(ready.next, Next::Confirm(_)))
-                .map(|ready| &ready.operation.key)
-        };
-        if let Some(_pass) = self.coordinator.locks.try_pass(keys().map(StorageKey::token)) {
-            return self.go_on(ready, Vec::new(), None);
-        }
-        let (in_flight, epoch, keys) = (self.clone(), self.epoch.upgrade(), keys().cloned().collect());
-        spawn(async move {
-            let (_epoch, pass) = (epoch, in_flight.coordinator.wait_for_pass(keys).await);
-            in_flight.go_on(ready, Vec::new(), pass.as_ref().err());
-        });
-    }
-
-    /// Continues the operations whose reads have finished, or fails them, and the writes that need a new timestamp.
-    fn go_on(self: &Arc<Self>, ready: Vec<Ready>, behind: Vec<Behind>, failure: Option<&Failure>) {
-        let turn = self.generation.and_then(|generation| self.coordinator.first_homes.resume(generation));
-        let is_first_home = turn.is_some() || self.generation.is_none();
-        // Deltas must reach the replicas in order, because a replica that misses one cannot apply the next.
-        let may_send_delta = |ready: &Ready| {
-            !ready.operation.kind.overwrites() && !matches!(ready.next, Next::Write { reading: Some(_), .. })
-        };
-        let in_order = ready.iter().any(may_send_delta).then(|| self.coordinator.edits_in_order.lock());
-        let mut dispatch = Dispatch::new(self.ctx());
-        let count = ready.len();
-        let mut begun: Vec<(u32, Op)> = Vec::with_capacity(count);
-        for ready in ready {
-            if begun.len() == 1 {
-                dispatch.outbound.reserve(count);
-            }
-            let (at, overwrites) = (ready.at, ready.operation.kind.overwrites());
-            let op = match failure {
-                Some(failure) => Op::over(ready.operation.key, Outcome::Failed(failure.clone())),
-                None if is_first_home || ready.operation.kind.is_read() => dispatch.resume(ready, self.may_leave),
-                None => Op::postponed(ready.operation),
-            };
-            let followers = if overwrites && failure.is_none() && !op.is_planned_again() {
-                self.take_followers(op.key())
-            } else {
-                Vec::new()
-            };
-            begun.push((at, op));
-            begun.extend(followers.into_iter().map(|(at, operation)| (at, dispatch.follow(at, operation))));
-        }
-        begun.extend(behind.into_iter().map(|behind| (behind.at, dispatch.timestamp_again(behind))));
-        let Dispatch { outbound, batch, own_puts, sync, hedge_after, stored_bytes_max, .. } = dispatch;
-        let waiter = {
-            let mut state = self.state.lock();
-            for (at, op) in begun {
-                state.undecided = state.undecided.saturating_sub(usize::from(op.is_decided()));
-                state.ops[at as usize] = op;
-            }
-            state.turn = turn.or(state.turn.take());
-            state.settle()
-        };
-        if let Some(waiter) = waiter {
-            let _ = waiter.send(());
-        }
-        if let Some(delay) = hedge_after {
-            self.coordinator.hedge_timer.schedule(self, delay);
-        }
-        self.extend_deadline(Instant::now(), stored_bytes_max);
-        self.send(outbound);
-        drop(in_order);
-        if !own_puts.is_empty() {
-            self.commit(batch, sync, own_puts);
-        }
-    }
-
-    /// Takes the [`Followers`] of a key, which count as undecided from now on.
-    fn take_followers(&self, key: &StorageKey) -> Vec<(u32, Operation)> {
-        let mut state = self.state.lock();
-        if state.followers.is_empty() {
-            return Vec::new();
-        }
-        let positions = state.followers.remove(key).unwrap_or_default().into_iter();
-        let followers: Vec<_> =
-            positions.filter_map(|at| Some((at, state.ops[at as usize].take_postponed()?))).collect();
-        state.undecided += followers.len();
-        followers
-    }
-
-    /// Forwards operations to another coordinator.
-    fn forward(self: &Arc<Self>, node: u16, ops: Vec<u32>) {
-        self.coordinator.stats.forwarded.fetch_add(ops.len() as u64, Ordering::Relaxed);
-        let (mut body, has_updates) = {
-            let state = self.state.lock();
-            let operations = ops.iter().filter_map(|at| match &state.ops[*at as usize].state {
-                OpState::Forwarded { operation, .. } => operation.as_deref(),
-                _ => None,
-            });
-            (
-                forward::request_body(operations.clone()),
-                operations.into_iter().any(|operation| operation.kind.updates().is_some()),
-            )
-        };
-        if self.bypasses_locks_at(node) {
-            body[1] = RequestKind::ForwardLocked as u8;
-        }
-        let health = self.view.nodes[usize::from(node)].health.clone();
-        let (in_flight, sent) = (self.clone(), Instant::now());
-        let epoch = self.epoch.upgrade();
-        let done = move |result: Result<Bytes, CallError>| {
-            let _epoch = epoch;
-            let outcomes = match result {
-                Ok(body) => {
-                    health.answered();
-                    forward::read_answer(&body, ops.len()).map_err(|_| CallError::Lost)
-                }
-                Err(error) => {
-                    if matches!(error, CallError::Late) {
-                        health.late();
-                        health.heard(sent.elapsed());
-                    }
-                    Err(error)
-                }
-            };
-            let mut outcomes = outcomes.map(Vec::into_iter);
-            in_flight.event(&ops, Cause::Peer(node, None), |op, ctx, _, _| match &mut outcomes {
-                Ok(outcomes) => match outcomes.next().unwrap_or(Outcome::Failed(Failure::ForwardLost)) {
-                    // The write did not start there, so it counts as not sent.
-                    Outcome::Failed(Failure::NotHome | Failure::Storage(_)) => {
-                        op.unforwarded(node, &CallError::NotSent)
-                    }
-                    // Nothing was applied, and the next home node may do better than the first.
-                    Outcome::Failed(Failure::Damaged | Failure::NoReplicas { .. }) if op.is_at_first_home() => {
-                        op.unforwarded(node, &CallError::NotSent)
-                    }
-                    Outcome::Failed(Failure::Deferred) => op.wait_for_memory(),
-                    outcome => op.end(outcome, ctx),
-                },
-                Err(error) => op.unforwarded(node, error),
-            });
-        };
-        match &self.view.nodes[usize::from(node)].link {
-            // A node of the previous release may have connected since the batch started.
-            Some(link) if !(has_updates && link.is_outdated()) => link.call(body, self.left(), Box::new(done)),
-            _ => done(Err(CallError::NotSent)),
         }
     }
 }

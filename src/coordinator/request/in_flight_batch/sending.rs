@@ -1,0 +1,228 @@
+//! The I/O of a batch in flight: commits its local writes, sends its frames, and turns the responses into events.
+
+use super::InFlightBatch;
+use crate::coordinator::request::op::OpState;
+use crate::coordinator::request::outbound::{Frame, Outbound};
+use crate::coordinator::request::waits::Cause;
+use crate::domain::causality::Hlc;
+use crate::domain::key::StorageKey;
+use crate::domain::object::Object;
+use crate::dynamo::message::data::read_responses;
+use crate::dynamo::message::data_plane::RequestKind;
+use crate::dynamo::message::forward;
+use crate::dynamo::message::operation::{Failure, Outcome};
+use crate::peer::link::CallError;
+use crate::runtime::env::spawn_blocking;
+use crate::storage::commit::batch::Batch;
+use crate::storage::commit::store::Committed;
+use crate::storage::error::StorageError;
+use bytes::Bytes;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// When a frame was sent, how long its response took, and whether it contained reads.
+struct Timing {
+    sent: Instant,
+    took: Duration,
+    reads: bool,
+}
+
+impl InFlightBatch {
+    /// Commits this node's own writes.
+    pub(super) fn commit(self: &Arc<Self>, batch: Batch, sync: bool, ops: Vec<u32>) {
+        let in_flight = self.clone();
+        let me = self.view.me as u16;
+        let epoch = self.epoch.upgrade();
+        let done = move |result: Result<Committed, StorageError>| {
+            let _epoch = epoch;
+            let cause = Cause::Own { fsync_us: result.as_ref().map_or(0, |committed| committed.fsync_us) };
+            in_flight.event(&ops, cause, |op, ctx, outbound, at| op.committed(me, &result, at, ctx, outbound));
+        };
+        self.coordinator.replica.submit(batch, sync, done);
+    }
+
+    /// Sends the collected messages. The caller must not hold the batch's lock.
+    pub(super) fn send(self: &Arc<Self>, outbound: Outbound) {
+        if outbound.is_empty() {
+            return;
+        }
+        for (node, ops) in outbound.away {
+            self.forward(node, ops);
+        }
+        let now = Instant::now();
+        let _ = self.sent.set(now);
+        let left = self.deadline().saturating_duration_since(now);
+        for (node, frame) in outbound.frames {
+            let Frame { requests, ops, hurry, reads } = frame;
+            if usize::from(node) == self.view.me {
+                // This node has already stored its copy, so the frame only asks for an fsync.
+                self.commit(Batch::new(), true, ops);
+                continue;
+            }
+            let (in_flight, epoch) = (self.clone(), self.epoch.upgrade());
+            self.unanswered.fetch_add(1, Ordering::Relaxed);
+            // Leave time to turn to another node, if there is one.
+            let timeout = if hurry { left * 2 / 5 } else { left };
+            let done = move |result: Result<Bytes, CallError>| {
+                let (timing, takes_long) =
+                    (Timing { sent: now, took: now.elapsed(), reads }, in_flight.reads_long && result.is_ok());
+                let answered = move || {
+                    let _epoch = epoch;
+                    in_flight.answered(node, &ops, result, timing);
+                    in_flight.unanswered.fetch_sub(1, Ordering::Release);
+                };
+                if takes_long { drop(spawn_blocking(answered)) } else { answered() }
+            };
+            let kind = if self.bypasses_locks_at(node) { RequestKind::PutLocked } else { RequestKind::Put };
+            match &self.view.nodes[usize::from(node)].link {
+                Some(link) => link.call_from(now, requests.into_body_as(kind), timeout, Box::new(done)),
+                None => done(Err(CallError::NotSent)),
+            }
+        }
+        for (node, requests) in outbound.repairs {
+            self.coordinator.stats.read_repairs.fetch_add(requests.count() as u64, Ordering::Relaxed);
+            let (in_flight, epoch, body) = (self.clone(), self.epoch.upgrade(), requests.into_body());
+            let (time, done) = (self.coordinator.time_for(body.len()), move |_| {
+                drop(epoch);
+                in_flight.repaired();
+            });
+            match &self.view.nodes[usize::from(node)].link {
+                Some(link) => link.call(body, time, Box::new(done)),
+                None => done(Err(CallError::NotSent)),
+            }
+        }
+        if !outbound.own_repairs.is_empty() {
+            self.repair_own(outbound.own_repairs);
+            self.repaired();
+        }
+    }
+
+    fn repair_own(&self, repairs: Vec<(StorageKey, Object, Hlc)>) {
+        let mut batch = Batch::new();
+        for (key, object, gc_watermark) in repairs {
+            let conflict = self.view.policies[usize::from(key.database())].conflict;
+            // A copy that cannot be stored is repaired by a later read.
+            if self.coordinator.replica.merge(&mut batch, &key, object, gc_watermark, conflict, None).is_ok() {
+                self.coordinator.stats.read_repairs.fetch_add(1, Ordering::Relaxed);
+            }
+        }
+        self.coordinator.replica.submit(batch, false, |_| {});
+    }
+
+    /// Ends the wait for one repair. A repair that has failed does not fail its read.
+    fn repaired(&self) {
+        let mut state = self.state.lock();
+        state.repairs = state.repairs.saturating_sub(1);
+        if let Some(waiter) = state.settle() {
+            let _ = waiter.send(());
+        }
+    }
+
+    /// Handles a peer's response to a frame, or the failure of the call.
+    fn answered(self: &Arc<Self>, node: u16, ops: &[u32], result: Result<Bytes, CallError>, timing: Timing) {
+        let health = &self.view.nodes[usize::from(node)].health;
+        if !matches!(result, Err(CallError::NotSent | CallError::Lost)) {
+            match timing.reads {
+                true => health.took(timing.took, self.coordinator.hedge_percentile()),
+                false => health.heard(timing.took),
+            }
+        }
+        let answers = match result {
+            Ok(body) => {
+                health.answered();
+                if timing.reads {
+                    self.extend_deadline(timing.sent + timing.took, 0);
+                }
+                read_responses(&body, ops.len()).map_err(|_| true)
+            }
+            Err(CallError::NotSent) => Err(false),
+            Err(error) => {
+                if matches!(error, CallError::Late) {
+                    health.late();
+                }
+                Err(true)
+            }
+        };
+        let cause = Cause::Peer(node, Some(timing.sent + timing.took));
+        match answers {
+            Ok(answers) => {
+                let mut answers = answers.into_iter();
+                self.event(ops, cause, |op, ctx, outbound, at| {
+                    let answer = answers.next();
+                    answer.into_iter().for_each(|answer| op.answered(node, answer, at, ctx, outbound));
+                });
+            }
+            Err(sent) => self.event(ops, cause, |op, ctx, outbound, at| op.failed(node, sent, at, ctx, outbound)),
+        }
+    }
+
+    /// Forwards operations to another coordinator.
+    fn forward(self: &Arc<Self>, node: u16, ops: Vec<u32>) {
+        self.coordinator.stats.forwarded.fetch_add(ops.len() as u64, Ordering::Relaxed);
+        let (mut body, has_updates) = {
+            let state = self.state.lock();
+            let operations = ops.iter().filter_map(|at| match &state.ops[*at as usize].state {
+                OpState::Forwarded { operation, .. } => operation.as_deref(),
+                _ => None,
+            });
+            (
+                forward::request_body(operations.clone()),
+                operations.into_iter().any(|operation| operation.kind.updates().is_some()),
+            )
+        };
+        if self.bypasses_locks_at(node) {
+            body[1] = RequestKind::ForwardLocked as u8;
+        }
+        let health = self.view.nodes[usize::from(node)].health.clone();
+        let (in_flight, sent) = (self.clone(), Instant::now());
+        let epoch = self.epoch.upgrade();
+        let done = move |result: Result<Bytes, CallError>| {
+            let _epoch = epoch;
+            let outcomes = match result {
+                Ok(body) => {
+                    health.answered();
+                    forward::read_answer(&body, ops.len()).map_err(|_| CallError::Lost)
+                }
+                Err(error) => {
+                    if matches!(error, CallError::Late) {
+                        health.late();
+                        health.heard(sent.elapsed());
+                    }
+                    Err(error)
+                }
+            };
+            let mut outcomes = outcomes.map(Vec::into_iter);
+            in_flight.event(&ops, Cause::Peer(node, None), |op, ctx, _, _| match &mut outcomes {
+                Ok(outcomes) => match outcomes.next().unwrap_or(Outcome::Failed(Failure::ForwardLost)) {
+                    // The write did not start there, so it counts as not sent.
+                    Outcome::Failed(Failure::NotHome | Failure::Storage(_)) => {
+                        op.unforwarded(node, &CallError::NotSent)
+                    }
+                    // Nothing was applied, and the next home node may do better than the first.
+                    Outcome::Failed(Failure::Damaged | Failure::NoReplicas { .. }) if op.is_at_first_home() => {
+                        op.unforwarded(node, &CallError::NotSent)
+                    }
+                    Outcome::Failed(Failure::Deferred) => op.wait_for_memory(),
+                    outcome => op.end(outcome, ctx),
+                },
+                Err(error) => op.unforwarded(node, error),
+            });
+        };
+        match &self.view.nodes[usize::from(node)].link {
+            // A node of the previous release may have connected since the batch started.
+            Some(link) if !(has_updates && link.is_outdated()) => link.call(body, self.left(), Box::new(done)),
+            _ => done(Err(CallError::NotSent)),
+        }
+    }
+
+    /// Whether to ask a peer not to wait for locks. The previous release has no such request, but waits only briefly.
+    fn bypasses_locks_at(&self, node: u16) -> bool {
+        self.holds_locks && self.view.nodes[usize::from(node)].link.as_ref().is_some_and(|link| !link.is_outdated())
+    }
+
+    fn left(&self) -> Duration {
+        self.deadline().saturating_duration_since(Instant::now())
+    }
+}
