@@ -107,6 +107,7 @@ pub async fn together(invocations: &[Invocation]) -> Vec<Reply> {
     };
     let Ok(replies) = first.run_once(&invocations[1..], open, true, Growth::Gradual).await else {
         first.server.coordinator.stats.transactions_aborted.fetch_add(1, Relaxed);
+        transaction.discard().await;
         return Vec::new();
     };
     match transaction.commit().await.await {
