@@ -18,11 +18,11 @@
 //! - A plain write that is still in flight changes one key and has no reply yet, so it may be in or out. The pause waits
 //!   for such writes only briefly, because they may be waiting for the locks of a paused transaction.
 
-use super::message::snapshot::{Layout, Obstacle, Response};
-use super::transaction::homes::majority;
 use crate::domain::key::Partition;
 use crate::domain::policy::Policy;
 use crate::domain::ring::Ring;
+use crate::dynamo::message::snapshot::{Layout, Obstacle, Response};
+use crate::dynamo::transaction::homes::majority;
 use std::collections::BTreeSet;
 
 /// Whether `nodes` include a majority of the home nodes of every key.

@@ -105,8 +105,8 @@ fn an_export_with_one_of_three_nodes_down_is_exact() {
 fn an_export_that_loses_its_snapshot_continues_with_the_live_data() {
     let (cluster, tools) = (Cluster::single(&[]), Tools::new());
     let (mut connection, node, file) = (cluster.connect(0), &cluster.nodes[0], tools.0.path().join("dump.rdb"));
-    fill(&mut connection, 10_000);
-    connection.done("DYN.BACKGROUND RATE export 65536");
+    fill(&mut connection, 80_000);
+    connection.done("DYN.BACKGROUND RATE export 1mb");
     thread::scope(|scope| {
         scope.spawn(|| redis_cli(node.address, &["--rdb", file.to_str().unwrap()]).expect_well("the export"));
         wait_for_snapshots(&cluster, 1);
@@ -115,7 +115,7 @@ fn an_export_that_loses_its_snapshot_continues_with_the_live_data() {
         connection.done("CONFIG SET free-space-min-bytes 0");
         connection.done("DYN.BACKGROUND RATE export 0");
     });
-    assert_eq!(tools.load("import dump.rdb", node).done("DBSIZE").integer(), 10_000);
+    assert_eq!(tools.load("import dump.rdb", node).done("DBSIZE").integer(), 80_000);
 }
 
 #[test]
