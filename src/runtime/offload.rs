@@ -4,7 +4,7 @@
 //! [`spawn_blocking`](super::env::spawn_blocking), the work may borrow its data. The handover takes tens of
 //! microseconds, so it is only for work that [is large](is_large).
 
-use super::env::yield_to_ready;
+use crate::runtime::env::yield_to_ready;
 use std::cell::Cell;
 use std::future::poll_fn;
 use std::pin::Pin;
