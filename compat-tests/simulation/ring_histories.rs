@@ -93,8 +93,11 @@ fn filled(nodes: usize, settings: &[(&'static str, &'static str)]) -> Result<Run
 
 fn set_all(run: &mut Run, value: &str) -> Result<(), String> {
     let keys: Vec<String> = (0..KEYS).map(|key| format!("k{key}")).collect();
-    let words = ["MSET"].into_iter().chain(keys.iter().flat_map(|key| [key.as_str(), value]));
-    run.ask(0, &words.collect::<Vec<_>>()).map(drop)
+    // A larger commit would be sent in chunks, which have only 32 bytes in the simulation.
+    keys.chunks((256 << 10) / value.len()).try_for_each(|keys| {
+        let words = ["MSET"].into_iter().chain(keys.iter().flat_map(|key| [key.as_str(), value]));
+        run.ask(0, &words.collect::<Vec<_>>()).map(drop)
+    })
 }
 
 fn storage_key(name: &str) -> StorageKey {
