@@ -152,13 +152,14 @@ fn a_kill_at_any_moment_loses_nothing() {
             .commit(&[write(Keyspace::Objects, round, Some(8)), write(Keyspace::Hints, 1, Some(round % 9))], false)
             .unwrap();
         if round % 4 == 0 {
-            // Copy the directory while flushes run. If one deletes an obsolete file meanwhile, retry the copy.
+            // Copy the directory while flushes run. If one deletes a file meanwhile, retry, because the copy could
+            // have neither the old log nor the table that replaces it.
             let killed = (0..50)
                 .find_map(|_| {
                     let killed = tempfile::tempdir().unwrap();
-                    let copied = std::panic::catch_unwind(|| copy(folder.path(), killed.path()));
+                    let logs = files(folder.path(), ""); let copied = std::panic::catch_unwind(|| copy(folder.path(), killed.path()));
                     copied
-                        .ok()
+                        .ok().filter(|()| logs.iter().all(|log| log.exists()))
                         .and_then(|()| DiskEngine::open(killed.path(), &small()).ok())
                         .map(|engine| (engine, killed))
                 })
