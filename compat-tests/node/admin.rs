@@ -139,7 +139,7 @@ fn every_statistic_in_info_dynamo_has_a_metric() {
         .iter()
         .filter(|name| !is_metric(name) && !NO_METRICS.contains(name) && !OLDER_NAMES.contains(name))
         .collect();
-    assert!(names.len() > 50 && missing.is_empty(), "src/command/observe/metrics/table.rs lacks {missing:?}");
+    assert!(names.len() > 50 && missing.is_empty(), "src/command/observe/info/dynamo.rs has no metric for {missing:?}");
 }
 
 #[test]

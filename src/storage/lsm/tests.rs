@@ -157,9 +157,11 @@ fn a_kill_at_any_moment_loses_nothing() {
             let killed = (0..50)
                 .find_map(|_| {
                     let killed = tempfile::tempdir().unwrap();
-                    let logs = files(folder.path(), ""); let copied = std::panic::catch_unwind(|| copy(folder.path(), killed.path()));
+                    let logs = files(folder.path(), "");
+                    let copied = std::panic::catch_unwind(|| copy(folder.path(), killed.path()));
                     copied
-                        .ok().filter(|()| logs.iter().all(|log| log.exists()))
+                        .ok()
+                        .filter(|()| logs.iter().all(|log| log.exists()))
                         .and_then(|()| DiskEngine::open(killed.path(), &small()).ok())
                         .map(|engine| (engine, killed))
                 })

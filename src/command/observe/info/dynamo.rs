@@ -87,7 +87,8 @@ section! {
         => gauge("dynamis_transaction_groups_open", "Groups that hold locks or votes at this node."),
     "snapshots_open": server.coordinator.snapshots.count()
         => gauge("dynamis_snapshots_open", "Snapshots that this node holds for backups and exports."),
-    "snapshot_pause_max_ms": server.coordinator.write_gate.longest_pause().as_millis() as u64,
+    "snapshot_pause_max_ms": server.coordinator.write_gate.longest_pause().as_millis() as u64
+        => gauge("dynamis_snapshot_pause_max_seconds", "Longest pause of writes for a snapshot.").per(1_000.0),
     "lock_waits": server.coordinator.locks.waits.load(Relaxed)
         => counter("dynamis_lock_waits_total", "Times a request waited for a transaction."),
     "lock_timeouts": server.coordinator.locks.timeouts.load(Relaxed)
