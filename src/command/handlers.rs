@@ -146,7 +146,7 @@ const HANDLERS: &[(&str, Handler)] = &[
     ("command|help", command_info::help),
     ("command|info", command_info::info),
     ("command|list", command_info::list),
-    // watching
+    // monitoring
     ("monitor", monitor::monitor),
     ("slowlog|get", slowlog::get),
     ("slowlog|help", slowlog::help),
@@ -159,7 +159,7 @@ const HANDLERS: &[(&str, Handler)] = &[
     ("latency|history", latency::history),
     ("latency|latest", latency::latest),
     ("latency|reset", latency::reset),
-    // upkeep
+    // maintenance
     ("save", save::save),
     ("replconf", replication::replconf),
     ("sync", replication::sync),

@@ -45,8 +45,8 @@ mod strings;
 mod substrings;
 mod transactions;
 mod transfer;
-mod watching;
-mod upkeep;
+mod monitoring;
+mod maintenance;
 
 use bytes::Bytes;
 pub use group::Group;
@@ -102,8 +102,8 @@ const GROUPS: &[&[Command]] = &[
     pubsub::COMMANDS,
     server::COMMANDS,
     acl::COMMANDS,
-    watching::COMMANDS,
-    upkeep::COMMANDS,
+    monitoring::COMMANDS,
+    maintenance::COMMANDS,
     cluster::COMMANDS,
     transactions::COMMANDS,
     scripting::COMMANDS,

@@ -402,7 +402,7 @@ impl Connection {
     /// Replies with an `OOM` error to a request that was skipped.
     async fn refuse(&mut self) -> Result<(), Ended> {
         self.release_memory();
-        self.session.transaction.iter_mut().for_each(Transaction::corrupt);
+        self.session.transaction.iter_mut().for_each(Transaction::mark_aborted);
         if !self.session.take_reply() {
             return Ok(());
         }

@@ -45,12 +45,12 @@ impl Transaction {
     }
 
     /// Aborts the transaction because a command was refused. The queue is dropped, and EXEC will fail.
-    pub fn corrupt(&mut self) {
+    pub fn mark_aborted(&mut self) {
         *self = Transaction { corrupted: true, ..Transaction::default() };
     }
 
     /// Whether a command was refused.
-    pub fn is_corrupted(&self) -> bool {
+    pub fn is_aborted(&self) -> bool {
         self.corrupted
     }
 
@@ -232,9 +232,9 @@ mod tests {
         let mut transaction = Transaction::default();
         transaction.push(request(&["SET", "k", "v"]));
         assert!(transaction.bytes() >= 5);
-        transaction.corrupt();
+        transaction.mark_aborted();
         transaction.push(request(&["SET", "k", "v"]));
-        assert_eq!((transaction.len(), transaction.bytes(), transaction.is_corrupted()), (0, 0, true));
+        assert_eq!((transaction.len(), transaction.bytes(), transaction.is_aborted()), (0, 0, true));
     }
 
     #[test]

@@ -122,7 +122,7 @@ fn to_compare(session: &Session, refuse: impl Fn(&[Request]) -> Option<Reply>) -
     let Some(transaction) = &session.transaction else { return Err(Reply::error("ERR EXEC without MULTI")) };
     let unsure = session.watches.has_failed();
     let watched = session.watches.take();
-    if transaction.is_corrupted() {
+    if transaction.is_aborted() {
         return Err(Reply::error("EXECABORT Transaction discarded because of previous errors."));
     }
     if let Some(refusal) = refuse(transaction.requests()) {

@@ -325,7 +325,7 @@ impl<'a, P> Batch<'a, P> {
                 Err(refusal) => {
                     pending_reply.rejected = true;
                     let spoils = is_queueing || pending_reply.runs_queue();
-                    return Step::Reply(if spoils { self.corrupt(position, refusal) } else { refusal });
+                    return Step::Reply(if spoils { self.mark_aborted(position, refusal) } else { refusal });
                 }
             };
         if is_queueing && !pending_reply.is(flag::AT_ONCE) {
@@ -368,7 +368,7 @@ impl<'a, P> Batch<'a, P> {
         client.queued_bytes.store(transaction.bytes(), Relaxed);
         if transaction.bytes() as u64 <= limit {
             if transaction.running_bytes() as u64 > self.session.read_budget.holder.request_bytes_max() {
-                transaction.corrupt();
+                transaction.mark_aborted();
                 return Refused::NoMemory.into();
             }
             return QUEUED;
@@ -382,14 +382,14 @@ impl<'a, P> Batch<'a, P> {
     }
 
     /// A request was refused while others were queued, or an EXEC at any time: what it answers.
-    fn corrupt(&mut self, pending_reply: usize, refusal: Reply) -> Reply {
+    fn mark_aborted(&mut self, pending_reply: usize, refusal: Reply) -> Reply {
         if let (true, Reply::Error(why)) = (self.pending[pending_reply].runs_queue(), &refusal) {
             self.session.end_transaction();
             self.session.watches.take();
             let why = why.strip_prefix("ERR ").unwrap_or(why);
             return Reply::error(format!("EXECABORT Transaction discarded because of: {why}"));
         }
-        self.session.transaction.iter_mut().for_each(Transaction::corrupt);
+        self.session.transaction.iter_mut().for_each(Transaction::mark_aborted);
         refusal
     }
 
@@ -461,7 +461,7 @@ impl<P: Presence + Sync> Host for Batch<'_, P> {
             return Begun { reads_only: reads_only && !writes(&step), step };
         }
 
-        if self.looks_around(number) && self.pending[position].found.is_some_and(Entry::tells_of_commands) {
+        if self.reads_server_state(number) && self.pending[position].found.is_some_and(Entry::tells_of_commands) {
             self.account_early();
         }
         let child = self.pending[position].child;
@@ -500,10 +500,10 @@ impl<P: Presence + Sync> Host for Batch<'_, P> {
         (is_full || pause.is_on()) && self.can_be_held(next) && (is_full || pause.holds(writes()))
     }
 
-    fn looks_around(&self, next: usize) -> bool {
+    fn reads_server_state(&self, next: usize) -> bool {
         let pending_reply = &self.pending[self.order[next]];
         let is_queueing = || self.session.transaction.is_some() && !pending_reply.child;
-        pending_reply.found.is_some_and(|entry| entry.command.looks_around()) && !is_queueing()
+        pending_reply.found.is_some_and(|entry| entry.command.reads_server_state()) && !is_queueing()
     }
 
     fn is_signal(&self, number: usize) -> bool {

@@ -16,7 +16,7 @@
 //!   keys. The command holds all of them until it replies, whichever keys the current step uses. A step that requests
 //!   another key panics in debug builds, and `compat-tests/redis/batches.rs` sends every command to such a build.
 //! - A command that depends on more than its keys and its connection (`INFO`, `CONFIG SET` and so on) cannot be ordered
-//!   by key. It starts after all earlier commands have their replies ([`Host::looks_around`]), unless it is a
+//!   by key. It starts after all earlier commands have their replies ([`Host::reads_server_state`]), unless it is a
 //!   [`Step::Wait`], which does so anyway.
 //! - **A write starts only after every earlier read of its key has its reply**, and so in a later round. Otherwise the
 //!   read could see the write. A read completes when R replicas have responded, and one of them may already have the
@@ -100,7 +100,7 @@ pub trait Host {
     fn is_held(&self, next: usize) -> bool;
 
     /// Whether a command's effect or reply depends on more than its connection and the keys that it names.
-    fn looks_around(&self, next: usize) -> bool;
+    fn reads_server_state(&self, next: usize) -> bool;
     /// Whether other clients wait for this command's write, as for a push to a queue.
     fn is_signal(&self, number: usize) -> bool;
     /// Whether a round with a joint operation takes effect at one moment, as it does on a single node.
@@ -216,7 +216,7 @@ pub async fn run<H: Host + Send>(host: &mut H) -> Ended {
         let mut tasks = Vec::with_capacity(window.min(host.count() - next));
         let mut barrier = None;
         while barrier.is_none() && next < host.count() && !host.is_closing(next) && !host.is_held(next) {
-            if tasks.len() == window || (!tasks.is_empty() && host.looks_around(next)) || host.is_boundary(next) {
+            if tasks.len() == window || (!tasks.is_empty() && host.reads_server_state(next)) || host.is_boundary(next) {
                 break;
             }
             let begun = host.begin(next, false);

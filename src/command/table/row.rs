@@ -196,7 +196,7 @@ impl Command {
     }
 
     /// Whether its effect or reply depends on more than its connection and the keys it names.
-    pub fn looks_around(&self) -> bool {
+    pub fn reads_server_state(&self) -> bool {
         self.keys[0].is_none()
             && !matches!(self.group, Group::Connection | Group::Transactions | Group::Pubsub)
             && !matches!(self.name, "asking" | "readonly" | "readwrite" | "dyn.quorum")
@@ -204,12 +204,12 @@ impl Command {
 
     /// Whether it may read the store directly, and so miss the writes in a transaction's workspace.
     pub fn reads_store(&self) -> bool {
-        self.looks_around() && self.group != Group::Scripting && self.name != "time"
+        self.reads_server_state() && self.group != Group::Scripting && self.name != "time"
     }
 
     /// Whether it may change the store directly, instead of a transaction's workspace.
     pub fn writes_store(&self) -> bool {
-        self.group == Group::Dynamis || (self.looks_around() && self.is(flag::WRITE))
+        self.group == Group::Dynamis || (self.reads_server_state() && self.is(flag::WRITE))
     }
 
     /// The names of its flags.

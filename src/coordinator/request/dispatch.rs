@@ -230,7 +230,7 @@ impl<'a> Dispatch<'a> {
             return false;
         }
         let is_indexed = match &operation.kind {
-            OperationKind::Edit(edit) => edit.goes_by_index(),
+            OperationKind::Edit(edit) => edit.uses_index(),
             OperationKind::Put(_) => operation.kind.needs_first_home(),
             OperationKind::GetString | OperationKind::Probe | OperationKind::Increment(_) => true,
             // A streamed reply is produced on the client's node.

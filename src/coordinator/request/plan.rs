@@ -130,7 +130,7 @@ pub fn reads_locally(operation: &Operation, view: &View) -> bool {
 /// Whether the operation is an increment or an edit that needs no read, because this node has the only copy.
 pub fn changes_alone(operation: &Operation, view: &View) -> bool {
     let changes = match &operation.kind {
-        OperationKind::Edit(edit) => edit.goes_by_index(),
+        OperationKind::Edit(edit) => edit.uses_index(),
         kind => matches!(kind, OperationKind::Increment(_)),
     };
     changes && is_alone(view, &operation.key, policy(view, operation).n)

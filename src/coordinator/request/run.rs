@@ -334,7 +334,7 @@ impl Coordinator {
             kind if kind.updates().is_some_and(|requests| requests.iter().any(|request| request.needs_value)) => {
                 has_index()
             }
-            OperationKind::Edit(edit) => edit.goes_by_index() && may_be_long(),
+            OperationKind::Edit(edit) => edit.uses_index() && may_be_long(),
             OperationKind::Ask(_) | OperationKind::Probe => may_be_long(),
             OperationKind::GetString | OperationKind::Increment(_) => has_index(),
             _ => false,

@@ -205,7 +205,7 @@ impl Edit {
 
     /// Whether it can use the index of a large collection, because it changes members or their expiry, or deletes or
     /// replaces the key.
-    pub fn goes_by_index(&self) -> bool {
+    pub fn uses_index(&self) -> bool {
         match &self.work {
             Work::Run(_) | Work::Update(_) | Work::Expire(_) | Work::Settle { .. } => true,
             work if work.deletes() || work.replaces() => true,

@@ -105,7 +105,7 @@ impl Replica {
         edit: &Edit,
         now_ms: u64,
     ) -> Option<Result<Stored, NotStored>> {
-        if !edit.goes_by_index() || self.is_incomplete(key) {
+        if !edit.uses_index() || self.is_incomplete(key) {
             return None;
         }
         batch.removing(edit.frees_space());

@@ -361,7 +361,7 @@ impl Draft {
             return self.update(replica, key, requests, now_ms);
         }
         if let OperationKind::Edit(edit) = kind
-            && edit.goes_by_index()
+            && edit.uses_index()
             && !edit.work.deletes()
             && !edit.work.replaces()
             && let Some(paged) = self.paged()

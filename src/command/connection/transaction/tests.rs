@@ -61,7 +61,7 @@ fn a_refused_exec_runs_nothing_and_unwatches_all_keys() {
     let unsure = refused(&session);
     assert!(unsure.starts_with("EXECABORT Transaction discarded because a WATCH before it failed"), "{unsure}");
     assert!(session.watches.is_empty() && !session.watches.has_failed());
-    session.transaction.as_mut().unwrap().corrupt();
+    session.transaction.as_mut().unwrap().mark_aborted();
     watch(&session);
     assert_eq!(refused(&session), "EXECABORT Transaction discarded because of previous errors.");
     assert!(session.watches.is_empty() && !session.watches.has_failed());

@@ -50,7 +50,7 @@ pub struct Isolation {
 #[inline]
 pub fn is_wanted(coordinator: &Coordinator, session: &Session, entry: &Entry, request: &Request) -> bool {
     let is_transaction = match &session.transaction {
-        Some(queue) => entry.command.runs_queue() && !queue.is_corrupted(),
+        Some(queue) => entry.command.runs_queue() && !queue.is_aborted(),
         None => {
             entry.command.transaction_kind(&request.arguments, || coordinator.is_single_node()).is_some()
                 && !is_joint_read(coordinator, session, entry, request)

@@ -272,7 +272,7 @@ impl Host for Fake {
         self.closing
     }
 
-    fn looks_around(&self, next: usize) -> bool {
+    fn reads_server_state(&self, next: usize) -> bool {
         matches!(self.orders[next], Order::Around)
     }
 
