@@ -63,6 +63,8 @@ pub enum Update {
     Patch(Vec<(usize, Bytes)>),
     /// Deletes the key.
     Delete,
+    /// Creates an absent key and deletes it again, which `WATCH` has to notice.
+    CreateAndDelete,
     /// Sets or removes the expiry of an existing key.
     Expire(Option<u64>),
 }
@@ -117,7 +119,7 @@ impl Buffer {
 /// Evaluates commands in order. Returns `None` if they have to wait for memory.
 pub fn evaluate_all(evaluate: Evaluate, requests: &[Request], mut state: KeyState, now_ms: u64) -> Option<Evaluated> {
     let (mut replies, mut combined) = (Vec::with_capacity(requests.len()), Update::Keep);
-    let had_expiry = state.expiry.is_some();
+    let existed = state.exists();
     let mut buffer = Buffer::default();
     for request in requests {
         let evaluated = evaluate(request, &state, now_ms).and_then(|(reply, update)| {
@@ -136,7 +138,7 @@ pub fn evaluate_all(evaluate: Evaluate, requests: &[Request], mut state: KeyStat
             Update::Keep => continue,
             Update::Patch(_) => {}
             Update::Put(value, expiry) => state = KeyState { content: Content::String(value.clone()), expiry: *expiry },
-            Update::Delete => state = KeyState::default(),
+            Update::Delete | Update::CreateAndDelete => state = KeyState::default(),
             Update::Expire(expiry) => state.expiry = *expiry,
         }
         if matches!(update, Update::Put(..) | Update::Delete) {
@@ -148,7 +150,7 @@ pub fn evaluate_all(evaluate: Evaluate, requests: &[Request], mut state: KeyStat
         combined = match (combined, update) {
             (Update::Put(value, _), Update::Expire(expiry)) => Update::Put(value, expiry),
             (patch @ Update::Patch(_), Update::Expire(_)) => patch,
-            (_, Update::Expire(None)) if !had_expiry => Update::Keep,
+
             (_, update) => update,
         };
     }
@@ -157,6 +159,9 @@ pub fn evaluate_all(evaluate: Evaluate, requests: &[Request], mut state: KeyStat
             Content::String(value) => Update::Put(buffer.claim.cover(value), state.expiry),
             _ => Update::Delete,
         };
+    }
+    if combined == Update::Delete && !existed {
+        combined = Update::CreateAndDelete;
     }
     Some(Evaluated { replies, update: combined })
 }

@@ -58,3 +58,21 @@ fn a_restarted_command_stays_outside_the_multi_that_follows_it() {
         assert_eq!(executed.items().len(), 1, "RESTORE returned {restored}, and EXEC {executed}");
     });
 }
+
+#[test]
+fn watch_notices_pipelined_commands_that_cancel_each_other() {
+    for nodes in [1, 3] {
+        let cluster = Cluster::start(nodes, &[]);
+        let (mut watcher, mut writer) = (cluster.connect(0), cluster.connect(nodes - 1));
+        writer.done("SET present 1");
+        for pipeline in [["EXPIRE present 100", "PERSIST present"], ["APPEND absent 1", "DEL absent"]] {
+            for (before, after) in [("PING", "PING"), ("MULTI", "EXEC")] {
+                watcher.done("WATCH present absent");
+                writer.run_lines([before, pipeline[0], pipeline[1], after]);
+                let replies =
+                    watcher.run_lines(["MULTI", "SET committed 1", "EXEC", "EXISTS committed absent", "TTL present"]);
+                assert_eq!(format!("{:?}", &replies[3..]), "[:0, :-1]", "{nodes} nodes, {before}, {pipeline:?}");
+            }
+        }
+    }
+}

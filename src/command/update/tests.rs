@@ -240,7 +240,7 @@ fn apply(state: KeyState, update: Update) -> KeyState {
             KeyState { expiry: state.expiry, ..lasting(value) }
         }
         Update::Put(value, expiry) => KeyState { expiry, ..lasting(value) },
-        Delete => ABSENT,
+        Delete | Update::CreateAndDelete => ABSENT,
         Expire(expiry) => KeyState { expiry, ..state },
     };
     if next.expiry.is_some_and(|at| at <= NOW_MS) { ABSENT } else { next }

@@ -153,7 +153,8 @@ pub enum NewExpiry {
         /// The new one.
         at: u64,
     },
-    /// Never, provided that the collection still has an expiry to remove.
+    /// Never. This counts as a change even if the key has no expiry, so that `WATCH` notices a combined `EXPIRE` and
+    /// `PERSIST`.
     Never,
 }
 
@@ -165,7 +166,7 @@ impl NewExpiry {
             NewExpiry::In(ms) => Some(Some(now_ms.saturating_add(ms))),
             NewExpiry::At(at) => Some(Some(at)),
             NewExpiry::Instead { of, at } => (of == current).then_some(Some(at)),
-            NewExpiry::Never => current.map(|_| None),
+            NewExpiry::Never => Some(None),
         }
     }
 }

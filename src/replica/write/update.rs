@@ -25,6 +25,10 @@ pub fn work_for(update: Update) -> Option<Work> {
         }
         Update::Patch(_) => unreachable!("evaluate_all turns patches into a put"),
         Update::Delete => Work::deletion(),
+        Update::CreateAndDelete => {
+            let writes = [collection::Held::String(Default::default()), collection::Held::Nothing].map(Write::Replace);
+            Work::Write { writes: writes.into(), expiry: None, if_absent: false }
+        }
         Update::Expire(at) => Work::Expire(at.map_or(NewExpiry::Never, NewExpiry::At)),
     })
 }
