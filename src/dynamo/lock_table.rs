@@ -3,7 +3,7 @@
 //! A request joins the queues of all its keys at once, and is granted when it is first in each of them. The order of
 //! any two requests is therefore the same in every queue, which rules out deadlock and starvation.
 //!
-//! A *wide* request has so many keys that joining their queues would block the table for long. It is compared with the
+//! A *wide* request would block the table for too long if it joined the queue of each key. It is compared with the
 //! other requests instead, which gives the same order.
 //!
 //! Keys are identified by their token, so keys with the same name in different databases share a lock.

@@ -176,7 +176,7 @@ pub trait Engine: Send + Sync + 'static {
         false
     }
 
-    /// Whether so many memtables wait for their flush that commits are delayed.
+    /// Whether the backlog of unflushed memtables is delaying commits.
     fn is_behind(&self) -> bool {
         false
     }

@@ -49,13 +49,13 @@ fn four_backups_of_five_busy_nodes_restore_exactly() {
 }
 
 #[test]
-#[ignore = "takes a few minutes"]
+#[ignore = "it takes minutes: cargo test --test compat twenty_backups -- --ignored"]
 fn twenty_backups_of_five_busy_nodes_restore_exactly() {
     back_up_five_nodes(20);
 }
 
 #[test]
-#[ignore = "a measurement"]
+#[ignore = "it only measures: cargo test --test compat measure_the_pause -- --ignored --nocapture"]
 fn measure_the_pause() {
     for (size, round_trip_ms) in [(1, 0), (3, 0), (5, 2), (5, 10), (5, 50)] {
         let cluster = Cluster::start_linked(size, &[], round_trip_ms);
