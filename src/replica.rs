@@ -312,7 +312,7 @@ impl Replica {
         done: impl FnOnce(Result<Committed, StorageError>) + Send + 'static,
     ) {
         let replica = self.clone();
-        let told: Done = Box::new(move |result| {
+        let on_commit: Done = Box::new(move |result| {
             if let Err(error) = &result {
                 replica.stats.commits_failed.fetch_add(1, Ordering::Relaxed);
                 // The key counts and the Merkle trees include the writes that were lost.
@@ -325,7 +325,7 @@ impl Replica {
             }
             done(result);
         });
-        self.store.submit(batch, sync, told);
+        self.store.submit(batch, sync, on_commit);
     }
 
     /// Actors with an epoch before the returned one are invalid. Call this after reading the record and before taking a

@@ -29,8 +29,8 @@ mod substrings;
 mod tables;
 mod transactions;
 mod transfer;
-mod watching;
-mod upkeep;
+mod monitoring;
+mod maintenance;
 
 use crate::harness::cluster::Cluster;
 use crate::harness::resp::{Connection, Value};

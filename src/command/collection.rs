@@ -68,8 +68,4 @@ impl Effect {
 }
 
 #[cfg(test)]
-mod beside_redis;
-#[cfg(test)]
-mod beside_whole;
-#[cfg(test)]
-mod trial;
+mod tests;

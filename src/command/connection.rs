@@ -95,7 +95,7 @@ pub fn auth(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let users = &context.server.users;
     done(match log_in(context.session, &arguments[1..], users) {
         Ok(()) => Reply::Ok,
-        Err(refusal) => told(context, &arguments[0], refusal),
+        Err(refusal) => refusal_reply(context, &arguments[0], refusal),
     })
 }
 
@@ -105,7 +105,7 @@ pub fn hello(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let mode = if context.session.port_kind == PortKind::ClusterView { "cluster" } else { "standalone" };
     done(match greet(context.session, &arguments[1..], users) {
         Ok(()) => properties(context.session, mode, Some("master")),
-        Err(refusal) => told(context, &arguments[0], refusal),
+        Err(refusal) => refusal_reply(context, &arguments[0], refusal),
     })
 }
 
@@ -141,7 +141,7 @@ impl From<Reply> for Refusal {
 }
 
 /// The reply to a refusal. A wrong password is also recorded in ACL LOG.
-fn told(context: &CommandContext, command: &Bytes, refusal: Refusal) -> Reply {
+fn refusal_reply(context: &CommandContext, command: &Bytes, refusal: Refusal) -> Reply {
     let name = match refusal {
         Refusal::Other(reply) => return reply,
         Refusal::Password(name) => name,

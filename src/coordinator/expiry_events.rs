@@ -73,7 +73,7 @@ impl Coordinator {
                     Some(true) => {
                         tell(&expiry.key);
                         self.report(Some(std::slice::from_ref(&expiry.key)), 0);
-                        events.told(expiry);
+                        events.mark_announced(expiry);
                     }
                     Some(false) => {}
                     None => events.notice(expiry.clone()),

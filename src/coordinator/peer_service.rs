@@ -58,7 +58,7 @@ impl Service for PeerService {
             [DATA, kind, rest @ ..] if *kind == RequestKind::Transaction as u8 => {
                 transaction::decode(rest)
                     .into_iter()
-                    .for_each(|told| coordinator.serve_transaction(told, Box::new(drop)));
+                    .for_each(|notice| coordinator.serve_transaction(notice, Box::new(drop)));
             }
             [DATA, kind, rest @ ..] if *kind == RequestKind::Interest as u8 => {
                 transaction::decode(rest).into_iter().for_each(|report| coordinator.take_report(from, &report));

@@ -285,7 +285,7 @@ impl Eq for FindRanges {}
 impl AccessPattern {
     /// Serializes the first five patterns as they are and any other as `All`. The receiver derives the pattern again from
     /// the request's arguments.
-    fn told<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+    fn serialize_for_peer<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match self {
             AccessPattern::All
             | AccessPattern::Named
@@ -324,7 +324,7 @@ pub struct Request {
     /// Whether it is accepted even if the disk is full.
     pub frees_space: bool,
     /// The members that it needs. A node that receives the request recomputes this with [`Evaluator::needs`].
-    #[serde(serialize_with = "AccessPattern::told")]
+    #[serde(serialize_with = "AccessPattern::serialize_for_peer")]
     pub needs: AccessPattern,
     /// Whether it only adds members, so that it may run without knowing what the key holds.
     pub merges: bool,
@@ -405,7 +405,7 @@ impl From<Held> for Selection {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Evaluation {
     /// The reply for the client.
-    pub told: EncodedReply,
+    pub reply: EncodedReply,
     /// The writes to apply, in order.
     pub writes: Vec<Write>,
 }

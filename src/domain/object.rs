@@ -49,7 +49,7 @@ pub mod value;
 #[cfg(test)]
 pub(crate) mod model;
 #[cfg(test)]
-pub(crate) mod trial;
+pub(crate) mod test_support;
 
 use crate::domain::causality::{Actor, Context, Dot, Hlc, NodeTag};
 use crate::domain::collection::Kind;

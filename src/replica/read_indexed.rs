@@ -120,13 +120,13 @@ pub(super) fn answer(
         AccessPattern::Version => Some(Ok(indexed.watch_version(key).encoded())),
         AccessPattern::AllIfSmall => (indexed.bytes() > whole_bytes_max()).then(|| Ok(Default::default())),
         AccessPattern::Siblings => {
-            let mut told = Vec::new();
-            indexed.part_with(BTreeSet::from([&request.arguments.get(2)?[..]]))?.encode(&mut told);
-            Some(Ok(told.into()))
+            let mut reply = Vec::new();
+            indexed.part_with(BTreeSet::from([&request.arguments.get(2)?[..]]))?.encode(&mut reply);
+            Some(Ok(reply.into()))
         }
         _ => {
-            let told = (indexed.kind() == Kind::List).then(|| (evaluator.tell)(request, indexed)).flatten();
-            told.map(Ok).or_else(|| Some(indexed.evaluate(request, evaluator, now_ms)?.told))
+            let reply = (indexed.kind() == Kind::List).then(|| (evaluator.tell)(request, indexed)).flatten();
+            reply.map(Ok).or_else(|| Some(indexed.evaluate(request, evaluator, now_ms)?.reply))
         }
     }
 }

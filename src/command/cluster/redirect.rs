@@ -94,7 +94,7 @@ pub fn in_cluster_words(reply: Reply) -> Reply {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::arguments::target::trial::arguments;
+    use crate::command::arguments::target::test_support::arguments;
     use crate::command::failure;
     use crate::dynamo::message::operation::Failure;
 

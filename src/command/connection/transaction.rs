@@ -221,7 +221,7 @@ fn read(key: &StorageKey, outcome: Outcome, now_ms: u64) -> Result<WatchVersion,
     let Outcome::Edited(edited) = outcome else {
         return got(outcome).map(|object| WatchVersion::of(key, &object, now_ms, Hlc(0)));
     };
-    let version = edited.result.replies().first().and_then(|told| WatchVersion::decode(told.as_ref().ok()?));
+    let version = edited.result.replies().first().and_then(|encoded| WatchVersion::decode(encoded.as_ref().ok()?));
     version.ok_or_else(failure::out_of_step)
 }
 

@@ -52,7 +52,7 @@ fn show_at(target: Target, number: fn(u64, u64) -> u64) -> Step {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::arguments::target::trial::{NOW_MS, after_get, object, one, replies, target};
+    use crate::command::arguments::target::test_support::{NOW_MS, after_get, object, one, replies, target};
     use crate::domain::object::Object;
 
     fn expiring(left_ms: u64) -> Object {

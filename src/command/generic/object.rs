@@ -7,7 +7,7 @@
 //! - A missing key returns nil before any other check.
 
 use crate::command::arguments::parse_integer;
-use crate::command::arguments::target::{Target, or_reply, told};
+use crate::command::arguments::target::{Target, or_reply, reply_or_error};
 use crate::command::failure;
 use crate::command::run::collection::excerpt::{self, Excerpt};
 use crate::command::step::{Outcomes, Step, Then};
@@ -141,7 +141,7 @@ fn tell_by(read: Operation, what: impl FnOnce(&Excerpt) -> Reply + Send + 'stati
     let then = move |mut outcomes: Outcomes, now_ms| {
         let excerpt =
             outcomes.pop().map_or_else(|| Err(failure::out_of_step()), |outcome| Excerpt::of(outcome, now_ms));
-        told(excerpt.map(|excerpt| if excerpt.held == Held::Nothing { Reply::Null } else { what(&excerpt) }))
+        reply_or_error(excerpt.map(|excerpt| if excerpt.held == Held::Nothing { Reply::Null } else { what(&excerpt) }))
     };
     Step::Ask(smallvec![read], Then::Answer(Box::new(then)))
 }
@@ -206,7 +206,7 @@ pub fn encoding_of_string(value: &[u8]) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::arguments::target::trial::{after_get, replies, target};
+    use crate::command::arguments::target::test_support::{after_get, replies, target};
     use crate::domain::object::Object;
     use crate::dynamo::message::operation::OperationKind;
 

@@ -78,7 +78,7 @@ pub fn scan(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     };
     let types = ["string", "hash", "set", "zset", "list", "stream"];
     if options.kind.as_ref().is_some_and(|kind| !types.iter().any(|name| is(kind, name))) {
-        return done(told(0, Vec::new()));
+        return done(scan_reply(0, Vec::new()));
     }
     let of_type = options.kind.clone().map(|kind| OfType {
         coordinator: context.server.coordinator.clone(),
@@ -101,7 +101,7 @@ pub fn scan(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
             None => Ok(keys),
         };
         let cursor = if is_upgrading { Cursor::read(cursor).long() } else { cursor };
-        answer(keys, |keys| told(cursor, keys))
+        answer(keys, |keys| scan_reply(cursor, keys))
     }))
 }
 
@@ -180,7 +180,7 @@ fn ended_at(next: Next, keys: Vec<(u64, Bytes)>) -> (u64, Vec<Reply>) {
     (next.number, keys.into_iter().filter(|(token, _)| is_now(*token)).map(|(_, key)| Reply::Bulk(key)).collect())
 }
 
-fn told(cursor: u64, keys: Vec<Reply>) -> Reply {
+fn scan_reply(cursor: u64, keys: Vec<Reply>) -> Reply {
     Reply::Array(vec![Reply::text(cursor.to_string()), Reply::Array(keys)])
 }
 
@@ -233,9 +233,9 @@ mod tests {
     #[test]
     fn keys_after_the_cursor_are_left_for_the_next_call() {
         let keys = || [3, 5, 5, 8].map(|token| (token, Bytes::from(token.to_string()))).to_vec();
-        let told = |token| ended_at(Next { number: 9, token }, keys()).1;
-        assert_eq!(told(Some(5)), [Reply::text("3")]);
-        assert_eq!(told(Some(9)).len(), 4);
-        assert_eq!(told(None).len(), 4);
+        let scan_reply = |token| ended_at(Next { number: 9, token }, keys()).1;
+        assert_eq!(scan_reply(Some(5)), [Reply::text("3")]);
+        assert_eq!(scan_reply(Some(9)).len(), 4);
+        assert_eq!(scan_reply(None).len(), 4);
     }
 }

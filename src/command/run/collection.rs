@@ -11,7 +11,7 @@
 //! - A command with several keys reads only an [excerpt] of a large collection, if that is sufficient.
 
 use crate::command::CommandContext;
-use crate::command::arguments::target::{Target, got, or_reply, told};
+use crate::command::arguments::target::{Target, got, or_reply, reply_or_error};
 use crate::command::collection::held::members;
 use crate::command::collection::listed::listed;
 use crate::command::collection::{Call, Effect, Evaluate, FurtherKeys};
@@ -59,7 +59,7 @@ pub fn run(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
 pub fn evaluate_request(request: &Request, selection: &Selection, now_ms: u64) -> Evaluation {
     let effect = match request.query {
         Query::Command => evaluate_command(request, selection, now_ms),
-        Query::Excerpt => Effect::reply(Reply::Encoded(Excerpt::told(selection))),
+        Query::Excerpt => Effect::reply(Reply::Encoded(Excerpt::encoded(selection))),
     };
     encode(request, effect)
 }
@@ -73,16 +73,16 @@ pub fn evaluate_stream(request: &Request, members: &dyn Ordered, now_ms: u64) ->
 fn encode(request: &Request, effect: Result<Effect, Reply>) -> Evaluation {
     let (reply, writes) = match effect {
         Ok(effect) => (effect.reply, effect.writes),
-        Err(Reply::Error(line)) => return Evaluation { told: Err(line), writes: Vec::new() },
+        Err(Reply::Error(line)) => return Evaluation { reply: Err(line), writes: Vec::new() },
         Err(reply) => (reply, Vec::new()),
     };
     // A reply shares a value that it repeats, but encoding copies every occurrence.
     match request.allowance.claim(reply.bytes()) {
         Ok(claim) => Evaluation {
-            told: Ok(claim.cover(reply.encoded(protocol(request)))),
+            reply: Ok(claim.cover(reply.encoded(protocol(request)))),
             writes: writes.into_iter().map(|(_, write)| write).collect(),
         },
-        Err(refused) => Evaluation { told: Err(refused.line().to_owned()), writes: Vec::new() },
+        Err(refused) => Evaluation { reply: Err(refused.line().to_owned()), writes: Vec::new() },
     }
 }
 
@@ -339,8 +339,8 @@ impl Many {
         let operations = self.targets.iter().map(|target| target.clone().operation(kind())).collect();
         let then = move |outcomes: Outcomes, now_ms| match &outcomes[..] {
             [Outcome::Edited(_)] => answer(outcomes, now_ms),
-            [Outcome::Listed(listing)] => told(listed(self.command, &self.request.arguments, Listing::clone(listing))),
-            _ => told(self.evaluate(outcomes, now_ms).map(|effect| effect.reply)),
+            [Outcome::Listed(listing)] => reply_or_error(listed(self.command, &self.request.arguments, Listing::clone(listing))),
+            _ => reply_or_error(self.evaluate(outcomes, now_ms).map(|effect| effect.reply)),
         };
         Step::Ask(operations, Then::Answer(Box::new(then)))
     }
@@ -352,7 +352,7 @@ fn read_all(many: Many, writes: bool, now_ms: u64) -> Result<Step, Reply> {
         return many.evaluate(Outcomes::new(), now_ms).map(|effect| Step::Reply(effect.reply));
     }
     if !writes {
-        let answer = move |outcomes: Outcomes, now_ms| told(many.evaluate(outcomes, now_ms).map(|effect| effect.reply));
+        let answer = move |outcomes: Outcomes, now_ms| reply_or_error(many.evaluate(outcomes, now_ms).map(|effect| effect.reply));
         return Ok(Step::Ask(reads, Then::Answer(Box::new(answer))));
     }
     let then = move |outcomes: Outcomes, now_ms| {

@@ -2,7 +2,7 @@
 //!
 //! The result of a command is one byte of [`Facts`], followed by its encoded reply.
 
-use crate::command::arguments::target::{acknowledged, or_reply, told};
+use crate::command::arguments::target::{acknowledged, or_reply, reply_or_error};
 use crate::command::step::{Operations, Outcomes, Step, Then};
 use crate::command::table::{Command, Found, Group, find, flag};
 use crate::command::{CommandContext, failure, storable};
@@ -138,7 +138,7 @@ fn delete_all(context: &CommandContext, command: &Command, arguments: &[Bytes]) 
     };
     let count = |mut outcomes: Outcomes, _| {
         outcomes.retain(|outcome| Facts::of(outcome).is_none_or(|facts| facts.has_deleted));
-        told(acknowledged(outcomes).map(|deleted| Reply::Integer(deleted as i64)))
+        reply_or_error(acknowledged(outcomes).map(|deleted| Reply::Integer(deleted as i64)))
     };
     Ok(Step::Ask(keys.map(deletion).collect::<Result<Operations, Reply>>()?, Then::Plain(count)))
 }

@@ -100,7 +100,7 @@ pub async fn write(
     note_taken();
     coordinator.stats.puts.add((operations.len() - written.1.len()) as u64);
     if !batch.is_empty() {
-        let (told, hear) = oneshot::channel();
+        let (sender, hear) = oneshot::channel();
         let ctx = coordinator.clone();
         let done = move |result: Result<Committed, StorageError>| {
             if result.is_err() {
@@ -110,7 +110,7 @@ pub async fn write(
             }
             drop(epoch);
             // The connection may have closed; its writes stand.
-            let _ = told.send(result);
+            let _ = sender.send(result);
         };
         coordinator.replica.submit(batch, false, done);
         match hear.await.unwrap_or(Err(StorageError::Stopped)) {

@@ -189,7 +189,7 @@ impl ReadBudget {
     pub(in crate::coordinator) fn take_in_outcome(&self, mut outcome: Outcome, is_read: bool) -> Outcome {
         let bytes = match &outcome {
             Outcome::Got(object) => object.decoded_bytes(),
-            Outcome::Edited(edited) => edited.result.replies().iter().flatten().map(|told| told.len() as u64).sum(),
+            Outcome::Edited(edited) => edited.result.replies().iter().flatten().map(|reply| reply.len() as u64).sum(),
             _ => 0,
         };
         let Some(mut share) = self.arrived(bytes) else { return outcome };
@@ -197,8 +197,8 @@ impl ReadBudget {
             _ if is_read && !self.is_within_limit(0) => return Outcome::Deferred,
             Outcome::Got(object) => *object = covered(std::mem::take(object), share),
             Outcome::Edited(edited) => {
-                for told in edited.result.replies_mut().iter_mut().flatten() {
-                    *told = share.part(told.len() as u64).cover(std::mem::take(told));
+                for reply in edited.result.replies_mut().iter_mut().flatten() {
+                    *reply = share.part(reply.len() as u64).cover(std::mem::take(reply));
                 }
             }
             _ => {}

@@ -259,7 +259,7 @@ impl Coordinator {
                 Some(Outcome::Failed(Failure::DataLost { slots }))
             } else if matches!(kind, OperationKind::Ask(_)) && copies.iter().any(|(_, copy)| copy.is_large) {
                 // An empty reply tells the caller to read the key in pieces.
-                Some(Outcome::told(vec![Ok(Bytes::new())]))
+                Some(Outcome::from_replies(vec![Ok(Bytes::new())]))
             } else {
                 copies
                     .iter()

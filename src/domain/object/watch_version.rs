@@ -54,8 +54,8 @@ impl WatchVersion {
     }
 
     /// Decodes the output of [`WatchVersion::encoded`].
-    pub fn decode(told: &[u8]) -> Option<WatchVersion> {
-        postcard::from_bytes(told).ok()
+    pub fn decode(encoded: &[u8]) -> Option<WatchVersion> {
+        postcard::from_bytes(encoded).ok()
     }
 
     /// The version of a key without a value. Only a live value counts as a change, whatever the key's history is.

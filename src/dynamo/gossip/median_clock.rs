@@ -53,7 +53,7 @@ impl Clocks {
     }
 
     /// Records a member's offset. Nodes that are not members are ignored.
-    pub fn told(&mut self, member: NodeId, offset: i64) {
+    pub fn record_peer_clock(&mut self, member: NodeId, offset: i64) {
         if let Some(known) = self.others.get_mut(&member) {
             *known = Some(offset);
         }
@@ -87,7 +87,7 @@ mod tests {
         let mut clocks = Clocks::default();
         clocks.follow((0..others.len()).map(|at| NodeId([at as u8; 20])));
         for (at, offset) in others.iter().enumerate().filter_map(|(at, offset)| offset.map(|offset| (at, offset))) {
-            clocks.told(NodeId([at as u8; 20]), offset);
+            clocks.record_peer_clock(NodeId([at as u8; 20]), offset);
         }
         clocks
     }
@@ -114,7 +114,7 @@ mod tests {
     fn former_members_and_unknown_nodes_are_ignored() {
         let mut clocks = clocks(&[Some(0), Some(0), Some(HOUR), Some(HOUR)]);
         clocks.follow((0..2).map(|at| NodeId([at; 20])));
-        clocks.told(NodeId([9; 20]), HOUR);
+        clocks.record_peer_clock(NodeId([9; 20]), HOUR);
         assert_eq!(clocks.known().count(), 2);
         assert_eq!(clocks.median(HOUR), Some(MedianRange { low: 0, high: 0 }));
     }

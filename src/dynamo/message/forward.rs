@@ -50,7 +50,7 @@ const ID: u8 = 4;
 
 const AMOUNT_BYTES: usize = 8;
 const NUMBER_BYTES_MIN: usize = 1;
-const TOLD_BYTES_MIN: usize = 5;
+const REPLY_BYTES_MIN: usize = 5;
 
 /// Room for an outcome with a context of three actors.
 const OUTCOME_BYTES: usize = 96;
@@ -76,7 +76,7 @@ pub fn read_request(body: &Bytes) -> Result<Vec<Operation>, Damaged> {
 pub fn answer_body(outcomes: &[Outcome]) -> Vec<u8> {
     let told_bytes = |outcome: &Outcome| match outcome {
         Outcome::Edited(edited) => {
-            edited.result.replies().iter().flatten().map(|reply| TOLD_BYTES_MIN + reply.len()).sum()
+            edited.result.replies().iter().flatten().map(|reply| REPLY_BYTES_MIN + reply.len()).sum()
         }
         _ => 0,
     };
@@ -204,9 +204,9 @@ fn put_edited(out: &mut Vec<u8>, edited: &Edited) {
     let unchanged = [Ok(Bytes::new())];
     let replies = if edited.result == EditResult::Unchanged { &unchanged[..] } else { edited.result.replies() };
     put_count(out, replies.len());
-    for told in replies {
-        put_flag(out, told.is_ok());
-        match told {
+    for reply in replies {
+        put_flag(out, reply.is_ok());
+        match reply {
             Ok(reply) => put_bytes(out, reply),
             Err(line) => put_bytes(out, line.as_bytes()),
         }
@@ -217,14 +217,14 @@ fn put_edited(out: &mut Vec<u8>, edited: &Edited) {
 
 fn read_edited(reader: &mut Reader<'_>) -> Result<Edited, Damaged> {
     let context = read_object(reader)?.context;
-    let count = reader.count(TOLD_BYTES_MIN)?;
-    let told = |_| {
+    let count = reader.count(REPLY_BYTES_MIN)?;
+    let read_reply = |_| {
         Ok(match reader.flag()? {
             true => Ok(reader.shared()?),
             false => Err(String::from_utf8_lossy(reader.bytes()?).into_owned()),
         })
     };
-    let replies = (0..count).map(told).collect::<Result<Vec<_>, Damaged>>()?;
+    let replies = (0..count).map(read_reply).collect::<Result<Vec<_>, Damaged>>()?;
     let result = match &replies[..] {
         [] => EditResult::Changed,
         [Ok(reply)] if reply.is_empty() => EditResult::Unchanged,
@@ -413,7 +413,7 @@ mod tests {
         assert_eq!(decode_ask(&bytes).unwrap(), excerpt);
 
         for (result, replies) in [(EditResult::Changed, vec![]), (EditResult::Unchanged, vec![Ok(Bytes::new())])] {
-            let body = Bytes::from(answer_body(&[Outcome::told(replies)]));
+            let body = Bytes::from(answer_body(&[Outcome::from_replies(replies)]));
             let outcomes = read_answer(&body, 1).unwrap();
             assert!(matches!(&outcomes[..], [Outcome::Edited(edited)] if edited.result == result), "{outcomes:?}");
             assert_eq!(answer_body(&outcomes), body);

@@ -432,15 +432,15 @@ impl Outcome {
             }
             Outcome::Edited(edited) => {
                 let own = edited.result.replies_mut().get_mut(part).unwrap_or_default();
-                Outcome::told(own.iter_mut().map(|reply| std::mem::replace(reply, Ok(Bytes::new()))).collect())
+                Outcome::from_replies(own.iter_mut().map(|reply| std::mem::replace(reply, Ok(Bytes::new()))).collect())
             }
             outcome => outcome.clone(),
         }
     }
 
     /// The outcome of commands that have changed nothing.
-    pub fn told(told: Vec<EncodedReply>) -> Outcome {
-        Outcome::Edited(Box::new(Edited { result: EditResult::Replies(told), context: Context::new(), entry: None }))
+    pub fn from_replies(replies: Vec<EncodedReply>) -> Outcome {
+        Outcome::Edited(Box::new(Edited { result: EditResult::Replies(replies), context: Context::new(), entry: None }))
     }
 }
 

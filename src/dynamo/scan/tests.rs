@@ -93,7 +93,7 @@ proptest! {
         let live: Vec<StorageKey> =
             of_database.filter(|key| merged_object(&asked, key).shown(NOW_MS).is_some()).cloned().collect();
         let mut limits = limits.iter().cycle();
-        let (mut from, mut told) = (Position::token(0), Vec::new());
+        let (mut from, mut returned) = (Position::token(0), Vec::new());
         loop {
             let pages = asked.iter().map(|home| given(page(home, database, &from, *limits.next().unwrap())));
             let Merged { until, keys, looked } = merge(pages.collect(), LINE, NOW_MS);
@@ -102,14 +102,14 @@ proptest! {
                 let lives = merged_object(&asked, &key).shown(NOW_MS).is_some();
                 prop_assert!(lives || found == Found::Unsure, "{:?} is dead", key);
                 if lives {
-                    told.push(key);
+                    returned.push(key);
                 }
             }
             let Some(until) = until else { break };
             prop_assert!(until > from && until.as_token().is_some_and(|token| token > 0), "a token was split");
             from = until;
         }
-        prop_assert_eq!(told, live);
+        prop_assert_eq!(returned, live);
     }
 
     #[test]

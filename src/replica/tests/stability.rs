@@ -318,10 +318,10 @@ fn serving_a_frame_returns_the_old_copies_that_need_checking() {
         Request::Write { key: key.clone(), object: bytes.into(), sync, home: None, gc_watermark: Hlc(0) }
     };
     let heard = Arc::new(Mutex::new(None));
-    let told = heard.clone();
+    let recorded = heard.clone();
     let requests = vec![write(&other, &new, false), write(&key(), &old, true)];
     replica.serve(requests, false, Terms::of(&[Policy::default(); 16]), move |answers, old| {
-        *told.lock().unwrap() = Some((answers, old))
+        *recorded.lock().unwrap() = Some((answers, old))
     });
     let (answers, copies) = heard.lock().unwrap().take().unwrap();
     assert!(matches!(answers[..], [Response::Applied { .. }, Response::Refused(Refusal::Old)]));

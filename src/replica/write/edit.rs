@@ -192,7 +192,7 @@ impl Replica {
             is_changed: false,
             entry: None,
         };
-        let told = match work {
+        let work_replies = match work {
             Work::Update(_) => unreachable!("an update has been evaluated above"),
             Work::Run(requests) => {
                 let evaluator = self.evaluator.get().ok_or(NotStored::Raced)?;
@@ -235,7 +235,7 @@ impl Replica {
             Work::Expire(expiry) => editing.expire(*expiry).map(|()| Vec::new())?,
         };
         let RecordEdit { object, first, is_changed, entry, .. } = editing;
-        let result = edit.work.result(replies.unwrap_or(told), is_changed);
+        let result = edit.work.result(replies.unwrap_or(work_replies), is_changed);
         if !is_changed {
             return Err(NotStored::Unchanged(Box::new(operation::Edited {
                 result,
@@ -287,10 +287,10 @@ enum Full {
 impl RecordEdit<'_> {
     /// Evaluates a command on the current object, and applies its writes.
     fn run(&mut self, request: &Request, evaluator: Evaluator) -> Result<EncodedReply, Failure> {
-        let Evaluation { told, writes } =
+        let Evaluation { reply, writes } =
             (evaluator.evaluate)(request, &self.object.select(request, self.now_ms), self.now_ms);
         Ok(match self.write(&writes, None)? {
-            Ok(()) => told,
+            Ok(()) => reply,
             Err(Full::Collection) => Err(TOO_LONG.to_owned()),
             Err(Full::Position) => Err(TOO_DEEP.to_owned()),
         })

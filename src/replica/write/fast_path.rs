@@ -101,11 +101,11 @@ impl Replica {
         // A packed object has a single expiry register, so this mutation needs the general path.
         let (kept, held) = self.current(key, old, now_ms).filter(|_| !is_broken(Mutation::NewMemberHasOwnExpiry))?;
         let (kind, mut puts, mut context) = (held.kind()?, Puts::new(), held.context());
-        let mut told = Vec::with_capacity(requests.len());
+        let mut replies = Vec::with_capacity(requests.len());
         for request in requests {
-            told.push(self.evaluate_packed(request, (old, &held, kind), &mut puts, now_ms)?);
+            replies.push(self.evaluate_packed(request, (old, &held, kind), &mut puts, now_ms)?);
         }
-        let result = EditResult::Replies(told);
+        let result = EditResult::Replies(replies);
         let edited = |context: &Context| Box::new(Edited { result, context: context.clone(), entry: None });
         if puts.is_empty() {
             return Some((Err(NotStored::Unchanged(edited(&context))), None));
@@ -145,7 +145,7 @@ impl Replica {
             }
         }
         let selection = Held::Collection(Collection { kind, members }).into();
-        let Evaluation { told, writes } = (self.evaluator.get()?.evaluate)(request, &selection, now_ms);
+        let Evaluation { reply, writes } = (self.evaluator.get()?.evaluate)(request, &selection, now_ms);
         for write in writes {
             let changes = match write {
                 Write::Change(of, changes) if of == kind => changes,
@@ -157,7 +157,7 @@ impl Replica {
                 puts.push(member);
             }
         }
-        Some(told)
+        Some(reply)
     }
 
     /// The fast path of [`Replica::merge_put`] on a home node. Returns whether it has stored the copy.

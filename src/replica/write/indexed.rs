@@ -76,7 +76,7 @@ struct IndexEdit<'a> {
 /// What an edit has done to an index.
 pub(super) struct IndexChanges {
     /// The replies of its commands.
-    pub(super) told: Vec<EncodedReply>,
+    pub(super) replies: Vec<EncodedReply>,
     pub(super) deltas: Vec<Delta>,
     /// Its first timestamp.
     first: Option<Hlc>,
@@ -86,7 +86,7 @@ pub(super) struct IndexChanges {
 
 /// The result of an edit's commands.
 struct Made {
-    told: Vec<EncodedReply>,
+    replies: Vec<EncodedReply>,
     context: Context,
     first: Option<Hlc>,
     entry: Option<Entry>,
@@ -126,7 +126,7 @@ impl Replica {
                 return None;
             }
             let before = indexed.summary(key);
-            let IndexChanges { told, deltas, first, entry } =
+            let IndexChanges { replies, deltas, first, entry } =
                 self.edit_index(indexed, &edit.work, now_ms).map_err(|why| stop = why).ok()?;
             let changed = deltas.last().map(|delta| {
                 let sent = if matches!(edit.work, Work::Expire(_)) { std::slice::from_ref(delta) } else { &deltas };
@@ -138,7 +138,7 @@ impl Replica {
                 )
             });
             self.note_changes(key, (&before, indexed), &deltas)?;
-            Some((Made { told, context: indexed.context().clone(), first, entry, changed }, deltas))
+            Some((Made { replies, context: indexed.context().clone(), first, entry, changed }, deltas))
         });
         self.drop_flushed_since(flushed, batch, key);
         Some(match edited {
@@ -148,8 +148,8 @@ impl Replica {
                 Stop::Raced => Err(NotStored::Raced),
                 Stop::NeedsAll | Stop::Full => return None,
             },
-            Ok(Some(Made { told, context, first, entry, changed })) => {
-                let result = edit.work.result(told, changed.is_some());
+            Ok(Some(Made { replies, context, first, entry, changed })) => {
+                let result = edit.work.result(replies, changed.is_some());
                 let edited = Box::new(Edited { result, context: context.clone(), entry });
                 match changed {
                     None => Err(NotStored::Unchanged(edited)),
@@ -177,7 +177,7 @@ impl Replica {
         let unlogged = Unlogged::with_capacity(if let Work::Run(requests) = work { requests.len() } else { 1 });
         let mut editing =
             IndexEdit { replica: self, indexed, now_ms, first: None, deltas: Vec::new(), unlogged, entry: None };
-        let told: Result<Vec<EncodedReply>, Stop> = match work {
+        let replies: Result<Vec<EncodedReply>, Stop> = match work {
             Work::Run(requests) => requests.iter().map(|request| editing.run(request, evaluator)).collect(),
             Work::Write { writes, .. } => editing.write(writes).map(|()| Vec::new()),
             Work::Update(_) => Err(Stop::NeedsAll),
@@ -186,7 +186,7 @@ impl Replica {
         };
         let IndexEdit { indexed, first, mut deltas, unlogged, entry, .. } = editing;
         deltas.extend(indexed.delta_of(unlogged));
-        Ok(IndexChanges { told: told?, deltas, first, entry })
+        Ok(IndexChanges { replies: replies?, deltas, first, entry })
     }
 
     /// Like [`Replica::merge_put`], but takes deltas instead of an object. [`Refusal::Lacks`] means that this node
@@ -296,12 +296,12 @@ impl IndexEdit<'_> {
             Err(refused) => return Ok(Err(refused.line().to_owned())),
         };
         let on_whole = || Some((evaluator.evaluate)(request, &self.indexed.held()?.into(), self.now_ms));
-        let Evaluation { told, writes } = evaluation.or_else(on_whole).ok_or(Stop::NeedsAll)?;
+        let Evaluation { reply, writes } = evaluation.or_else(on_whole).ok_or(Stop::NeedsAll)?;
         if writes.is_empty() {
-            return Ok(told);
+            return Ok(reply);
         }
         match self.write(&writes) {
-            Ok(()) => Ok(told),
+            Ok(()) => Ok(reply),
             Err(Stop::Full) => Ok(Err(TOO_LONG.to_owned())),
             Err(stop) => Err(stop),
         }

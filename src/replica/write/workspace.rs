@@ -224,7 +224,7 @@ impl Workspace {
                     && let Some(reply) = answer(&paged.indexed, key, request, *replica.evaluator.get()?, now_ms)
                     && !paged.indexed.has_failed()
                 {
-                    return Some(Outcome::told(vec![reply]));
+                    return Some(Outcome::from_replies(vec![reply]));
                 }
                 if paged.indexed.decoded_bytes() as u64 > bytes_max {
                     return Some(Outcome::Failed(Failure::NoMemory));
@@ -277,7 +277,7 @@ impl Workspace {
         match written {
             Ok(outcome) => outcome,
             Err(NotStored::Unchanged(mut edited)) => {
-                // As in `Outcome::told`, an empty context shows that nothing was changed.
+                // As in `Outcome::from_replies`, an empty context shows that nothing was changed.
                 edited.context = Default::default();
                 Outcome::Edited(edited)
             }
@@ -535,13 +535,13 @@ impl Paged {
     fn edit(&mut self, replica: &Replica, work: &Work, now_ms: u64) -> Option<Result<Outcome, NotStored>> {
         // An edit that stops halfway spoils the index that it ran on.
         let mut indexed = Some(&self.indexed).filter(|indexed| !indexed.is_over(now_ms))?.clone();
-        let IndexChanges { told, mut deltas, entry, .. } = match replica.edit_index(&mut indexed, work, now_ms) {
+        let IndexChanges { replies, mut deltas, entry, .. } = match replica.edit_index(&mut indexed, work, now_ms) {
             Ok(changes) if !indexed.has_failed() => changes,
             Err(Stop::ClockSpent) => return Some(Err(Failure::ClockSpent.into())),
             Err(Stop::Raced) => return Some(Err(NotStored::Raced)),
             Ok(_) | Err(Stop::NeedsAll | Stop::Full) => return None,
         };
-        let result = work.result(told, !deltas.is_empty());
+        let result = work.result(replies, !deltas.is_empty());
         let edited = Box::new(Edited { result, context: indexed.context().clone(), entry });
         if deltas.is_empty() {
             return Some(Err(NotStored::Unchanged(edited)));

@@ -333,8 +333,8 @@ impl Store {
 
     /// Submits a batch, and blocks until it is committed.
     pub(super) fn wait(&self, batch: Batch, sync: bool) -> Result<(), StorageError> {
-        let (told, receiver) = mpsc::sync_channel(1);
-        let done = move |result: Result<Committed, StorageError>| drop(told.send(result.map(drop)));
+        let (sender, receiver) = mpsc::sync_channel(1);
+        let done = move |result: Result<Committed, StorageError>| drop(sender.send(result.map(drop)));
         self.submit(batch, sync, Box::new(done));
         if is_simulated() {
             self.committer.commit_waiting();
@@ -370,8 +370,8 @@ impl Store {
     }
 
     /// Sets the callback that runs when the engine is reopened after a disk error. Only the first call has an effect.
-    pub fn on_reopened(&self, told: OnReopened) {
-        self.committer.group_commit.lock().on_reopened(told);
+    pub fn on_reopened(&self, callback: OnReopened) {
+        self.committer.group_commit.lock().on_reopened(callback);
     }
 
     /// Returns the duration of the longest fsync since the last call, in microseconds.

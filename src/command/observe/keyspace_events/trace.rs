@@ -144,9 +144,9 @@ impl Trace {
                 let held = head.shown(now_ms).map(|_| Held::String(Bytes::new()));
                 self.read(key, held.as_ref());
             }
-            (What::Counts { counts, told }, Outcome::Edited(edited)) => {
+            (What::Counts { counts, notification }, Outcome::Edited(edited)) => {
                 let all = edited.result.replies();
-                let (answer, is_changed) = told.of(all);
+                let (answer, is_changed) = notification.of(all);
                 if answer.is_ok() {
                     let traced = self.of(key);
                     let (members, differs) = match counts {
@@ -231,7 +231,7 @@ enum What {
     Counts {
         /// Whether the first and the last count the members.
         counts: bool,
-        told: Notification,
+        notification: Notification,
     },
     Puts {
         is_value: bool,
@@ -265,8 +265,8 @@ impl Notification {
                 let changed = count(Some(&answer)).unwrap_or_default();
                 let added =
                     count(all.last()).unwrap_or_default().saturating_sub(count(all.first()).unwrap_or_default());
-                let told = if *are_asked_for { answer } else { Ok(Bytes::from(format!(":{added}\r\n"))) };
-                (told, Some(changed > 0))
+                let reply = if *are_asked_for { answer } else { Ok(Bytes::from(format!(":{added}\r\n"))) };
+                (reply, Some(changed > 0))
             }
             (Notification::Score, Ok(score)) => {
                 let is_changed = !is_null(score) && all.get(1).is_none_or(|before| before.as_ref() != Ok(score));
@@ -311,10 +311,10 @@ impl Plan {
 
 /// Adds commands that count the members before and after the only request.
 fn surround(requests: &mut Vec<Request>) -> What {
-    let [request] = &mut requests[..] else { return What::Counts { counts: false, told: Notification::Itself } };
+    let [request] = &mut requests[..] else { return What::Counts { counts: false, notification: Notification::Itself } };
     let arguments = request.arguments.clone();
     let Found::Command(entry) = find(&arguments) else {
-        return What::Counts { counts: false, told: Notification::Itself };
+        return What::Counts { counts: false, notification: Notification::Itself };
     };
     if entry.command.writes_stream() {
         Events::ask_for(&mut request.arguments);
@@ -326,7 +326,7 @@ fn surround(requests: &mut Vec<Request>) -> What {
         Some(Kind::Set) => "scard",
         Some(Kind::SortedSet) => "zcard",
         Some(Kind::List) => "llen",
-        Some(Kind::Stream) | None => return What::Counts { counts: false, told: Notification::Itself },
+        Some(Kind::Stream) | None => return What::Counts { counts: false, notification: Notification::Itself },
     };
     let key =
         entry.command.key_places(&arguments).next().and_then(|place| arguments.get(place)).cloned().unwrap_or_default();
@@ -336,7 +336,7 @@ fn surround(requests: &mut Vec<Request>) -> What {
     };
     let counts = || asks(vec![Bytes::from_static(counting.as_bytes()), key.clone()]);
     let (before, after) = (counts(), counts());
-    let (told, mut all) = match (event, arguments.last()) {
+    let (notification, mut all) = match (event, arguments.last()) {
         (Some("zincr"), Some(member)) => {
             let score = asks(vec![Bytes::from_static(b"zscore"), key.clone(), member.clone()]);
             (Notification::Score, vec![before, score])
@@ -352,7 +352,7 @@ fn surround(requests: &mut Vec<Request>) -> What {
     all.push(request.clone());
     all.push(after);
     *requests = all;
-    What::Counts { counts: true, told }
+    What::Counts { counts: true, notification }
 }
 
 /// Wraps a step so that its operations are traced. With `looks_first`, its keys are probed before a write that does not
@@ -433,7 +433,7 @@ fn look_first(operations: Operations, then: Then, trace: &Arc<Mutex<Trace>>) -> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::arguments::target::trial::{NOW_MS, arguments, asks, one, replies, target, target_named};
+    use crate::command::arguments::target::test_support::{NOW_MS, arguments, asks, one, replies, target, target_named};
     use crate::domain::causality::Context;
     use crate::dynamo::message::operation::Edit;
     use crate::resp::reply::Reply;
@@ -444,9 +444,9 @@ mod tests {
         Request::new(arguments.clone(), collection::needs(&arguments))
     }
 
-    /// Traces a single-key edit whose requests get the replies `told`. Returns those requests, the client's reply and
+    /// Traces a single-key edit whose requests get the replies `encoded`. Returns those requests, the client's reply and
     /// the trace of the key.
-    fn evaluated(line: &str, told: &[&'static str]) -> (Vec<String>, Reply, Option<Traced>) {
+    fn evaluated(line: &str, encoded: &[&'static str]) -> (Vec<String>, Reply, Option<Traced>) {
         let operation = target().operation(Edit::kind(Work::Run(vec![request(line)])));
         let answer = |mut outcomes: Outcomes, _| match outcomes.pop() {
             Some(Outcome::Edited(edited)) => {
@@ -466,8 +466,8 @@ mod tests {
                 .collect::<Vec<_>>()
                 .join(" ")
         };
-        let told = told.iter().map(|told| Ok(Bytes::from(format!("{told}\r\n")))).collect();
-        let edited = Outcome::told(told);
+        let encoded = encoded.iter().map(|encoded| Ok(Bytes::from(format!("{encoded}\r\n")))).collect();
+        let edited = Outcome::from_replies(encoded);
         let reply = replies(then.run(smallvec![edited], NOW_MS));
         (requests.into_iter().map(line).collect(), reply, trace.lock().keys.pop())
     }
@@ -487,10 +487,10 @@ mod tests {
 
     #[test]
     fn a_new_score_counts_as_a_change_without_a_new_member() {
-        for (line, told) in [("zadd k 2 a", ":0\r\n"), ("zadd k ch 2 a", ":1\r\n")] {
+        for (line, encoded) in [("zadd k 2 a", ":0\r\n"), ("zadd k ch 2 a", ":1\r\n")] {
             let (asked, reply, traced) = evaluated(line, &[":1", ":1", ":1"]);
             assert!(asked[1].starts_with("zadd k CH "), "{asked:?}");
-            assert_eq!((reply, traced.unwrap().written), (Reply::Encoded(told.into()), holds(1, true)), "{line}");
+            assert_eq!((reply, traced.unwrap().written), (Reply::Encoded(encoded.into()), holds(1, true)), "{line}");
         }
         assert_eq!(evaluated("zadd k 2 a", &[":1", ":0", ":1"]).2.unwrap().written, holds(1, false));
         let (asked, _, traced) = evaluated("zincrby k 0 a", &[":1", "$1\r\n2", "$1\r\n2", ":1"]);

@@ -12,7 +12,7 @@ use super::accesses;
 use super::lookups::Lookups;
 use super::pending_reply::ClientReply;
 use crate::command::Server;
-use crate::command::arguments::target::{told, written};
+use crate::command::arguments::target::{reply_or_error, written};
 use crate::command::failure::WRONG_TYPE;
 use crate::command::observe::executed::Executed;
 use crate::command::observe::observers;
@@ -115,7 +115,7 @@ pub async fn run(
     let reply = |outcome| match path {
         FastPath::GetString => reads::get(outcome, || *now_ms),
         FastPath::GetHash => reads::hgetall(outcome, session.protocol, || *now_ms),
-        _ => told(written(outcome).map(|_| Reply::Ok)),
+        _ => reply_or_error(written(outcome).map(|_| Reply::Ok)),
     };
     let answer = |outcome| ClientReply { reply: reply(outcome), protocol: session.protocol, after: 0 };
     // Not collected: that would shrink the outcomes' memory to what answers need.

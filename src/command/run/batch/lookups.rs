@@ -60,7 +60,7 @@ impl Lookups {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::arguments::target::trial::arguments;
+    use crate::command::arguments::target::test_support::arguments;
     use crate::command::table::{Found, find};
     use crate::domain::causality::{Actor, Dot, Hlc, NodeTag};
     use crate::domain::object::{Object, Sibling};

@@ -29,11 +29,11 @@ pub fn refusal(
     match permitted.get_or_insert_with(|| check(&rules, entry, arguments)) {
         Ok(()) => refused_patterns(&rules, entry, arguments),
         Err(denied) if session.is_script => Some(Reply::Error(calls::denial(*denied))),
-        Err(denied) => Some(Reply::error(if child { changed_since(*denied) } else { told(entry, *denied) })),
+        Err(denied) => Some(Reply::error(if child { changed_since(*denied) } else { denial_message(entry, *denied) })),
     }
 }
 
-fn told(entry: &Entry, denied: Denied) -> String {
+fn denial_message(entry: &Entry, denied: Denied) -> String {
     match denied {
         Denied::Command => format!("NOPERM this user has no permissions to run the '{}' command", entry.name),
         Denied::Key(_) => "NOPERM this user has no permissions to access one of the keys used as arguments".to_owned(),

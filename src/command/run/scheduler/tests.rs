@@ -322,7 +322,7 @@ impl Host for Fake {
                     *number += 1;
                     Ok(Bytes::copy_from_slice(&number.to_be_bytes()))
                 };
-                Outcome::told(kind.updates().unwrap().iter().map(update).collect())
+                Outcome::from_replies(kind.updates().unwrap().iter().map(update).collect())
             }
         };
         let late = |operation: Operation| match operation.kind {
@@ -444,11 +444,11 @@ async fn a_raced_command_restarts_a_limited_number_of_times() {
 
 #[tokio::test]
 async fn a_committed_command_handles_a_race_instead_of_restarting() {
-    for (races, told) in [(1, 1), (0, 0)] {
+    for (races, first_reply) in [(1, 1), (0, 0)] {
         let mut fake = Fake::new(vec![Order::Commit(1), Order::Get(1)]);
         fake.races_left = Mutex::new(races);
         assert_eq!(run(&mut fake).await, Ended::Done);
-        assert_eq!(fake.done(), [format!("Some(Integer({told}))"), format!("Some(Integer({}))", 1 - told)]);
+        assert_eq!(fake.done(), [format!("Some(Integer({first_reply}))"), format!("Some(Integer({}))", 1 - first_reply)]);
     }
 }
 

@@ -39,8 +39,8 @@ pub async fn run(
         for (group, outcome) in groups.into_iter().zip(outcomes) {
             let error = match outcome {
                 Outcome::Edited(edited) if edited.result.replies().len() == group.len() => {
-                    for (at, told) in group.into_iter().zip(edited.result.into_replies()) {
-                        replies[at as usize] = told.map_or_else(Reply::Error, Reply::Encoded);
+                    for (at, encoded) in group.into_iter().zip(edited.result.into_replies()) {
+                        replies[at as usize] = encoded.map_or_else(Reply::Error, Reply::Encoded);
                     }
                     continue;
                 }

@@ -8,7 +8,7 @@ use crate::domain::object::delta::{Block, hash, replay};
 use crate::domain::object::edit::Editor;
 use crate::domain::object::record::Record;
 use crate::domain::object::summary::Summary;
-use crate::domain::object::trial::{put, remove};
+use crate::domain::object::test_support::{put, remove};
 use crate::domain::policy::Conflict;
 use bytes::Bytes;
 use proptest::prelude::*;

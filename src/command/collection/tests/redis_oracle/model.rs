@@ -2,7 +2,7 @@
 
 use super::wire::Value;
 use crate::command::collection::held::wrong_type;
-use crate::command::collection::trial::evaluate;
+use crate::command::collection::tests::support::evaluate;
 use crate::domain::collection::{Change, Collection, Held, Kind, Member, Write, score, score_bytes};
 use crate::resp::encode::Protocol;
 use crate::resp::reply::Reply;

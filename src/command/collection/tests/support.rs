@@ -1,7 +1,7 @@
 //! Test helpers for evaluators: run a command line, and render its reply and changes as text.
 
-use super::beside_redis::wire::Value;
-use super::{Call, Effect};
+use super::redis_oracle::wire::Value;
+use crate::command::collection::{Call, Effect};
 use crate::command::arguments::wrong_number_of_arguments;
 use crate::command::table::{Found, find, flag};
 use crate::domain::collection::{Change, Collection, Held, Kind, Member, Write, score, score_bytes};

@@ -98,7 +98,7 @@ const DEBUG: &[Row] = &[
 
 /// SAVE, BGSAVE, LASTSAVE, ROLE, LOLWUT, SHUTDOWN's refusals and FUNCTION answer as in Redis 7.
 #[test]
-fn upkeep() {
+fn maintenance() {
     hold(&[UPKEEP]);
 }
 

@@ -1,6 +1,6 @@
 //! A client for the real Redis server, and a normalized form in which replies can be compared.
 
-#[path = "../../../../compat-tests/harness/resp.rs"]
+#[path = "../../../../../compat-tests/harness/resp.rs"]
 #[expect(dead_code, reason = "the black box tests use more of it")]
 mod client;
 

@@ -1,9 +1,9 @@
 //! Differential test of partial reads. Random commands are evaluated both on the members read from a collection's B+
 //! tree and on the whole collection, and must produce the same replies and changes.
 
-use super::beside_redis::model::Model;
-use super::beside_redis::requests::{Order, Request as Drawn};
-use super::beside_redis::wire::Value;
+use super::redis_oracle::model::Model;
+use super::redis_oracle::requests::{Order, Request as Drawn};
+use super::redis_oracle::wire::Value;
 use crate::command::run::collection::{self, evaluate_request, tell};
 use crate::command::table::{Found, find};
 use crate::domain::causality::{Actor, Hlc, NodeTag};
@@ -27,8 +27,8 @@ fn indexed(held: Held) -> Option<Indexed> {
 
 /// Evaluates a request on the B+ tree, as a replica does. Returns `None` if it needs the whole collection.
 fn by_index(indexed: &Indexed, request: &Request) -> Option<Evaluation> {
-    let told = tell(request, indexed).map(|told| Evaluation { told: Ok(told), writes: Vec::new() });
-    told.or_else(|| Some(evaluate_request(request, &indexed.select(request, &mut request.allowance.meter())?, 0)))
+    let reply = tell(request, indexed).map(|reply| Evaluation { reply: Ok(reply), writes: Vec::new() });
+    reply.or_else(|| Some(evaluate_request(request, &indexed.select(request, &mut request.allowance.meter())?, 0)))
 }
 
 #[test]
@@ -47,9 +47,9 @@ fn partial_and_full_reads_give_the_same_results() {
                     collection::request(entry, &drawn.arguments, collection::needs(&drawn.arguments), protocol)
                 && let Some(by_index) = by_index(&indexed, &request)
             {
-                let normal = |Evaluation { told, writes }: Evaluation| {
-                    let told = told.map(|told| drawn.order.normal(Value::read(&mut &told[..])));
-                    (told, if drawn.order == Order::Random { Vec::new() } else { writes })
+                let normal = |Evaluation { reply, writes }: Evaluation| {
+                    let reply = reply.map(|reply| drawn.order.normal(Value::read(&mut &reply[..])));
+                    (reply, if drawn.order == Order::Random { Vec::new() } else { writes })
                 };
                 let whole = evaluate_request(&request, &indexed.held().unwrap().into(), 0);
                 assert_eq!(normal(by_index), normal(whole), "seed {seed}: {drawn} of {:?}", indexed.held());
