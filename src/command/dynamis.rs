@@ -26,7 +26,7 @@ pub mod ring;
 pub mod snapshot;
 
 use crate::command::CommandContext;
-use crate::command::arguments::target::{Target, got_one, or_reply, string, reply_or_error};
+use crate::command::arguments::target::{Target, got_one, or_reply, reply_or_error, string};
 use crate::command::arguments::{Lifetime, syntax_error};
 use crate::command::failure;
 use crate::command::step::{Outcomes, Step, Then};

@@ -339,7 +339,9 @@ impl Many {
         let operations = self.targets.iter().map(|target| target.clone().operation(kind())).collect();
         let then = move |outcomes: Outcomes, now_ms| match &outcomes[..] {
             [Outcome::Edited(_)] => answer(outcomes, now_ms),
-            [Outcome::Listed(listing)] => reply_or_error(listed(self.command, &self.request.arguments, Listing::clone(listing))),
+            [Outcome::Listed(listing)] => {
+                reply_or_error(listed(self.command, &self.request.arguments, Listing::clone(listing)))
+            }
             _ => reply_or_error(self.evaluate(outcomes, now_ms).map(|effect| effect.reply)),
         };
         Step::Ask(operations, Then::Answer(Box::new(then)))
@@ -352,7 +354,9 @@ fn read_all(many: Many, writes: bool, now_ms: u64) -> Result<Step, Reply> {
         return many.evaluate(Outcomes::new(), now_ms).map(|effect| Step::Reply(effect.reply));
     }
     if !writes {
-        let answer = move |outcomes: Outcomes, now_ms| reply_or_error(many.evaluate(outcomes, now_ms).map(|effect| effect.reply));
+        let answer = move |outcomes: Outcomes, now_ms| {
+            reply_or_error(many.evaluate(outcomes, now_ms).map(|effect| effect.reply))
+        };
         return Ok(Step::Ask(reads, Then::Answer(Box::new(answer))));
     }
     let then = move |outcomes: Outcomes, now_ms| {

@@ -46,8 +46,9 @@ fn begin(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Repl
         return Ok(Step::Ask(smallvec![write(context, entry, key, arguments)?], Then::Plain(answer)));
     }
     let (operation, request) = read(context, entry, key, arguments)?;
-    let answer =
-        move |mut outcomes: Outcomes, now_ms| reply_or_error(was_read(&request, outcomes.pop(), now_ms).map(Reply::Encoded));
+    let answer = move |mut outcomes: Outcomes, now_ms| {
+        reply_or_error(was_read(&request, outcomes.pop(), now_ms).map(Reply::Encoded))
+    };
     Ok(Step::Ask(smallvec![operation], Then::Answer(Box::new(answer))))
 }
 
@@ -120,7 +121,8 @@ fn read_streams(context: &CommandContext, entry: &Entry, parsed: &Read<'_>) -> R
             return read_or_block(context, (entry, parsed), waiter);
         }
         let (reads, replies) = read_each(context, (entry, parsed), &[])?;
-        let answer = move |outcomes, now_ms| reply_or_error(replies(outcomes, now_ms).map(|all| combine(keys, all, protocol)));
+        let answer =
+            move |outcomes, now_ms| reply_or_error(replies(outcomes, now_ms).map(|all| combine(keys, all, protocol)));
         return Ok(Step::Ask(reads, Then::Answer(Box::new(answer))));
     }
     let writes = keys.iter().enumerate().map(|(index, key)| write(context, entry, key, &parsed.for_stream(index, &[])));

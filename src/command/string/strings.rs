@@ -3,7 +3,9 @@
 //!
 //! Options, their order, errors and nil replies match Redis 7.
 
-use crate::command::arguments::target::{Target, acknowledged, got, got_one, or_reply, put, string, reply_or_error, written_one};
+use crate::command::arguments::target::{
+    Target, acknowledged, got, got_one, or_reply, put, reply_or_error, string, written_one,
+};
 use crate::command::arguments::{Form, wrong_number_of_arguments};
 use crate::command::run::update;
 use crate::command::step::{Operations, Outcomes, Step, Then};
@@ -27,7 +29,9 @@ pub fn get(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
 pub fn strlen(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     ask(context.operation(&arguments[1], OperationKind::GetString), |outcomes, now_ms| {
         reply_or_error(got_one(outcomes).map(|object| {
-            reply_or_error(string(&object, now_ms).map(|value| Reply::Integer(value.map_or(0, |value| value.len()) as i64)))
+            reply_or_error(
+                string(&object, now_ms).map(|value| Reply::Integer(value.map_or(0, |value| value.len()) as i64)),
+            )
         }))
     })
 }

@@ -1,8 +1,8 @@
 //! Test helpers for evaluators: run a command line, and render its reply and changes as text.
 
 use super::redis_oracle::wire::Value;
-use crate::command::collection::{Call, Effect};
 use crate::command::arguments::wrong_number_of_arguments;
+use crate::command::collection::{Call, Effect};
 use crate::command::table::{Found, find, flag};
 use crate::domain::collection::{Change, Collection, Held, Kind, Member, Write, score, score_bytes};
 use crate::resp::encode::Protocol;

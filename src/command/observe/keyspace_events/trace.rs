@@ -311,7 +311,9 @@ impl Plan {
 
 /// Adds commands that count the members before and after the only request.
 fn surround(requests: &mut Vec<Request>) -> What {
-    let [request] = &mut requests[..] else { return What::Counts { counts: false, notification: Notification::Itself } };
+    let [request] = &mut requests[..] else {
+        return What::Counts { counts: false, notification: Notification::Itself };
+    };
     let arguments = request.arguments.clone();
     let Found::Command(entry) = find(&arguments) else {
         return What::Counts { counts: false, notification: Notification::Itself };
@@ -433,7 +435,9 @@ fn look_first(operations: Operations, then: Then, trace: &Arc<Mutex<Trace>>) -> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::arguments::target::test_support::{NOW_MS, arguments, asks, one, replies, target, target_named};
+    use crate::command::arguments::target::test_support::{
+        NOW_MS, arguments, asks, one, replies, target, target_named,
+    };
     use crate::domain::causality::Context;
     use crate::dynamo::message::operation::Edit;
     use crate::resp::reply::Reply;

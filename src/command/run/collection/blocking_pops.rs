@@ -75,7 +75,10 @@ fn begin_pop(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, 
             }
             Ok(reply)
         };
-        Ok(Step::Ask(smallvec![operation], Then::Answer(Box::new(|outcomes, now_ms| reply_or_error(reply(outcomes, now_ms))))))
+        Ok(Step::Ask(
+            smallvec![operation],
+            Then::Answer(Box::new(|outcomes, now_ms| reply_or_error(reply(outcomes, now_ms)))),
+        ))
     };
     Ok(Step::Ask(reads, Then::With(Box::new(|outcomes, now_ms| or_reply(choose(outcomes, now_ms))))))
 }

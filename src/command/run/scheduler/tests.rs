@@ -448,7 +448,10 @@ async fn a_committed_command_handles_a_race_instead_of_restarting() {
         let mut fake = Fake::new(vec![Order::Commit(1), Order::Get(1)]);
         fake.races_left = Mutex::new(races);
         assert_eq!(run(&mut fake).await, Ended::Done);
-        assert_eq!(fake.done(), [format!("Some(Integer({first_reply}))"), format!("Some(Integer({}))", 1 - first_reply)]);
+        assert_eq!(
+            fake.done(),
+            [format!("Some(Integer({first_reply}))"), format!("Some(Integer({}))", 1 - first_reply)]
+        );
     }
 }
 

@@ -20,7 +20,9 @@ pub fn get(outcome: Outcome, now_ms: impl Fn() -> u64) -> Reply {
     {
         return Reply::Bulk(record.slice_ref(string.value));
     }
-    reply_or_error(decoded(outcome).map(|object| value_or_null(&object, if object.has_expiry() { now_ms() } else { 0 })))
+    reply_or_error(
+        decoded(outcome).map(|object| value_or_null(&object, if object.has_expiry() { now_ms() } else { 0 })),
+    )
 }
 
 /// The reply to HGETALL.
