@@ -69,6 +69,11 @@ def produce_through_faults(jobs: range, rate: int) -> None:
             record("added", job)
         except OperationalError:
             record("broken", job)
+        except AttributeError as error:
+            # If the connection breaks while Celery declares its queue, it publishes on the closed channel, also on Redis.
+            if error.name != "client":
+                raise
+            record("broken", job)
         time.sleep(jobs.step / rate)
 
 
