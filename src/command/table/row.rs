@@ -109,11 +109,13 @@ impl Command {
             return None;
         }
         let writes = self.is(flag::WRITE);
-        let moves = matches!(self.multi_key, MultiKey::MovesElement | MultiKey::MovesMember)
-            || matches!(self.name, "rename" | "renamenx" | "move" | "msetnx");
+        // These read and write in separate steps, so they need locks even on a single node.
+        let has_steps = matches!(self.multi_key, MultiKey::MovesElement | MultiKey::MovesMember)
+            || matches!(self.name, "rename" | "renamenx" | "move" | "msetnx")
+            || (self.name == "restore" && !has_option(arguments, 4, "REPLACE"));
         if self.needs_majority() && !is_single_node() {
             Some(TransactionKind::StrictCommands)
-        } else if moves || (writes && self.blocks.is_some()) || (self.creates_if_absent(arguments) && !is_single_node())
+        } else if has_steps || (writes && self.blocks.is_some()) || (self.creates_if_absent(arguments) && !is_single_node())
         {
             Some(TransactionKind::Commands)
         } else if self.multi_key == MultiKey::OneRound && (!writes || is_single_node()) {
