@@ -379,7 +379,7 @@ settings! {
             "The disk space that an evicting maxmemory-policy allows this node. 0 means four times maxmemory, and no \
              limit if that is 0 too. At 85% of it, the node evicts keys until about 60% is left. If it is at least \
              256mb and is set when the node starts, disk use stays within 1.5 times this value. With noeviction it has \
-             no effect.";
+             no effect. The replaced data that a running backup or export keeps on disk does not count.";
         memtable_bytes("memtable-bytes"): u64 = "0", "bytes", Range::Memory(0, 1 << 30), at_start,
             "The size at which a memtable is flushed to an SSTable. Memtables can take up to four times this much \
              memory. 0 means a quarter of the memory for records, between 24mb and 128mb, or less if the memory limit \

@@ -68,7 +68,6 @@ impl Coordinator {
                 sleep(if wanted.is_some() { CHECK_INTERVAL } else { IDLE_INTERVAL }).await;
                 continue;
             };
-            self.snapshots.release_all("its data is approaching maxdisk");
             let slow_writers = async {
                 loop {
                     self.eviction

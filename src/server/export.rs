@@ -3,8 +3,9 @@
 //! The reply is `$EOF:`, a random mark and a line break, then the file, and then the mark again.
 //!
 //! # Contract
-//! - The file is a [snapshot](crate::coordinator::snapshot) of the cluster. If none can be taken or kept, it has the
-//!   guarantees of a degraded backup. It contains each key at most once.
+//! - The file is a [snapshot](crate::coordinator::snapshot) of the cluster. If none can be taken or kept, the export
+//!   fails, because `redis-cli` cannot report a degraded result.
+//! - The previous release has no snapshots, so an export reads the live data until every node is upgraded.
 //! - After any failure, the connection closes without the second mark, so a short file cannot pass for a complete one.
 //! - Keys are read only as fast as the client and the background budget allow.
 
@@ -19,6 +20,7 @@ use crate::command::run::batch::ClientReply;
 use crate::coordinator::scan::Scan;
 use crate::domain::key::{DATABASES, StorageKey};
 use crate::dynamo::message::operation::{Failure, MAJORITY_OF_HOMES, Operation, Outcome};
+use crate::dynamo::message::snapshot::Obstacle;
 use crate::dynamo::scan::slot_ranges::SlotRanges;
 use crate::resp::reply::Reply;
 use crate::runtime::env::random_bytes;
@@ -38,6 +40,8 @@ const RETRY_MAX: Duration = Duration::from_secs(30);
 
 /// How long the client may take to read one [piece](PIECE_BYTES).
 const WRITE_WAIT: Duration = Duration::from_secs(60);
+
+const NO_SNAPSHOT_REMEDY: &str = "try again, or use 'dynamis-server backup create', which also works without a snapshot";
 
 const PIECE_BYTES: usize = 1 << 20;
 
@@ -99,7 +103,7 @@ impl Export<'_> {
         }
     }
 
-    /// Waits for earlier writes, and directs the connection's reads at a new snapshot if one can be taken.
+    /// Waits for earlier writes, and directs the connection's reads at a new snapshot.
     async fn take_snapshot(&mut self) -> Result<(), String> {
         let coordinator = &self.server.coordinator;
         if let Err(why) = self.keep_alive(coordinator.wait_until_stable(STABLE_WAIT)).await? {
@@ -112,7 +116,14 @@ impl Export<'_> {
             match self.keep_alive(coordinator.create_snapshot()).await? {
                 Ok(snapshot) => self.session.acks.set_snapshot(Some(snapshot)),
                 Err(obstacle) if !obstacle.is_lasting() && Instant::now() < deadline => continue,
-                Err(obstacle) => tracing::warn!("an RDB export is not from one point in time, because {obstacle}"),
+                Err(obstacle @ Obstacle::Outdated) => {
+                    tracing::warn!("an RDB export is not from one point in time, because {obstacle}");
+                }
+                Err(obstacle) => {
+                    let why = format!("no snapshot was taken, because {obstacle}; {NO_SNAPSHOT_REMEDY}");
+                    let line = format!("-NOSNAPSHOT {}\r\n", why.replace(['\r', '\n'], " "));
+                    return self.send(line.into_bytes()).await.and(Err(why));
+                }
             }
             return Ok(());
         }
@@ -134,8 +145,8 @@ impl Export<'_> {
                 (databases.stored(index), generation(server, snapshot.as_deref(), databases.stored(index)));
             self.file.select(index);
             let scan = Scan::new(coordinator, stored, Some(MAJORITY_OF_HOMES), slots.clone(), 0);
-            self.send_database(scan).await?;
-            if self.session.acks.snapshot().is_none()
+            self.send_database(scan.in_snapshot(snapshot.clone())).await?;
+            if snapshot.is_none()
                 && generation(server, None, coordinator.databases().stored(index)) != before
             {
                 return Err(format!("database {index} was flushed or swapped meanwhile; start the export again"));
@@ -147,7 +158,6 @@ impl Export<'_> {
 
     async fn send_database(&mut self, mut scan: Scan) -> Result<(), String> {
         while !scan.is_over() {
-            scan = scan.in_snapshot(self.session.acks.snapshot());
             let mut keys: Vec<StorageKey> = match scan.list(usize::MAX).await {
                 Ok(merged) => merged.keys.into_iter().map(|(key, _)| key).collect(),
                 Err(failed) => {
@@ -239,15 +249,12 @@ impl Export<'_> {
         self.send(piece).await
     }
 
-    /// Waits before a retry, unless reads have failed for too long. Switches to the live data if the snapshot is gone.
+    /// Waits before a retry, unless reads have failed for too long or the snapshot is gone.
     async fn wait_after(&mut self, failed: Failure) -> Result<(), String> {
         if let Some(snapshot) = self.session.acks.snapshot()
             && self.server.coordinator.open_snapshot(snapshot.id).await.is_none()
         {
-            tracing::warn!(
-                "an RDB export is not from one point in time, because too many nodes have dropped its snapshot"
-            );
-            self.session.acks.set_snapshot(None);
+            return Err(format!("its snapshot is gone, because {}; {NO_SNAPSHOT_REMEDY}", Obstacle::Gone));
         }
         let is_over =
             self.failing_since.get_or_insert_with(Instant::now).elapsed() >= RETRY_MAX || self.server.is_stopping();

@@ -281,6 +281,11 @@ pub trait Engine: Send + Sync + 'static {
     /// Returns the approximate size of the stored data. May wait for a running commit.
     fn disk_bytes(&self) -> u64;
 
+    /// Returns the part of [`Engine::disk_bytes`] that is kept only for snapshots and running reads.
+    fn retained_bytes(&self) -> u64 {
+        0
+    }
+
     /// Whether [`Engine::reopen`] can help after a commit that failed.
     fn can_reopen(&self) -> bool {
         false

@@ -499,6 +499,10 @@ impl Engine for DiskEngine {
     fn disk_bytes(&self) -> u64 {
         self.state.disk_bytes()
     }
+
+    fn retained_bytes(&self) -> u64 {
+        self.state.tables.objects().obsolete_bytes() + self.state.blobs.postponed_bytes()
+    }
 }
 
 fn read_failed(error: impl std::fmt::Display) -> StorageError {

@@ -212,6 +212,10 @@ impl Engine for Reopenable {
         self.with(|engine| Ok(engine.disk_bytes())).unwrap_or_default()
     }
 
+    fn retained_bytes(&self) -> u64 {
+        self.with(|engine| Ok(engine.retained_bytes())).unwrap_or_default()
+    }
+
     fn can_reopen(&self) -> bool {
         true
     }

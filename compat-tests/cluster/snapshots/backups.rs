@@ -102,20 +102,20 @@ fn an_export_with_one_of_three_nodes_down_is_exact() {
 }
 
 #[test]
-fn an_export_that_loses_its_snapshot_continues_with_the_live_data() {
+fn an_export_without_a_snapshot_fails() {
     let (cluster, tools) = (Cluster::single(&[]), Tools::new());
     let (mut connection, node, file) = (cluster.connect(0), &cluster.nodes[0], tools.0.path().join("dump.rdb"));
     fill(&mut connection, 80_000);
     connection.done("DYN.BACKGROUND RATE export 1mb");
+    let export = || redis_cli(node.address, &["--rdb", file.to_str().unwrap()]);
     thread::scope(|scope| {
-        scope.spawn(|| redis_cli(node.address, &["--rdb", file.to_str().unwrap()]).expect_well("the export"));
+        scope.spawn(|| assert!(!export().well, "the export has lost its snapshot, but reports success"));
         wait_for_snapshots(&cluster, 1);
         connection.done("CONFIG SET free-space-min-bytes 100000gb");
-        wait::until("the export has noticed the loss", 30, || node.log().contains("not from one point in time"));
-        connection.done("CONFIG SET free-space-min-bytes 0");
-        connection.done("DYN.BACKGROUND RATE export 0");
     });
-    assert_eq!(tools.load("import dump.rdb", node).done("DBSIZE").integer(), 80_000);
+    wait::until("the node logs the reason", 30, || node.log().contains("its snapshot is gone"));
+    let refused = export();
+    assert!(!refused.well && refused.errors.contains("short of disk space"), "{}", refused.errors);
 }
 
 #[test]

@@ -49,3 +49,24 @@ fn a_node_that_is_short_of_disk_space_drops_its_snapshots() {
     let refusal = connection.run("DYN.SNAPSHOT CREATE");
     assert_eq!(refusal.error(), "NOSNAPSHOT no snapshot was taken, because a node is short of disk space");
 }
+
+#[test]
+fn a_snapshot_survives_eviction_and_does_not_empty_the_cache() {
+    // The larger values are stored in blob files.
+    for (count, bytes) in [(2000, 20_000), (200, 200_000)] {
+        let cluster = Cluster::single(&[]);
+        let mut connection = cluster.connect(0);
+        let mut value = vec![0u8; bytes];
+        for number in 0..count {
+            rand::fill(&mut value[..]);
+            assert!(!connection.try_ask(&[&b"SET"[..], format!("key:{number}").as_bytes(), &value[..]]).unwrap().is_error());
+        }
+        create(&mut connection);
+        connection.done("CONFIG SET maxdisk 32mb maxmemory-policy allkeys-random");
+        wait::until("keys are evicted", 60, || connection.done("DBSIZE").integer() < count * 3 / 4);
+        for number in 0..count {
+            assert_eq!(connection.done(&format!("DYN.DUMP key:{number}")).items().len(), 2, "key {number} is missing");
+        }
+        assert!(connection.done("DBSIZE").integer() > count / 4);
+    }
+}

@@ -389,9 +389,12 @@ impl Store {
         self.shared.engine.compact_all();
     }
 
-    /// The size of the store's files.
+    /// The size of the store's files, without the data that only snapshots keep. Eviction cannot free that data.
     pub fn disk_bytes(&self) -> u64 {
-        self.shared.engine.disk_bytes()
+        let engine = &self.shared.engine;
+        // A file may be retired or deleted between two readings, and must not count as live data then.
+        let (retained_before, all) = (engine.retained_bytes(), engine.disk_bytes());
+        all.saturating_sub(retained_before.max(engine.retained_bytes()))
     }
 
     /// Whether the disk is so full that work which frees space must keep running.

@@ -26,7 +26,7 @@
 //! - A file that could not be read to its end is never deleted as a whole.
 //! - While a snapshot [pins](Blobs::pin) a file, nothing in that file is deleted.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom, Write as _};
 use std::os::unix::fs::FileExt;
@@ -101,6 +101,14 @@ pub(super) struct BlobPin {
     files_below: u64,
 }
 
+/// The deletions that are waiting for a pin.
+#[derive(Default)]
+struct Postponed {
+    deletions: Vec<Gone>,
+    /// The space that they will free in each file.
+    bytes: HashMap<u64, u64>,
+}
+
 /// The blob files of an engine.
 pub(super) struct Blobs {
     folder: PathBuf,
@@ -123,7 +131,7 @@ pub(super) struct Blobs {
     /// When `bytes` is next counted afresh.
     recount_at: Mutex<Instant>,
     /// Each pin, with the deletions that are waiting for it.
-    pins: Mutex<Vec<(Weak<BlobPin>, Vec<Gone>)>>,
+    pins: Mutex<Vec<(Weak<BlobPin>, Postponed)>>,
 }
 
 impl Blobs {
@@ -162,7 +170,7 @@ impl Blobs {
     /// Postpones the deletion of all existing blobs until the result is dropped.
     pub(super) fn pin(&self) -> Arc<BlobPin> {
         let pin = Arc::new(BlobPin { files_below: self.next.load(Ordering::Relaxed) });
-        self.pins.lock().push((Arc::downgrade(&pin), Vec::new()));
+        self.pins.lock().push((Arc::downgrade(&pin), Postponed::default()));
         pin
     }
 
@@ -174,6 +182,11 @@ impl Blobs {
     /// Returns the disk space that the files use.
     pub(super) fn bytes(&self) -> u64 {
         self.bytes.load(Ordering::Relaxed)
+    }
+
+    /// Returns the disk space that only pins keep in use.
+    pub(super) fn postponed_bytes(&self) -> u64 {
+        self.pins.lock().iter().flat_map(|(_, postponed)| postponed.bytes.values()).sum()
     }
 
     /// Writes a record's large values ahead of its commit, and fsyncs them if `sync` is set. Returns whether it has
@@ -437,7 +450,7 @@ impl Blobs {
     ) -> io::Result<bool> {
         self.forget_unwanted();
         let unpinned: Vec<_> = self.pins.lock().extract_if(.., |(pin, _)| pin.strong_count() == 0).collect();
-        unpinned.into_iter().flat_map(|(_, postponed)| postponed).for_each(|gone| self.reclaim(gone));
+        unpinned.into_iter().flat_map(|(_, postponed)| postponed.deletions).for_each(|gone| self.reclaim(gone));
         // The blobs of every file must be counted before any is deleted.
         if self.scan_old_files(newest, named)? {
             return Ok(true);
@@ -515,18 +528,21 @@ impl Blobs {
     /// Reclaims the space of a blob or file. If that fails, the next incarnation reclaims it.
     fn reclaim(&self, gone: Gone) {
         let (Gone::File(file) | Gone::Blob(Blob { file, .. })) = gone;
+        let path = path(&self.folder, file);
+        let file_bytes = || std::fs::metadata(&path).map_or(0, |metadata| allocated(&metadata));
         for (pin, postponed) in self.pins.lock().iter_mut() {
             if pin.upgrade().is_some_and(|pin| file < pin.files_below) {
-                return postponed.push(gone);
+                let bytes = postponed.bytes.entry(file).or_default();
+                *bytes = if let Gone::Blob(blob) = gone { *bytes + u64::from(blob.bytes) } else { file_bytes() };
+                return postponed.deletions.push(gone);
             }
         }
         let freed = match gone {
-            Gone::File(number) => {
-                let path = path(&self.folder, number);
-                let bytes = std::fs::metadata(&path).map_or(0, |metadata| allocated(&metadata));
+            Gone::File(_) => {
+                let bytes = file_bytes();
                 std::fs::remove_file(&path).map(|()| bytes)
             }
-            Gone::Blob(blob) => punch(&path(&self.folder, blob.file), &blob),
+            Gone::Blob(blob) => punch(&path, &blob),
         };
         match freed {
             Ok(bytes) => {

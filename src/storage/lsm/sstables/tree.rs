@@ -238,8 +238,13 @@ impl SsTables {
 
     /// Returns the disk space that the tables use.
     pub(in crate::storage) fn disk_bytes(&self) -> u64 {
-        let obsolete: u64 = self.obsolete.lock().iter().map(|table| table.bytes()).sum();
+        let obsolete = self.obsolete_bytes();
         self.current.load().tables().values().map(|table| table.bytes()).sum::<u64>() + obsolete
+    }
+
+    /// Returns the size of the tables that have been replaced but not yet deleted.
+    pub(in crate::storage) fn obsolete_bytes(&self) -> u64 {
+        self.obsolete.lock().iter().map(|table| table.bytes()).sum()
     }
 
     /// See [`Engine::steer_compaction`](crate::storage::engine::Engine::steer_compaction).
