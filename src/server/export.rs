@@ -41,7 +41,8 @@ const RETRY_MAX: Duration = Duration::from_secs(30);
 /// How long the client may take to read one [piece](PIECE_BYTES).
 const WRITE_WAIT: Duration = Duration::from_secs(60);
 
-const NO_SNAPSHOT_REMEDY: &str = "try again, or use 'dynamis-server backup create', which also works without a snapshot";
+const NO_SNAPSHOT_REMEDY: &str =
+    "try again, or use 'dynamis-server backup create', which also works without a snapshot";
 
 const PIECE_BYTES: usize = 1 << 20;
 
@@ -146,9 +147,7 @@ impl Export<'_> {
             self.file.select(index);
             let scan = Scan::new(coordinator, stored, Some(MAJORITY_OF_HOMES), slots.clone(), 0);
             self.send_database(scan.in_snapshot(snapshot.clone())).await?;
-            if snapshot.is_none()
-                && generation(server, None, coordinator.databases().stored(index)) != before
-            {
+            if snapshot.is_none() && generation(server, None, coordinator.databases().stored(index)) != before {
                 return Err(format!("database {index} was flushed or swapped meanwhile; start the export again"));
             }
         }

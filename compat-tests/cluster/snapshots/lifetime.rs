@@ -59,7 +59,9 @@ fn a_snapshot_survives_eviction_and_does_not_empty_the_cache() {
         let mut value = vec![0u8; bytes];
         for number in 0..count {
             rand::fill(&mut value[..]);
-            assert!(!connection.try_ask(&[&b"SET"[..], format!("key:{number}").as_bytes(), &value[..]]).unwrap().is_error());
+            assert!(
+                !connection.try_ask(&[&b"SET"[..], format!("key:{number}").as_bytes(), &value[..]]).unwrap().is_error()
+            );
         }
         create(&mut connection);
         connection.done("CONFIG SET maxdisk 32mb maxmemory-policy allkeys-random");

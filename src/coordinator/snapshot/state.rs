@@ -113,7 +113,9 @@ impl Snapshots {
     /// Drops all snapshots, and logs the reason if there were any.
     pub(super) fn release_all(&self, reason: &str) {
         if self.count() > 0 {
-            tracing::warn!("released this node's snapshots because {reason}; a running backup may be degraded, and an export may fail");
+            tracing::warn!(
+                "released this node's snapshots because {reason}; a running backup may be degraded, and an export may fail"
+            );
             self.release_if(|_, _| true);
         }
     }
