@@ -12,6 +12,16 @@
 //!   handler whose first step requests operations must have no other side effects.
 //!
 //! This module does not read sockets, know the network addresses of nodes, or decide quorums.
+//!
+//! # Waits
+//! - A blocked client waits until its timeout, `CLIENT UNBLOCK` or the end of its connection, and so does `WAIT`. The
+//!   node probes a blocked client's keys every second, in case the report of a change was lost.
+//! - A script waits 5 s for a thread, and runs for at most `script-timeout-ms`. A thread that does not stop within
+//!   another second is abandoned.
+//! - Each client that `CLIENT PAUSE` blocks has its own timer for the end of the pause.
+//! - `INFO keyspace`, `MEMORY STATS` and `DBSIZE` wait for a recount of the keys until it makes no progress for 5 s.
+//! - A change to users or shared settings waits for the previous one, for the disk, and for 2 s per node.
+//! - `SAVE` waits for the disk. `FLUSHALL SYNC` waits for the purge, or until its client disconnects.
 
 pub mod step;
 pub mod failure;

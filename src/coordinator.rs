@@ -18,6 +18,20 @@
 //!
 //! # Out of scope
 //! Only a [transaction] is isolated across keys. A write that may have been applied is never retried.
+//!
+//! # Waits
+//! - A batch waits for its operations for `request-timeout-ms`, plus 6 s if only this node's disk is outstanding. A
+//!   watchdog abandons a request that nothing else ends. With N = 1, a write waits for as long as the disk takes.
+//! - Each step of a scan has `request-timeout-ms`, after which another node is asked. So do `PUBLISH`, `DYN.EXPLAIN`,
+//!   `DYN.STATUS`, and the check of a frame's copies that may predate garbage collection. Four scans of all keys run at
+//!   a time.
+//! - Between 1 and 16 batches that write more than 64 KiB run at a time, and the others wait for them.
+//! - A writer waits for capacity in the store's queue until the store fails, and in a link's queue until the link
+//!   closes or its peer is marked as unreachable. It waits 1 s for a timestamp within the clock lease.
+//! - A request for a key that a transaction holds gets `BUSY` after 5 s plus 50 round trips.
+//! - A node that holds a lock or a vote asks the executor after 400 ms of silence, or 100 ms if it is down. It recovers
+//!   the group unless that is still running, which needs a majority of the home nodes.
+//! - A snapshot pauses writes for at most 900 ms, or eight round trips if that is longer, and is then retried.
 
 pub mod request;
 pub mod first_homes;

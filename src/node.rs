@@ -5,6 +5,14 @@
 //! - Clients are served once the node is in a cluster. Until then their connections wait for at most a second, and then
 //!   get the replies that Redis gives while it loads, such as `LOADING`.
 //! - After [`Node::stop`], every acknowledged write is on disk and the next start is fast.
+//!
+//! # Waits
+//! - A new node waits without a deadline for its cluster, for the cluster's users, and for all nodes to count it. A
+//!   restarted node waits 500 ms for its links, and for the flushes and user changes that it missed.
+//! - A stopping node waits `shutdown-drain-ms` for cluster and Sentinel clients to leave, 5 s plus 50 round trips for
+//!   other nodes' requests and transactions, and 2 s to notify the other nodes. Its last fsync has no deadline, because
+//!   acknowledged writes must reach the disk.
+//! - A [`dev_cluster`] gives its nodes 60 s to start, and kills those that take more than 20 s to exit.
 
 mod error;
 mod cluster;
