@@ -321,8 +321,7 @@ settings! {
             "The password of tls-client-key-file, if the key is encrypted (PKCS#8).";
         tls_ca_cert_file("tls-ca-cert-file"): String = "", "", Range::Text(4096), mutable,
             "The certificates of the certificate authorities (CAs) that sign client and node certificates, in PEM \
-             format. It is required unless tls-auth-clients is no. A self-signed certificate cannot serve as its own \
-             CA.";
+             format. It is required unless tls-auth-clients is no. A self-signed certificate may serve as its own CA.";
         tls_ca_cert_dir("tls-ca-cert-dir"): String = "", "", Range::Text(4096), mutable,
             "A directory of files with CA certificates. It may be combined with tls-ca-cert-file.";
         tls_auth_clients("tls-auth-clients"): TlsAuthClients = "yes", "", Range::OneOf(TlsAuthClients::WORDS), mutable,
