@@ -333,8 +333,8 @@ impl Store {
 
     /// Submits a batch, and blocks until it is committed.
     pub(super) fn wait(&self, batch: Batch, sync: bool) -> Result<(), StorageError> {
-        let (told, receiver) = mpsc::sync_channel(1);
-        let done = move |result: Result<Committed, StorageError>| drop(told.send(result.map(drop)));
+        let (sender, receiver) = mpsc::sync_channel(1);
+        let done = move |result: Result<Committed, StorageError>| drop(sender.send(result.map(drop)));
         self.submit(batch, sync, Box::new(done));
         if is_simulated() {
             self.committer.commit_waiting();
@@ -370,8 +370,8 @@ impl Store {
     }
 
     /// Sets the callback that runs when the engine is reopened after a disk error. Only the first call has an effect.
-    pub fn on_reopened(&self, told: OnReopened) {
-        self.committer.group_commit.lock().on_reopened(told);
+    pub fn on_reopened(&self, callback: OnReopened) {
+        self.committer.group_commit.lock().on_reopened(callback);
     }
 
     /// Returns the duration of the longest fsync since the last call, in microseconds.
@@ -389,9 +389,12 @@ impl Store {
         self.shared.engine.compact_all();
     }
 
-    /// The size of the store's files.
+    /// The size of the store's files, without the data that only snapshots keep. Eviction cannot free that data.
     pub fn disk_bytes(&self) -> u64 {
-        self.shared.engine.disk_bytes()
+        let engine = &self.shared.engine;
+        // A file may be retired or deleted between two readings, and must not count as live data then.
+        let (retained_before, all) = (engine.retained_bytes(), engine.disk_bytes());
+        all.saturating_sub(retained_before.max(engine.retained_bytes()))
     }
 
     /// Whether the disk is so full that work which frees space must keep running.
