@@ -69,7 +69,7 @@ fn disk_bytes_read() -> Option<u64> {
 }
 
 /// Keys to be read.
-pub(super) struct Batch {
+pub(super) struct ReadJob {
     pub(super) keys: Vec<Bytes>,
     /// Dropped by the last reader, which completes the [`Pending`].
     _done: oneshot::Sender<()>,
@@ -78,7 +78,7 @@ pub(super) struct Batch {
 #[derive(Default)]
 struct Queue {
     /// Each batch, with the position of its next unread key. A batch is removed when its last key is taken.
-    batches: VecDeque<(Arc<Batch>, usize)>,
+    batches: VecDeque<(Arc<ReadJob>, usize)>,
     is_closed: bool,
 }
 
@@ -111,7 +111,7 @@ impl ReadAhead {
         let readers = keys.len().div_ceil(KEYS_PER_TURN);
         let mut queue = self.queue.lock();
         if !queue.is_closed {
-            queue.batches.push_back((Arc::new(Batch { keys, _done: done }), 0));
+            queue.batches.push_back((Arc::new(ReadJob { keys, _done: done }), 0));
         }
         drop(queue);
         for _ in 0..readers.min(READERS) {
@@ -121,7 +121,7 @@ impl ReadAhead {
     }
 
     /// Waits for the next keys to read. Returns `None` when the engine closes.
-    pub(super) fn next(&self) -> Option<(Arc<Batch>, usize)> {
+    pub(super) fn next(&self) -> Option<(Arc<ReadJob>, usize)> {
         let mut queue = self.queue.lock();
         loop {
             if queue.is_closed {

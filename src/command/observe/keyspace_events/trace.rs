@@ -110,7 +110,7 @@ impl Trace {
     }
 
     /// Records the outcome of an operation.
-    fn came(&mut self, plan: &Plan, outcome: &mut Outcome, now_ms: u64) {
+    fn came(&mut self, plan: &TracedOperation, outcome: &mut Outcome, now_ms: u64) {
         let holds = |members, expires| Written::Holds { members, expires, is_changed: true };
         let key = &plan.key;
         match (&plan.what, &mut *outcome) {
@@ -217,7 +217,7 @@ fn left(names: &mut HashSet<Bytes>, writes: &[Write]) -> usize {
 }
 
 /// An operation's key, and how to interpret its outcome.
-struct Plan {
+struct TracedOperation {
     key: StorageKey,
     what: What,
 }
@@ -285,9 +285,9 @@ fn count(reply: Option<&EncodedReply>) -> Option<usize> {
     }
 }
 
-impl Plan {
+impl TracedOperation {
     /// Plans the tracing of an operation, and adds auxiliary commands to it if necessary.
-    fn of(operation: &mut Operation) -> Plan {
+    fn of(operation: &mut Operation) -> TracedOperation {
         let what = match &mut operation.kind {
             OperationKind::Ask(request) if request.query == Query::Excerpt => What::ReadsExcerpt,
             OperationKind::Get
@@ -305,7 +305,7 @@ impl Plan {
                 Work::Update(_) | Work::Expire(_) => What::Updates,
             },
         };
-        Plan { key: operation.key.clone(), what }
+        TracedOperation { key: operation.key.clone(), what }
     }
 }
 
@@ -365,7 +365,7 @@ pub fn listen(step: Step, trace: &Arc<Mutex<Trace>>, looks_first: bool) -> Step 
     if looks_first && writes && !operations.iter().any(is_counted) {
         return look_first(operations, then, trace);
     }
-    let plans: Vec<Plan> = operations.iter_mut().map(Plan::of).collect();
+    let plans: Vec<TracedOperation> = operations.iter_mut().map(TracedOperation::of).collect();
     let (listened, after) = (trace.clone(), trace.clone());
     let note = move |outcomes: &mut Outcomes, now_ms| {
         let mut trace = listened.lock();

@@ -19,7 +19,7 @@ use foldhash::{HashMap, HashMapExt};
 use smallvec::SmallVec;
 
 /// The places of the requests of one key, in order.
-type Group = SmallVec<[u32; 4]>;
+type RequestIndexes = SmallVec<[u32; 4]>;
 
 /// The replies to the requests, and what was waited for.
 pub async fn run(
@@ -66,7 +66,7 @@ pub async fn run(
     (replies, waits)
 }
 
-fn by_key(requests: &[Request]) -> Vec<Group> {
+fn by_key(requests: &[Request]) -> Vec<RequestIndexes> {
     if requests.iter().all(|request| request.arguments[1] == requests[0].arguments[1]) {
         return vec![(0..requests.len() as u32).collect()];
     }
@@ -74,7 +74,7 @@ fn by_key(requests: &[Request]) -> Vec<Group> {
     for (at, request) in (0..).zip(requests) {
         let place = *places.entry(&request.arguments[1]).or_insert(groups.len());
         if place == groups.len() {
-            groups.push(Group::new());
+            groups.push(RequestIndexes::new());
         }
         groups[place].push(at);
     }
@@ -86,7 +86,7 @@ pub fn amount(arguments: &[Bytes], sign: i64) -> Option<i64> {
     arguments.get(2).map_or(Some(1), |amount| parse_integer(amount))?.checked_mul(sign)
 }
 
-fn operation(session: &Session, requests: &[Request], (entry, path): (&Entry, FastPath), group: &Group) -> Operation {
+fn operation(session: &Session, requests: &[Request], (entry, path): (&Entry, FastPath), group: &RequestIndexes) -> Operation {
     let arguments = |at: &u32| &requests[*at as usize].arguments[..];
     let request = |arguments| collection::request(entry, arguments, (entry.command.needs)(arguments), session.protocol);
     let kind = match path {
