@@ -86,7 +86,12 @@ pub fn amount(arguments: &[Bytes], sign: i64) -> Option<i64> {
     arguments.get(2).map_or(Some(1), |amount| parse_integer(amount))?.checked_mul(sign)
 }
 
-fn operation(session: &Session, requests: &[Request], (entry, path): (&Entry, FastPath), group: &RequestIndexes) -> Operation {
+fn operation(
+    session: &Session,
+    requests: &[Request],
+    (entry, path): (&Entry, FastPath),
+    group: &RequestIndexes,
+) -> Operation {
     let arguments = |at: &u32| &requests[*at as usize].arguments[..];
     let request = |arguments| collection::request(entry, arguments, (entry.command.needs)(arguments), session.protocol);
     let kind = match path {
