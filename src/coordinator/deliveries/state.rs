@@ -1,5 +1,9 @@
 //! The state of a node's journal of deliveries.
 
+use bytes::Bytes;
+use foldhash::HashMap;
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
@@ -10,6 +14,8 @@ pub struct Deliveries {
     pub(super) prefix: OnceLock<Vec<u8>>,
     pub(super) count: AtomicU64,
     pub(super) is_restored: AtomicBool,
+    /// The entries that wait for another node to log them, by name.
+    pub(super) offered: Mutex<HashMap<Bytes, oneshot::Sender<()>>>,
     /// The number of pops that were undone.
     pub put_back: AtomicU64,
 }

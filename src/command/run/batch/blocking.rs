@@ -41,9 +41,14 @@ pub enum Attempt {
 /// How a request would wait if it started now.
 #[inline]
 pub fn wanted(session: &Session, entry: &Entry, arguments: &[Bytes]) -> Option<Block> {
-    let blocks = entry.command.blocks?;
     let may_wait = session.transaction.is_none() && !session.is_script;
-    (may_wait && entry.command.takes(arguments.len())).then(|| blocks(arguments)).flatten()
+    may_wait.then(|| wanted_outside_multi(entry, arguments)).flatten()
+}
+
+/// How a request waits if it is neither queued nor called by a script.
+#[inline]
+pub fn wanted_outside_multi(entry: &Entry, arguments: &[Bytes]) -> Option<Block> {
+    entry.command.blocks.filter(|_| entry.command.takes(arguments.len())).and_then(|blocks| blocks(arguments))
 }
 
 /// The reply to a command whose wait has ended without another attempt.
@@ -76,15 +81,15 @@ pub fn join(
     })
 }
 
-/// Ends the transaction of the attempt at `position`, which has its reply.
+/// Ends the transaction of the attempt at `position`, which has its reply. A forwarded attempt brings its `delivery`.
 pub async fn finish(
     server: &Server,
     session: &mut Session,
     isolation: &mut Isolation,
     pending: &mut [PendingReply],
     (position, line): (usize, Line),
+    mut delivery: Option<Delivery>,
 ) -> Attempt {
-    let mut delivery = None;
     if let Some(popped) = session.waiter.as_ref().and_then(|waiter| waiter.popped.lock().take()) {
         delivery = Some(server.coordinator.begin_delivery(popped).await);
     }

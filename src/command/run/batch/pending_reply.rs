@@ -103,6 +103,10 @@ impl PendingReply {
         self.found.is_some_and(|entry| entry.command.is(flag))
     }
 
+    pub fn opens_queue(&self) -> bool {
+        self.found.is_some_and(|entry| entry.name == "multi")
+    }
+
     pub fn runs_queue(&self) -> bool {
         self.found.is_some_and(|entry| entry.command.runs_queue())
     }
