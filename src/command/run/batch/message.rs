@@ -84,10 +84,11 @@ pub struct Ran {
     pub handover: Option<Handover>,
 }
 
-/// A hash of the permissions and function libraries that some requests use. Those spread by gossip, so an executor
-/// may have other versions than the client's node.
+/// A hash of the time limit, permissions and function libraries that apply to some scripts. An executor declines them
+/// if its own differ from those on the client's node.
 pub fn fingerprint<'a>(server: &Server, user: Option<&User>, requests: impl Iterator<Item = &'a Request>) -> u64 {
     let mut hasher = DefaultHasher::new();
+    server.config.load().script_timeout_ms.hash(&mut hasher);
     if let Some(user) = user {
         user.rules().selectors.hash(&mut hasher);
     }
