@@ -273,7 +273,7 @@ impl ListenerState {
                     self.service.call(from, frame.payload, answer);
                 }
                 Kind::Tell => self.service.tell(from, frame.payload),
-                Kind::Chunk if frame.is_ack() => outbox.ack(),
+                Kind::Chunk if frame.is_ack() => outbox.ack(frame.id),
                 Kind::Chunk => long_frames.chunk(frame.id, reader.whole_bytes()),
                 Kind::Answer | Kind::Handshake | Kind::Progress => return Err(FrameError::Kind),
             }

@@ -14,7 +14,7 @@
 //!   pushed in that window needs no write of its own.
 //! - Closing is permanent: nothing more can be pushed, and no task waits for capacity.
 
-use super::chunks::{CHUNKS_UNACKED_MAX, Chunker};
+use super::chunks::{Chunker, Window};
 use super::frame::{HEAD_BYTES, Kind, head};
 use super::stats::PeerStats;
 use super::stream::Writer;
@@ -29,6 +29,7 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 /// A buffer that has grown beyond this size is freed after the write.
 const BUFFER_BYTES_KEPT: usize = 1024 * 1024;
@@ -75,8 +76,7 @@ struct State {
     queued_bytes: usize,
     /// The number of [slow frames](Batch::slow) that are not yet completely written, and must not be overtaken.
     slow: usize,
-    /// The number of chunks that were sent but not yet acknowledged.
-    chunks_unacked: usize,
+    window: Window,
     /// The number of batches that the writer has taken, which is also the number of the batch being gathered.
     batch: u64,
     writer_asleep: bool,
@@ -197,10 +197,10 @@ impl Outbox {
         let _ = self.push(OutgoingFrame::new(Kind::Chunk, id, Body::default().unordered()));
     }
 
-    /// Records that the peer has acknowledged a chunk.
-    pub fn ack(&self) {
+    /// Records that the peer has acknowledged a chunk of the frame with this id.
+    pub fn ack(&self, id: u64) {
         let mut state = self.state.lock();
-        state.chunks_unacked = state.chunks_unacked.saturating_sub(1);
+        state.window.acked(id, Instant::now());
         if std::mem::take(&mut state.writer_asleep) {
             self.writer.notify_one();
         }
@@ -328,7 +328,7 @@ impl Outbox {
     async fn write_chunk(&self, frame: &mut Chunker, stream: &mut Writer, stats: &PeerStats) -> io::Result<bool> {
         let (before, chunk, is_last) = frame.next_chunk();
         // Count the chunk first, because its acknowledgement may arrive before the write returns.
-        self.state.lock().chunks_unacked += usize::from(!is_last);
+        self.state.lock().window.sent(frame.id, is_last, Instant::now());
         stream.write_all(&before).await?;
         stream.write_all(&chunk).await?;
         PeerStats::add(&stats.bytes_out, before.len() + chunk.len());
@@ -346,7 +346,7 @@ impl Outbox {
                 if state.closed {
                     return None;
                 }
-                let may_send_chunk = state.chunks_unacked < CHUNKS_UNACKED_MAX;
+                let may_send_chunk = state.window.is_open();
                 if may_send_chunk && has_chunks || !state.queued.flat.is_empty() || !state.queued.slow.is_empty() {
                     self.gathering.store(false, Ordering::Relaxed);
                     std::mem::swap(&mut state.queued, batch);
