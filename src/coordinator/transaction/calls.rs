@@ -31,9 +31,10 @@ pub fn homes_of(view: &View, key: &StorageKey) -> Homes {
 }
 
 /// The body of a frame with a request or response. A large one is sent in chunks, and does not delay other frames.
+/// Small ones overtake large values, but keep their order among themselves.
 pub fn frame_body(encoded: Vec<u8>) -> Body {
     if !offload::is_large(0, encoded.len()) {
-        return encoded.into();
+        return Body::from(encoded).unordered();
     }
     let mut body = Body::default();
     body.put(&encoded.into());

@@ -40,6 +40,7 @@ use crate::domain::collection::{Query, Request};
 use crate::domain::object::Object;
 use crate::domain::object::counter::{Amounts, Entry, Numbers};
 use crate::domain::object::value::Metadata;
+use crate::util::codec::body::Body;
 use crate::util::codec::{Damaged, Reader, put_bytes, put_count, put_flag, put_i64, put_u8, put_u64};
 use bytes::Bytes;
 use std::convert::Infallible;
@@ -60,6 +61,23 @@ pub fn request_body<'a>(operations: impl Iterator<Item = &'a Operation>) -> Vec<
     let mut out = vec![DATA, RequestKind::Forward as u8];
     operations.for_each(|operation| put_operation(&mut out, operation));
     out
+}
+
+/// A [`request_body`] for a link. It shares large values instead of copying them, so they are sent in chunks, and it may
+/// overtake the large values of other clients.
+pub fn shared_request_body<'a>(operations: impl Iterator<Item = &'a Operation>) -> Body {
+    let mut body = Body::from(request_body(std::iter::empty()));
+    for operation in operations {
+        if let OperationKind::Put(put) = &operation.kind {
+            put_key_and_quorums(body.end(), operation);
+            body.end().extend([1, flags(put)]);
+            put.value.iter().for_each(|value| body.put_bytes(value));
+            put_after_value(body.end(), put);
+        } else {
+            put_operation(body.end(), operation);
+        }
+    }
+    body.unordered()
 }
 
 /// Decodes the operations in a body without its first two bytes.
@@ -141,10 +159,14 @@ fn read_outcome(reader: &mut Reader<'_>) -> Result<Outcome, Damaged> {
     })
 }
 
-fn put_operation(out: &mut Vec<u8>, operation: &Operation) {
+fn put_key_and_quorums(out: &mut Vec<u8>, operation: &Operation) {
     put_bytes(out, operation.key.as_bytes());
     put_u8(out, operation.r.unwrap_or(0));
     put_u8(out, operation.w.unwrap_or(0));
+}
+
+fn put_operation(out: &mut Vec<u8>, operation: &Operation) {
+    put_key_and_quorums(out, operation);
     match &operation.kind {
         OperationKind::Ask(request) => {
             put_u8(out, 7);
@@ -253,10 +275,18 @@ fn put_entry(out: &mut Vec<u8>, entry: &Entry) {
     }
 }
 
-fn put_put(out: &mut Vec<u8>, put: &Put) {
+fn flags(put: &Put) -> u8 {
     let flag = |bit: u8, on: bool| if on { bit } else { 0 };
-    put_u8(out, flag(VALUE, put.value.is_some()) | flag(EXPIRY, put.expiry.is_some()) | flag(ID, put.id.is_some()));
+    flag(VALUE, put.value.is_some()) | flag(EXPIRY, put.expiry.is_some()) | flag(ID, put.id.is_some())
+}
+
+fn put_put(out: &mut Vec<u8>, put: &Put) {
+    put_u8(out, flags(put));
     put.value.iter().for_each(|value| put_bytes(out, value));
+    put_after_value(out, put);
+}
+
+fn put_after_value(out: &mut Vec<u8>, put: &Put) {
     put.expiry.iter().for_each(|at| put_u64(out, *at));
     put.id.iter().for_each(|id| put_bytes(out, id));
     match &put.basis {
@@ -456,6 +486,7 @@ mod tests {
             .map(|kind| Operation { key: key.clone(), kind, r: None, w: Some(2), local: Default::default() })
             .collect();
         let body = Bytes::from(request_body(operations.iter()));
+        assert_eq!(shared_request_body(operations.iter()).into_bytes(), body);
         let read = read_request(&body.slice(2..)).unwrap();
         assert_eq!(format!("{read:?}"), format!("{operations:?}"));
     }

@@ -168,12 +168,12 @@ impl InFlightBatch {
                 _ => None,
             });
             (
-                forward::request_body(operations.clone()),
+                forward::shared_request_body(operations.clone()),
                 operations.into_iter().any(|operation| operation.kind.updates().is_some()),
             )
         };
         if self.bypasses_locks_at(node) {
-            body[1] = RequestKind::ForwardLocked as u8;
+            body.end()[1] = RequestKind::ForwardLocked as u8;
         }
         let health = self.view.nodes[usize::from(node)].health.clone();
         let (in_flight, sent) = (self.clone(), Instant::now());
