@@ -255,6 +255,7 @@ impl Coordinator {
         tokio::join!(
             self.hedge_timer.watch(),
             self.overdue.watch(),
+            self.first_homes.keep_renewing(),
             self.watch_groups(),
             self.await_earlier_groups(),
             self.watch_interests()

@@ -24,6 +24,7 @@ mod disk;
 mod faults;
 mod gathering;
 mod histories;
+mod latency_histories;
 mod machine;
 mod moves;
 #[path = "../harness/resp.rs"]
@@ -246,6 +247,7 @@ fn is_detected_by_other_seeds(mutation: Mutation) -> bool {
 fn scripted_histories() -> impl Iterator<Item = &'static (Mutation, histories::History)> {
     histories::HISTORIES
         .iter()
+        .chain(latency_histories::HISTORIES)
         .chain(ring_histories::HISTORIES)
         .chain(collection_histories::HISTORIES)
         .chain(transaction_histories::HISTORIES)

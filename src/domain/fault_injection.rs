@@ -110,6 +110,8 @@ pub enum Mutation {
     ExpiryAlwaysLazy,
     /// `CONFLICT newest` applies to siblings of one member.
     NewestMemberAlone,
+    /// A background renewal extends a lease without the peer's response.
+    LeaseRenewedWithoutReply,
     /// A transaction locks each key at any one home node.
     LocksAtOneHome,
     /// A transaction does not lock its keys at more than a majority.
@@ -160,7 +162,7 @@ pub enum Mutation {
 
 impl Mutation {
     /// Every mutation.
-    pub const ALL: [Mutation; 73] = [
+    pub const ALL: [Mutation; 74] = [
         Mutation::MergeDropsSibling,
         Mutation::PutIsMerge,
         Mutation::ActorSurvivesCrash,
@@ -211,6 +213,7 @@ impl Mutation {
         Mutation::ExpiryOutlivesKey,
         Mutation::ExpiryAlwaysLazy,
         Mutation::NewestMemberAlone,
+        Mutation::LeaseRenewedWithoutReply,
         Mutation::LocksAtOneHome,
         Mutation::LocksSkipSlowHomes,
         Mutation::PlainWriteIgnoresLock,

@@ -39,6 +39,7 @@ pub struct Health {
     heard: [AtomicBool; 2],
     suspected: AtomicBool,
     silent: AtomicBool,
+    slow: AtomicBool,
     stays_suspected: AtomicBool,
     /// The incarnation (start number) in which it said that it is about to stop; 0: none.
     left_incarnation: AtomicU64,
@@ -69,6 +70,7 @@ impl Default for Health {
             heard: Default::default(),
             suspected: AtomicBool::new(false),
             silent: AtomicBool::new(false),
+            slow: AtomicBool::new(false),
             stays_suspected: AtomicBool::new(false),
             left_incarnation: AtomicU64::new(0),
             link_since_ms: AtomicU64::new(0),
@@ -200,6 +202,16 @@ impl Health {
     /// The typical response time in microseconds; 0 if unknown.
     pub fn typical_us(&self) -> u32 {
         self.typical_us.load(Ordering::Relaxed)
+    }
+
+    /// Whether the node has been much slower than the other peers for seconds, if only in some of its responses.
+    pub fn is_slow(&self) -> bool {
+        self.slow.load(Ordering::Relaxed)
+    }
+
+    /// Sets the result of [`Health::is_slow`].
+    pub fn set_slow(&self, is_slow: bool) {
+        self.slow.store(is_slow, Ordering::Relaxed);
     }
 
     /// The tail latency of reads, if it is known.

@@ -9,7 +9,7 @@
 //! | a read | here, unless too few home nodes are reachable |
 
 use super::route::{
-    Forwarding, candidates, fastest_other_home, first_reachable_home, homes, is_alone, policy, reaches,
+    Forwarding, candidates, fastest_other_home, first_responsive_home, homes, is_alone, policy, reaches,
 };
 
 use crate::dynamo::message::operation::{Operation, OperationKind};
@@ -78,7 +78,7 @@ pub fn plan(operation: &Operation, facts: KeyFacts, view: &View, forwarding: For
     }
     let may_leave = forwarding == Forwarding::Once && first.is_none();
     let if_behind = (may_leave && facts.uses_index && policy.quorums_overlap())
-        .then(|| first_reachable_home(view, key, policy.n, avoid).filter(|first| *first != me))
+        .then(|| first_responsive_home(view, key, policy.n, avoid).filter(|first| *first != me))
         .flatten();
     if let Some(first) = if_behind
         && !(is_read && facts.is_quiet && !facts.is_unable)

@@ -5,7 +5,7 @@ use crate::coordinator::request::catch_up::{CaughtUp, Lagging, RETRY_DELAYS, Wai
 use crate::coordinator::request::ctx::Ctx;
 use crate::coordinator::request::outbound::{Behind, Outbound, UNPLACED};
 use crate::coordinator::request::read_op::Purpose;
-use crate::coordinator::request::route::{first_reachable_home, homes};
+use crate::coordinator::request::route::{first_responsive_home, homes};
 use crate::domain::causality::Hlc;
 use crate::domain::key::StorageKey;
 use crate::domain::object::indexed::pieces::whole_bytes_max;
@@ -183,7 +183,7 @@ impl Op {
             _ => return,
         };
         let n = ctx.view.policies[usize::from(self.key.database())].n;
-        let first = first_reachable_home(ctx.view, &self.key, n, &[])
+        let first = first_responsive_home(ctx.view, &self.key, n, &[])
             .filter(|first| usize::from(*first) != ctx.view.me && ctx.view.nodes[usize::from(*first)].is_in_service());
         let (kind, node) = match purpose {
             Purpose::Read(kind @ (OperationKind::Ask(_) | OperationKind::Probe)) => (kind, if_behind.or(first)),

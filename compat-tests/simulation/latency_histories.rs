@@ -1,0 +1,214 @@
+//! Scripted histories with slow nodes and long links. Simulated time is exact, so they can assert durations.
+
+use crate::faults::{End, Fault};
+use crate::histories::{History, run_history, three, with_defaults};
+use crate::resp::Value;
+use crate::run::{Awaited, Run};
+use dynamis::coordinator::Coordinator;
+use dynamis::domain::fault_injection::Mutation;
+use dynamis::domain::key::StorageKey;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+/// Mutations, each with a history that detects it.
+pub const HISTORIES: &[(Mutation, History)] = &[(Mutation::LeaseRenewedWithoutReply, an_idle_first_home_is_taken_over)];
+
+/// The longest time that a new client's connection, request and reply spend in the network.
+const CLIENT_MS_MAX: u64 = 32;
+
+fn check(history: History) {
+    assert_eq!(run_history(history, None), Ok(()));
+}
+
+fn node(run: &Run, node: usize) -> Arc<Coordinator> {
+    run.machines[node].node.borrow().clone().expect("the node is running")
+}
+
+fn others(run: &Run, node: usize) -> Vec<usize> {
+    (0..run.machines.len()).filter(|other| *other != node).collect()
+}
+
+/// Sets the round-trip time of all links of these nodes.
+fn set_round_trip(run: &mut Run, nodes: &[usize], ms: u64) {
+    for node in nodes {
+        others(run, *node).into_iter().for_each(|other| run.begin(&Fault::Slow(*node, other, ms / 2)));
+    }
+}
+
+fn cluster(nodes: usize, round_trip_ms: u64) -> Result<Run, String> {
+    let mut run = with_defaults(nodes)?;
+    set_round_trip(&mut run, &Vec::from_iter(0..nodes), round_trip_ms);
+    run.ask(0, &["SET", "k", "0"])?;
+    run.pass(2_000)?;
+    Ok(run)
+}
+
+/// Runs a command, which must succeed, and returns how many milliseconds it took.
+fn time(run: &mut Run, node: usize, command: &[&str]) -> Result<u64, String> {
+    let reply = run.send(node, command);
+    for ms in 0..60_000 {
+        match reply.take() {
+            Some(Value::Error(error)) => return Err(error),
+            Some(_) => return Ok(ms),
+            None => run.pass(1)?,
+        }
+    }
+    Err(format!("{} got no reply", command[0]))
+}
+
+fn stepped_back(run: &Run) -> Vec<usize> {
+    (0..run.machines.len()).filter(|at| node(run, *at).first_homes.has_stepped_back()).collect()
+}
+
+/// Appends to `k` through every node, in pipelines of plain commands and transactions.
+fn start_appends(run: &mut Run, pairs: usize) -> Vec<Awaited> {
+    // Concurrent appends lose one of their bytes, whereas concurrent INCRs would merge.
+    let commands = ["APPEND k x", "MULTI", "APPEND k x", "EXEC"].repeat(pairs);
+    let commands: Vec<Vec<String>> = commands.iter().map(|line| line.split(' ').map(String::from).collect()).collect();
+    (0..run.machines.len()).map(|at| run.send_all(at, commands.clone())).collect()
+}
+
+/// Keeps writing `k` until exactly these nodes have stepped back, and checks that no write is lost.
+fn write_until_stepped_back(run: &mut Run, expected: &[usize], ms_max: u64) -> Result<(), String> {
+    const PAIRS: usize = 3;
+    let (mut length, mut replies) = (run.ask(0, &["STRLEN", "k"])?.integer(), Vec::<Awaited>::new());
+    for _ in 0..ms_max {
+        if replies.iter().all(|reply| reply.borrow().is_some()) {
+            replies = start_appends(run, PAIRS);
+            length += (2 * PAIRS * replies.len()) as i64;
+        }
+        if stepped_back(run) == expected {
+            break;
+        }
+        run.pass(1)?;
+    }
+    assert_eq!(stepped_back(run), expected);
+    replies.iter().try_for_each(|reply| run.reply(reply).map(drop))?;
+    assert_eq!(run.ask(0, &["STRLEN", "k"])?.integer(), length);
+    Ok(())
+}
+
+/// The first home's renewals get no response from the second home node, which takes over.
+fn an_idle_first_home_is_taken_over() -> Result<(), String> {
+    let mut run = three(&[("request-timeout-ms", "10000")])?;
+    let homes = run.preference_list("k");
+    run.ask(homes[0], &["INCR", "k"])?;
+    run.pass(2_000)?;
+    let hold = Fault::Hold(homes[0], homes[1]);
+    run.begin(&hold);
+    // Like a node that is paused, the first home does not conclude that its peer has failed.
+    node(&run, homes[0]).first_homes.set_timeout_ms(60_000);
+    run.pass(400)?;
+    run.ask(homes[1], &["INCR", "k"])?;
+    let reply = run.send(homes[0], &["INCR", "k"]);
+    if run.wait(400, |_| reply.borrow().is_some())? {
+        return Err("two nodes acted as the first home".to_owned());
+    }
+    run.end(&hold);
+    match run.reply(&reply)? {
+        Value::Integer(3) => Ok(()),
+        reply => Err(format!("the third increment returned {reply:?}")),
+    }
+}
+
+#[test]
+fn a_write_after_an_idle_period_needs_no_extra_round_trip() {
+    check(|| {
+        let mut run = cluster(3, 100)?;
+        for at in 0..3 {
+            run.ask(at, &["INCR", "k"])?;
+            let busy = time(&mut run, at, &["INCR", "k"])?;
+            run.pass(5_000)?;
+            let idle = time(&mut run, at, &["INCR", "k"])?;
+            assert!(idle <= busy + CLIENT_MS_MAX, "{idle} ms instead of {busy} ms");
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn a_distant_first_home_steps_back_and_returns_without_losing_a_write() {
+    check(|| {
+        let mut run = cluster(5, 4)?;
+        let far = run.preference_list("k")[0];
+        set_round_trip(&mut run, &[far], 80);
+        write_until_stepped_back(&mut run, &[far], 9_000)?;
+        run.pass(1_000)?;
+        for at in others(&run, far) {
+            let ms = time(&mut run, at, &["SET", "k", "0"])?;
+            assert!(ms < 80, "a write through n{at} took {ms} ms");
+        }
+        set_round_trip(&mut run, &[far], 4);
+        run.pass(26_000)?;
+        assert_eq!(stepped_back(&run), [far]);
+        write_until_stepped_back(&mut run, &[], 6_000)?;
+        assert!((0..5).all(|at| node(&run, at).first_homes.takeovers.load(Ordering::Relaxed) == 0));
+        Ok(())
+    });
+}
+
+#[test]
+fn a_node_that_is_silent_for_a_quarter_of_the_time_steps_back() {
+    check(|| {
+        let mut run = cluster(5, 2)?;
+        let holds: Vec<Fault> = others(&run, 3).into_iter().map(|other| Fault::Hold(3, other)).collect();
+        for _ in 0..50 {
+            holds.iter().for_each(|hold| run.begin(hold));
+            run.pass(50)?;
+            holds.iter().for_each(|hold| run.end(hold));
+            run.pass(150)?;
+        }
+        assert_eq!(stepped_back(&run), [3]);
+        Ok(())
+    });
+}
+
+#[test]
+fn a_majority_never_steps_back() {
+    check(|| {
+        let mut run = cluster(5, 2)?;
+        set_round_trip(&mut run, &[0, 1], 80);
+        run.pass(10_000)?;
+        assert_eq!(stepped_back(&run), [0, 1]);
+        set_round_trip(&mut run, &[0, 1], 2);
+        set_round_trip(&mut run, &[2], 80);
+        assert!(!run.wait(12_000, |run| stepped_back(run).len() > 2)?);
+        Ok(())
+    });
+}
+
+#[test]
+fn the_window_for_a_large_value_grows_on_a_long_link() {
+    check(|| {
+        let mut run = cluster(3, 150)?;
+        let first = run.preference_list("k")[0];
+        // The smallest window would need 64 round trips.
+        let value = "v".repeat(256 * dynamis::peer::chunks::chunk_bytes());
+        let ms = time(&mut run, first, &["SET", "k", &value])?;
+        assert!(ms < 12 * 150, "{ms} ms");
+        Ok(())
+    });
+}
+
+#[test]
+fn anti_entropy_overlaps_its_round_trips_on_a_long_link() {
+    check(|| {
+        let mut run = three(&[])?;
+        let (down, names) = (Fault::Down(2, End::Stopped), Vec::from_iter((0..4_000).map(|key| format!("k{key}"))));
+        run.begin(&down);
+        run.pass(3_000)?;
+        let written = run.send_all(0, names.iter().map(|name| vec!["SET".into(), name.clone(), "v".into()]).collect());
+        run.reply(&written)?;
+        run.end(&down);
+        set_round_trip(&mut run, &[2], 80);
+        let count = |run: &Run| {
+            let keys = names.iter().step_by(40).map(|name| StorageKey::new(0, name.as_bytes()).expect("a short name"));
+            keys.filter(|key| node(run, 2).local(key).is_ok_and(|copy| !copy.is_empty())).count()
+        };
+        assert!(run.wait(20_000, |run| run.machines[2].is_up() && count(run) > 0)?);
+        // One step at a time would need more than 30 round trips for the 16 batches of keys and their listings.
+        run.pass(20 * 80)?;
+        assert_eq!(count(&run), 100);
+        Ok(())
+    });
+}
