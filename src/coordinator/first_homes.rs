@@ -248,7 +248,9 @@ impl FirstHomes {
         let peers: Vec<Home> = others.map(|at| home(&view, at as u16, &[])).collect();
         let interval = self.with_leases(|leases, now| {
             let interval = leases.renew(&peers, lag, now);
-            view.nodes.iter().for_each(|node| node.health.set_slow(interval.is_some() && leases.is_slow(node.tag, now)));
+            view.nodes
+                .iter()
+                .for_each(|node| node.health.set_slow(interval.is_some() && leases.is_slow(node.tag, now)));
             interval
         });
         match (had_stepped_back, self.has_stepped_back()) {

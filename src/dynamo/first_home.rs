@@ -21,9 +21,9 @@ use crate::domain::causality::NodeTag;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::dynamo::message::probe::{Feedback, Probe, ProbeReply, Role, Status};
 use slow_peers::SlowPeers;
-use step_back::{Poll, StepBack};
 use std::collections::BTreeMap;
 use std::time::Duration;
+use step_back::{Poll, StepBack};
 
 /// How often a driver reports the time that a probe has waited, and how soon a refused probe is repeated.
 pub const TICK: Duration = Duration::from_millis(5);
@@ -76,7 +76,10 @@ enum Standing {
     Unknown,
     /// The peer is available and its lease still holds, but it may have stopped, so nothing is forwarded to it.
     Overdue,
-    Known { is_available: bool, is_granted: bool },
+    Known {
+        is_available: bool,
+        is_granted: bool,
+    },
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -299,11 +302,14 @@ impl Leases {
             poll.lease = poll.lease.max(peer.promised).max(peer.timeout(self.timeout));
             // A node that has stepped back keeps its role through an idle period.
             if peer.is_probed(now) || self.has_stepped_back() {
-                let serves = peer.status.is_some_and(|status| status.is_available) && peer.feedback.role == Role::default();
+                let serves =
+                    peer.status.is_some_and(|status| status.is_available) && peer.feedback.role == Role::default();
                 poll.responding += 1;
                 poll.complaining += usize::from(peer.feedback.is_slow);
                 poll.serving += usize::from(serves);
-                poll.confirmed += usize::from(serves && peer.lease.is_some_and(|lease| lease.requested_at > self.step_back.phase_start));
+                poll.confirmed += usize::from(
+                    serves && peer.lease.is_some_and(|lease| lease.requested_at > self.step_back.phase_start),
+                );
             }
         }
         poll
@@ -398,9 +404,15 @@ impl Leases {
             return;
         };
         peer.feedback = feedback;
-        let was_interrupted = peer.lease.take_if(|lease| lease.is_granted && (feedback.was_skipped || !is_granted)).is_some();
+        let was_interrupted =
+            peer.lease.take_if(|lease| lease.is_granted && (feedback.was_skipped || !is_granted)).is_some();
         if is_current && serial == own.serial && status.ring == own.ring && now < sent_at + timeout {
-            peer.lease = Some(Lease { requested_at: sent_at, until: sent_at + timeout, overdue_at: now + timeout / 2, is_granted });
+            peer.lease = Some(Lease {
+                requested_at: sent_at,
+                until: sent_at + timeout,
+                overdue_at: now + timeout / 2,
+                is_granted,
+            });
             peer.is_silent = false;
             peer.is_overruled &= !is_granted;
             peer.is_taken_over &= !is_granted;
@@ -437,7 +449,9 @@ impl Leases {
         let status = peer.status.filter(|status| !(status.is_available && home.is_leaving));
         let standing = match status.zip(peer.lease.filter(|lease| now < lease.until)) {
             _ if peer.is_silent || peer.is_overruled => Standing::Skipped,
-            Some((status, lease)) if status.is_available && lease.is_granted && now >= lease.overdue_at => Standing::Overdue,
+            Some((status, lease)) if status.is_available && lease.is_granted && now >= lease.overdue_at => {
+                Standing::Overdue
+            }
             Some((Status { is_available, .. }, Lease { is_granted, .. })) => {
                 Standing::Known { is_available, is_granted }
             }

@@ -200,7 +200,10 @@ fn both_nodes_may_be_first_while_the_role_moves() {
     (0..20).for_each(|_| world.step());
     let leases = &mut world.nodes[2];
     leases.peer(tag(0), world.now).feedback.role.is_changing = true;
-    assert_eq!([0, 1, 2].map(|node| leases.may_be_first(tag(node), &reachable_homes(), world.now)), [true, true, false]);
+    assert_eq!(
+        [0, 1, 2].map(|node| leases.may_be_first(tag(node), &reachable_homes(), world.now)),
+        [true, true, false]
+    );
 }
 
 #[test]
@@ -219,7 +222,11 @@ fn a_node_that_answers_but_grants_nothing_delays_only_one_write() {
     let mut leases = Leases::new(tag(0), 1, TIMEOUT);
     leases.observe(0, true);
     let homes = [0, 1].map(|node| Home { tag: tag(node), is_reachable: true, is_connecting: false, is_leaving: false });
-    let refusal = ProbeReply { status: Status { is_available: true, ..Status::default() }, is_granted: false, feedback: Feedback::default() };
+    let refusal = ProbeReply {
+        status: Status { is_available: true, ..Status::default() },
+        is_granted: false,
+        feedback: Feedback::default(),
+    };
     for (ms, cannot_wait, expected) in
         [(0, false, Choice::Wait), (500, true, Choice::At(tag(0))), (501, false, Choice::At(tag(0)))]
     {

@@ -101,10 +101,14 @@ mod tests {
     #[test]
     fn probes_are_compatible_with_a_release_without_lease_durations() {
         let status = Status { incarnation: 1, serial: 2, ring: 3, is_available: true };
-        let (probe, old) = (Probe { status, suspects: vec![NodeTag(7)], lease_ms: 900, is_in_use: true }, (status, vec![NodeTag(7)]));
+        let (probe, old) =
+            (Probe { status, suspects: vec![NodeTag(7)], lease_ms: 900, is_in_use: true }, (status, vec![NodeTag(7)]));
         assert_eq!(Probe::read(&probe.body()[2..]).unwrap(), probe);
         assert_eq!(postcard::from_bytes(&probe.body()[2..]), Ok(old.clone()));
-        assert_eq!(Probe::read(&postcard::to_allocvec(&old).unwrap()).unwrap(), Probe { lease_ms: 0, is_in_use: false, ..probe });
+        assert_eq!(
+            Probe::read(&postcard::to_allocvec(&old).unwrap()).unwrap(),
+            Probe { lease_ms: 0, is_in_use: false, ..probe }
+        );
     }
 
     #[test]

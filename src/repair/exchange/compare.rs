@@ -215,7 +215,8 @@ impl Comparison<'_> {
                 Effect::Done => break,
             };
             if let Event::Listed { mine, theirs } = &event {
-                has_large_objects = mine.entries.iter().chain(&theirs.entries).any(|entry| entry.bytes > LARGE_OBJECT_BYTES);
+                has_large_objects =
+                    mine.entries.iter().chain(&theirs.entries).any(|entry| entry.bytes > LARGE_OBJECT_BYTES);
             }
             let task = if self.peer.direction == Direction::Both { Task::Exchange } else { Task::Transfer };
             self.peer.replica.throttle.take_time(task, self.take_uncharged_bytes(), begun.elapsed() / walks).await;
@@ -257,9 +258,14 @@ impl Comparison<'_> {
 
     async fn compare(&self, bits: u8, indexes: &[u32]) -> Result<Event, Broken> {
         let runs: Vec<Run> = indexes.iter().filter_map(|index| Run::new(bits, *index)).collect();
-        let theirs =
-            ask_sums(self.peer.link, self.peer.replica, self.peer.database, self.peer.asker(self.is_repairing()), &runs)
-                .await?;
+        let theirs = ask_sums(
+            self.peer.link,
+            self.peer.replica,
+            self.peer.database,
+            self.peer.asker(self.is_repairing()),
+            &runs,
+        )
+        .await?;
         let mine = self.peer.replica.trees.sums(self.peer.database, &runs);
         Ok(Event::Compared { mine, theirs: theirs.sums })
     }
