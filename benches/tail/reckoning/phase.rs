@@ -16,7 +16,7 @@ pub struct Phase {
     pub begin: Duration,
     /// The end, which is exclusive.
     pub end: Duration,
-    /// The number of large tables that flushes and compactions wrote during the phase.
+    /// The number of SSTables that flushes and compactions wrote during the phase.
     pub tables: u64,
 }
 
@@ -64,9 +64,9 @@ impl Figures {
         }
     }
 
-    /// The ratio of p99.9 to p99.
-    pub fn ratio(&self) -> f64 {
-        if self.p99_us == 0 { 0.0 } else { self.p999_us as f64 / self.p99_us as f64 }
+    /// The ratio of this phase's p99.9 to that of a baseline.
+    pub fn ratio(&self, baseline: &Figures) -> f64 {
+        if baseline.p999_us == 0 { 0.0 } else { self.p999_us as f64 / baseline.p999_us as f64 }
     }
 }
 
@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     fn answered(due_us: u32, latency_us: u32) -> Sample {
-        Sample { due_us, sent_late_us: 7, latency_us, outcome: Outcome::Answered }
+        Sample { node: 0, due_us, sent_late_us: 7, latency_us, outcome: Outcome::Answered }
     }
 
     fn phase(begin_s: u64, end_s: u64) -> Phase {
@@ -102,7 +102,7 @@ mod tests {
             (0..10_000).map(|at| answered(at * 100, if at % 100 == 99 { 30_000 } else { 500 })).collect();
         let figures = Figures::of(&phase(0, 1), &samples);
         assert_eq!((figures.p50_us, figures.p99_us, figures.reached), (500, 500, 10_000.0));
-        assert!((55.0..65.0).contains(&figures.ratio()), "{figures:?}");
+        assert!((55.0..65.0).contains(&figures.ratio(&Figures { p999_us: 500, ..Figures::default() })), "{figures:?}");
         assert_eq!(figures.sent_late_p999_us, 7);
     }
 
@@ -116,6 +116,6 @@ mod tests {
     #[test]
     fn an_empty_phase_does_not_divide_by_zero() {
         let figures = Figures::of(&phase(0, 0), &[]);
-        assert_eq!((figures.reached, figures.ratio()), (0.0, 0.0));
+        assert_eq!((figures.reached, figures.ratio(&figures)), (0.0, 0.0));
     }
 }

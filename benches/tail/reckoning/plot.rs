@@ -172,7 +172,7 @@ mod tests {
     use super::*;
 
     fn answered(due_us: u32, latency_us: u32) -> Sample {
-        Sample { due_us, sent_late_us: 0, latency_us, outcome: Outcome::Answered }
+        Sample { node: 0, due_us, sent_late_us: 0, latency_us, outcome: Outcome::Answered }
     }
 
     #[test]

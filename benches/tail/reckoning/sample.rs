@@ -14,6 +14,8 @@ pub enum Outcome {
 /// One request. Times are microseconds.
 #[derive(Clone, Copy, Debug)]
 pub struct Sample {
+    /// The node that it was sent to.
+    pub node: u8,
     /// When it was due, from the beginning of the load.
     pub due_us: u32,
     /// The delay from the scheduled time until it was sent, caused by the generator or by connecting.
