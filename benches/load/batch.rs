@@ -81,7 +81,10 @@ impl Command {
         };
         let is_choice = text.contains(" | ");
         let commands = text.split(if is_choice { " | " } else { " ; " });
-        Command { commands: commands.map(|command| command.split_whitespace().map(word).collect()).collect(), is_choice }
+        Command {
+            commands: commands.map(|command| command.split_whitespace().map(word).collect()).collect(),
+            is_choice,
+        }
     }
 }
 

@@ -160,7 +160,8 @@ fn load(extent: &Extent) -> Result<(Option<u64>, u64, Played), String> {
             (Some(top as u64), (top / 3.0) as u64)
         }
     };
-    let played = stage::play(cluster, disk, &addresses, &plan(Task::Mixed, 1, extent), rate, extent.scale, &extent.scenarios)?;
+    let played =
+        stage::play(cluster, disk, &addresses, &plan(Task::Mixed, 1, extent), rate, extent.scale, &extent.scenarios)?;
     Ok((top, rate, played))
 }
 

@@ -6,8 +6,8 @@
 use crate::batch::Plan;
 use crate::generator::{Control, Load};
 use crate::harness::cluster::Cluster;
-use crate::harness::{info, node};
 use crate::harness::still_disk::StillDisk;
+use crate::harness::{info, node};
 use crate::reckoning::phase::Phase;
 use crate::reckoning::plot::Mark;
 use std::collections::HashSet;
@@ -102,7 +102,8 @@ pub fn play(
     let control = Control::start(addresses, plan, per_second)?;
     let (phases, marks, facts) = (Vec::new(), Vec::new(), Vec::new());
     let (tables, new_tables) = (HashSet::new(), Vec::new());
-    let mut stage = Stage { disk, excluded: Vec::new(), cluster, control, scale, phases, marks, facts, tables, new_tables };
+    let mut stage =
+        Stage { disk, excluded: Vec::new(), cluster, control, scale, phases, marks, facts, tables, new_tables };
     stage.look_for_tables();
     stage.quiet();
     for (_, scenario) in SCENARIOS.iter().filter(|(name, _)| scenarios.iter().any(|wanted| wanted == name)) {
@@ -205,7 +206,9 @@ impl Stage {
             let begun = self.begin(&format!("the third node is {state}: {part}"));
             while self.now() < begun + duration {
                 step(self);
-                if stepped_back.is_none() && info::text(&self.cluster, VICTIM, "first_home_stepped_back").is_some_and(|flag| flag == "1") {
+                if stepped_back.is_none()
+                    && info::text(&self.cluster, VICTIM, "first_home_stepped_back").is_some_and(|flag| flag == "1")
+                {
                     stepped_back = Some(self.now() - since);
                     self.mark("steps back");
                 }
@@ -392,5 +395,8 @@ pub fn write_large_value(cluster: &Cluster) {
 
 fn sstables(dir: &Path) -> Vec<PathBuf> {
     let files = std::fs::read_dir(dir.join("objects/sstables")).into_iter().flatten().flatten();
-    files.map(|entry| entry.path()).filter(|path| path.extension().is_some_and(|extension| extension == "sst")).collect()
+    files
+        .map(|entry| entry.path())
+        .filter(|path| path.extension().is_some_and(|extension| extension == "sst"))
+        .collect()
 }
