@@ -72,9 +72,9 @@ fn wait_and_session_quorums_apply_to_forwarded_transactions() {
     assert_eq!(connection.done("WAIT 1 10000").integer(), 1);
     // A majority is left, so a write to several keys must not lose its isolation to reach a higher W.
     connection.done("DYN.QUORUM W 3");
-    for command in [format!("XADD {tag}s * f v"), format!("MSET {tag}a 1 {tag}b 1")] {
-        assert!(connection.run(&command).error().starts_with("NOREPLICAS "), "{command}");
-    }
+    assert!(connection.run(&format!("XADD {tag}s * f v")).error().starts_with("NOREPLICAS "));
+    connection.done(&format!("MSET {tag}a 1 {tag}b 1"));
+    assert_eq!(cluster.info(0, "transactions_in_place"), 1);
     assert_eq!(cluster.info(0, "transactions_unisolated"), 0);
 }
 

@@ -6,6 +6,9 @@
 //! | [`TransactionKind::MergingCommands`] | runs as plain commands |
 //! | [`TransactionKind::Commands`] | is refused, unless the database is best-effort |
 //! | any other | is refused |
+//!
+//! If a majority is left but W is higher, the first three keep their locks and write in place, so that fallback nodes
+//! can count toward W.
 
 use crate::dynamo::message::operation::Failure;
 use std::time::Duration;
@@ -52,8 +55,10 @@ impl TransactionKind {
 pub struct Facts {
     /// Whether R + W > N for every key.
     pub quorums_overlap: bool,
-    /// Why the keys cannot be locked, if too few of their home nodes are available.
+    /// Why the transaction cannot commit, if too few home nodes are available for a majority or for W.
     pub no_majority: Option<Failure>,
+    /// Whether the keys can be locked nevertheless, because only W is out of reach.
+    pub can_lock: bool,
     /// Whether plain commands may succeed without that majority.
     pub has_plain_quorums: bool,
     /// Whether every key is in a best-effort database.
@@ -67,6 +72,8 @@ pub enum Mode {
     Plain,
     /// With their keys locked.
     Isolated,
+    /// With their keys locked, but with the quorums of plain writes.
+    InPlace,
     /// As plain commands for lack of a majority. The text says why that is allowed.
     Downgraded(&'static str),
     /// Not at all.
@@ -75,13 +82,14 @@ pub enum Mode {
 
 /// Chooses the mode.
 pub fn mode(kind: TransactionKind, facts: Facts) -> Mode {
+    let relaxed = |reason| if facts.can_lock { Mode::InPlace } else { Mode::Downgraded(reason) };
     match (kind, facts.no_majority) {
         (TransactionKind::MultiKey, _) if !facts.quorums_overlap => Mode::Plain,
         (_, None) => Mode::Isolated,
-        (TransactionKind::MultiKey, _) => Mode::Downgraded("it can run key by key"),
-        (TransactionKind::MergingCommands, _) if facts.has_plain_quorums => Mode::Downgraded("all its writes merge"),
+        (TransactionKind::MultiKey, _) => relaxed("it can run key by key"),
+        (TransactionKind::MergingCommands, _) if facts.has_plain_quorums => relaxed("all its writes merge"),
         (TransactionKind::Commands, _) if facts.has_plain_quorums && facts.is_best_effort => {
-            Mode::Downgraded("its database is best-effort")
+            relaxed("its database is best-effort")
         }
         (_, Some(failure)) => Mode::Refused(failure),
     }
@@ -104,6 +112,14 @@ mod tests {
     fn transactions_are_isolated_whatever_the_quorums() {
         assert_eq!(modes(Facts { quorums_overlap: true, ..Facts::default() }), "IIIIII");
         assert_eq!(modes(Facts { is_best_effort: true, ..Facts::default() }), "PIIIII");
+    }
+
+    #[test]
+    fn nothing_is_downgraded_while_a_majority_is_left() {
+        let no_majority = Some(Failure::NoReplicas { reachable: 2, needed: 3 });
+        let facts = Facts { quorums_overlap: true, no_majority, can_lock: true, has_plain_quorums: true, is_best_effort: false };
+        assert_eq!(mode(MultiKey, facts.clone()), Mode::InPlace);
+        assert_eq!(modes(facts), "IIRRRR");
     }
 
     #[test]

@@ -1,8 +1,9 @@
 //! Chooses the executor of a transaction, and carries the transaction there.
 //!
-//! A transaction executes at the first home of its lowest declared key, unless one of its keys has a
-//! [detour](crate::dynamo::transaction::detours). All transactions on a busy key then meet in one queue, and share
-//! their rounds. The choice is only a hint, because majority locks isolate a transaction on any node.
+//! A transaction executes at the first home of its lowest declared key. All transactions on a busy key then meet in one
+//! queue, and share their rounds. A later home node of that key is preferred if only it stores all the keys, and a
+//! [detour](crate::dynamo::transaction::detours) overrides both. The choice is only a hint, because majority locks
+//! isolate a transaction on any node.
 
 use crate::coordinator::Coordinator;
 use crate::domain::causality::NodeTag;
@@ -17,6 +18,7 @@ use crate::peer::frame::PROGRESS_INTERVAL;
 use crate::peer::link::{CallError, Link};
 use crate::peer::listener::Responder;
 use crate::runtime::env::spawn;
+use crate::util::codec::body::Body;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
@@ -90,7 +92,12 @@ impl Coordinator {
         }
         let detour = routing.origin.get().and_then(|origin| routing.detours.lock().executor(keys, origin.elapsed()));
         let detour = detour.and_then(|executor| view.index_of_tag(executor)).map(|at| at as u16);
-        let candidates: SmallVec<[u16; 8]> = detour.iter().chain(homes(&view, lowest, policy)).copied().collect();
+        let mut candidates = SmallVec::<[u16; 8]>::from_slice(homes(&view, lowest, policy));
+        if keys.len() > 1 {
+            // Each command on a large key of which the executor has no copy would cost a round trip.
+            candidates.sort_by_key(|node| !keys.iter().all(|key| homes(&view, *key, policy).contains(node)));
+        }
+        candidates.insert_many(0, detour);
         let executor = self.first_homes.executor(&view, &candidates, self.request_timeout() / 2).await?;
         if executor == view.me {
             self.detect_collisions(keys, policy);
@@ -126,7 +133,7 @@ impl Coordinator {
     /// Sends a transaction to its executor, and waits for as long as that node reports progress.
     pub async fn forward_transaction(&self, executor: &Link, body: Vec<u8>) -> Result<Bytes, CallError> {
         self.stats.forwarded.fetch_add(1, Relaxed);
-        executor.ask(body, self.request_timeout() + PROGRESS_INTERVAL).await
+        executor.ask(Body::from(body).unordered(), self.request_timeout() + PROGRESS_INTERVAL).await
     }
 
     /// Executes another node's transaction. A node that is stopping waits for it.

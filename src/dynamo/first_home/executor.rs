@@ -8,7 +8,7 @@ impl Leases {
     pub fn executor(&mut self, mut candidates: impl Iterator<Item = Home>, now: Duration) -> Choice {
         let choice = candidates.find_map(|home| match self.standing(&home, now) {
             Standing::Known { is_available: true, .. } => Some(Choice::At(home.tag)),
-            Standing::Unknown => Some(Choice::Wait),
+            Standing::Unknown | Standing::Overdue => Some(Choice::Wait),
             _ => None,
         });
         choice.unwrap_or(Choice::Anywhere)
