@@ -305,6 +305,10 @@ impl Coordinator {
     ) -> Pin<Box<dyn Future<Output = Result<(), NotDone>> + Send>> {
         let (coordinator, replica) = (self.clone(), self.replica.clone());
         Box::pin(async move {
+            if !coordinator.await_proposals_in_cluster().await {
+                let reason = "a transaction is still being committed; nothing changed; try again";
+                return Err(NotDone::NothingChanged(reason.to_owned()));
+            }
             let flushed = coordinator.membership.flush(databases).await;
             coordinator.report(None, 0);
             flushed?;

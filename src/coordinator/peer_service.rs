@@ -93,7 +93,7 @@ fn not_yet(body: &Bytes, answer: Responder) {
     let (Some(&DATA), Some(question)) = (body.first(), body.get(1)) else { return };
     let rest = body.slice(2..);
     match RequestKind::from_byte(*question) {
-        Some(RequestKind::Replicate | RequestKind::Put | RequestKind::PutLocked) => {
+        Some(RequestKind::Replicate | RequestKind::Put | RequestKind::PutLocked | RequestKind::ReadOnly) => {
             if let Ok(requests) = read_requests(&rest) {
                 let mut reply = Vec::new();
                 requests.iter().for_each(|_| data::Response::Refused(data::Refusal::Rebuilding).encode(&mut reply));
@@ -139,20 +139,28 @@ fn control(coordinator: &Coordinator, from: NodeId, body: &[u8], answer: crate::
 
 /// Serves a coordinator's frame once no transaction holds a key that it reads. Every read quorum overlaps the majority
 /// that a transaction has locked, so this also stops a first home that was down when the locks were taken.
-fn replicate_when_unlocked(coordinator: Arc<Coordinator>, requests: Vec<data::Request>, mut answer: Responder) {
+fn replicate_when_unlocked(
+    coordinator: Arc<Coordinator>,
+    requests: Vec<data::Request>,
+    only_reads: bool,
+    mut answer: Responder,
+) {
     let waits = |request: &&data::Request| {
         matches!(request, data::Request::Read { .. } | data::Request::Compare { .. })
             && !is_broken(Mutation::PlainReadIgnoresLock)
             && !is_broken(Mutation::PlainWriteIgnoresLock)
     };
     let keys = || requests.iter().filter(waits).map(data::Request::key);
-    if let Some(_pass) = coordinator.locks.try_pass(keys().map(StorageKey::token)) {
+    if let Some(_pass) = coordinator.try_pass(keys().map(StorageKey::token), || only_reads) {
         return replicate(&coordinator, requests, true, answer);
     }
     let (epoch, keys) = (coordinator.replica.in_flight.enter(), keys().cloned().collect());
     spawn(async move {
         let _epoch = epoch;
-        match answer.with_progress(coordinator.wait_for_pass(keys)).await {
+        let admitted = async {
+            if only_reads { coordinator.wait_to_read(keys).await } else { coordinator.wait_for_pass(keys).await }
+        };
+        match answer.with_progress(admitted).await {
             Ok(_pass) => replicate(&coordinator, requests, true, answer),
             Err(_) => {
                 answer.send(data::responses_body(&vec![data::Response::Refused(data::Refusal::Locked); requests.len()]))
@@ -276,9 +284,8 @@ fn data(coordinator: Arc<Coordinator>, from: NodeId, body: Bytes, answer: Respon
         coordinator.write_gate.note_writer(from.tag());
     }
     let read = match question {
-        Some(RequestKind::Put) => {
-            read_requests(&rest).map(|requests| replicate_when_unlocked(coordinator, requests, answer))
-        }
+        Some(kind @ (RequestKind::Put | RequestKind::ReadOnly)) => read_requests(&rest)
+            .map(|requests| replicate_when_unlocked(coordinator, requests, kind == RequestKind::ReadOnly, answer)),
         Some(kind @ (RequestKind::Replicate | RequestKind::PutLocked)) => read_requests(&rest)
             .map(|requests| replicate(&coordinator, requests, kind == RequestKind::PutLocked, answer)),
         Some(kind @ (RequestKind::Forward | RequestKind::ForwardLocked)) => {

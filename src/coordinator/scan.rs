@@ -259,6 +259,9 @@ impl Coordinator {
 
     /// Lists a page of this node's keys. Returns `None` if it cannot list them.
     pub(super) async fn keys_own(self: &Arc<Self>, request: KeysRequest) -> Option<KeysPage> {
+        if !self.await_proposals().await {
+            return None;
+        }
         let replica = self.replica.clone();
         match self.local_scans.run(move || replica.keys(&request)).await? {
             Ok(page) => page,

@@ -9,7 +9,7 @@
 //!   client's node, and [participant], `copies`, `drafts`, `applying` and `recovery` for the home nodes.
 //!
 //! # Contract
-//! - No other command reads or changes a locked key. Scans, flushes and background work take no locks.
+//! - No other command changes a locked key, or reads part of a commit. Scans, flushes and background work take no locks.
 //! - A transaction that is dropped discards its workspace.
 //! - A transaction is isolated or refused, apart from the downgrades that [`mode`](mod@mode) lists. Each of those is counted.
 
@@ -24,6 +24,9 @@ pub mod participant;
 mod serving;
 mod abstention;
 mod admission;
+mod voting;
+mod distribution;
+mod barriers;
 mod recovery;
 mod group;
 pub mod executor;
@@ -125,7 +128,10 @@ impl Transaction {
         }
         let commit = match self.open.failure().cloned() {
             Some(failure) => Box::pin(async { Err(failure) }),
-            None => state.commit(&coordinator),
+            None => {
+                let acks = acks.clone();
+                state.commit(&coordinator, move |receipt| acks.note_receipt(receipt))
+            }
         };
         let is_visible = matches!(std::mem::replace(&mut *state, State::Ended), State::Alone(_));
         let mut messages = std::mem::take(&mut *self.open.messages.lock());

@@ -114,7 +114,7 @@ pub enum Mutation {
     LeaseRenewedWithoutReply,
     /// A transaction locks each key at any one home node.
     LocksAtOneHome,
-    /// A transaction does not lock its keys at more than a majority.
+    /// A transaction takes any majority of locks, even one without the first home.
     LocksSkipSlowHomes,
     /// A plain write does not wait for a transaction.
     PlainWriteIgnoresLock,
@@ -150,6 +150,18 @@ pub enum Mutation {
     LocksInOneRing,
     /// Ring changes and garbage collection do not wait for locks.
     LockWithoutEpoch,
+    /// A transaction is acknowledged before a majority has voted for it.
+    RepliesBeforeDecision,
+    /// A transaction is acknowledged before the home nodes of all its keys have voted.
+    RepliesBeforeWitnesses,
+    /// A read does not wait for a transaction that has voted.
+    VoteWithoutFence,
+    /// A home node lets the next group in before it has applied the previous one.
+    UnlocksAtVote,
+    /// Scans and key counts do not wait for open votes.
+    ScansIgnoreVotes,
+    /// A flush does not wait for open votes.
+    FlushIgnoresVotes,
     /// A node that has lost its store takes part in transactions at once.
     VotesAfterLoss,
     /// `SET` replaces only the versions that its first home holds.
@@ -162,7 +174,7 @@ pub enum Mutation {
 
 impl Mutation {
     /// Every mutation.
-    pub const ALL: [Mutation; 74] = [
+    pub const ALL: [Mutation; 80] = [
         Mutation::MergeDropsSibling,
         Mutation::PutIsMerge,
         Mutation::ActorSurvivesCrash,
@@ -233,6 +245,12 @@ impl Mutation {
         Mutation::UnlocksWithoutCatchUp,
         Mutation::LocksInOneRing,
         Mutation::LockWithoutEpoch,
+        Mutation::RepliesBeforeDecision,
+        Mutation::RepliesBeforeWitnesses,
+        Mutation::VoteWithoutFence,
+        Mutation::UnlocksAtVote,
+        Mutation::ScansIgnoreVotes,
+        Mutation::FlushIgnoresVotes,
         Mutation::VotesAfterLoss,
         Mutation::OverwritesUnread,
         Mutation::FallbacksReportAbsent,

@@ -6,6 +6,7 @@
 use super::in_flight_batch::InFlightBatch;
 use crate::coordinator::snapshot::state::Snapshot;
 use crate::coordinator::transaction::open::Open;
+use crate::dynamo::transaction::receipt::Receipt;
 use crate::runtime::env::wall_ms;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
@@ -41,6 +42,8 @@ struct Log {
     /// The lowest number of acknowledgements among the writes that have finished since the last WAIT.
     least: Option<usize>,
     open: VecDeque<Arc<InFlightBatch>>,
+    /// The transactions that were acknowledged before they were applied, by executor.
+    receipts: Vec<Receipt>,
     /// `None` before the first write.
     unsynced: Option<Unsynced>,
 }
@@ -91,7 +94,8 @@ impl Log {
 
     /// The fewest acknowledgements among the open batches and the finished writes that `finished` selects.
     fn standing(&self, finished: Finished) -> Option<usize> {
-        self.open.iter().filter_map(|in_flight| in_flight.acknowledged().0).chain(finished(self)).min()
+        let logged = self.receipts.iter().map(Receipt::replicas_at_reply);
+        self.open.iter().filter_map(|in_flight| in_flight.acknowledged().0).chain(logged).chain(finished(self)).min()
     }
 }
 
@@ -153,6 +157,29 @@ impl AckLog {
         };
         least.into_iter().for_each(|least| self.note_ended(least));
         open.into_iter().for_each(|in_flight| self.note(in_flight));
+        group.receipts().into_iter().for_each(|receipt| self.note_receipt(receipt));
+    }
+
+    /// The receipts of the transactions whose final number of replicas is not known yet.
+    pub fn receipts(&self) -> Vec<Receipt> {
+        self.log.lock().receipts.clone()
+    }
+
+    /// Records transactions that were acknowledged before they were applied.
+    pub fn note_receipt(&self, receipt: Receipt) {
+        let mut log = self.log.lock();
+        log.begin_write();
+        match log.receipts.iter_mut().find(|known| known.executor == receipt.executor) {
+            Some(known) => known.merge(&receipt),
+            None => log.receipts.push(receipt),
+        }
+    }
+
+    /// Replaces a receipt with the final number of replicas besides the first.
+    pub(in crate::coordinator) fn settle_receipt(&self, receipt: &Receipt, replicas: usize) {
+        let mut log = self.log.lock();
+        log.receipts.retain(|known| known != receipt);
+        log.fold(Some(replicas));
     }
 
     /// Remembers a batch that wrote something.

@@ -46,6 +46,8 @@ pub struct InFlightBatch {
     may_leave: bool,
     /// See [`Asker::holds_locks`].
     holds_locks: bool,
+    /// Whether all its operations are reads, which wait only for transactions that have voted.
+    only_reads: bool,
     /// Whether it reads a whole collection that is too large to decode on a link's task, which would make this node
     /// look down.
     reads_long: bool,
@@ -105,6 +107,7 @@ impl InFlightBatch {
         deadline: Instant,
         (first_homes, avoid): (Assignment, &[u16]),
     ) -> Started {
+        let only_reads = operations.iter().all(|operation| operation.kind.is_read());
         // The epoch must be entered before anything is read or gets a timestamp.
         let epoch = Arc::new(coordinator.replica.in_flight.enter());
         let view = coordinator.view();
@@ -178,6 +181,7 @@ impl InFlightBatch {
             unanswered: AtomicUsize::new(0),
             generation,
             holds_locks: asker.holds_locks,
+            only_reads,
             reads_long,
             read_budget: asker.read_budget.cloned(),
             epoch: Arc::downgrade(&epoch),

@@ -55,8 +55,7 @@ pub struct Calls<'a> {
     pub deadline: Instant,
     /// How long another node may be silent.
     silence_max: Duration,
-    /// The latest large request, whose encoding the other nodes can share.
-    large_request: Option<(Request, Body)>,
+
     /// The nodes that have not responded yet. It bounds the channel.
     pub pending: SmallVec<[u16; 8]>,
     sender: UnboundedSender<(u16, Arrived)>,
@@ -72,7 +71,7 @@ impl<'a> Calls<'a> {
             view,
             deadline: Instant::now() + time,
             silence_max: time,
-            large_request: None,
+
             pending: SmallVec::new(),
             sender,
             receiver,
@@ -84,31 +83,47 @@ impl<'a> Calls<'a> {
         Calls { deadline: self.deadline + time.min(PROGRESS_MAX), ..self }
     }
 
-    fn body(&mut self, request: Request) -> Body {
-        if let Some((_, body)) = self.large_request.as_ref().filter(|(earlier, _)| *earlier == request) {
-            return body.clone();
-        }
-        let body = frame_body(request.body());
-        self.large_request = body.has_shared_pieces().then(|| (request, body.clone()));
-        body
-    }
-
     /// Sends a request to a node that has none pending.
     pub fn send(&mut self, to: u16, request: Request) {
-        let (node, sender) = (&self.view.nodes[usize::from(to)], self.sender.clone());
-        // The round may be over by then.
-        let respond = move |response| drop(sender.send((to, response)));
-        self.pending.push(to);
-        match &node.link {
-            None if usize::from(to) == self.view.me => self
-                .coordinator
-                .serve_transaction(request, Box::new(move |response| respond(Arrived::Decoded(response)))),
-            Some(link) if node.is_reachable() => {
-                let done = move |body: Result<Bytes, CallError>| respond(Arrived::Encoded(body.unwrap_or_default()));
-                link.call(self.body(request), self.silence_max, Box::new(done));
-            }
-            _ => respond(Arrived::Decoded(Response::Refused)),
+        match usize::from(to) == self.view.me {
+            true => self.send_here(request),
+            false => self.send_to_all(&[to], &request),
         }
+    }
+
+    /// Sends one request to several nodes, and encodes it only once.
+    pub fn send_to_all(&mut self, nodes: &[u16], request: &Request) {
+        let (view, mut encoded) = (self.view, None::<Body>);
+        for &to in nodes {
+            if usize::from(to) == view.me {
+                self.send_here(request.clone());
+                continue;
+            }
+            let (node, respond) = (&view.nodes[usize::from(to)], self.expect(to));
+            match node.link.as_ref().filter(|_| node.is_reachable()) {
+                Some(link) => {
+                    let body = encoded.take().unwrap_or_else(|| frame_body(request.body()));
+                    encoded = (nodes.last() != Some(&to)).then(|| body.clone());
+                    let done =
+                        move |body: Result<Bytes, CallError>| respond(Arrived::Encoded(body.unwrap_or_default()));
+                    link.call(body, self.silence_max, Box::new(done));
+                }
+                None => respond(Arrived::Decoded(Response::Refused)),
+            }
+        }
+    }
+
+    fn send_here(&mut self, request: Request) {
+        let respond = self.expect(self.view.me as u16);
+        self.coordinator.serve_transaction(request, Box::new(move |response| respond(Arrived::Decoded(response))));
+    }
+
+    /// Marks a node as pending, and returns the function that delivers its response.
+    fn expect(&mut self, from: u16) -> impl FnOnce(Arrived) + Send + use<> {
+        let sender = self.sender.clone();
+        self.pending.push(from);
+        // The round may be over by then.
+        move |response| drop(sender.send((from, response)))
     }
 
     /// The next response. Returns `None` if none is pending, or none arrives before `until`.

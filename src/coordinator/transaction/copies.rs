@@ -6,6 +6,7 @@ use crate::coordinator::request::catch_up::{CaughtUp, Lagging, RETRY_DELAYS, Wai
 use crate::domain::key::StorageKey;
 use crate::domain::object::paged_bytes_min;
 use crate::domain::object::record::{Record, is_large_collection};
+use crate::domain::object::summary::Summary;
 use crate::domain::object::value::Value;
 use crate::dynamo::message::transaction::{Copies, Request, Response, Source};
 use crate::dynamo::transaction::homes::majority;
@@ -20,6 +21,9 @@ use tokio::sync::oneshot;
 
 /// How often a catch-up waits for changes in transit or for the transfers of others.
 const WAITS_MAX: u8 = 8;
+
+/// A lock response takes no further copies once they have this many bytes.
+const FETCHED_BYTES_MAX: usize = 256 << 10;
 
 impl Coordinator {
     /// Summarizes this node's copies.
@@ -42,6 +46,21 @@ impl Coordinator {
             let _ = reading.await;
         }
         Response::Objects(keys.iter().map(|key| self.small_copy(key)).collect())
+    }
+
+    /// The response to a lock request that also asks for the small copies at some positions. An absent key has no bytes.
+    pub(super) fn with_small_copies(&self, copies: Copies, keys: &[StorageKey], positions: &[u32]) -> Response {
+        if positions.is_empty() {
+            return Response::Copies(copies);
+        }
+        let mut bytes = 0;
+        let fetch = |at: &u32| match copies.summaries.get(*at as usize)?.as_ref()? {
+            summary if *summary == Summary::default() => Some(Bytes::new()),
+            _ if bytes >= FETCHED_BYTES_MAX => None,
+            _ => self.small_copy(&keys[*at as usize]).inspect(|copy| bytes += copy.len()),
+        };
+        let objects = positions.iter().map(fetch).collect();
+        Response::CopiesAndObjects(copies, objects)
     }
 
     fn small_copy(&self, key: &StorageKey) -> Option<Bytes> {

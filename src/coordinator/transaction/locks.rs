@@ -132,10 +132,25 @@ impl Locks {
     /// Joins the queues of these keys.
     pub fn request(self: &Arc<Self>, owner: Owner, keys: impl Into<Keys>) -> Lock {
         let keys = keys.into();
+        self.add(owner, |table| table.request(owner, keys))
+    }
+
+    /// Queues a read behind the current fences of its keys.
+    pub fn request_read(self: &Arc<Self>, keys: &[Token], now_ms: u64) -> Lock {
+        self.add(Owner::Plain, |table| table.request_read(keys, now_ms))
+    }
+
+    /// Whether a read of these keys has to wait.
+    pub fn is_fenced(&self, mut keys: impl Iterator<Item = Token>, now_ms: u64) -> bool {
+        let state = self.state.lock();
+        keys.any(|key| state.table.fences(key, now_ms).next().is_some())
+    }
+
+    fn add(self: &Arc<Self>, owner: Owner, request: impl FnOnce(&mut LockTable) -> Request) -> Lock {
         self.requests.fetch_add(1, SeqCst);
         self.transactions.fetch_add(usize::from(owner == Owner::Transaction), SeqCst);
         let mut state = self.state.lock();
-        let request = state.table.request(owner, keys);
+        let request = request(&mut state.table);
         let woken = (!state.table.is_granted(&request)).then(Arc::<Notify>::default);
         if let Some(woken) = &woken {
             self.waits.fetch_add(1, Relaxed);
@@ -154,6 +169,13 @@ impl Lock {
     /// Whether the key is one of its own.
     pub fn covers(&self, key: Token) -> bool {
         self.request.as_ref().is_some_and(|request| request.keys.contains(&key))
+    }
+
+    /// Makes reads of its keys wait from the given Unix time on.
+    pub fn fence(&self, from_ms: u64) {
+        if let Some(request) = &self.request {
+            self.locks.state.lock().table.fence(request, from_ms);
+        }
     }
 
     /// Whether other requests come first.
@@ -193,22 +215,29 @@ impl Drop for Lock {
 /// The locks that one group has requested.
 #[derive(Default)]
 pub struct LockSet {
+    /// The first lock, which is usually the only one, and the locks with too many keys to index.
+    unindexed: Vec<(Keys, Arc<Lock>)>,
+    /// The other locks. A script can request thousands, one key at a time.
     by_key: HashMap<Token, Arc<Lock>>,
-    /// The locks with too many keys to list in `by_key`.
-    wide: Vec<(Keys, Arc<Lock>)>,
+    is_fenced: bool,
 }
 
 impl LockSet {
     /// The lock that covers a key.
     pub fn get(&self, key: Token) -> Option<&Arc<Lock>> {
-        self.by_key.get(&key).or_else(|| self.wide.iter().find(|(keys, _)| keys.contains(&key)).map(|(_, lock)| lock))
+        self.by_key
+            .get(&key)
+            .or_else(|| self.unindexed.iter().find(|(keys, _)| keys.contains(&key)).map(|(_, lock)| lock))
     }
 
     /// Requests the keys that it does not cover yet. Returns the locks of all the keys.
     pub fn request(&mut self, locks: &Arc<Locks>, keys: &Keys) -> Vec<Arc<Lock>> {
-        let wide: Vec<_> = self.wide.iter().filter(|(own, _)| own.overlaps(keys)).collect();
-        let (mut all, mut new): (Vec<_>, _) = (wide.iter().map(|(_, lock)| lock.clone()).collect(), Vec::new());
-        for key in keys.iter().filter(|key| !wide.iter().any(|(own, _)| own.contains(key))) {
+        if self.unindexed.is_empty() {
+            return vec![self.add(locks, keys.clone())];
+        }
+        let held: Vec<_> = self.unindexed.iter().filter(|(own, _)| own.overlaps(keys)).collect();
+        let (mut all, mut new): (Vec<_>, _) = (held.iter().map(|(_, lock)| lock.clone()).collect(), Vec::new());
+        for key in keys.iter().filter(|key| !held.iter().any(|(own, _)| own.contains(key))) {
             match self.by_key.get(key) {
                 Some(lock) => all.push(lock.clone()),
                 None => new.push(*key),
@@ -216,15 +245,34 @@ impl LockSet {
         }
         all.dedup_by(|one, other| Arc::ptr_eq(one, other));
         if !new.is_empty() {
-            let new = Keys::from(new);
-            let lock = Arc::new(locks.request(Owner::Transaction, new.clone()));
-            match new.is_wide() {
-                true => self.wide.push((new, lock.clone())),
-                false => self.by_key.extend(new.iter().map(|key| (*key, lock.clone()))),
-            }
-            all.push(lock);
+            all.push(self.add(locks, new.into()));
         }
         all
+    }
+
+    fn add(&mut self, locks: &Arc<Locks>, keys: Keys) -> Arc<Lock> {
+        let lock = Arc::new(locks.request(Owner::Transaction, keys.clone()));
+        if self.is_fenced {
+            lock.fence(0);
+        }
+        match keys.is_wide() || self.unindexed.is_empty() {
+            true => self.unindexed.push((keys, lock.clone())),
+            false => self.by_key.extend(keys.iter().map(|key| (*key, lock.clone()))),
+        }
+        lock
+    }
+
+    /// Makes reads wait for all its locks, including those that it requests later.
+    pub fn fence(&mut self) {
+        if !std::mem::replace(&mut self.is_fenced, true) {
+            self.unindexed.iter().map(|(_, lock)| lock).chain(self.by_key.values()).for_each(|lock| lock.fence(0));
+        }
+    }
+
+    /// Whether it has requested one of these keys.
+    pub fn overlaps(&self, keys: &Keys) -> bool {
+        self.unindexed.iter().any(|(own, _)| own.overlaps(keys))
+            || (!self.by_key.is_empty() && keys.iter().any(|key| self.by_key.contains_key(key)))
     }
 }
 

@@ -10,7 +10,7 @@
 use super::calls::homes_of;
 use super::executor::GroupTurn;
 use super::footprint::{Footprint, LOCK_BYTES, Usage};
-use super::group::{Locking, NotLocked};
+use super::group::{Locking, NotLocked, Replication};
 use super::locks::Lock;
 use super::mode::TransactionKind;
 use crate::coordinator::Coordinator;
@@ -26,6 +26,7 @@ use crate::dynamo::interest::Changes;
 use crate::dynamo::lock_table::Owner;
 use crate::dynamo::message::operation::{Failure, Operation, Outcome};
 use crate::dynamo::message::publish::Published;
+use crate::dynamo::transaction::receipt::Receipt;
 use crate::replica::gc::in_flight::EpochGuard;
 use crate::replica::write::workspace::{Size, Workspace};
 use crate::runtime::offload;
@@ -245,7 +246,7 @@ impl Open {
                     committed => committed.map(|_| None),
                 }
             }
-            _ => state.commit(coordinator).await,
+            _ => state.commit(coordinator, drop).await,
         };
         self.footprint.update(|usage| usage.drafts = Size::default());
         self.is_in_place.store(!matches!(result, Err(Failure::Aborted | Failure::Storage(_))), Relaxed);
@@ -425,7 +426,12 @@ impl State {
     }
 
     /// Commits the writes so far. A single node makes them visible before this returns, and keeps its locks.
-    pub(super) fn commit(&mut self, coordinator: &Arc<Coordinator>) -> Commit {
+    /// A group that is acknowledged before it is applied gives a receipt instead of a number of replicas.
+    pub(super) fn commit(
+        &mut self,
+        coordinator: &Arc<Coordinator>,
+        note: impl FnOnce(Receipt) + Send + 'static,
+    ) -> Commit {
         if let State::Alone(Alone { workspace, .. }) = self {
             return match workspace.take().filter(|(workspace, _)| !workspace.is_empty()) {
                 Some((workspace, epoch)) => apply(coordinator, workspace, epoch),
@@ -437,7 +443,16 @@ impl State {
         };
         let committed = turn.keep(highest_w(&written));
         Box::pin(async move {
-            let (missed, mut fewest) = (committed.await.unwrap_or(Err(Failure::InDoubt))?, None::<usize>);
+            let missed = match committed.await.unwrap_or(Err(Failure::InDoubt))? {
+                Replication::Applied(missed) => missed,
+                Replication::Logged(id) => {
+                    if let Some(receipt) = Receipt::new(id, written.iter().map(|(homes, _)| &homes[..])) {
+                        note(receipt);
+                    }
+                    return Ok(None);
+                }
+            };
+            let mut fewest = None::<usize>;
             for (homes, needed) in written {
                 let acknowledged = homes.iter().filter(|home| !missed.contains(home)).count() as u8;
                 if acknowledged < needed {

@@ -51,13 +51,15 @@ pub enum RequestKind {
     ForwardLocked = 17,
     /// Like [`RequestKind::Put`], from a transaction that holds the locks of the keys.
     PutLocked = 18,
+    /// Like [`RequestKind::Put`], from a batch that only reads.
+    ReadOnly = 24,
     /// A list of key hashes. The response lists their [access scores](crate::dynamo::eviction::accesses).
     Accesses = 19,
     /// A request about a snapshot: [`super::snapshot`].
     Snapshot = 27,
 }
 
-const ALL: [RequestKind; 22] = [
+const ALL: [RequestKind; 23] = [
     RequestKind::Replicate,
     RequestKind::Forward,
     RequestKind::Count,
@@ -78,6 +80,7 @@ const ALL: [RequestKind; 22] = [
     RequestKind::Status,
     RequestKind::ForwardLocked,
     RequestKind::PutLocked,
+    RequestKind::ReadOnly,
     RequestKind::Accesses,
     RequestKind::Snapshot,
 ];

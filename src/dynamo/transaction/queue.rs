@@ -1,7 +1,8 @@
 //! The executor's queue, which forms groups of the waiting transactions (group commit).
 //!
 //! A transaction waits while a running group of this node has one of its keys. All that have waited for the same key
-//! then run as one group, so a busy key costs no more rounds than a quiet one.
+//! then run as one group, so a busy key costs no more rounds than a quiet one. Those that arrive while the group
+//! waits for its locks [join it](Queue::fill) too.
 //!
 //! # Contract
 //! - No two running groups share a key.
@@ -88,6 +89,25 @@ impl<T> Queue<T> {
         groups
     }
 
+    /// Takes up to `room` waiting transactions that need no other keys than those of a running group. `is_locked` says
+    /// whether the group has locked all keys of a transaction.
+    pub fn fill(&mut self, room: usize, is_locked: impl Fn(&T) -> bool) -> Vec<Waiting<T>> {
+        let (mut joined, mut passed_over) = (Vec::new(), HashSet::<Token>::default());
+        if !self.waiting.iter().any(|waiting| is_locked(&waiting.member)) {
+            return joined;
+        }
+        for waiting in std::mem::take(&mut self.waiting) {
+            let is_next = !waiting.keys.is_empty() && !waiting.keys.iter().any(|key| passed_over.contains(key));
+            if is_next && joined.len() < room && waiting.sharing > Sharing::Never && is_locked(&waiting.member) {
+                joined.push(waiting);
+            } else {
+                passed_over.extend(&waiting.keys);
+                self.waiting.push_back(waiting);
+            }
+        }
+        joined
+    }
+
     /// Ends a group that was started with these keys. `unfinished` are its members that still have to run.
     pub fn finish(&mut self, keys: &[Token], unfinished: Vec<Waiting<T>>) {
         self.running -= 1;
@@ -118,6 +138,20 @@ mod tests {
         assert!(queue.start().is_empty());
         queue.finish(&keys(&first), Vec::new());
         assert_eq!(queue.start().iter().map(Vec::len).collect::<Vec<_>>(), [MEMBERS_MAX]);
+    }
+
+    #[test]
+    fn filling_a_group_overtakes_no_transaction_on_the_same_key() {
+        let mut queue = Queue::default();
+        for (member, keys) in [vec![1], vec![1, 3], vec![1], vec![2]].into_iter().enumerate() {
+            queue.waiting.push_back(Waiting {
+                keys: keys.into_iter().map(Token).collect(),
+                sharing: Sharing::Freely,
+                member,
+            });
+        }
+        let joined = queue.fill(MEMBERS_MAX, |member| *member != 1);
+        assert_eq!(joined.iter().map(|waiting| waiting.member).collect::<Vec<_>>(), [0, 3]);
     }
 
     proptest! {

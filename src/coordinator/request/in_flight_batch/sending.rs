@@ -75,7 +75,15 @@ impl InFlightBatch {
                 };
                 if takes_long { drop(spawn_blocking(answered)) } else { answered() }
             };
-            let kind = if self.bypasses_locks_at(node) { RequestKind::PutLocked } else { RequestKind::Put };
+            let kind = if self.bypasses_locks_at(node) {
+                RequestKind::PutLocked
+            } else if self.only_reads
+                && self.view.nodes[usize::from(node)].link.as_ref().is_some_and(|link| !link.is_outdated())
+            {
+                RequestKind::ReadOnly
+            } else {
+                RequestKind::Put
+            };
             match &self.view.nodes[usize::from(node)].link {
                 Some(link) => link.call_from(now, requests.into_body_as(kind), timeout, Box::new(done)),
                 None => done(Err(CallError::NotSent)),
