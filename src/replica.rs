@@ -25,6 +25,7 @@ mod inspection;
 mod index_loader;
 pub mod loans;
 mod lend;
+mod patch;
 mod read_indexed;
 pub mod serve;
 mod snapshot;

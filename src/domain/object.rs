@@ -41,6 +41,7 @@ mod put;
 mod restamp;
 pub mod gc;
 pub mod packed;
+pub mod patch;
 pub mod record;
 pub mod request;
 pub mod summary;

@@ -121,7 +121,7 @@ impl Replica {
     }
 
     /// Loads an object's values from the blob files. Returns `None` if one is missing.
-    fn read_blob(&self, held: Object<Held>) -> Result<Option<Object>, StorageError> {
+    pub(super) fn read_blob(&self, held: Object<Held>) -> Result<Option<Object>, StorageError> {
         let whole = held.with(|value| match value {
             Held::Here(value) => Ok(value),
             Held::BlobRef(apart) => self.store.value(&apart).map_err(Some)?.ok_or(None),

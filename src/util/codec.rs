@@ -21,6 +21,7 @@ pub mod body;
 pub mod small_bytes;
 pub mod integer;
 pub mod patch;
+pub mod diff;
 
 use bytes::Bytes;
 

@@ -30,7 +30,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::domain::object::record;
-use crate::domain::object::value::BlobRef;
+use crate::domain::object::value::BlobValue;
 
 use super::batch::{Batch, Edit};
 use super::committer::Committer;
@@ -109,8 +109,13 @@ impl Store {
 
     /// Reads a blob that a record refers to. Returns `None` if it is damaged, or deleted because the record was
     /// replaced.
-    pub fn value(&self, apart: &BlobRef) -> Result<Option<Bytes>, StorageError> {
+    pub fn value(&self, apart: &BlobValue) -> Result<Option<Bytes>, StorageError> {
         self.shared.engine.value(apart)
+    }
+
+    /// See [`Engine::expect_edit`]. Unlike other methods, this may be called from the closure of an edit.
+    pub fn expect_edit(&self, key: &[u8]) {
+        self.shared.engine.expect_edit(key);
     }
 
     /// Blocks until the disk space of all replaced or removed large values is reclaimed.
