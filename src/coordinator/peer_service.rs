@@ -27,6 +27,8 @@ use crate::repair::exchange::serve;
 use crate::repair::pieces;
 use crate::repair::{rebuild, reconcile};
 use crate::replica::serve::Terms;
+use crate::runtime::memory_budget::BUDGETED_BYTES_MIN;
+use crate::runtime::memory_budget::policy::Lane;
 use crate::runtime::env::{boxed, spawn, spawn_blocking};
 use crate::storage::commit::paged::deltas::IndexState;
 use crate::util::codec::Damaged;
@@ -238,7 +240,10 @@ fn serve(
     let copies = view.phase == Phase::Transfer && !coordinator.membership.is_complete(&view);
     let copies = copies && !is_broken(Mutation::ReadWhileCopying);
     let is_copying = |key: &StorageKey| route::is_other_home(&view, key);
+    let expanded: usize = requests.iter().filter_map(data::Request::expanded_bytes).sum();
+    let memory = (expanded >= BUDGETED_BYTES_MIN).then(|| coordinator.memory.holder(Lane::Replica).try_take(expanded as u64));
     let terms = Terms {
+        takes_patches: !matches!(memory, Some(None)),
         policies: &view.policies,
         takes_hints: view.is_in_ring(view.me),
         is_copying: copies.then_some(&is_copying),
@@ -248,6 +253,7 @@ fn serve(
     let served = coordinator.clone();
     let runtime = tokio::runtime::Handle::current();
     coordinator.replica.serve(requests, are_puts, terms, move |mut answers, old| {
+        drop(memory);
         if old.is_empty() {
             return respond(data::responses_body(&answers));
         }

@@ -2,9 +2,10 @@
 
 use super::Replica;
 use crate::domain::key::StorageKey;
-use crate::domain::object::patch::{self, is_patch, patched_bytes_min};
-use crate::domain::object::record::{self, Record, is_large_collection, is_whole};
-use crate::dynamo::message::data::Refusal;
+use crate::domain::object::Object;
+use crate::domain::object::patch::{self, is_worth_patching, patched_bytes_min};
+use crate::domain::object::record::{self, Record, is_whole};
+use crate::domain::object::summary::Summary;
 use bytes::Bytes;
 
 impl Replica {
@@ -16,21 +17,28 @@ impl Replica {
         patch::between(&self.patch_base(base_record)?, object)
     }
 
-    /// Turns a patch into the sender's encoded object, and returns a whole object as it is. Fails with
-    /// [`Refusal::Lacks`] if this node's copy is not the patch's base.
-    pub fn expand(&self, key: &StorageKey, object: &Bytes) -> Result<Bytes, Refusal> {
-        if !is_patch(object) {
-            return Ok(object.clone());
-        }
+    /// Turns a patch into the sender's encoded object. Returns `None` if this node's copy is not the patch's base.
+    pub(super) fn expand(&self, key: &StorageKey, patch: &[u8]) -> Option<Bytes> {
         // If the record is unreadable, the merge of the whole object reports that.
-        let record = self.store.get_without_deltas(key.as_bytes()).ok().flatten().ok_or(Refusal::Lacks)?;
+        let record = self.store.get_without_deltas(key.as_bytes()).ok()??;
         self.store.expect_edit(key.as_bytes());
-        self.patch_base(&record).and_then(|base| patch::apply(&base, object)).ok_or(Refusal::Lacks)
+        patch::apply(&self.patch_base(&record)?, patch)
     }
 
-    /// The encoded object of a record, with all its values. A large collection has deltas instead of patches.
+    /// This node's copy, if later writes have built on the encoded `object`. A replica that has refused a patch needs
+    /// that copy, or it would refuse every patch for as long as the key stays busy.
+    pub fn successor_of(&self, key: &StorageKey, object: &Bytes) -> Option<Bytes> {
+        if self.has_index(key) {
+            return None;
+        }
+        let summary = |object: &Bytes| Object::<Bytes>::decode(object).ok().map(|object| Summary::of(&object, key));
+        let newest = self.object_now(key)?;
+        (newest != *object && summary(&newest)?.includes(&summary(object)?)).then_some(newest)
+    }
+
+    /// The encoded object of a record, with all its values.
     fn patch_base(&self, record: &Bytes) -> Option<Bytes> {
-        if record.len() < record::BYTES_MIN || is_large_collection(record) {
+        if !is_worth_patching(record) {
             return None;
         }
         if is_whole(record) {

@@ -9,6 +9,7 @@ use super::{Replica, refusal};
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
 use crate::domain::object::digest::Digest;
+use crate::domain::object::patch::{expanded_bytes, is_patch};
 use crate::domain::object::record::{inline_collection_bytes_max, is_slow_collection};
 use crate::domain::policy::Policy;
 use crate::dynamo::message::data::{
@@ -47,12 +48,14 @@ pub struct Terms<'a> {
     pub read_bytes_max: u64,
     /// Whether a collection that exceeds that limit on its own gets [`Refusal::Large`].
     pub refuses_large: bool,
+    /// Whether there is memory for the objects that the frame's patches yield.
+    pub takes_patches: bool,
 }
 
 impl<'a> Terms<'a> {
     /// Those of a node whose place is not about to change.
     pub fn of(policies: &'a [Policy; 16]) -> Terms<'a> {
-        Terms { policies, takes_hints: true, is_copying: None, read_bytes_max: u64::MAX, refuses_large: false }
+        Terms { policies, takes_hints: true, is_copying: None, read_bytes_max: u64::MAX, refuses_large: false, takes_patches: true }
     }
 }
 
@@ -62,7 +65,7 @@ impl Replica {
     /// store's. `are_puts`: its writes were made just now, by the coordinator that sends them.
     pub fn serve(
         self: &Arc<Self>,
-        requests: Vec<Request>,
+        mut requests: Vec<Request>,
         are_puts: bool,
         terms: Terms<'_>,
         reply: impl FnOnce(Vec<Response>, Vec<OldCopy>) + Send + 'static,
@@ -73,7 +76,17 @@ impl Replica {
         let mut old = Vec::new();
         let now_ms = LazyCell::new(|| self.clock.now_ms());
         let mut read_bytes = 0;
-        for request in &requests {
+        for request in &mut requests {
+            if let Request::Write { key, object, .. } = request
+                && is_patch(object)
+            {
+                let Some(whole) = terms.takes_patches.then(|| self.expand(key, object)).flatten() else {
+                    answers.push(Response::Refused(Refusal::Lacks));
+                    continue;
+                };
+                *object = whole;
+            }
+            let request = &*request;
             sync |= matches!(
                 request,
                 Request::Write { sync: true, .. }
@@ -123,7 +136,7 @@ impl Replica {
     pub fn is_slow(&self, request: &Request) -> bool {
         match request {
             Request::Write { key, object, .. } => {
-                is_slow_collection(object) || self.paged_bytes(key) > inline_collection_bytes_max()
+                is_slow_collection(object) || expanded_bytes(object).is_some_and(|bytes| crate::runtime::offload::is_large(0, bytes)) || self.paged_bytes(key) > inline_collection_bytes_max()
             }
             Request::Read { key, known } => {
                 self.paged_bytes(key) > inline_collection_bytes_max() && !self.refuses_paged_copy(key, *known)

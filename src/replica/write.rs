@@ -46,6 +46,8 @@ pub struct Stored {
     pub head: Option<Bytes>,
     /// The deltas of a large collection, for replicas that have the state before them.
     pub changes: Option<Bytes>,
+    /// The record that an edit has replaced, if it is worth sending a [patch](Replica::patch) against it.
+    pub base: Option<Bytes>,
     /// The highest timestamp of its siblings, if `object` is absent.
     pub newest: Hlc,
     /// The approximate size of the whole object.

@@ -13,6 +13,7 @@
 //! [`apply`] returns exactly the sender's bytes or nothing, so a patch never changes the outcome of a merge.
 
 use super::paged_bytes_min;
+use super::record::{is_large_collection, is_whole};
 use crate::util::codec::{Reader, diff, put_count, put_u8, put_u64};
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
@@ -21,7 +22,12 @@ const MARKER: u8 = 3;
 
 /// A smaller object is cheaper to send and log whole than to compare with its previous state.
 pub fn patched_bytes_min() -> usize {
-    paged_bytes_min() / 16
+    (paged_bytes_min() / 16).max(64)
+}
+
+/// Whether a record can be the base of a patch, and is large enough. A large collection has deltas instead.
+pub fn is_worth_patching(record: &[u8]) -> bool {
+    (record.len() >= patched_bytes_min() || !is_whole(record)) && !is_large_collection(record)
 }
 
 /// Whether these bytes are a patch rather than an encoded object.

@@ -30,9 +30,6 @@ const ROOT_BYTES_MIN: usize = 128;
 const HEADER_BYTES: usize = 9;
 const SEAL_BYTES: usize = 4;
 
-/// The size of a record without its object.
-pub const BYTES_MIN: usize = HEADER_BYTES + SEAL_BYTES;
-
 /// A key's record on this node.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Record<V = Held> {

@@ -130,7 +130,7 @@ pub enum Request {
     Write {
         /// The key.
         key: StorageKey,
-        /// The object's bytes; decoded where it is merged.
+        /// The encoded object, or a [patch](crate::domain::object::patch) that yields it.
         object: Bytes,
         /// Answer only when it is fsynced.
         sync: bool,
@@ -143,6 +143,12 @@ pub enum Request {
 }
 
 impl Request {
+    /// The size of the object that the request's patch yields, if it has one.
+    pub fn expanded_bytes(&self) -> Option<usize> {
+        let Request::Write { object, .. } = self else { return None };
+        crate::domain::object::patch::expanded_bytes(object)
+    }
+
     /// The key it is about.
     pub fn key(&self) -> &StorageKey {
         match self {

@@ -41,7 +41,7 @@ impl Replica {
             OperationKind::Edit(edit) if uses_index() => {
                 let stored = match kind.updates() {
                     Some(requests) => self.update_indexed(batch, key, requests, now_ms),
-                    None => self.edit_indexed(batch, key, edit, now_ms),
+                    None => self.edit_indexed(batch, key, edit, !matches!(others, OtherCopies::None), now_ms),
                 };
                 if let Some(stored) = stored {
                     return stored;

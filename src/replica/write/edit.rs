@@ -18,6 +18,7 @@ use crate::domain::key::StorageKey;
 use crate::domain::object::counter::Entry;
 use crate::domain::object::delta::{Delta, encode_changes};
 use crate::domain::object::edit::{Edited, Editor, NotEdited};
+use crate::domain::object::patch::{is_worth_patching, patched_bytes_min};
 use crate::domain::object::record::Record;
 use crate::domain::object::summary::Summary;
 use crate::domain::object::value::Held;
@@ -115,7 +116,12 @@ impl Replica {
         batch.removing(change.edit.frees_space());
         self.rewrite(batch, key, (home, now_ms), |old| {
             let packed = old.as_ref().and_then(|old| self.edit_packed(key, old, &change, now_ms));
-            packed.unwrap_or_else(|| self.edit_decoded(key, old, change, (conflict, home.is_none()), now_ms))
+            let base = old.as_ref().filter(|old| is_worth_patching(old)).cloned();
+            let mut written = packed.unwrap_or_else(|| self.edit_decoded(key, old, change, (conflict, home.is_none()), now_ms));
+            if let Ok(stored) = &mut written.0 {
+                stored.base = base;
+            }
+            written
         })
     }
 
@@ -180,6 +186,9 @@ impl Replica {
         };
         let work = decided.as_ref().unwrap_or(&edit.work);
         let actor = self.actor(record.actor_epoch, now_ms, object.highest())?;
+        if !object.has_members() && object.value_bytes() >= patched_bytes_min() && !work.deletes() {
+            self.store.expect_edit(key.as_bytes());
+        }
         // The old state of a large collection is kept, so that other replicas can be sent only a delta.
         let before = (object.has_members() && object.encoded_bytes() >= paged_bytes_min()).then(|| object.clone());
         let mut editing = RecordEdit {

@@ -97,12 +97,13 @@ struct Made {
 
 impl Replica {
     /// Like [`Replica::edit`], on a home node that has found no other replica to be ahead. Returns `None` if the whole
-    /// collection is needed, and nothing was changed.
+    /// collection is needed, and nothing was changed. The changes are encoded for other nodes only if `is_replicated`.
     pub fn edit_indexed(
         &self,
         batch: &mut Batch,
         key: &StorageKey,
         edit: &Edit,
+is_replicated: bool,
         now_ms: u64,
     ) -> Option<Result<Stored, NotStored>> {
         if !edit.uses_index() || self.is_incomplete(key) {
@@ -130,11 +131,11 @@ impl Replica {
                 self.edit_index(indexed, &edit.work, now_ms).map_err(|why| stop = why).ok()?;
             let changed = deltas.last().map(|delta| {
                 let sent = if matches!(edit.work, Work::Expire(_)) { std::slice::from_ref(delta) } else { &deltas };
-                let changes = encode_changes(&before, sent);
+                let changes = is_replicated.then(|| encode_changes(&before, sent));
                 // If nearly all members were removed, the remaining collection is smaller than the changes.
                 (
                     delta.written.newest(),
-                    Some(changes).filter(|changes| changes.len() < indexed.bytes().max(paged_bytes_min())),
+                    changes.filter(|changes| changes.len() < indexed.bytes().max(paged_bytes_min())),
                 )
             });
             self.note_changes(key, (&before, indexed), &deltas)?;
@@ -157,6 +158,7 @@ impl Replica {
                         object: None,
                         head: None,
                         changes,
+base: None,
                         newest,
                         bytes: 0,
                         context,

@@ -102,7 +102,7 @@ impl Replica {
         };
         let Some(work) = work_for(update) else { return Some(Err(unchanged(replies))) };
         let edit = Edit { work, seen: None, is_atomic: true };
-        Some(self.edit_indexed(batch, key, &edit, now_ms)?.map(|mut stored| {
+        Some(self.edit_indexed(batch, key, &edit, true, now_ms)?.map(|mut stored| {
             if let Some(edited) = &mut stored.edited {
                 edited.result = EditResult::Replies(replies);
             }

@@ -42,6 +42,7 @@ use bytes::Bytes;
 use foldhash::HashMap;
 use indexmap::IndexMap;
 use indexmap::map::Entry;
+use std::sync::Arc;
 
 /// The most commands that run on a decoded draft before it is checked whether the draft needs an index.
 const DECODED_REQUESTS_MAX: usize = 64;
@@ -97,6 +98,8 @@ pub struct Workspace {
 #[derive(Clone)]
 struct Draft {
     form: Form,
+    /// The stored state of a small collection, if the home nodes are to receive only its changes.
+    base: Option<Arc<Object<Held>>>,
     conflict: Conflict,
     is_changed: bool,
     /// Its part of the workspace's size.
@@ -107,6 +110,15 @@ struct Draft {
 enum Form {
     Decoded(Record),
     Paged(Box<Paged>),
+}
+
+impl Form {
+    /// A copy of a decoded collection, if that is large enough for a delta to be cheaper than the whole.
+    fn delta_base(&self) -> Option<Arc<Object<Held>>> {
+        let Form::Decoded(Record { object, .. }) = self else { return None };
+        let sizes = paged_bytes_min() / 4..2 * paged_bytes_min();
+        (object.has_members() && sizes.contains(&object.encoded_bytes())).then(|| Arc::new(object.clone()))
+    }
 }
 
 #[derive(Clone)]
@@ -250,7 +262,9 @@ impl Workspace {
             Entry::Occupied(entry) => entry.into_mut(),
             Entry::Vacant(entry) => match load(replica, key, self.borrowed.get(key)) {
                 Ok(form) => {
-                    entry.insert(Draft { form, conflict: policy.conflict, is_changed: false, size: Size::default() })
+                    let is_replicated = self.undo.is_some() && !self.borrowed.contains_key(key);
+                    let base = is_replicated.then(|| form.delta_base()).flatten();
+                    entry.insert(Draft { form, base, conflict: policy.conflict, is_changed: false, size: Size::default() })
                 }
                 Err(failure) => return Outcome::Failed(failure),
             },
@@ -490,6 +504,13 @@ impl Draft {
                 None => paged.indexed.record()?,
             },
         };
+        if let Some(base) = self.base.as_deref()
+            && let Some(delta) = Delta::between(base, &record.object)
+            && !delta.written.siblings.is_empty()
+            && record.object.apart().next().is_none()
+        {
+            return Some(NewState::Changes(encode_changes(&Summary::of(base, key), &[delta])));
+        }
         let mut encoded = Vec::with_capacity(record.object.encoded_bytes());
         with_values(replica, key, record.object, self.conflict)?.encode(&mut encoded);
         Some(NewState::Object(encoded.into()))

@@ -72,7 +72,7 @@ fn store(replica: &Arc<Replica>, line: &str) -> (Edited, bool) {
 fn change(replica: &Arc<Replica>, line: &str) -> (Edited, Option<Bytes>, bool) {
     let OperationKind::Edit(edit) = Edit::kind(Work::Run(vec![request(line)])) else { panic!("an edit") };
     let mut batch = Batch::new();
-    let by_index = replica.edit_indexed(&mut batch, &key(), &edit, wall_ms());
+    let by_index = replica.edit_indexed(&mut batch, &key(), &edit, true, wall_ms());
     let is_indexed = by_index.is_some();
     let outcome = by_index.unwrap_or_else(|| {
         let reading = Reading { gc_watermark: Hlc(1), of_home: true, ..Reading::default() };
