@@ -34,10 +34,10 @@ fn increments_share_rounds() {
 }
 
 #[test]
-fn appends_take_turns_and_none_fails() {
+fn appends_share_rounds() {
     let _alone = alone();
     let cluster = Cluster::start(3, SETTINGS);
     count_up(&cluster, "APPEND key x");
-    let races = info::total(&cluster, "command_races");
-    assert!(races < 10 * WRITES as i64, "{races} retries for {WRITES} appends");
+    let rounds = info::total(&cluster, "coordinated_puts");
+    assert!(rounds < WRITES as i64 / 2, "{rounds} rounds for {WRITES} appends");
 }

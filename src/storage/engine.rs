@@ -229,6 +229,11 @@ pub trait Engine: Send + Sync + 'static {
     /// the difference. This affects nothing but performance.
     fn expect_edit(&self, _key: &[u8]) {}
 
+    /// Whether an edit of this key has been [announced](Engine::expect_edit) recently.
+    fn expects_edit(&self, _key: &[u8]) -> bool {
+false
+}
+
     /// Announces that a record with blobs will be replaced or removed. Without this call, they stay until the next
     /// start.
     fn replaced(&self, _key: &[u8], _old: &Bytes, _new: Option<&Bytes>) {}

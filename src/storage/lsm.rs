@@ -436,6 +436,10 @@ return;
 self.state.edited.insert(key);
 }
 
+    fn expects_edit(&self, key: &[u8]) -> bool {
+self.state.edited.contains(key)
+}
+
     fn replaced(&self, key: &[u8], old: &Bytes, new: Option<&Bytes>) {
         // The commit of an edit decides which blobs stay, and the memtable then reports the others.
         if !new.is_some_and(|new| blob_edits::is_edit(&self.state, key, new)) {

@@ -85,9 +85,11 @@ pub fn evaluate(request: &Request, state: &KeyState, now_ms: u64) -> Result<(Byt
 
 fn request(context: &CommandContext, command: &Command, arguments: Vec<Bytes>) -> Request {
     let ignores_value = command.group == Group::Generic || matches!(command.name, "set" | "setnx");
+    let returns_value = returns_value(command, &arguments);
     Request {
         resp3: context.session.protocol == Protocol::Resp3,
-        needs_value: !ignores_value || returns_value(command, &arguments),
+        needs_value: !ignores_value || returns_value,
+returns_value,
         frees_space: !command.is(flag::DENYOOM) && command.name != "persist",
         value_bytes_max: context.server.config.load().proto_max_bulk_len,
         allowance: Default::default(),

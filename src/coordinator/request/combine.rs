@@ -88,12 +88,18 @@ impl Coordinator {
     pub(super) fn is_combinable(&self, operation: &Operation) -> bool {
         let is_small = match &operation.kind {
             OperationKind::Edit(edit) => {
-                matches!(edit.work, Work::Run(_)) && edit.seen.is_none() && edit.bytes() <= EDIT_BYTES_MAX
+                let may_share = match &edit.work {
+                    Work::Update(requests) => requests.iter().all(|one| one.needs_value && !one.returns_value),
+                    work => matches!(work, Work::Run(_)),
+                };
+                may_share && edit.seen.is_none() && edit.bytes() <= EDIT_BYTES_MAX
             }
             kind => matches!(kind, OperationKind::Increment(_)),
         };
-        // On a single node, most rounds are cheaper than joining a group. Those of a paged collection are not.
-        is_small && (self.glance().nodes.len() > 1 || self.replica.has_index(&operation.key))
+        // On a single node, most rounds are cheaper than joining a group. Those of a paged collection or a long string
+        // are not.
+        let is_long = || operation.kind.updates().is_some() && self.replica.store().expects_edit(operation.key.as_bytes());
+        is_small && (self.glance().nodes.len() > 1 || self.replica.has_index(&operation.key) || is_long())
     }
 
     /// Adds a [combinable](Coordinator::is_combinable) operation to its key's group. If it has to run by itself, returns

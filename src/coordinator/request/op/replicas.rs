@@ -15,6 +15,7 @@ use crate::dynamo::message::operation::{Operation, OperationKind, Outcome};
 use crate::dynamo::quorum::{Verdict, put};
 use crate::storage::commit::store::Committed;
 use crate::storage::error::StorageError;
+use std::cell::LazyCell;
 use std::sync::atomic::Ordering;
 
 impl Op {
@@ -23,10 +24,14 @@ impl Op {
         self.send_copies(sends, false, at, ctx, outbound);
     }
 
-    /// `again` means that the replicas could not apply metadata or a delta, and need the whole object.
+    /// `again` means that the replicas could not apply metadata, a delta or a patch, and need the whole object.
     fn send_copies(&self, sends: &[put::Send], again: bool, at: u32, ctx: &Ctx<'_>, outbound: &mut Outbound) {
         let OpState::Put { machine, stored: Some(stored), .. } = &self.state else { return };
-        let mut whole = stored.object.clone();
+        let replica = &ctx.coordinator.replica;
+        let edit = stored.base.as_ref().zip(stored.object.as_ref());
+        let patch = LazyCell::new(|| edit.and_then(|(base, object)| replica.patch(&self.key, base, object)));
+        let successor = edit.filter(|_| again).and_then(|(_, object)| replica.successor_of(&self.key, object));
+        let mut whole = successor.map(|object| ctx.sent(object)).or_else(|| stored.object.clone());
         for send in sends {
             let home = send.home.map(|home| ctx.tag(home));
             if home.is_some() {
@@ -41,11 +46,18 @@ impl Op {
                     frame.requests.write_changes(&self.key, changes, send.sync, home, stored.gc_watermark);
                 }
                 _ => {
+                    let is_current = || ctx.view.nodes[usize::from(send.to)].link.as_ref().is_some_and(|link| !link.is_outdated());
+                    let may_have_base = edit.is_some() && !again && home.is_none() && is_current();
+                    let patch = if may_have_base { Option::as_ref(&*patch) } else { None };
                     // If the object cannot be read, the replica refuses the empty copy as malformed.
-                    let read = || ctx.sent(ctx.coordinator.replica.object_now(&self.key).unwrap_or_default());
+                    let read = || ctx.sent(replica.object_now(&self.key).unwrap_or_default());
+                    let object = match patch {
+                        Some(patch) => patch,
+                        None => &*whole.get_or_insert_with(read),
+                    };
                     frame.requests.write(
                         &self.key,
-                        whole.get_or_insert_with(read),
+                        object,
                         send.sync,
                         home,
                         stored.gc_watermark,
