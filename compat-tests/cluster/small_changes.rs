@@ -60,7 +60,8 @@ fn values(cluster: &Cluster) -> Vec<Value> {
 
 /// The length of all nodes' logs and blob files.
 fn logged_bytes(cluster: &Cluster) -> u64 {
-    let folders = cluster.nodes.iter().flat_map(|node| ["objects/log", "objects/blobs"].map(|name| node.dir.join(name)));
+    let folders =
+        cluster.nodes.iter().flat_map(|node| ["objects/log", "objects/blobs"].map(|name| node.dir.join(name)));
     let files = folders.flat_map(|folder| std::fs::read_dir(folder).unwrap()).flatten();
     files.filter_map(|file| file.metadata().ok()).map(|file| file.len()).sum()
 }
@@ -97,7 +98,9 @@ fn a_replica_that_missed_a_change_gets_the_whole_value() {
     // Each change needs the replica that missed the previous one.
     for (down, letter) in [(1, "a"), (2, "b"), (1, "c")] {
         cluster.nodes[down].kill9();
-        until("the change is acknowledged", 60, || !connection.run(&format!("SETRANGE {key} {down} {letter}")).is_error());
+        until("the change is acknowledged", 60, || {
+            !connection.run(&format!("SETRANGE {key} {down} {letter}")).is_error()
+        });
         expected.replace_range(down..=down, letter);
         cluster.nodes[down].restart();
     }

@@ -36,8 +36,8 @@ impl Direction {
 
     /// The number of bytes that have been sent.
     pub fn bytes(&self) -> u64 {
-self.bytes.load(Ordering::Relaxed)
-}
+        self.bytes.load(Ordering::Relaxed)
+    }
 
     fn wait_while_cut(&self) {
         while self.is_cut.load(Ordering::Relaxed) {

@@ -27,9 +27,9 @@ use crate::repair::exchange::serve;
 use crate::repair::pieces;
 use crate::repair::{rebuild, reconcile};
 use crate::replica::serve::Terms;
+use crate::runtime::env::{boxed, spawn, spawn_blocking};
 use crate::runtime::memory_budget::BUDGETED_BYTES_MIN;
 use crate::runtime::memory_budget::policy::Lane;
-use crate::runtime::env::{boxed, spawn, spawn_blocking};
 use crate::storage::commit::paged::deltas::IndexState;
 use crate::util::codec::Damaged;
 use bytes::Bytes;
@@ -241,7 +241,8 @@ fn serve(
     let copies = copies && !is_broken(Mutation::ReadWhileCopying);
     let is_copying = |key: &StorageKey| route::is_other_home(&view, key);
     let expanded: usize = requests.iter().filter_map(data::Request::expanded_bytes).sum();
-    let memory = (expanded >= BUDGETED_BYTES_MIN).then(|| coordinator.memory.holder(Lane::Replica).try_take(expanded as u64));
+    let memory =
+        (expanded >= BUDGETED_BYTES_MIN).then(|| coordinator.memory.holder(Lane::Replica).try_take(expanded as u64));
     let terms = Terms {
         takes_patches: !matches!(memory, Some(None)),
         policies: &view.policies,

@@ -55,7 +55,14 @@ pub struct Terms<'a> {
 impl<'a> Terms<'a> {
     /// Those of a node whose place is not about to change.
     pub fn of(policies: &'a [Policy; 16]) -> Terms<'a> {
-        Terms { policies, takes_hints: true, is_copying: None, read_bytes_max: u64::MAX, refuses_large: false, takes_patches: true }
+        Terms {
+            policies,
+            takes_hints: true,
+            is_copying: None,
+            read_bytes_max: u64::MAX,
+            refuses_large: false,
+            takes_patches: true,
+        }
     }
 }
 
@@ -136,7 +143,9 @@ impl Replica {
     pub fn is_slow(&self, request: &Request) -> bool {
         match request {
             Request::Write { key, object, .. } => {
-                is_slow_collection(object) || expanded_bytes(object).is_some_and(|bytes| crate::runtime::offload::is_large(0, bytes)) || self.paged_bytes(key) > inline_collection_bytes_max()
+                is_slow_collection(object)
+                    || expanded_bytes(object).is_some_and(|bytes| crate::runtime::offload::is_large(0, bytes))
+                    || self.paged_bytes(key) > inline_collection_bytes_max()
             }
             Request::Read { key, known } => {
                 self.paged_bytes(key) > inline_collection_bytes_max() && !self.refuses_paged_copy(key, *known)

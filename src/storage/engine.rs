@@ -231,8 +231,8 @@ pub trait Engine: Send + Sync + 'static {
 
     /// Whether an edit of this key has been [announced](Engine::expect_edit) recently.
     fn expects_edit(&self, _key: &[u8]) -> bool {
-false
-}
+        false
+    }
 
     /// Announces that a record with blobs will be replaced or removed. Without this call, they stay until the next
     /// start.

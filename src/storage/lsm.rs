@@ -146,8 +146,9 @@ impl DiskEngine {
         let sound = RefCell::new(HashSet::new());
         let has_values = |write: &Write| state.blobs.has_all_of(write, &mut sound.borrow_mut());
         let base = |key: &[u8]| state.memtable.logged(key);
-        let found =
-            wal_replay::replay(&log_folder, flushed, &has_values, &base, &mut salvager, &mut |found| reading.take(found))?;
+        let found = wal_replay::replay(&log_folder, flushed, &has_values, &base, &mut salvager, &mut |found| {
+            reading.take(found)
+        })?;
         let log = Wal::open(&log_folder, found.next_number, found.next_sequence, reading.unsynced).at(&log_folder)?;
         tracing::info!(
             tables_ms,
@@ -166,7 +167,7 @@ impl DiskEngine {
             _readers: Readers::start(state.clone()).at(folder)?,
             state,
             log: Mutex::new(log),
-blob_edits: BlobEdits::default(),
+            blob_edits: BlobEdits::default(),
             lacks_commits,
             log_damage: salvager.damage,
             is_log_damaged: AtomicBool::new(salvager.has_found_damage),
@@ -192,7 +193,7 @@ blob_edits: BlobEdits::default(),
         let apart = self.state.blobs.put_blob(writes).map_err(|error| self.state.fail(&error))?;
         let (writes, blob_bytes) = apart.as_ref().map_or((writes, 0), |(writes, bytes)| (writes, *bytes));
         let base = |write: &Write| self.state.diff_base(write);
-let bytes = log.append(writes, &self.state.values, &base).map_err(|error| self.state.fail(&error))?;
+        let bytes = log.append(writes, &self.state.values, &base).map_err(|error| self.state.fail(&error))?;
         log.count_blobs(blob_bytes + edited_bytes);
         self.state.note_log_bytes(bytes);
         if sync {
@@ -338,8 +339,8 @@ impl Engine for DiskEngine {
 
     fn write_blobs_ahead(&self, record: &KeyValue, sync: bool) {
         if self.blob_edits.prepare(&self.state, record) {
-return;
-}
+            return;
+        }
         let is_written = self.state.blobs.prepare(record, sync);
         let written = is_written.and_then(|done| if done { Ok(()) } else { self.state.values.write(record, sync) });
         if let Err(error) = written {
@@ -433,17 +434,17 @@ return;
     }
 
     fn expect_edit(&self, key: &[u8]) {
-self.state.edited.insert(key);
-}
+        self.state.edited.insert(key);
+    }
 
     fn expects_edit(&self, key: &[u8]) -> bool {
-self.state.edited.contains(key)
-}
+        self.state.edited.contains(key)
+    }
 
     fn replaced(&self, key: &[u8], old: &Bytes, new: Option<&Bytes>) {
         // The commit of an edit decides which blobs stay, and the memtable then reports the others.
         if !new.is_some_and(|new| blob_edits::is_edit(&self.state, key, new)) {
-        self.state.blobs.replaced(key, old, new, self.state.newest_segment());
+            self.state.blobs.replaced(key, old, new, self.state.newest_segment());
         }
     }
 

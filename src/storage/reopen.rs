@@ -159,8 +159,8 @@ impl Engine for Reopenable {
     }
 
     fn expects_edit(&self, key: &[u8]) -> bool {
-self.with(|engine| Ok(engine.expects_edit(key))).unwrap_or_default()
-}
+        self.with(|engine| Ok(engine.expects_edit(key))).unwrap_or_default()
+    }
 
     fn replaced(&self, key: &[u8], old: &Bytes, new: Option<&Bytes>) {
         // A closed engine finds the unreferenced blobs when it reopens.

@@ -89,7 +89,7 @@ fn request(context: &CommandContext, command: &Command, arguments: Vec<Bytes>) -
     Request {
         resp3: context.session.protocol == Protocol::Resp3,
         needs_value: !ignores_value || returns_value,
-returns_value,
+        returns_value,
         frees_space: !command.is(flag::DENYOOM) && command.name != "persist",
         value_bytes_max: context.server.config.load().proto_max_bulk_len,
         allowance: Default::default(),

@@ -98,7 +98,8 @@ impl Coordinator {
         };
         // On a single node, most rounds are cheaper than joining a group. Those of a paged collection or a long string
         // are not.
-        let is_long = || operation.kind.updates().is_some() && self.replica.store().expects_edit(operation.key.as_bytes());
+        let is_long =
+            || operation.kind.updates().is_some() && self.replica.store().expects_edit(operation.key.as_bytes());
         is_small && (self.glance().nodes.len() > 1 || self.replica.has_index(&operation.key) || is_long())
     }
 

@@ -103,7 +103,7 @@ impl Replica {
         batch: &mut Batch,
         key: &StorageKey,
         edit: &Edit,
-is_replicated: bool,
+        is_replicated: bool,
         now_ms: u64,
     ) -> Option<Result<Stored, NotStored>> {
         if !edit.uses_index() || self.is_incomplete(key) {
@@ -158,7 +158,7 @@ is_replicated: bool,
                         object: None,
                         head: None,
                         changes,
-base: None,
+                        base: None,
                         newest,
                         bytes: 0,
                         context,

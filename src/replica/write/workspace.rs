@@ -264,7 +264,13 @@ impl Workspace {
                 Ok(form) => {
                     let is_replicated = self.undo.is_some() && !self.borrowed.contains_key(key);
                     let base = is_replicated.then(|| form.delta_base()).flatten();
-                    entry.insert(Draft { form, base, conflict: policy.conflict, is_changed: false, size: Size::default() })
+                    entry.insert(Draft {
+                        form,
+                        base,
+                        conflict: policy.conflict,
+                        is_changed: false,
+                        size: Size::default(),
+                    })
                 }
                 Err(failure) => return Outcome::Failed(failure),
             },

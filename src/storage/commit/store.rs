@@ -120,8 +120,8 @@ impl Store {
 
     /// See [`Engine::expects_edit`].
     pub fn expects_edit(&self, key: &[u8]) -> bool {
-self.shared.engine.expects_edit(key)
-}
+        self.shared.engine.expects_edit(key)
+    }
 
     /// Blocks until the disk space of all replaced or removed large values is reclaimed.
     pub fn give_back(&self) -> Result<(), StorageError> {

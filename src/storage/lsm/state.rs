@@ -126,7 +126,7 @@ impl EngineState {
             preallocated: PreallocatedSegments::new(log_folder.clone()),
             values: ValueFiles::new(log_folder.clone()),
             blobs,
-edited: EditedKeys::default(),
+            edited: EditedKeys::default(),
             read_ahead: ReadAhead::default(),
             misplaced: Mutex::default(),
             is_replayed: AtomicBool::new(false),

@@ -73,7 +73,8 @@ struct Salvaged {
 /// Returns `None` if the damage has hit the record's structure, so that its keys are unknown. `synced_id` is the
 /// encoded id of the last commit that is known to be fsynced.
 fn salvage(record: &[u8], synced_id: &[u8]) -> Option<Salvaged> {
-    let (found, _) = wal_record::writes(record, &mut |_, _| None, &mut |_, _| None).filter(|(found, _)| !found.is_empty())?;
+    let (found, _) =
+        wal_record::writes(record, &mut |_, _| None, &mut |_, _| None).filter(|(found, _)| !found.is_empty())?;
     let mut salvaged = Salvaged { writes: vec![Write::put(Keyspace::Meta, HINTS_LOST_KEY, [])], lost: Vec::new() };
     let mut damaged_keys = 0;
     for write in found {

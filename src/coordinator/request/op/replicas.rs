@@ -46,7 +46,8 @@ impl Op {
                     frame.requests.write_changes(&self.key, changes, send.sync, home, stored.gc_watermark);
                 }
                 _ => {
-                    let is_current = || ctx.view.nodes[usize::from(send.to)].link.as_ref().is_some_and(|link| !link.is_outdated());
+                    let is_current =
+                        || ctx.view.nodes[usize::from(send.to)].link.as_ref().is_some_and(|link| !link.is_outdated());
                     let may_have_base = edit.is_some() && !again && home.is_none() && is_current();
                     let patch = if may_have_base { Option::as_ref(&*patch) } else { None };
                     // If the object cannot be read, the replica refuses the empty copy as malformed.
@@ -55,13 +56,7 @@ impl Op {
                         Some(patch) => patch,
                         None => &*whole.get_or_insert_with(read),
                     };
-                    frame.requests.write(
-                        &self.key,
-                        object,
-                        send.sync,
-                        home,
-                        stored.gc_watermark,
-                    );
+                    frame.requests.write(&self.key, object, send.sync, home, stored.gc_watermark);
                 }
             }
             frame.ops.push(at);
