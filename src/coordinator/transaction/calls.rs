@@ -55,8 +55,7 @@ pub struct Calls<'a> {
     pub deadline: Instant,
     /// How long another node may be silent.
     silence_max: Duration,
-
-    /// The nodes that have not responded yet. It bounds the channel.
+/// The nodes that have not responded yet. It bounds the channel.
     pub pending: SmallVec<[u16; 8]>,
     sender: UnboundedSender<(u16, Arrived)>,
     receiver: UnboundedReceiver<(u16, Arrived)>,
@@ -70,9 +69,7 @@ impl<'a> Calls<'a> {
             coordinator,
             view,
             deadline: Instant::now() + time,
-            silence_max: time,
-
-            pending: SmallVec::new(),
+            silence_max: time, pending: SmallVec::new(),
             sender,
             receiver,
         }
@@ -172,7 +169,7 @@ impl Coordinator {
     pub(super) fn tell(self: &Arc<Self>, view: &View, nodes: impl Iterator<Item = u16>, request: &Request) {
         for to in nodes.map(usize::from) {
             match &view.nodes[to].link {
-                Some(link) => link.tell(request.body()),
+                Some(link) => link.tell(frame_body(request.body())),
                 None if to == view.me => self.serve_transaction(request.clone(), Box::new(drop)),
                 None => {}
             }

@@ -5,7 +5,7 @@
 //! at another host costs a round trip, so the executor *borrows* small copies and hosts them itself.
 
 use super::RunningGroup;
-use super::locked_key::{LockedKey, share};
+use super::locked_key::LockedKey;
 use crate::coordinator::request::large_write_limiter::written_bytes;
 use crate::coordinator::request::read_budget::ReadBudget;
 use crate::coordinator::transaction::calls::Calls;
