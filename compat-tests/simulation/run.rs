@@ -283,12 +283,12 @@ impl Run {
     }
 
     /// Runs a task on a new client machine.
-pub fn spawn_client(&mut self, task: impl Future<Output = turmoil::Result> + 'static) {
-self.commands += 1;
-self.sim.client(format!("client{}", self.commands), task);
-}
+    pub fn spawn_client(&mut self, task: impl Future<Output = turmoil::Result> + 'static) {
+        self.commands += 1;
+        self.sim.client(format!("client{}", self.commands), task);
+    }
 
-/// Sends a command and waits for its reply. Returns `None` if there is none within `ms_max`.
+    /// Sends a command and waits for its reply. Returns `None` if there is none within `ms_max`.
     pub fn attempt(&mut self, node: usize, words: &[&str], ms_max: u64) -> Result<Option<Value>, String> {
         let awaited = self.send(node, words);
         self.wait(ms_max, |_| awaited.borrow().is_some())?;

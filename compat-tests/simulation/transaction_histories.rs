@@ -51,13 +51,13 @@ pub const HISTORIES: &[(Mutation, History)] = &[
     (Mutation::TransactionUnderOwnActor, a_plain_write_overtakes_an_undecided_transaction),
     (Mutation::UnlocksBeforeApply, transactions_queue_for_one_key),
     (Mutation::UnlocksAtVote, transactions_queue_for_one_key),
-(Mutation::RepliesBeforeDecision, early_replies::a_read_follows_the_death_of_the_executor),
-(Mutation::VoteWithoutFence, early_replies::a_read_follows_the_death_of_the_executor),
-(Mutation::ScansIgnoreVotes, early_replies::a_scan_follows_the_death_of_the_executor),
-(Mutation::ScansIgnoreVotes, early_replies::a_key_count_follows_the_death_of_the_executor),
-(Mutation::FlushIgnoresVotes, early_replies::a_flush_follows_the_death_of_the_executor),
-(Mutation::RepliesBeforeWitnesses, early_replies::reads_at_distant_witnesses),
-(Mutation::UnlocksWithoutCatchUp, a_home_is_cut_off_from_the_writes),
+    (Mutation::RepliesBeforeDecision, early_replies::a_read_follows_the_death_of_the_executor),
+    (Mutation::VoteWithoutFence, early_replies::a_read_follows_the_death_of_the_executor),
+    (Mutation::ScansIgnoreVotes, early_replies::a_scan_follows_the_death_of_the_executor),
+    (Mutation::ScansIgnoreVotes, early_replies::a_key_count_follows_the_death_of_the_executor),
+    (Mutation::FlushIgnoresVotes, early_replies::a_flush_follows_the_death_of_the_executor),
+    (Mutation::RepliesBeforeWitnesses, early_replies::reads_at_distant_witnesses),
+    (Mutation::UnlocksWithoutCatchUp, a_home_is_cut_off_from_the_writes),
     (Mutation::LockWithoutEpoch, a_home_restarts_with_a_lock),
     (Mutation::VotesAfterLoss, an_acceptor_loses_its_disk),
     (Mutation::RunsWithoutMajority, both_sides_of_a_partition_have_a_sloppy_quorum),
@@ -184,21 +184,21 @@ impl Script {
     }
 
     /// Gives every link this latency, and lets the nodes measure it.
-fn slow_down_all(&mut self, ms: u64) -> Result<(), String> {
-let nodes = 0..self.run.machines.len();
-self.slow_down(&nodes.flat_map(|one| (0..one).map(move |other| (one, other))).collect::<Vec<_>>(), ms);
-self.pass(NOTICED_MS)
-}
+    fn slow_down_all(&mut self, ms: u64) -> Result<(), String> {
+        let nodes = 0..self.run.machines.len();
+        self.slow_down(&nodes.flat_map(|one| (0..one).map(move |other| (one, other))).collect::<Vec<_>>(), ms);
+        self.pass(NOTICED_MS)
+    }
 
-/// Sends a command that the checker does not see, and compares its reply.
-fn expect(&mut self, node: usize, command: &[&str], expected: &Value) -> Result<(), String> {
-let awaited = self.run.send(node, command);
-self.until("a reply", |_| awaited.borrow().is_some())?;
-let wrong = awaited.take().filter(|reply| reply != expected);
-wrong.map_or(Ok(()), |reply| Err(format!("{command:?} returned {reply:?} instead of {expected:?}")))
-}
+    /// Sends a command that the checker does not see, and compares its reply.
+    fn expect(&mut self, node: usize, command: &[&str], expected: &Value) -> Result<(), String> {
+        let awaited = self.run.send(node, command);
+        self.until("a reply", |_| awaited.borrow().is_some())?;
+        let wrong = awaited.take().filter(|reply| reply != expected);
+        wrong.map_or(Ok(()), |reply| Err(format!("{command:?} returned {reply:?} instead of {expected:?}")))
+    }
 
-/// Drops the messages that are on their way to or from a node.
+    /// Drops the messages that are on their way to or from a node.
     fn lose_messages(&mut self, node: usize) {
         self.run.begin(&Fault::Split(vec![node]));
         self.run.end(&Fault::Split(vec![node]));

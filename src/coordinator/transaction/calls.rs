@@ -55,7 +55,7 @@ pub struct Calls<'a> {
     pub deadline: Instant,
     /// How long another node may be silent.
     silence_max: Duration,
-/// The nodes that have not responded yet. It bounds the channel.
+    /// The nodes that have not responded yet. It bounds the channel.
     pub pending: SmallVec<[u16; 8]>,
     sender: UnboundedSender<(u16, Arrived)>,
     receiver: UnboundedReceiver<(u16, Arrived)>,
@@ -69,7 +69,8 @@ impl<'a> Calls<'a> {
             coordinator,
             view,
             deadline: Instant::now() + time,
-            silence_max: time, pending: SmallVec::new(),
+            silence_max: time,
+            pending: SmallVec::new(),
             sender,
             receiver,
         }
