@@ -60,6 +60,7 @@ mod transactions {
     mod isolation;
     mod large;
     mod multi;
+    mod routing;
     mod scripts;
 }
 

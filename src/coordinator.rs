@@ -94,6 +94,7 @@ use std::time::Duration;
 use transaction::executor::Executor;
 use transaction::locks::Locks;
 use transaction::participant::Participant;
+use transaction::routing::Routing;
 use write_gate::WriteGate;
 
 /// How often a client that waits for a peer's link checks whether that peer is still reachable.
@@ -106,9 +107,9 @@ pub struct CoordinatorStats {
     pub gets: StripedCounter,
     /// Writes coordinated here.
     pub puts: StripedCounter,
-    /// Operations forwarded to another coordinator.
+    /// Operations and transactions forwarded to another coordinator.
     pub forwarded: AtomicU64,
-    /// Operations coordinated here for another node.
+    /// Operations and transactions coordinated here for another node.
     pub forwarded_in: AtomicU64,
     /// Replicas repaired after a read.
     pub read_repairs: AtomicU64,
@@ -183,6 +184,8 @@ pub struct Coordinator {
     pub deliveries: Deliveries,
     /// What eviction has done, and how much it slows writers down.
     pub eviction: Eviction,
+    /// Chooses the executors of transactions.
+    pub routing: Routing,
     executor: Executor,
     participant: Participant,
     /// Held from a local change to a collection until that change is queued on the links.
@@ -217,7 +220,7 @@ impl Coordinator {
             locks: Arc::default(),
             deliveries: Deliveries::default(),
             eviction: Eviction::default(),
-            executor: Executor::default(),
+            routing: Routing::default(), executor: Executor::default(),
             participant: Participant::default(),
             membership,
             replica,

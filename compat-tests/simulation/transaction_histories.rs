@@ -97,6 +97,8 @@ impl Script {
 
     /// Sends a transaction, or a plain command, that reads keys and may append to them.
     fn send(&mut self, node: usize, keys: &[&'static str], (is_plain, appends): (bool, bool)) {
+        // The histories choose their executors, which must be safe on any node.
+        self.node(node).inspect(|own| own.routing.set_enabled(false));
         let mut transaction = Transaction::new(format!("v{}", self.sent.len()), is_plain, self.now_ms);
         keys.iter().for_each(|key| transaction.add(key, appends));
         self.awaited.push((self.sent.len(), self.run.send_all(node, transaction.commands())));

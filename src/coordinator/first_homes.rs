@@ -7,6 +7,8 @@
 //!   waits for a lock or waits for a forwarded operation, because another node may be waiting to take over. It
 //!   [resumes](FirstHomes::resume) before it writes.
 
+mod executor;
+
 use super::request::route::{homes, other_homes, policy};
 use crate::domain::causality::{NodeId, NodeTag};
 use crate::domain::key::{StorageKey, Token};

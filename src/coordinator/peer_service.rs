@@ -6,7 +6,7 @@ use super::Coordinator;
 use super::request::route;
 use crate::domain::causality::NodeId;
 use crate::domain::fault_injection::{Mutation, is_broken};
-use crate::domain::key::StorageKey;
+use crate::domain::key::{StorageKey, Token};
 use crate::domain::ring_config::Phase;
 use crate::dynamo::message::control::{Control, Refusal};
 use crate::dynamo::message::data::{self, read_requests};
@@ -62,6 +62,12 @@ impl Service for PeerService {
                     .into_iter()
                     .for_each(|notice| coordinator.serve_transaction(notice, Box::new(drop)));
             }
+            [DATA, kind, name @ ..] if *kind == RequestKind::DeliveryLogged as u8 => coordinator.confirm_handover(name),
+            [DATA, kind, rest @ ..] if *kind == RequestKind::Detour as u8 => {
+                if let Some((key, executor)) = transaction::decode(rest) {
+                    coordinator.routing.add_detour(Token(key), executor);
+                }
+            }
             [DATA, kind, rest @ ..] if *kind == RequestKind::Interest as u8 => {
                 transaction::decode(rest).into_iter().for_each(|report| coordinator.take_report(from, &report));
             }
@@ -108,6 +114,7 @@ fn not_yet(body: &Bytes, answer: Responder) {
                 answer.send(forward::answer_body(&refused));
             }
         }
+        Some(RequestKind::Execute) => answer.send(Vec::new()),
         // There is nothing to count, list, compare or copy yet.
         Some(RequestKind::Probe | RequestKind::Transaction | RequestKind::Script | RequestKind::Interest) => {
             answer.send(Vec::new())
@@ -407,7 +414,8 @@ fn data(coordinator: Arc<Coordinator>, from: NodeId, body: Bytes, answer: Respon
             let request = transaction::decode(&rest).ok_or(Damaged::Malformed("request for the status"));
             request.map(|request| drop(spawn(async move { answer.send(coordinator.serve_status(request)) })))
         }
-        None => Err(Damaged::Malformed("question")),
+        Some(RequestKind::Execute) => return coordinator.serve_forwarded_transaction(rest, answer),
+        Some(RequestKind::DeliveryLogged | RequestKind::Detour) | None => Err(Damaged::Malformed("question")),
     };
     if let Err(damage) = read {
         tracing::warn!(%from, %damage, "ignored an unreadable frame from a peer; check whether that node runs another release");

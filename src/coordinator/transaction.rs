@@ -6,7 +6,7 @@
 //! - A single node takes its own [locks], and applies the workspace in one atomic batch. It releases the locks as soon
 //!   as the batch is submitted, so transactions on one key share commits. The store keeps their order.
 //! - A cluster follows the protocol in [`crate::dynamo::transaction`]. The [executor] and its `group` drive it for the
-//!   client's node, and [participant], `copies`, `drafts`, `applying` and `recovery` for the home nodes.
+//!   node that [routing] chooses, and [participant], `copies`, `drafts`, `applying` and `recovery` for the home nodes.
 //!
 //! # Contract
 //! - No other command changes a locked key, or reads part of a commit. Scans, flushes and background work take no locks.
@@ -30,6 +30,7 @@ mod barriers;
 mod recovery;
 mod group;
 pub mod executor;
+pub mod routing;
 pub mod open;
 
 use super::Asker;
@@ -135,11 +136,15 @@ impl Transaction {
         };
         let is_visible = matches!(std::mem::replace(&mut *state, State::Ended), State::Alone(_));
         let mut messages = std::mem::take(&mut *self.open.messages.lock());
-        let mut publish = move |coordinator: &Coordinator| {
+        let mut publish = move |coordinator: &Coordinator, acks: &AckLog| {
+            // The reply of an `EXEC` waits for the receivers of its `PUBLISH`, so that has to be sent from here.
+            if !messages.is_empty() && messages.iter().all(|(_, report)| report.is_closed()) {
+                acks.relay(&mut messages);
+            }
             messages.drain(..).for_each(|(published, report)| drop(report.send(coordinator.publish(&published))));
         };
         if is_visible && self.open.failure().is_none() {
-            publish(&coordinator);
+            publish(&coordinator, &acks);
         }
         let mut writes = TransactionWrites::take(&coordinator, &self.open, &acks).filter(|_| !is_visible);
         let commit: Commit = Box::pin(async move {
@@ -149,7 +154,7 @@ impl Transaction {
             })?;
             drop(writes);
             coordinator.stats.transactions.add(1);
-            publish(&coordinator);
+            publish(&coordinator, &acks);
             Ok(replicas.inspect(|count| acks.note_ended(*count)))
         });
         // The connection's next transaction must not start before this one has released its memory.
@@ -197,17 +202,21 @@ impl Coordinator {
         }
         let borrows = (kind.has_script() && named > MANY_KEYS) || named - options.keys.len() >= MANY_REPEATS;
         let state = match self.lock_alone(&options).await? {
-            Some(alone) => Some(State::Alone(alone)),
+            Some(alone) => Some((State::Alone(alone), Mode::Isolated)),
             None => Box::pin(self.join_cluster_group(options)).await?,
         };
-        let Some(mut state) = state else { return Ok(None) };
+        let Some((mut state, mode)) = state else { return Ok(None) };
         if borrows && let State::Member(turn, _) = &mut state {
             // Most of the memory is left for the drafts.
             Box::pin(turn.group().borrow_copies(footprint.limit() / 8)).await;
         }
         let open = Arc::new(Open::new(kind, self.now_ms(), state, footprint, named));
         acks.set_transaction(Some(open.clone()));
-        Ok(Some(Transaction { coordinator: self.clone(), acks: acks.clone(), open }))
+        let transaction = Transaction { coordinator: self.clone(), acks: acks.clone(), open };
+        if mode == Mode::InPlace {
+            Box::pin(transaction.continue_in_place()).await?;
+        }
+        Ok(Some(transaction))
     }
 
     /// The time by which keys expire for a connection. As in Redis, it stands still during a transaction.
@@ -239,19 +248,21 @@ impl Coordinator {
     async fn join_cluster_group(
         self: &Arc<Self>,
         TransactionOptions { keys, kind, quorums, writes, mut sharing, .. }: TransactionOptions,
-    ) -> Result<Option<State>, Failure> {
+    ) -> Result<Option<(State, Mode)>, Failure> {
         if offload::is_large(keys.len(), 0) {
             sharing = Sharing::Never;
         }
         let view = self.view();
-        let policy = |database: u8| with_quorums(view.policies[usize::from(database)], quorums);
+        let policy = |database: u8| self.session_policy(database, quorums);
         let (mut no_majority, mut databases) = (None, SmallVec::<[u8; 2]>::new());
+        let mut can_lock = true;
         for key in &keys {
             let homes = homes_of(&view, key);
             let is_reachable = |node: u16| view.nodes[usize::from(node)].is_reachable();
             let needed = majority(homes.read.len()).max(if writes { policy(key.database()).w.into() } else { 0 });
             if !homes.has_majority(is_reachable) || homes.count(is_reachable) < needed {
-                no_majority = Some(too_few(homes.count(is_reachable), needed));
+                can_lock &= homes.has_majority(is_reachable);
+no_majority = Some(too_few(homes.count(is_reachable), needed));
             }
             if !homes.read.contains(&(view.me as u16)) {
                 // Each of its steps takes a round trip, for which the rest of its group would wait.
@@ -261,7 +272,7 @@ impl Coordinator {
                 databases.push(key.database());
             }
         }
-        let choose = |no_majority: Option<Failure>, has_lost_data: bool| {
+        let choose = |no_majority: Option<Failure>, can_lock: bool, has_lost_data: bool| {
             let mut policies = databases.iter().map(|database| policy(*database));
             let facts = Facts {
                 quorums_overlap: policies.clone().all(|policy| policy.quorums_overlap()),
@@ -270,15 +281,15 @@ impl Coordinator {
                 is_best_effort: no_majority.is_some()
                     && (is_broken(Mutation::RunsWithoutMajority)
                         || databases.iter().all(|database| self.is_best_effort(*database, policy(*database)))),
-                no_majority,
+no_majority, can_lock,
             };
             mode(kind, facts)
         };
-        let chosen = match choose(no_majority, false) {
-            Mode::Isolated => match self.take_turn(keys, sharing).await {
-                Ok(turn) => return Ok(Some(State::Member(turn, Vec::new()))),
+        let chosen = match choose(no_majority, can_lock, false) {
+            chosen @ (Mode::Isolated | Mode::InPlace) => match self.take_turn(keys, sharing).await {
+                Ok(turn) => return Ok(Some((State::Member(turn, Vec::new()), chosen))),
                 Err(NotLocked::TooFew(failure @ Failure::NoReplicas { .. }, has_lost_data)) => {
-                    choose(Some(failure), has_lost_data)
+                    choose(Some(failure), false, has_lost_data)
                 }
                 Err(refusal) => Mode::Refused(refusal.failure()),
             },
@@ -328,10 +339,6 @@ impl Coordinator {
     pub(super) fn open_transaction(&self, acks: Option<&AckLog>) -> Option<Arc<Open>> {
         acks?.transaction()
     }
-}
-
-fn with_quorums(policy: Policy, (r, w): (Option<u8>, Option<u8>)) -> Policy {
-    Policy { r: r.unwrap_or(policy.r).min(policy.n), w: w.unwrap_or(policy.w).min(policy.n), ..policy }
 }
 
 /// Whether plain commands may succeed under this policy while most home nodes of their key are unreachable.

@@ -56,7 +56,7 @@ fn hash_tag(key: &[u8]) -> &[u8] {
 }
 
 /// The position of a key on the ring: its slot in the high 14 bits, then 50 bits of a hash of the key.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize)]
 pub struct Token(pub u64);
 
 impl Token {

@@ -14,6 +14,7 @@
 //! - Each node measures only durations on its own clock. The timeout grows with a link's round trip, and a probe carries
 //!   the duration of its lease, so a node never skips a peer that still relies on one.
 
+mod executor;
 mod slow_peers;
 mod step_back;
 

@@ -101,7 +101,7 @@ impl Transaction {
 }
 
 /// A watched key.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
 pub struct Watched {
     /// The key, with the database that it was in.
     pub key: StorageKey,
@@ -196,6 +196,16 @@ impl WatchList {
     /// About how much memory the watched keys take, in bytes.
     pub fn bytes(&self) -> usize {
         self.0.lock().keys.iter().map(|watched| watched.version.bytes() + watched.key.as_bytes().len()).sum()
+    }
+
+    /// A copy of the watched keys and their versions.
+    pub fn to_vec(&self) -> Vec<Watched> {
+        self.0.lock().keys.clone()
+    }
+
+    /// Watches exactly these keys.
+    pub fn replace(&self, keys: Vec<Watched>) {
+        *self.0.lock() = Watches { keys, failed: false };
     }
 
     /// Stops watching all keys, and returns them.

@@ -25,7 +25,7 @@ const COMMANDS_MAX: usize = 1024;
 pub type PasswordHash = [u8; 32];
 
 /// A set of commands, by their numbers in the command table.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Commands {
     bits: [u64; COMMANDS_MAX / 64],
     /// Whether the set started from `+@all`, and so includes the commands of later releases.
@@ -52,7 +52,7 @@ impl Commands {
 }
 
 /// The permissions for the keys that match a pattern.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct KeyPattern {
     /// A glob pattern, as in `KEYS`.
     pub pattern: String,
@@ -72,7 +72,7 @@ pub struct KeyAccess {
 }
 
 /// One set of permissions. A single selector must allow a command together with all its keys and channels.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Selector {
     /// The allowed commands.
     pub commands: Commands,

@@ -6,6 +6,7 @@
 use super::in_flight_batch::InFlightBatch;
 use crate::coordinator::snapshot::state::Snapshot;
 use crate::coordinator::transaction::open::Open;
+use crate::dynamo::message::publish::Published;
 use crate::dynamo::transaction::receipt::Receipt;
 use crate::runtime::env::wall_ms;
 use parking_lot::Mutex;
@@ -35,6 +36,17 @@ pub struct AckLog {
     writer: AtomicU64,
     is_background: AtomicBool,
     snapshot: Mutex<Option<Arc<Snapshot>>>,
+    /// The messages of committed transactions, if the client is connected to another node.
+    relayed: Mutex<Option<Vec<Published>>>,
+}
+
+/// The effects of a forwarded transaction that concern its client's node.
+#[derive(Debug, Default, serde::Serialize, serde::Deserialize)]
+pub struct Relayed {
+    least: Option<usize>,
+    receipts: Vec<Receipt>,
+    /// That node publishes them, which keeps them in order with the connection's other messages.
+    pub messages: Vec<Published>,
 }
 
 #[derive(Default)]
@@ -180,6 +192,31 @@ impl AckLog {
         let mut log = self.log.lock();
         log.receipts.retain(|known| known != receipt);
         log.fold(Some(replicas));
+    }
+
+    /// Makes this the log of a client that is connected to another node.
+    pub fn start_relaying(&self) {
+        *self.relayed.lock() = Some(Vec::new());
+    }
+
+    /// Takes messages if they have to be published by the client's node.
+    pub(in crate::coordinator) fn relay<T>(&self, messages: &mut Vec<(Published, T)>) {
+        if let Some(relayed) = &mut *self.relayed.lock() {
+            relayed.extend(messages.drain(..).map(|(published, _)| published));
+        }
+    }
+
+    /// Empties the log. Writes that are still in flight count with the acknowledgements that they have.
+    pub fn take_relayed(&self) -> Relayed {
+        let Log { least, open, receipts, .. } = std::mem::take(&mut *self.log.lock());
+        let least = open.iter().filter_map(|in_flight| in_flight.acknowledged().0).chain(least).min();
+        Relayed { least, receipts, messages: self.relayed.lock().as_mut().map(std::mem::take).unwrap_or_default() }
+    }
+
+    /// Records the writes that another node has executed for this connection.
+    pub fn note_relayed(&self, Relayed { least, receipts, .. }: Relayed) {
+        least.into_iter().for_each(|least| self.note_ended(least));
+        receipts.into_iter().for_each(|receipt| self.note_receipt(receipt));
     }
 
     /// Remembers a batch that wrote something.

@@ -48,7 +48,7 @@ type Timestamp = (Hlc, NodeTag);
 
 /// An index's stored database and swap count. If a client sees the same value twice, the index referred to one database
 /// the whole time.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Place {
     /// The stored database.
     pub stored: u8,

@@ -41,6 +41,12 @@ pub enum RequestKind {
     Transaction = 12,
     /// A request about cached or running scripts: [`super::script`].
     Script = 13,
+    /// The commands of a transaction, for its executor.
+    Execute = 28,
+    /// Confirms that the client's node has logged the elements of a forwarded pop. It has no response.
+    DeliveryLogged = 40,
+    /// Announces a [detour](crate::dynamo::transaction::detours). It has no response.
+    Detour = 41,
     /// A subscription to changes, or a report of them: [`super::interest`].
     Interest = 14,
     /// Fsyncs the log at once. The response is a byte 1 if that succeeded.
@@ -59,7 +65,7 @@ pub enum RequestKind {
     Snapshot = 27,
 }
 
-const ALL: [RequestKind; 23] = [
+const ALL: [RequestKind; 26] = [
     RequestKind::Replicate,
     RequestKind::Forward,
     RequestKind::Count,
@@ -75,6 +81,7 @@ const ALL: [RequestKind; 23] = [
     RequestKind::Probe,
     RequestKind::Transaction,
     RequestKind::Script,
+RequestKind::Execute,RequestKind::DeliveryLogged,RequestKind::Detour,
     RequestKind::Interest,
     RequestKind::Fsync,
     RequestKind::Status,

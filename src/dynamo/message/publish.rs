@@ -19,7 +19,7 @@ use crate::util::codec::{Damaged, Reader, put_bytes, put_count, put_flag, put_u3
 use bytes::Bytes;
 
 /// A message on its way to another node's subscribers.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Published {
     /// Whether the channel is a shard channel.
     pub shard: bool,

@@ -117,10 +117,10 @@ impl<P: Presence + Sync> Batch<'_, P> {
                 return Verdict::Ran(Ran { replies, ..Ran::default() });
             }
         };
-        coordinator.note_receipt(&self.session.acks, std::mem::take(&mut ran.receipt));
-        ran.messages.iter().for_each(|message| drop(coordinator.publish(message)));
+ran.relayed.messages.iter().for_each(|message| drop(coordinator.publish(message)));
+self.session.acks.note_relayed(std::mem::take(&mut ran.relayed));
         if let Some(handover) = ran.handover.take() {
-            self.delivery = Some(Box::pin(coordinator.take_over_delivery(executor, handover)).await);
+            self.delivery = Some(Box::pin(coordinator.take_over_delivery(executor, *handover)).await);
         }
         Verdict::Ran(ran)
     }

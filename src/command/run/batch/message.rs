@@ -9,7 +9,7 @@ use crate::coordinator::deliveries::Handover;
 use crate::domain::key::Token;
 use crate::domain::key::databases::Databases;
 use crate::dynamo::message::data_plane::{DATA, RequestKind};
-use crate::dynamo::message::publish::Published;
+use crate::coordinator::request::acks::Relayed;
 use crate::resp::encode::Protocol;
 use crate::resp::reply::Reply;
 use crate::resp::request::Request;
@@ -76,12 +76,10 @@ pub struct Ran {
     pub replies: Vec<Reply>,
     /// The keyspace hits and misses.
     pub lookups: (u64, u64),
-    /// The acknowledgements of its writes, for `WAIT`.
-    pub receipt: Receipt,
-    /// The messages that the client's node publishes, which keeps them in order with the connection's other messages.
-    pub messages: Vec<Published>,
+    /// The acknowledgements of its writes, and its messages.
+    pub relayed: Relayed,
     /// The elements that a blocking pop has removed.
-    pub handover: Option<Handover>,
+    pub handover: Option<Box<Handover>>,
 }
 
 /// A hash of the time limit, permissions and function libraries that apply to some scripts. An executor declines them

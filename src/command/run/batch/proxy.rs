@@ -71,7 +71,7 @@ pub fn handler(server: &Arc<Server>) -> Execute {
 fn new_session(server: &Server) -> Option<Session> {
     let mut session = Session::new(Clients::new().enter(1, "peer:0".to_owned(), String::new(), -1)?, true);
     session.read_budget = server.coordinator.read_budget();
-    session.acks.relay_messages();
+    session.acks.start_relaying();
     Some(session)
 }
 
@@ -97,7 +97,7 @@ async fn serve(server: &Arc<Server>, session: &mut Session, body: Bytes) -> Opti
         if server.is_stopping() && was_interrupted(shape, &ran.replies) {
             return None;
         }
-        (ran.receipt, ran.messages) = (session.acks.take_receipt(), session.acks.take_messages());
+        ran.relayed = session.acks.take_relayed();
     }
     Some(verdict)
 }
@@ -143,7 +143,7 @@ pub(super) fn run<'a>(
 
 impl Batch<'_, Detached> {
     fn transaction_options(&self, shape: Shape) -> Option<TransactionOptions> {
-        let options = |requests, kind| isolation::options(&self.server.coordinator, self.session, requests, kind);
+        let options = |requests: &[Request], kind| isolation::options(&self.server.coordinator, self.session, requests, kind);
         match shape {
             // A script opens its own transaction.
             Shape::Scripts => None,
@@ -179,7 +179,7 @@ impl Batch<'_, Detached> {
             (Some(_), Attempt::Blocked(_)) => self.pending[0].reply = Some(failure::reply(Failure::Aborted)),
             (Some(Reply::Error(line)), _) if failure::is_in_doubt(&line) => return Verdict::InDoubt(line),
             (Some(_), _) if shape == Shape::Mixed => return Verdict::Split,
-            (_, Attempt::Answered(Some(delivery))) => ran.handover = delivery.hand_over(),
+            (_, Attempt::Answered(Some(delivery))) => ran.handover = delivery.hand_over().map(Box::new),
             _ => {}
         }
         let (requested, children) = self.pending.split_at_mut(self.asked);
