@@ -13,16 +13,23 @@
 //! - Only the root can be empty, and all leaves are at the same depth.
 //! - Each branch stores the number of entries under each child.
 //! - If a node has no page, or has a [patch], its ancestors have no page.
+//! - Leaves that share a page all have patches, so the next write-back replaces the page for all of them.
 
 mod entry;
 mod bulk_load;
 mod encoded_leaf;
 mod eviction;
 mod filter;
+mod format;
+mod leaf;
+mod loading;
 mod node;
 mod page;
 mod pager;
 mod patch;
+mod patching;
+mod search;
+mod update;
 
 pub use bulk_load::BulkLoader;
 pub use entry::{Entry, Key};
@@ -30,7 +37,8 @@ pub use page::{Unwritten, entries_in};
 pub use pager::{Pages, Size};
 
 use crate::util::codec::{Damaged, Reader, put_u64};
-use node::{Bounds, Child, Node};
+use leaf::{Bounds, Leaf};
+use node::{Child, Node};
 use pager::{Pager, Promised};
 use std::borrow::Cow;
 use std::ops::Range;
@@ -67,7 +75,7 @@ impl<T: Entry> RankedMap<T> {
         let mut leaf = None;
         (ranks.start..ranks.end.min(self.len())).map_while(move |rank| {
             let (own, first) = match leaf {
-                Some((own, first)) if rank - first < node::Leaf::len(own) => (own, first),
+                Some((own, first)) if rank - first < Leaf::len(own) => (own, first),
                 _ => *leaf.insert(self.root.leaf_at(rank, &self.pager)?),
             };
             Some(own.at(rank - first))
@@ -214,7 +222,9 @@ impl<T: Entry> RankedMap<T> {
         put_u64(out, self.len() as u64);
         put_u64(out, self.root.page.unwrap_or_default());
         self.pager.dirty = Size::default();
-        std::mem::take(&mut self.pager.freed)
+self.pager.freed.sort_unstable();
+self.pager.freed.dedup();
+std::mem::take(&mut self.pager.freed)
     }
 
     /// Notes that the pages below `written` can be read from the store. Call it before deleting the obsolete pages.
@@ -238,10 +248,13 @@ impl<T: Entry> RankedMap<T> {
         Ok(map)
     }
 
-    /// Appends all the map's page numbers, including those waiting to be freed. Reads no leaf unless it is the root.
+    /// Adds all the map's page numbers, including those waiting to be freed. Reads no leaf unless it is the root.
     pub fn list_pages(&self, pages: &mut Vec<u64>) -> Option<()> {
         pages.extend(&self.pager.freed);
-        self.root.list_pages(&self.pager, pages)
+        self.root.list_pages(&self.pager, pages)?;
+pages.sort_unstable();
+pages.dedup();
+Some(())
     }
 
     /// Evicts about `bytes` of leaves whose page numbers are below `written`. Returns the amount freed.
