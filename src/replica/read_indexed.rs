@@ -7,6 +7,8 @@
 //! - A quorum read does not require the R home nodes to send their copies. Each only reports whether it has seen more
 //!   than the requester ([`Replica::compare`]).
 
+mod heavy;
+
 use super::Replica;
 use crate::domain::collection::{AccessPattern, EncodedReply, Evaluator, Kind, Request};
 use crate::domain::key::StorageKey;

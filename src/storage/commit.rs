@@ -15,6 +15,7 @@
 //! - Reopening waits 5 s for the readers of the old store. It then leaves that store open, and is retried.
 
 pub mod settings;
+mod key_mutex;
 mod pending_writes;
 mod pending_meta;
 mod parts;
@@ -22,6 +23,7 @@ mod queue;
 mod outcomes;
 mod stall;
 pub mod paged;
+mod reservations;
 mod shared;
 mod hint_count;
 mod io_worker;

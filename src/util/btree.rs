@@ -32,7 +32,7 @@ mod search;
 mod update;
 
 pub use bulk_load::BulkLoader;
-pub use entry::{Entry, Key};
+pub use entry::{Entry, Key, Transform};
 pub use page::{Unwritten, entries_in};
 pub use pager::{Pages, Size};
 
@@ -104,9 +104,9 @@ impl<T: Entry> RankedMap<T> {
         self.visit(0..self.len(), |_, entry| see(entry))
     }
 
-    /// Applies `change` to each entry that satisfies `is_due`. It must not change the entry's name or size.
-    pub fn change_each(&mut self, is_due: impl Fn(&T) -> bool, mut change: impl FnMut(&mut T)) -> Option<()> {
-        self.root.change_each(&mut self.pager, &is_due, &mut change)
+    /// [Visits](RankedMap::visit) and then transforms every entry. Evicted leaves stay evicted.
+    pub fn transform(&mut self, transform: Arc<dyn Transform<T>>, mut visit: impl FnMut(&T)) -> Option<()> {
+        self.root.transform(&transform, &mut self.pager, &mut visit)
     }
 
     /// Iterates over the entries at or after `key`, which need not exist.

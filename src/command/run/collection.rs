@@ -32,6 +32,7 @@ use crate::dynamo::message::operation::{Edit, Operation, OperationKind, Outcome,
 use crate::resp::encode::Protocol;
 use crate::resp::reply::Reply;
 use crate::runtime::env::random_u64;
+use crate::runtime::offload;
 use bytes::Bytes;
 use changing::Changing;
 use excerpt::Excerpt;
@@ -298,7 +299,7 @@ impl Others {
                 read_into(&mut held, outcomes, coordinator.now_ms(), &mut meter)?;
             }
         }
-        let effect = (many.evaluate)(&call(coordinator.now_ms()), &held)?;
+        let effect = offload::run_if(offload::is_large(held.len(), 0), || (many.evaluate)(&call(coordinator.now_ms()), &held))?;
         let mut step = Changing::begin(&many.targets, effect);
         loop {
             step = match step {

@@ -8,17 +8,17 @@
 //! its number (u64), whether it is a put (u8), a length (u16), and then the entry or the removed name. Every entry after
 //! the first is encoded relative to the first. The log never leaves memory.
 
-use super::entry::{Entry, Key};
+use super::entry::{Entry, Key, Transform};
 use super::filter::Filter;
 use super::leaf::{Bounds, LEAF_BYTES_MAX, Leaf, leaf_entries_max};
 use super::pager::Size;
 use crate::util::codec::{Reader, put_flag, put_u16, put_u64};
 use bytes::Bytes;
-use std::marker::PhantomData;
+use std::sync::Arc;
 use std::ops::RangeInclusive;
 
 /// The memory of a patch without changes.
-const EMPTY_BYTES: usize = 96;
+const EMPTY_BYTES: usize = 112;
 
 /// The size of a change without its entry or name.
 const HEADER_BYTES: usize = 11;
@@ -80,12 +80,13 @@ pub(super) struct Patch<T> {
     base_numbers: RangeInclusive<u64>,
     /// The estimated size of the page that will replace the patch.
     page_bytes: usize,
-    entries: PhantomData<T>,
+    /// What has happened to all entries of the page, in order. The log is always up to date.
+ transforms: Vec<Arc<dyn Transform<T>>>,
 }
 
 impl<T: Entry> Patch<T> {
     pub(super) fn new(base_length: usize, page_bytes: usize) -> Patch<T> {
-        Patch { log: Vec::new(), changes: 0, base_length, base_numbers: 0..=u64::MAX, page_bytes, entries: PhantomData }
+        Patch { log: Vec::new(), changes: 0, base_length, base_numbers: 0..=u64::MAX, page_bytes, transforms: Vec::new() }
     }
 
     /// A patch that builds a leaf from nothing. Returns `None` if an entry is too large.
@@ -102,7 +103,7 @@ impl<T: Entry> Patch<T> {
     /// The patch for the part of the leaf that has these numbers and this size.
     pub(super) fn part(&self, numbers: RangeInclusive<u64>, page_bytes: usize) -> Patch<T> {
         let base_numbers = *numbers.start().max(self.base_numbers.start())..=*numbers.end().min(self.base_numbers.end());
-        let mut part = Patch { base_numbers, ..Patch::new(self.base_length, page_bytes) };
+        let mut part = Patch { base_numbers, transforms: self.transforms.clone(), ..Patch::new(self.base_length, page_bytes) };
         self.for_each(|number, change| {
             if numbers.contains(&number) {
                 part.record(number, &change);
@@ -122,7 +123,7 @@ impl<T: Entry> Patch<T> {
     }
 
     pub(super) fn size(&self) -> Size {
-        Size { bytes: self.page_bytes, memory_bytes: EMPTY_BYTES + self.log.capacity() }
+        Size { bytes: self.page_bytes, memory_bytes: EMPTY_BYTES + self.log.capacity() + size_of_val(&self.transforms[..]) }
     }
 
     /// Whether the leaf changes so often that it should be decoded instead.
@@ -146,6 +147,25 @@ impl<T: Entry> Patch<T> {
         }
     }
 
+    /// Transforms the logged entries now, and those of the page whenever they are read.
+    pub(super) fn transform(&mut self, transform: &Arc<dyn Transform<T>>) {
+        let before = self.clone();
+        (self.log, self.changes) = (Vec::new(), 0);
+        before.for_each(|number, mut change| {
+            if let Change::Put(entry) = &mut change {
+                transform.apply(entry);
+            }
+            self.record(number, &change);
+        });
+        self.transforms.push(transform.clone());
+    }
+
+    /// Applies the transforms to an entry of the page.
+    #[inline]
+    pub(super) fn update(&self, entry: &mut T) {
+        self.transforms.iter().for_each(|transform| transform.apply(entry));
+    }
+
     /// Turns the decoded page into the current leaf.
     pub(super) fn apply_to(&self, leaf: &mut Leaf<T>) {
         while leaf.numbers.back().is_some_and(|last| last > self.base_numbers.end()) {
@@ -154,6 +174,7 @@ impl<T: Entry> Patch<T> {
         while leaf.numbers.front().is_some_and(|first| first < self.base_numbers.start()) {
             leaf.remove(0);
         }
+leaf.entries.iter_mut().for_each(|entry| self.update(entry));
         self.for_each(|number, change| drop(change.apply_to(leaf, number)));
     }
 

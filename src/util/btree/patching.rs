@@ -1,6 +1,6 @@
 //! Changes and splits leaves through their [patches](super::patch), so that they can stay evicted.
 
-use super::entry::Entry;
+use super::entry::{Entry, Transform};
 use super::filter::Filter;
 use super::leaf::{Bounds, LEAF_BYTES_MAX, Leaf, leaf_entries_max};
 use super::node::{Child, Node};
@@ -65,20 +65,49 @@ impl<T: Entry> Child<T> {
     /// Records a change in this leaf's patch. `existed` says whether the key had an entry, which is returned if the leaf
     /// is decoded.
     pub(super) fn record(&mut self, number: u64, change: Change<'_, T>, existed: bool, pager: &mut Pager) -> Option<T> {
-        let (base_length, page_bytes) = (self.length, self.cached_bytes().unwrap_or(LEAF_BYTES_MAX / 2));
+self.change_patch(pager, |patch| patch.record(number, &change));
         self.length = self.length + usize::from(matches!(change, Change::Put(_))) - usize::from(existed);
         if let Some(filter) = self.filter.as_mut().filter(|_| !existed) {
             Arc::make_mut(filter).add(number, change.bytes());
         }
-        pager.removed(self.patch.as_ref().map(|patch| patch.size()).unwrap_or_default());
-        let patch = Arc::make_mut(self.patch.get_or_insert_with(|| Arc::new(Patch::new(base_length, page_bytes))));
-        patch.record(number, &change);
-        pager.added(patch.size());
         let node = Arc::make_mut(self.node.get_mut()?);
         pager.dropped(node.size().memory_bytes, 0);
         let old = if let Node::Leaf(leaf) = node { change.apply_to(leaf, number) } else { None };
         pager.loaded(node.size().memory_bytes, 0);
         old
+    }
+
+    fn change_patch(&mut self, pager: &mut Pager, change: impl FnOnce(&mut Patch<T>)) {
+        let (base_length, page_bytes) = (self.length, self.cached_bytes().unwrap_or(LEAF_BYTES_MAX / 2));
+        pager.removed(self.patch.as_ref().map(|patch| patch.size()).unwrap_or_default());
+        let patch = Arc::make_mut(self.patch.get_or_insert_with(|| Arc::new(Patch::new(base_length, page_bytes))));
+        change(patch);
+        pager.added(patch.size());
+    }
+
+    /// Visits and then transforms all entries of this subtree.
+    pub(super) fn transform(
+        &mut self,
+        transform: &Arc<dyn Transform<T>>,
+        pager: &mut Pager,
+        visit: &mut impl FnMut(&T),
+    ) -> Option<()> {
+        if let Node::Leaf(leaf) = &*self.peek(pager)? {
+            leaf.entries.iter().for_each(&mut *visit);
+            if !leaf.entries.iter().any(|entry| transform.changes(entry)) {
+                return Some(());
+            } else if self.node.get().is_none() {
+                self.change_patch(pager, |patch| patch.transform(transform));
+                return Some(());
+            }
+        }
+        match self.change(pager)? {
+            Node::Leaf(leaf) => leaf.entries.iter_mut().for_each(|entry| transform.apply(entry)),
+            Node::Branch(branch) => {
+                branch.children.iter_mut().try_for_each(|child| child.transform(transform, pager, visit))?;
+            }
+        }
+        Some(())
     }
 
     /// Splits a patched leaf if it is overfull, and returns the upper half. The halves share the page until the next
@@ -93,6 +122,7 @@ impl<T: Entry> Child<T> {
             // A page can be divided only between two different numbers.
             let Node::Leaf(leaf) = self.change(pager)? else { return None };
             let (separator, upper) = leaf.split_off(at);
+self.length = at;
             return Some(Child::dirty(separator, Node::Leaf(upper)));
         }
         let (separator, upper) = lower.split_off(at);

@@ -8,24 +8,6 @@ use super::patch::Change;
 use std::sync::Arc;
 
 impl<T: Entry> Child<T> {
-    pub(super) fn change_each(
-        &mut self,
-        pager: &mut Pager,
-        is_due: &impl Fn(&T) -> bool,
-        change: &mut impl FnMut(&mut T),
-    ) -> Option<()> {
-        if matches!(self.node(pager)?, Node::Leaf(leaf) if !leaf.entries.iter().any(is_due)) {
-            return Some(());
-        }
-        match self.change(pager)? {
-            Node::Leaf(leaf) => leaf.entries.iter_mut().filter(|entry| is_due(entry)).for_each(change),
-            Node::Branch(branch) => {
-                branch.children.iter_mut().try_for_each(|child| child.change_each(pager, is_due, change))?;
-            }
-        }
-        Some(())
-    }
-
     /// Inserts an entry. Returns the replaced entry, and the upper part of this node if it was split. `is_new`
     /// promises that the key has no entry.
     pub(super) fn insert(

@@ -7,7 +7,7 @@ use super::entry::{self, IndexEntry, Pair};
 use super::expiry_bounds::ExpiryBounds;
 use super::pieces::{Head, Writers, whole_bytes_max};
 use super::root::Layout;
-use super::{Indexed, RIVALS_MAX};
+use super::Indexed;
 use crate::domain::causality::Hlc;
 use crate::domain::collection::Kind;
 use crate::domain::key::StorageKey;
@@ -67,7 +67,7 @@ impl Builder {
             expiry_bounds: ExpiryBounds::NONE,
             lowest: Hlc(u64::MAX),
             members: RankedMap::default(),
-            rivals: Vec::new(),
+            rivals: Default::default(),
             scores: RankedMap::default(),
             pages: None,
             tombstones: Vec::new(),
@@ -102,7 +102,7 @@ impl Builder {
             indexed.expiry_bounds = indexed.expiry_bounds.with(entry.expiry);
             self.newest = self.newest.max(entry.expiry);
             if entries.peek().is_some_and(|(_, newer)| newer.name() == entry.name()) {
-                (indexed.rivals.len() < RIVALS_MAX).then(|| indexed.rivals.push(entry.sibling(indexed.kind)))?;
+                indexed.rivals.push(entry.sibling(indexed.kind));
                 continue;
             }
             if indexed.kind == Kind::SortedSet {

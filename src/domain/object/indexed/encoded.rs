@@ -10,7 +10,7 @@
 use super::difference::{Difference, Outline, add_to_bucket, is_disputed};
 use super::entry::{self, IndexEntry};
 use super::root::Layout;
-use super::{Indexed, RIVALS_MAX, name_of};
+use super::{Indexed, name_of};
 use crate::domain::causality::{Dot, NodeTag};
 use crate::domain::collection::Kind;
 use crate::domain::key::StorageKey;
@@ -111,8 +111,8 @@ impl<'a> Encoded<'a> {
         Some(self.header.difference_of(key, differs, disputed))
     }
 
-    /// Passes all pages of the collection to `write`, and returns its root record. `layout` becomes that of the root. Returns `None` if too many members
-    /// share their names; the pages are then to be discarded.
+    /// Passes all pages of the collection to `write`, and returns its root record. `layout` becomes that of the root.
+/// If a member cannot be decoded, it returns `None`, and the caller must discard the pages.
     pub fn write_pages(&self, layout: &mut Layout, write: &mut dyn FnMut(Unwritten)) -> Option<Vec<u8>> {
         let (mut indexed, mut places) = (self.header.clone(), self.places()?);
         // Among siblings of one name the newest comes first, and the others are its rivals.
@@ -123,9 +123,6 @@ impl<'a> Encoded<'a> {
             rivals.extend(is_rival.then_some(*older));
             is_rival
         });
-        if rivals.len() > RIVALS_MAX {
-            return None;
-        }
         let rival = |place: &Place| Some(self.entry(place)?.sibling(indexed.kind));
         indexed.rivals = rivals.iter().map(rival).collect::<Option<_>>()?;
 

@@ -104,7 +104,7 @@ impl Writers {
     /// The [sample](Indexed::sample) of an index whose entries have all been noted.
     pub(super) fn sample(&self, indexed: &Indexed) -> Object<Held> {
         let mut sample = Object { lifetime: indexed.newest, ..indexed.past() };
-        sample.siblings.extend(self.0.values().map(|entry| entry.sibling(indexed.kind)).chain(indexed.rivals.clone()));
+        sample.siblings.extend(self.0.values().map(|entry| entry.sibling(indexed.kind)).chain(indexed.rivals.iter().cloned()));
         sample.siblings.sort_unstable_by_key(|sibling| sibling.dot);
         sample
     }
@@ -128,7 +128,7 @@ impl Indexed {
                 piece.next = Some(end);
                 return false;
             }
-            let rivals = self.rivals.iter().filter(|rival| rival.is_named(self.kind, entry.name()));
+            let rivals = self.rivals.named(entry.name()).iter();
             piece.entries.extend(rivals.map(IndexEntry::of).chain([entry.clone()]));
             (bytes, end) = (bytes + entry.bytes() + size_of::<IndexEntry>(), end + 1);
             true

@@ -246,7 +246,7 @@ impl Indexed {
     }
 
     /// The members with the given names, without duplicates.
-    fn named<'a>(&self, mut names: impl Iterator<Item = &'a Bytes>) -> Vec<Member> {
+    pub(super) fn named<'a>(&self, mut names: impl Iterator<Item = &'a Bytes>) -> Vec<Member> {
         let Some(first) = names.next() else { return Vec::new() };
         let Some(second) = names.next() else { return self.member(first).into_iter().collect() };
         let names: BTreeSet<&Bytes> = [first, second].into_iter().chain(names).collect();
@@ -304,7 +304,7 @@ impl Indexed {
 
     /// The ranks between two bounds. Returns `None` for lexicographic bounds if the scores differ, because the members
     /// are then not sorted by name.
-    fn ranks(&self, ends: Ends, arguments: &[Bytes], is_reverse: bool) -> Option<Range<usize>> {
+    pub(super) fn ranks(&self, ends: Ends, arguments: &[Bytes], is_reverse: bool) -> Option<Range<usize>> {
         let scores = &self.scores;
         let (start, end) = match ends {
             Ends::Scores(from, below) => (scores.rank((from, &[])), scores.rank((below, &[]))),

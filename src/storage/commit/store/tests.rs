@@ -492,3 +492,25 @@ fn a_batch_that_touches_part_of_an_atomic_batch_commits_all_of_it() {
     drop(unsubmitted);
     assert!(store.shared.atomic_batches.lock().is_empty());
 }
+
+#[test]
+fn other_keys_are_committed_while_a_large_atomic_batch_is_edited() {
+    let engine = Arc::new(MemoryEngine::new());
+    let store = store(engine.clone(), Fsync::No, false);
+    let is_committed = |key: &str| engine.get(Keyspace::Objects, key.as_bytes()).unwrap().is_some();
+    let mut large = Batch::new();
+    let overlapping = store.atomically_on(&mut large, ["a", "b"].map(Bytes::from).into_iter().collect(), |large| {
+        put(&store, large, "a", "new");
+        let (mut other, mut overlapping) = (Batch::new(), Batch::new());
+        put(&store, &mut other, "x", "new");
+        outcome_of(&submit(&store, other, false)).unwrap();
+        assert_eq!(["a", "x"].map(is_committed), [false, true]);
+        keep(&store, &mut overlapping, "a");
+        let done = submit(&store, overlapping, false);
+        assert!(done.recv_timeout(std::time::Duration::from_millis(50)).is_err());
+        put(&store, large, "b", "new");
+        done
+    });
+    outcome_of(&overlapping).unwrap();
+    assert_eq!(["a", "b"].map(is_committed), [true, true]);
+}
