@@ -31,6 +31,7 @@ pub mod delta;
 pub mod digest;
 pub mod edit;
 pub mod encode;
+mod expiry_rewrite;
 pub mod flush;
 pub mod indexed;
 pub mod lifetime;

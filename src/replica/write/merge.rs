@@ -7,7 +7,7 @@
 //! - If this node already holds the collection, a slow merge applies the copy as a
 //!   [difference](crate::domain::object::indexed::difference). Otherwise it builds the new record first, and stores it
 //!   only if the old record has not changed.
-//! - A slow copy is not fully decoded if the key has no record, or holds a collection with the same history. It is read
+//! - A slow copy is not fully decoded if the key has no value, or holds a collection with the same history. It is read
 //!   from its [encoding](crate::domain::object::indexed::encoded) and turned directly into pages or a difference.
 //! - The result equals that of merging under the lock, which handles all remaining cases; the tests run both.
 
@@ -19,12 +19,11 @@ use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
 use crate::domain::object::delta;
-use crate::domain::object::digest::Digest;
 use crate::domain::object::indexed::Indexed;
 use crate::domain::object::indexed::difference::{Difference, Outline};
 use crate::domain::object::indexed::encoded::Encoded;
 use crate::domain::object::indexed::pieces::whole_bytes_max;
-use crate::domain::object::record::{Record, inline_collection_bytes_max, is_slow_collection};
+use crate::domain::object::record::{Record, inline_collection_bytes_max, is_large_collection, is_slow_collection};
 use crate::domain::object::summary::Summary;
 use crate::domain::object::value::{Held, Metadata, Value};
 use crate::domain::policy::Conflict;
@@ -209,8 +208,16 @@ impl Replica {
         if self.store.has_index(key.as_bytes()) || self.damaged_values.has(key) {
             return Ok(false);
         }
+        let old = self.store.get_without_deltas(key.as_bytes()).map_err(|error| refusal("could not read a record", &error))?;
+        // A key that was deleted before any of these members was written cannot affect them.
+        let is_superseded = |Record { object, .. }: Record| {
+            !object.has_value() && object.context.highest() < copy.header().lowest() && object.lifetime <= copy.header().past().lifetime
+        };
+        if old.as_ref().is_some_and(|old| is_large_collection(old) || !Record::decode(old).is_ok_and(is_superseded)) {
+            return Ok(false);
+        }
         // The sample is refused whenever the whole would be, and loses the same tombstones.
-        let Ok(Some(Merged { before, after })) = self.merged(key, None, Incoming::Whole(copy.sample().clone()), terms)
+        let Ok(Some(Merged { before, after })) = self.merged(key, old.as_ref(), Incoming::Whole(copy.sample().clone()), terms)
         else {
             return Ok(false);
         };
@@ -220,10 +227,11 @@ impl Replica {
         if after.object != *copy.sample() {
             return Ok(false);
         }
+copy.set_actor_epoch(after.actor_epoch);
         let digest = copy.summary(key).digest;
-        let note = || self.note_change_from(key, (&before, Digest(0)), (&after.object, Some(digest)));
+        let note = || self.note_change_from(key, (&before, before.digest(key)), (&after.object, Some(digest)));
         let _held = self.hints.hold(key, terms.home);
-        let stored = self.store.put_paged(batch, key.as_bytes(), (&copy, delta::hash(object)), note);
+        let stored = self.store.put_paged(batch, key.as_bytes(), (&copy, delta::hash(object)), old, note);
         if !stored.map_err(|error| refusal("could not store a copy", &error))? {
             return Ok(false);
         }

@@ -36,6 +36,7 @@ use crate::dynamo::message::operation::{
 use crate::dynamo::message::transaction::{NewState, Write};
 use crate::replica::Replica;
 use crate::replica::read_indexed::answer;
+use crate::runtime::offload;
 use crate::storage::commit::batch::Batch;
 use crate::storage::error::StorageError;
 use bytes::Bytes;
@@ -312,7 +313,10 @@ impl Workspace {
         // Each write was admitted when it ran. A disk that has become full since must not split the transaction.
         batch.removing(true);
         let has_read_pages = replica.store.pages_read() != self.pages_read;
-        replica.store.atomically(batch, |batch| {
+        let is_large = offload::is_large(self.drafts.len(), self.size.encoded)
+            || self.drafts.values().any(Draft::changes_expiry_of_many);
+        let keys = is_large.then(|| self.drafts.keys().map(|key| Bytes::copy_from_slice(key.as_bytes())).collect());
+        let apply = |batch: &mut Batch| {
             let (mut result, mut has_changed) = (Ok(()), false);
             for (key, draft) in self.drafts {
                 let is_changed = draft.is_changed;
@@ -322,8 +326,12 @@ impl Workspace {
                     Err(failure) => return Err(failure),
                 }
             }
-            result
-        })
+result
+};
+match keys {
+Some(keys) => replica.store.atomically_on(batch, keys, apply),
+None => replica.store.atomically(batch, apply),
+}
     }
 }
 
@@ -468,6 +476,13 @@ impl Draft {
             Err(NotStored::Unchanged(_)) => Err(unchanged(replies)),
             other => other,
         }
+    }
+
+    /// Whether applying it may visit many members, however small its deltas are.
+    fn changes_expiry_of_many(&self) -> bool {
+        let Form::Paged(paged) = &self.form else { return false };
+        offload::is_large(paged.indexed.len(), 0)
+            && paged.edits.as_ref().is_some_and(|(before, _)| before.newest.1 != paged.indexed.expiry())
     }
 
     fn measure(&self, key: &StorageKey) -> Size {

@@ -165,12 +165,15 @@ impl Store {
         let shared = &*self.shared;
         check_key(key)?;
         self.begin_edit(batch)?;
-        let changing = shared.pending_writes.lock(key);
+        let mut changing = shared.pending_writes.lock(key);
         let (old, uncommitted) = match changing.look(key) {
             Some((old, entry_id)) => (old, Some(entry_id)),
             None => (shared.committed(key)?, None),
         };
         let long = old.as_ref().filter(|old| record::is_large_collection(old));
+if long.is_some() {
+changing.narrow();
+}
         let stored = long.map(|record| shared.stored(key, record)).transpose()?;
         let (old, gone) = match &stored {
             Some(stored) => {
@@ -218,6 +221,13 @@ impl Store {
             atomic_batches.push(batch.parts.touched.to_vec());
         }
         answer
+    }
+
+    /// Like [`Store::atomically`], for long edits that touch only `keys`. Other keys are committed meanwhile.
+    pub fn atomically_on<T>(&self, batch: &mut Batch, keys: foldhash::HashSet<Bytes>, edit: impl FnOnce(&mut Batch) -> T) -> T {
+        let _reserved = self.shared.reservations.reserve(&self.shared.atomic_batches, keys);
+        let result = edit(batch);
+        self.atomically(batch, |_| result)
     }
 
     /// How many pages of large collections have been read.

@@ -11,7 +11,7 @@ use super::difference::{Difference, Outline, add_to_bucket, is_disputed};
 use super::entry::{self, IndexEntry};
 use super::root::Layout;
 use super::{Indexed, name_of};
-use crate::domain::causality::{Dot, NodeTag};
+use crate::domain::causality::{Dot, Hlc, NodeTag};
 use crate::domain::collection::Kind;
 use crate::domain::key::StorageKey;
 use crate::domain::object::encode::Siblings;
@@ -109,6 +109,11 @@ impl<'a> Encoded<'a> {
             }
         })?;
         Some(self.header.difference_of(key, differs, disputed))
+    }
+
+    /// Sets the epoch of this node's actor, which is stored in the root.
+    pub fn set_actor_epoch(&mut self, actor_epoch: Option<Hlc>) {
+        self.header.set_actor_epoch(actor_epoch);
     }
 
     /// Passes all pages of the collection to `write`, and returns its root record. `layout` becomes that of the root.

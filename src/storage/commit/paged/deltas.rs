@@ -236,20 +236,22 @@ impl Store {
         Ok(Some(answer))
     }
 
-    /// Stores a collection directly as pages under a root, if the key has no record. `name` must differ between
-    /// collections with different pages. `stored` is called under the key's lock. Returns false if nothing was changed.
+    /// Stores a collection directly as pages under a root, if the key's record is still `old`, which holds no value.
+    /// `name` must differ between collections with different pages. `stored` is called under the key's lock.
+    /// Returns false if nothing was changed.
     pub fn put_paged(
         &self,
         batch: &mut Batch,
         key: &[u8],
         (collection, name): (&Encoded<'_>, u64),
+old: Option<Bytes>,
         stored: impl FnOnce(),
     ) -> Result<bool, StorageError> {
         let shared = &*self.shared;
         check_key(key)?;
         // A pending removal could still delete pages with the same name.
         let is_vacant =
-            || Ok::<_, StorageError>(shared.pending_writes.entry_of(key).is_none() && shared.committed(key)?.is_none());
+            || Ok::<_, StorageError>(shared.pending_writes.entry_of(key).is_none() && shared.committed(key)? == old);
         if !is_vacant()? {
             return Ok(false);
         }
