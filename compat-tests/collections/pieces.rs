@@ -129,7 +129,9 @@ fn a_collection_with_many_conflicting_members_keeps_its_index() {
     cluster.nodes[0].kill9();
     cluster.nodes[0].restart();
     wait_until_it_has(&cluster, 0, 300);
-    wait::until("it is dumped in pieces", 30, || cluster.connect(0).run("DYN.DUMP h SMALL").to_string().ends_with("LARGE"));
+    wait::until("it is dumped in pieces", 30, || {
+        cluster.connect(0).run("DYN.DUMP h SMALL").to_string().ends_with("LARGE")
+    });
     assert_eq!(cluster.connect(0).done("HDEL h 150 151").integer(), 2);
     (0..2).for_each(|at| wait_until_it_has(&cluster, at, 298));
 }

@@ -176,15 +176,19 @@ impl Replica {
             if looked >= PAGE_KEYS || bytes >= PAGE_BYTES {
                 return ControlFlow::Break(());
             }
-            (looked, bytes) = (looked + 1, bytes + key.len() + value.map_or_else(|| self.store.paged_bytes(key), <[u8]>::len));
+            (looked, bytes) =
+                (looked + 1, bytes + key.len() + value.map_or_else(|| self.store.paged_bytes(key), <[u8]>::len));
             // Appending a zero byte gives the smallest key after this one.
             last = Some(Bytes::from([key, &[0]].concat()));
             let key = StorageKey::from_bytes(Bytes::copy_from_slice(key));
             let key = key.filter(|key| purge.databases >> key.database() & 1 == 1);
             // A large collection is checked through its index afterwards.
-            let has_flushed = |key: &StorageKey| value.is_none_or(|value| {
-                Record::decode(&Bytes::copy_from_slice(value)).is_ok_and(|mut record| self.flushes.drop_flushed(key.database(), &mut record.object))
-            });
+            let has_flushed = |key: &StorageKey| {
+                value.is_none_or(|value| {
+                    Record::decode(&Bytes::copy_from_slice(value))
+                        .is_ok_and(|mut record| self.flushes.drop_flushed(key.database(), &mut record.object))
+                })
+            };
             found.extend(key.filter(has_flushed));
             ControlFlow::Continue(())
         })?;

@@ -222,9 +222,9 @@ impl<T: Entry> RankedMap<T> {
         put_u64(out, self.len() as u64);
         put_u64(out, self.root.page.unwrap_or_default());
         self.pager.dirty = Size::default();
-self.pager.freed.sort_unstable();
-self.pager.freed.dedup();
-std::mem::take(&mut self.pager.freed)
+        self.pager.freed.sort_unstable();
+        self.pager.freed.dedup();
+        std::mem::take(&mut self.pager.freed)
     }
 
     /// Notes that the pages below `written` can be read from the store. Call it before deleting the obsolete pages.
@@ -252,9 +252,9 @@ std::mem::take(&mut self.pager.freed)
     pub fn list_pages(&self, pages: &mut Vec<u64>) -> Option<()> {
         pages.extend(&self.pager.freed);
         self.root.list_pages(&self.pager, pages)?;
-pages.sort_unstable();
-pages.dedup();
-Some(())
+        pages.sort_unstable();
+        pages.dedup();
+        Some(())
     }
 
     /// Evicts about `bytes` of leaves whose page numbers are below `written`. Returns the amount freed.

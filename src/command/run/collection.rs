@@ -299,7 +299,8 @@ impl Others {
                 read_into(&mut held, outcomes, coordinator.now_ms(), &mut meter)?;
             }
         }
-        let effect = offload::run_if(offload::is_large(held.len(), 0), || (many.evaluate)(&call(coordinator.now_ms()), &held))?;
+        let effect =
+            offload::run_if(offload::is_large(held.len(), 0), || (many.evaluate)(&call(coordinator.now_ms()), &held))?;
         let mut step = Changing::begin(&many.targets, effect);
         loop {
             step = match step {

@@ -130,10 +130,10 @@ pub fn split_changes(bytes: &Bytes, slice_bytes: usize) -> Result<(Summary, Vec<
 }
 
 impl Delta {
-/// The rewrite that this delta stands for, if any.
-pub(super) fn expiry_rewrite(&self) -> Option<ExpiryRewrite> {
-ExpiryRewrite::from_marker(self.removed.first()?.dot, self.written.lifetime)
-}
+    /// The rewrite that this delta stands for, if any.
+    pub(super) fn expiry_rewrite(&self) -> Option<ExpiryRewrite> {
+        ExpiryRewrite::from_marker(self.removed.first()?.dot, self.written.lifetime)
+    }
 
     /// The approximate size of its encoding.
     pub fn encoded_bytes(&self) -> usize {
@@ -299,10 +299,11 @@ pub fn replay(mut record: Record, blocks: &[Bytes]) -> Result<Record, Damaged> {
     events.extend(std::mem::take(&mut record.object.siblings).into_iter().map(written));
     for block in blocks {
         for delta in read_block(block)? {
-if let Some(rewrite) = delta.expiry_rewrite() {
-let members = events.iter_mut().filter_map(|(_, sibling)| sibling.as_mut()).filter(|one| one.name.is_some());
-members.for_each(|member| member.expiry = rewrite.applied_to(member.expiry));
-}
+            if let Some(rewrite) = delta.expiry_rewrite() {
+                let members =
+                    events.iter_mut().filter_map(|(_, sibling)| sibling.as_mut()).filter(|one| one.name.is_some());
+                members.for_each(|member| member.expiry = rewrite.applied_to(member.expiry));
+            }
             events.extend(delta.removed.into_iter().map(|removed| (removed.dot, None)));
             events.extend(delta.written.siblings.into_iter().map(written));
             record.actor_epoch = (delta.actor_epoch != Hlc::default()).then_some(delta.actor_epoch);

@@ -467,7 +467,7 @@ impl Indexed {
                 if let Some(older) = older {
                     self.count_in(older.dot, older.digest(), older.encoded_bytes());
                     // A copy, so that the rival does not keep its page in memory.
-self.rivals.push(IndexEntry::of(&older.sibling(self.kind)).sibling(self.kind));
+                    self.rivals.push(IndexEntry::of(&older.sibling(self.kind)).sibling(self.kind));
                 }
             }
             _ => return None,
@@ -495,9 +495,10 @@ self.rivals.push(IndexEntry::of(&older.sibling(self.kind)).sibling(self.kind));
 
     /// Removes a sibling, and returns whether it was present.
     fn take_out(&mut self, one: &Removed) -> bool {
-let Some(name) = &one.name else {
-let at = self.tombstones.iter().position(|own| own.dot == one.dot);
-return at.map(|at| self.tombstones.swap_remove(at))
+        let Some(name) = &one.name else {
+            let at = self.tombstones.iter().position(|own| own.dot == one.dot);
+            return at
+                .map(|at| self.tombstones.swap_remove(at))
                 .inspect(|old| self.count_out(old.digest(), old.encoded_bytes()))
                 .is_some();
         };
@@ -510,8 +511,8 @@ return at.map(|at| self.tombstones.swap_remove(at))
                 return false;
             }
             // Its newest rival takes its place.
-if let Some(next) = index.rivals.remove_newest(name) {
-index.members.insert(entry::key(index.kind, name).0, IndexEntry::of(&next));
+            if let Some(next) = index.rivals.remove_newest(name) {
+                index.members.insert(entry::key(index.kind, name).0, IndexEntry::of(&next));
             }
             true
         })

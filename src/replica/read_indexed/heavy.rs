@@ -28,7 +28,10 @@ impl Replica {
         }
         self.paged_bytes(key) >= CHANGED_MEMBERS_MIN * MEMBER_BYTES / 2
             && self.index_state(key) != IndexState::Cold
-            && matches!(self.store.read_indexed(key.as_bytes(), |index| self.is_heavy_on(key, index, kind)), Ok(Some(true)))
+            && matches!(
+                self.store.read_indexed(key.as_bytes(), |index| self.is_heavy_on(key, index, kind)),
+                Ok(Some(true))
+            )
     }
 
     fn is_heavy_on(&self, key: &StorageKey, indexed: &Indexed, kind: &OperationKind) -> bool {
@@ -48,7 +51,8 @@ impl Replica {
                 }
                 Work::Update(requests) if is_long => {
                     let state = KeyState { content: Content::Collection, expiry: indexed.expiry() };
-                    let update = evaluate_all(evaluator.update, requests, state, now_ms).map(|evaluated| evaluated.update);
+                    let update =
+                        evaluate_all(evaluator.update, requests, state, now_ms).map(|evaluated| evaluated.update);
                     matches!(update, Some(Update::Expire(at)) if indexed.expiry_visits_all(at, now_ms))
                 }
                 _ => false,

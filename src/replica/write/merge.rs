@@ -208,16 +208,22 @@ impl Replica {
         if self.store.has_index(key.as_bytes()) || self.damaged_values.has(key) {
             return Ok(false);
         }
-        let old = self.store.get_without_deltas(key.as_bytes()).map_err(|error| refusal("could not read a record", &error))?;
+        let old = self
+            .store
+            .get_without_deltas(key.as_bytes())
+            .map_err(|error| refusal("could not read a record", &error))?;
         // A key that was deleted before any of these members was written cannot affect them.
         let is_superseded = |Record { object, .. }: Record| {
-            !object.has_value() && object.context.highest() < copy.header().lowest() && object.lifetime <= copy.header().past().lifetime
+            !object.has_value()
+                && object.context.highest() < copy.header().lowest()
+                && object.lifetime <= copy.header().past().lifetime
         };
         if old.as_ref().is_some_and(|old| is_large_collection(old) || !Record::decode(old).is_ok_and(is_superseded)) {
             return Ok(false);
         }
         // The sample is refused whenever the whole would be, and loses the same tombstones.
-        let Ok(Some(Merged { before, after })) = self.merged(key, old.as_ref(), Incoming::Whole(copy.sample().clone()), terms)
+        let Ok(Some(Merged { before, after })) =
+            self.merged(key, old.as_ref(), Incoming::Whole(copy.sample().clone()), terms)
         else {
             return Ok(false);
         };
@@ -227,7 +233,7 @@ impl Replica {
         if after.object != *copy.sample() {
             return Ok(false);
         }
-copy.set_actor_epoch(after.actor_epoch);
+        copy.set_actor_epoch(after.actor_epoch);
         let digest = copy.summary(key).digest;
         let note = || self.note_change_from(key, (&before, before.digest(key)), (&after.object, Some(digest)));
         let _held = self.hints.hold(key, terms.home);

@@ -326,12 +326,12 @@ impl Workspace {
                     Err(failure) => return Err(failure),
                 }
             }
-result
-};
-match keys {
-Some(keys) => replica.store.atomically_on(batch, keys, apply),
-None => replica.store.atomically(batch, apply),
-}
+            result
+        };
+        match keys {
+            Some(keys) => replica.store.atomically_on(batch, keys, apply),
+            None => replica.store.atomically(batch, apply),
+        }
     }
 }
 

@@ -95,10 +95,10 @@ pub(super) struct KeyLock<'a> {
 }
 
 impl KeyLock<'_> {
-/// Unlocks the other keys of the stripe.
-pub(super) fn narrow(&mut self) {
-self.guard.narrow();
-}
+    /// Unlocks the other keys of the stripe.
+    pub(super) fn narrow(&mut self) {
+        self.guard.narrow();
+    }
 
     /// Like [`PendingWrites::look`], but also returns the entry's id.
     pub(super) fn look(&self, key: &[u8]) -> Option<(Option<Bytes>, EntryId)> {
@@ -162,14 +162,14 @@ impl PendingWrites {
         let hash = hash(key);
         let stripe = self.stripe(hash);
         KeyLock { stripe, hash, guard: stripe.changing[hash as usize % KEY_LOCKS].lock(hash) }
-}
+    }
 
-/// Locks a key for work that may take long, without blocking the other keys of its stripe.
-pub(super) fn lock_narrowly(&self, key: &[u8]) -> KeyLock<'_> {
-let mut lock = self.lock(key);
-lock.narrow();
-lock
-}
+    /// Locks a key for work that may take long, without blocking the other keys of its stripe.
+    pub(super) fn lock_narrowly(&self, key: &[u8]) -> KeyLock<'_> {
+        let mut lock = self.lock(key);
+        lock.narrow();
+        lock
+    }
 
     /// The newest uncommitted value, or `Some(None)` for an uncommitted removal; `None` if there is no entry.
     pub(super) fn look(&self, key: &[u8]) -> Option<Option<Bytes>> {

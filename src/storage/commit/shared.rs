@@ -70,7 +70,7 @@ impl Shared {
             data_dir,
             pending_writes,
             atomic_batches: Mutex::default(),
-reservations: Reservations::default(),
+            reservations: Reservations::default(),
             indexes: Indexes::new(settings.index_bytes),
             meta: PendingMeta::default(),
             counters: Counters::starting_at(last, dirty),

@@ -171,9 +171,9 @@ impl Store {
             None => (shared.committed(key)?, None),
         };
         let long = old.as_ref().filter(|old| record::is_large_collection(old));
-if long.is_some() {
-changing.narrow();
-}
+        if long.is_some() {
+            changing.narrow();
+        }
         let stored = long.map(|record| shared.stored(key, record)).transpose()?;
         let (old, gone) = match &stored {
             Some(stored) => {
@@ -224,7 +224,12 @@ changing.narrow();
     }
 
     /// Like [`Store::atomically`], for long edits that touch only `keys`. Other keys are committed meanwhile.
-    pub fn atomically_on<T>(&self, batch: &mut Batch, keys: foldhash::HashSet<Bytes>, edit: impl FnOnce(&mut Batch) -> T) -> T {
+    pub fn atomically_on<T>(
+        &self,
+        batch: &mut Batch,
+        keys: foldhash::HashSet<Bytes>,
+        edit: impl FnOnce(&mut Batch) -> T,
+    ) -> T {
         let _reserved = self.shared.reservations.reserve(&self.shared.atomic_batches, keys);
         let result = edit(batch);
         self.atomically(batch, |_| result)

@@ -112,7 +112,6 @@ impl<T: Entry> Leaf<T> {
         self.entries.remove(at).inspect(|old| self.bytes -= old.bytes())
     }
 
-
     /// Returns the index at which to split the leaf if it is overfull. `inserted` is the index of its newest entry.
     #[inline]
     pub(super) fn split_point(&self, inserted: Option<usize>, bounds: Bounds) -> Option<usize> {
@@ -135,7 +134,7 @@ impl<T: Entry> Leaf<T> {
         self.bytes -= upper.bytes;
         self.numbers.shrink_to(leaf_entries_max() + 1);
         self.entries.shrink_to(leaf_entries_max() + 1);
-(separator, upper)
+        (separator, upper)
     }
 
     /// Returns the index that divides the leaf's bytes in half.

@@ -56,20 +56,20 @@ impl<T: Entry> Child<T> {
 
     /// Drops the encoded leaf, the filter and the patch.
     pub(super) fn drop_undecoded(&mut self, pager: &mut Pager) {
-            pager.dropped(self.encoded.take().map_or(0, |leaf| leaf.memory_bytes()), 0);
-            pager.dropped(0, usize::from(self.filter.take().is_some()));
-            pager.removed(self.patch.take().map(|patch| patch.size()).unwrap_or_default());
-}
+        pager.dropped(self.encoded.take().map_or(0, |leaf| leaf.memory_bytes()), 0);
+        pager.dropped(0, usize::from(self.filter.take().is_some()));
+        pager.removed(self.patch.take().map(|patch| patch.size()).unwrap_or_default());
+    }
 
     /// Replaces the encoded leaf with a filter, and returns the memory that the leaf used.
     pub(super) fn drop_encoded(&mut self, pager: &Pager) -> usize {
         let Some(leaf) = self.encoded.take() else { return 0 };
         // The page of a leaf that was split also has the keys of the other half.
- if self.patch.as_ref().is_none_or(|patch| !patch.shares_page())
+        if self.patch.as_ref().is_none_or(|patch| !patch.shares_page())
             && let Ok(mut filter) = leaf.filter::<T>()
         {
             self.patch.iter().for_each(|patch| patch.add_to(&mut filter));
-                        pager.loaded(0, usize::from(self.filter.replace(Arc::new(filter)).is_none()));
+            pager.loaded(0, usize::from(self.filter.replace(Arc::new(filter)).is_none()));
         }
         leaf.memory_bytes()
     }

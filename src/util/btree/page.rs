@@ -51,10 +51,10 @@ impl<T> std::fmt::Debug for PatchedPage<T> {
 impl<T: Entry> Derived for PatchedPage<T> {
     fn encode(&self, pages: &dyn Pages, out: &mut Vec<u8>) -> Option<()> {
         let page = match self.base {
-Some(base) => Some(pages.read(base)?),
-None => None,
-};
-let Some(node) = rebuild(page.as_ref(), Some(&*self.patch), self.length) else {
+            Some(base) => Some(pages.read(base)?),
+            None => None,
+        };
+        let Some(node) = rebuild(page.as_ref(), Some(&*self.patch), self.length) else {
             pages.note_damage();
             return None;
         };

@@ -14,8 +14,8 @@ use super::leaf::{Bounds, LEAF_BYTES_MAX, Leaf, leaf_entries_max};
 use super::pager::Size;
 use crate::util::codec::{Reader, put_flag, put_u16, put_u64};
 use bytes::Bytes;
-use std::sync::Arc;
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 
 /// The memory of a patch without changes.
 const EMPTY_BYTES: usize = 112;
@@ -81,12 +81,19 @@ pub(super) struct Patch<T> {
     /// The estimated size of the page that will replace the patch.
     page_bytes: usize,
     /// What has happened to all entries of the page, in order. The log is always up to date.
- transforms: Vec<Arc<dyn Transform<T>>>,
+    transforms: Vec<Arc<dyn Transform<T>>>,
 }
 
 impl<T: Entry> Patch<T> {
     pub(super) fn new(base_length: usize, page_bytes: usize) -> Patch<T> {
-        Patch { log: Vec::new(), changes: 0, base_length, base_numbers: 0..=u64::MAX, page_bytes, transforms: Vec::new() }
+        Patch {
+            log: Vec::new(),
+            changes: 0,
+            base_length,
+            base_numbers: 0..=u64::MAX,
+            page_bytes,
+            transforms: Vec::new(),
+        }
     }
 
     /// A patch that builds a leaf from nothing. Returns `None` if an entry is too large.
@@ -102,8 +109,10 @@ impl<T: Entry> Patch<T> {
 
     /// The patch for the part of the leaf that has these numbers and this size.
     pub(super) fn part(&self, numbers: RangeInclusive<u64>, page_bytes: usize) -> Patch<T> {
-        let base_numbers = *numbers.start().max(self.base_numbers.start())..=*numbers.end().min(self.base_numbers.end());
-        let mut part = Patch { base_numbers, transforms: self.transforms.clone(), ..Patch::new(self.base_length, page_bytes) };
+        let base_numbers =
+            *numbers.start().max(self.base_numbers.start())..=*numbers.end().min(self.base_numbers.end());
+        let mut part =
+            Patch { base_numbers, transforms: self.transforms.clone(), ..Patch::new(self.base_length, page_bytes) };
         self.for_each(|number, change| {
             if numbers.contains(&number) {
                 part.record(number, &change);
@@ -123,7 +132,10 @@ impl<T: Entry> Patch<T> {
     }
 
     pub(super) fn size(&self) -> Size {
-        Size { bytes: self.page_bytes, memory_bytes: EMPTY_BYTES + self.log.capacity() + size_of_val(&self.transforms[..]) }
+        Size {
+            bytes: self.page_bytes,
+            memory_bytes: EMPTY_BYTES + self.log.capacity() + size_of_val(&self.transforms[..]),
+        }
     }
 
     /// Whether the leaf changes so often that it should be decoded instead.
@@ -174,7 +186,7 @@ impl<T: Entry> Patch<T> {
         while leaf.numbers.front().is_some_and(|first| first < self.base_numbers.start()) {
             leaf.remove(0);
         }
-leaf.entries.iter_mut().for_each(|entry| self.update(entry));
+        leaf.entries.iter_mut().for_each(|entry| self.update(entry));
         self.for_each(|number, change| drop(change.apply_to(leaf, number)));
     }
 

@@ -20,7 +20,7 @@ impl<T: Entry> Child<T> {
             && bytes <= CHANGE_BYTES_MAX
             && !bounds.is_at_an_end()
             && (pager.is_short_of_memory || self.node.get().is_none())
-&& self.patch.as_ref().is_none_or(|patch| !patch.is_full())
+            && self.patch.as_ref().is_none_or(|patch| !patch.is_full())
     }
 
     /// Like [`Child::insert`], for a leaf that [prefers a patch](Child::prefers_patch).
@@ -65,7 +65,7 @@ impl<T: Entry> Child<T> {
     /// Records a change in this leaf's patch. `existed` says whether the key had an entry, which is returned if the leaf
     /// is decoded.
     pub(super) fn record(&mut self, number: u64, change: Change<'_, T>, existed: bool, pager: &mut Pager) -> Option<T> {
-self.change_patch(pager, |patch| patch.record(number, &change));
+        self.change_patch(pager, |patch| patch.record(number, &change));
         self.length = self.length + usize::from(matches!(change, Change::Put(_))) - usize::from(existed);
         if let Some(filter) = self.filter.as_mut().filter(|_| !existed) {
             Arc::make_mut(filter).add(number, change.bytes());
@@ -122,7 +122,7 @@ self.change_patch(pager, |patch| patch.record(number, &change));
             // A page can be divided only between two different numbers.
             let Node::Leaf(leaf) = self.change(pager)? else { return None };
             let (separator, upper) = leaf.split_off(at);
-self.length = at;
+            self.length = at;
             return Some(Child::dirty(separator, Node::Leaf(upper)));
         }
         let (separator, upper) = lower.split_off(at);
@@ -147,7 +147,7 @@ self.length = at;
     fn set_filter(&mut self, leaf: &Leaf<T>, pager: &Pager) {
         let mut filter = Filter::new(leaf.bytes);
         leaf.numbers.iter().for_each(|number| filter.add(*number, 0));
-            pager.loaded(0, usize::from(self.filter.replace(Arc::new(filter)).is_none()));
+        pager.loaded(0, usize::from(self.filter.replace(Arc::new(filter)).is_none()));
     }
 
     /// Turns a dirty leaf into a patch without a page, which takes a fraction of its memory.

@@ -50,10 +50,10 @@ impl<T: Entry> Child<T> {
             pager.loaded(self.encoded.get_or_init(|| Arc::new(leaf)).memory_bytes(), 0);
         }
         let mut found = self.encoded.get().filter(|leaf| !leaf.is_hot())?.get::<T>(key).ok()?;
-if let (Some(entry), Some(patch)) = (&mut found, &self.patch) {
-patch.update(entry);
-}
-Some(found.map(Cow::Owned))
+        if let (Some(entry), Some(patch)) = (&mut found, &self.patch) {
+            patch.update(entry);
+        }
+        Some(found.map(Cow::Owned))
     }
 
     /// Returns the number of keys in this subtree that are less than `key`.

@@ -26,25 +26,25 @@ impl<T: Entry> Child<T> {
                 if let Some(replaced) = &replaced {
                     pager.removed(size_of_entries::<T>(replaced.bytes(), 1));
                 }
-let upper = leaf.split_point(Some(found.unwrap_or_else(|at| at)), bounds).map(|at| leaf.split_off(at));
-(replaced, upper.map(|(separator, upper)| Child::dirty(separator, Node::Leaf(upper))))
+                let upper = leaf.split_point(Some(found.unwrap_or_else(|at| at)), bounds).map(|at| leaf.split_off(at));
+                (replaced, upper.map(|(separator, upper)| Child::dirty(separator, Node::Leaf(upper))))
             }
             Node::Branch(branch) => {
                 let (at, bounds) = branch.search((number, entry.name()), bounds);
                 let child = &mut branch.children[at];
-let (replaced, split) = match branch.height == 1 && child.prefers_patch(entry.bytes(), bounds, pager) {
-    true => child.insert_into_patch(number, entry, is_new, bounds, pager)?,
-    false => child.insert(number, entry, is_new, bounds, pager)?,
-};
-if let Some(mut upper) = split {
-    if pager.is_short_of_memory {
-        // The leaves at the ends of the map are about to change again.
-        for (half, bound) in [(child, bounds.from), (&mut upper, bounds.to)] {
-            if bound.is_some() {
-                half.pack(pager);
-            }
-        }
-    }
+                let (replaced, split) = match branch.height == 1 && child.prefers_patch(entry.bytes(), bounds, pager) {
+                    true => child.insert_into_patch(number, entry, is_new, bounds, pager)?,
+                    false => child.insert(number, entry, is_new, bounds, pager)?,
+                };
+                if let Some(mut upper) = split {
+                    if pager.is_short_of_memory {
+                        // The leaves at the ends of the map are about to change again.
+                        for (half, bound) in [(child, bounds.from), (&mut upper, bounds.to)] {
+                            if bound.is_some() {
+                                half.pack(pager);
+                            }
+                        }
+                    }
                     branch.children.insert(at + 1, upper);
                     pager.loaded(0, 1);
                 }

@@ -36,20 +36,20 @@ impl Many {
 
     /// Evaluates the command on the outcomes of its reads.
     pub(super) fn evaluate(&self, outcomes: Outcomes, now_ms: u64) -> Result<Effect, Reply> {
-let members = |outcome: &Outcome| if let Outcome::Got(object) = outcome { object.siblings.len() } else { 0 };
-offload::run_if(offload::is_large(outcomes.iter().map(members).sum(), 0), || {
-        let held = outcomes.into_iter().map(|outcome| Excerpt::of(outcome, now_ms).map(|excerpt| excerpt.held));
-        self.evaluate_held(&held.collect::<Result<Vec<Held>, Reply>>()?, now_ms)
-})
+        let members = |outcome: &Outcome| if let Outcome::Got(object) = outcome { object.siblings.len() } else { 0 };
+        offload::run_if(offload::is_large(outcomes.iter().map(members).sum(), 0), || {
+            let held = outcomes.into_iter().map(|outcome| Excerpt::of(outcome, now_ms).map(|excerpt| excerpt.held));
+            self.evaluate_held(&held.collect::<Result<Vec<Held>, Reply>>()?, now_ms)
+        })
     }
 
     /// Evaluates the command on the contents of its keys.
     pub(super) fn evaluate_held(&self, held: &[Held], now_ms: u64) -> Result<Effect, Reply> {
         let Request { arguments, resp3, seed, allowance, .. } = &self.request;
-let members = |held: &Held| if let Held::Collection(collection) = held { collection.members.len() } else { 1 };
-offload::run_if(offload::is_large(held.iter().map(members).sum(), 0), || {
-(self.evaluate)(&Call { arguments, now_ms, resp3: *resp3, seed: *seed, allowance }, held)
-})
+        let members = |held: &Held| if let Held::Collection(collection) = held { collection.members.len() } else { 1 };
+        offload::run_if(offload::is_large(held.iter().map(members).sum(), 0), || {
+            (self.evaluate)(&Call { arguments, now_ms, resp3: *resp3, seed: *seed, allowance }, held)
+        })
     }
 }
 

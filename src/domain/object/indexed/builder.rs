@@ -3,11 +3,11 @@
 //! The members go straight into pages. The scores of a sorted set arrive in no useful order, so they go through an
 //! external merge sort, whose runs are stored in scratch pages.
 
+use super::Indexed;
 use super::entry::{self, IndexEntry, Pair};
 use super::expiry_bounds::ExpiryBounds;
 use super::pieces::{Head, Writers, whole_bytes_max};
 use super::root::Layout;
-use super::Indexed;
 use crate::domain::causality::Hlc;
 use crate::domain::collection::Kind;
 use crate::domain::key::StorageKey;

@@ -117,7 +117,7 @@ impl<'a> Encoded<'a> {
     }
 
     /// Passes all pages of the collection to `write`, and returns its root record. `layout` becomes that of the root.
-/// If a member cannot be decoded, it returns `None`, and the caller must discard the pages.
+    /// If a member cannot be decoded, it returns `None`, and the caller must discard the pages.
     pub fn write_pages(&self, layout: &mut Layout, write: &mut dyn FnMut(Unwritten)) -> Option<Vec<u8>> {
         let (mut indexed, mut places) = (self.header.clone(), self.places()?);
         // Among siblings of one name the newest comes first, and the others are its rivals.

@@ -16,11 +16,11 @@ use super::expiry_bounds::{ExpiryBounds, end};
 use crate::domain::causality::Dot;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::object::delta::{Delta, Removed};
+use crate::domain::object::digest::of_sibling;
+use crate::domain::object::expiry_rewrite::ExpiryRewrite;
 use crate::domain::object::lifetime::Deadlines;
 use crate::domain::object::value::Held;
 use crate::domain::object::{Object, Register, Sibling};
-use crate::domain::object::digest::of_sibling;
-use crate::domain::object::expiry_rewrite::ExpiryRewrite;
 use crate::util::btree::Transform;
 use std::sync::Arc;
 
@@ -47,7 +47,8 @@ impl Indexed {
 
     /// Whether setting this expiry now would visit every member.
     pub fn expiry_visits_all(&self, at: Option<u64>, now_ms: u64) -> bool {
-        self.may_have_passed_register(now_ms) || self.expiry_bounds.latest > end(self.newest).min(at.unwrap_or(u64::MAX))
+        self.may_have_passed_register(now_ms)
+            || self.expiry_bounds.latest > end(self.newest).min(at.unwrap_or(u64::MAX))
     }
 
     /// Sets or clears the expiry, using a dot above [`Indexed::highest`]. Returns the deltas to store; other replicas
@@ -70,12 +71,13 @@ impl Indexed {
         if lifetime > self.newest && self.can_merge(lifetime) && !is_broken(Mutation::ExpiryAlwaysLazy) {
             let (has_expired_member, latest) = (self.has_expired_member(lifetime), end(self.newest).min(end(lifetime)));
             if has_expired_member || self.expiry_bounds.latest > latest {
-let rewrite = ExpiryRewrite { register: lifetime, from_ms: if has_expired_member { 0 } else { latest + 1 } };
-self.rewrite(rewrite)?;
-let mut delta = self.written(Vec::new());
-delta.written.lifetime = lifetime;
-delta.removed.push(Removed { dot: rewrite.marker(), name: None });
-deltas.push(delta);
+                let rewrite =
+                    ExpiryRewrite { register: lifetime, from_ms: if has_expired_member { 0 } else { latest + 1 } };
+                self.rewrite(rewrite)?;
+                let mut delta = self.written(Vec::new());
+                delta.written.lifetime = lifetime;
+                delta.removed.push(Removed { dot: rewrite.marker(), name: None });
+                deltas.push(delta);
             }
         }
         self.merge_lifetime(lifetime)
@@ -125,12 +127,20 @@ deltas.push(delta);
             let register = rewrite.applied_to(entry.expiry);
             bounds = bounds.with(register);
             if register != entry.expiry {
-                digests = digests.wrapping_sub(entry.digest()).wrapping_add(of_sibling(entry.dot, register, entry.increments()));
+                digests = digests.wrapping_sub(entry.digest()).wrapping_add(of_sibling(
+                    entry.dot,
+                    register,
+                    entry.increments(),
+                ));
             }
         };
         self.members.transform(Arc::new(rewrite), &mut count)?;
         self.rivals.iter().for_each(|rival| count(&IndexEntry::of(rival)));
-        self.rivals = self.rivals.iter().map(|rival| Sibling { expiry: rewrite.applied_to(rival.expiry), ..rival.clone() }).collect();
+        self.rivals = self
+            .rivals
+            .iter()
+            .map(|rival| Sibling { expiry: rewrite.applied_to(rival.expiry), ..rival.clone() })
+            .collect();
         (self.digests, self.expiry_bounds) = (digests, bounds);
         Some(())
     }

@@ -104,7 +104,9 @@ impl Writers {
     /// The [sample](Indexed::sample) of an index whose entries have all been noted.
     pub(super) fn sample(&self, indexed: &Indexed) -> Object<Held> {
         let mut sample = Object { lifetime: indexed.newest, ..indexed.past() };
-        sample.siblings.extend(self.0.values().map(|entry| entry.sibling(indexed.kind)).chain(indexed.rivals.iter().cloned()));
+        sample
+            .siblings
+            .extend(self.0.values().map(|entry| entry.sibling(indexed.kind)).chain(indexed.rivals.iter().cloned()));
         sample.siblings.sort_unstable_by_key(|sibling| sibling.dot);
         sample
     }

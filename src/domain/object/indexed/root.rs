@@ -201,7 +201,7 @@ impl Indexed {
             expiry_bounds,
             lowest,
             members,
-rivals: rivals.into_iter().collect(),
+            rivals: rivals.into_iter().collect(),
             scores,
             pages: Some(pages),
             tombstones,
@@ -213,10 +213,10 @@ rivals: rivals.into_iter().collect(),
 
     /// Replays a stored delta. Returns `None` if the collection can no longer be indexed.
     pub fn redo(&mut self, delta: Delta) -> Option<()> {
-if let Some(rewrite) = delta.expiry_rewrite() {
-self.rewrite(rewrite)?;
-}
-let Delta { actor_epoch, mut removed, written } = delta;
+        if let Some(rewrite) = delta.expiry_rewrite() {
+            self.rewrite(rewrite)?;
+        }
+        let Delta { actor_epoch, mut removed, written } = delta;
         let Object { context, siblings, lifetime } = written;
         self.actor_epoch = (actor_epoch != Hlc::default()).then_some(actor_epoch);
         self.lifetime = lifetime;

@@ -244,7 +244,7 @@ impl Store {
         batch: &mut Batch,
         key: &[u8],
         (collection, name): (&Encoded<'_>, u64),
-old: Option<Bytes>,
+        old: Option<Bytes>,
         stored: impl FnOnce(),
     ) -> Result<bool, StorageError> {
         let shared = &*self.shared;

@@ -142,7 +142,7 @@ fn a_rewritten_expiry_matches_the_whole_object_and_logs_no_member() {
     let deltas = by_index(&mut object, 10, |own| own.expire(dot(0, 10), Some(110))).unwrap();
     whole.expire(10, Hlc::from_ms(10), Some(110));
     assert_eq!(object.siblings, whole.siblings);
-assert!(deltas.iter().all(|delta| delta.written.siblings.is_empty()));
+    assert!(deltas.iter().all(|delta| delta.written.siblings.is_empty()));
 }
 
 /// A fallback node extends the key's expiry before it passes. That node has never seen field f, whose own register has
