@@ -4,7 +4,8 @@
 use crate::connection::Connection;
 use crate::faults::{End, Fault};
 use crate::histories::{History, run_history};
-use crate::machine::{PORT, name};
+use crate::machine::name;
+use crate::clients::PORT;
 use crate::resp::Value;
 use crate::round_trips::{ROUND_TRIP_MS, cluster, commands, count};
 use crate::run::{Awaited, Run};

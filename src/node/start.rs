@@ -257,7 +257,7 @@ fn register_callbacks(server: &Arc<Server>) {
         tell: collection::tell,
         needs: collection::needs,
     });
-    coordinator.routing.set_handler(batch::proxy::handler(&server));
+    coordinator.routing.set_handler(batch::proxy::handler(server));
     coordinator.set_subscribers(Box::new(LocalSubscribers::new(server)));
     let scripts = Arc::downgrade(server);
     coordinator.set_scripts(Box::new(move |request| {
