@@ -46,6 +46,8 @@ pub mod sentinel;
 
 use crate::config::Config;
 use crate::coordinator::Coordinator;
+use crate::coordinator::transaction::open::Open;
+use script::tally::Tally;
 use crate::domain::allowance::Allowance;
 use crate::domain::key::{KEY_BYTES_MAX, StorageKey};
 use crate::dynamo::message::operation::{Failure, Operation, OperationKind};
@@ -101,6 +103,24 @@ pub type Apply = Box<dyn Fn(&Config) + Send + Sync>;
 pub type RunCommand =
     for<'a> fn(&'a Arc<Server>, &'a mut Session, Request) -> Pin<Box<dyn Future<Output = Option<Reply>> + Send + 'a>>;
 
+/// A script's command that is about to run without waiting.
+pub struct DirectCall<'a> {
+    entry: &'static table::Entry,
+    arguments: &'a [Bytes],
+    transaction: &'a Open,
+    tally: &'a mut Tally,
+    /// Whether the script runs on a serving thread, and is rolled back if the command cannot finish.
+    is_inline: bool,
+}
+
+/// The functions with which scripts run commands. They are passed in because the commands in turn run scripts.
+pub struct ScriptCommands {
+    /// Runs any command.
+    pub run: RunCommand,
+    /// Runs a command if that takes no waiting.
+    pub run_directly: fn(&mut CommandContext<'_>, DirectCall<'_>) -> Option<Reply>,
+}
+
 /// What all connections share.
 pub struct Server {
     /// Runs operations, and provides the view of the cluster.
@@ -125,7 +145,7 @@ pub struct Server {
     pub waiters: Arc<Waiters>,
     /// Lua scripts.
     pub scripts: Scripts,
-    run_command: RunCommand,
+    script_commands: ScriptCommands,
     /// The statistics for INFO.
     pub stats: Stats,
     /// Which keyspace events are published.
@@ -197,7 +217,7 @@ impl Server {
         config_file: Option<PathBuf>,
         tls: Arc<Tls>,
         apply: Apply,
-        run_command: RunCommand,
+        script_commands: ScriptCommands,
     ) -> Arc<Server> {
         let run_id = random_bytes::<20>().iter().map(|byte| format!("{byte:02x}")).collect();
         let saves = Saves::new(coordinator.now_ms() / 1000);
@@ -205,7 +225,7 @@ impl Server {
         Arc::new(Server {
             tracker: Tracker::new(coordinator.clone(), clients.clone(), &config),
             scripts: Scripts::new(coordinator.memory.request_bytes_max().min(SCRIPT_BYTES_MAX) as usize),
-            run_command,
+            script_commands,
             sizes: Sizes::of(&config),
             coordinator,
             users: Users::new(&config),

@@ -11,6 +11,7 @@ pub mod interpreter;
 mod number;
 mod state;
 mod native;
+mod cost;
 mod failure;
 mod to_lua;
 mod to_reply;

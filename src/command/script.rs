@@ -7,13 +7,16 @@
 //! - A function runs like a script. Its source comes from the `catalog` of libraries.
 //! - Consecutive scripts of a pipeline may [share a transaction](run_together).
 //!
-//! `run` supervises a script, which runs on one of the `threads` and reaches the store through `calls`.
+//! `run` supervises a script, which runs `inline` or on one of the `threads`, and reaches the store through `calls`.
 
 pub mod catalog;
 pub mod cache;
 pub mod threads;
+mod inline;
 mod heap;
+pub mod tally;
 pub mod calls;
+mod job;
 mod run;
 
 use super::arguments::{is, syntax_error};
@@ -26,11 +29,12 @@ use crate::dynamo::message::script::ScriptRequest;
 use crate::lua::script::{Flags, Script};
 use crate::resp::reply::Reply;
 use crate::resp::request::Request;
-use crate::runtime::env::spawn;
+use crate::runtime::env::Uncancellable;
 use crate::session::{PortKind, Session};
 use crate::util::codec::integer::parse_integer;
 use bytes::Bytes;
-use run::{FIRST_KEY, Invocation};
+use job::{FIRST_KEY, Invocation};
+use run::Supervisor;
 use std::sync::Arc;
 
 /// `EVAL script numkeys [key …] [arg …]`, `EVALSHA sha1 numkeys …`, `FCALL function numkeys …` and their `_RO` forms.
@@ -41,12 +45,24 @@ pub fn eval(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
         let executed = Executed { entry, arguments, database: session.database, took_us: 0, waits: Default::default() };
         monitor::show_always(server, &session.client.address, [executed].into_iter());
     }
-    let invocation = invocation(server, session, entry, arguments);
-    Step::Wait(Box::pin(async move {
-        // As in Redis, a script that has started goes on when its client disconnects.
-        let running = spawn(async move { Ok(invocation.await?.run().await) });
-        running.await.map_or_else(|_| failure::out_of_step(), |reply| reply.unwrap_or_else(Reply::Error))
-    }))
+    let (port_kind, request) = (session.port_kind, Arc::<[Bytes]>::from(arguments));
+    let (server, session) = (server.clone(), session.for_script());
+    let running = async move { run(&server, &session, port_kind, entry, request).await };
+    // As in Redis, a script that has started goes on when its client disconnects.
+    Step::Wait(Box::pin(Uncancellable::new(running)))
+}
+
+/// Runs an admitted script to its reply.
+async fn run(server: &Arc<Server>, session: &Session, port_kind: PortKind, entry: &Entry, request: Arc<[Bytes]>) -> Reply {
+    match invocation(server, port_kind, entry, request).await {
+        Ok(invocation) => Supervisor { server, session, invocations: &[invocation] }.run().await,
+        Err(line) => Reply::Error(line),
+    }
+}
+
+/// Whether a request is valid and its script is known. The script is then in this node's cache.
+pub async fn is_runnable(server: &Arc<Server>, session: &Session, entry: &Entry, arguments: &[Bytes]) -> bool {
+    invocation(server, session.port_kind, entry, arguments.into()).await.is_ok()
 }
 
 /// Runs some admitted scripts in one transaction, so that they share its locks and its commit. Returns the replies of the
@@ -55,24 +71,20 @@ pub async fn run_together(server: &Arc<Server>, session: &Session, requests: &[R
     let mut invocations = Vec::with_capacity(requests.len());
     for Request { arguments } in requests {
         let Found::Command(entry) = table::find(arguments) else { break };
-        let Ok(invocation) = invocation(server, session, entry, arguments).await else { break };
+        let Ok(invocation) = invocation(server, session.port_kind, entry, arguments[..].into()).await else { break };
         invocations.push(invocation);
     }
-    run::together(&invocations).await
+    if invocations.is_empty() {
+        return Vec::new();
+    }
+    Supervisor { server, session, invocations: &invocations }.run_together().await
 }
 
 /// Checks a request, and finds its script. An error is an error line.
-fn invocation(
-    server: &Arc<Server>,
-    session: &Session,
-    entry: &Entry,
-    arguments: &[Bytes],
-) -> impl Future<Output = Result<Invocation, String>> + use<> {
+async fn invocation(server: &Arc<Server>, port_kind: PortKind, entry: &Entry, request: Arc<[Bytes]>) -> Result<Invocation, String> {
     let (is_by_digest, is_function) = (entry.name.starts_with("evalsha"), entry.name.starts_with("fcall"));
     let (is_read_only, is_cluster_view) =
-        (entry.command.is(flag::READONLY), session.port_kind == PortKind::ClusterView);
-    let (server, session, request) = (server.clone(), session.for_script(), Arc::<[Bytes]>::from(arguments));
-    async move {
+        (entry.command.is(flag::READONLY), port_kind == PortKind::ClusterView);
         let source = &request[1];
         let function = match is_function {
             true => Some(server.functions().function(source).cloned().ok_or("ERR Function not found")?),
@@ -92,7 +104,7 @@ fn invocation(
             None if is_by_digest => cache::find(&server.scripts, &server.coordinator, source)
                 .await
                 .ok_or("NOSCRIPT No matching script. Please use EVAL.")?,
-            None => compiled(&server, source).await?,
+            None => Box::pin(compiled(server, source)).await?,
         };
         let function = function.map(|function| function.declaration);
         let flags = function.as_ref().map_or(script.flags, |function| {
@@ -112,8 +124,7 @@ fn invocation(
             _ => {}
         }
         let is_read_only = is_read_only || flags.is_some_and(|flags| flags.no_writes);
-        Ok(Invocation { server, session, script, function, request, keys, is_read_only })
-    }
+        Ok(Invocation { script, function, request, keys, is_read_only })
 }
 
 /// The cached script with this source. A new one is checked for syntax errors first.

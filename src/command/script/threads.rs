@@ -1,6 +1,6 @@
-//! The threads on which scripts run, each with an interpreter of its own.
+//! The threads for scripts that cannot run [inline](super::inline). Each has an interpreter of its own.
 //!
-//! A script cannot run on a task: it blocks when it needs the network, and Lua 5.1 cannot yield across `pcall`.
+//! A script that waits has to block its thread, because Lua 5.1 cannot yield across `pcall`.
 //!
 //! # Contract
 //! - The pool grows whenever a job has waited for [`PATIENCE`], so a slow script does not hold up others.
