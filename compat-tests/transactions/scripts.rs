@@ -1,5 +1,6 @@
 //! Lua scripts as clients see them. Redis's own suite checks the language and its libraries (`compat-tests/suites`).
 
+use super::isolation::fill;
 use crate::harness::cluster::Cluster;
 use crate::harness::resp::{Connection, Value, request};
 use crate::harness::{info, wait};
@@ -166,6 +167,51 @@ fn a_script_that_is_stuck_in_a_library_function_is_abandoned() {
         "redis.call('SET', KEYS[1], 'new') return string.find(string.rep('a', 5000), string.rep('a-', 20) .. 'b')";
     assert!(eval(&mut connection, stuck, &["key"]).error().contains("script-timeout-ms"));
     assert_eq!(eval(&mut connection, "return redis.call('EXISTS', KEYS[1])", &["key"]).integer(), 0);
+}
+
+/// Each script starts on the serving thread, and has written and published by the time that it needs a script thread.
+#[test]
+fn a_script_that_moves_to_a_script_thread_takes_effect_once() {
+    for cluster in [Cluster::single(&[]), Cluster::start(5, &[])] {
+        let (mut connection, mut subscriber) = (cluster.connect(0), cluster.connect(0));
+        subscriber.done("SUBSCRIBE news");
+        fill(&mut connection, "RPUSH list", 1000, |at| format!("element-{at}"));
+        let causes = ["for _ = 1, 1e6 do end", "redis.call('DBSIZE')", "string.rep('x', 2e6)", "string.rep('', 5e6)"];
+        for (round, cause) in (1..).zip(causes) {
+            let script = format!(
+                "local length = redis.call('RPUSH', KEYS[1], 'b') redis.call('PUBLISH', 'news', {round}) {cause} return length"
+            );
+            connection.done("MULTI");
+            connection.done("RPUSH list a");
+            eval(&mut connection, &script, &["list"]);
+            assert_eq!(connection.done("EXEC").items()[1].integer(), 1000 + 2 * round, "{cause}");
+            assert_eq!(subscriber.receive().unwrap().items()[2].text(), round.to_string());
+        }
+        assert_eq!(connection.done("LLEN list").integer(), 1008);
+    }
+}
+
+#[test]
+fn a_script_counts_each_of_its_commands_once() {
+    let cluster = Cluster::single(&[]);
+    let mut connection = cluster.connect(0);
+    let commands = "redis.call('HSET', 'h', 'f', 1) redis.call('HGET', 'h', 'f') redis.call('HGET', 'absent', 'f') \
+        redis.pcall('INCR', 'h')";
+    eval(&mut connection, commands, &[]);
+    eval(&mut connection, &format!("{commands} redis.call('DBSIZE')"), &[]);
+    let report = connection.done("INFO everything").text();
+    for line in ["cmdstat_hget:calls=4,", "keyspace_hits:2\r", "keyspace_misses:2\r", "errorstat_WRONGTYPE:count=2\r"] {
+        assert!(report.contains(line), "{line}");
+    }
+}
+
+#[test]
+fn the_clock_stands_still_for_the_expiry_of_a_large_collection() {
+    let cluster = Cluster::single(&[]);
+    let mut connection = cluster.connect(0);
+    fill(&mut connection, "SADD set", 2000, |at| format!("member-{at}"));
+    let script = "for _ = 1, 3e6 do end redis.call('PEXPIRE', KEYS[1], 60000) return redis.call('PTTL', KEYS[1])";
+    assert_eq!(eval(&mut connection, script, &["set"]).integer(), 60_000);
 }
 
 #[test]

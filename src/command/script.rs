@@ -135,8 +135,14 @@ async fn compiled(server: &Arc<Server>, source: &Bytes) -> Result<Arc<Script>, S
     }
     // The source is a slice of the connection's read buffer.
     let script = Arc::new(Script { body: Bytes::copy_from_slice(source), ..script });
-    let checked = script.clone();
-    server.scripts.threads.run(move |interpreter| interpreter.compile(&checked)).await??;
+    let limit = server.coordinator.memory.request_bytes_max() as usize;
+    let is_valid = source.len() <= inline::INPUT_BYTES_MAX
+        && inline::run(limit, |interpreter| interpreter.compile(&script)) == Some(Ok(()));
+    if !is_valid {
+        // A script thread has a higher memory limit, so only its error is final.
+        let checked = script.clone();
+        server.scripts.threads.run(move |interpreter| interpreter.compile(&checked)).await??;
+    }
     server.scripts.cache.insert(script.sha, script.clone());
     Ok(script)
 }

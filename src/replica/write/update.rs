@@ -72,9 +72,8 @@ impl Replica {
     }
 
     /// Evaluates commands on a paged collection that has this expiry.
-    pub(super) fn evaluate_on_paged(&self, expiry: Option<u64>, requests: &[Request]) -> Result<Evaluated, Failure> {
-        // With an older reading of the clock, a repeated `EXPIRE` could shorten the expiry, which rewrites every member.
-        self.evaluate_on(KeyState { content: Content::Collection, expiry }, requests, self.clock.now_ms())
+    pub(super) fn evaluate_on_paged(&self, expiry: Option<u64>, requests: &[Request], now_ms: u64) -> Result<Evaluated, Failure> {
+        self.evaluate_on(KeyState { content: Content::Collection, expiry }, requests, now_ms)
     }
 
     fn evaluate_on(&self, state: KeyState, requests: &[Request], now_ms: u64) -> Result<Evaluated, Failure> {
@@ -96,7 +95,8 @@ impl Replica {
         // The commands depend only on the expiry, so other threads may change members until the edit takes the key's lock.
         let _only_update = self.paged_updates[key.token().0 as usize % self.paged_updates.len()].lock();
         let expiry = self.probe_indexed(key)?.expiry(now_ms);
-        let Evaluated { replies, update } = match self.evaluate_on_paged(expiry, requests) {
+        // With an older reading of the clock, a repeated `EXPIRE` could shorten the expiry, which rewrites every member.
+        let Evaluated { replies, update } = match self.evaluate_on_paged(expiry, requests, self.clock.now_ms()) {
             Ok(evaluated) => evaluated,
             Err(failure) => return Some(Err(failure.into())),
         };
