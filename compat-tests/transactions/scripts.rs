@@ -5,6 +5,7 @@ use crate::harness::cluster::Cluster;
 use crate::harness::resp::{Connection, Value, request};
 use crate::harness::{info, wait};
 use std::thread::scope;
+use std::time::Duration;
 
 fn eval(connection: &mut Connection, script: &str, keys: &[&str]) -> Value {
     connection.ask(&[&["EVAL", script, &keys.len().to_string()], keys].concat())
@@ -177,7 +178,7 @@ fn a_script_that_moves_to_a_script_thread_takes_effect_once() {
         subscriber.done("SUBSCRIBE news");
         fill(&mut connection, "RPUSH list", 1000, |at| format!("element-{at}"));
         let causes = ["for _ = 1, 1e6 do end", "redis.call('DBSIZE')", "string.rep('x', 2e6)", "string.rep('', 5e6)"];
-        for (round, cause) in (1..).zip(causes) {
+        for (round, cause) in (1_i64..).zip(causes) {
             let script = format!(
                 "local length = redis.call('RPUSH', KEYS[1], 'b') redis.call('PUBLISH', 'news', {round}) {cause} return length"
             );
@@ -188,6 +189,32 @@ fn a_script_that_moves_to_a_script_thread_takes_effect_once() {
             assert_eq!(subscriber.receive().unwrap().items()[2].text(), round.to_string());
         }
         assert_eq!(connection.done("LLEN list").integer(), 1008);
+    }
+}
+
+/// With a round trip for each key, the script would exceed its time limit. In the second round it guesses wrongly that
+/// the jobs are absent, and is rolled back after it has written at other nodes.
+#[test]
+fn a_script_within_a_watched_exec_locks_its_undeclared_keys_in_batches() {
+    let cluster = Cluster::start_linked(5, &[], 20);
+    let mut connection = cluster.connect(0);
+    connection.socket().set_read_timeout(Some(Duration::from_secs(150))).unwrap();
+    let add = "local sum = 0 for i = 1, 8 do redis.call('RPUSH', 'log:' .. i, 'script') end \
+        for i = 1, 3000 do sum = sum + redis.call('HINCRBY', 'job:' .. i, 'runs', 1) end return sum";
+    // These lists are too large to borrow.
+    (1..=8).for_each(|at| fill(&mut connection, &format!("RPUSH log:{at}"), 500, |at| format!("element-{at}")));
+    for round in 1..=2_i64 {
+        connection.done("WATCH guard");
+        connection.done("MULTI");
+        (1..=8).for_each(|at| drop(connection.done(&format!("RPUSH log:{at} before"))));
+        eval(&mut connection, add, &[]);
+        connection.done("HGET job:3000 runs");
+        let replies = connection.done("EXEC");
+        assert_eq!((replies.items()[8].integer(), replies.items()[9].text()), (3000 * round, round.to_string()));
+    }
+    for at in 1..=8 {
+        let log = connection.done(&format!("LRANGE log:{at} 500 -1"));
+        assert_eq!(log.to_string(), r#"["before", "script", "before", "script"]"#);
     }
 }
 

@@ -38,7 +38,6 @@ use excerpt::Excerpt;
 use joining::Join;
 use many::{Many, answer};
 use smallvec::{SmallVec, smallvec};
-use std::collections::HashSet;
 use std::sync::Arc;
 
 pub mod blocking_pops;
@@ -252,8 +251,13 @@ fn without_repeats<'a>(
         _ => places.len(),
     };
     let (own, sources) = places.split_at(first_source.min(places.len()));
-    let mut seen = HashSet::new();
-    own.iter().chain(sources.iter().filter(move |place| seen.insert(&arguments[**place])))
+    let mut seen = foldhash::HashSet::<&Bytes>::default();
+    let is_new = move |place: &&usize| match sources {
+        // The usual one or two sources need no allocation.
+        [first] | [first, _] => first == *place || arguments[*first] != arguments[**place],
+        _ => seen.insert(&arguments[**place]),
+    };
+    own.iter().chain(sources.iter().filter(is_new))
 }
 
 /// Whether this is the key that the running EXEC has changed most recently.
