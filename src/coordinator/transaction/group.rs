@@ -91,6 +91,10 @@ pub struct RunningGroup {
     /// The position of the transaction whose turn it is.
     member: u16,
     discarded: Vec<u16>,
+    /// The last position that has sent a write to another host.
+    hosted_writer: Option<u16>,
+    /// Whether an earlier transaction is waiting for its commit.
+    has_kept_turn: bool,
     /// Whether a draft may be lost, so that it cannot commit.
     pub is_broken: bool,
     /// Whether the current transaction is its last one.
@@ -133,6 +137,8 @@ impl RunningGroup {
             hosted_bytes: 0,
             member: 0,
             discarded: Vec::new(),
+            hosted_writer: None,
+            has_kept_turn: false,
             is_broken: false,
             is_closed: false,
             is_shared: false,
@@ -176,6 +182,7 @@ impl RunningGroup {
     /// Ends the turn of one transaction, and undoes its writes unless they are kept with some W.
     pub fn end_turn(&mut self, kept: Option<u8>) {
         let is_kept = kept.is_some();
+        self.has_kept_turn |= is_kept;
         self.w = self.w.max(kept.unwrap_or(0));
         debug_assert!(!is_kept || self.optimistic.is_empty(), "optimistic keys are validated before a commit");
         self.optimistic.clear();

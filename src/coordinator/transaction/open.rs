@@ -7,6 +7,9 @@
 //!   has and continues *in place*: it keeps its locks, and writes directly to the replicas. It stays isolated, but a crash
 //!   can leave it incomplete.
 
+mod immediate;
+pub mod savepoint;
+
 use super::calls::homes_of;
 use super::executor::GroupTurn;
 use super::footprint::{Footprint, LOCK_BYTES, Usage};
@@ -27,6 +30,7 @@ use crate::dynamo::lock_table::Owner;
 use crate::dynamo::message::operation::{Failure, Operation, Outcome};
 use crate::dynamo::message::publish::Published;
 use crate::dynamo::transaction::receipt::Receipt;
+use crate::membership::view::View;
 use crate::replica::gc::in_flight::EpochGuard;
 use crate::replica::write::workspace::{Size, Workspace};
 use crate::runtime::offload;
@@ -80,6 +84,10 @@ pub struct Open {
     failure: OnceLock<Failure>,
     /// Whether it has left its workspace, so that a failure no longer undoes it.
     is_in_place: AtomicBool,
+    /// Whether the script of an `EXEC` is using keys optimistically.
+    is_speculating: AtomicBool,
+    /// Whether that script has to be rolled back.
+    has_stale_reads: AtomicBool,
     /// The undeclared keys that it has asked for.
     discovered: parking_lot::Mutex<Vec<StorageKey>>,
 }
@@ -126,6 +134,8 @@ impl Open {
             state: Mutex::new(state),
             failure: OnceLock::new(),
             is_in_place: AtomicBool::new(false),
+            is_speculating: AtomicBool::new(false),
+            has_stale_reads: AtomicBool::new(false),
             discovered: Default::default(),
         }
     }
@@ -135,9 +145,19 @@ impl Open {
         self.failure.get()
     }
 
+    /// Whether the running script has to stop, because it can no longer commit.
+    pub fn must_stop(&self) -> bool {
+        self.failure().is_some() || self.has_stale_reads.load(Relaxed)
+    }
+
+    /// Whether it may use undeclared keys before it has locked them.
+    pub fn is_optimistic(&self) -> bool {
+        self.kind == TransactionKind::OptimisticScripts || self.is_speculating.load(Relaxed)
+    }
+
     /// Keeps a message until the commit.
     pub(in crate::coordinator) fn hold_back(&self, published: Published, report: oneshot::Sender<Received>) {
-        let bytes = published.channel.len() + published.message.len() + MESSAGE_BYTES;
+        let bytes = held_bytes(&published);
         self.messages.lock().push((published, report));
         let usage = self.footprint.update(|usage| usage.bookkeeping += bytes);
         // The commands of an `EXEC` are already bounded by `client-query-buffer-limit`.
@@ -184,12 +204,15 @@ impl Open {
         }
     }
 
-    /// Locks the keys that it has used optimistically. Returns whether it has read their current state, and fails if not.
+    /// Locks the keys that it has used optimistically. Returns whether it has read their current state. If not, it fails,
+    /// or only its speculation does.
     pub async fn confirm_reads(&self) -> bool {
         let State::Member(turn, _) = &mut *self.state.lock().await else { return true };
         offload::begin_if(turn.group().is_large()).await;
         let is_valid = Box::pin(turn.group().validate(self.kind.patience())).await;
-        if !is_valid {
+        if !is_valid && self.is_speculating.load(Relaxed) {
+            self.has_stale_reads.store(true, Relaxed);
+        } else if !is_valid {
             self.fail(Failure::Aborted);
         }
         is_valid
@@ -215,6 +238,9 @@ impl Open {
     ) -> Result<Option<usize>, Failure> {
         let state = &mut *self.state.lock().await;
         self.failure.get().cloned().map_or(Ok(()), Err)?;
+        if self.must_stop() {
+            return Err(Failure::Aborted);
+        }
         self.lock_undeclared(coordinator, state, operations).await.map_err(|failure| self.fail_with(failure))?;
         match self.check_room(coordinator, state, operations) {
             Ok(()) => Ok(None),
@@ -285,7 +311,7 @@ impl Open {
             }
             State::Member(turn, _) => {
                 let group = turn.group();
-                if self.kind == TransactionKind::OptimisticScripts {
+                if self.is_optimistic() {
                     missing = group.use_optimistically(missing, self.discovered_count() > MANY_KEYS).await;
                 }
                 if !missing.is_empty() {
@@ -354,21 +380,12 @@ impl Open {
                 (coordinator.run_on_drafts(workspace, operations, read_budget, self.now_ms).await, workspace.size())
             }
             // The validation of optimistic keys may have failed since the operations were prepared.
-            State::Member(..) if self.failure().is_some() => {
+            State::Member(..) if self.must_stop() => {
                 return Some(vec![Outcome::Failed(Failure::Aborted); operations.len()]);
             }
             State::Member(turn, written) => {
                 let group = Some(turn.group()).filter(|group| !group.has_outcome())?;
-                for operation in operations.iter().filter(|operation| !operation.kind.is_read()) {
-                    let tags = homes_of(&group.view, &operation.key)
-                        .read
-                        .into_iter()
-                        .map(|at| group.view.nodes[usize::from(at)].tag);
-                    let needs = (tags.collect(), policy(&group.view, operation).w);
-                    if !written.contains(&needs) {
-                        written.push(needs);
-                    }
-                }
+                note_writes(&group.view, operations, written);
                 let outcomes = group.run(operations, read_budget, self.now_ms).await;
                 // Unlike a wrong type, these failures must not leave the rest of the transaction to commit.
                 let failure = outcomes.iter().find_map(|outcome| match outcome {
@@ -413,6 +430,23 @@ impl Open {
 }
 
 impl State {
+    /// This node's workspace, unless the transaction writes in place or has ended.
+    fn workspace(&mut self) -> Option<&mut Workspace> {
+        match self {
+            State::Alone(Alone { workspace, .. }) => workspace.as_mut().map(|(workspace, _)| workspace),
+            State::Member(turn, _) => turn.group().workspace(),
+            State::Ended => None,
+        }
+    }
+
+    /// The size of its drafts at all nodes.
+    fn size(&mut self) -> Size {
+        match self {
+            State::Member(turn, _) => turn.group().size(),
+            _ => self.workspace().map_or_else(Size::default, |workspace| workspace.size()),
+        }
+    }
+
     /// Whether committing or freeing it takes long enough to be [offloaded](offload).
     pub(super) fn is_large(&mut self) -> bool {
         match self {
@@ -463,6 +497,21 @@ impl State {
             Ok(fewest)
         })
     }
+}
+
+/// Adds the home nodes and the W of each write to `written`.
+fn note_writes(view: &View, operations: &[Operation], written: &mut Vec<(SmallVec<[NodeTag; 3]>, u8)>) {
+    for operation in operations.iter().filter(|operation| !operation.kind.is_read()) {
+        let tags = homes_of(view, &operation.key).read.into_iter().map(|at| view.nodes[usize::from(at)].tag);
+        let needs = (tags.collect(), policy(view, operation).w);
+        if !written.contains(&needs) {
+            written.push(needs);
+        }
+    }
+}
+
+fn held_bytes(published: &Published) -> usize {
+    published.channel.len() + published.message.len() + MESSAGE_BYTES
 }
 
 /// The memory that the locks on some keys take.

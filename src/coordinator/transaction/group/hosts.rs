@@ -139,6 +139,16 @@ impl RunningGroup {
         outcomes
     }
 
+    /// This node's workspace, until the commit has been attempted.
+    pub fn workspace(&mut self) -> Option<&mut Workspace> {
+        self.outcome.is_none().then_some(&mut self.workspace)
+    }
+
+    /// Whether this node holds the draft of a key that the group covers.
+    pub fn is_hosted_here(&self, key: &StorageKey) -> bool {
+        usize::from(self.host(key)) == self.view.me
+    }
+
     /// The node that holds the draft of a key.
     fn host(&self, key: &StorageKey) -> u16 {
         self.keys
@@ -148,12 +158,18 @@ impl RunningGroup {
     }
 
     fn count_hosted(&mut self, Operation { key, kind, .. }: &Operation) {
+        if kind.is_read() {
+            return;
+        }
+        self.hosted_writer = Some(self.member);
         let bytes = &mut self.keys[key].hosted_bytes;
         if kind.overwrites() {
             self.hosted_bytes -= std::mem::take(bytes);
         }
-        *bytes += kind.written_bytes();
-        self.hosted_bytes += kind.written_bytes();
+        // Only a key without a draft has no bytes.
+        let added = kind.written_bytes().max(1);
+        *bytes += added;
+        self.hosted_bytes += added;
     }
 
     fn step(&mut self, host: u16, operations: Option<Bytes>, now_ms: u64) -> Request {
@@ -165,13 +181,13 @@ impl RunningGroup {
         )
     }
 
-    /// Borrows the small copies of its keys from the hosts that have no drafts yet, until it holds `bytes_max`.
+    /// Borrows the small copies of its keys that have no drafts yet, until it holds `bytes_max`.
     pub async fn borrow_copies(&mut self, bytes_max: usize) {
         let mut shares: BTreeMap<u16, Vec<StorageKey>> = BTreeMap::new();
         for (key, locked) in &self.keys {
             let can_lend =
                 self.view.nodes[usize::from(locked.host)].link.as_ref().is_some_and(|link| !link.is_outdated());
-            if !can_lend || self.hosts.contains_key(&locked.host) || self.workspace.is_borrowed(key) {
+            if !can_lend || locked.hosted_bytes > 0 || self.workspace.is_borrowed(key) {
                 continue;
             }
             match locked.is_absent() {

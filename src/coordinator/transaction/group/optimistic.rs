@@ -5,7 +5,7 @@
 //! with the locks. Where this node has no copy, the transaction may guess that the key is absent.
 
 use super::locked_key::share;
-use super::{Locking, QUEUED_MAX, RunningGroup, TIME_PER_KEY};
+use super::{Locking, NotLocked, QUEUED_MAX, RunningGroup, TIME_PER_KEY};
 use crate::coordinator::transaction::calls::homes_of;
 use crate::domain::key::StorageKey;
 use crate::domain::object::summary::Summary;
@@ -15,7 +15,38 @@ use std::time::Duration;
 /// The most optimistic keys that are locked in one round.
 const VALIDATED_AT_ONCE: usize = 32_768;
 
+/// Each speculation may take up a position in the group, and the rest are left for its transactions.
+const POSITIONS_MAX: u16 = u16::MAX / 2;
+
 impl RunningGroup {
+    /// Makes the other hosts treat the next writes like those of a new transaction, so that they can be undone by
+    /// themselves. Returns whether that is possible.
+    pub fn begin_speculation(&mut self) -> bool {
+        // The hosts can then no longer undo the transaction's earlier writes, so its failure must abort the whole group.
+        let splits = self.hosted_writer == Some(self.member);
+        if (splits && self.has_kept_turn) || self.member >= POSITIONS_MAX || !self.full.is_empty() {
+            return false;
+        }
+        self.is_closed |= splits;
+        self.member += u16::from(splits);
+        true
+    }
+
+    /// Undoes the writes at other hosts since the speculation began, and locks the keys that it has found. The caller
+    /// has rolled back this node's workspace.
+    pub async fn undo_speculation(&mut self, mut found: Vec<StorageKey>, patience: Duration) -> Result<(), NotLocked> {
+        self.discarded.push(self.member);
+        self.member += 1;
+        self.optimistic.clear();
+        found.iter().for_each(|key| self.workspace.return_borrowed(key));
+        found.retain(|key| !self.keys.contains_key(key));
+        found.sort_by_cached_key(StorageKey::token);
+        for batch in found.chunks(VALIDATED_AT_ONCE) {
+            self.lock(batch, Locking::Within(patience)).await?;
+        }
+        Ok(())
+    }
+
     /// Lets the current transaction use keys without a lock, and returns those of which this node has no usable copy.
     /// With `may_guess`, the keys of other nodes count as absent.
     pub async fn use_optimistically(&mut self, keys: Vec<StorageKey>, may_guess: bool) -> Vec<StorageKey> {
