@@ -129,6 +129,7 @@ impl Node {
         self.close().await;
         self.membership.stop().await;
         self.tasks.iter().for_each(JoinHandle::abort);
+        self.server.coordinator.stop_drafting();
         let (replica, data_dir) = (self.replica, self.data_dir);
         let stopped = spawn_blocking(move || {
             replica.stop_acking_hints();
@@ -138,6 +139,9 @@ impl Node {
             }
             if let Err(error) = save_sums(&replica, &data_dir) {
                 tracing::warn!(%error, "could not save the key counters; the next start will recount them");
+            }
+            if let Err(error) = recovery::save_retired_actors(&replica, &data_dir) {
+                tracing::error!(%error, "could not record that this node lacks some of its own writes; check this node's disk");
             }
             replica.store().stop();
             // Give up the unused lease. Otherwise, the next incarnation's timestamps would start ahead of real time.

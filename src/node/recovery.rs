@@ -128,6 +128,15 @@ pub(super) fn wind_clock(config: &Config, opened: &Opened) -> Result<(NodeClock,
     Ok((clock, valid_from))
 }
 
+/// Saves the bound on valid actors if it has risen since the start.
+pub(super) fn save_retired_actors(replica: &Replica, data_dir: &DataDir) -> Result<(), FileError> {
+    let valid_from = replica.actors_retired_before();
+    if valid_from > actor_epochs_valid_from(data_dir)? {
+        data_dir.write_checksummed(ACTOR_EPOCHS_FILE, &valid_from.0.to_le_bytes())?;
+    }
+    Ok(())
+}
+
 /// Reads the saved bound, so that the actors that a crash invalidated stay invalid across later clean restarts.
 fn actor_epochs_valid_from(data_dir: &DataDir) -> Result<Hlc, FileError> {
     let saved = data_dir.read_checksummed(ACTOR_EPOCHS_FILE)?;

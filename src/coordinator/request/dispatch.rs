@@ -22,6 +22,8 @@ use crate::domain::policy::Policy;
 use crate::dynamo::handoff::ALL_HOMES;
 use crate::dynamo::message::data::ONE_OF_SEVERAL;
 use crate::dynamo::message::operation::{Basis, Failure, Operation, OperationKind, Outcome};
+use crate::dynamo::message::transaction::NewState;
+use crate::dynamo::quorum::draft::{Vote, Votes};
 use crate::dynamo::quorum::{Candidates, TooFew, get, put};
 use crate::replica::write::apply::OtherCopies;
 use crate::replica::write::{NotStored, Stored};
@@ -76,6 +78,22 @@ pub struct Dispatch<'a> {
     is_current: bool,
     /// The size of the largest object that was stored.
     pub stored_bytes_max: usize,
+    /// Whether operations may run on drafts.
+    pub may_draft: bool,
+    /// The keys whose writes have met an open draft. Later operations on them are postponed too, to keep their order.
+    blocked: foldhash::HashSet<Token>,
+}
+
+/// A draft that this node has stored, but some other home node has not.
+pub struct Unreplicated {
+    /// The key.
+    pub key: StorageKey,
+    /// Its new state.
+    pub state: NewState,
+    /// The quorums of the write.
+    pub policy: Policy,
+    /// What the other home nodes have done with the draft.
+    pub votes: Votes,
 }
 
 /// For each key whose `SET` is still reading, the positions of the later operations on that key. They start directly after
@@ -102,6 +120,8 @@ impl<'a> Dispatch<'a> {
             reads_whole: false,
             is_current: false,
             stored_bytes_max: 0,
+            may_draft: false,
+            blocked: Default::default(),
         }
     }
 
@@ -117,6 +137,9 @@ impl<'a> Dispatch<'a> {
         if self.unleased {
             return Op::unleased(operation);
         }
+        if self.blocked.contains(&operation.key.token()) {
+            return Op::postponed(operation);
+        }
         let Ctx { coordinator, view, .. } = self.ctx;
         let (replica, key, is_clients) = (&coordinator.replica, &operation.key, forwarding == Forwarding::Once);
         // This is checked only on the client's node, because this failure is never sent to another node.
@@ -125,7 +148,11 @@ impl<'a> Dispatch<'a> {
         }
         let (policy, has_failed) = (policy(view, &operation), avoid.contains(&(view.me as u16)));
         let uses_index = self.uses_index(&operation, policy.n);
+        // While a paged collection has an open draft, a quorum read would find the other replicas ahead.
+        let joins_draft =
+            || operation.kind.is_read() && replica.has_index(key) && coordinator.locks.drafts.is_open(key.token());
         let facts = KeyFacts {
+            uses_draft: self.may_draft && !has_failed && (first_home.is_some() || joins_draft()),
             first_home,
             is_current: self.is_current,
             followed: if is_clients { self.followed(&operation, avoid) } else { None },
@@ -159,6 +186,15 @@ impl<'a> Dispatch<'a> {
         self.may_leave = is_clients && !has_failed && matches!(planned, Plan::Write(_));
         match planned {
             Plan::ReadLocal => unreachable!("a failed local read is not planned again"),
+            Plan::Draft => {
+                let op =
+                    Op::new(key.clone(), OpState::Drafting { w: if operation.kind.is_read() { 0 } else { policy.w } });
+                self.outbound.drafts.push((at, operation));
+                op
+            }
+            Plan::ReadThenWrite(_) if matches!(operation.kind, OperationKind::Sequence(_)) => {
+                Op::over(operation.key, Outcome::Raced)
+            }
             Plan::Read(readers) => self.begin_read(at, operation.key, operation.kind, policy, readers),
             Plan::Write(candidates) => self.begin_put(at, operation, OtherCopies::Unread, policy, candidates),
             Plan::WriteAlone(candidates) => self.begin_put(at, operation, OtherCopies::None, policy, candidates),
@@ -457,6 +493,12 @@ impl<'a> Dispatch<'a> {
         policy: Policy,
         candidates: Candidates,
     ) -> Op {
+        let (coordinator, token) = (self.ctx.coordinator, operation.key.token());
+        let writing = coordinator.locks.drafts.try_write(token);
+        if (writing.is_none() || self.blocked.contains(&token)) && !is_broken(Mutation::WriteIgnoresDraft) {
+            self.blocked.insert(token);
+            return Op::postponed(operation);
+        }
         self.ctx.coordinator.stats.puts.add(1);
         let wanted = wanted(self.ctx.view, &operation.key, policy, operation.w);
         let me = self.ctx.view.me as u16;
@@ -504,6 +546,35 @@ impl<'a> Dispatch<'a> {
         op
     }
 
+    /// Continues a stored draft as an ordinary write, which the nodes that accepted it have already acknowledged.
+    pub fn replicate(&mut self, at: u32, write: Unreplicated, gc_watermark: Hlc) -> Op {
+        let (Unreplicated { key, state, policy, votes }, Ctx { coordinator, view, .. }) = (write, self.ctx);
+        let (me, acknowledged) = (view.me as u16, 1 + votes.count(Vote::Accepted));
+        let spares_fallbacks = acknowledged >= policy.w && coordinator.replica.paged_bytes(&key) > hinted_bytes_max();
+        let wanted = put::Wanted { sloppy: policy.sloppy && !spares_fallbacks, ..wanted(view, &key, policy, None) };
+        let Ok((mut machine, mut sends)) = put::Put::start(me, candidates(view, &key, policy.n, &[]), wanted) else {
+            homes(view, &key, policy.n).for_each(|node| coordinator.replica.in_flight.miss(self.ctx.tag(node)));
+            return Op::over(key, Outcome::Failed(Failure::WriteUnsure { acknowledged, needed: policy.w }));
+        };
+        machine.homes_left_out().for_each(|node| coordinator.replica.in_flight.miss(self.ctx.tag(node)));
+        for node in votes.nodes().filter(|node| votes.of(*node) == Vote::Accepted).chain([me]) {
+            machine.applied(node, false);
+        }
+        sends.retain(|send| send.to != me && matches!(votes.of(send.to), Vote::Refused | Vote::NotSent));
+        let stored = match state {
+            NewState::Object(object) => Stored { object: Some(object), gc_watermark, ..Stored::default() },
+            NewState::Changes(changes) => Stored { changes: Some(changes), gc_watermark, ..Stored::default() },
+        };
+        // Later drafts may build on this one, so it keeps its timestamps.
+        let mut op = Op::restamped_copy(key, OpState::Put { machine, stored: Some(stored), own_error: None }, 0);
+        op.send(&sends, at, &self.ctx, &mut self.outbound);
+        for node in votes.nodes().filter(|node| votes.of(*node) == Vote::Unknown) {
+            op.failed(node, true, at, &self.ctx, &mut self.outbound);
+        }
+        op.decide(&self.ctx, &mut self.outbound);
+        op
+    }
+
     /// Whether a write changes some members of a collection that is [too long for a hint](hinted_bytes_max).
     fn spares_fallbacks(&self, key: &StorageKey, kind: &OperationKind) -> bool {
         let OperationKind::Edit(edit) = kind else { return false };
@@ -520,6 +591,8 @@ impl<'a> Dispatch<'a> {
         let (acknowledged, needed) = (machine.acknowledged(), machine.needed());
         // The first attempt may have reached some replicas, and stays there.
         let unsure = |key| Op::over(key, Outcome::Failed(Failure::WriteUnsure { acknowledged, needed }));
+        let coordinator = self.ctx.coordinator;
+        let Some(_writing) = coordinator.locks.drafts.try_write(key.token()) else { return unsure(key) };
         let Ok((machine, mut sends)) = machine.again(me) else { return unsure(key) };
         let own = sends.iter().position(|send| send.to == me).map(|place| sends.remove(place));
         let home = self.kept_for(own, is_home, policy);

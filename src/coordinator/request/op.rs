@@ -12,7 +12,7 @@ use super::read_op::ReadOp;
 use super::route::policy;
 use crate::domain::key::StorageKey;
 use crate::domain::object::value::Length;
-use crate::dynamo::message::operation::{Failure, Operation, Outcome};
+use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome};
 use crate::dynamo::quorum::{Verdict, put};
 use crate::peer::link::CallError;
 use crate::replica::write::Stored;
@@ -27,6 +27,8 @@ pub enum Ended {
     Unplaced(Box<Operation>, u16),
     /// This node has to renew its clock lease first. Nothing was done.
     Unleased(Box<Operation>),
+    /// It could not run on a draft. Plan it again with a quorum read.
+    Declined(Box<Operation>),
     /// Nothing was done, and no node is at fault. Plan it again, or return this failure if that has gone on for too long.
     Postponed(Box<Operation>, Failure),
 }
@@ -63,7 +65,12 @@ pub enum OpState {
     GetMetadata(Box<ReadOp<Length>>),
     /// A read whose write is another operation of the batch.
     Continued(u32),
-    /// At another coordinator.
+    /// Waiting for the outcome of a [draft](super::drafting).
+    Drafting {
+        /// W; zero for a read.
+        w: u8,
+    },
+    /// At another coordinator, or completed by a draft.
     Forwarded {
         /// The operation, kept in case it has to be planned again.
         operation: Option<Box<Operation>>,
@@ -209,7 +216,11 @@ impl Op {
         match &self.state {
             OpState::Put { machine, .. } => machine.all_answered(),
             OpState::Forwarded { written, .. } => written.is_none(),
-            OpState::Get(_) | OpState::GetMetadata(_) | OpState::Continued(_) | OpState::Over => true,
+            OpState::Get(_)
+            | OpState::GetMetadata(_)
+            | OpState::Drafting { .. }
+            | OpState::Continued(_)
+            | OpState::Over => true,
         }
     }
 
@@ -316,6 +327,25 @@ impl Op {
         self.conclude(outcome);
     }
 
+    /// Takes the outcome from a draft, or the operation itself if it was declined.
+    pub fn drafted(&mut self, result: Result<Outcome, Operation>, ctx: &Ctx<'_>) {
+        let OpState::Drafting { w } = std::mem::replace(&mut self.state, OpState::Over) else { return };
+        match result {
+            Ok(outcome) => {
+                // WAIT learns about further replicas as it does for a forwarded write. Only an expiry needs the time.
+                if w > 0
+                    && let written @ Some(_) = Evidence::of(None, &outcome, 0)
+                {
+                    self.state = OpState::Forwarded { operation: None, node: ctx.view.me as u16, w, written };
+                }
+                self.conclude(ctx.take_in_outcome(outcome, w == 0));
+            }
+            // The scheduler sends the steps separately.
+            Err(Operation { kind: OperationKind::Sequence(_), .. }) => self.conclude(Outcome::Raced),
+            Err(operation) => (self.ended, self.decided) = (Some(Ended::Declined(Box::new(operation))), true),
+        }
+    }
+
     /// Records the outcome. A read drops its copies and ignores late answers: the batch may be remembered for WAIT indefinitely, and must not hold
     /// memory for large values meanwhile.
     fn conclude(&mut self, outcome: Outcome) {
@@ -343,6 +373,8 @@ impl Op {
             OpState::Put { machine, own_error, .. } => put_failure(machine, own_error.as_deref()),
             OpState::Get(read_op) => read_op.failure(),
             OpState::GetMetadata(read_op) => read_op.failure(),
+            OpState::Drafting { w: 0 } => Failure::ReadShort { answered: 1, needed: 2 },
+            OpState::Drafting { w } => Failure::WriteUnsure { acknowledged: 0, needed: *w },
             OpState::Forwarded { .. } | OpState::Continued(_) | OpState::Over => Failure::ForwardLost,
         };
         self.conclude(Outcome::Failed(failure));

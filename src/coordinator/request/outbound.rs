@@ -83,6 +83,8 @@ pub struct Outbound {
     pub own_repairs: Vec<(StorageKey, Object, Hlc)>,
     /// The positions of the operations to forward, for each coordinator.
     pub away: Vec<(u16, Vec<u32>)>,
+    /// The operations to run on drafts, with their positions.
+    pub drafts: Vec<(u32, Operation)>,
     /// Operations whose quorum reads have finished.
     pub ready: Vec<Ready>,
     /// Writes that need a new timestamp.
@@ -98,6 +100,7 @@ impl Outbound {
             && self.repairs.is_empty()
             && self.own_repairs.is_empty()
             && self.away.is_empty()
+            && self.drafts.is_empty()
             && self.ready.is_empty()
             && self.behind.is_empty()
             && self.catch_ups.is_empty()

@@ -21,6 +21,8 @@ use crate::membership::view::View;
 pub struct KeyFacts {
     /// The key's first home, if the batch needs one.
     pub first_home: Option<u16>,
+    /// Whether the operation is to run on a draft, unless it has to go to another node.
+    pub uses_draft: bool,
     /// Whether an earlier `SET` of the batch has just read the key from a quorum.
     pub is_current: bool,
     /// The node that has the connection's previous write, if others may not have it yet.
@@ -42,6 +44,8 @@ pub enum Plan {
     ReadLocal,
     /// Read from R replicas.
     Read(Readers),
+    /// Run on a [draft](super::drafting), which reads and writes in one round trip.
+    Draft,
     /// Write to W replicas.
     Write(Candidates),
     /// Change this node's copy, which is the only one.
@@ -72,6 +76,9 @@ pub fn plan(operation: &Operation, facts: KeyFacts, view: &View, forwarding: For
     let first = facts.first_home;
     if let Some(node) = first.or(facts.followed).filter(|node| *node != me) {
         return Plan::Forward(node);
+    }
+    if facts.uses_draft {
+        return Plan::Draft;
     }
     if !facts.local_read_failed && reads_locally(operation, view) {
         return Plan::ReadLocal;

@@ -187,12 +187,10 @@ impl ReadBudget {
 
     /// Charges another coordinator's outcome. A read is deferred if its result would put the client over its limit.
     pub(in crate::coordinator) fn take_in_outcome(&self, mut outcome: Outcome, is_read: bool) -> Outcome {
-        let bytes = match &outcome {
-            Outcome::Got(object) => object.decoded_bytes(),
-            Outcome::Edited(edited) => edited.result.replies().iter().flatten().map(|reply| reply.len() as u64).sum(),
-            _ => 0,
-        };
-        let Some(mut share) = self.arrived(bytes) else { return outcome };
+        if let Outcome::Sequence(steps) = outcome {
+            return Outcome::Sequence(steps.into_iter().map(|step| self.take_in_outcome(step, false)).collect());
+        }
+        let Some(mut share) = self.arrived(outcome.bytes()) else { return outcome };
         match &mut outcome {
             _ if is_read && !self.is_within_limit(0) => return Outcome::Deferred,
             Outcome::Got(object) => *object = covered(std::mem::take(object), share),
@@ -271,7 +269,7 @@ impl Account for ReadBudget {
 /// Lets the commands in these operations claim memory from a read budget. A command in an edit cannot be deferred,
 /// because later ones would overtake it.
 pub(in crate::coordinator) fn set_allowances(operations: &mut [Operation], read_budget: &Arc<ReadBudget>) {
-    for operation in operations {
+    for operation in operations.iter_mut().flat_map(Operation::steps_mut) {
         let allowance =
             if matches!(operation.kind, OperationKind::Ask(_)) { Allowance::deferring } else { Allowance::immediate };
         operation.kind.requests().iter_mut().for_each(|request| request.allowance = allowance(read_budget.clone()));

@@ -7,6 +7,8 @@
 //! - While there is no transaction, a pass costs the same however many keys the batch has.
 //! - An [exclusive](Locks::try_exclusive) pass keeps all other batches out, whatever their keys.
 
+use crate::coordinator::draft_gate::DraftGate;
+use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::Token;
 use crate::dynamo::lock_table::{Keys, LockTable, Owner, Request, Ticket};
 use crate::dynamo::message::operation::Failure;
@@ -37,6 +39,8 @@ pub struct Locks {
     /// The requests in the table, including those of plain batches.
     requests: AtomicUsize,
     state: Mutex<State>,
+    /// The drafts of plain writes, which transactions wait for.
+    pub drafts: Arc<DraftGate>,
     /// Requests that had to wait.
     pub waits: AtomicU64,
     /// Requests that have given up waiting.
@@ -171,6 +175,14 @@ impl Lock {
         let earlier_passes = self.locks.passed.grace_period();
         for attempt in (0..).take_while(|_| !earlier_passes.is_over() || self.locks.is_exclusive.load(SeqCst)) {
             if attempt < YIELDS_MAX { yield_to_ready().await } else { sleep(Duration::from_millis(1)).await }
+        }
+        if let Some(Request { owner: Owner::Transaction, keys, .. }) = &self.request
+            && !self.locks.drafts.is_empty()
+            && !is_broken(Mutation::LockIgnoresDraft)
+        {
+            for key in keys.iter() {
+                self.locks.drafts.closed(*key).await;
+            }
         }
     }
 }

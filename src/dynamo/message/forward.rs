@@ -16,6 +16,7 @@
 //!               7 ask           piece (postcard); like get, but the response is that of an edit if that is smaller
 //!               8 probe         like get metadata, but one member may represent the whole collection
 //!               9 get string    like get, but one member may represent the whole collection
+//!              10 sequence      list of operations, none of which is a sequence
 //! responses one for each operation, in order:
 //!               0 got           object piece
 //!               1 written       object piece (its context)
@@ -26,6 +27,7 @@
 //!               5 got metadata  metadata piece
 //!               6 edited        object piece (its context), list of replies (flag, piece: a reply or an error line),
 //!                               flag, then the counter entry as in 4, if there is one
+//!               7 sequence      list of responses, none of which is a sequence
 //! ```
 //!
 //! A context is encoded as an object without siblings. An ask for an excerpt has an empty first argument, and its access
@@ -85,7 +87,7 @@ pub fn read_request(body: &Bytes) -> Result<Vec<Operation>, Damaged> {
     let mut reader = Reader::over(body);
     let mut operations = Vec::new();
     while reader.remaining() > 0 {
-        operations.push(read_operation(&mut reader)?);
+        operations.push(read_operation(&mut reader, false)?);
     }
     Ok(operations)
 }
@@ -121,6 +123,11 @@ pub fn answer_body(outcomes: &[Outcome]) -> Vec<u8> {
                 put_u8(&mut out, 6);
                 put_edited(&mut out, edited);
             }
+            Outcome::Sequence(steps) => {
+                put_u8(&mut out, 7);
+                put_count(&mut out, steps.len());
+                out.extend(answer_body(steps));
+            }
             Outcome::Raced => put_u8(&mut out, 2),
             Outcome::Failed(failure) => put_failure(&mut out, failure),
             // The sender can retry on another node.
@@ -138,17 +145,20 @@ fn put_failure(out: &mut Vec<u8>, failure: &Failure) {
 /// Reads exactly `count` outcomes.
 pub fn read_answer(body: &Bytes, count: usize) -> Result<Vec<Outcome>, Damaged> {
     let mut reader = Reader::over(body);
-    let outcomes = (0..count).map(|_| read_outcome(&mut reader)).collect::<Result<_, _>>()?;
+    let outcomes = (0..count).map(|_| read_outcome(&mut reader, false)).collect::<Result<_, _>>()?;
     reader.finish()?;
     Ok(outcomes)
 }
 
-fn read_outcome(reader: &mut Reader<'_>) -> Result<Outcome, Damaged> {
+fn read_outcome(reader: &mut Reader<'_>, is_step: bool) -> Result<Outcome, Damaged> {
     Ok(match reader.u8()? {
         0 => Outcome::Got(read_object(reader)?),
         5 => Outcome::GotMetadata(Box::new(Metadata::decode(&reader.shared()?)?)),
         1 => Outcome::Written(read_object(reader)?.context),
         2 => Outcome::Raced,
+        7 if !is_step => {
+            Outcome::Sequence((0..reader.count(1)?).map(|_| read_outcome(reader, true)).collect::<Result<_, _>>()?)
+        }
         3 => {
             let failure = postcard::from_bytes::<Failure>(reader.bytes()?);
             Outcome::Failed(failure.map_err(|_| Damaged::Malformed("failure"))?)
@@ -171,6 +181,11 @@ fn put_operation(out: &mut Vec<u8>, operation: &Operation) {
         OperationKind::Ask(request) => {
             put_u8(out, 7);
             put_bytes(out, &encode_ask(request).unwrap_or_default());
+        }
+        OperationKind::Sequence(steps) => {
+            put_u8(out, 10);
+            put_count(out, steps.len());
+            steps.iter().for_each(|step| put_operation(out, step));
         }
         OperationKind::GetString => put_u8(out, 9),
         OperationKind::Get => put_u8(out, 0),
@@ -312,7 +327,7 @@ fn put_context(out: &mut Vec<u8>, context: &Context) {
     Object::<Bytes> { context: context.clone(), ..Object::default() }.encode_piece(out);
 }
 
-fn read_operation(reader: &mut Reader<'_>) -> Result<Operation, Damaged> {
+fn read_operation(reader: &mut Reader<'_>, is_step: bool) -> Result<Operation, Damaged> {
     let key = read_key(reader)?;
     let quorum = |byte: u8| (byte != 0).then_some(byte);
     let (r, w) = (quorum(reader.u8()?), quorum(reader.u8()?));
@@ -326,6 +341,9 @@ fn read_operation(reader: &mut Reader<'_>) -> Result<Operation, Damaged> {
         4 => OperationKind::GetMetadata,
         8 => OperationKind::Probe,
         9 => OperationKind::GetString,
+        10 if !is_step => OperationKind::Sequence(
+            (0..reader.count(1)?).map(|_| read_operation(reader, true)).collect::<Result<_, _>>()?,
+        ),
         6 => {
             let edit = postcard::from_bytes::<Edit>(reader.bytes()?);
             OperationKind::Edit(Box::new(edit.map_err(|_| Damaged::Malformed("edit"))?))

@@ -42,6 +42,14 @@ pub struct LocalOptions {
 }
 
 impl Operation {
+    /// The steps of a [sequence](OperationKind::Sequence), or else the operation itself.
+    pub fn steps_mut(&mut self) -> &mut [Operation] {
+        match self {
+            Operation { kind: OperationKind::Sequence(steps), .. } => steps,
+            operation => std::slice::from_mut(operation),
+        }
+    }
+
     /// Whether it is a read of a backup or an export, which uses the connection's snapshot if there is one.
     pub fn is_backup_read(&self) -> bool {
         self.r == Some(MAJORITY_OF_HOMES) && self.kind.is_read()
@@ -94,6 +102,9 @@ pub enum OperationKind {
     Increment(Amounts),
     /// Read at R, then change what the key holds, at W, in one step: [`Outcome::Edited`].
     Edit(Box<Edit>),
+    /// Run reads and writes of this key in order, as one step: [`Outcome::Sequence`]. If the first home cannot do that, the
+    /// outcome is [`Outcome::Raced`], and they have to be sent separately. Sequences are never nested.
+    Sequence(Vec<Operation>),
 }
 
 /// A change that depends on the key's current contents.
@@ -251,6 +262,7 @@ impl OperationKind {
             | OperationKind::Ask(_)
             | OperationKind::GetMetadata
             | OperationKind::Probe
+            | OperationKind::Sequence(_)
             | OperationKind::Increment(_) => false,
         }
     }
@@ -305,6 +317,7 @@ impl OperationKind {
         match self {
             OperationKind::Put(put) => put.value.as_ref().map_or(0, Bytes::len),
             OperationKind::Edit(edit) => edit.bytes(),
+            OperationKind::Sequence(steps) => steps.iter().map(|step| step.kind.written_bytes()).sum(),
             _ => 0,
         }
     }
@@ -408,6 +421,8 @@ pub enum Outcome {
     Counted(Box<Counted>),
     /// Changed and acknowledged W times, or found to need no change.
     Edited(Box<Edited>),
+    /// The outcome of each step of an [`OperationKind::Sequence`].
+    Sequence(Vec<Outcome>),
     /// The streamed result of an [`OperationKind::Ask`] with a large reply. It never leaves its node.
     Listed(Box<Listing>),
     /// See [`Basis::Seen`]. Nothing was written.
@@ -420,6 +435,16 @@ pub enum Outcome {
 }
 
 impl Outcome {
+    /// The memory that its values or replies take.
+    pub fn bytes(&self) -> u64 {
+        match self {
+            Outcome::Got(object) => object.decoded_bytes(),
+            Outcome::Edited(edited) => edited.result.replies().iter().flatten().map(|reply| reply.len() as u64).sum(),
+            Outcome::Sequence(steps) => steps.iter().map(Outcome::bytes).sum(),
+            _ => 0,
+        }
+    }
+
     /// Takes the outcome of some amounts or commands of a [combined](Operation::absorb) operation.
     pub fn take_part(&mut self, part: Range<usize>) -> Outcome {
         match self {

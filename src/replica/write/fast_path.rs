@@ -19,6 +19,7 @@ use crate::domain::causality::{Actor, Context, Dot, Hlc};
 use crate::domain::collection::{self, Collection, EncodedReply, Evaluation, Held, Kind, Member, Request, Write};
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
+use crate::domain::object::digest::Digest;
 use crate::domain::object::packed::{Packed, Totals, put_string, string_bytes};
 use crate::domain::object::paged_bytes_min;
 use crate::domain::object::record::{self, Record, whole_behind};
@@ -38,6 +39,23 @@ const NAMES_MAX: usize = 16;
 
 /// The members that commands have put, each name once.
 type Puts = SmallVec<[Member; 1]>;
+
+/// What the Merkle trees and key counters have to learn about a new packed record.
+#[derive(Clone, Copy)]
+pub(super) struct PackedChange {
+    pub(super) state_before: KeyState,
+    pub(super) digest_before: Digest,
+    pub(super) after: Totals,
+}
+
+impl PackedChange {
+    #[inline]
+    fn new(key: &StorageKey, before: Option<&Packed<'_>>, after: Totals) -> PackedChange {
+        let (state_before, digest_before) =
+            before.map(|held| (KeyState::until(held.register().1), held.digest(key))).unwrap_or_default();
+        PackedChange { state_before, digest_before, after }
+    }
+}
 
 impl Replica {
     /// The record that [`Replica::read_as_home`] would decode, if there is one, and what `look` finds in it.
@@ -59,6 +77,19 @@ impl Replica {
 
     /// The fast path of [`Replica::put`]. The caller holds the key's lock.
     pub(super) fn put_packed(&self, key: &StorageKey, old: Option<&Bytes>, put: &Put, now_ms: u64) -> Option<Written> {
+        self.build_put(key, old, put, now_ms, |new, change| self.note_packed(key, new, change))
+    }
+
+    /// Builds the record of a put, and passes it to `note`.
+    #[inline]
+    pub(super) fn build_put(
+        &self,
+        key: &StorageKey,
+        old: Option<&Bytes>,
+        put: &Put,
+        now_ms: u64,
+        note: impl FnOnce(&KeyValue, PackedChange),
+    ) -> Option<Written> {
         let Put { value: Some(value), expiry, basis: Basis::Local, id: None } = put else { return None };
         let held = match old {
             Some(old) => Some(self.current(key, old, now_ms).filter(|(_, held)| held.kind().is_none())?),
@@ -75,7 +106,8 @@ impl Replica {
         let new = whole_behind(key.as_bytes(), Some(actor_epoch), string_bytes(value, &context), |out| {
             totals = put_string(key, (dot, value, *expiry), &context, out);
         });
-        let new = self.noted(key, held, new, &totals);
+        let new = KeyValue::new(new, key.as_bytes().len());
+        note(&new, PackedChange::new(key, held, totals));
         Some((Ok(Stored::whole(&new, context)), Some(new)))
     }
 
@@ -85,8 +117,21 @@ impl Replica {
         &self,
         key: &StorageKey,
         old: &Bytes,
+        change: &Change<'_>,
+        now_ms: u64,
+    ) -> Option<Written> {
+        self.build_edit(key, old, change, now_ms, |new, change| self.note_packed(key, new, change))
+    }
+
+    /// Builds the record of an edit, and passes it to `note`.
+    #[inline]
+    pub(super) fn build_edit(
+        &self,
+        key: &StorageKey,
+        old: &Bytes,
         Change { edit, reading, .. }: &Change<'_>,
         now_ms: u64,
+        note: impl FnOnce(&KeyValue, PackedChange),
     ) -> Option<Written> {
         let (Work::Run(requests), None) = (&edit.work, &edit.seen) else { return None };
         let names = |request: &Request| request.names().filter(|_| !request.frees_space).map(|names| names.len());
@@ -123,7 +168,8 @@ impl Replica {
         let new = whole_behind(key.as_bytes(), Some(actor.actor_epoch), bytes, |out| {
             totals = held.put_members(key, (kind, &members), &context, out);
         });
-        let new = self.noted(key, Some(&held), new, &totals);
+        let new = KeyValue::new(new, key.as_bytes().len());
+        note(&new, PackedChange::new(key, Some(&held), totals));
         let stored = Stored { edited: Some(edited(&context)), first: members[0].0.hlc, ..Stored::whole(&new, context) };
         Some((Ok(stored), Some(new)))
     }
@@ -198,7 +244,9 @@ impl Replica {
                 self.flushes.seen.raise(key.database(), dot.actor.node, dot.hlc);
             }
             let new = whole_behind(key.as_bytes(), kept, object.len(), |out| out.extend_from_slice(object));
-            Some(self.noted(key, held, new, &copy.totals(key)))
+            let new = KeyValue::new(new, key.as_bytes().len());
+            self.note_packed(key, &new, PackedChange::new(key, held, copy.totals(key)));
+            Some(new)
         };
         batch.removing(false);
         let merged =
@@ -218,19 +266,17 @@ impl Replica {
         object.register().1.is_none_or(|at| at > now_ms) && self.flushes.spares(key.database(), object.lowest())
     }
 
-    /// Like [`Replica::note_change`]. `new` holds the key followed by the record, and is returned in the store's form.
-    fn noted(&self, key: &StorageKey, before: Option<&Packed<'_>>, new: Bytes, after: &Totals) -> KeyValue {
-        let new = KeyValue::new(new, key.as_bytes().len());
+    /// Like [`Replica::note_change`], for a packed record.
+    pub(super) fn note_packed(&self, key: &StorageKey, new: &KeyValue, change: PackedChange) {
+        let PackedChange { state_before, digest_before, after } = change;
         let decoded = || Record::decode(&new.shared_value().unwrap_or_default()).unwrap_or_default().object;
         if self.backfill.counts_share(key, || Share::with(&decoded(), after.digest)) {
-            let was = before.map(|before| KeyState::until(before.register().1)).unwrap_or_default();
-            self.counts.change(key, was, KeyState::until(after.expiry));
-            self.trees.replace(key, before.map(|before| before.digest(key)).unwrap_or_default(), after.digest);
+            self.counts.change(key, state_before, KeyState::until(after.expiry));
+            self.trees.replace(key, digest_before, after.digest);
         }
         if after.may_have_garbage() {
             self.gc_candidates.note_from(key, after.collectable_from(self.clock.drift_ms_max()));
         }
-        new
     }
 }
 

@@ -95,6 +95,10 @@ section! {
         => counter("dynamis_lock_waits_total", "Times a request waited for a transaction."),
     "lock_timeouts": server.coordinator.locks.timeouts.load(Relaxed)
         => counter("dynamis_lock_timeouts_total", "Times such a wait timed out."),
+    "drafted_operations": stats.drafted.sum()
+        => counter("dynamis_drafted_operations_total", "Operations that this first home ran in one round trip."),
+    "drafts_refused": stats.drafts_refused.load(Relaxed)
+        => counter("dynamis_drafts_refused_total", "One-round writes that a replica refused because its copy differed or was locked."),
     "hedged_reads": stats.hedged_reads.load(Relaxed)
         => counter("dynamis_hedged_reads_total", "Reads sent to an additional home node because another was slow."),
     "read_repairs": stats.read_repairs.load(Relaxed)

@@ -1,0 +1,128 @@
+//! The quorum of a *draft*: a write that the first home has computed from its own copy, but has not stored yet.
+//!
+//! Another home node accepts and stores the draft only if its copy equals the one that the draft was computed from. One
+//! acceptance therefore proves what a read at R = 2 would have, and also counts towards W.
+
+use smallvec::SmallVec;
+
+/// What a home node has done with a draft.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Vote {
+    /// It has not responded yet.
+    Pending,
+    /// It has the same base, and has stored the draft.
+    Accepted,
+    /// It has stored nothing, and never will.
+    Refused,
+    /// The draft did not leave this node.
+    NotSent,
+    /// It may have stored the draft, or may still do so.
+    Unknown,
+}
+
+/// How a draft depends on its base, from least to most.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Effect {
+    /// It changes nothing.
+    None,
+    /// It replaces the value, so its commands may run twice.
+    Overwrites,
+    /// It has its intended effect even if the base was stale.
+    Merges,
+    /// It is valid only if the base was current.
+    Computes,
+}
+
+/// What the first home does with a draft.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Decision {
+    /// Store it, and reply once W nodes have it.
+    Commit,
+    /// Replicate it like a write whose read has reached only fallback nodes. The replies of reads are not valid.
+    CommitUnchecked,
+    /// Discard it, and run the commands again after a quorum read.
+    Retry,
+    /// Store it, so that the retry replaces it at any node that has accepted it.
+    StoreAndRetry,
+    /// Discard it, and report an unknown outcome. It survives only if a node has checked and accepted it.
+    Abandon,
+}
+
+/// The votes of the home nodes to which a draft was offered.
+#[derive(Clone, Debug)]
+pub struct Votes(SmallVec<[(u16, Vote); 2]>);
+
+impl Votes {
+    /// Starts with a pending vote for each node.
+    pub fn new(nodes: impl Iterator<Item = u16>) -> Votes {
+        Votes(nodes.map(|node| (node, Vote::Pending)).collect())
+    }
+
+    /// The nodes that vote.
+    pub fn nodes(&self) -> impl Iterator<Item = u16> {
+        self.0.iter().map(|(node, _)| *node)
+    }
+
+    /// Records a node's vote.
+    pub fn record(&mut self, node: u16, vote: Vote) {
+        self.0.iter_mut().filter(|(voter, _)| *voter == node).for_each(|entry| entry.1 = vote);
+    }
+
+    /// A node's vote.
+    pub fn of(&self, node: u16) -> Vote {
+        self.0.iter().find(|(voter, _)| *voter == node).map_or(Vote::NotSent, |(_, vote)| *vote)
+    }
+
+    /// The number of nodes with this vote.
+    pub fn count(&self, vote: Vote) -> u8 {
+        self.0.iter().filter(|(_, cast)| *cast == vote).count() as u8
+    }
+
+    /// The decision, once enough nodes have voted.
+    pub fn decision(&self, effect: Effect) -> Option<Decision> {
+        Some(match effect {
+            _ if self.count(Vote::Accepted) > 0 => Decision::Commit,
+            Effect::None if self.count(Vote::Refused) > 0 => Decision::Retry,
+            _ if self.count(Vote::Pending) > 0 => return None,
+            _ if self.count(Vote::Unknown) == 0 => Decision::Retry,
+            Effect::None => Decision::Retry,
+            Effect::Overwrites => Decision::StoreAndRetry,
+            Effect::Merges if self.count(Vote::Refused) == 0 => Decision::CommitUnchecked,
+            Effect::Merges | Effect::Computes => Decision::Abandon,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn decide(cast: [Vote; 2], effect: Effect) -> Option<Decision> {
+        let mut votes = Votes::new(0..2);
+        (0..).zip(cast).for_each(|(node, vote)| votes.record(node, vote));
+        votes.decision(effect)
+    }
+
+    #[test]
+    fn one_acceptance_commits() {
+        for other in [Vote::Pending, Vote::Refused, Vote::Unknown] {
+            assert_eq!(decide([other, Vote::Accepted], Effect::Computes), Some(Decision::Commit));
+        }
+    }
+
+    #[test]
+    fn edit_runs_again_only_if_no_node_can_have_stored_it() {
+        for effect in [Effect::Merges, Effect::Computes] {
+            assert_eq!(decide([Vote::Refused, Vote::NotSent], effect), Some(Decision::Retry));
+            assert_eq!(decide([Vote::Refused, Vote::Pending], effect), None);
+            assert_eq!(decide([Vote::Refused, Vote::Unknown], effect), Some(Decision::Abandon));
+        }
+    }
+
+    #[test]
+    fn only_writes_that_merge_survive_silence() {
+        assert_eq!(decide([Vote::Unknown; 2], Effect::Overwrites), Some(Decision::StoreAndRetry));
+        assert_eq!(decide([Vote::Unknown; 2], Effect::Merges), Some(Decision::CommitUnchecked));
+        assert_eq!(decide([Vote::Unknown; 2], Effect::Computes), Some(Decision::Abandon));
+    }
+}
