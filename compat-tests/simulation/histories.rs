@@ -188,7 +188,7 @@ pub fn with_defaults(nodes: usize) -> Result<Run, String> {
 }
 
 /// If the second `SET` left the first value as a sibling, that value would return when the second one expires.
-fn a_set_runs_at_a_first_home_that_missed_a_write() -> Result<(), String> {
+pub fn a_set_runs_at_a_first_home_that_missed_a_write() -> Result<(), String> {
     let mut run = with_defaults(3)?;
     let homes = run.preference_list("k");
     run.begin(&Fault::Cut(homes[0], homes[1]));

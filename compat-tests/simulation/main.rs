@@ -21,6 +21,7 @@ mod collection_histories;
 mod connection;
 mod counting;
 mod disk;
+mod draft_histories;
 mod faults;
 mod gathering;
 mod histories;
@@ -31,6 +32,7 @@ mod moves;
 #[expect(dead_code, reason = "the black box tests use more of it")]
 mod resp;
 mod ring_histories;
+mod round_trips;
 mod run;
 mod serializability;
 mod transaction_histories;
@@ -250,6 +252,7 @@ fn scripted_histories() -> impl Iterator<Item = &'static (Mutation, histories::H
         .chain(latency_histories::HISTORIES)
         .chain(ring_histories::HISTORIES)
         .chain(collection_histories::HISTORIES)
+        .chain(draft_histories::HISTORIES)
         .chain(transaction_histories::HISTORIES)
 }
 

@@ -5,7 +5,7 @@
 //!
 //! # Contract
 //! - A key has one open draft or any number of direct writers, never both.
-//! - A draft closes within the request timeout, because it waits only for peers, and they never wait for a lock.
+//! - A draft closes within the request timeout, because it waits only for peers, and they never queue for a lock.
 
 use crate::domain::key::Token;
 use foldhash::HashMap;

@@ -154,6 +154,18 @@ pub enum Mutation {
     VotesAfterLoss,
     /// `SET` replaces only the versions that its first home holds.
     OverwritesUnread,
+    /// A replica accepts a draft that was computed from a different copy.
+    DraftBaseUnchecked,
+    /// A replica accepts a draft although a transaction holds the key.
+    DraftIgnoresLock,
+    /// A transaction gets its lock at the first home while the key has an open draft.
+    LockIgnoresDraft,
+    /// The first home writes a key directly while it has an open draft.
+    WriteIgnoresDraft,
+    /// The commands of a draft run again although a silent replica may have stored it.
+    DraftInDoubtRetried,
+    /// The first home keeps its actor after it has discarded a draft that a replica may have stored.
+    AbandonedDraftKeepsActor,
     /// Fallback nodes alone can make a key look absent.
     FallbacksReportAbsent,
     /// Every transaction that has no majority runs as plain commands.
@@ -162,7 +174,7 @@ pub enum Mutation {
 
 impl Mutation {
     /// Every mutation.
-    pub const ALL: [Mutation; 74] = [
+    pub const ALL: [Mutation; 80] = [
         Mutation::MergeDropsSibling,
         Mutation::PutIsMerge,
         Mutation::ActorSurvivesCrash,
@@ -235,6 +247,12 @@ impl Mutation {
         Mutation::LockWithoutEpoch,
         Mutation::VotesAfterLoss,
         Mutation::OverwritesUnread,
+        Mutation::DraftBaseUnchecked,
+        Mutation::DraftIgnoresLock,
+        Mutation::LockIgnoresDraft,
+        Mutation::WriteIgnoresDraft,
+        Mutation::DraftInDoubtRetried,
+        Mutation::AbandonedDraftKeepsActor,
         Mutation::FallbacksReportAbsent,
         Mutation::RunsWithoutMajority,
     ];

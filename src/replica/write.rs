@@ -2,6 +2,7 @@
 //! [`merge`] for copies that arrive from other replicas.
 
 pub mod apply;
+pub mod draft;
 pub mod increment;
 pub mod edit;
 pub mod indexed;

@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 /// `GETRANGE key start end`: the bytes between two indexes, both included; negative ones count from the end.
 pub fn getrange(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    or_reply(Target::named(context, &arguments[1]).and_then(|target| getrange_at(target, arguments)))
+    or_reply(Target::named(context, &arguments[1]).and_then(|target| getrange_at(target, arguments))).into_last()
 }
 
 /// `SUBSTR key start end`: the old name of [`getrange`].

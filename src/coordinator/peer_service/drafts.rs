@@ -1,7 +1,7 @@
 //! Votes on the [drafts](crate::coordinator::request::drafting) of a first home.
 //!
 //! Each draft is a read that names the digest of its base, followed by a write unless it changes nothing. It gets one
-//! response. A locked key is refused at once, because the transaction may be waiting for this draft at the first home.
+//! response. A locked key is refused, because the transaction may be waiting for this draft at the first home.
 
 use crate::coordinator::Coordinator;
 use crate::domain::fault_injection::{Mutation, is_broken};
@@ -13,13 +13,21 @@ use crate::replica::serve::Terms;
 use crate::runtime::env::spawn;
 use crate::storage::commit::paged::deltas::IndexState;
 use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::timeout;
+
+/// The longest wait for a transaction that has voted to release its lock.
+const FENCE_WAIT_MAX: Duration = Duration::from_millis(5);
 
 /// Loads the keys of a frame, and then votes.
 pub(super) fn serve(coordinator: Arc<Coordinator>, requests: Vec<Request>, mut responder: Responder) {
     let replica = &coordinator.replica;
     let reading = replica.fetch_ahead(keys(&requests));
     let is_cold = |key: &StorageKey| replica.has_index(key) && replica.index_state(key) == IndexState::Cold;
-    if reading.is_none() && !keys(&requests).any(is_cold) {
+// A transaction replies just before it unlocks its keys here. Its client's next write waits, unless others would too.
+let is_fenced = coordinator.locks.are_in_use() && keys(&requests).count() == 1
+&& coordinator.locks.is_fenced(keys(&requests).map(StorageKey::token), coordinator.now_ms());
+if !is_fenced && reading.is_none() && !keys(&requests).any(is_cold) {
         return vote(&coordinator, requests, responder);
     }
     let epoch = replica.in_flight.enter();
@@ -33,6 +41,10 @@ pub(super) fn serve(coordinator: Arc<Coordinator>, requests: Vec<Request>, mut r
                 responder.with_progress(coordinator.replica.load_index(key)).await;
             }
         }
+if is_fenced {
+let unlocked = coordinator.wait_to_read(keys(&requests).cloned().collect());
+drop(timeout(FENCE_WAIT_MAX, unlocked).await);
+}
         vote(&coordinator, requests, responder);
     });
 }

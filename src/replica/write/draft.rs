@@ -83,7 +83,8 @@ impl Draft {
             return Some(Draft { base: None, flushed, policy, form });
         }
         let base = replica.store.get_without_deltas(key.as_bytes()).ok()?;
-        let is_small = |record: &Bytes| record.len() < DRAFT_BYTES_MAX && is_whole(record) && !is_large_collection(record);
+        let is_small =
+            |record: &Bytes| record.len() < DRAFT_BYTES_MAX && is_whole(record) && !is_large_collection(record);
         base.as_ref().is_none_or(is_small).then_some(Draft { base, flushed, policy, form: Form::Untouched })
     }
 
@@ -91,12 +92,18 @@ impl Draft {
     pub fn run(&mut self, replica: &Replica, operation: &Operation, now_ms: u64) -> Option<Outcome> {
         let Operation { key, kind, .. } = operation;
         if let OperationKind::Sequence(steps) = kind {
-            return steps.iter().map(|step| self.run(replica, step, now_ms)).collect::<Option<_>>().map(Outcome::Sequence);
+            return steps
+                .iter()
+                .map(|step| self.run(replica, step, now_ms))
+                .collect::<Option<_>>()
+                .map(Outcome::Sequence);
         }
         let outcome = match &mut self.form {
             Form::Paged(workspace, _) if kind.is_read() => read_paged(replica, workspace, operation, now_ms)?,
             Form::Paged(workspace, _) => workspace.write(replica, operation, self.policy, now_ms),
-            _ => self.run_packed(replica, key, kind, now_ms).or_else(|| self.run_decoded(replica, key, kind, now_ms))?,
+            _ => {
+                self.run_packed(replica, key, kind, now_ms).or_else(|| self.run_decoded(replica, key, kind, now_ms))?
+            }
         };
         match outcome {
             Outcome::Failed(Failure::WrongType | Failure::NotInteger | Failure::Overflow) => Some(outcome),
@@ -105,14 +112,22 @@ impl Draft {
         }
     }
 
-    fn run_packed(&mut self, replica: &Replica, key: &StorageKey, kind: &OperationKind, now_ms: u64) -> Option<Outcome> {
+    fn run_packed(
+        &mut self,
+        replica: &Replica,
+        key: &StorageKey,
+        kind: &OperationKind,
+        now_ms: u64,
+    ) -> Option<Outcome> {
         let (latest, earlier) = match &self.form {
             Form::Untouched => (None, None),
             Form::Packed(record, change) => (record.shared_value(), Some(*change)),
             _ => return None,
         };
         let (old, mut change) = (latest.as_ref().or(self.base.as_ref()), None);
-        let note = |_: &KeyValue, made: PackedChange| change = Some(PackedChange { after: made.after, ..earlier.unwrap_or(made) });
+        let note = |_: &KeyValue, made: PackedChange| {
+            change = Some(PackedChange { after: made.after, ..earlier.unwrap_or(made) })
+        };
         let (result, record) = match kind {
             OperationKind::Put(put) => replica.build_put(key, old, put, now_ms, note)?,
             OperationKind::Edit(edit) => {
@@ -124,10 +139,20 @@ impl Draft {
         if let Some((record, change)) = record.zip(change) {
             self.form = Form::Packed(record, change);
         }
-        Some(result.map_or_else(unwritten, |stored| stored.edited.map_or(Outcome::Written(stored.context), Outcome::Edited)))
+        Some(
+            result.map_or_else(unwritten, |stored| {
+                stored.edited.map_or(Outcome::Written(stored.context), Outcome::Edited)
+            }),
+        )
     }
 
-    fn run_decoded(&mut self, replica: &Replica, key: &StorageKey, kind: &OperationKind, now_ms: u64) -> Option<Outcome> {
+    fn run_decoded(
+        &mut self,
+        replica: &Replica,
+        key: &StorageKey,
+        kind: &OperationKind,
+        now_ms: u64,
+    ) -> Option<Outcome> {
         let (conflict, reading) = (self.policy.conflict, Reading::own(replica.gc_watermark()));
         let decoded = self.decoded(replica, key)?;
         let record = decoded.after.as_ref().unwrap_or(&decoded.before);
@@ -136,17 +161,17 @@ impl Draft {
                 let new = replica.apply_put(record, key, put, (conflict, None), now_ms).ok()??;
                 Ok((Outcome::Written(new.object.context.clone()), new))
             }
-            OperationKind::Increment(amounts) => {
-                replica.add((key, record), Addition { amounts, reading }, conflict, true, now_ms).map(|(new, (numbers, entry))| {
+            OperationKind::Increment(amounts) => replica
+                .add((key, record), Addition { amounts, reading }, conflict, true, now_ms)
+                .map(|(new, (numbers, entry))| {
                     (Outcome::Counted(Box::new(Counted { numbers, context: new.object.context.clone(), entry })), new)
-                })
-            }
-            OperationKind::Edit(edit) => {
-                replica.apply_edit((key, record), Change { edit, reading }, conflict, true, now_ms).map(|(new, made)| {
+                }),
+            OperationKind::Edit(edit) => replica
+                .apply_edit((key, record), Change { edit, reading }, conflict, true, now_ms)
+                .map(|(new, made)| {
                     let edited = Edited { result: made.result, context: new.object.context.clone(), entry: made.entry };
                     (Outcome::Edited(Box::new(edited)), new)
-                })
-            }
+                }),
             OperationKind::GetMetadata | OperationKind::Probe => {
                 return Some(Outcome::GotMetadata(Box::new(record.object.clone().into_metadata())));
             }
@@ -156,7 +181,9 @@ impl Draft {
             OperationKind::Expire { .. } | OperationKind::Sequence(_) => return None,
         };
         match written {
-            Ok((outcome, new)) => (decoded.after.insert(new).object.encoded_bytes() < DRAFT_BYTES_MAX).then_some(outcome),
+            Ok((outcome, new)) => {
+                (decoded.after.insert(new).object.encoded_bytes() < DRAFT_BYTES_MAX).then_some(outcome)
+            }
             Err(reason) => Some(unwritten(reason)),
         }
     }
@@ -185,11 +212,14 @@ impl Draft {
                 // Replicas handle anything larger on a blocking thread.
                 let is_small = match &state {
                     Some(NewState::Changes(changes)) => changes.len() < PAGED_BYTES_MAX,
-                    Some(NewState::Object(object)) => object.len().max(replica.paged_bytes(key)) <= inline_collection_bytes_max(),
+                    Some(NewState::Object(object)) => {
+                        object.len().max(replica.paged_bytes(key)) <= inline_collection_bytes_max()
+                    }
                     None => true,
                 };
                 // The commands have read the store at different moments, between which a copy may have arrived.
-                (is_small && replica.summary_indexed(key, now_ms)?.digest == *base).then_some(Offer { base: *base, state })
+                (is_small && replica.summary_indexed(key, now_ms)?.digest == *base)
+                    .then_some(Offer { base: *base, state })
             }
             Form::Untouched | Form::Decoded(_) => {
                 let decoded = self.decoded(replica, key)?;
@@ -197,6 +227,11 @@ impl Draft {
                 Some(Offer { base: decoded.before.object.digest(key), state: decoded.encoded.as_ref().and_then(whole) })
             }
         }
+    }
+
+    /// A [patch](crate::domain::object::patch) that turns the base into `object`, if that is much smaller.
+    pub fn patch(&self, replica: &Replica, key: &StorageKey, object: &Bytes) -> Option<Bytes> {
+        replica.patch(key, self.base.as_ref()?, object)
     }
 
     /// Makes a finished draft visible. Returns false if that has failed.
@@ -216,7 +251,10 @@ impl Draft {
             match &form {
                 Form::Packed(_, change) if is_unchanged => replica.note_packed(key, &new, *change),
                 Form::Decoded(decoded) if is_unchanged && !decoded.has_flushed => {
-                    decoded.after.iter().for_each(|after| replica.note_change(key, &decoded.before.object, &after.object));
+                    decoded
+                        .after
+                        .iter()
+                        .for_each(|after| replica.note_change(key, &decoded.before.object, &after.object));
                 }
                 _ => {
                     return replica.change_decoded(key, old, |stored| {
@@ -276,8 +314,12 @@ impl Replica {
 
     /// Stops writing a key under its current actor, because another node may hold a draft that this node lacks.
     pub fn retire_actor(&self, batch: &mut Batch, key: &StorageKey, now_ms: u64) {
-        let retire = |_: &Replica, record: &Record| Ok(record.actor_epoch.map(|_| Record { actor_epoch: None, ..record.clone() }));
-        if self.paged_bytes(key) > inline_collection_bytes_max() || self.change(batch, key, (None, now_ms), retire).is_err() {
+        let retire = |_: &Replica, record: &Record| {
+            Ok(record.actor_epoch.map(|_| Record { actor_epoch: None, ..record.clone() }))
+        };
+        if self.paged_bytes(key) > inline_collection_bytes_max()
+            || self.change(batch, key, (None, now_ms), retire).is_err()
+        {
             self.retire_all_actors();
         }
     }

@@ -18,6 +18,7 @@ use crate::dynamo::message::transaction::NewState;
 use crate::dynamo::quorum::draft::{Effect, Vote, Votes};
 use crate::membership::view::View;
 use crate::peer::link::CallError;
+use crate::replica::Replica;
 use crate::replica::gc::in_flight::EpochGuard;
 use crate::runtime::env::boxed;
 use crate::storage::commit::batch::Batch;
@@ -84,8 +85,13 @@ impl Round {
             } else if let Some(proposal) =
                 Proposal::evaluate((coordinator, &view), queue, votes, (&mut budget, &mut declined), now_ms)
             {
-                budget =
-                    budget.saturating_sub(add_offer(&mut outbound, &proposal, proposals.len() as u32, gc_watermark));
+                budget = budget.saturating_sub(add_offer(
+                    &mut outbound,
+                    &coordinator.replica,
+                    &proposal,
+                    proposals.len() as u32,
+                    gc_watermark,
+                ));
                 proposals.push(proposal);
             }
         }
@@ -228,16 +234,25 @@ fn can_vote(coordinator: &Coordinator, view: &View, node: u16) -> bool {
 /// Adds a proposal to the frames of its voters, and returns its size.
 fn add_offer(
     outbound: &mut Outbound,
-    Proposal { key, offer, votes, .. }: &Proposal,
+    replica: &Replica,
+    Proposal { key, offer, votes, effect, draft, .. }: &Proposal,
     at: u32,
     gc_watermark: Hlc,
 ) -> u64 {
+    let patch = match (&offer.state, draft) {
+        (Some(NewState::Object(object)), Some((draft, _))) if *effect != Effect::Overwrites => {
+            draft.patch(replica, key, object)
+        }
+        _ => None,
+    };
     for node in votes.nodes() {
         let frame = outbound.frame(node);
         frame.ops.push(at);
         frame.requests.read(key, offer.base);
         match &offer.state {
-            Some(NewState::Object(object)) => frame.requests.write(key, object, false, None, gc_watermark),
+            Some(NewState::Object(object)) => {
+                frame.requests.write(key, patch.as_ref().unwrap_or(object), false, None, gc_watermark)
+            }
             Some(NewState::Changes(changes)) => frame.requests.write_changes(key, changes, false, None, gc_watermark),
             None => {}
         }

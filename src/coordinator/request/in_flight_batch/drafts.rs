@@ -56,7 +56,7 @@ impl InFlightBatch {
             unanswered: Default::default(),
             generation: None,
             may_leave: false,
-            holds_locks: false,
+            holds_locks: false, only_reads: false,
             reads_long: false,
             read_budget: None,
             epoch: Arc::downgrade(&epoch),

@@ -94,6 +94,18 @@ impl Op {
             OpState::GetMetadata(read_op) => read_op.decode_own(&self.key, ctx),
             _ => {}
         }
+        // A replica may be ahead only because it has accepted a draft of this node, so a catch-up would be wasted.
+        if let (OpState::Get(read_op), Response::Refused(Refusal::Ahead)) = (&mut self.state, &answer)
+            && ctx.coordinator.locks.drafts.is_open(self.key.token())
+        {
+            if matches!(read_op.purpose, Purpose::Confirm(_)) {
+                return read_op.machine.answered(&self.key, node, read_op.own, None);
+            }
+            if let Some(operation) = read_op.take_operation(&self.key) {
+                *self = Op::postponed(*operation);
+                return;
+            }
+        }
         match (&mut self.state, answer) {
             (OpState::Get(_) | OpState::GetMetadata(_), Response::Refused(Refusal::Locked)) => {
                 self.conclude(Outcome::Failed(Failure::Busy))
@@ -270,7 +282,7 @@ impl Op {
             }
             OpState::Get(read_op) => read_op.failed(&self.key, (node, None), at, ctx, outbound),
             OpState::GetMetadata(read_op) => read_op.failed(&self.key, (node, None), at, ctx, outbound),
-            OpState::Forwarded { .. } | OpState::Continued(_) | OpState::Over => {}
+            OpState::Drafting { .. } | OpState::Forwarded { .. } | OpState::Continued(_) | OpState::Over => {}
         }
     }
 }
