@@ -190,6 +190,7 @@ impl Scan {
                     | Outcome::Counted(_)
                     | Outcome::Edited(_)
                     | Outcome::Listed(_)
+                    | Outcome::Sequence(_)
                     | Outcome::Packed(_)
                     | Outcome::Raced => {
                         return Err(Failure::ForwardLost);

@@ -166,6 +166,8 @@ pub enum Mutation {
     VotesAfterLoss,
     /// `SET` replaces only the versions that its first home holds.
     OverwritesUnread,
+    /// A `SET` whose read has timed out counts a home node that holds a version which it does not replace.
+    LateHomeUnchecked,
     /// A replica accepts a draft that was computed from a different copy.
     DraftBaseUnchecked,
     /// A replica accepts a draft although a transaction holds the key.
@@ -265,6 +267,7 @@ impl Mutation {
         Mutation::FlushIgnoresVotes,
         Mutation::VotesAfterLoss,
         Mutation::OverwritesUnread,
+        Mutation::LateHomeUnchecked,
         Mutation::DraftBaseUnchecked,
         Mutation::DraftIgnoresLock,
         Mutation::LockIgnoresDraft,

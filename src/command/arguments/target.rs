@@ -86,7 +86,7 @@ impl Target {
             kind,
             r: self.r,
             w: self.w,
-            local: LocalOptions { allows_fallbacks: self.allows_fallbacks, joint: None },
+            local: LocalOptions { allows_fallbacks: self.allows_fallbacks, ..LocalOptions::default() },
         }
     }
 

@@ -41,12 +41,12 @@ pub struct BusyKeys(Mutex<HashMap<StorageKey, BusyKey>>);
 struct BusyKey {
     /// The rounds in flight, including the group. The entry is removed when this reaches zero.
     rounds: usize,
-    group: Option<Group>,
+    group: Option<CombinedWrite>,
     /// Dropped to start the group.
     start: Option<oneshot::Sender<()>>,
 }
 
-struct Group {
+struct CombinedWrite {
     operation: Operation,
     /// Each connection's part of the operation.
     members: Vec<(Range<usize>, oneshot::Sender<Ran>)>,
@@ -126,7 +126,7 @@ impl Coordinator {
         let ((member, ran), (start, started)) = (oneshot::channel(), oneshot::channel());
         // A task of its own, so that the group does not depend on any one connection staying open.
         spawn(self.clone().run_group(operation.key.clone(), started));
-        busy.group = Some(Group { members: vec![(0..operation.kind.parts(), member)], operation });
+        busy.group = Some(CombinedWrite { members: vec![(0..operation.kind.parts(), member)], operation });
         busy.start = Some(start);
         Ok(Member(ran))
     }
@@ -135,7 +135,7 @@ impl Coordinator {
         let round = Round { keys: &self.busy_keys, key };
         let _ = timeout(GATHERING_MAX, started).await;
         let group = self.busy_keys.0.lock().get_mut(&round.key).and_then(|busy| busy.group.take());
-        let Some(Group { operation, members }) = group else { return };
+        let Some(CombinedWrite { operation, members }) = group else { return };
         let (acks, read_budget) = (Arc::new(AckLog::default()), self.read_budget());
         let asker = Asker { acks: Some(&acks), read_budget: Some(&read_budget), ..Asker::default() };
         let (mut outcomes, times) = self.run_from(vec![operation], asker, Instant::now()).await;

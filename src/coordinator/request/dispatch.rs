@@ -76,6 +76,8 @@ pub struct Dispatch<'a> {
     reads_whole: bool,
     /// Whether the key of the current operation has just been read by a `SET`.
     is_current: bool,
+    /// Whether that read has reached too few home nodes.
+    is_unchecked: bool,
     /// The size of the largest object that was stored.
     pub stored_bytes_max: usize,
     /// Whether operations may run on drafts.
@@ -119,6 +121,7 @@ impl<'a> Dispatch<'a> {
             handed_on: HashMap::new(),
             reads_whole: false,
             is_current: false,
+            is_unchecked: false,
             stored_bytes_max: 0,
             may_draft: false,
             blocked: Default::default(),
@@ -214,7 +217,8 @@ impl<'a> Dispatch<'a> {
     }
 
     /// Starts one of the [`Followers`].
-    pub fn follow(&mut self, at: u32, operation: Operation) -> Op {
+    pub fn follow(&mut self, at: u32, mut operation: Operation) -> Op {
+        operation.local.is_unchecked = self.is_unchecked && operation.kind.overwrites();
         self.is_current = true;
         let op = self.begin(at, operation, Some(self.ctx.view.me as u16), Forwarding::Never, &[]);
         self.is_current = false;
@@ -317,6 +321,7 @@ impl<'a> Dispatch<'a> {
             return Op::unleased(operation);
         }
         let (policy, allows_fallbacks) = (policy(self.ctx.view, &operation), operation.local.allows_fallbacks);
+        self.is_unchecked = operation.local.is_unchecked;
         self.may_leave = may_leave && operation.kind.overwrites();
         match next {
             Next::ReadWhole if operation.kind.is_read() => {
@@ -541,7 +546,10 @@ impl<'a> Dispatch<'a> {
             Err(NotStored::Failed(failure)) => return Op::over(key, failure.into()),
         };
         let run = self.stored_here(at, own, machine, stored, is_home);
-        let op = Op::new(key, run);
+        let mut op = Op::new(key, run);
+        if operation.local.is_unchecked && !is_broken(Mutation::LateHomeUnchecked) {
+            op.check_homes(&sends, at, &self.ctx, &mut self.outbound);
+        }
         op.send(&sends, at, &self.ctx, &mut self.outbound);
         op
     }

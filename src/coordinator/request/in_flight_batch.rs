@@ -6,6 +6,7 @@
 //! continues immediately on that thread.
 
 mod continuing;
+mod drafts;
 mod sending;
 
 use super::ctx::Ctx;
@@ -67,6 +68,7 @@ pub enum Started {
     Going(Arc<InFlightBatch>),
 }
 
+#[derive(Default)]
 struct State {
     /// One entry for each operation, followed by their continuations.
     ops: Vec<Op>,
@@ -83,6 +85,11 @@ struct State {
 }
 
 impl State {
+    fn new(ops: Vec<Op>) -> State {
+        let undecided = ops.iter().filter(|op| !op.is_decided()).count();
+        State { operations: ops.len(), undecided, ops, ..State::default() }
+    }
+
     /// Ends the turn once no write is waiting for its quorum here. Returns the waiter once the batch has finished.
     fn settle(&mut self) -> Option<oneshot::Sender<()>> {
         if self.turn.is_some() && !self.ops.iter().any(Op::is_writing) {
@@ -106,6 +113,7 @@ impl InFlightBatch {
         forwarding: Forwarding,
         deadline: Instant,
         (first_homes, avoid): (Assignment, &[u16]),
+        may_draft: bool,
     ) -> Started {
         let only_reads = operations.iter().all(|operation| operation.kind.is_read());
         // The epoch must be entered before anything is read or gets a timestamp.
@@ -117,6 +125,7 @@ impl InFlightBatch {
             read_budget: asker.read_budget,
             takes_packed: asker.takes_packed,
         });
+        dispatch.may_draft = may_draft;
         let (count, mut longest, mut reads_long) = (operations.len(), 0, false);
         let (mut ops, mut followers) = (Vec::with_capacity(count), Followers::default());
         for (at, operation) in operations.into_iter().enumerate() {
@@ -149,7 +158,6 @@ impl InFlightBatch {
             return Started::Over(ops.iter_mut().map(Op::take).collect());
         }
         let Dispatch { outbound, batch, own_puts, sync, hedge_after, .. } = dispatch;
-        let undecided = ops.iter().filter(|op| !op.is_decided()).count();
         // Large values take time to transfer, and a replica may have to index a collection or catch up first.
         let deadline = match asker
             .read_budget
@@ -161,17 +169,7 @@ impl InFlightBatch {
         };
         followers.retain(|_, positions| !positions.is_empty());
         let generation = first_homes.turn.as_ref().map(|turn| turn.generation);
-        let mut state = State {
-            followers,
-            repairs: 0,
-            operations: ops.len(),
-            ops,
-            undecided,
-            waiter: None,
-            waited: WaitLog::default(),
-            turn: first_homes.turn,
-            watchers: SmallVec::new(),
-        };
+        let mut state = State { followers, turn: first_homes.turn, ..State::new(ops) };
         state.settle();
         let in_flight = Arc::new(InFlightBatch {
             coordinator: coordinator.clone(),
@@ -219,7 +217,9 @@ impl InFlightBatch {
 
     /// Whether a write is waiting for its quorum but for no other node, and so perhaps for this node's disk.
     pub fn is_writing(&self) -> bool {
-        self.unanswered.load(Ordering::Acquire) == 0 && self.state.lock().ops.iter().any(Op::is_writing)
+        let is_writing =
+            |op: &Op| op.is_writing() || (!op.is_decided() && matches!(op.state, OpState::Drafting { .. }));
+        self.unanswered.load(Ordering::Acquire) == 0 && self.state.lock().ops.iter().any(is_writing)
     }
 
     /// Leaves time for one more step that moves this many bytes. The previous step may have waited for a transaction.

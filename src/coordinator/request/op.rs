@@ -17,6 +17,7 @@ use crate::dynamo::quorum::{Verdict, put};
 use crate::peer::link::CallError;
 use crate::replica::write::Stored;
 use crate::storage::error::StorageError;
+use smallvec::SmallVec;
 use std::sync::atomic::Ordering;
 
 /// How an operation left its batch.
@@ -46,6 +47,8 @@ pub struct Op {
     catch_ups_left: u8,
     /// Whether it starts over after a catch-up, because a replica has refused to send its copy whole.
     starts_over: bool,
+    /// The nodes whose next response belongs to [`Op::check_homes`].
+    checked_homes: SmallVec<[u16; 4]>,
 }
 
 /// The progress of an operation.
@@ -122,6 +125,7 @@ impl Op {
             timestamps_left: TIMESTAMPS_MAX,
             catch_ups_left: CATCH_UPS_MAX,
             starts_over: false,
+            checked_homes: SmallVec::new(),
         }
     }
 

@@ -227,7 +227,7 @@ impl<V: ReadValue> ReadOp<V> {
 
     /// Another read of the key with the same quorums.
     fn again(&self, key: &StorageKey, kind: OperationKind) -> Operation {
-        let local = LocalOptions { allows_fallbacks: self.allows_fallbacks, joint: None };
+        let local = LocalOptions { allows_fallbacks: self.allows_fallbacks, ..LocalOptions::default() };
         Operation { key: key.clone(), kind, r: Some(self.policy.r), w: Some(self.policy.w), local }
     }
 
@@ -358,6 +358,11 @@ impl<V: ReadValue> ReadOp<V> {
     /// Returns the outcome once the quorum machine has a verdict, and repairs stale replicas. A read for a write starts
     /// that write instead. Do not call this again after it has returned an outcome.
     pub fn conclude(&mut self, key: &StorageKey, ctx: &Ctx<'_>, outbound: &mut Outbound) -> Option<Outcome> {
+        if let Purpose::Write(operation) = &mut self.purpose
+            && operation.kind.overwrites()
+        {
+            operation.local.is_unchecked = self.machine.home_answers() < usize::from(self.machine.needed());
+        }
         match self.machine.verdict() {
             _ if self.is_deferred => Some(Outcome::Deferred),
             Verdict::Pending => None,

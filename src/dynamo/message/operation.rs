@@ -39,6 +39,8 @@ pub struct LocalOptions {
     pub joint: Option<std::num::NonZeroU32>,
     /// Whether fallback nodes alone may answer the read. That suits `DYN.*` commands, whose context says what they saw.
     pub allows_fallbacks: bool,
+    /// Whether it is a `SET` whose read has reached fewer than R home nodes.
+    pub is_unchecked: bool,
 }
 
 impl Operation {

@@ -22,7 +22,11 @@ impl InFlightBatch {
     }
 
     /// Takes the outcomes of operations that were queued for a draft. An error returns one that was declined.
-    pub(in crate::coordinator::request) fn drafted(&self, results: impl Iterator<Item = (u32, Result<Outcome, Operation>)>, causes: &[Cause]) {
+    pub(in crate::coordinator::request) fn drafted(
+        &self,
+        results: impl Iterator<Item = (u32, Result<Outcome, Operation>)>,
+        causes: &[Cause],
+    ) {
         let mut state = self.state.lock();
         for (at, result) in results {
             // The watchdog may have abandoned the operation.
@@ -56,7 +60,8 @@ impl InFlightBatch {
             unanswered: Default::default(),
             generation: None,
             may_leave: false,
-            holds_locks: false, only_reads: false,
+            holds_locks: false,
+            only_reads: false,
             reads_long: false,
             read_budget: None,
             epoch: Arc::downgrade(&epoch),

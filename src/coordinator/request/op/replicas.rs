@@ -24,6 +24,18 @@ impl Op {
         self.send_copies(sends, false, at, ctx, outbound);
     }
 
+    /// Asks the home nodes, just before a `SET`, whether they hold a version that it does not replace. A node that was too
+    /// late for the read may still acknowledge the write, and its version could then hide the new value.
+    pub fn check_homes(&mut self, sends: &[put::Send], at: u32, ctx: &Ctx<'_>, outbound: &mut Outbound) {
+        let Ok(written) = ctx.coordinator.replica.summary_as_home(&self.key) else { return };
+        for send in sends.iter().filter(|send| send.home.is_none()) {
+            let frame = outbound.frame(send.to);
+            frame.requests.compare(&self.key, &written);
+            frame.ops.push(at);
+            self.checked_homes.push(send.to);
+        }
+    }
+
     /// `again` means that the replicas could not apply metadata, a delta or a patch, and need the whole object.
     fn send_copies(&self, sends: &[put::Send], again: bool, at: u32, ctx: &Ctx<'_>, outbound: &mut Outbound) {
         let OpState::Put { machine, stored: Some(stored), .. } = &self.state else { return };
@@ -88,6 +100,13 @@ impl Op {
 
     /// Handles a replica's response.
     pub fn answered(&mut self, node: u16, answer: Response, at: u32, ctx: &Ctx<'_>, outbound: &mut Outbound) {
+        if let Some(position) = self.checked_homes.iter().position(|home| *home == node) {
+            self.checked_homes.swap_remove(position);
+            if !self.decided && answer == Response::Refused(Refusal::Ahead) {
+                self.give_up();
+            }
+            return;
+        }
         match &mut self.state {
             _ if matches!(answer, Response::Same) => {}
             OpState::Get(read_op) => read_op.decode_own(&self.key, ctx),
