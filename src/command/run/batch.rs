@@ -515,6 +515,14 @@ impl<P: Presence + Sync> Host for Batch<'_, P> {
         self.server.coordinator.is_single_node()
     }
 
+    fn can_sequence(&self, operations: &[Operation]) -> bool {
+        let coordinator = &self.server.coordinator;
+        !coordinator.is_single_node()
+            && self.session.acks.transaction().is_none()
+            && self.session.tracking.is_none()
+            && coordinator.can_draft(operations)
+    }
+
     fn is_joint(&self, number: usize) -> bool {
         self.pending[self.order[number]]
             .found

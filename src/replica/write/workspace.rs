@@ -80,6 +80,7 @@ impl Size {
 }
 
 /// The drafts of one transaction.
+#[derive(Clone)]
 pub struct Workspace {
     drafts: IndexMap<StorageKey, Draft, foldhash::fast::RandomState>,
     /// The encoded copies of keys for which this node is no home node. An absent key has no bytes.
