@@ -188,7 +188,7 @@ pub enum Mutation {
 
 impl Mutation {
     /// Every mutation.
-    pub const ALL: [Mutation; 80] = [
+    pub const ALL: [Mutation; 87] = [
         Mutation::MergeDropsSibling,
         Mutation::PutIsMerge,
         Mutation::ActorSurvivesCrash,
