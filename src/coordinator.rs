@@ -37,6 +37,7 @@ pub mod request;
 pub mod first_homes;
 pub mod best_effort;
 pub mod deliveries;
+pub mod draft_gate;
 pub mod peer_service;
 mod access_scores;
 pub mod eviction;
@@ -80,6 +81,7 @@ use pubsub::Subscribers;
 use request::acks::AckLog;
 use request::catch_up::CatchUps;
 use request::combine::BusyKeys;
+use request::drafting::DraftQueue;
 use request::hedge_timer::HedgeTimer;
 use request::large_write_limiter::LargeWriteLimiter;
 use request::last_coordinators::LastCoordinators;
@@ -106,6 +108,10 @@ pub struct CoordinatorStats {
     pub gets: StripedCounter,
     /// Writes coordinated here.
     pub puts: StripedCounter,
+    /// Operations that ran on a draft, in one round trip.
+    pub drafted: StripedCounter,
+    /// Votes against the drafts of this node.
+    pub drafts_refused: AtomicU64,
     /// Operations forwarded to another coordinator.
     pub forwarded: AtomicU64,
     /// Operations coordinated here for another node.
@@ -177,6 +183,7 @@ pub struct Coordinator {
     /// Chooses the node for each write that depends on the state of its key.
     pub first_homes: Arc<FirstHomes>,
     busy_keys: BusyKeys,
+    draft_queue: DraftQueue,
     /// The keys that transactions hold.
     pub locks: Arc<Locks>,
     /// The journal of popped elements that are on their way to clients.
@@ -214,6 +221,7 @@ impl Coordinator {
         let coordinator = Arc::new(Coordinator {
             first_homes: FirstHomes::new(membership.clone(), replica.clone()),
             busy_keys: BusyKeys::default(),
+            draft_queue: DraftQueue::default(),
             locks: Arc::default(),
             deliveries: Deliveries::default(),
             eviction: Eviction::default(),

@@ -54,7 +54,8 @@ impl DraftGate {
         if state.open.contains_key(&key) {
             return Err(NotOpened::Occupied);
         }
-        if state.is_shut || state.writing.contains(&key) || state.suspended.get(&key).is_some_and(|until| now < *until) {
+        if state.is_shut || state.writing.contains(&key) || state.suspended.get(&key).is_some_and(|until| now < *until)
+        {
             return Err(NotOpened::Suspended);
         }
         state.open.insert(key, None);
@@ -82,7 +83,8 @@ impl DraftGate {
 
     /// Waits for the draft that is open now, if there is one.
     pub async fn closed(&self, key: Token) {
-        let closed = self.0.lock().open.get_mut(&key).map(|notify| notify.get_or_insert_default().clone().notified_owned());
+        let closed =
+            self.0.lock().open.get_mut(&key).map(|notify| notify.get_or_insert_default().clone().notified_owned());
         if let Some(closed) = closed {
             closed.await;
         }

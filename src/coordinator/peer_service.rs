@@ -1,5 +1,6 @@
 //! The service that handles requests from other nodes, at the receiving end of the peer links.
 
+mod drafts;
 mod stale_copy;
 
 use super::Coordinator;
@@ -102,6 +103,10 @@ fn not_yet(body: &Bytes, answer: Responder) {
                 answer.send(reply);
             }
         }
+        Some(RequestKind::Draft) => {
+            let count = read_requests(&rest).map_or(0, |requests| drafts::keys(&requests).count());
+            answer.send(data::responses_body(&vec![data::Response::Refused(data::Refusal::Rebuilding); count]));
+        }
         Some(RequestKind::Forward | RequestKind::ForwardLocked) => {
             if let Ok(operations) = forward::read_request(&rest) {
                 let refused = vec![Outcome::Failed(Failure::NotHome); operations.len()];
@@ -164,8 +169,20 @@ fn replicate_when_unlocked(
         };
         match answer.with_progress(admitted).await {
             Ok(_pass) => replicate(&coordinator, requests, true, answer),
+            // Only the locked keys fail. The frame may also carry writes of other keys.
             Err(_) => {
-                answer.send(data::responses_body(&vec![data::Response::Refused(data::Refusal::Locked); requests.len()]))
+                let (mut passes, mut locked, mut unlocked) = (Vec::new(), Vec::new(), Vec::new());
+                for (at, request) in requests.into_iter().enumerate() {
+                    let key = waits(&&request).then(|| request.key().token());
+                    match coordinator.try_pass(key.into_iter(), || only_reads) {
+                        Some(pass) => {
+                            passes.push(pass);
+                            unlocked.push(request);
+                        }
+                        None => locked.push(at),
+                    }
+                }
+                replicate_except(&coordinator, unlocked, locked, true, answer);
             }
         }
     });
@@ -188,14 +205,25 @@ async fn run_forwarded(
     answer.send(forward::answer_body(&outcomes));
 }
 
-fn replicate(coordinator: &Arc<Coordinator>, requests: Vec<data::Request>, are_puts: bool, mut answer: Responder) {
+fn replicate(coordinator: &Arc<Coordinator>, requests: Vec<data::Request>, are_puts: bool, answer: Responder) {
+    replicate_except(coordinator, requests, Vec::new(), are_puts, answer);
+}
+
+/// Serves a frame from which the requests at the `locked` positions have been removed, and refuses those.
+fn replicate_except(
+    coordinator: &Arc<Coordinator>,
+    requests: Vec<data::Request>,
+    locked: Vec<usize>,
+    are_puts: bool,
+    mut answer: Responder,
+) {
     let replica = &coordinator.replica;
     let reading = replica.fetch_ahead(requests.iter().map(data::Request::key));
     let is_slow = requests.iter().any(|request| replica.is_slow(request));
     let refuses_large = are_puts && answer.is_caller_current();
     if !is_slow && reading.is_none() && indexed_keys(&requests).all(|key| replica.index_state(key) != IndexState::Cold)
     {
-        return serve(coordinator, requests, are_puts, refuses_large, move |body| answer.send(body));
+        return serve(coordinator, requests, locked, are_puts, refuses_large, move |body| answer.send(body));
     }
     let (epoch, coordinator) = (replica.in_flight.enter(), coordinator.clone());
     spawn(async move {
@@ -208,8 +236,9 @@ fn replicate(coordinator: &Arc<Coordinator>, requests: Vec<data::Request>, are_p
                 coordinator.replica.load_index(key).await;
             }
             let (respond, responded) = tokio::sync::oneshot::channel();
-            let serving =
-                move || serve(&coordinator, requests, are_puts, refuses_large, move |body| drop(respond.send(body)));
+            let serving = move || {
+                serve(&coordinator, requests, locked, are_puts, refuses_large, move |body| drop(respond.send(body)))
+            };
             if is_slow {
                 drop(spawn_blocking(serving).await)
             } else {
@@ -238,6 +267,7 @@ fn indexed_keys(requests: &[data::Request]) -> impl Iterator<Item = &StorageKey>
 fn serve(
     coordinator: &Arc<Coordinator>,
     requests: Vec<data::Request>,
+    locked: Vec<usize>,
     are_puts: bool,
     refuses_large: bool,
     respond: impl FnOnce(Vec<u8>) + Send + 'static,
@@ -259,18 +289,22 @@ fn serve(
         read_bytes_max: coordinator.memory.request_bytes_max(),
         refuses_large,
     };
+    let respond = move |mut answers: Vec<data::Response>| {
+        locked.into_iter().for_each(|at| answers.insert(at, data::Response::Refused(data::Refusal::Locked)));
+        respond(data::responses_body(&answers));
+    };
     let served = coordinator.clone();
     let runtime = tokio::runtime::Handle::current();
     coordinator.replica.serve(requests, are_puts, terms, move |mut answers, old| {
         drop(memory);
         if old.is_empty() {
-            return respond(data::responses_body(&answers));
+            return respond(answers);
         }
         let epoch = served.replica.in_flight.enter();
         runtime.spawn(boxed(async move {
             let _epoch = epoch;
             stale_copy::check_stale_copies(served, &mut answers, old).await;
-            respond(data::responses_body(&answers));
+            respond(answers);
         }));
     });
 }
@@ -282,6 +316,7 @@ fn data(coordinator: Arc<Coordinator>, from: NodeId, body: Bytes, answer: Respon
         question,
         Some(
             RequestKind::Put
+                | RequestKind::Draft
                 | RequestKind::PutLocked
                 | RequestKind::Forward
                 | RequestKind::ForwardLocked
@@ -291,6 +326,7 @@ fn data(coordinator: Arc<Coordinator>, from: NodeId, body: Bytes, answer: Respon
         coordinator.write_gate.note_writer(from.tag());
     }
     let read = match question {
+        Some(RequestKind::Draft) => read_requests(&rest).map(|requests| drafts::serve(coordinator, requests, answer)),
         Some(kind @ (RequestKind::Put | RequestKind::ReadOnly)) => read_requests(&rest)
             .map(|requests| replicate_when_unlocked(coordinator, requests, kind == RequestKind::ReadOnly, answer)),
         Some(kind @ (RequestKind::Replicate | RequestKind::PutLocked)) => read_requests(&rest)

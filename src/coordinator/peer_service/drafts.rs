@@ -24,10 +24,11 @@ pub(super) fn serve(coordinator: Arc<Coordinator>, requests: Vec<Request>, mut r
     let replica = &coordinator.replica;
     let reading = replica.fetch_ahead(keys(&requests));
     let is_cold = |key: &StorageKey| replica.has_index(key) && replica.index_state(key) == IndexState::Cold;
-// A transaction replies just before it unlocks its keys here. Its client's next write waits, unless others would too.
-let is_fenced = coordinator.locks.are_in_use() && keys(&requests).count() == 1
-&& coordinator.locks.is_fenced(keys(&requests).map(StorageKey::token), coordinator.now_ms());
-if !is_fenced && reading.is_none() && !keys(&requests).any(is_cold) {
+    // A transaction replies just before it unlocks its keys here. Its client's next write waits, unless others would too.
+    let is_fenced = coordinator.locks.are_in_use()
+        && keys(&requests).count() == 1
+        && coordinator.locks.is_fenced(keys(&requests).map(StorageKey::token), coordinator.now_ms());
+    if !is_fenced && reading.is_none() && !keys(&requests).any(is_cold) {
         return vote(&coordinator, requests, responder);
     }
     let epoch = replica.in_flight.enter();
@@ -41,10 +42,10 @@ if !is_fenced && reading.is_none() && !keys(&requests).any(is_cold) {
                 responder.with_progress(coordinator.replica.load_index(key)).await;
             }
         }
-if is_fenced {
-let unlocked = coordinator.wait_to_read(keys(&requests).cloned().collect());
-drop(timeout(FENCE_WAIT_MAX, unlocked).await);
-}
+        if is_fenced {
+            let unlocked = coordinator.wait_to_read(keys(&requests).cloned().collect());
+            drop(timeout(FENCE_WAIT_MAX, unlocked).await);
+        }
         vote(&coordinator, requests, responder);
     });
 }
@@ -67,7 +68,8 @@ fn vote(coordinator: &Coordinator, requests: Vec<Request>, responder: Responder)
         if write.is_some_and(|write| coordinator.replica.is_slow(write)) {
             return Err(Refusal::Large);
         }
-        let is_current = coordinator.replica.digest_as_home(key, now_ms)? == base || is_broken(Mutation::DraftBaseUnchecked);
+        let is_current =
+            coordinator.replica.digest_as_home(key, now_ms)? == base || is_broken(Mutation::DraftBaseUnchecked);
         if is_current { Ok(()) } else { Err(Refusal::Ahead) }
     };
     // `None` stands for the response to the next of the writes.

@@ -31,6 +31,8 @@ pub enum RequestKind {
     Keys = 8,
     /// As [`RequestKind::Replicate`], but every write is a coordinator's put: [`super::data`].
     Put = 9,
+    /// Writes that apply only to a given base: [`crate::dynamo::quorum::draft`]. They are encoded as in [`super::data`].
+    Draft = 30,
     /// The difference between two copies of a large collection: [`super::reconcile`].
     Reconcile = 10,
     /// A step in the transfer of a large collection: [`super::pieces`].
@@ -59,7 +61,7 @@ pub enum RequestKind {
     Snapshot = 27,
 }
 
-const ALL: [RequestKind; 23] = [
+const ALL: [RequestKind; 24] = [
     RequestKind::Replicate,
     RequestKind::Forward,
     RequestKind::Count,
@@ -70,6 +72,7 @@ const ALL: [RequestKind; 23] = [
     RequestKind::Subscriptions,
     RequestKind::Keys,
     RequestKind::Put,
+    RequestKind::Draft,
     RequestKind::Reconcile,
     RequestKind::Pieces,
     RequestKind::Probe,
