@@ -166,6 +166,20 @@ pub enum Mutation {
     VotesAfterLoss,
     /// `SET` replaces only the versions that its first home holds.
     OverwritesUnread,
+    /// A `SET` whose read has timed out counts a home node that holds a version which it does not replace.
+    LateHomeUnchecked,
+    /// A replica accepts a draft that was computed from a different copy.
+    DraftBaseUnchecked,
+    /// A replica accepts a draft although a transaction holds the key.
+    DraftIgnoresLock,
+    /// A transaction gets its lock at the first home while the key has an open draft.
+    LockIgnoresDraft,
+    /// The first home writes a key directly while it has an open draft.
+    WriteIgnoresDraft,
+    /// The commands of a draft run again although a silent replica may have stored it.
+    DraftInDoubtRetried,
+    /// The first home keeps its actor after it has discarded a draft that a replica may have stored.
+    AbandonedDraftKeepsActor,
     /// Fallback nodes alone can make a key look absent.
     FallbacksReportAbsent,
     /// Every transaction that has no majority runs as plain commands.
@@ -174,7 +188,7 @@ pub enum Mutation {
 
 impl Mutation {
     /// Every mutation.
-    pub const ALL: [Mutation; 80] = [
+    pub const ALL: [Mutation; 87] = [
         Mutation::MergeDropsSibling,
         Mutation::PutIsMerge,
         Mutation::ActorSurvivesCrash,
@@ -253,6 +267,13 @@ impl Mutation {
         Mutation::FlushIgnoresVotes,
         Mutation::VotesAfterLoss,
         Mutation::OverwritesUnread,
+        Mutation::LateHomeUnchecked,
+        Mutation::DraftBaseUnchecked,
+        Mutation::DraftIgnoresLock,
+        Mutation::LockIgnoresDraft,
+        Mutation::WriteIgnoresDraft,
+        Mutation::DraftInDoubtRetried,
+        Mutation::AbandonedDraftKeepsActor,
         Mutation::FallbacksReportAbsent,
         Mutation::RunsWithoutMajority,
     ];
