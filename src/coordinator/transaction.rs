@@ -255,7 +255,9 @@ impl Coordinator {
             }
             if !homes.read.contains(&(view.me as u16)) {
                 // Each of its steps takes a round trip, for which the rest of its group would wait.
-                sharing = sharing.min(Sharing::SameKeys);
+                // A script can speculate after such a step only if no other transaction has run in its group.
+                let has_script = kind == TransactionKind::CommandsWithScript;
+                sharing = sharing.min(if has_script { Sharing::Never } else { Sharing::SameKeys });
             }
             if !databases.contains(&key.database()) {
                 databases.push(key.database());

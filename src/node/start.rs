@@ -135,7 +135,7 @@ impl Node {
         let (id, port, cluster_port) = (opened.node_id, config.main_port(), config.cluster_port());
         let apply = apply_settings(coordinator.clone(), exchange_interval.clone(), protection, log);
         let configured = config.clone();
-        let server = Server::new(coordinator.clone(), config, file, tls.clone(), apply, batch::run_for_script);
+        let server = Server::new(coordinator.clone(), config, file, tls.clone(), apply, batch::SCRIPT_COMMANDS);
         shared_settings::take(&server, &configured);
         register_callbacks(&server);
         acl::follow(&server);

@@ -22,6 +22,7 @@ mod blocking;
 mod boundaries;
 mod permission;
 mod count;
+mod direct;
 mod isolation;
 mod lookups;
 mod fast_path;
@@ -41,7 +42,7 @@ use crate::command::observe::observers;
 use crate::command::step::{Outcomes, Step, Waiting};
 use crate::command::table::execution::MultiKey;
 use crate::command::table::{self, Entry, Found, flag};
-use crate::command::{CommandContext, Server};
+use crate::command::{CommandContext, ScriptCommands, Server};
 use crate::coordinator::deliveries::Delivery;
 use crate::coordinator::request::waits::Times;
 use crate::domain::allowance::{Claim, Refused};
@@ -150,8 +151,11 @@ async fn run_in_rounds<P: Presence + Sync>(
     Batched { answers: answers(pending, asked), is_here: ended != Ended::Gone, claim, is_blocked, delivery }
 }
 
+/// The functions with which scripts run commands.
+pub const SCRIPT_COMMANDS: ScriptCommands = ScriptCommands { run: run_for_script, run_directly: direct::run };
+
 /// Runs one command of a script. Returns `None` if the client was killed meanwhile.
-pub fn run_for_script<'a>(
+fn run_for_script<'a>(
     server: &'a Arc<Server>,
     session: &'a mut Session,
     request: Request,

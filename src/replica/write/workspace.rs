@@ -12,6 +12,8 @@
 //! - In a cluster, the transactions of a group share a workspace, and its [writes](Workspace::into_writes) go to all home
 //!   nodes. They are made under the [transactions' actor](transaction_epoch).
 
+mod in_place;
+
 use super::NotStored;
 use super::edit::Change;
 use super::increment::{Addition, Reading};
@@ -39,6 +41,7 @@ use crate::replica::read_indexed::answer;
 use crate::runtime::offload;
 use crate::storage::commit::batch::Batch;
 use crate::storage::error::StorageError;
+use crate::util::shared_log::SharedLog;
 use bytes::Bytes;
 use foldhash::HashMap;
 use indexmap::IndexMap;
@@ -91,10 +94,19 @@ pub struct Workspace {
     pages_read: u64,
     /// The GC watermark from before any key was read.
     gc_watermark: Hlc,
-    /// In a cluster, the earlier drafts as they were before the current transaction wrote to them, by position.
-    undo: Option<HashMap<usize, Draft>>,
-    /// The number of drafts that earlier transactions have left.
-    earlier_drafts: usize,
+    /// In a cluster, undoes the current transaction of the group.
+    undo: Option<UndoLog>,
+    /// Undoes the writes since the current transaction's latest savepoint.
+    savepoint: Option<UndoLog>,
+}
+
+/// The drafts as they were at some earlier time.
+#[derive(Clone, Default)]
+struct UndoLog {
+    /// The number of drafts at that time.
+    count: usize,
+    /// Those of them that have been written since, by position.
+    overwritten: HashMap<usize, Draft>,
 }
 
 #[derive(Clone)]
@@ -127,7 +139,7 @@ impl Form {
 struct Paged {
     indexed: Indexed,
     /// The stored state, and the deltas since then. `None` if the index was built in the workspace.
-    edits: Option<(Summary, Vec<Delta>)>,
+    edits: Option<(Summary, SharedLog<Delta>)>,
     deltas_size: Size,
 }
 
@@ -138,7 +150,7 @@ impl Workspace {
             drafts: IndexMap::default(),
             borrowed: HashMap::default(),
             size: Size::default(),
-            earlier_drafts: 0,
+            savepoint: None,
             needs_fsync: false,
             pages_read: replica.store.pages_read(),
             gc_watermark: replica.gc_watermark().max(Hlc(1)),
@@ -148,26 +160,55 @@ impl Workspace {
 
     /// An empty workspace for a group of cluster transactions.
     pub fn for_group(replica: &Replica) -> Workspace {
-        Workspace { undo: Some(HashMap::default()), ..Workspace::new(replica) }
+        Workspace { undo: Some(UndoLog::default()), ..Workspace::new(replica) }
     }
 
     /// Ends one transaction of a group, and undoes its writes unless they are kept.
     pub fn end_transaction(&mut self, is_kept: bool) {
-        for (at, before) in self.undo.iter_mut().flat_map(HashMap::drain).filter(|_| !is_kept) {
+        self.savepoint = None;
+        let Some(mut log) = self.undo.take() else { return };
+        if !is_kept {
+            self.restore(&mut log);
+        }
+        log.overwritten.clear();
+        self.undo = Some(UndoLog { count: self.drafts.len(), ..log });
+    }
+
+    /// Sets the state to which [`Workspace::roll_back`] returns.
+    pub fn set_savepoint(&mut self) {
+        self.savepoint = Some(UndoLog { count: self.drafts.len(), ..UndoLog::default() });
+    }
+
+    /// Undoes the writes since the savepoint, which stays valid.
+    pub fn roll_back(&mut self) {
+        if let Some(mut log) = self.savepoint.take() {
+            self.restore(&mut log);
+            self.savepoint = Some(log);
+        }
+    }
+
+    fn restore(&mut self, log: &mut UndoLog) {
+        for (at, before) in log.overwritten.drain() {
             self.size = self.size.plus(before.size).minus(self.drafts[at].size);
             self.drafts[at] = before;
         }
-        if !is_kept {
-            self.size =
-                self.drafts.drain(self.earlier_drafts..).fold(self.size, |size, (_, draft)| size.minus(draft.size));
-        }
-        self.earlier_drafts = self.drafts.len();
+        self.size = self.drafts.drain(log.count..).fold(self.size, |size, (_, draft)| size.minus(draft.size));
     }
 
     /// Uses a home node's encoded copy of a key instead of this node's store. An absent key has no bytes.
     pub fn borrow(&mut self, key: StorageKey, copy: Bytes) {
         self.size.memory += copy.len();
         self.borrowed.insert(key, copy);
+    }
+
+    /// Stops using the borrowed copy of a key that has no draft.
+    pub fn return_borrowed(&mut self, key: &StorageKey) {
+        self.size.memory -= self.borrowed.remove(key).map_or(0, |copy| copy.len());
+    }
+
+    /// Whether the key has a draft.
+    pub fn has_draft(&self, key: &StorageKey) -> bool {
+        self.drafts.contains_key(key)
     }
 
     /// Whether the key's copy is [borrowed](Workspace::borrow).
@@ -226,6 +267,11 @@ impl Workspace {
             // Without an index, each read would copy a large collection.
             draft.paged();
         }
+        if let (Form::Decoded(record), OperationKind::Ask(request)) = (&draft.form, kind)
+            && let Some(reply) = in_place::read(replica, &record.object, request, now_ms)
+        {
+            return Some(Outcome::from_replies(vec![reply]));
+        }
         let object = match (&draft.form, kind) {
             (Form::Decoded(record), _) => Some(record.object.clone()),
             (Form::Paged(paged), OperationKind::GetString | OperationKind::Probe) if !paged.indexed.is_over(now_ms) => {
@@ -277,8 +323,8 @@ impl Workspace {
                 Err(failure) => return Outcome::Failed(failure),
             },
         };
-        if let Some(undo) = self.undo.as_mut().filter(|_| at < self.earlier_drafts) {
-            undo.entry(at).or_insert_with(|| draft.clone());
+        for log in self.undo.iter_mut().chain(&mut self.savepoint).filter(|log| at < log.count) {
+            log.overwritten.entry(at).or_insert_with(|| draft.clone());
         }
         if self.undo.is_some() && !is_broken(Mutation::TransactionUnderOwnActor) {
             match &mut draft.form {
@@ -310,7 +356,9 @@ impl Workspace {
 
     /// Makes all drafts visible, and adds them to a batch that survives a crash completely or not at all. If a stored
     /// copy cannot be read, the other drafts are still applied, unless none has been yet.
-    pub fn apply(self, replica: &Replica, batch: &mut Batch, now_ms: u64) -> Result<(), Failure> {
+    pub fn apply(mut self, replica: &Replica, batch: &mut Batch, now_ms: u64) -> Result<(), Failure> {
+        // The savepoint shares the deltas of paged drafts, which would have to be copied.
+        self.savepoint = None;
         // Each write was admitted when it ran. A disk that has become full since must not split the transaction.
         batch.removing(true);
         let has_read_pages = replica.store.pages_read() != self.pages_read;
@@ -352,7 +400,7 @@ fn load(replica: &Replica, key: &StorageKey, borrowed: Option<&Bytes>) -> Result
         }));
     }
     if let Some(indexed) = replica.snapshot_indexed(key) {
-        let edits = Some((indexed.summary(key), Vec::new()));
+        let edits = Some((indexed.summary(key), SharedLog::default()));
         return Ok(Form::Paged(Box::new(Paged { indexed, edits, deltas_size: Size::default() })));
     }
     let stored = replica.store.get(key.as_bytes()).map_err(storage_failure)?;
@@ -404,6 +452,14 @@ impl Draft {
         {
             return self.run_in_pieces(replica, key, requests, now_ms);
         }
+        if let (Form::Decoded(record), OperationKind::Edit(edit)) = (&mut self.form, kind)
+            && let Work::Run(requests) = &edit.work
+            && let [request] = &requests[..]
+            && !replica.is_incomplete(key)
+            && let Some(result) = in_place::write(replica, record, request, now_ms)
+        {
+            return result;
+        }
         let (record, outcome) = match &self.form {
             Form::Decoded(record) => write_record(replica, (key, record), kind, self.conflict, now_ms)?,
             Form::Paged(paged) => {
@@ -454,7 +510,7 @@ impl Draft {
     ) -> Result<Outcome, NotStored> {
         let Evaluated { replies, update } = match &self.form {
             Form::Paged(paged) if !paged.indexed.is_over(now_ms) => {
-                replica.evaluate_on_paged(paged.indexed.expiry(), requests)
+                replica.evaluate_on_paged(paged.indexed.expiry(), requests, now_ms)
             }
             Form::Paged(paged) => replica.evaluate_updates(
                 (key, &paged.indexed.record().ok_or(Failure::Damaged)?.object),
@@ -522,7 +578,7 @@ impl Draft {
         let record = match self.form {
             Form::Decoded(record) => record,
             Form::Paged(paged) => match paged.edits {
-                Some((before, deltas)) => return Some(NewState::Changes(encode_changes(&before, &deltas))),
+                Some((before, deltas)) => return Some(NewState::Changes(encode_changes(&before, &deltas.into_vec()))),
                 None => paged.indexed.record()?,
             },
         };
@@ -632,7 +688,7 @@ impl Paged {
         now_ms: u64,
     ) -> Result<bool, Failure> {
         let Some((before, deltas)) = self.edits.take() else { return Ok(false) };
-        let flushed = replica.flushes.version();
+        let (deltas, flushed) = (deltas.into_vec(), replica.flushes.version());
         let applied = replica.store.edit_indexed(batch, key.as_bytes(), |stored| {
             if has_read_pages {
                 // The snapshot has loaded pages into nodes that it shares with this index.
