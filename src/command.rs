@@ -47,7 +47,6 @@ pub mod sentinel;
 use crate::config::Config;
 use crate::coordinator::Coordinator;
 use crate::coordinator::transaction::open::Open;
-use script::tally::Tally;
 use crate::domain::allowance::Allowance;
 use crate::domain::key::{KEY_BYTES_MAX, StorageKey};
 use crate::dynamo::message::operation::{Failure, Operation, OperationKind};
@@ -77,6 +76,7 @@ use observe::slowlog::log::SlowLog;
 use observe::stats::Stats;
 use observe::traffic::Traffic;
 use parking_lot::Mutex;
+use script::tally::Tally;
 
 use script::cache::Scripts;
 use script::catalog::Catalog;

@@ -53,7 +53,13 @@ pub fn eval(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
 }
 
 /// Runs an admitted script to its reply.
-async fn run(server: &Arc<Server>, session: &Session, port_kind: PortKind, entry: &Entry, request: Arc<[Bytes]>) -> Reply {
+async fn run(
+    server: &Arc<Server>,
+    session: &Session,
+    port_kind: PortKind,
+    entry: &Entry,
+    request: Arc<[Bytes]>,
+) -> Reply {
     match invocation(server, port_kind, entry, request).await {
         Ok(invocation) => Supervisor { server, session, invocations: &[invocation] }.run().await,
         Err(line) => Reply::Error(line),
@@ -81,50 +87,50 @@ pub async fn run_together(server: &Arc<Server>, session: &Session, requests: &[R
 }
 
 /// Checks a request, and finds its script. An error is an error line.
-async fn invocation(server: &Arc<Server>, port_kind: PortKind, entry: &Entry, request: Arc<[Bytes]>) -> Result<Invocation, String> {
+async fn invocation(
+    server: &Arc<Server>,
+    port_kind: PortKind,
+    entry: &Entry,
+    request: Arc<[Bytes]>,
+) -> Result<Invocation, String> {
     let (is_by_digest, is_function) = (entry.name.starts_with("evalsha"), entry.name.starts_with("fcall"));
-    let (is_read_only, is_cluster_view) =
-        (entry.command.is(flag::READONLY), port_kind == PortKind::ClusterView);
-        let source = &request[1];
-        let function = match is_function {
-            true => Some(server.functions().function(source).cloned().ok_or("ERR Function not found")?),
-            false => None,
-        };
-        let keys = match parse_integer(&request[2]) {
-            None if is_function => Err("ERR Bad number of keys provided"),
-            None => Err("ERR value is not an integer or out of range"),
-            Some(..0) => Err("ERR Number of keys can't be negative"),
-            Some(count) if count as usize > request.len() - FIRST_KEY => {
-                Err("ERR Number of keys can't be greater than number of args")
-            }
-            Some(count) => Ok(count as usize),
-        }?;
-        let script = match &function {
-            Some(function) => function.script.clone(),
-            None if is_by_digest => cache::find(&server.scripts, &server.coordinator, source)
-                .await
-                .ok_or("NOSCRIPT No matching script. Please use EVAL.")?,
-            None => Box::pin(compiled(server, source)).await?,
-        };
-        let function = function.map(|function| function.declaration);
-        let flags = function.as_ref().map_or(script.flags, |function| {
-            Some(Flags {
-                no_writes: function.has("no-writes"),
-                no_cluster: function.has("no-cluster"),
-                ..Flags::default()
-            })
-        });
-        match flags {
-            Some(flags) if is_read_only && !flags.no_writes => {
-                return Err("ERR Can not execute a script with write flag using *_ro command.".to_owned());
-            }
-            Some(flags) if flags.no_cluster && is_cluster_view => {
-                return Err("ERR Can not run script on cluster, 'no-cluster' flag is set.".to_owned());
-            }
-            _ => {}
+    let (is_read_only, is_cluster_view) = (entry.command.is(flag::READONLY), port_kind == PortKind::ClusterView);
+    let source = &request[1];
+    let function = match is_function {
+        true => Some(server.functions().function(source).cloned().ok_or("ERR Function not found")?),
+        false => None,
+    };
+    let keys = match parse_integer(&request[2]) {
+        None if is_function => Err("ERR Bad number of keys provided"),
+        None => Err("ERR value is not an integer or out of range"),
+        Some(..0) => Err("ERR Number of keys can't be negative"),
+        Some(count) if count as usize > request.len() - FIRST_KEY => {
+            Err("ERR Number of keys can't be greater than number of args")
         }
-        let is_read_only = is_read_only || flags.is_some_and(|flags| flags.no_writes);
-        Ok(Invocation { script, function, request, keys, is_read_only })
+        Some(count) => Ok(count as usize),
+    }?;
+    let script = match &function {
+        Some(function) => function.script.clone(),
+        None if is_by_digest => cache::find(&server.scripts, &server.coordinator, source)
+            .await
+            .ok_or("NOSCRIPT No matching script. Please use EVAL.")?,
+        None => Box::pin(compiled(server, source)).await?,
+    };
+    let function = function.map(|function| function.declaration);
+    let flags = function.as_ref().map_or(script.flags, |function| {
+        Some(Flags { no_writes: function.has("no-writes"), no_cluster: function.has("no-cluster"), ..Flags::default() })
+    });
+    match flags {
+        Some(flags) if is_read_only && !flags.no_writes => {
+            return Err("ERR Can not execute a script with write flag using *_ro command.".to_owned());
+        }
+        Some(flags) if flags.no_cluster && is_cluster_view => {
+            return Err("ERR Can not run script on cluster, 'no-cluster' flag is set.".to_owned());
+        }
+        _ => {}
+    }
+    let is_read_only = is_read_only || flags.is_some_and(|flags| flags.no_writes);
+    Ok(Invocation { script, function, request, keys, is_read_only })
 }
 
 /// The cached script with this source. A new one is checked for syntax errors first.

@@ -5,8 +5,8 @@
 use crate::command::arguments::target::{acknowledged, or_reply, reply_or_error};
 use crate::command::step::{Operations, Outcomes, Step, Then};
 use crate::command::table::{Command, Found, Group, find, flag};
-use crate::command::{CommandContext, failure, storable};
 use crate::command::update::strings::SetOptions;
+use crate::command::{CommandContext, failure, storable};
 use crate::domain::update::{KeyState, Request, Update};
 use crate::dynamo::message::operation::{Edit, Outcome, Work};
 use crate::resp::encode::Protocol;

@@ -3,18 +3,18 @@
 use super::heap::Heap;
 use super::inline::{Budget, GROWTH_BYTES_MAX};
 use super::tally::Tally;
+use crate::command::acl::check::{Denied, check};
+use crate::command::table::{self, Entry, Found, flag, sort};
 use crate::command::{CommandContext, DirectCall, Server};
 use crate::coordinator::request::acks::AckLog;
 use crate::coordinator::request::read_budget::ReadBudget;
-use crate::runtime::env::Instant;
-use crate::command::acl::check::{Denied, check};
-use crate::command::table::{self, Entry, Found, flag, sort};
 use crate::coordinator::transaction::open::Open;
 use crate::dynamo::message::operation::Failure;
 use crate::lua::host::Host;
 use crate::resp::encode::Protocol;
 use crate::resp::reply::Reply;
 use crate::resp::request::Request;
+use crate::runtime::env::Instant;
 use crate::session::{Scope, Session};
 use crate::util::glob;
 use bytes::Bytes;
@@ -55,7 +55,13 @@ pub(super) struct Calls {
 }
 
 impl Calls {
-    pub(super) fn new(server: &Arc<Server>, caller: &Session, open: &Arc<Open>, place: Place, follows_others: bool) -> Calls {
+    pub(super) fn new(
+        server: &Arc<Server>,
+        caller: &Session,
+        open: &Arc<Open>,
+        place: Place,
+        follows_others: bool,
+    ) -> Calls {
         let mut session = caller.for_script();
         session.read_budget = ReadBudget::new(caller.read_budget.holder.clone());
         if let Place::Thread(..) = place {
@@ -130,7 +136,8 @@ impl Calls {
     /// Runs a command if that takes no waiting.
     fn run_directly(&mut self, entry: &'static Entry, arguments: &[Bytes]) -> Option<Reply> {
         let Calls { server, session, transaction, tally, place, .. } = self;
-        let on_thread = if let Place::Thread(runtime, _) = &*place { Some((runtime.enter(), Instant::now())) } else { None };
+        let on_thread =
+            if let Place::Thread(runtime, _) = &*place { Some((runtime.enter(), Instant::now())) } else { None };
         let call = DirectCall { entry, arguments, transaction, tally, is_inline: on_thread.is_none() };
         let mut context = CommandContext { session, server, now_ms: call.transaction.now_ms, may_wait: false };
         let reply = (context.server.script_commands.run_directly)(&mut context, call);

@@ -13,9 +13,9 @@
 
 use super::cache::LongRun;
 use super::calls::{Calls, Place};
+use super::heap::{Growth, Heap};
 use super::inline::{self, Budget};
 use super::job::{self, FIRST_KEY, Invocation, Unfinished};
-use super::heap::{Growth, Heap};
 use crate::command::{SCRIPT_BYTES_MAX, Server, failure};
 use crate::coordinator::transaction::mode::TransactionKind;
 use crate::coordinator::transaction::open::{MANY_KEYS, Open};
@@ -78,7 +78,8 @@ struct Attempt {
 }
 
 /// An attempt that other commands wait for.
-const SHORT: Attempt = Attempt { must_be_short: true, follows_others: false, growth: Growth::Gradual, locked_undeclared: 0 };
+const SHORT: Attempt =
+    Attempt { must_be_short: true, follows_others: false, growth: Growth::Gradual, locked_undeclared: 0 };
 
 /// Why a run has no reply to commit.
 enum Interrupted {
@@ -275,7 +276,8 @@ impl Supervisor<'_> {
         let (server, invocations) = (self.server, self.invocations.to_vec());
         let place = Place::Thread(Handle::current(), Heap::new(attempt.growth));
         let calls = Calls::new(server, self.session, open, place, attempt.follows_others);
-        let mut running = pin!(server.scripts.threads.run(move |interpreter| job::run(interpreter, calls, &invocations)));
+        let mut running =
+            pin!(server.scripts.threads.run(move |interpreter| job::run(interpreter, calls, &invocations)));
         let (mut long_run, mut elapsed) = (None::<Arc<LongRun>>, Duration::ZERO);
         let (mut discovered, mut discovered_at) = (0, Duration::ZERO);
         let mut confirmed = attempt.locked_undeclared;

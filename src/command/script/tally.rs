@@ -31,7 +31,8 @@ impl Tally {
     /// Adds the calls to the statistics. Like the commands of a pipeline, they share their time equally.
     pub fn count(self, stats: &Stats, tracks_latency: bool, took_us: u64) {
         let total: u64 = self.calls.iter().map(|(_, count)| u64::from(*count)).sum();
-        for (counter, amount) in [(&stats.commands_run, total), (&stats.hits, self.hits), (&stats.misses, self.misses)] {
+        for (counter, amount) in [(&stats.commands_run, total), (&stats.hits, self.hits), (&stats.misses, self.misses)]
+        {
             if amount > 0 {
                 counter.add(amount);
             }

@@ -72,7 +72,12 @@ impl Replica {
     }
 
     /// Evaluates commands on a paged collection that has this expiry.
-    pub(super) fn evaluate_on_paged(&self, expiry: Option<u64>, requests: &[Request], now_ms: u64) -> Result<Evaluated, Failure> {
+    pub(super) fn evaluate_on_paged(
+        &self,
+        expiry: Option<u64>,
+        requests: &[Request],
+        now_ms: u64,
+    ) -> Result<Evaluated, Failure> {
         self.evaluate_on(KeyState { content: Content::Collection, expiry }, requests, now_ms)
     }
 

@@ -36,7 +36,11 @@ pub fn run(context: &mut CommandContext, call: DirectCall<'_>) -> Option<Reply> 
     Some(reply)
 }
 
-fn is_direct(CommandContext { server, session, .. }: &CommandContext, entry: &'static Entry, arguments: &[Bytes]) -> bool {
+fn is_direct(
+    CommandContext { server, session, .. }: &CommandContext,
+    entry: &'static Entry,
+    arguments: &[Bytes],
+) -> bool {
     let command = entry.command;
     fast_path_switch::is_open()
         && (command.keys[0].is_some() || matches!(command.name, "time" | "publish" | "select" | "ping" | "echo"))
@@ -81,9 +85,8 @@ fn may_take_long(context: &CommandContext, Entry { command, .. }: &Entry, operat
         || command.multi_key.reads_excerpts()
         || matches!(command.name, "xtrim" | "lindex");
     let replica = context.server.coordinator.replica();
-    let is_large = |Operation { key, .. }: &Operation| {
-        replica.has_index(key) && offload::is_large(0, replica.paged_bytes(key))
-    };
+    let is_large =
+        |Operation { key, .. }: &Operation| replica.has_index(key) && offload::is_large(0, replica.paged_bytes(key));
     !is_short && operations.iter().any(is_large)
 }
 

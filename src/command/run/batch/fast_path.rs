@@ -46,7 +46,8 @@ pub fn only(server: &Server, session: &Session, requests: &[Request]) -> Option<
     let is_transaction = path == FastPath::Edit
         && entry.command.transaction_kind(&requests[0].arguments, || server.coordinator.is_single_node()).is_some();
     let needs_scheduler = path == FastPath::Update && !server.coordinator.is_single_node();
-    (!needs_scheduler && !server.keyspace_events.concerns(entry) && !is_listed && !is_transaction).then_some((entry, path))
+    (!needs_scheduler && !server.keyspace_events.concerns(entry) && !is_listed && !is_transaction)
+        .then_some((entry, path))
 }
 
 /// The command that all requests repeat, if each has a form that its fast path supports.

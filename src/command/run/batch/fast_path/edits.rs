@@ -1,8 +1,8 @@
 //! The fast path for a pipeline that repeats one collection write, increment or update, such as `HSET` or `INCR`. It
 //! combines all requests for the same key directly into one operation.
 
-use crate::command::run::{collection, update};
 use crate::command::run::scheduler::{ATTEMPTS_MAX, RACED_OUT};
+use crate::command::run::{collection, update};
 use crate::command::string::counters;
 use crate::command::table::Entry;
 use crate::command::table::execution::FastPath;
@@ -32,7 +32,8 @@ pub async fn run(
     let (mut replies, mut waits) = (vec![Reply::Null; requests.len()], Waits::default());
     let (mut groups, mut attempts) = (by_key(requests), 0);
     // The result of an update starts with a byte of facts.
-    let reply_of = |result: Bytes| Reply::Encoded(if repeated.1 == FastPath::Update { result.slice(1..) } else { result });
+    let reply_of =
+        |result: Bytes| Reply::Encoded(if repeated.1 == FastPath::Update { result.slice(1..) } else { result });
     while !groups.is_empty() {
         attempts += 1;
         let operations = {
@@ -93,7 +94,12 @@ pub fn amount(arguments: &[Bytes], sign: i64) -> Option<i64> {
     arguments.get(2).map_or(Some(1), |amount| parse_integer(amount))?.checked_mul(sign)
 }
 
-fn operation(context: &CommandContext, requests: &[Request], (entry, path): (&Entry, FastPath), group: &Positions) -> Operation {
+fn operation(
+    context: &CommandContext,
+    requests: &[Request],
+    (entry, path): (&Entry, FastPath),
+    group: &Positions,
+) -> Operation {
     let session = &*context.session;
     let arguments = |at: &u32| &requests[*at as usize].arguments[..];
     let request = |arguments| collection::request(entry, arguments, (entry.command.needs)(arguments), session.protocol);
