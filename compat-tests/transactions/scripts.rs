@@ -1,9 +1,11 @@
 //! Lua scripts as clients see them. Redis's own suite checks the language and its libraries (`compat-tests/suites`).
 
+use super::isolation::fill;
 use crate::harness::cluster::Cluster;
 use crate::harness::resp::{Connection, Value, request};
 use crate::harness::{info, wait};
 use std::thread::scope;
+use std::time::Duration;
 
 fn eval(connection: &mut Connection, script: &str, keys: &[&str]) -> Value {
     connection.ask(&[&["EVAL", script, &keys.len().to_string()], keys].concat())
@@ -166,6 +168,77 @@ fn a_script_that_is_stuck_in_a_library_function_is_abandoned() {
         "redis.call('SET', KEYS[1], 'new') return string.find(string.rep('a', 5000), string.rep('a-', 20) .. 'b')";
     assert!(eval(&mut connection, stuck, &["key"]).error().contains("script-timeout-ms"));
     assert_eq!(eval(&mut connection, "return redis.call('EXISTS', KEYS[1])", &["key"]).integer(), 0);
+}
+
+/// Each script starts on the serving thread, and has written and published by the time that it needs a script thread.
+#[test]
+fn a_script_that_moves_to_a_script_thread_takes_effect_once() {
+    for cluster in [Cluster::single(&[]), Cluster::start(5, &[])] {
+        let (mut connection, mut subscriber) = (cluster.connect(0), cluster.connect(0));
+        subscriber.done("SUBSCRIBE news");
+        fill(&mut connection, "RPUSH list", 1000, |at| format!("element-{at}"));
+        let causes = ["for _ = 1, 1e6 do end", "redis.call('DBSIZE')", "string.rep('x', 2e6)", "string.rep('', 5e6)"];
+        for (round, cause) in (1_i64..).zip(causes) {
+            let script = format!(
+                "local length = redis.call('RPUSH', KEYS[1], 'b') redis.call('PUBLISH', 'news', {round}) {cause} return length"
+            );
+            connection.done("MULTI");
+            connection.done("RPUSH list a");
+            eval(&mut connection, &script, &["list"]);
+            assert_eq!(connection.done("EXEC").items()[1].integer(), 1000 + 2 * round, "{cause}");
+            assert_eq!(subscriber.receive().unwrap().items()[2].text(), round.to_string());
+        }
+        assert_eq!(connection.done("LLEN list").integer(), 1008);
+    }
+}
+
+/// With a round trip for each key, the script would exceed its time limit. In the second round it guesses wrongly that
+/// the jobs are absent, and is rolled back after it has written at other nodes.
+#[test]
+fn a_script_within_a_watched_exec_locks_its_undeclared_keys_in_batches() {
+    let cluster = Cluster::start_linked(5, &[], 20);
+    let mut connection = cluster.connect(0);
+    connection.socket().set_read_timeout(Some(Duration::from_secs(150))).unwrap();
+    let add = "local sum = 0 for i = 1, 8 do redis.call('RPUSH', 'log:' .. i, 'script') end \
+        for i = 1, 3000 do sum = sum + redis.call('HINCRBY', 'job:' .. i, 'runs', 1) end return sum";
+    // These lists are too large to borrow.
+    (1..=8).for_each(|at| fill(&mut connection, &format!("RPUSH log:{at}"), 500, |at| format!("element-{at}")));
+    for round in 1..=2_i64 {
+        connection.done("WATCH guard");
+        connection.done("MULTI");
+        (1..=8).for_each(|at| drop(connection.done(&format!("RPUSH log:{at} before"))));
+        eval(&mut connection, add, &[]);
+        connection.done("HGET job:3000 runs");
+        let replies = connection.done("EXEC");
+        assert_eq!((replies.items()[8].integer(), replies.items()[9].text()), (3000 * round, round.to_string()));
+    }
+    for at in 1..=8 {
+        let log = connection.done(&format!("LRANGE log:{at} 500 -1"));
+        assert_eq!(log.to_string(), r#"["before", "script", "before", "script"]"#);
+    }
+}
+
+#[test]
+fn a_script_counts_each_of_its_commands_once() {
+    let cluster = Cluster::single(&[]);
+    let mut connection = cluster.connect(0);
+    let commands = "redis.call('HSET', 'h', 'f', 1) redis.call('HGET', 'h', 'f') redis.call('HGET', 'absent', 'f') \
+        redis.pcall('INCR', 'h')";
+    eval(&mut connection, commands, &[]);
+    eval(&mut connection, &format!("{commands} redis.call('DBSIZE')"), &[]);
+    let report = connection.done("INFO everything").text();
+    for line in ["cmdstat_hget:calls=4,", "keyspace_hits:2\r", "keyspace_misses:2\r", "errorstat_WRONGTYPE:count=2\r"] {
+        assert!(report.contains(line), "{line}");
+    }
+}
+
+#[test]
+fn the_clock_stands_still_for_the_expiry_of_a_large_collection() {
+    let cluster = Cluster::single(&[]);
+    let mut connection = cluster.connect(0);
+    fill(&mut connection, "SADD set", 2000, |at| format!("member-{at}"));
+    let script = "for _ = 1, 3e6 do end redis.call('PEXPIRE', KEYS[1], 60000) return redis.call('PTTL', KEYS[1])";
+    assert_eq!(eval(&mut connection, script, &["set"]).integer(), 60_000);
 }
 
 #[test]

@@ -164,8 +164,26 @@ pub enum Mutation {
     FlushIgnoresVotes,
     /// A node that has lost its store takes part in transactions at once.
     VotesAfterLoss,
+    /// A forwarded transaction runs again if its response is lost.
+    RepeatsLostForward,
+    /// An executor forgets popped elements before the client's node has logged them.
+    HandsOverUnconfirmed,
     /// `SET` replaces only the versions that its first home holds.
     OverwritesUnread,
+    /// A `SET` whose read has timed out counts a home node that holds a version which it does not replace.
+    LateHomeUnchecked,
+    /// A replica accepts a draft that was computed from a different copy.
+    DraftBaseUnchecked,
+    /// A replica accepts a draft although a transaction holds the key.
+    DraftIgnoresLock,
+    /// A transaction gets its lock at the first home while the key has an open draft.
+    LockIgnoresDraft,
+    /// The first home writes a key directly while it has an open draft.
+    WriteIgnoresDraft,
+    /// The commands of a draft run again although a silent replica may have stored it.
+    DraftInDoubtRetried,
+    /// The first home keeps its actor after it has discarded a draft that a replica may have stored.
+    AbandonedDraftKeepsActor,
     /// Fallback nodes alone can make a key look absent.
     FallbacksReportAbsent,
     /// Every transaction that has no majority runs as plain commands.
@@ -174,7 +192,7 @@ pub enum Mutation {
 
 impl Mutation {
     /// Every mutation.
-    pub const ALL: [Mutation; 80] = [
+    pub const ALL: [Mutation; 89] = [
         Mutation::MergeDropsSibling,
         Mutation::PutIsMerge,
         Mutation::ActorSurvivesCrash,
@@ -252,7 +270,15 @@ impl Mutation {
         Mutation::ScansIgnoreVotes,
         Mutation::FlushIgnoresVotes,
         Mutation::VotesAfterLoss,
+Mutation::RepeatsLostForward,Mutation::HandsOverUnconfirmed,
         Mutation::OverwritesUnread,
+        Mutation::LateHomeUnchecked,
+        Mutation::DraftBaseUnchecked,
+        Mutation::DraftIgnoresLock,
+        Mutation::LockIgnoresDraft,
+        Mutation::WriteIgnoresDraft,
+        Mutation::DraftInDoubtRetried,
+        Mutation::AbandonedDraftKeepsActor,
         Mutation::FallbacksReportAbsent,
         Mutation::RunsWithoutMajority,
     ];

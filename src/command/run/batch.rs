@@ -24,6 +24,7 @@ mod boundaries;
 mod permission;
 mod count;
 mod forwarding;
+mod direct;
 mod isolation;
 mod message;
 pub mod proxy;
@@ -46,7 +47,7 @@ use crate::command::observe::observers;
 use crate::command::step::{Outcomes, Step, Waiting};
 use crate::command::table::execution::MultiKey;
 use crate::command::table::{self, Entry, Found, flag};
-use crate::command::{CommandContext, Server};
+use crate::command::{CommandContext, ScriptCommands, Server};
 use crate::coordinator::deliveries::Delivery;
 use crate::coordinator::request::waits::Times;
 use crate::domain::allowance::{Claim, Refused};
@@ -122,7 +123,7 @@ async fn run_in_rounds<P: Presence + Sync>(
         Box::pin(tracking::begin_batch(session, requests)).await;
     }
     let now_ms = server.coordinator.now_ms_for(&session.acks);
-    let mut batch = Batch::new(server, session, std::mem::take(requests), presence, now_ms, timings);
+    let mut batch = RequestBatch::new(server, session, std::mem::take(requests), presence, now_ms, timings);
     let ended = scheduler::run(&mut batch).await;
     batch.settle().await;
     tracking::end_batch(batch.session);
@@ -131,7 +132,7 @@ async fn run_in_rounds<P: Presence + Sync>(
         let rest = watching.rest();
         watching.publish(&server.coordinator, &batch.session.acks, &rest);
     }
-    let Batch { mut pending, requests: mut done, order, mut asked, attempt, .. } = batch;
+    let RequestBatch { mut pending, requests: mut done, order, mut asked, attempt, .. } = batch;
     // A request that is held is no child of an EXEC, so its slot is its place among the requests.
     let held = match (&attempt, ended) {
         (Attempt::Blocked(position), _) => Some(*position),
@@ -156,8 +157,11 @@ async fn run_in_rounds<P: Presence + Sync>(
     Batched { answers: answers(pending, asked), is_here: ended != Ended::Gone, claim, is_blocked, delivery }
 }
 
+/// The functions with which scripts run commands.
+pub const SCRIPT_COMMANDS: ScriptCommands = ScriptCommands { run: run_for_script, run_directly: direct::run };
+
 /// Runs one command of a script. Returns `None` if the client was killed meanwhile.
-pub fn run_for_script<'a>(
+fn run_for_script<'a>(
     server: &'a Arc<Server>,
     session: &'a mut Session,
     request: Request,
@@ -197,7 +201,7 @@ fn writes(step: &Step) -> bool {
     matches!(step, Step::Ask(operations, _) if operations.iter().any(|operation| !operation.kind.is_read()))
 }
 
-struct Batch<'a, P> {
+struct RequestBatch<'a, P> {
     server: &'a Arc<Server>,
     session: &'a mut Session,
     /// The requests, at the same positions as their pending replies.
@@ -236,7 +240,7 @@ struct Batch<'a, P> {
     accounted_us: u64,
 }
 
-impl<'a, P> Batch<'a, P> {
+impl<'a, P> RequestBatch<'a, P> {
     fn new(
         server: &'a Arc<Server>,
         session: &'a mut Session,
@@ -244,7 +248,7 @@ impl<'a, P> Batch<'a, P> {
         presence: &'a P,
         now_ms: u64,
         timings: Timings,
-    ) -> Batch<'a, P> {
+    ) -> RequestBatch<'a, P> {
         let mut pending = Vec::with_capacity(requests.len());
 
         let cluster_map = (session.port_kind == PortKind::ClusterView).then(|| server.cluster_map());
@@ -254,7 +258,7 @@ impl<'a, P> Batch<'a, P> {
             };
             pending.push(PendingReply::of(request, session.protocol, refuse));
         }
-        Batch {
+        RequestBatch {
             server,
             session,
             requests,
@@ -302,7 +306,7 @@ impl<'a, P> Batch<'a, P> {
         self.accounted_us = took_us;
     }
 
-    /// Calls [`Batch::account`] in the middle of the batch, before a command that reads the statistics.
+    /// Calls [`RequestBatch::account`] in the middle of the batch, before a command that reads the statistics.
     fn account_early(&mut self) {
         if self.pending.iter().any(PendingReply::is_due) {
             self.account();
@@ -463,7 +467,7 @@ impl<'a, P> Batch<'a, P> {
     }
 }
 
-impl<P: Presence + Sync> Host for Batch<'_, P> {
+impl<P: Presence + Sync> Host for RequestBatch<'_, P> {
     fn is_boundary(&self, next: usize) -> bool {
         self.has_boundary_before(next)
     }
@@ -543,6 +547,14 @@ impl<P: Presence + Sync> Host for Batch<'_, P> {
 
     fn can_join_round(&self) -> bool {
         self.server.coordinator.is_single_node()
+    }
+
+    fn can_sequence(&self, operations: &[Operation]) -> bool {
+        let coordinator = &self.server.coordinator;
+        !coordinator.is_single_node()
+            && self.session.acks.transaction().is_none()
+            && self.session.tracking.is_none()
+            && coordinator.can_draft(operations)
     }
 
     fn is_joint(&self, number: usize) -> bool {

@@ -6,7 +6,7 @@
 
 use super::admit::admit;
 use super::blocking::{self, Attempt};
-use super::{Batch, Presence, isolation};
+use super::{RequestBatch, Presence, isolation};
 use crate::command::collection::blocking::Block;
 use crate::command::run::scheduler::Host;
 use crate::command::script;
@@ -14,7 +14,7 @@ use crate::command::table::Entry;
 use crate::command::table::flag;
 use crate::coordinator::transaction::mode::TransactionKind;
 
-impl<P: Presence + Sync> Batch<'_, P> {
+impl<P: Presence + Sync> RequestBatch<'_, P> {
     /// See [`Host::is_boundary`].
     pub(super) fn has_boundary_before(&self, next: usize) -> bool {
         let is_open = self.isolation.is_open() || matches!(self.attempt, Attempt::Running(..));
@@ -38,7 +38,7 @@ impl<P: Presence + Sync> Batch<'_, P> {
             return;
         }
         if let Attempt::Running(position, line) = std::mem::take(&mut self.attempt) {
-            let Batch { server, session, isolation, pending, delivery, .. } = self;
+            let RequestBatch { server, session, isolation, pending, delivery, .. } = self;
             self.attempt = blocking::finish(server, session, isolation, pending, (position, line), delivery.take()).await;
             return;
         }

@@ -9,7 +9,7 @@
 
 use super::message::{self, Header, Ran, Shape, Verdict};
 use super::segment::Segment;
-use super::{Batch, Presence, proxy};
+use super::{RequestBatch, Presence, proxy};
 use crate::command::table::{self, Found, flag};
 use crate::command::{failure, script};
 use crate::coordinator::request::read_budget::ReadBudget;
@@ -24,7 +24,7 @@ use crate::session::transaction::Watched;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-impl<P: Presence + Sync> Batch<'_, P> {
+impl<P: Presence + Sync> RequestBatch<'_, P> {
     /// Whether transactions may run outside the connection's session. Invalidations, a subscriber's own messages and
     /// the output of `MONITOR` have to stay in order with the replies.
     pub(super) fn may_delegate(&self) -> bool {

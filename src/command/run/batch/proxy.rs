@@ -5,7 +5,7 @@
 
 use super::blocking::{self, Attempt};
 use super::message::{self, Header, Ran, Shape, Verdict};
-use super::{Batch, ClientReply, Presence, isolation};
+use super::{RequestBatch, ClientReply, Presence, isolation};
 use crate::command::connection::transaction::GO;
 use crate::command::run::scheduler;
 use crate::command::run::timings::Timings;
@@ -123,7 +123,7 @@ pub(super) fn run<'a>(
             let replies = Box::pin(script::run_together(server, session, &requests)).await;
             return if replies.is_empty() { Verdict::Split } else { Verdict::Ran(Ran { replies, ..Ran::default() }) };
         }
-        let mut batch = Batch::new(server, session, requests, &Detached, 0, Timings::start());
+        let mut batch = RequestBatch::new(server, session, requests, &Detached, 0, Timings::start());
         (batch.proxied, batch.isolation.end) = (Some(shape), batch.asked);
         let options = batch.transaction_options(shape);
         let begun = batch.isolation.begin_with(&server.coordinator, batch.session, 0..batch.asked, options).await;
@@ -141,7 +141,7 @@ pub(super) fn run<'a>(
     })
 }
 
-impl Batch<'_, Detached> {
+impl RequestBatch<'_, Detached> {
     fn transaction_options(&self, shape: Shape) -> Option<TransactionOptions> {
         let options = |requests: &[Request], kind| isolation::options(&self.server.coordinator, self.session, requests, kind);
         match shape {

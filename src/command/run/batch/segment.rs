@@ -8,7 +8,7 @@
 use super::admit::admit;
 use super::isolation::{SHARED_MAX, SHARED_SCRIPTS_MAX};
 use super::message::Shape;
-use super::{Batch, blocking};
+use super::{RequestBatch, blocking};
 use crate::command::cluster::redirect;
 use crate::command::table::group::Group;
 use crate::command::table::{self, Entry, Found, flag};
@@ -55,7 +55,7 @@ enum Unit {
     Exec,
 }
 
-impl<P> Batch<'_, P> {
+impl<P> RequestBatch<'_, P> {
     /// The segment that starts at a position, or `None` if that request has to run by itself on this node.
     pub(super) fn segment(&self, first: usize) -> Option<Segment> {
         let mut segment =
@@ -91,7 +91,7 @@ impl<P> Batch<'_, P> {
     }
 
     /// The requests of a segment, as a new connection would have to send them.
-    pub(super) fn requests_of(&self, segment: &Segment) -> SmallVec<[&Request; 8]> {
+    pub(super) fn requests_of(&self, segment: &Segment) -> Vec<&Request> {
         let queued = self.session.transaction.iter().flat_map(|queue| [&*MULTI].into_iter().chain(queue.requests()));
         queued.chain(&self.requests[segment.positions.clone()]).collect()
     }
