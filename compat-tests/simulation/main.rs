@@ -252,7 +252,7 @@ fn scripted_histories() -> impl Iterator<Item = &'static (Mutation, histories::H
         .iter()
         .chain(latency_histories::HISTORIES)
         .chain(routing_histories::HISTORIES)
-.chain(ring_histories::HISTORIES)
+        .chain(ring_histories::HISTORIES)
         .chain(collection_histories::HISTORIES)
         .chain(draft_histories::HISTORIES)
         .chain(transaction_histories::HISTORIES)

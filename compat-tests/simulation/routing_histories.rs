@@ -1,11 +1,11 @@
 //! Transactions that are forwarded to their executors: their round trips, their throughput on a busy key, and what
 //! happens when a response is lost.
 
+use crate::clients::PORT;
 use crate::connection::Connection;
 use crate::faults::{End, Fault};
 use crate::histories::{History, run_history};
 use crate::machine::name;
-use crate::clients::PORT;
 use crate::resp::Value;
 use crate::round_trips::{ROUND_TRIP_MS, cluster, commands, count};
 use crate::run::{Awaited, Run};
@@ -27,9 +27,8 @@ fn commit_elsewhere(run: &mut Run, command: &[&str]) -> Result<Awaited, String> 
     let nodes = run.preference_list("jobs");
     run.ask(0, &["RPUSH", "jobs", "first", "second"])?;
     let reply = run.send(nodes[3], command);
-    let has_committed = |run: &Run| {
-        run.machines[nodes[0]].node.borrow().as_ref().is_some_and(|node| node.stats.transactions.sum() > 0)
-    };
+    let has_committed =
+        |run: &Run| run.machines[nodes[0]].node.borrow().as_ref().is_some_and(|node| node.stats.transactions.sum() > 0);
     run.wait(1_000, has_committed)?.then_some(reply).ok_or_else(|| "the first home has not committed".to_owned())
 }
 
@@ -84,7 +83,8 @@ fn check_round_trips(nodes: usize) -> Result<(), String> {
     for place in [0, 1, nodes - 1] {
         let mut measure = |pipeline: &str| {
             let pipeline = pipeline.replace('#', &place.to_string());
-            count(&mut run, preferred[place], &pipeline.split_terminator(';').collect::<Vec<_>>()).map(|(count, _)| count)
+            count(&mut run, preferred[place], &pipeline.split_terminator(';').collect::<Vec<_>>())
+                .map(|(count, _)| count)
         };
         for (at_first_home, pipeline) in &rows {
             let counted = measure(pipeline)?;

@@ -262,7 +262,7 @@ impl Coordinator {
             let needed = majority(homes.read.len()).max(if writes { policy(key.database()).w.into() } else { 0 });
             if !homes.has_majority(is_reachable) || homes.count(is_reachable) < needed {
                 can_lock &= homes.has_majority(is_reachable);
-no_majority = Some(too_few(homes.count(is_reachable), needed));
+                no_majority = Some(too_few(homes.count(is_reachable), needed));
             }
             if !homes.read.contains(&(view.me as u16)) {
                 // Each of its steps takes a round trip, for which the rest of its group would wait.
@@ -283,7 +283,8 @@ no_majority = Some(too_few(homes.count(is_reachable), needed));
                 is_best_effort: no_majority.is_some()
                     && (is_broken(Mutation::RunsWithoutMajority)
                         || databases.iter().all(|database| self.is_best_effort(*database, policy(*database)))),
-no_majority, can_lock,
+                no_majority,
+                can_lock,
             };
             mode(kind, facts)
         };

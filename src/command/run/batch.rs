@@ -273,7 +273,11 @@ impl<'a, P> RequestBatch<'a, P> {
             pending,
             isolation: Isolation::default(),
             attempt: Attempt::None,
-            ready_replies: VecDeque::new(), delivery: None, proxied: None, mixes_from: 0, shares_scripts_from: 0,
+            ready_replies: VecDeque::new(),
+            delivery: None,
+            proxied: None,
+            mixes_from: 0,
+            shares_scripts_from: 0,
             is_retry: false,
 
             lookups: Lookups::default(),
@@ -452,7 +456,8 @@ impl<'a, P> RequestBatch<'a, P> {
         let runs = self.pending[pending_reply].found.is_some_and(|entry| entry.command.takes(arguments));
         let is_inside = self.pending[pending_reply].child
             || self.session.is_script
-            || self.proxied.is_some() || !self.ready_replies.is_empty()
+            || self.proxied.is_some()
+            || !self.ready_replies.is_empty()
             || (self.isolation.is_open() && next < self.isolation.end);
         !is_inside && runs && self.session.is_logged_in()
     }

@@ -311,9 +311,7 @@ impl Supervisor<'_> {
             } else if long_run.get_or_insert_with(|| self.make_killable()).is_killed.load(Relaxed) {
                 break Interrupted::Stopped("ERR Script killed by user with SCRIPT KILL...".to_owned());
             } else if server.is_stopping() && elapsed >= server.shutdown_grace() {
-                break Interrupted::Stopped(
-                    failure::STOPPING.to_owned(),
-                );
+                break Interrupted::Stopped(failure::STOPPING.to_owned());
             } else if elapsed >= Duration::from_millis(limit_ms) {
                 break Interrupted::Stopped(format!(
                     "ERR the script ran for {limit_ms} ms and was stopped; nothing was changed; check it for an endless loop, \

@@ -3,9 +3,9 @@
 use bytes::Bytes;
 use foldhash::HashMap;
 use parking_lot::Mutex;
-use tokio::sync::oneshot;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64};
+use tokio::sync::oneshot;
 
 /// The state of a node's journal.
 #[derive(Default)]

@@ -19,7 +19,8 @@ impl FirstHomes {
         let mut started = None;
         loop {
             let changed = self.changed.notified();
-            match self.with_leases(|leases, now| leases.executor(candidates.iter().map(|at| home(view, *at, &[])), now)) {
+            match self.with_leases(|leases, now| leases.executor(candidates.iter().map(|at| home(view, *at, &[])), now))
+            {
                 Choice::At(node) => return view.index_of_tag(node),
                 Choice::Wait if started.get_or_insert_with(Instant::now).elapsed() < wait_max => {}
                 _ => return None,

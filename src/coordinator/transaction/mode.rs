@@ -117,7 +117,13 @@ mod tests {
     #[test]
     fn nothing_is_downgraded_while_a_majority_is_left() {
         let no_majority = Some(Failure::NoReplicas { reachable: 2, needed: 3 });
-        let facts = Facts { quorums_overlap: true, no_majority, can_lock: true, has_plain_quorums: true, is_best_effort: false };
+        let facts = Facts {
+            quorums_overlap: true,
+            no_majority,
+            can_lock: true,
+            has_plain_quorums: true,
+            is_best_effort: false,
+        };
         assert_eq!(mode(MultiKey, facts.clone()), Mode::InPlace);
         assert_eq!(modes(facts), "IIRRRR");
     }

@@ -120,7 +120,8 @@ impl Coordinator {
                 continue;
             }
             // A node without a copy would pay a round trip for each command on a large collection.
-            let has_copy = homes(&view, key, policy).iter().any(|at| view.nodes[usize::from(*at)].tag == holder.executor);
+            let has_copy =
+                homes(&view, key, policy).iter().any(|at| view.nodes[usize::from(*at)].tag == holder.executor);
             let executor = if has_copy { me.min(holder.executor) } else { me };
             self.routing.add_detour(key, executor);
             let body = [vec![DATA, RequestKind::Detour as u8], encode(&(key.0, executor))].concat();

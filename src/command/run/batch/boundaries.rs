@@ -6,7 +6,7 @@
 
 use super::admit::admit;
 use super::blocking::{self, Attempt};
-use super::{RequestBatch, Presence, isolation};
+use super::{Presence, RequestBatch, isolation};
 use crate::command::collection::blocking::Block;
 use crate::command::run::scheduler::Host;
 use crate::command::script;
@@ -19,8 +19,10 @@ impl<P: Presence + Sync> RequestBatch<'_, P> {
     pub(super) fn has_boundary_before(&self, next: usize) -> bool {
         let is_open = self.isolation.is_open() || matches!(self.attempt, Attempt::Running(..));
         self.isolation.in_place_from == Some(next)
-            || (next >= self.isolation.end && self.ready_replies.is_empty()
-                && (is_open || self.may_forward_script(next)
+            || (next >= self.isolation.end
+                && self.ready_replies.is_empty()
+                && (is_open
+                    || self.may_forward_script(next)
                     || self.starts_transaction(next)
                     || self.block(next).is_some()
                     || self.starts_scripts(next)))
@@ -39,7 +41,8 @@ impl<P: Presence + Sync> RequestBatch<'_, P> {
         }
         if let Attempt::Running(position, line) = std::mem::take(&mut self.attempt) {
             let RequestBatch { server, session, isolation, pending, delivery, .. } = self;
-            self.attempt = blocking::finish(server, session, isolation, pending, (position, line), delivery.take()).await;
+            self.attempt =
+                blocking::finish(server, session, isolation, pending, (position, line), delivery.take()).await;
             return;
         }
         self.isolation.commit(&mut self.pending).await;
@@ -161,8 +164,7 @@ impl<P: Presence + Sync> RequestBatch<'_, P> {
         self.ready_replies =
             script::run_together(self.server, self.session, &self.requests[first..first + count]).await.into();
         // After a failed attempt, the handler runs all of these scripts one by one.
-        self.isolation.end =
-            next + if self.ready_replies.is_empty() { count.max(1) } else { self.ready_replies.len() };
+        self.isolation.end = next + if self.ready_replies.is_empty() { count.max(1) } else { self.ready_replies.len() };
         self.now_ms();
     }
 }

@@ -9,7 +9,7 @@
 
 use super::message::{self, Header, Ran, Shape, Verdict};
 use super::segment::Segment;
-use super::{RequestBatch, Presence, proxy};
+use super::{Presence, RequestBatch, proxy};
 use crate::command::table::{self, Found, flag};
 use crate::command::{failure, script};
 use crate::coordinator::request::read_budget::ReadBudget;
@@ -117,8 +117,8 @@ impl<P: Presence + Sync> RequestBatch<'_, P> {
                 return Verdict::Ran(Ran { replies, ..Ran::default() });
             }
         };
-ran.relayed.messages.iter().for_each(|message| drop(coordinator.publish(message)));
-self.session.acks.note_relayed(std::mem::take(&mut ran.relayed));
+        ran.relayed.messages.iter().for_each(|message| drop(coordinator.publish(message)));
+        self.session.acks.note_relayed(std::mem::take(&mut ran.relayed));
         if let Some(handover) = ran.handover.take() {
             self.delivery = Some(Box::pin(coordinator.take_over_delivery(executor, *handover)).await);
         }
@@ -168,7 +168,11 @@ self.session.acks.note_relayed(std::mem::take(&mut ran.relayed));
         for pending in &self.pending[segment.positions.clone()] {
             is_queueing = (is_queueing || pending.opens_queue()) && !pending.runs_queue();
             if !is_queueing {
-                replies.push(if pending.is(flag::READONLY) { failure::reply_to_read(cause.clone()) } else { error.clone() });
+                replies.push(if pending.is(flag::READONLY) {
+                    failure::reply_to_read(cause.clone())
+                } else {
+                    error.clone()
+                });
             }
         }
         replies

@@ -207,7 +207,7 @@ impl Isolation {
             if let Err(failed) = commit.into_inner().await {
                 let ran = pending[positions].iter_mut().filter(|pending_reply| !pending_reply.rejected);
                 ran.for_each(|pending_reply| pending_reply.reply = Some(failure::reply(failed.clone())));
-self.failure = Some(failed);
+                self.failure = Some(failed);
             }
         }
     }

@@ -6,10 +6,10 @@
 
 use crate::command::Server;
 use crate::coordinator::deliveries::Handover;
+use crate::coordinator::request::acks::Relayed;
 use crate::domain::key::Token;
 use crate::domain::key::databases::Databases;
 use crate::dynamo::message::data_plane::{DATA, RequestKind};
-use crate::coordinator::request::acks::Relayed;
 use crate::resp::encode::Protocol;
 use crate::resp::reply::Reply;
 use crate::resp::request::Request;

@@ -5,7 +5,7 @@
 
 use super::blocking::{self, Attempt};
 use super::message::{self, Header, Ran, Shape, Verdict};
-use super::{RequestBatch, ClientReply, Presence, isolation};
+use super::{ClientReply, Presence, RequestBatch, isolation};
 use crate::command::connection::transaction::GO;
 use crate::command::run::scheduler;
 use crate::command::run::timings::Timings;
@@ -143,7 +143,8 @@ pub(super) fn run<'a>(
 
 impl RequestBatch<'_, Detached> {
     fn transaction_options(&self, shape: Shape) -> Option<TransactionOptions> {
-        let options = |requests: &[Request], kind| isolation::options(&self.server.coordinator, self.session, requests, kind);
+        let options =
+            |requests: &[Request], kind| isolation::options(&self.server.coordinator, self.session, requests, kind);
         match shape {
             // A script opens its own transaction.
             Shape::Scripts => None,

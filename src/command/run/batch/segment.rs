@@ -58,8 +58,12 @@ enum Unit {
 impl<P> RequestBatch<'_, P> {
     /// The segment that starts at a position, or `None` if that request has to run by itself on this node.
     pub(super) fn segment(&self, first: usize) -> Option<Segment> {
-        let mut segment =
-            Segment { shape: Shape::Commands, positions: first..first, keys: SmallVec::new(), totals: Totals::default() };
+        let mut segment = Segment {
+            shape: Shape::Commands,
+            positions: first..first,
+            keys: SmallVec::new(),
+            totals: Totals::default(),
+        };
         let leader = self.add_unit(&mut segment)?;
         segment.shape = match (leader, &self.session.waiter) {
             (Unit::Plain, _) => return None,
