@@ -29,5 +29,6 @@ pub(super) mod large_write_limiter;
 pub mod oversized;
 pub mod chunked_write;
 pub mod waits;
+mod heavy;
 mod snapshot;
 mod previous_release;
