@@ -4,6 +4,7 @@
 //! transaction works on a private draft on another thread, and its commit is applied in slices. Only the commands on its
 //! own keys wait for it. Without a majority of home nodes, the batch runs as plain operations after all.
 
+use super::route::Forwarding;
 use super::waits::Waits;
 use crate::coordinator::{Asker, Coordinator};
 use crate::dynamo::message::operation::{Operation, OperationKind, Outcome};
@@ -11,7 +12,6 @@ use crate::runtime::offload;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use tokio::time::Instant;
-use super::route::Forwarding;
 
 /// The outcomes, or the operations if they have not run.
 type Attempt = Result<(Vec<Outcome>, Waits), Vec<Operation>>;
@@ -29,19 +29,19 @@ impl Coordinator {
     /// The future is boxed because it is recursive.
     pub(super) fn run_heavy<'a>(
         self: &'a Arc<Self>,
-mut operations: Vec<Operation>,
-asker: Asker<'a>,
-(forwarding, deadline): (Forwarding, Instant),
+        mut operations: Vec<Operation>,
+        asker: Asker<'a>,
+        (forwarding, deadline): (Forwarding, Instant),
     ) -> Pin<Box<dyn Future<Output = Attempt> + Send + 'a>> {
         let work = async move {
-let sequences: Vec<usize> = (0..operations.len()).filter(|at| is_sequence(&operations[*at])).collect();
-if !sequences.is_empty() {
-// A transaction takes no sequences, so their steps have to be sent again separately.
-operations.retain(|operation| !is_sequence(operation));
-let (mut outcomes, waits) = self.run_placed(operations, asker, forwarding, deadline).await;
-sequences.into_iter().for_each(|at| outcomes.insert(at, Outcome::Raced));
-return Ok((outcomes, waits));
-}
+            let sequences: Vec<usize> = (0..operations.len()).filter(|at| is_sequence(&operations[*at])).collect();
+            if !sequences.is_empty() {
+                // A transaction takes no sequences, so their steps have to be sent again separately.
+                operations.retain(|operation| !is_sequence(operation));
+                let (mut outcomes, waits) = self.run_placed(operations, asker, forwarding, deadline).await;
+                sequences.into_iter().for_each(|at| outcomes.insert(at, Outcome::Raced));
+                return Ok((outcomes, waits));
+            }
             offload::begin_if(true).await;
             self.run_isolated(operations, asker).await.map(|(outcomes, times)| (outcomes, times.waits))
         };
@@ -50,7 +50,7 @@ return Ok((outcomes, waits));
 }
 
 fn is_sequence(operation: &Operation) -> bool {
-matches!(operation.kind, OperationKind::Sequence(_))
+    matches!(operation.kind, OperationKind::Sequence(_))
 }
 
 /// Backups and `DYN.*` commands choose their own quorums and versions.

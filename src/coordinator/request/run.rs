@@ -270,13 +270,13 @@ impl Coordinator {
             }
             asker.holds_locks = true;
         }
-if self.is_heavy(&operations, asker) {
-let remaining = deadline.saturating_duration_since(Instant::now());
-match self.run_heavy(operations, asker, (forwarding, deadline)).await {
-Ok(ran) => return ran,
-Err(all) => (operations, deadline) = (all, Instant::now() + remaining),
-}
-}
+        if self.is_heavy(&operations, asker) {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            match self.run_heavy(operations, asker, (forwarding, deadline)).await {
+                Ok(ran) => return ran,
+                Err(all) => (operations, deadline) = (all, Instant::now() + remaining),
+            }
+        }
         if operations.iter().all(|operation| operation.kind.is_read())
             && operations.first().is_none_or(|first| reads_locally(first, &self.glance()))
         {

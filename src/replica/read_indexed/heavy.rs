@@ -41,7 +41,7 @@ impl Replica {
             // A collection that has expired or was flushed is read whole.
             _ if !self.is_current(key, indexed, now_ms) => is_long,
             OperationKind::Get | OperationKind::GetMetadata => is_long,
-OperationKind::Sequence(steps) => steps.iter().any(|step| self.is_heavy_on(key, indexed, &step.kind)),
+            OperationKind::Sequence(steps) => steps.iter().any(|step| self.is_heavy_on(key, indexed, &step.kind)),
             OperationKind::Ask(request) => {
                 is_long && indexed.reach(request, evaluator, now_ms) >= READ_MEMBERS_MIN && !indexed.is_listed(request)
             }
