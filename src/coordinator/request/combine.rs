@@ -125,13 +125,13 @@ impl Coordinator {
         }
         let ((member, ran), (start, started)) = (oneshot::channel(), oneshot::channel());
         // A task of its own, so that the group does not depend on any one connection staying open.
-        spawn(self.clone().run_group(operation.key.clone(), started));
+        spawn(self.clone().run_combined(operation.key.clone(), started));
         busy.group = Some(CombinedWrite { members: vec![(0..operation.kind.parts(), member)], operation });
         busy.start = Some(start);
         Ok(Member(ran))
     }
 
-    async fn run_group(self: Arc<Self>, key: StorageKey, started: oneshot::Receiver<()>) {
+    async fn run_combined(self: Arc<Self>, key: StorageKey, started: oneshot::Receiver<()>) {
         let round = Round { keys: &self.busy_keys, key };
         let _ = timeout(GATHERING_MAX, started).await;
         let group = self.busy_keys.0.lock().get_mut(&round.key).and_then(|busy| busy.group.take());
