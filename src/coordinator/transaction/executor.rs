@@ -139,7 +139,7 @@ impl Coordinator {
             spawn(async move {
                 let keys: Vec<Token> = members.iter().flat_map(|waiting| &waiting.keys).copied().collect();
                 let mut started = Some((keys, VecDeque::from(members)));
-                let _ = catch_panic(offload::scope(pin!(coordinator.run_group(&mut started)))).await;
+                let _ = catch_panic(offload::scope(pin!(coordinator.execute_group(&mut started)))).await;
                 coordinator.make_way(started);
             });
         }
@@ -154,7 +154,7 @@ impl Coordinator {
     }
 
     /// Runs a group to its end. It takes `started` if it makes way for the next groups before that.
-    async fn run_group(self: &Arc<Self>, started: &mut Option<Started>) {
+    async fn execute_group(self: &Arc<Self>, started: &mut Option<Started>) {
         let Some((_, members)) = started.as_mut() else { return };
         let Some((group, count)) = self.lock_and_fill(members).await else { return };
         let Some((mut group, kept)) = give_turns(group, members, count).await else { return };
