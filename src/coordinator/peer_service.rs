@@ -18,6 +18,7 @@ use crate::dynamo::message::keys::{Count, KeysPage, KeysRequest, counts_body};
 use crate::dynamo::message::operation::Operation;
 use crate::dynamo::message::operation::{Failure, Outcome};
 use crate::dynamo::message::probe::Probe;
+use crate::runtime::offload::SLOW_COPY_BYTES;
 use crate::dynamo::message::publish::{Published, Survey, surveyed_body};
 use crate::dynamo::message::rebuild::RebuildRequest;
 use crate::dynamo::message::reconcile::ReconcileRequest;
@@ -228,7 +229,8 @@ fn replicate_except(
     let reading = replica.fetch_ahead(requests.iter().map(data::Request::key));
     let is_slow = requests.iter().any(|request| replica.is_slow(request));
     let refuses_large = are_puts && answer.is_caller_current();
-    if !is_slow && reading.is_none() && indexed_keys(&requests).all(|key| replica.index_state(key) != IndexState::Cold)
+    let is_offloaded = is_slow || requests.iter().any(|request| matches!(request, data::Request::Write { object, .. } if object.len() >= SLOW_COPY_BYTES));
+    if !is_offloaded && reading.is_none() && indexed_keys(&requests).all(|key| replica.index_state(key) != IndexState::Cold)
     {
         return serve(coordinator, requests, locked, are_puts, refuses_large, move |body| answer.send(body));
     }
@@ -246,7 +248,7 @@ fn replicate_except(
             let serving = move || {
                 serve(&coordinator, requests, locked, are_puts, refuses_large, move |body| drop(respond.send(body)))
             };
-            if is_slow {
+            if is_offloaded {
                 drop(spawn_blocking(serving).await)
             } else {
                 serving()

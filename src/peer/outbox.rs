@@ -63,7 +63,7 @@ impl OutgoingFrame {
 /// The frames of one write, in order. Headers and small bodies are copied into `flat`. Large bodies stay in
 /// `large_parts`, each with the offset in `flat` at which it belongs.
 #[derive(Default)]
-struct Batch {
+struct QueuedFrames {
     flat: BytesMut,
     large_parts: Vec<(usize, Bytes)>,
     /// Chunked frames, and the frames that must not overtake them. They are sent after the rest of the batch.
@@ -72,9 +72,9 @@ struct Batch {
 
 #[derive(Default)]
 struct State {
-    queued: Batch,
+    queued: QueuedFrames,
     queued_bytes: usize,
-    /// The number of [slow frames](Batch::slow) that are not yet completely written, and must not be overtaken.
+    /// The number of [slow frames](QueuedFrames::slow) that are not yet completely written, and must not be overtaken.
     slow: usize,
     window: Window,
     /// The number of batches that the writer has taken, which is also the number of the batch being gathered.
@@ -107,7 +107,7 @@ pub struct Outbox {
     state: Mutex<State>,
     gathering: AtomicBool,
     load: AtomicUsize,
-    /// The unwritten bytes of the [slow frames](Batch::slow).
+    /// The unwritten bytes of the [slow frames](QueuedFrames::slow).
     slow_load: AtomicUsize,
     /// Whether a large call is currently exempt from the load.
     has_exempt_call: AtomicBool,
@@ -279,7 +279,7 @@ impl Outbox {
     pub fn close(&self) -> u64 {
         let mut state = self.state.lock();
         state.closed = true;
-        state.queued = Batch::default();
+        state.queued = QueuedFrames::default();
         let batch = state.batch;
         drop(state);
         self.room.notify_waiters();
@@ -289,7 +289,7 @@ impl Outbox {
 
     /// Writes batches to `stream` until a write fails or the outbox closes. At most one chunk follows each batch.
     pub async fn write_out(&self, mut stream: Writer, stats: &PeerStats) -> io::Result<()> {
-        let (mut batch, mut slow) = (Batch::default(), VecDeque::new());
+        let (mut batch, mut slow) = (QueuedFrames::default(), VecDeque::new());
         while let Some(may_send_chunk) = self.take(&mut batch, !slow.is_empty()).await {
             slow.append(&mut batch.slow);
             self.write_batch(&mut batch, &mut stream, stats).await?;
@@ -302,7 +302,7 @@ impl Outbox {
         Ok(())
     }
 
-    async fn write_batch(&self, batch: &mut Batch, stream: &mut Writer, stats: &PeerStats) -> io::Result<()> {
+    async fn write_batch(&self, batch: &mut QueuedFrames, stream: &mut Writer, stats: &PeerStats) -> io::Result<()> {
         let mut written = 0;
         for (offset, body) in batch.large_parts.drain(..) {
             stream.write_all(&batch.flat[written..offset]).await?;
@@ -339,7 +339,7 @@ impl Outbox {
 
     /// Waits until a frame is queued or a chunk may be sent, and swaps the queued frames into the empty `batch`.
     /// Returns whether a chunk may be sent, or `None` if the outbox is closed.
-    async fn take(&self, batch: &mut Batch, has_chunks: bool) -> Option<bool> {
+    async fn take(&self, batch: &mut QueuedFrames, has_chunks: bool) -> Option<bool> {
         loop {
             {
                 let mut state = self.state.lock();

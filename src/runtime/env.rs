@@ -131,6 +131,16 @@ impl<T: Send + 'static> Drop for Uncancellable<T> {
     }
 }
 
+/// The number of tasks after which a worker polls its sockets and runs its deferred tasks. This is Tokio's default.
+pub const TASKS_PER_POLL: u32 = 61;
+
+/// Yields until the worker has polled its sockets, so that the requests that have arrived meanwhile run too.
+pub async fn yield_to_io() {
+    for _ in 0..TASKS_PER_POLL {
+        yield_to_ready().await;
+    }
+}
+
 /// A future panicked. The panic has been logged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Panicked;

@@ -31,7 +31,8 @@ use crate::runtime::memory_budget::{BUDGETED_BYTES_MIN, Holder, NoSpace, Share};
 use crate::runtime::tls::stream::Stream;
 use crate::session::Session;
 use crate::session::transaction::Transaction;
-use bytes::BytesMut;
+use crate::runtime::env::yield_to_io;
+use bytes::{BufMut, BytesMut};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -51,6 +52,9 @@ const ARGUMENT_BYTES: usize = 128;
 
 /// The number of arguments in a request for which no overhead is charged.
 const UNCOUNTED_ARGUMENTS: usize = 4096;
+
+/// A large request is read in steps of this size, between which other clients are served.
+const READ_BYTES_MAX: usize = 1 << 20;
 
 /// How long a waiting command may continue once the node is stopping.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(1);
@@ -438,11 +442,12 @@ impl Connection {
             return Err(Ended::Stopping);
         }
         let client = &self.session.client;
+        let mut input = (&mut self.input).limit(READ_BYTES_MAX);
         let read = tokio::select! {
             biased;
             // Reads take priority, so that a flood of pushed messages cannot keep a client from leaving. Those messages
             // are also written after each batch.
-            read = self.writer.stream.read_buf(&mut self.input) => read?,
+            read = self.writer.stream.read_buf(&mut input) => read?,
             () = self.progress.stalled(), if self.incoming.is_some() => return Err(Ended::InTheWay),
             () = client.called() => return match () {
                 () if client.is_killed() => Err(Ended::Asked),
@@ -454,6 +459,9 @@ impl Connection {
         };
         if read == 0 {
             return Err(Ended::Closed);
+        }
+        if read == READ_BYTES_MAX {
+            yield_to_io().await;
         }
         // Do not run requests that were sent after the client was killed.
         if self.session.client.is_killed() {

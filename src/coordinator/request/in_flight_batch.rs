@@ -20,6 +20,7 @@ use crate::coordinator::first_homes::{Assignment, Turn};
 use crate::coordinator::{Asker, Coordinator};
 use crate::domain::object::record::inline_collection_bytes_max;
 use crate::dynamo::first_home::Generation;
+use crate::runtime::offload::SLOW_COPY_BYTES;
 use crate::dynamo::message::operation::{Operation, OperationKind, Work};
 use crate::membership::view::View;
 use crate::replica::gc::in_flight::EpochGuard;
@@ -49,8 +50,8 @@ pub struct InFlightBatch {
     holds_locks: bool,
     /// Whether all its operations are reads, which wait only for transactions that have voted.
     only_reads: bool,
-    /// Whether it reads a whole collection that is too large to decode on a link's task, which would make this node
-    /// look down.
+    /// Whether it reads a whole collection or writes a value that is too large to handle on a link's task, where other
+    /// responses would wait behind it.
     reads_long: bool,
     read_budget: Option<Arc<ReadBudget>>,
     /// Alive while any response is outstanding, because each pending call holds it.
@@ -136,6 +137,7 @@ impl InFlightBatch {
             // loaded.
             let before = coordinator.replica.paged_bytes(&operation.key);
             reads_long |= before > inline_collection_bytes_max() && matches!(operation.kind, OperationKind::Get);
+            reads_long |= operation.kind.overwrites() && operation.kind.written_bytes() >= SLOW_COPY_BYTES;
             if let OperationKind::Edit(edit) = &operation.kind
                 && matches!(edit.work, Work::Write { .. })
             {

@@ -22,6 +22,7 @@ use crate::dynamo::transaction::homes::majority;
 use crate::membership::view::View;
 use crate::repair::pieces::borrow::{Failed, Loan, open_here};
 use crate::repair::pieces::merged::MergedCopies;
+use crate::runtime::offload;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,6 +35,10 @@ const READ_WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// One round fetches copies until they reach this size.
 const ROUND_BYTES: u64 = 1 << 20;
+
+/// Listing or reading this many keys is offloaded. A backup sends such batches continuously on several connections, so the
+/// serving thread would otherwise always have some of them queued.
+const OFFLOADED_KEYS_MIN: usize = 256;
 
 /// The read of one key.
 struct KeyRead {
@@ -123,6 +128,7 @@ impl Coordinator {
         for homes in ranges.iter().map(homes) {
             check_majority(homes.iter().filter(|home| pages.contains_key(home)).count(), homes)?;
         }
+        offload::begin_if(keys_max as usize >= OFFLOADED_KEYS_MIN).await;
         Ok(pages.into_values().collect())
     }
 
@@ -176,6 +182,7 @@ impl Coordinator {
         operations: Vec<Operation>,
         read_budget: &ReadBudget,
     ) -> Vec<Outcome> {
+        offload::begin_if(operations.len() >= OFFLOADED_KEYS_MIN).await;
         let agreed = self.read_agreed(snapshot, &operations).await;
         let others = operations.into_iter().zip(&agreed).filter(|(_, object)| object.is_none());
         let others: Vec<Operation> = others.map(|(operation, _)| operation).collect();

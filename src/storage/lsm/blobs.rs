@@ -253,7 +253,8 @@ impl Blobs {
 
     /// Caches the values of a record that has just been committed.
     fn cache_values(&self, record: &KeyValue, head: &KeyValue) {
-        let read = |keyed: &KeyValue| keyed.shared_value().and_then(|record| Record::decode(&record).ok());
+        // The record was created in memory, and verifying its checksum here would delay all other commits.
+        let read = |keyed: &KeyValue| keyed.shared_value().and_then(|record| Record::decode_unchecked(&record).ok());
         let (Some(whole), Some(head)) = (read(record), read(head)) else { return };
         for (here, apart) in whole.object.siblings.into_iter().zip(head.object.siblings) {
             if let (Some(Held::Here(value)), Some(Held::BlobRef(apart))) = (here.value, apart.value) {
