@@ -3,7 +3,7 @@
 //!
 //! # Contract
 //! - [`FirstHomes::assign`] waits for at most half of the batch's remaining time.
-//! - A batch holds a [`Turn`] from storing its writes here until they have their outcomes. It holds none while it reads,
+//! - A batch holds a [`TakeoverGuard`] from storing its writes here until they have their outcomes. It holds none while it reads,
 //!   waits for a lock or waits for a forwarded operation, because another node may be waiting to take over. It
 //!   [resumes](FirstHomes::resume) before it writes.
 
@@ -65,18 +65,18 @@ pub struct Assignment {
     /// The first home of each key that the batch writes. All operations on that key run there, which keeps them in order.
     keys: foldhash::HashMap<(Token, u8), NodeTag>,
     /// Present if some of the writes run here.
-    pub turn: Option<Turn>,
+    pub turn: Option<TakeoverGuard>,
     me: Option<NodeTag>,
 }
 
 /// Keeps other nodes from taking over while writes run here.
-pub struct Turn {
+pub struct TakeoverGuard {
     first_homes: Arc<FirstHomes>,
     /// The generation of the leases under which this node is the first home.
     pub generation: Generation,
 }
 
-impl Drop for Turn {
+impl Drop for TakeoverGuard {
     fn drop(&mut self) {
         self.first_homes.state.lock().leases.leave(self.generation);
     }
@@ -179,7 +179,7 @@ impl FirstHomes {
             }
         }
         if is_complete && writes_here {
-            assignment.turn = Some(Turn { first_homes: self.clone(), generation: state.leases.enter() });
+            assignment.turn = Some(TakeoverGuard { first_homes: self.clone(), generation: state.leases.enter() });
         }
         let (probes, takeovers) = (state.leases.take_probes(now - self.origin), state.leases.take_takeovers());
         drop(state);
@@ -199,10 +199,10 @@ impl FirstHomes {
         is_complete.then_some(assignment)
     }
 
-    /// Takes a turn again after a wait. Returns `None` if the keys have to be assigned again.
-    pub(super) fn resume(self: &Arc<Self>, generation: Generation) -> Option<Turn> {
+    /// Takes a guard again after a wait. Returns `None` if the keys have to be assigned again.
+    pub(super) fn resume(self: &Arc<Self>, generation: Generation) -> Option<TakeoverGuard> {
         let generation = self.state.lock().leases.reenter(generation, self.origin.elapsed())?;
-        Some(Turn { first_homes: self.clone(), generation })
+        Some(TakeoverGuard { first_homes: self.clone(), generation })
     }
 
     /// Whether a node may be running the plain writes of the keys that have these home nodes, in either ring.

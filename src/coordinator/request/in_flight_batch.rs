@@ -16,7 +16,7 @@ use super::outbound::{Outbound, UNPLACED};
 use super::read_budget::{ReadBudget, time_to_move};
 use super::route::Forwarding;
 use super::waits::{Cause, WaitLog, Waits};
-use crate::coordinator::first_homes::{Assignment, Turn};
+use crate::coordinator::first_homes::{Assignment, TakeoverGuard};
 use crate::coordinator::{Asker, Coordinator};
 use crate::domain::object::record::inline_collection_bytes_max;
 use crate::dynamo::first_home::Generation;
@@ -77,7 +77,7 @@ struct State {
     undecided: usize,
     waiter: Option<oneshot::Sender<()>>,
     waited: WaitLog,
-    turn: Option<Turn>,
+    turn: Option<TakeoverGuard>,
     followers: Followers,
     /// The read repairs that the replies wait for.
     repairs: usize,

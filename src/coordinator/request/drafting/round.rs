@@ -3,7 +3,7 @@
 use super::fits_draft;
 use super::proposal::{Actions, KeyQueue, Operations, Proposal, Queued, Replies};
 use crate::coordinator::Coordinator;
-use crate::coordinator::first_homes::Turn;
+use crate::coordinator::first_homes::TakeoverGuard;
 use crate::coordinator::request::dispatch::Unreplicated;
 use crate::coordinator::request::in_flight_batch::InFlightBatch;
 use crate::coordinator::request::op::Ended;
@@ -47,7 +47,7 @@ pub struct Round {
 
 struct State {
     proposals: Vec<Proposal>,
-    turn: Option<Turn>,
+    turn: Option<TakeoverGuard>,
 }
 
 impl Round {
