@@ -18,7 +18,6 @@ use crate::dynamo::message::keys::{Count, KeysPage, KeysRequest, counts_body};
 use crate::dynamo::message::operation::Operation;
 use crate::dynamo::message::operation::{Failure, Outcome};
 use crate::dynamo::message::probe::Probe;
-use crate::runtime::offload::SLOW_COPY_BYTES;
 use crate::dynamo::message::publish::{Published, Survey, surveyed_body};
 use crate::dynamo::message::rebuild::RebuildRequest;
 use crate::dynamo::message::reconcile::ReconcileRequest;
@@ -32,6 +31,7 @@ use crate::replica::serve::Terms;
 use crate::runtime::env::{boxed, spawn, spawn_blocking};
 use crate::runtime::memory_budget::BUDGETED_BYTES_MIN;
 use crate::runtime::memory_budget::policy::Lane;
+use crate::runtime::offload::SLOW_COPY_BYTES;
 use crate::storage::commit::paged::deltas::IndexState;
 use crate::util::codec::Damaged;
 use bytes::Bytes;
@@ -229,8 +229,13 @@ fn replicate_except(
     let reading = replica.fetch_ahead(requests.iter().map(data::Request::key));
     let is_slow = requests.iter().any(|request| replica.is_slow(request));
     let refuses_large = are_puts && answer.is_caller_current();
-    let is_offloaded = is_slow || requests.iter().any(|request| matches!(request, data::Request::Write { object, .. } if object.len() >= SLOW_COPY_BYTES));
-    if !is_offloaded && reading.is_none() && indexed_keys(&requests).all(|key| replica.index_state(key) != IndexState::Cold)
+    let is_offloaded = is_slow
+        || requests
+            .iter()
+            .any(|request| matches!(request, data::Request::Write { object, .. } if object.len() >= SLOW_COPY_BYTES));
+    if !is_offloaded
+        && reading.is_none()
+        && indexed_keys(&requests).all(|key| replica.index_state(key) != IndexState::Cold)
     {
         return serve(coordinator, requests, locked, are_puts, refuses_large, move |body| answer.send(body));
     }
