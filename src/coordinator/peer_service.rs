@@ -31,6 +31,7 @@ use crate::replica::serve::Terms;
 use crate::runtime::env::{boxed, spawn, spawn_blocking};
 use crate::runtime::memory_budget::BUDGETED_BYTES_MIN;
 use crate::runtime::memory_budget::policy::Lane;
+use crate::runtime::offload::SLOW_COPY_BYTES;
 use crate::storage::commit::paged::deltas::IndexState;
 use crate::util::codec::Damaged;
 use bytes::Bytes;
@@ -228,7 +229,13 @@ fn replicate_except(
     let reading = replica.fetch_ahead(requests.iter().map(data::Request::key));
     let is_slow = requests.iter().any(|request| replica.is_slow(request));
     let refuses_large = are_puts && answer.is_caller_current();
-    if !is_slow && reading.is_none() && indexed_keys(&requests).all(|key| replica.index_state(key) != IndexState::Cold)
+    let is_offloaded = is_slow
+        || requests
+            .iter()
+            .any(|request| matches!(request, data::Request::Write { object, .. } if object.len() >= SLOW_COPY_BYTES));
+    if !is_offloaded
+        && reading.is_none()
+        && indexed_keys(&requests).all(|key| replica.index_state(key) != IndexState::Cold)
     {
         return serve(coordinator, requests, locked, are_puts, refuses_large, move |body| answer.send(body));
     }
@@ -246,7 +253,7 @@ fn replicate_except(
             let serving = move || {
                 serve(&coordinator, requests, locked, are_puts, refuses_large, move |body| drop(respond.send(body)))
             };
-            if is_slow {
+            if is_offloaded {
                 drop(spawn_blocking(serving).await)
             } else {
                 serving()
