@@ -98,7 +98,7 @@ fn operation(
     context: &CommandContext,
     requests: &[Request],
     (entry, path): (&Entry, FastPath),
-    group: &Positions,
+    group: &RequestIndexes,
 ) -> Operation {
     let session = &*context.session;
     let arguments = |at: &u32| &requests[*at as usize].arguments[..];
