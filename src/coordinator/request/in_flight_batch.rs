@@ -16,13 +16,14 @@ use super::outbound::{Outbound, UNPLACED};
 use super::read_budget::{ReadBudget, time_to_move};
 use super::route::Forwarding;
 use super::waits::{Cause, WaitLog, Waits};
-use crate::coordinator::first_homes::{Assignment, Turn};
+use crate::coordinator::first_homes::{Assignment, TakeoverGuard};
 use crate::coordinator::{Asker, Coordinator};
 use crate::domain::object::record::inline_collection_bytes_max;
 use crate::dynamo::first_home::Generation;
 use crate::dynamo::message::operation::{Operation, OperationKind, Work};
 use crate::membership::view::View;
 use crate::replica::gc::in_flight::EpochGuard;
+use crate::runtime::offload::SLOW_COPY_BYTES;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -49,8 +50,8 @@ pub struct InFlightBatch {
     holds_locks: bool,
     /// Whether all its operations are reads, which wait only for transactions that have voted.
     only_reads: bool,
-    /// Whether it reads a whole collection that is too large to decode on a link's task, which would make this node
-    /// look down.
+    /// Whether it reads a whole collection or writes a value that is too large to handle on a link's task, where other
+    /// responses would wait behind it.
     reads_long: bool,
     read_budget: Option<Arc<ReadBudget>>,
     /// Alive while any response is outstanding, because each pending call holds it.
@@ -76,7 +77,7 @@ struct State {
     undecided: usize,
     waiter: Option<oneshot::Sender<()>>,
     waited: WaitLog,
-    turn: Option<Turn>,
+    turn: Option<TakeoverGuard>,
     followers: Followers,
     /// The read repairs that the replies wait for.
     repairs: usize,
@@ -136,6 +137,7 @@ impl InFlightBatch {
             // loaded.
             let before = coordinator.replica.paged_bytes(&operation.key);
             reads_long |= before > inline_collection_bytes_max() && matches!(operation.kind, OperationKind::Get);
+            reads_long |= operation.kind.overwrites() && operation.kind.written_bytes() >= SLOW_COPY_BYTES;
             if let OperationKind::Edit(edit) = &operation.kind
                 && matches!(edit.work, Work::Write { .. })
             {
