@@ -68,11 +68,6 @@ impl Record {
         Record::read(Reader::within(&bytes[..bytes.len().saturating_sub(SEAL_BYTES)], bytes))
     }
 
-    /// Decodes a record that is known to be intact, without verifying its checksum.
-    pub fn decode_unchecked(bytes: &Bytes) -> Result<Record, Damaged> {
-        Record::read(Reader::within(&bytes[..bytes.len().saturating_sub(SEAL_BYTES)], bytes))
-    }
-
     /// The object of a record that is [whole](is_whole).
     pub fn decode_whole(bytes: &Bytes) -> Result<Object, Damaged> {
         let record = Record::<Bytes>::read(Reader::within(codec::unseal(bytes)?, bytes))?;
