@@ -96,7 +96,7 @@ use std::time::Duration;
 use transaction::executor::Executor;
 use transaction::locks::Locks;
 use transaction::participant::Participant;
-use transaction::routing::Routing;
+use transaction::routing::state::Routing;
 use write_gate::WriteGate;
 
 /// How often a client that waits for a peer's link checks whether that peer is still reachable.

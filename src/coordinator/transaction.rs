@@ -5,8 +5,9 @@
 //!
 //! - A single node takes its own [locks], and applies the workspace in one atomic batch. It releases the locks as soon
 //!   as the batch is submitted, so transactions on one key share commits. The store keeps their order.
-//! - A cluster follows the protocol in [`crate::dynamo::transaction`]. The [executor] and its `group` drive it for the
-//!   node that [routing] chooses, and [participant], `copies`, `drafts`, `applying` and `recovery` for the home nodes.
+//! - A cluster follows the protocol in [`crate::dynamo::transaction`]. The node that [routing] chooses keeps its
+//!   groups in the [executor], and drives them in `scheduling`, `group`, `voting` and `distribution`. Each home node keeps
+//!   its locks and votes in the [participant], and handles requests in `serving` and the modules that it calls.
 //!
 //! # Contract
 //! - No other command changes a locked key, or reads part of a commit. Scans, flushes and background work take no locks.
@@ -18,9 +19,14 @@ pub mod locks;
 pub mod footprint;
 pub(super) mod calls;
 mod copies;
+mod large_commits;
 mod applying;
 mod drafts;
 pub mod participant;
+mod notes;
+mod entries;
+mod granting;
+mod accepting;
 mod serving;
 mod abstention;
 mod admission;
@@ -30,6 +36,7 @@ mod barriers;
 mod recovery;
 mod group;
 pub mod executor;
+mod scheduling;
 pub mod routing;
 pub mod open;
 
@@ -119,7 +126,7 @@ impl Transaction {
         let (coordinator, acks, mut state) =
             (self.coordinator.clone(), self.acks.clone(), self.open.state.lock().await);
         offload::begin_if(state.is_large()).await;
-        self.open.validate(&mut state).await;
+        self.open.validate(&coordinator, &mut state).await;
         self.open.footprint.update(|usage| usage.is_committing = true);
         self.open.charge_memory().await;
         let memory = self.open.footprint.close();
@@ -208,7 +215,7 @@ impl Coordinator {
         let Some((mut state, mode)) = state else { return Ok(None) };
         if borrows && let State::Member(turn, _) = &mut state {
             // Most of the memory is left for the drafts.
-            Box::pin(turn.group().borrow_copies(footprint.limit() / 8)).await;
+            Box::pin(turn.group().borrow_copies(self, footprint.limit() / 8)).await;
         }
         let open = Arc::new(Open::new(kind, self.now_ms(), state, footprint, named));
         acks.set_transaction(Some(open.clone()));

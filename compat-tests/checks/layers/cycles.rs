@@ -7,9 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{modules, sources, without_comments};
 
-/// The only exceptions. The files of these modules may import their parent, whose `Coordinator` holds their timers and
+/// The only exception. The files of this module may import their parent, whose `Coordinator` holds their timers and
 /// queues. Their other imports are checked.
-const EXEMPT: [&str; 2] = ["coordinator::request", "coordinator::transaction"];
+const EXEMPT: [&str; 1] = ["coordinator::request"];
 
 /// The path of a module or an item, starting from the crate root.
 type Path = Vec<String>;

@@ -152,7 +152,7 @@ impl Supervisor<'_> {
         {
             let known = open.discovered_count();
             let ran = self.run_once(open, Attempt { locked_undeclared: known, ..attempt }).await;
-            if !open.end_speculation(savepoint).await {
+            if !open.end_speculation(&self.server.coordinator, savepoint).await {
                 return ran;
             }
             failures += usize::from(open.discovered_count() - known < next_batch(open.declared_count + known));
@@ -217,11 +217,15 @@ impl Supervisor<'_> {
                     None
                 }
                 Err(Interrupted::Stopped(line)) => return Err(Reply::Error(line)),
-                Err(Interrupted::OutOfMemory(line) | Interrupted::Aborted(line)) => match open.confirm_reads().await {
-                    true => return Err(Reply::Error(line)),
-                    false => Some(Failure::Aborted),
-                },
-                Err(Interrupted::Failed(failed @ Failure::TransactionTooLarge)) if open.confirm_reads().await => {
+                Err(Interrupted::OutOfMemory(line) | Interrupted::Aborted(line)) => {
+                    match open.confirm_reads(&self.server.coordinator).await {
+                        true => return Err(Reply::Error(line)),
+                        false => Some(Failure::Aborted),
+                    }
+                }
+                Err(Interrupted::Failed(failed @ Failure::TransactionTooLarge))
+                    if open.confirm_reads(&self.server.coordinator).await =>
+                {
                     return Err(failure::reply(failed));
                 }
                 Err(Interrupted::Failed(failed)) => Some(failed),
@@ -251,7 +255,8 @@ impl Supervisor<'_> {
             Some(replies) => Ok(replies),
             None => Box::pin(self.run_on_thread(open, attempt)).await,
         };
-        if open.is_speculating() && (open.must_stop() || !Box::pin(open.confirm_reads()).await) {
+        if open.is_speculating() && (open.must_stop() || !Box::pin(open.confirm_reads(&self.server.coordinator)).await)
+        {
             return Err(Interrupted::Failed(Failure::Aborted));
         }
         ran.inspect_err(|_| open.fail(Failure::ScriptStopped))
@@ -300,7 +305,7 @@ impl Supervisor<'_> {
             let is_due = elapsed >= discovered_at * 5 / 4 + QUIET
                 || discovered - confirmed >= next_batch(open.declared_count + confirmed);
             if is_due && discovered > confirmed && open.is_optimistic() {
-                open.confirm_reads().await;
+                open.confirm_reads(&self.server.coordinator).await;
                 confirmed = discovered;
             }
             let limit_ms = server.config.load().script_timeout_ms;

@@ -8,10 +8,12 @@ use crate::dynamo::transaction::homes::Homes;
 use crate::membership::view::View;
 use crate::peer::frame::PROGRESS_MAX;
 use crate::peer::link::CallError;
+use crate::runtime::env::{boxed, poll_once, spawn};
 use crate::runtime::offload;
 use crate::util::codec::body::Body;
 use bytes::Bytes;
 use smallvec::SmallVec;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
@@ -39,6 +41,15 @@ pub fn frame_body(encoded: Vec<u8>) -> Body {
     let mut body = Body::default();
     body.put(&encoded.into());
     body.overtakable()
+}
+
+/// Starts work that may turn out to be large. It runs on the caller's task until it has to wait, which keeps the requests
+/// of one link in order, and often saves a task.
+pub(super) fn spawn_work(work: impl Future<Output = ()> + Send + 'static) {
+    let mut work = boxed(async move { offload::scope(pin!(work)).await });
+    if poll_once(&mut work).is_none() {
+        spawn(work);
+    }
 }
 
 /// A response as it arrives. The link's task does not decode it, because other responses wait behind it.

@@ -1,14 +1,14 @@
 //! The state of one group at its executor. The submodules lock its keys, run its operations and commit it.
 
 mod locked_key;
+mod start;
 mod hosts;
 mod locking;
 mod optimistic;
 mod commit;
 
-use crate::coordinator::Coordinator;
 use crate::coordinator::write_gate::CommitGuard;
-use crate::domain::causality::{Hlc, NodeTag};
+use crate::domain::causality::NodeTag;
 use crate::domain::key::StorageKey;
 use crate::dynamo::message::operation::Failure;
 use crate::dynamo::message::transaction::{Decision, GroupHeader, GroupId};
@@ -16,8 +16,10 @@ use crate::membership::view::View;
 use crate::replica::gc::in_flight::EpochGuard;
 use crate::replica::write::workspace::{Size, Workspace};
 use crate::runtime::offload;
+use foldhash::HashSet;
 use indexmap::IndexMap;
 use locked_key::{LockedKey, LockedKeys, SharedSummary};
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -69,7 +71,8 @@ impl NotLocked {
 
 /// A group that is running.
 pub struct RunningGroup {
-    coordinator: Arc<Coordinator>,
+    /// The executor's running groups, from which this one removes itself.
+    running: Arc<Mutex<HashSet<GroupId>>>,
     /// The view by which it locks and writes. A ring change waits for its epoch.
     pub view: Arc<View>,
     _epoch: EpochGuard,
@@ -110,44 +113,6 @@ pub struct RunningGroup {
 }
 
 impl RunningGroup {
-    /// Starts a group that has no keys yet. Fails if the clock lease cannot be renewed.
-    pub async fn start(coordinator: &Arc<Coordinator>) -> Result<Box<RunningGroup>, Failure> {
-        // The epoch must be entered before the view is loaded and the timestamp is taken.
-        let (epoch, view, clock) =
-            (coordinator.replica.in_flight.enter(), coordinator.view(), &coordinator.replica.clock);
-        let mut timestamp = clock.timestamp(coordinator.now_ms(), Hlc(0));
-        if timestamp.is_err() {
-            clock.leased().await;
-            timestamp = clock.timestamp(coordinator.now_ms(), Hlc(0));
-        }
-        let id = GroupId { timestamp: timestamp.map_err(|_| Failure::ClockSpent)?, executor: view.own().tag };
-        coordinator.executor.running.lock().insert(id);
-        Ok(Box::new(RunningGroup {
-            coordinator: coordinator.clone(),
-            view,
-            _epoch: epoch,
-            commit_guard: None,
-            header: GroupHeader { id, acceptors: Arc::default(), needs_fsync: false },
-            keys: IndexMap::default(),
-            optimistic: IndexMap::default(),
-            asked: BTreeSet::new(),
-            full: BTreeSet::new(),
-            workspace: Workspace::for_group(&coordinator.replica),
-            hosts: BTreeMap::new(),
-            hosted_bytes: 0,
-            member: 0,
-            discarded: Vec::new(),
-            hosted_writer: None,
-            has_kept_turn: false,
-            is_broken: false,
-            is_closed: false,
-            is_shared: false,
-            w: 0,
-            outcome: None,
-            decision: None,
-        }))
-    }
-
     /// Whether the current transaction may use a key.
     pub fn covers(&self, key: &StorageKey) -> bool {
         self.keys.contains_key(key) || self.optimistic.contains_key(key)
@@ -195,7 +160,7 @@ impl RunningGroup {
 /// The home nodes recover any locks that the group leaves behind.
 impl Drop for RunningGroup {
     fn drop(&mut self) {
-        self.coordinator.executor.running.lock().remove(&self.header.id);
+        self.running.lock().remove(&self.header.id);
     }
 }
 

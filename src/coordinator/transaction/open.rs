@@ -7,43 +7,30 @@
 //!   has and continues *in place*: it keeps its locks, and writes directly to the replicas. It stays isolated, but a crash
 //!   can leave it incomplete.
 
+mod operations;
+mod commit;
 mod immediate;
 pub mod savepoint;
 
-use super::calls::homes_of;
 use super::executor::GroupTurn;
-use super::footprint::{Footprint, LOCK_BYTES, Usage};
-use super::group::{Locking, NotLocked, Replication};
+use super::footprint::{Footprint, LOCK_BYTES};
 use super::locks::Lock;
 use super::mode::TransactionKind;
-use crate::coordinator::Coordinator;
-use crate::coordinator::request::chunked_write::needs_chunks;
-use crate::coordinator::request::large_write_limiter::written_bytes;
-use crate::coordinator::request::op::lone_failure;
-use crate::coordinator::request::read_budget::ReadBudget;
-use crate::coordinator::request::route::policy;
 use crate::coordinator::write_gate::CommitGuard;
 use crate::domain::causality::NodeTag;
 use crate::domain::key::{StorageKey, Token};
 use crate::dynamo::interest::Changes;
-use crate::dynamo::lock_table::Owner;
-use crate::dynamo::message::operation::{Failure, Operation, Outcome};
+use crate::dynamo::message::operation::Failure;
 use crate::dynamo::message::publish::Published;
-use crate::dynamo::transaction::receipt::Receipt;
-use crate::membership::view::View;
 use crate::replica::gc::in_flight::EpochGuard;
 use crate::replica::write::workspace::{Size, Workspace};
 use crate::runtime::offload;
-use crate::storage::commit::batch::Batch;
-use crate::storage::commit::store::Committed;
-use crate::storage::error::StorageError;
 use foldhash::HashSet;
 use smallvec::SmallVec;
-use std::pin::Pin;
-use std::pin::pin;
+use std::pin::{Pin, pin};
+use std::sync::OnceLock;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{Mutex, oneshot};
 use tokio::time::timeout;
@@ -204,20 +191,6 @@ impl Open {
         }
     }
 
-    /// Locks the keys that it has used optimistically. Returns whether it has read their current state. If not, it fails,
-    /// or only its speculation does.
-    pub async fn confirm_reads(&self) -> bool {
-        let State::Member(turn, _) = &mut *self.state.lock().await else { return true };
-        offload::begin_if(turn.group().is_large()).await;
-        let is_valid = Box::pin(turn.group().validate(self.kind.patience())).await;
-        if !is_valid && self.is_speculating.load(Relaxed) {
-            self.has_stale_reads.store(true, Relaxed);
-        } else if !is_valid {
-            self.fail(Failure::Aborted);
-        }
-        is_valid
-    }
-
     /// Makes it fail.
     pub fn fail(&self, failure: Failure) {
         self.fail_with(failure);
@@ -227,200 +200,6 @@ impl Open {
     fn fail_with(&self, failure: Failure) -> Failure {
         let failure = if self.is_in_place.load(Relaxed) { Failure::Interrupted(Box::new(failure)) } else { failure };
         self.failure.get_or_init(|| failure).clone()
-    }
-
-    /// Locks the keys of some operations, and leaves the workspace unless they fit into it. In that case it commits
-    /// early, and returns the result of that [`Commit`].
-    pub(in crate::coordinator) async fn prepare(
-        &self,
-        coordinator: &Arc<Coordinator>,
-        operations: &[Operation],
-    ) -> Result<Option<usize>, Failure> {
-        let state = &mut *self.state.lock().await;
-        self.failure.get().cloned().map_or(Ok(()), Err)?;
-        if self.must_stop() {
-            return Err(Failure::Aborted);
-        }
-        self.lock_undeclared(coordinator, state, operations).await.map_err(|failure| self.fail_with(failure))?;
-        match self.check_room(coordinator, state, operations) {
-            Ok(()) => Ok(None),
-            Err(failure) if self.kind.needs_workspace() => Err(self.fail_with(failure)),
-            Err(_) => self.continue_in_place(coordinator, state).await,
-        }
-    }
-
-    /// Commits the writes so far, and keeps the locks. Returns the result of that [`Commit`].
-    pub(super) async fn continue_in_place(
-        &self,
-        coordinator: &Arc<Coordinator>,
-        state: &mut State,
-    ) -> Result<Option<usize>, Failure> {
-        self.failure.get().cloned().map_or(Ok(()), Err)?;
-        if self.is_in_place.load(Relaxed) {
-            return Ok(None);
-        }
-        coordinator.stats.transactions_in_place.fetch_add(1, Relaxed);
-        if let State::Alone(alone) = state {
-            alone.commit_guard = Some(coordinator.write_gate.commit().await);
-        }
-        let result = match state {
-            State::Member(turn, written) => {
-                let group = turn.group();
-                group.end_turn(Some(highest_w(written)));
-                match Box::pin(group.commit()).await {
-                    Ok(_) if !group.holds_locks() => Err(Failure::InDoubt),
-                    committed => committed.map(|_| None),
-                }
-            }
-            _ => state.commit(coordinator, drop).await,
-        };
-        self.footprint.update(|usage| usage.drafts = Size::default());
-        self.is_in_place.store(!matches!(result, Err(Failure::Aborted | Failure::Storage(_))), Relaxed);
-        result.map_err(|failure| self.fail_with(failure))
-    }
-
-    async fn lock_undeclared(
-        &self,
-        coordinator: &Coordinator,
-        state: &mut State,
-        operations: &[Operation],
-    ) -> Result<(), Failure> {
-        let is_missing = |state: &mut State, key: &StorageKey| match state {
-            State::Alone(Alone { declared, others, .. }) => {
-                !declared.covers(key.token()) && !others.1.contains(&key.token())
-            }
-            State::Member(turn, _) => !turn.group().covers(key),
-            State::Ended => false,
-        };
-        let mut missing: Vec<StorageKey> =
-            operations.iter().map(|operation| &operation.key).filter(|key| is_missing(state, key)).cloned().collect();
-        if missing.is_empty() {
-            return Ok(());
-        }
-        self.footprint.update(|usage| usage.bookkeeping += lock_bytes(&missing));
-        if self.kind.needs_workspace() {
-            self.discovered.lock().extend_from_slice(&missing);
-        }
-        match state {
-            State::Alone(Alone { others, .. }) => {
-                let tokens: Vec<Token> = missing.iter().map(StorageKey::token).collect();
-                others
-                    .0
-                    .push(coordinator.locks.acquire(Owner::Transaction, tokens.clone(), self.kind.patience()).await?);
-                others.1.extend(tokens);
-            }
-            State::Member(turn, _) => {
-                let group = turn.group();
-                if self.is_optimistic() {
-                    missing = group.use_optimistically(missing, self.discovered_count() > MANY_KEYS).await;
-                }
-                if !missing.is_empty() {
-                    group.lock(&missing, Locking::Within(self.kind.patience())).await.map_err(NotLocked::failure)?;
-                }
-            }
-            State::Ended => {}
-        }
-        Ok(())
-    }
-
-    /// Checks that the workspace can take some operations, if there still is one.
-    fn check_room(
-        &self,
-        coordinator: &Coordinator,
-        state: &mut State,
-        operations: &[Operation],
-    ) -> Result<(), Failure> {
-        let replica = &coordinator.replica;
-        match state {
-            State::Alone(Alone { workspace: Some(_), .. }) => {
-                for Operation { key, kind, .. } in operations {
-                    if replica.is_incomplete(key) {
-                        return Err(Failure::Damaged);
-                    } else if !replica.takes(kind) {
-                        return Err(Failure::Storage("its disk is full or has failed".to_owned()));
-                    }
-                }
-            }
-            State::Member(turn, _) => {
-                let group = turn.group();
-                if group.has_outcome() {
-                    return Ok(());
-                }
-                let has_room = |Operation { key, kind, .. }: &Operation| {
-                    kind.is_read() || kind.frees_space() || group.has_room(key)
-                };
-                if !operations.iter().all(has_room) {
-                    return Err(Failure::Storage("the disks of most home nodes are full".to_owned()));
-                }
-            }
-            _ => return Ok(()),
-        }
-        if let Some(slots) = operations.iter().find_map(|operation| replica.fenced(&operation.key)) {
-            return Err(Failure::DataLost { slots });
-        }
-        // A transaction that cannot continue in place is measured after its operations, which may only replace drafts.
-        let fits = self.kind.needs_workspace() || {
-            let usage = self.footprint.update(|_| {});
-            let drafts = usage.drafts.plus(Size::flat(written_bytes(operations)));
-            Usage { drafts, ..usage }.fits(self.footprint.limit()) && !operations.iter().any(needs_chunks)
-        };
-        if fits { Ok(()) } else { Err(Failure::TransactionTooLarge) }
-    }
-
-    /// Runs operations that have been [prepared](Open::prepare). Returns `None` if they have to run in place.
-    pub(in crate::coordinator) async fn run(
-        &self,
-        coordinator: &Arc<Coordinator>,
-        operations: &[Operation],
-        read_budget: Option<&Arc<ReadBudget>>,
-    ) -> Option<Vec<Outcome>> {
-        let (outcomes, drafts) = match &mut *self.state.lock().await {
-            State::Alone(Alone { workspace, .. }) => {
-                let (workspace, _) = workspace.as_mut()?;
-                (coordinator.run_on_drafts(workspace, operations, read_budget, self.now_ms).await, workspace.size())
-            }
-            // The validation of optimistic keys may have failed since the operations were prepared.
-            State::Member(..) if self.must_stop() => {
-                return Some(vec![Outcome::Failed(Failure::Aborted); operations.len()]);
-            }
-            State::Member(turn, written) => {
-                let group = Some(turn.group()).filter(|group| !group.has_outcome())?;
-                note_writes(&group.view, operations, written);
-                let outcomes = group.run(operations, read_budget, self.now_ms).await;
-                // Unlike a wrong type, these failures must not leave the rest of the transaction to commit.
-                let failure = outcomes.iter().find_map(|outcome| match outcome {
-                    Outcome::Failed(failure @ (Failure::Aborted | Failure::ClockSpent | Failure::Storage(_))) => {
-                        Some(failure)
-                    }
-                    _ => None,
-                });
-                failure.into_iter().for_each(|failure| self.fail(failure.clone()));
-                (outcomes, group.size())
-            }
-            State::Ended => return Some(vec![Outcome::Failed(Failure::Aborted); operations.len()]),
-        };
-        let fits = self.footprint.update(|usage| usage.drafts = drafts).fits(self.footprint.limit());
-        let was_refused =
-            outcomes.iter().any(|outcome| matches!(outcome, Outcome::Failed(Failure::TransactionTooLarge)));
-        if was_refused || (!fits && self.kind.needs_workspace()) {
-            self.fail(Failure::TransactionTooLarge);
-        }
-        self.charge_memory().await;
-        Some(outcomes)
-    }
-
-    /// Makes it fail unless it was isolated: its optimistic keys must be unchanged, and it must have kept its locks
-    /// while it wrote in place.
-    pub(super) async fn validate(&self, state: &mut State) {
-        let (State::Member(turn, _), None) = (state, self.failure()) else { return };
-        let group = turn.group();
-        let is_valid = match group.has_outcome() {
-            true => Box::pin(group.has_kept_locks()).await,
-            false => Box::pin(group.validate(self.kind.patience())).await,
-        };
-        if !is_valid {
-            self.fail(Failure::Aborted);
-        }
     }
 
     /// Whether it runs on a single node.
@@ -458,56 +237,6 @@ impl State {
             State::Ended => false,
         }
     }
-
-    /// Commits the writes so far. A single node makes them visible before this returns, and keeps its locks.
-    /// A group that is acknowledged before it is applied gives a receipt instead of a number of replicas.
-    pub(super) fn commit(
-        &mut self,
-        coordinator: &Arc<Coordinator>,
-        note: impl FnOnce(Receipt) + Send + 'static,
-    ) -> Commit {
-        if let State::Alone(Alone { workspace, .. }) = self {
-            return match workspace.take().filter(|(workspace, _)| !workspace.is_empty()) {
-                Some((workspace, epoch)) => apply(coordinator, workspace, epoch),
-                None => Box::pin(async { Ok(None) }),
-            };
-        }
-        let State::Member(turn, written) = std::mem::replace(self, State::Ended) else {
-            return Box::pin(async { Ok(None) });
-        };
-        let committed = turn.keep(highest_w(&written));
-        Box::pin(async move {
-            let missed = match committed.await.unwrap_or(Err(Failure::InDoubt))? {
-                Replication::Applied(missed) => missed,
-                Replication::Logged(id) => {
-                    if let Some(receipt) = Receipt::new(id, written.iter().map(|(homes, _)| &homes[..])) {
-                        note(receipt);
-                    }
-                    return Ok(None);
-                }
-            };
-            let mut fewest = None::<usize>;
-            for (homes, needed) in written {
-                let acknowledged = homes.iter().filter(|home| !missed.contains(home)).count() as u8;
-                if acknowledged < needed {
-                    return Err(Failure::WriteUnsure { acknowledged, needed });
-                }
-                fewest = fewest.into_iter().chain([usize::from(acknowledged) - 1]).min();
-            }
-            Ok(fewest)
-        })
-    }
-}
-
-/// Adds the home nodes and the W of each write to `written`.
-fn note_writes(view: &View, operations: &[Operation], written: &mut Vec<(SmallVec<[NodeTag; 3]>, u8)>) {
-    for operation in operations.iter().filter(|operation| !operation.kind.is_read()) {
-        let tags = homes_of(view, &operation.key).read.into_iter().map(|at| view.nodes[usize::from(at)].tag);
-        let needs = (tags.collect(), policy(view, operation).w);
-        if !written.contains(&needs) {
-            written.push(needs);
-        }
-    }
 }
 
 fn held_bytes(published: &Published) -> usize {
@@ -517,26 +246,4 @@ fn held_bytes(published: &Published) -> usize {
 /// The memory that the locks on some keys take.
 pub(super) fn lock_bytes(keys: &[StorageKey]) -> usize {
     keys.iter().map(|key| LOCK_BYTES + key.as_bytes().len()).sum()
-}
-
-fn highest_w<T>(written: &[(T, u8)]) -> u8 {
-    written.iter().map(|(_, w)| *w).max().unwrap_or(0)
-}
-
-/// Applies the workspace of a single node in one atomic batch.
-fn apply(coordinator: &Arc<Coordinator>, workspace: Workspace, epoch: EpochGuard) -> Commit {
-    let (mut batch, sync) = (Batch::new(), workspace.needs_fsync());
-    let applied = workspace.apply(&coordinator.replica, &mut batch, coordinator.now_ms());
-    let (own, (report, stored)) = (coordinator.clone(), oneshot::channel());
-    let done = move |result: Result<Committed, StorageError>| {
-        if result.is_err() {
-            // As for any write: a node that joins now may have copied what this node has just lost.
-            own.view().nodes.iter().for_each(|node| own.replica.in_flight.miss(node.tag));
-        }
-        drop(epoch);
-        // The connection may have closed; its writes stand.
-        let _ = report.send(applied.and(result.map(drop).map_err(|error| lone_failure(&error))));
-    };
-    coordinator.replica.submit(batch, sync, done);
-    Box::pin(async { stored.await.unwrap_or(Err(Failure::InDoubt)).map(|()| Some(0)) })
 }

@@ -5,13 +5,13 @@
 //! [detour](crate::dynamo::transaction::detours) overrides both. The choice is only a hint, because majority locks
 //! isolate a transaction on any node.
 
+pub mod state;
+
 use crate::coordinator::Coordinator;
-use crate::domain::causality::NodeTag;
 use crate::domain::key::Token;
 use crate::domain::policy::Policy;
 use crate::dynamo::message::data_plane::{DATA, RequestKind};
 use crate::dynamo::message::transaction::encode;
-use crate::dynamo::transaction::detours::Detours;
 use crate::dynamo::transaction::homes::majority;
 use crate::membership::view::View;
 use crate::peer::frame::PROGRESS_INTERVAL;
@@ -20,48 +20,9 @@ use crate::peer::listener::Responder;
 use crate::runtime::env::spawn;
 use crate::util::codec::body::Body;
 use bytes::Bytes;
-use parking_lot::Mutex;
 use smallvec::SmallVec;
-use std::sync::atomic::AtomicBool;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, OnceLock};
-use std::time::Duration;
-use tokio::task::JoinHandle;
-use tokio::time::Instant;
-
-/// Starts the task of a forwarded transaction, which returns the response. An empty response declines the transaction.
-pub type Execute = Box<dyn Fn(Bytes) -> JoinHandle<Vec<u8>> + Send + Sync>;
-
-/// A node's state for routing transactions.
-#[derive(Default)]
-pub struct Routing {
-    execute: OnceLock<Execute>,
-    detours: Mutex<Detours>,
-    /// The origin of the detours' times, which is unset until the first collision.
-    origin: OnceLock<Instant>,
-    is_disabled: AtomicBool,
-}
-
-impl Routing {
-    /// Sets the handler for the transactions of other nodes. A second call changes nothing.
-    pub fn set_handler(&self, execute: Execute) {
-        let _ = self.execute.set(execute);
-    }
-
-    /// Sets whether this node forwards transactions. Tests turn that off to choose the executor.
-    pub fn set_enabled(&self, is_enabled: bool) {
-        self.is_disabled.store(!is_enabled, Relaxed);
-    }
-
-    /// Adds a detour that this node or another has announced.
-    pub(in crate::coordinator) fn add_detour(&self, key: Token, executor: NodeTag) {
-        self.detours.lock().add(key, executor, self.now());
-    }
-
-    fn now(&self) -> Duration {
-        self.origin.get_or_init(Instant::now).elapsed()
-    }
-}
 
 fn homes(view: &View, key: Token, policy: Policy) -> &[u16] {
     view.ring.homes(view.ring.partitions().of(key), usize::from(policy.n))

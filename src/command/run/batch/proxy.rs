@@ -12,7 +12,7 @@ use crate::command::run::timings::Timings;
 use crate::command::{Server, failure, script};
 use crate::coordinator::transaction::TransactionOptions;
 use crate::coordinator::transaction::mode::TransactionKind;
-use crate::coordinator::transaction::routing::Execute;
+use crate::coordinator::transaction::routing::state::Execute;
 use crate::dynamo::message::operation::Failure;
 use crate::resp::encode::Protocol;
 use crate::resp::reply::Reply;

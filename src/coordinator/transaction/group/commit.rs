@@ -2,6 +2,7 @@
 
 use super::locked_key::LockedKey;
 use super::{Committed, Replication, RunningGroup};
+use crate::coordinator::Coordinator;
 use crate::coordinator::transaction::distribution::Distribution;
 use crate::coordinator::transaction::footprint::COMMIT_BYTES_MAX;
 use crate::coordinator::transaction::participant::QUEUE_WAIT;
@@ -24,9 +25,9 @@ type Report<'a> = &'a mut (dyn FnMut(Committed) + Send);
 
 impl RunningGroup {
     /// Releases a group that has not proposed any writes.
-    pub fn abort(&self) {
+    pub fn abort(&self, coordinator: &Arc<Coordinator>) {
         let release = Request::Release(self.header.clone(), Ending::Executed { missed: Vec::new() });
-        self.coordinator.tell(&self.view, self.asked.iter().copied(), &release);
+        coordinator.tell(&self.view, self.asked.iter().copied(), &release);
     }
 
     /// Whether its commit has been attempted. It then takes no further transactions.
@@ -40,63 +41,77 @@ impl RunningGroup {
     }
 
     /// Commits the group and keeps its locks, so that its last transaction can continue in place.
-    pub async fn commit(&mut self) -> Committed {
-        self.commit_once(true, &mut |_| {}).await
+    pub async fn commit(&mut self, coordinator: &Arc<Coordinator>) -> Committed {
+        self.commit_once(coordinator, true, &mut |_| {}).await
     }
 
     /// Commits the group unless that has been attempted before, and releases it. Calls `report` once, as soon as the clients
     /// may have their replies and the next group may ask for the locks.
-    pub async fn finish(&mut self, report: impl FnOnce(Committed) + Send) {
+    pub async fn finish(&mut self, coordinator: &Arc<Coordinator>, report: impl FnOnce(Committed) + Send) {
         let mut report = Some(report);
         let mut report_once = |committed: Committed| {
             if let Some(report) = report.take() {
                 report(committed);
             }
         };
-        let committed = self.commit_once(false, &mut report_once).await;
-        self.release();
+        let committed = self.commit_once(coordinator, false, &mut report_once).await;
+        self.release(coordinator);
         report_once(committed);
     }
 
-    async fn commit_once(&mut self, keeps_locks: bool, report_early: Report<'_>) -> Committed {
+    async fn commit_once(
+        &mut self,
+        coordinator: &Arc<Coordinator>,
+        keeps_locks: bool,
+        report_early: Report<'_>,
+    ) -> Committed {
         if let Some(outcome) = &self.outcome {
             return outcome.clone();
         }
-        self.commit_guard = Some(self.coordinator.write_gate.commit().await);
+        self.commit_guard = Some(coordinator.write_gate.commit().await);
         // If this is cancelled, only a recovery may release the locks.
         self.outcome = Some(Err(Failure::InDoubt));
-        let outcome = self.decide_and_apply(keeps_locks, report_early).await;
+        let outcome = self.decide_and_apply(coordinator, keeps_locks, report_early).await;
         self.outcome.insert(outcome.map(|missed| Replication::Applied(missed.into()))).clone()
     }
 
     /// Whether no recovery has released the locks since the commit. A recovery would have outbid the same proposal.
-    pub async fn has_kept_locks(&self) -> bool {
-        let repeat = || self.coordinator.poll(&self.view, &self.header, Ballot::default(), self.decision.clone());
+    pub async fn has_kept_locks(&self, coordinator: &Arc<Coordinator>) -> bool {
+        let repeat = || coordinator.poll(&self.view, &self.header, Ballot::default(), self.decision.clone());
         self.holds_locks() && (self.keys.is_empty() || matches!(repeat().await, Tally::Agreed(_)))
     }
 
     /// Releases the locks after a commit, or leaves a group that is in doubt to a recovery.
-    fn release(&self) {
+    fn release(&self, coordinator: &Arc<Coordinator>) {
         match &self.outcome {
             Some(Ok(Replication::Applied(missed))) if self.holds_locks() => {
                 let release = Request::Release(self.header.clone(), Ending::Executed { missed: missed.to_vec() });
-                self.coordinator.tell(&self.view, self.asked.iter().copied(), &release);
+                coordinator.tell(&self.view, self.asked.iter().copied(), &release);
             }
             // This node's watermark must not pass the group before a recovery has ended it.
             Some(Err(Failure::InDoubt)) => {
-                _ = self.coordinator.open_group(&mut self.coordinator.participant.state.lock(), &self.header)
+                _ = coordinator.open_group(&mut coordinator.participant.state.lock(), &self.header)
             }
             _ => {}
         }
     }
 
     /// Returns the home nodes that have not acknowledged their writes.
-    async fn decide_and_apply(&mut self, keeps_locks: bool, report_early: Report<'_>) -> Result<Vec<NodeTag>, Failure> {
-        let (coordinator, view, header) = (self.coordinator.clone(), self.view.clone(), self.header.clone());
-        let writes: Arc<[Write]> =
-            self.collect_writes().await.ok_or(Failure::Aborted).inspect_err(|_| self.abort())?.into();
+    async fn decide_and_apply(
+        &mut self,
+        coordinator: &Arc<Coordinator>,
+        keeps_locks: bool,
+        report_early: Report<'_>,
+    ) -> Result<Vec<NodeTag>, Failure> {
+        let (view, header) = (self.view.clone(), self.header.clone());
+        let writes: Arc<[Write]> = self
+            .collect_writes(coordinator)
+            .await
+            .ok_or(Failure::Aborted)
+            .inspect_err(|_| self.abort(coordinator))?
+            .into();
         if size_of_writes(&writes) > COMMIT_BYTES_MAX {
-            self.abort();
+            self.abort(coordinator);
             return Err(Failure::TransactionTooLarge);
         }
         if self.keys.is_empty() || (writes.is_empty() && is_broken(Mutation::ReadsWithoutCommit)) {
@@ -111,7 +126,7 @@ impl RunningGroup {
                 )
                 .await;
         }
-        let proposal = self.proposal(writes, keeps_locks);
+        let proposal = self.proposal(coordinator, writes, keeps_locks);
         if is_broken(Mutation::RepliesBeforeDecision) {
             report_early(Ok(Replication::Logged(header.id)));
         }
@@ -119,14 +134,14 @@ impl RunningGroup {
         // proves that no recovery has released them.
         let (tally, is_fenced) = coordinator.propose(&view, &header, Ballot::default(), &proposal).await;
         if !matches!(tally, Tally::Agreed(_)) {
-            return self.recover_own().await;
+            return self.recover_own(coordinator).await;
         }
         if is_broken(Mutation::UnlocksBeforeApply) {
-            self.abort();
+            self.abort(coordinator);
             tokio::time::sleep(QUEUE_WAIT).await;
         }
         let is_early = proposal.reply == Reply::WhenDecided && is_fenced && !proposal.writes.is_empty();
-        let mut distribution = Distribution::new(&coordinator, &view, &header, &proposal);
+        let mut distribution = Distribution::new(coordinator, &view, &header, &proposal);
         distribution.refer_to_votes(is_early);
         if is_early {
             // The nodes that have neither a vote nor a write are no longer needed.
@@ -151,8 +166,12 @@ impl RunningGroup {
         if is_on_majority { Ok(missed) } else { Err(Failure::InDoubt) }
     }
 
-    fn proposal(&mut self, writes: Arc<[Write]>, keeps_locks: bool) -> Proposal {
-        let reply = if !keeps_locks && self.may_reply_early(&writes) { Reply::WhenDecided } else { Reply::WhenApplied };
+    fn proposal(&mut self, coordinator: &Coordinator, writes: Arc<[Write]>, keeps_locks: bool) -> Proposal {
+        let reply = if !keeps_locks && self.may_reply_early(coordinator, &writes) {
+            Reply::WhenDecided
+        } else {
+            Reply::WhenApplied
+        };
         let mut proposal = Proposal::new(&self.view, writes, reply);
         if keeps_locks {
             // The transaction may go on to write any key, so every node has to fence its locks.
@@ -169,7 +188,7 @@ impl RunningGroup {
 
     /// Whether the votes of a majority satisfy W and meet every read quorum. A large group replies late in any case, because
     /// its client's account holds its memory, and because scans would wait for it too long.
-    fn may_reply_early(&self, writes: &[Write]) -> bool {
+    fn may_reply_early(&self, coordinator: &Coordinator, writes: &[Write]) -> bool {
         let is_majority_enough = |write: &Write| {
             let policy = self.view.policies[usize::from(write.key.database())];
             let homes = usize::from(policy.n).min(self.view.nodes.len());
@@ -178,16 +197,16 @@ impl RunningGroup {
         self.view.phase == Phase::Stable
             && !offload::is_large(self.keys.len(), size_of_writes(writes))
             && writes.iter().all(is_majority_enough)
-            && !self.coordinator.membership.has_outdated_node()
-            && self.coordinator.executor.applies.lock().backlog() < BACKLOG_MAX
+            && !coordinator.membership.has_outdated_node()
+            && coordinator.executor.applies.lock().backlog() < BACKLOG_MAX
     }
 
     /// Finds out what has become of a proposal that too few acceptors have confirmed.
-    async fn recover_own(&self) -> Result<Vec<NodeTag>, Failure> {
+    async fn recover_own(&self, coordinator: &Arc<Coordinator>) -> Result<Vec<NodeTag>, Failure> {
         // A recovery promises no more than a majority.
         let needs_more =
             |locked: &LockedKey| locked.homes.read.len().min(usize::from(self.w)) > majority(locked.homes.read.len());
-        match self.coordinator.recover(&self.header).await {
+        match coordinator.recover(&self.header).await {
             Ok(true) if !self.keys.values().any(needs_more) => Ok(Vec::new()),
             Ok(false) => Err(Failure::Aborted),
             _ => Err(Failure::InDoubt),

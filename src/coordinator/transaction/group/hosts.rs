@@ -6,6 +6,7 @@
 
 use super::RunningGroup;
 use super::locked_key::LockedKey;
+use crate::coordinator::Coordinator;
 use crate::coordinator::request::large_write_limiter::written_bytes;
 use crate::coordinator::request::read_budget::ReadBudget;
 use crate::coordinator::transaction::calls::Calls;
@@ -33,6 +34,7 @@ impl RunningGroup {
     /// the group may read a plain write that is still in flight, and no later read may miss that.
     pub(super) async fn choose_hosts(
         &self,
+        coordinator: &Arc<Coordinator>,
         keys: impl Iterator<Item = (&StorageKey, &mut LockedKey)>,
     ) -> Result<(), Failure> {
         let (mut sources, mut lagging_hosts) = (BTreeMap::<u16, Vec<Source>>::new(), BTreeSet::new());
@@ -61,16 +63,21 @@ impl RunningGroup {
                 }
             }
         }
-        let failed = self.catch_up(sources, |_| false).await;
+        let failed = self.catch_up(coordinator, sources, |_| false).await;
         if failed.iter().any(|node| lagging_hosts.contains(node)) { Err(Failure::Aborted) } else { Ok(()) }
     }
 
     /// Has nodes catch up, until `is_enough` accepts those that have not. Returns those.
-    async fn catch_up(&self, sources: BTreeMap<u16, Vec<Source>>, is_enough: impl Fn(&[u16]) -> bool) -> Vec<u16> {
+    async fn catch_up(
+        &self,
+        coordinator: &Arc<Coordinator>,
+        sources: BTreeMap<u16, Vec<Source>>,
+        is_enough: impl Fn(&[u16]) -> bool,
+    ) -> Vec<u16> {
         let mut lagging: Vec<u16> = sources.keys().copied().collect();
         if !lagging.is_empty() {
-            let mut calls = Calls::new(&self.coordinator, &self.view, 2 * self.coordinator.request_timeout())
-                .extended(PROGRESS_MAX);
+            let mut calls =
+                Calls::new(coordinator, &self.view, 2 * coordinator.request_timeout()).extended(PROGRESS_MAX);
             sources.into_iter().for_each(|(node, sources)| calls.send(node, Request::CatchUp(sources)));
             while !is_enough(&lagging)
                 && let Some((from, response)) = calls.next().await
@@ -84,11 +91,12 @@ impl RunningGroup {
     /// Runs operations on keys that it covers. A host that fails breaks the group.
     pub async fn run(
         &mut self,
+        coordinator: &Arc<Coordinator>,
         operations: &[Operation],
         read_budget: Option<&Arc<ReadBudget>>,
         now_ms: u64,
     ) -> Vec<Outcome> {
-        let (coordinator, view, me) = (self.coordinator.clone(), self.view.clone(), self.view.me as u16);
+        let (view, me) = (self.view.clone(), self.view.me as u16);
         if operations.iter().all(|operation| self.host(&operation.key) == me) {
             return coordinator.run_on_drafts(&mut self.workspace, operations, read_budget, now_ms).await;
         }
@@ -108,7 +116,7 @@ impl RunningGroup {
             share.push(operation.clone());
         }
         let mut calls =
-            Calls::new(&coordinator, &view, coordinator.time_for(written_bytes(operations))).extended(PROGRESS_MAX);
+            Calls::new(coordinator, &view, coordinator.time_for(written_bytes(operations))).extended(PROGRESS_MAX);
         let own = shares.remove(&me);
         for (host, (_, share)) in &shares {
             self.hosts.entry(*host).or_default().1 |= share.iter().any(|operation| !operation.kind.is_read());
@@ -182,7 +190,7 @@ impl RunningGroup {
     }
 
     /// Borrows the small copies of its keys that have no drafts yet, until it holds `bytes_max`.
-    pub async fn borrow_copies(&mut self, bytes_max: usize) {
+    pub async fn borrow_copies(&mut self, coordinator: &Arc<Coordinator>, bytes_max: usize) {
         let mut shares: BTreeMap<u16, Vec<StorageKey>> = BTreeMap::new();
         for (key, locked) in &self.keys {
             let can_lend =
@@ -197,8 +205,7 @@ impl RunningGroup {
         }
         for round in 0.. {
             let batch = |host: &u16| shares[host].chunks(BORROWED_AT_ONCE).nth(round).unwrap_or_default();
-            let mut calls =
-                Calls::new(&self.coordinator, &self.view, self.coordinator.request_timeout()).extended(PROGRESS_MAX);
+            let mut calls = Calls::new(coordinator, &self.view, coordinator.request_timeout()).extended(PROGRESS_MAX);
             for host in shares.keys().filter(|host| !batch(host).is_empty()) {
                 calls.send(*host, Request::Fetch(batch(host).to_vec()));
             }
@@ -216,15 +223,15 @@ impl RunningGroup {
     }
 
     /// The writes of all hosts, once a majority is able to apply each of them.
-    pub(super) async fn collect_writes(&mut self) -> Option<Vec<Write>> {
-        let (coordinator, view) = (self.coordinator.clone(), self.view.clone());
+    pub(super) async fn collect_writes(&mut self, coordinator: &Arc<Coordinator>) -> Option<Vec<Write>> {
+        let view = self.view.clone();
         let workspace = std::mem::replace(&mut self.workspace, Workspace::new(&coordinator.replica));
         let mut writes = workspace.into_writes(&coordinator.replica).filter(|_| !self.is_broken)?;
         let hosts: Vec<u16> =
             self.hosts.iter().filter(|(_, (_, has_writes))| *has_writes).map(|(host, _)| *host).collect();
         if !hosts.is_empty() {
             let mut calls =
-                Calls::new(&coordinator, &view, coordinator.time_for(self.hosted_bytes)).extended(PROGRESS_MAX);
+                Calls::new(coordinator, &view, coordinator.time_for(self.hosted_bytes)).extended(PROGRESS_MAX);
             hosts.iter().for_each(|host| calls.send(*host, self.step(*host, None, 0)));
             for _ in hosts {
                 let (_, Response::Writes(more)) = calls.next().await? else { return None };
@@ -250,6 +257,6 @@ impl RunningGroup {
                 .iter()
                 .all(|locked| locked.homes.count(|node| has_it(locked, node)) >= majority(locked.homes.read.len()))
         };
-        is_enough(&self.catch_up(sources, is_enough).await).then_some(writes)
+        is_enough(&self.catch_up(coordinator, sources, is_enough).await).then_some(writes)
     }
 }

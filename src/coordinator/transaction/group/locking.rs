@@ -9,6 +9,7 @@
 
 use super::locked_key::{LockedKey, LockedKeys, share};
 use super::{Locking, NotLocked, QUEUED_MAX, RunningGroup, TIME_PER_KEY, too_few};
+use crate::coordinator::Coordinator;
 use crate::coordinator::transaction::calls::{Calls, homes_of};
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
@@ -90,21 +91,27 @@ impl Round {
 
 impl RunningGroup {
     /// Locks keys that the group does not hold yet. After an error, some nodes keep their locks until the group ends.
-    pub async fn lock(&mut self, keys: &[StorageKey], locking: Locking) -> Result<(), NotLocked> {
-        let may_fetch =
-            self.keys.len() + keys.len() <= FETCHED_KEYS_MAX && !self.coordinator.membership.has_outdated_node();
+    pub async fn lock(
+        &mut self,
+        coordinator: &Arc<Coordinator>,
+        keys: &[StorageKey],
+        locking: Locking,
+    ) -> Result<(), NotLocked> {
+        let may_fetch = self.keys.len() + keys.len() <= FETCHED_KEYS_MAX && !coordinator.membership.has_outdated_node();
         let mut round = self.plan_round(keys, may_fetch);
         // The previous release runs a plain SET at any home node.
-        round.awaits_stragglers |= self.coordinator.membership.has_outdated_node();
-        self.collect_grants(&mut round, locking).await?;
+        round.awaits_stragglers |= coordinator.membership.has_outdated_node();
+        self.collect_grants(coordinator, &mut round, locking).await?;
         if let Some(refusal) = round.refusal() {
             return Err(refusal);
         }
-        let is_missing = |node: &u16| !round.locked_at.contains(node) && self.may_be_first(&round, *node);
+        let is_missing = |node: &u16| !round.locked_at.contains(node) && self.may_be_first(coordinator, &round, *node);
         if round.placement.shares.keys().any(is_missing) && !is_broken(Mutation::LocksAtOneHome) {
             return Err(NotLocked::Contended);
         }
-        self.choose_hosts(round.wanted.iter_mut()).await.map_err(|failure| NotLocked::TooFew(failure, false))?;
+        self.choose_hosts(coordinator, round.wanted.iter_mut())
+            .await
+            .map_err(|failure| NotLocked::TooFew(failure, false))?;
         for (node, at, object) in round.fetched {
             if let Some((key, locked)) = round.wanted.get_index(at)
                 && locked.is_newest_at(node)
@@ -151,18 +158,19 @@ impl RunningGroup {
         round
     }
 
-    fn may_be_first(&self, round: &Round, node: u16) -> bool {
+    fn may_be_first(&self, coordinator: &Coordinator, round: &Round, node: u16) -> bool {
         !is_broken(Mutation::LocksSkipSlowHomes)
-            && round
-                .placement
-                .homes
-                .iter()
-                .any(|homes| self.coordinator.first_homes.may_be_first(&self.view, homes, node))
+            && round.placement.homes.iter().any(|homes| coordinator.first_homes.may_be_first(&self.view, homes, node))
     }
 
     /// Sends the lock requests, and counts the responses until no node is worth waiting for.
-    async fn collect_grants(&mut self, round: &mut Round, locking: Locking) -> Result<(), NotLocked> {
-        let (coordinator, view) = (self.coordinator.clone(), self.view.clone());
+    async fn collect_grants(
+        &mut self,
+        coordinator: &Arc<Coordinator>,
+        round: &mut Round,
+        locking: Locking,
+    ) -> Result<(), NotLocked> {
+        let view = self.view.clone();
         let patience = match locking {
             Locking::Try => Duration::ZERO,
             Locking::InOrder => QUEUED_MAX + 30 * coordinator.membership.round_trip(),
@@ -171,7 +179,7 @@ impl RunningGroup {
         let (nodes, may_wait): (Nodes, _) = (round.placement.shares.keys().copied().collect(), locking != Locking::Try);
         let time_for_keys = TIME_PER_KEY * round.wanted.len() as u32;
         let time = coordinator.request_timeout() + time_for_keys;
-        let mut calls = Calls::new(&coordinator, &view, time + patience * nodes.len() as u32).extended(2 * time);
+        let mut calls = Calls::new(coordinator, &view, time + patience * nodes.len() as u32).extended(2 * time);
         let (mut unasked, mut last) = (nodes.into_iter().peekable(), None::<u16>);
         let (mut asked_at, mut is_only_slow, mut has_timed_out) = (Instant::now(), false, false);
         let mut heard_at = asked_at;
@@ -182,7 +190,7 @@ impl RunningGroup {
                 (is_useful
                     && view.nodes[usize::from(node)].is_in_service()
                     && heard_at.elapsed() < coordinator.straggler_wait() + time_for_keys)
-                    || self.may_be_first(round, node)
+                    || self.may_be_first(coordinator, round, node)
             };
             while let Some(node) =
                 unasked.next_if(|_| locking != Locking::InOrder || last.is_none_or(|last| !is_awaited(last, heard_at)))
@@ -213,7 +221,7 @@ impl RunningGroup {
                     calls.send(from, round.request(&self.header, from, may_wait));
                     continue;
                 }
-                Response::Queued if self.may_be_first(round, from) => return Err(NotLocked::Contended),
+                Response::Queued if self.may_be_first(coordinator, round, from) => return Err(NotLocked::Contended),
                 Response::Queued => round.is_contended = true,
                 Response::Abstained => {
                     round.has_lost_data = true;

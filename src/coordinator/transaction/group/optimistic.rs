@@ -6,10 +6,12 @@
 
 use super::locked_key::share;
 use super::{Locking, NotLocked, QUEUED_MAX, RunningGroup, TIME_PER_KEY};
+use crate::coordinator::Coordinator;
 use crate::coordinator::transaction::calls::homes_of;
 use crate::domain::key::StorageKey;
 use crate::domain::object::summary::Summary;
 use bytes::Bytes;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// The most optimistic keys that are locked in one round.
@@ -34,7 +36,12 @@ impl RunningGroup {
 
     /// Undoes the writes at other hosts since the speculation began, and locks the keys that it has found. The caller
     /// has rolled back this node's workspace.
-    pub async fn undo_speculation(&mut self, mut found: Vec<StorageKey>, patience: Duration) -> Result<(), NotLocked> {
+    pub async fn undo_speculation(
+        &mut self,
+        coordinator: &Arc<Coordinator>,
+        mut found: Vec<StorageKey>,
+        patience: Duration,
+    ) -> Result<(), NotLocked> {
         self.discarded.push(self.member);
         self.member += 1;
         self.optimistic.clear();
@@ -42,14 +49,19 @@ impl RunningGroup {
         found.retain(|key| !self.keys.contains_key(key));
         found.sort_by_cached_key(StorageKey::token);
         for batch in found.chunks(VALIDATED_AT_ONCE) {
-            self.lock(batch, Locking::Within(patience)).await?;
+            self.lock(coordinator, batch, Locking::Within(patience)).await?;
         }
         Ok(())
     }
 
     /// Lets the current transaction use keys without a lock, and returns those of which this node has no usable copy.
     /// With `may_guess`, the keys of other nodes count as absent.
-    pub async fn use_optimistically(&mut self, keys: Vec<StorageKey>, may_guess: bool) -> Vec<StorageKey> {
+    pub async fn use_optimistically(
+        &mut self,
+        coordinator: &Coordinator,
+        keys: Vec<StorageKey>,
+        may_guess: bool,
+    ) -> Vec<StorageKey> {
         let is_local = |key: &StorageKey| homes_of(&self.view, key).read.contains(&(self.view.me as u16));
         let (local, mut others): (Vec<_>, Vec<_>) = keys.into_iter().partition(is_local);
         for key in others.extract_if(.., |_| may_guess) {
@@ -58,7 +70,7 @@ impl RunningGroup {
             self.workspace.borrow(key.clone(), Bytes::new());
             self.optimistic.insert(key, share(Summary::default(), None));
         }
-        let copies = self.coordinator.inspect(&local).await;
+        let copies = coordinator.inspect(&local).await;
         for (key, summary) in local.into_iter().zip(copies.summaries) {
             match summary {
                 Some(summary) => drop(self.optimistic.entry(key).or_insert(share(summary, None))),
@@ -69,7 +81,7 @@ impl RunningGroup {
     }
 
     /// Locks the optimistic keys, and returns whether the transaction has read their current state.
-    pub async fn validate(&mut self, patience: Duration) -> bool {
+    pub async fn validate(&mut self, coordinator: &Arc<Coordinator>, patience: Duration) -> bool {
         let mut read: Vec<_> = std::mem::take(&mut self.optimistic).into_iter().collect();
         if read.len() > VALIDATED_AT_ONCE {
             // The lock tables can then tell at a glance that the batches do not overlap.
@@ -78,7 +90,9 @@ impl RunningGroup {
         for batch in read.chunks(VALIDATED_AT_ONCE) {
             let keys: Vec<StorageKey> = batch.iter().map(|(key, _)| key.clone()).collect();
             let locking = Locking::Within(patience + (TIME_PER_KEY * keys.len() as u32).min(QUEUED_MAX));
-            if self.lock(&keys, locking).await.is_err() || !batch.iter().all(|(key, read)| self.is_current(key, read)) {
+            if self.lock(coordinator, &keys, locking).await.is_err()
+                || !batch.iter().all(|(key, read)| self.is_current(key, read))
+            {
                 return false;
             }
         }

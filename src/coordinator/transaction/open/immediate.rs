@@ -1,6 +1,7 @@
 //! Runs a script's operations on this node's workspace without waiting, so that the script needs no thread of its own.
 
-use super::{Alone, Open, State, lock_bytes, note_writes};
+use super::operations::note_writes;
+use super::{Alone, Open, State, lock_bytes};
 use crate::coordinator::Coordinator;
 use crate::coordinator::interest::writes::BatchWrites;
 use crate::coordinator::request::large_write_limiter::{is_large, written_bytes};
@@ -81,7 +82,7 @@ impl Open {
                 if !self.is_optimistic() || (replica.has_index(key) && replica.index_state(key) == IndexState::Cold) {
                     return None;
                 }
-                poll_once(group.use_optimistically(vec![key.clone()], false)).filter(Vec::is_empty)?;
+                poll_once(group.use_optimistically(coordinator, vec![key.clone()], false)).filter(Vec::is_empty)?;
             }
             State::Ended => return None,
         }
