@@ -141,7 +141,7 @@ impl Round {
         let missing = if matches!(result, Err(CallError::NotSent)) { Vote::NotSent } else { Vote::Unknown };
         let mut responses =
             result.ok().and_then(|body| read_responses(&body, positions.len()).ok()).into_iter().flatten();
-        self.event(positions, &[Cause::Peer(node, Some(now))], |proposal| {
+        self.event(positions, &[Cause::Peer(node, Some(now))], &mut |proposal| {
             let vote = match responses.next() {
                 None => missing,
                 Some(Response::Same | Response::Applied { .. }) => Vote::Accepted,
@@ -157,7 +157,7 @@ impl Round {
     }
 
     /// Applies an event to some proposals, and performs the resulting I/O after releasing the lock.
-    fn event(self: &Arc<Self>, positions: &[u32], causes: &[Cause], mut apply: impl FnMut(&mut Proposal)) {
+    fn event(self: &Arc<Self>, positions: &[u32], causes: &[Cause], apply: &mut dyn FnMut(&mut Proposal)) {
         let mut actions = Actions {
             batch: Batch::new(),
             committing: Vec::new(),
@@ -183,7 +183,7 @@ impl Round {
             let (round, peer) = (self.clone(), causes[0]);
             self.coordinator.replica.submit(batch, false, move |result| {
                 let own = Cause::Own { fsync_us: result.as_ref().map_or(0, |committed| committed.fsync_us) };
-                round.event(&committing, &[peer, own], |proposal| proposal.is_stored = Some(result.is_ok()));
+                round.event(&committing, &[peer, own], &mut |proposal| proposal.is_stored = Some(result.is_ok()));
             });
         }
         replies.deliver(causes);
