@@ -31,6 +31,8 @@
 //! - A request for a key that a transaction holds gets `BUSY` after 5 s plus 50 round trips.
 //! - A node that holds a lock or a vote asks the executor after 400 ms of silence, or 100 ms if it is down. It recovers
 //!   the group unless that is still running, which needs a majority of the home nodes.
+//! - A forwarded transaction gets `NOQUORUM` once its executor has reported no progress for `request-timeout-ms`. The
+//!   executor of a blocking pop waits as long as for a lock until the client's node has logged the elements.
 //! - A snapshot pauses writes for at most 900 ms, or eight round trips if that is longer, and is then retried.
 
 pub mod request;
