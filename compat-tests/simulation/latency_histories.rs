@@ -1,12 +1,17 @@
 //! Scripted histories with slow nodes and long links. Simulated time is exact, so they can assert durations.
 
+use crate::clients::PORT;
+use crate::connection::Connection;
+use crate::machine::name;
 use crate::faults::{End, Fault};
 use crate::histories::{History, run_history, three, with_defaults};
 use crate::resp::Value;
-use crate::run::{Awaited, Run};
+use crate::run::Run;
 use dynamis::coordinator::Coordinator;
 use dynamis::domain::fault_injection::Mutation;
 use dynamis::domain::key::StorageKey;
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -60,31 +65,38 @@ fn stepped_back(run: &Run) -> Vec<usize> {
     (0..run.machines.len()).filter(|at| node(run, *at).first_homes.has_stepped_back()).collect()
 }
 
-/// Appends to `k` through every node, in pipelines of plain commands and transactions.
-fn start_appends(run: &mut Run, pairs: usize) -> Vec<Awaited> {
-    // Concurrent appends lose one of their bytes, whereas concurrent INCRs would merge.
-    let commands = ["APPEND k x", "MULTI", "APPEND k x", "EXEC"].repeat(pairs);
-    let commands: Vec<Vec<String>> = commands.iter().map(|line| line.split(' ').map(String::from).collect()).collect();
-    (0..run.machines.len()).map(|at| run.send_all(at, commands.clone())).collect()
+/// The state that the clients of [`keep_appending`] share.
+#[derive(Default)]
+struct Appends {
+    /// The length of the value after each append.
+    lengths: RefCell<Vec<i64>>,
+    should_stop: Cell<bool>,
 }
 
-/// Keeps writing `k` until exactly these nodes have stepped back, and checks that no write is lost.
-fn write_until_stepped_back(run: &mut Run, expected: &[usize], ms_max: u64) -> Result<(), String> {
-    const PAIRS: usize = 3;
-    let (mut length, mut replies) = (run.ask(0, &["STRLEN", "k"])?.integer(), Vec::<Awaited>::new());
-    for _ in 0..ms_max {
-        if replies.iter().all(|reply| reply.borrow().is_some()) {
-            replies = start_appends(run, PAIRS);
-            length += (2 * PAIRS * replies.len()) as i64;
-        }
-        if stepped_back(run) == expected {
-            break;
-        }
-        run.pass(1)?;
+/// Appends to `k`, alternating between plain commands and transactions.
+async fn keep_appending(node: usize, appends: Rc<Appends>) -> turmoil::Result {
+    let mut connection = Connection::open((name(node), PORT)).await?;
+    let transaction: [Vec<String>; 3] = ["MULTI", "APPEND k x", "EXEC"].map(|line| line.split(' ').map(String::from).collect());
+    while !appends.should_stop.get() {
+        let plain = connection.ask(&transaction[1]).await?;
+        let isolated = connection.ask_all(&transaction).await?;
+        appends.lengths.borrow_mut().extend([plain.integer(), isolated.items()[0].integer()]);
     }
+    Ok(())
+}
+
+/// Writes `k` through every node until exactly these nodes have stepped back, and checks that the writes had one order.
+fn write_until_stepped_back(run: &mut Run, expected: &[usize], ms_max: u64) -> Result<(), String> {
+    let (before, appends) = (run.ask(0, &["STRLEN", "k"])?.integer(), Rc::new(Appends::default()));
+    (0..run.machines.len()).for_each(|at| run.spawn_client(keep_appending(at, appends.clone())));
+    run.wait(ms_max, |run| stepped_back(run) == expected)?;
     assert_eq!(stepped_back(run), expected);
-    replies.iter().try_for_each(|reply| run.reply(reply).map(drop))?;
-    assert_eq!(run.ask(0, &["STRLEN", "k"])?.integer(), length);
+    run.pass(1_000)?;
+    appends.should_stop.set(true);
+    assert!(run.wait(10_000, |_| Rc::strong_count(&appends) == 1)?, "the clients did not stop");
+    let mut lengths = appends.lengths.take();
+    lengths.sort_unstable();
+    assert_eq!(lengths, Vec::from_iter(before + 1..=run.ask(0, &["STRLEN", "k"])?.integer()));
     Ok(())
 }
 
@@ -133,15 +145,14 @@ fn a_distant_first_home_steps_back_and_returns_without_losing_a_write() {
         let far = run.preference_list("k")[0];
         set_round_trip(&mut run, &[far], 80);
         write_until_stepped_back(&mut run, &[far], 9_000)?;
-        run.pass(1_000)?;
         for at in others(&run, far) {
             let ms = time(&mut run, at, &["SET", "k", "0"])?;
             assert!(ms < 80, "a write through n{at} took {ms} ms");
         }
         set_round_trip(&mut run, &[far], 4);
-        run.pass(26_000)?;
+        run.pass(25_000)?;
         assert_eq!(stepped_back(&run), [far]);
-        write_until_stepped_back(&mut run, &[], 6_000)?;
+        write_until_stepped_back(&mut run, &[], 7_000)?;
         assert!((0..5).all(|at| node(&run, at).first_homes.takeovers.load(Ordering::Relaxed) == 0));
         Ok(())
     });
