@@ -2,9 +2,9 @@
 
 use crate::clients::PORT;
 use crate::connection::Connection;
-use crate::machine::name;
 use crate::faults::{End, Fault};
 use crate::histories::{History, run_history, three, with_defaults};
+use crate::machine::name;
 use crate::resp::Value;
 use crate::run::Run;
 use dynamis::coordinator::Coordinator;
@@ -76,7 +76,8 @@ struct Appends {
 /// Appends to `k`, alternating between plain commands and transactions.
 async fn keep_appending(node: usize, appends: Rc<Appends>) -> turmoil::Result {
     let mut connection = Connection::open((name(node), PORT)).await?;
-    let transaction: [Vec<String>; 3] = ["MULTI", "APPEND k x", "EXEC"].map(|line| line.split(' ').map(String::from).collect());
+    let transaction: [Vec<String>; 3] =
+        ["MULTI", "APPEND k x", "EXEC"].map(|line| line.split(' ').map(String::from).collect());
     while !appends.should_stop.get() {
         let plain = connection.ask(&transaction[1]).await?;
         let isolated = connection.ask_all(&transaction).await?;
