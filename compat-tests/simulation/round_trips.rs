@@ -14,7 +14,15 @@ pub fn cluster(nodes: usize) -> Result<Run, String> {
     for a in 0..nodes {
         (0..a).for_each(|b| run.begin(&Fault::Slow(a, b, ROUND_TRIP_MS / 2)));
     }
-    run.pass(3_000)?;
+    // Leases are too short for these links until the nodes have measured them.
+    let has_measured = |run: &Run, node: usize| {
+        let view = run.machines[node].node.borrow().as_ref().expect("the node is running").view();
+        view.nodes
+            .iter()
+            .filter_map(|peer| peer.link.as_ref())
+            .all(|link| link.round_trip().as_millis() as u64 > ROUND_TRIP_MS / 2)
+    };
+    assert!(run.wait(60_000, |run| (0..nodes).all(|node| has_measured(run, node)))?);
     let writes: Vec<String> = (0..40).map(|key| format!("SET warm{key} v")).collect();
     (0..nodes).try_for_each(|node| count(&mut run, node, &writes).map(drop))?;
     Ok(run)
@@ -103,6 +111,21 @@ fn pipeline_takes_a_constant_number_of_round_trips() {
         check(&mut run, "k0", &pipeline(&["SET # v", "GET #", "INCR #", "HSET # f v", "DEL #"], 100), (2, 2))?;
         // Pushes start only once the earlier writes to other keys have succeeded.
         check(&mut run, "k0", &pipeline(&["SET data:# v", "LPUSH jobs:# v"], 100), (4, 4)).map(drop)
+    };
+    run_history(history, None).unwrap();
+}
+
+#[test]
+fn refused_sequence_runs_once_after_the_repair() {
+    let history = || {
+        let mut run = with_defaults(3)?;
+        let homes = run.preference_list("k");
+        run.begin(&Fault::Cut(homes[0], homes[1]));
+        run.pass(4_000)?;
+        run.ask(homes[1], &["SET", "k", "4"])?;
+        let (_, last) = count(&mut run, homes[0], &["INCR k", "GET k", "APPEND k 0", "INCR k"])?;
+        assert_eq!(last, Value::Integer(51));
+        Ok(())
     };
     run_history(history, None).unwrap();
 }

@@ -56,17 +56,16 @@
 //! - When a command replies immediately or after a wait, the host may insert more commands directly after it (`EXEC`).
 
 mod sequences;
+mod task;
 
 use crate::command::step::{Operations, Outcomes, Step, Then, Waiting};
-use crate::domain::key::Token;
 use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome, Work};
 use crate::resp::reply::Reply;
 use foldhash::{HashMap, HashMapExt, HashSet};
 use sequences::Sequences;
-use smallvec::SmallVec;
 use std::collections::hash_map::Entry;
 use std::num::NonZeroU32;
-use std::ops::Range;
+use task::{Access, Declared, Place, Share, Task};
 
 /// The maximum number of attempts for one command.
 pub const ATTEMPTS_MAX: u16 = 1000;
@@ -149,62 +148,6 @@ enum Barrier {
 
 /// The [`Step::Start`] commands whose replies are pending.
 type Started = Vec<(usize, Waiting)>;
-
-/// Identifies a key by its token and stored database. A collision only makes two keys wait for each other.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-struct Place(Token, u8);
-
-impl Place {
-    fn of(operation: &Operation) -> Place {
-        Place(operation.key.token(), operation.key.database())
-    }
-}
-
-/// The keys of a command's first step.
-type Declared = SmallVec<[Place; 1]>;
-
-/// A command that is not done.
-struct Task {
-    number: usize,
-    operations: Operations,
-    /// The keys that it holds until it replies. This is empty for a single-step command, which holds the keys of its
-    /// operations.
-    declared: Declared,
-    then: Then,
-    access: Access,
-    reads_only: bool,
-    is_signal: bool,
-    /// Whether it runs in a sequence in the current round.
-    is_sequenced: bool,
-    /// What it has read in a sequence before it had to wait for memory. A new read would see the later writes.
-    pinned: Option<Box<Outcome>>,
-    attempts: u16,
-}
-
-/// Whether a step can share a round with other steps on the same keys.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Access {
-    /// The command only reads, or is certain to reply after this step, so later commands may share its round.
-    SurelyDone,
-    /// It is an increment, which may share its round with other increments.
-    Adds,
-    /// It is a single-key edit, which may share its round with other edits.
-    Edits,
-    /// It is an update, which may share its round with other updates.
-    Updates,
-    /// No other step on its keys may share its round.
-    Alone,
-}
-
-/// Where a task's outcomes are among those of its round.
-enum Share {
-    /// The outcomes of this range of operations.
-    Own(Range<usize>),
-    /// Some amounts, or requests, of an operation that several tasks share.
-    Amounts { operation: usize, amounts: Range<usize> },
-    /// Some amounts, or requests, of one step of a sequence.
-    Step { operation: usize, step: usize, part: Range<usize> },
-}
 
 /// How the rounds of a batch ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -15,15 +15,13 @@ mod proposal;
 mod round;
 
 use super::in_flight_batch::InFlightBatch;
-use super::route::policy;
+use super::plan::fits_draft;
 use crate::coordinator::Coordinator;
 use crate::coordinator::draft_gate::NotOpened;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::Token;
 use crate::domain::object::record::inline_collection_bytes_max;
-use crate::dynamo::message::operation::{Operation, OperationKind};
-use crate::membership::view::View;
-use crate::replica::write::draft::DRAFT_BYTES_MAX;
+use crate::dynamo::message::operation::Operation;
 use crate::runtime::env::{spawn, yield_to_ready};
 use foldhash::{HashMap, HashMapExt};
 use parking_lot::Mutex;
@@ -46,21 +44,6 @@ struct State {
     waiting: Vec<Queued>,
     /// Whether a task is about to start a round.
     is_scheduled: bool,
-}
-
-/// Whether an operation's kind, size and quorums allow it to run on a draft.
-pub(super) fn fits_draft(view: &View, operation: &Operation) -> bool {
-    let (policy, kind) = (policy(view, operation), &operation.kind);
-    let is_supported = || match kind {
-        OperationKind::Edit(edit) if edit.seen.is_some() => false,
-        _ => kind.is_read() || (kind.needs_first_home() && !kind.is_conditional()),
-    };
-    policy.r == 2
-        && policy.dw == 0
-        && policy.quorums_overlap()
-        && view.other.is_none()
-        && is_supported()
-        && kind.written_bytes() < DRAFT_BYTES_MAX
 }
 
 impl Coordinator {

@@ -15,6 +15,7 @@ use super::route::{
 use crate::dynamo::message::operation::{Operation, OperationKind};
 use crate::dynamo::quorum::{Candidates, get};
 use crate::membership::view::View;
+use crate::replica::write::draft::DRAFT_BYTES_MAX;
 
 /// What this node knows about the key of an operation.
 #[derive(Clone, Copy, Debug, Default)]
@@ -124,6 +125,21 @@ pub fn plan(operation: &Operation, facts: KeyFacts, view: &View, forwarding: For
         _ if (facts.uses_index || !facts.is_unable) && changes_alone(operation, view) => Plan::WriteAlone(candidates),
         _ => Plan::ReadThenWrite(candidates),
     }
+}
+
+/// Whether an operation's kind, size and quorums allow it to run on a draft.
+pub(super) fn fits_draft(view: &View, operation: &Operation) -> bool {
+    let (policy, kind) = (policy(view, operation), &operation.kind);
+    let is_supported = || match kind {
+        OperationKind::Edit(edit) if edit.seen.is_some() => false,
+        _ => kind.is_read() || (kind.needs_first_home() && !kind.is_conditional()),
+    };
+    policy.r == 2
+        && policy.dw == 0
+        && policy.quorums_overlap()
+        && view.other.is_none()
+        && is_supported()
+        && kind.written_bytes() < DRAFT_BYTES_MAX
 }
 
 /// Whether the operation is a read that needs only this node's copy.

@@ -1,6 +1,6 @@
 //! Finds the keys whose commands run as one [sequence](OperationKind::Sequence) instead of waiting for each other.
 
-use super::{Access, Place, Share, Task};
+use super::task::{Access, Place, Share, Task};
 use crate::dynamo::message::operation::{Operation, OperationKind};
 use crate::replica::write::draft::DRAFT_BYTES_MAX;
 use foldhash::HashMap;

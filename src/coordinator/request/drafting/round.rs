@@ -1,6 +1,5 @@
 //! The I/O of the drafts that start together: one frame for each peer, and one storage batch for each response.
 
-use super::fits_draft;
 use super::proposal::{Actions, KeyQueue, Operations, Proposal, Queued, Replies};
 use crate::coordinator::Coordinator;
 use crate::coordinator::first_homes::TakeoverGuard;
@@ -8,6 +7,7 @@ use crate::coordinator::request::dispatch::Unreplicated;
 use crate::coordinator::request::in_flight_batch::InFlightBatch;
 use crate::coordinator::request::op::Ended;
 use crate::coordinator::request::outbound::{Frame, Outbound};
+use crate::coordinator::request::plan::fits_draft;
 use crate::coordinator::request::route::{homes, policy};
 use crate::coordinator::request::waits::Cause;
 use crate::domain::causality::Hlc;
