@@ -143,7 +143,7 @@ async fn overload(mut connection: Connection, is_overloaded: Rc<Cell<bool>>) {
     let commands =
         ["MULTI", "INCR hot", "DBSIZE", "EXEC"].map(|line| line.split(' ').map(str::to_owned).collect::<Vec<_>>());
     while let Ok(reply) = connection.ask_all(&commands).await {
-        if matches!(reply, Value::Error(line) if line.starts_with("BUSY")) {
+        if matches!(reply, Value::Error(line) if line.contains("BUSY")) {
             is_overloaded.set(true);
         }
     }
