@@ -386,8 +386,8 @@ fn a_reader_loses_its_locks_while_it_catches_up() -> Result<(), String> {
 fn the_executor_dies_with_the_only_copy_of_a_plain_write() -> Result<(), String> {
     let mut script = Script::new(3, &[])?;
     // A draft would be stored at the other nodes first.
-(0..3).filter_map(|node| script.node(node)).for_each(|own| own.locks.drafts.shut());
-(0..12).try_for_each(|_| script.commit(A, LIST))?;
+    (0..3).filter_map(|node| script.node(node)).for_each(|own| own.locks.drafts.shut());
+    (0..12).try_for_each(|_| script.commit(A, LIST))?;
     script.slow_down(&[(A, B), (A, C), (B, C)], 20);
     let versions =
         |script: &Script| [A, B, C].map(|node| script.node(node).and_then(|own| own.local(&storage_key("list0")).ok()));
@@ -544,21 +544,22 @@ fn the_first_home_returns_while_a_transaction_holds_its_key() -> Result<(), Stri
 /// A change of a string's expiry adds nothing to its context, but the executor must still catch up with it.
 #[test]
 fn a_transaction_sees_an_expiry_that_its_executor_has_missed() {
-let history = || {
-let mut script = Script::new(3, &[("request-timeout-ms", "5000")])?;
-script.commit(A, ONE)?;
-script.commit(C, ONE)?;
-script.pass(100)?;
-script.run.begin(&Fault::Cut(A, C));
-script.pass(NOTICED_MS)?;
-for (node, command) in [(C, "EXPIRE text0 1000"), (A, "PERSIST text0")] {
-let commands = ["MULTI", command, "EXEC"].map(|line| line.split(' ').map(str::to_owned).collect::<Vec<_>>());
-let awaited = script.run.send_all(node, commands.to_vec());
-assert_eq!(script.run.reply(&awaited)?, Value::Array(vec![Value::Integer(1)]), "{command}");
-}
-Ok(())
-};
-assert_eq!(crate::with_logging(|| run_history(history, None)), Ok(()));
+    let history = || {
+        let mut script = Script::new(3, &[("request-timeout-ms", "5000")])?;
+        script.commit(A, ONE)?;
+        script.commit(C, ONE)?;
+        script.pass(100)?;
+        script.run.begin(&Fault::Cut(A, C));
+        script.pass(NOTICED_MS)?;
+        for (node, command) in [(C, "EXPIRE text0 1000"), (A, "PERSIST text0")] {
+            let commands =
+                ["MULTI", command, "EXEC"].map(|line| line.split(' ').map(str::to_owned).collect::<Vec<_>>());
+            let awaited = script.run.send_all(node, commands.to_vec());
+            assert_eq!(script.run.reply(&awaited)?, Value::Array(vec![Value::Integer(1)]), "{command}");
+        }
+        Ok(())
+    };
+    assert_eq!(crate::with_logging(|| run_history(history, None)), Ok(()));
 }
 
 /// C fails soon after B has restarted with an empty disk, so A has a majority only if B votes.

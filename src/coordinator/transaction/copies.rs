@@ -35,37 +35,39 @@ impl Coordinator {
         let mut summaries = Vec::with_capacity(keys.len());
         for key in keys {
             summaries.push(match self.summarize_small(key) {
-None => {
-self.replica.load_index(key).await;
-self.summarize(key)
-}
-summary => summary,
-});
+                None => {
+                    self.replica.load_index(key).await;
+                    self.summarize(key)
+                }
+                summary => summary,
+            });
         }
         Copies { summaries, is_writable: self.replica.is_writable() }
     }
 
     /// Returns `None` if this node's copy is incomplete or damaged.
-fn summarize(&self, key: &StorageKey) -> Option<Summary> {
-let whole = || Some(Summary::with_string_expiry(&self.replica.peek_as_home(key).ok()?.into_metadata(), key));
-self.replica.summary_indexed(key, self.now_ms()).or_else(whole)
-}
+    fn summarize(&self, key: &StorageKey) -> Option<Summary> {
+        let whole = || Some(Summary::with_string_expiry(&self.replica.peek_as_home(key).ok()?.into_metadata(), key));
+        self.replica.summary_indexed(key, self.now_ms()).or_else(whole)
+    }
 
-/// Summarizes a copy with a single lookup. Returns `None` if it has pages or blobs, or cannot be used.
-fn summarize_small(&self, key: &StorageKey) -> Option<Summary> {
-if self.replica.has_index(key) || self.replica.is_incomplete(key) {
-return None;
-}
-let Some(stored) = self.replica.store().get_without_deltas(key.as_bytes()).ok()? else { return Some(Summary::default()) };
-if is_large_collection(&stored) || !is_whole(&stored) {
-return None;
-}
-let mut object = Record::decode_whole(&stored).ok()?;
-self.replica.drop_flushed_siblings(key.database(), &mut object);
-Some(Summary::with_string_expiry(&object, key))
-}
+    /// Summarizes a copy with a single lookup. Returns `None` if it has pages or blobs, or cannot be used.
+    fn summarize_small(&self, key: &StorageKey) -> Option<Summary> {
+        if self.replica.has_index(key) || self.replica.is_incomplete(key) {
+            return None;
+        }
+        let Some(stored) = self.replica.store().get_without_deltas(key.as_bytes()).ok()? else {
+            return Some(Summary::default());
+        };
+        if is_large_collection(&stored) || !is_whole(&stored) {
+            return None;
+        }
+        let mut object = Record::decode_whole(&stored).ok()?;
+        self.replica.drop_flushed_siblings(key.database(), &mut object);
+        Some(Summary::with_string_expiry(&object, key))
+    }
 
-/// Responds with this node's copies of the keys that are small.
+    /// Responds with this node's copies of the keys that are small.
     pub(super) async fn lend(&self, keys: &[StorageKey]) -> Response {
         if let Some(reading) = self.replica.fetch_ahead(keys.iter()) {
             let _ = reading.await;
