@@ -439,7 +439,7 @@ fn transactions_queue_for_one_key() -> Result<(), String> {
 
 fn a_home_is_cut_off_from_the_writes() -> Result<(), String> {
     let mut script = Script::new(3, &[])?;
-    script.slow_down(&[(A, B)], 30);
+    script.slow_down(&[(A, B), (A, C)], 30);
     script.write(A, BOTH);
     script.until_logged(A, true)?;
     // With its connection closed, B recovers the group before anti-entropy brings it the write.
