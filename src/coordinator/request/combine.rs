@@ -28,6 +28,9 @@ const GATHERING_MAX: Duration = Duration::from_millis(5);
 /// The maximum number of connections in a group.
 const MEMBERS_MAX: usize = 128;
 
+/// On a single node, this many writes to a key run by themselves, because a small group costs more than it saves.
+const LOCAL_ROUNDS_MAX: usize = 3;
+
 /// Larger edits run by themselves, under their connection's memory budget.
 const EDIT_BYTES_MAX: usize = 1024;
 
@@ -119,7 +122,8 @@ impl Coordinator {
             return Ok(Member(ran));
         }
         busy.rounds += 1;
-        if busy.rounds == 1 || busy.group.is_some() {
+        let is_quiet = busy.rounds == 1 || (busy.rounds <= LOCAL_ROUNDS_MAX && self.glance().nodes.len() == 1);
+        if is_quiet || busy.group.is_some() {
             let round = Round { keys: &self.busy_keys, key: operation.key.clone() };
             return Err((operation, round));
         }

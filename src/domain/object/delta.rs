@@ -230,6 +230,16 @@ impl Block {
         Some(Block { body: body.to_vec() })
     }
 
+    /// Turns this into the empty block that follows it, and keeps the buffer.
+    pub fn advance(&mut self) {
+        codec::seal_behind(&mut self.body, 0);
+        let before = hash(&self.body);
+        self.body.clear();
+        self.body.shrink_to(super::paged_bytes_min());
+        put_u8(&mut self.body, VERSION);
+        put_u64(&mut self.body, before);
+    }
+
     /// The [`hash`] of the preceding record or block.
     pub fn before(&self) -> u64 {
         u64::from_le_bytes(std::array::from_fn(|at| self.body[1 + at]))

@@ -47,6 +47,10 @@ impl Ordered for Indexed {
     fn members_at(&self, ranks: Range<usize>) -> Box<dyn Iterator<Item = Member> + '_> {
         Box::new(self.members(ranks))
     }
+
+    fn member_at(&self, rank: usize) -> Option<Member> {
+        self.members(rank..rank + 1).next()
+    }
 }
 
 impl Elements for Indexed {

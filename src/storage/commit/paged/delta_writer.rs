@@ -293,7 +293,7 @@ impl Open {
 
     /// Starts the next block. The previous one needs no write, because every change already wrote it.
     fn turn(&mut self) {
-        self.block = Block::behind(delta::hash(&self.block.sealed()));
+        self.block.advance();
         self.number += 1;
     }
 

@@ -257,3 +257,46 @@ fn a_snapshot_keeps_only_earlier_blobs_and_only_until_it_is_dropped() {
     engine.give_back().unwrap();
     assert!(files(folder.path()).is_empty());
 }
+
+fn edit(engine: &DiskEngine, hlc: u64, value: &[u8]) {
+    let keyed = with_value(1, hlc, value.to_vec());
+    engine.expect_edit(keyed.key());
+    replace(engine, write(keyed), false);
+}
+
+#[test]
+fn a_growing_value_is_rewritten_rarely_and_keeps_few_blobs() {
+    let folder = tempfile::tempdir().unwrap();
+    let engine = DiskEngine::open(folder.path(), &DiskSettings::default()).unwrap();
+    let (mut value, mut blob_counts) = (vec![0; BLOB_BYTES_MIN], Vec::new());
+    for hlc in 1..=70 {
+        value.extend([hlc as u8; 8_000]);
+        edit(&engine, hlc, &value);
+        let record = Record::decode(&engine.get(Keyspace::Objects, &[1, 1]).unwrap().unwrap()).unwrap();
+        blob_counts.push(record.object.apart().count());
+    }
+    for hlc in 71..=80 {
+        value[..20_000].fill(hlc as u8);
+        edit(&engine, hlc, &value);
+    }
+    let record = Record::decode(&engine.get(Keyspace::Objects, &[1, 1]).unwrap().unwrap()).unwrap();
+    assert!(blob_counts.contains(&50) && record.object.apart().count() < 20, "{blob_counts:?}");
+    let written: u64 = files(folder.path()).iter().map(|file| file.metadata().unwrap().len()).sum();
+    assert!(written < 3 * value.len() as u64, "{written} bytes were written");
+    drop(engine);
+    assert!(listing(&open(folder.path()))[&1].2 == value);
+}
+
+#[test]
+fn a_logged_diff_without_its_base_loses_the_key_and_reports_it() {
+    let folder = tempfile::tempdir().unwrap();
+    let engine = DiskEngine::open(folder.path(), &DiskSettings::default()).unwrap();
+    edit(&engine, 1, &[7; 2_000]);
+    // The memtable gets a value that the log lacks, as if its record had been damaged.
+    engine.state.apply(&[write(with_value(1, 2, vec![8; 2_000]))]);
+    edit(&engine, 3, &[8; 2_001]);
+    replace(&engine, write(keyed(2, 4, 10)), false);
+    drop(engine);
+    let engine = open(folder.path());
+    assert_eq!((listing(&engine).into_keys().collect::<Vec<_>>(), engine.log_damage().lost.len()), (vec![2], 1));
+}
