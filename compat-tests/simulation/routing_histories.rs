@@ -12,6 +12,7 @@ use crate::run::{Awaited, Run};
 use dynamis::domain::fault_injection::Mutation;
 use std::cell::RefCell;
 use std::rc::Rc;
+use tokio::task::JoinSet;
 
 /// Mutations, each with a history that detects it.
 pub const HISTORIES: &[(Mutation, History)] = &[
@@ -110,23 +111,31 @@ fn transaction_takes_two_round_trips_at_its_first_home() {
 fn check_throughput(run: &mut Run, command: &str, warm_up: u64) -> Result<(), String> {
     const ROUND_TRIPS: u64 = 40;
     let counts = Rc::new(RefCell::new([0_u64; 30]));
-    for client in 0..30 {
-        let (counts, command) = (Rc::downgrade(&counts), commands(&[command.replace('#', &client.to_string())]));
-        run.spawn_client(async move {
-            let mut connection = Connection::open((name(client % 5), PORT)).await?;
-            loop {
-                let reply = connection.ask_all(&command).await?;
-                assert!(!reply.is_error(), "{command:?}: {reply}");
-                let Some(counts) = counts.upgrade() else { return Ok(()) };
-                counts.borrow_mut()[client] += 1;
-            }
-        });
-    }
+    let (shared, template) = (Rc::downgrade(&counts), command.to_owned());
+    // All clients share one host, because the cost of a simulated step grows with the square of the number of hosts.
+    run.spawn_client(async move {
+        let mut clients = JoinSet::new();
+        for client in 0..30 {
+            let (counts, command) = (shared.clone(), commands(&[template.replace('#', &client.to_string())]));
+            clients.spawn_local(async move {
+                let mut connection = Connection::open((name(client % 5), PORT)).await.unwrap();
+                loop {
+                    let reply = connection.ask_all(&command).await.unwrap();
+                    assert!(!reply.is_error(), "{command:?}: {reply}");
+                    let Some(counts) = counts.upgrade() else { return };
+                    counts.borrow_mut()[client] += 1;
+                }
+            });
+        }
+        clients.join_all().await;
+        Ok(())
+    });
     run.pass(warm_up * ROUND_TRIP_MS)?;
     counts.take();
     run.pass(ROUND_TRIPS * ROUND_TRIP_MS)?;
     let mut counts = counts.take();
     counts.sort_unstable();
+    println!("{command}: {counts:?}");
     // The executor's own clients need no hop, so they can be in every group, and the others only in every second one.
     let is_fair = counts[29] <= 2 * (counts[0] + 1);
     let is_fast = counts.iter().sum::<u64>() >= 6 * ROUND_TRIPS;
@@ -137,7 +146,7 @@ fn check_throughput(run: &mut Run, command: &str, warm_up: u64) -> Result<(), St
 fn transactions_on_a_busy_key_complete_six_commands_per_round_trip() {
     let history = || {
         let mut run = cluster(5)?;
-        count(&mut run, 0, &[format!("RPUSH waiting{}", " job".repeat(1_000))])?;
+        count(&mut run, 0, &[format!("RPUSH waiting{}", " job".repeat(700))])?;
         check_throughput(&mut run, &format!("EVAL {LIMITER} 1 limit"), 5)?;
         check_throughput(&mut run, "XADD events * field value", 5)?;
         check_throughput(&mut run, "LMOVE waiting active LEFT RIGHT", 5)

@@ -296,7 +296,7 @@ impl<'a, P> RequestBatch<'a, P> {
     /// Reports the commands that have finished since the last call to the statistics, the slow log and `MONITOR`.
     fn account(&mut self) {
         if self.session.port_kind == PortKind::ClusterView {
-            self.pending[..self.asked].iter_mut().for_each(PendingReply::tell_in_cluster_words);
+            self.pending[..self.asked].iter_mut().for_each(PendingReply::translate_for_cluster_view);
         }
         let took_us = self.timings.read();
         let server = self.server;
@@ -500,7 +500,7 @@ impl<P: Presence + Sync> Host for RequestBatch<'_, P> {
             return Begun { reads_only: reads_only && !writes(&step), step };
         }
 
-        if self.reads_server_state(number) && self.pending[position].found.is_some_and(Entry::tells_of_commands) {
+        if self.reads_server_state(number) && self.pending[position].found.is_some_and(Entry::reads_command_statistics) {
             self.account_early();
         }
         let child = self.pending[position].child;

@@ -18,6 +18,7 @@ use crate::peer::frame::PROGRESS_INTERVAL;
 use crate::peer::link::{CallError, Link};
 use crate::peer::listener::Responder;
 use crate::runtime::env::spawn;
+use crate::runtime::offload;
 use crate::util::codec::body::Body;
 use bytes::Bytes;
 use smallvec::SmallVec;
@@ -106,9 +107,9 @@ impl Coordinator {
         // A large transaction can block its own task for seconds, so another task reports the progress.
         spawn(async move {
             let _epoch = epoch;
-            if let Ok(response) = responder.with_progress(running).await {
-                responder.send_copies(response).await;
-            }
+            // After a panic, the call times out.
+let Ok(response) = responder.with_progress(running).await else { return };
+if offload::is_large(0, response.len()) { responder.send_copies(response).await } else { responder.send(response) }
         });
     }
 }

@@ -10,7 +10,7 @@ use crate::domain::allowance::Claim;
 use crate::dynamo::message::operation::{Failure, Outcome};
 use crate::session::{PortKind, Session};
 
-/// How a batch has done since it last ran out of room.
+/// The progress of a batch since it last ran out of memory.
 #[derive(Default)]
 pub struct EarlyReplies {
     /// Whether a command was answered.
@@ -21,7 +21,7 @@ pub struct EarlyReplies {
     was_refused: bool,
 }
 
-/// What was left out once more has failed.
+/// Fails the operations that were deferred again.
 pub fn fail(outcomes: &mut [Outcome]) {
     let left_out = outcomes.iter_mut().filter(|outcome| matches!(outcome, Outcome::Deferred));
     left_out.for_each(|outcome| *outcome = Outcome::Failed(Failure::NoMemory));
@@ -34,8 +34,8 @@ impl EarlyReplies {
         self.was_refused && !self.got_on
     }
 
-    /// Makes room for what was left out, by handing over the first of the requests' replies. False: there is none; or nobody any more who
-    /// would want it, and then nothing more is read.
+    /// Frees memory for the deferred operations by sending the first replies. Returns false if there is still too little,
+    /// or if the client has disconnected, in which case nothing more is read.
     pub(super) async fn send<P: Presence + Sync>(
         &mut self,
         requests: &mut [PendingReply],
@@ -48,7 +48,7 @@ impl EarlyReplies {
         for pending_reply in ready {
             self.handed_over += 1;
             if session.port_kind == PortKind::ClusterView {
-                pending_reply.tell_in_cluster_words();
+                pending_reply.translate_for_cluster_view();
             }
             answers.extend(pending_reply.hand_over());
             claim.join(std::mem::take(&mut pending_reply.claim));

@@ -111,7 +111,7 @@ impl PendingReply {
         self.found.is_some_and(|entry| entry.command.runs_queue())
     }
 
-    pub fn tell_in_cluster_words(&mut self) {
+    pub fn translate_for_cluster_view(&mut self) {
         self.reply = self.reply.take().map(redirect::in_cluster_words);
     }
 
