@@ -218,6 +218,23 @@ fn a_script_within_a_watched_exec_locks_its_undeclared_keys_in_batches() {
     }
 }
 
+/// The clients use two databases, and some of their scripts cannot finish in a shared transaction.
+#[test]
+fn concurrent_scripts_on_a_single_node_each_run_once_in_their_own_database() {
+    let cluster = Cluster::single(&[]);
+    let script = "local n = redis.call('INCR', KEYS[1]) if n % 50 == 0 then redis.call('DBSIZE') end return n";
+    let mut connections: Vec<Connection> = (0..16).map(|_| cluster.connect(0)).collect();
+    connections[8..].iter_mut().for_each(|connection| drop(connection.done("SELECT 1")));
+    for round in 0..50_i64 {
+        connections.iter_mut().for_each(|connection| connection.send(&["EVAL", script, "1", "counter"]).unwrap());
+        for clients in connections.chunks_mut(8) {
+            let mut numbers: Vec<i64> = clients.iter_mut().map(|client| client.receive().unwrap().integer()).collect();
+            numbers.sort_unstable();
+            assert_eq!(numbers, (8 * round + 1..=8 * round + 8).collect::<Vec<_>>());
+        }
+    }
+}
+
 #[test]
 fn a_script_counts_each_of_its_commands_once() {
     let cluster = Cluster::single(&[]);

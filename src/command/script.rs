@@ -5,11 +5,14 @@
 //!   keeps its earlier writes if it raises an error. If it is killed or exceeds a limit, it changes nothing.
 //! - A script that one node has cached runs at every node that can reach it.
 //! - A function runs like a script. Its source comes from the `catalog` of libraries.
-//! - Consecutive scripts of a pipeline may [share a transaction](run_together).
+//! - Consecutive scripts of a pipeline may [share a transaction](run_together), and so may those of
+//!   [different clients](run_combined).
 //!
 //! `run` supervises a script, which runs `inline` or on one of the `threads`, and reaches the store through `calls`.
 
 pub mod catalog;
+mod invocation;
+mod queue;
 pub mod cache;
 pub mod threads;
 mod inline;
@@ -18,6 +21,7 @@ pub mod tally;
 pub mod calls;
 mod job;
 mod run;
+mod combine;
 
 use super::arguments::{is, syntax_error};
 use super::observe::executed::Executed;
@@ -33,7 +37,7 @@ use crate::runtime::env::Uncancellable;
 use crate::session::{PortKind, Session};
 use crate::util::codec::integer::parse_integer;
 use bytes::Bytes;
-use job::{FIRST_KEY, Invocation};
+use invocation::{FIRST_KEY, Invocation};
 use run::Supervisor;
 use std::sync::Arc;
 
@@ -63,6 +67,15 @@ async fn run(
     match invocation(server, port_kind, entry, request).await {
         Ok(invocation) => Supervisor { server, session, invocations: &[invocation] }.run().await,
         Err(line) => Reply::Error(line),
+    }
+}
+
+/// Runs an admitted script on a single node, in one transaction with those that other clients have just sent. Returns
+/// `None` if it has had no effect and has to run by itself.
+pub async fn run_combined(server: &Arc<Server>, session: &Session, entry: &Entry, arguments: &[Bytes]) -> Option<Reply> {
+    match invocation(server, session.port_kind, entry, arguments.into()).await {
+        Ok(invocation) => combine::submit(server, session, &invocation)?.await.ok(),
+        Err(line) => Some(Reply::Error(line)),
     }
 }
 

@@ -101,11 +101,12 @@ pub async fn run<P: Presence + Sync>(
     if session.tracking.is_none()
         && let Some(repeated) = fast_path::only(server, session, requests)
     {
-        let answers = fast_path::run(server, session, requests, repeated, timings.started()).await;
+        let mut claim = Claim::default();
+        let answers = fast_path::run(server, session, requests, repeated, timings.started(), &mut claim).await;
         // Requests that were deferred for lack of memory run in the next batch.
         requests.drain(..answers.len());
         if !answers.is_empty() {
-            return Batched { answers, is_here: true, claim: Claim::default(), is_blocked: false, delivery: None };
+            return Batched { answers, is_here: true, claim, is_blocked: false, delivery: None };
         }
     }
     offload::scope(std::pin::pin!(run_in_rounds(server, session, requests, presence, timings))).await

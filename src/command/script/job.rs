@@ -2,16 +2,13 @@
 
 use super::calls::Calls;
 use super::inline;
+use super::invocation::{FIRST_KEY, Invocation};
 use crate::lua::interpreter::{Ended, Interpreter};
-use crate::lua::library::Declaration;
-use crate::lua::script::Script;
 use crate::resp::encode::Protocol;
 use crate::resp::reply::Reply;
 use crate::runtime::env::Instant;
-use bytes::Bytes;
 use std::cell::RefCell;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::Duration;
 
 /// A job starts no further script after this time, so that it does not count as long-running.
@@ -19,30 +16,6 @@ const TIME_MAX: Duration = Duration::from_millis(10);
 
 /// It also starts no further script once its replies have this many bytes.
 const REPLY_BYTES_MAX: usize = 1 << 20;
-
-/// The position of the first key in a request. The other keys and the arguments follow it.
-pub const FIRST_KEY: usize = 3;
-
-/// One `EVAL` or `FCALL`.
-#[derive(Clone)]
-pub struct Invocation {
-    /// The script, or the function's library.
-    pub script: Arc<Script>,
-    pub function: Option<Arc<Declaration>>,
-    /// The whole request, whose keys start at [`FIRST_KEY`].
-    pub request: Arc<[Bytes]>,
-    /// The number of keys.
-    pub keys: usize,
-    pub is_read_only: bool,
-}
-
-impl Invocation {
-    /// Whether it is worth trying [inline].
-    pub fn may_run_inline(&self) -> bool {
-        let bytes: usize = self.request.iter().map(|argument| argument.len() + size_of::<Bytes>()).sum();
-        bytes.max(self.script.body.len()) <= inline::INPUT_BYTES_MAX && !inline::skips(&self.script.sha)
-    }
-}
 
 /// Why a job's writes have to be discarded.
 pub enum Unfinished {

@@ -15,7 +15,9 @@ use super::cache::LongRun;
 use super::calls::{Calls, Place};
 use super::heap::{Growth, Heap};
 use super::inline::{self, Budget};
-use super::job::{self, FIRST_KEY, Invocation, Unfinished};
+use super::job::{self, Unfinished};
+use super::invocation::{FIRST_KEY, Invocation};
+use crate::runtime::env::poll_once;
 use crate::command::{SCRIPT_BYTES_MAX, Server, failure};
 use crate::coordinator::transaction::mode::TransactionKind;
 use crate::coordinator::transaction::open::{MANY_KEYS, Open};
@@ -123,6 +125,18 @@ impl Supervisor<'_> {
             Err(Failure::Busy | Failure::Aborted) => Vec::new(),
             Err(failed) => replies.iter().map(|_| failure::reply(failed.clone())).collect(),
         }
+    }
+
+    /// Like [`Supervisor::run_together`], but gives up rather than wait for a lock or a thread. Also returns the result
+    /// of the commit.
+    pub async fn run_without_waiting(self) -> Option<(Vec<Reply>, Option<usize>)> {
+        let (transaction, open) =
+            poll_once(self.begin(self.declared_keys(), TransactionKind::Script, Sharing::Never))?.ok()?;
+        let replies = self.run_inline(&open, SHORT).await?;
+        Some(match transaction.commit().await.await {
+            Ok(replicas) => (replies, replicas),
+            Err(failed) => (vec![failure::reply(failed); replies.len()], None),
+        })
     }
 
     /// Runs a single script to its reply.

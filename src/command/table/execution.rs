@@ -48,4 +48,6 @@ pub enum FastPath {
     Edit,
     /// Runs an update that does not need the value of its only key, such as `SET NX` or `EXPIRE`, on a single node.
     Update,
+    /// Runs a lone script on a single node.
+    Script,
 }

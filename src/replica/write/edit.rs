@@ -116,6 +116,7 @@ impl Replica {
         batch.removing(change.edit.frees_space());
         self.rewrite(batch, key, (home, now_ms), |old| {
             let packed = old.as_ref().and_then(|old| self.edit_packed(key, old, &change, now_ms));
+            let packed = packed.or_else(|| self.update_packed(key, old.as_ref(), &change, now_ms));
             let base = old.as_ref().filter(|old| is_worth_patching(old)).cloned();
             let mut written =
                 packed.unwrap_or_else(|| self.edit_decoded(key, old, change, (conflict, home.is_none()), now_ms));

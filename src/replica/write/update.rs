@@ -81,7 +81,7 @@ impl Replica {
         self.evaluate_on(KeyState { content: Content::Collection, expiry }, requests, now_ms)
     }
 
-    fn evaluate_on(&self, state: KeyState, requests: &[Request], now_ms: u64) -> Result<Evaluated, Failure> {
+    pub(super) fn evaluate_on(&self, state: KeyState, requests: &[Request], now_ms: u64) -> Result<Evaluated, Failure> {
         let evaluator = self.evaluator.get().ok_or(Failure::NotHome)?;
         evaluate_all(evaluator.update, requests, state, now_ms).ok_or(Failure::Deferred)
     }

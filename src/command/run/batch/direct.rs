@@ -12,7 +12,7 @@ use crate::command::table::{Entry, flag};
 use crate::command::{CommandContext, DirectCall};
 use crate::coordinator::request::fast_path_switch;
 use crate::domain::collection::AccessPattern;
-use crate::dynamo::message::operation::{Operation, OperationKind, Outcome};
+use crate::dynamo::message::operation::{Edit, Operation, OperationKind, Outcome, Work};
 use crate::resp::reply::Reply;
 use crate::runtime::offload;
 use bytes::Bytes;
@@ -27,6 +27,7 @@ pub fn run(context: &mut CommandContext, call: DirectCall<'_>) -> Option<Reply> 
     let mut lookups = Lookups::default();
     let reply = match reads_named_members(entry, arguments) {
         true => read_members(context, &call, &mut lookups)?,
+        false if collection::edits_one_key(entry) => edit_members(context, &call)?,
         false => run_steps(context, &call, &mut lookups)?,
     };
     accesses::record(context.server, context.session, entry, [arguments]);
@@ -88,6 +89,20 @@ fn may_take_long(context: &CommandContext, Entry { command, .. }: &Entry, operat
     let is_large =
         |Operation { key, .. }: &Operation| replica.has_index(key) && offload::is_large(0, replica.paged_bytes(key));
     !is_short && operations.iter().any(is_large)
+}
+
+/// Runs a command such as `HSET`, which needs none of the decisions that its handler makes.
+fn edit_members(context: &CommandContext, call: &DirectCall<'_>) -> Option<Reply> {
+    let (entry, arguments, session) = (call.entry, call.arguments, &*context.session);
+    let request = collection::request(entry, arguments, (entry.command.needs)(arguments), session.protocol);
+    let mut operations = [context.operation(&arguments[1], Edit::kind(Work::Run(vec![request]))).ok()?];
+    if call.is_inline && may_take_long(context, entry, &operations) {
+        return None;
+    }
+    match call.transaction.try_run(&context.server.coordinator, &mut operations, &session.read_budget)?.pop()? {
+        Outcome::Edited(edited) => Some(edited.result.into_replies().pop()?.map_or_else(Reply::Error, Reply::Encoded)),
+        _ => None,
+    }
 }
 
 fn reads_named_members(Entry { command, .. }: &Entry, arguments: &[Bytes]) -> bool {

@@ -1,5 +1,5 @@
 //! The fast path for a read buffer whose requests are all the same command: `GET key`, `HGETALL key`, `SET key value`,
-//! or a command that [changes a collection, a counter or a whole key](edits).
+//! or a command that [changes a collection, a counter or a whole key](edits). A lone [script] also has one.
 //!
 //! Contract: [`run`] produces the same replies, statistics and records as the general path ([`super::run`]). It leaves
 //! a batch to the general path if it could involve a transaction, a pause, a subscription, disabled replies or the
@@ -7,6 +7,7 @@
 
 mod edits;
 mod reads;
+mod script;
 
 use super::accesses;
 use super::lookups::Lookups;
@@ -22,6 +23,7 @@ use crate::command::table::{self, Entry, Found, flag};
 use crate::coordinator::Asker;
 use crate::coordinator::request::fast_path_switch;
 use crate::coordinator::request::waits::{Times, Waits};
+use crate::domain::allowance::Claim;
 use crate::domain::key::{KEY_BYTES_MAX, StorageKey};
 use crate::dynamo::message::operation::{Basis, Operation, OperationKind, Outcome, Put};
 use crate::resp::reply::Reply;
@@ -45,7 +47,11 @@ pub fn only(server: &Server, session: &Session, requests: &[Request]) -> Option<
     let is_listed = path == FastPath::GetHash && requests.iter().any(is_paged);
     let is_transaction = path == FastPath::Edit
         && entry.command.transaction_kind(&requests[0].arguments, || server.coordinator.is_single_node()).is_some();
-    let needs_scheduler = path == FastPath::Update && !server.coordinator.is_single_node();
+    let needs_scheduler = match path {
+        FastPath::Update => !server.coordinator.is_single_node(),
+        FastPath::Script => !server.coordinator.is_single_node() || server.clients.is_watched(),
+        _ => false,
+    };
     (!needs_scheduler && !server.keyspace_events.concerns(entry) && !is_listed && !is_transaction)
         .then_some((entry, path))
 }
@@ -56,6 +62,7 @@ fn common(requests: &[Request]) -> Option<(&'static Entry, FastPath)> {
     let Found::Command(entry) = table::find(first) else { return None };
     let path = match entry.command.fast_path {
         Some(path) if path != FastPath::SetString || first.len() == 3 => path,
+        _ if entry.command.runs_script() => FastPath::Script,
         _ if entry.command.update.is_some() => FastPath::Update,
         _ => collection::edits_one_key(entry).then_some(FastPath::Edit)?,
     };
@@ -63,6 +70,7 @@ fn common(requests: &[Request]) -> Option<(&'static Entry, FastPath)> {
         let is_plain = match path {
             FastPath::SetString => arguments.len() == 3,
             FastPath::Increment { sign } => edits::amount(arguments, sign).is_some(),
+            FastPath::Script => requests.len() == 1,
             FastPath::Update => update::is_small(entry.command, arguments),
             FastPath::GetString | FastPath::GetHash | FastPath::Edit => true,
         };
@@ -84,18 +92,26 @@ fn is_plain_session(session: &Session) -> bool {
 }
 
 /// Runs requests that [`only`] has accepted, and returns the replies of those that have run. If a large value does not
-/// fit into memory, its request and the later ones have not.
+/// fit into memory, its request and the later ones have not. The memory of a script's reply is added to `claim`.
 pub async fn run(
     server: &Arc<Server>,
     session: &mut Session,
     requests: &[Request],
     (entry, path): (&'static Entry, FastPath),
     started: Instant,
+    claim: &mut Claim,
 ) -> Vec<ClientReply> {
     session.databases = server.coordinator.databases();
     session.take_reply();
     session.client.last_command.store(entry.number, Relaxed);
     session.client.database.store(session.database, Relaxed);
+    if path == FastPath::Script {
+        let Some((reply, memory)) = script::run(server, session, entry, &requests[0]).await else { return Vec::new() };
+        claim.join(memory);
+        let answers = vec![ClientReply { reply, protocol: session.protocol, after: 0 }];
+        count(server, session, entry, requests, &answers, (started.elapsed().as_micros() as u64, Waits::default()));
+        return answers;
+    }
     if matches!(path, FastPath::Edit | FastPath::Update | FastPath::Increment { .. }) {
         let (replies, waits) = edits::run(server, session, requests, (entry, path)).await;
         let answers: Vec<_> =
@@ -183,7 +199,10 @@ fn count(
             _ => {}
         }
     }
-    lookups.count(stats);
+    // The commands of a script have counted their own lookups.
+    if !entry.command.runs_script() {
+        lookups.count(stats);
+    }
     accesses::record(server, session, entry, requests.iter().take(answers.len()).map(|request| &request.arguments[..]));
     let executed = requests[..answers.len()].iter().map(|request| Executed {
         entry,
