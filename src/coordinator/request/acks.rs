@@ -237,7 +237,7 @@ impl AckLog {
     }
 
     /// Records finished writes, with the number of replicas other than the first that acknowledged them.
-    pub(in crate::coordinator) fn note_ended(&self, replicas: usize) {
+    pub fn note_ended(&self, replicas: usize) {
         let mut log = self.log.lock();
         log.begin_write();
         log.fold(Some(replicas));

@@ -42,7 +42,7 @@ pub fn hgetall(outcome: Outcome, protocol: Protocol, now_ms: impl Fn() -> u64) -
     reply_or_error(decoded(outcome).and_then(|object| Ok(hash::hgetall(&call, &[object.held(call.now_ms)])?.reply)))
 }
 
-/// What a record holds, if that is of this kind and has not expired.
+/// The packed object in a record, if it has the given type and has not expired.
 #[inline]
 fn live(record: &[u8], kind: Option<Kind>, now_ms: impl Fn() -> u64) -> Option<Packed<'_>> {
     packed_unchecked(record).filter(|held| held.kind() == kind && held.register().1.is_none_or(|at| at > now_ms()))
