@@ -74,17 +74,17 @@ const MANY_REPEATS: usize = 1024;
 
 /// The keys and options with which a transaction begins.
 pub struct TransactionOptions {
-    /// Its declared keys.
+    /// The keys that the commands declare.
     pub keys: Vec<StorageKey>,
-    /// The kind of commands that it runs.
+    /// The kind of commands that the transaction runs.
     pub kind: TransactionKind,
-    /// The R and W of its connection; `None` stands for the database's.
+    /// The connection's R and W. With `None`, the database's value applies.
     pub quorums: (Option<u8>, Option<u8>),
-    /// Whether it may write, and so needs W home nodes if that is more than a majority.
+    /// Whether the transaction may write, and so needs W home nodes if that is more than a majority.
     pub writes: bool,
-    /// With which others it may share a group.
+    /// Which other transactions may join the same group.
     pub sharing: Sharing,
-    /// Its client's memory account.
+    /// The client's memory account.
     pub holder: Arc<Holder>,
 }
 
@@ -96,7 +96,7 @@ pub struct Transaction {
 }
 
 impl Transaction {
-    /// Whether it is a member of a group, so that its writes are not visible before its [`Commit`] is done.
+    /// Whether the transaction is in a group, in which case its writes are not visible before its [`Commit`] is done.
     pub fn is_in_group(&self) -> bool {
         !self.open.is_alone()
     }
@@ -109,19 +109,19 @@ impl Transaction {
         }
     }
 
-    /// Discards it once its running operations have ended, so that its locks are not in the way of another attempt.
+    /// Discards the transaction once its running operations have ended, so that its locks do not block another attempt.
     pub async fn discard(self) {
         drop(self.open.state.lock().await);
     }
 
-    /// Commits its writes so far and continues in place, for a command that uses the store directly.
+    /// Commits the writes so far and continues in place, for a command that uses the store directly.
     pub async fn continue_in_place(&self) -> Result<(), Failure> {
         let replicas = self.open.continue_in_place(&self.coordinator, &mut *self.open.state.lock().await).await?;
         replicas.into_iter().for_each(|count| self.acks.note_ended(count));
         Ok(())
     }
 
-    /// Commits it unless it has failed, and releases its locks.
+    /// Commits the transaction unless it has failed, and releases its locks.
     pub async fn commit(self) -> Commit {
         let (coordinator, acks, mut state) =
             (self.coordinator.clone(), self.acks.clone(), self.open.state.lock().await);
@@ -237,7 +237,7 @@ impl Coordinator {
         self.glance().nodes.len() == 1
     }
 
-    /// Returns `None` in a cluster.
+    /// Locks the keys on a single node. Returns `None` in a cluster.
     async fn lock_alone(&self, options: &TransactionOptions) -> Result<Option<Alone>, Failure> {
         if !self.is_single_node() {
             return Ok(None);

@@ -31,7 +31,7 @@ impl From<Vec<Token>> for Keys {
 }
 
 impl Keys {
-    /// Whether the key is one of them.
+    /// Whether the set contains a key.
     pub fn contains(&self, key: &Token) -> bool {
         self.0.binary_search(key).is_ok()
     }
@@ -41,12 +41,12 @@ impl Keys {
         self.0.iter()
     }
 
-    /// Whether a request for them is wide.
+    /// Whether a request for these keys is wide.
     pub fn is_wide(&self) -> bool {
         self.0.len() >= WIDE_KEYS_MIN
     }
 
-    /// Whether they have a key in common with the others.
+    /// Whether two sets have a key in common.
     pub fn overlaps(&self, other: &Keys) -> bool {
         let (few, many) = if self.0.len() < other.0.len() { (self, other) } else { (other, self) };
         let (Some(first), Some(last)) = (many.0.first(), many.0.last()) else { return false };
@@ -58,7 +58,7 @@ impl Keys {
 /// Identifies a request.
 pub type Ticket = u64;
 
-/// What a request is for.
+/// The kind of work that has requested a lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Owner {
     /// A transaction.
@@ -70,17 +70,17 @@ pub enum Owner {
 /// A request that is in the table until it is [released](LockTable::release).
 #[derive(Debug)]
 pub struct Request {
-    /// Its name.
+    /// The request's position in the order of arrival.
     pub ticket: Ticket,
-    /// What it is for.
+    /// The kind of work that has made the request.
     pub owner: Owner,
-    /// Its keys.
+    /// The requested keys.
     pub keys: Keys,
 }
 
 #[derive(Debug, Default)]
 struct Queue {
-    /// Never empty.
+    /// The requests for the key, oldest first. It is never empty.
     tickets: SmallVec<[Ticket; 2]>,
     /// How many of them belong to transactions.
     transactions: usize,

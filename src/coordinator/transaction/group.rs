@@ -45,18 +45,18 @@ pub enum Replication {
 /// How a group waits for its locks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Locking {
-    /// It asks all nodes at once, and waits only where that cannot deadlock.
+    /// Asks all nodes at once, and waits only where that cannot deadlock.
     Try,
-    /// It waits at one node after another.
+    /// Waits at one node after another.
     InOrder,
-    /// It asks all nodes at once, and waits for about this long.
+    /// Asks all nodes at once, and waits for about this long.
     Within(Duration),
 }
 
 /// Why keys were not locked.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NotLocked {
-    /// Other groups hold them.
+    /// Other groups hold the keys.
     Contended,
     /// Too few home nodes took part. The flag says that one of them was up, but had lost data.
     TooFew(Failure, bool),
@@ -73,19 +73,19 @@ impl NotLocked {
 pub struct RunningGroup {
     /// The executor's running groups, from which this one removes itself.
     running: Arc<Mutex<HashSet<GroupId>>>,
-    /// The view by which it locks and writes. A ring change waits for its epoch.
+    /// The view that determines the home nodes. A ring change waits for the group's epoch.
     pub view: Arc<View>,
     _epoch: EpochGuard,
     /// Prevents snapshots from the start of its commit until it has ended, which includes any writes in place.
     commit_guard: Option<CommitGuard>,
-    /// It has no acceptors until its first key is locked.
+    /// The acceptors are empty until the first key is locked.
     header: GroupHeader,
     keys: LockedKeys,
     /// The keys that the current transaction uses without a lock, with this node's copies from before their first use.
     optimistic: IndexMap<StorageKey, SharedSummary, foldhash::fast::RandomState>,
-    /// The nodes that may hold its locks.
+    /// The nodes that may hold locks or votes for the group.
     asked: BTreeSet<u16>,
-    /// Those of them whose disks are full.
+    /// The nodes that have reported a full disk.
     full: BTreeSet<u16>,
     workspace: Workspace,
     /// For each other host, the number of its next step, and whether it has been sent a write.
@@ -98,17 +98,17 @@ pub struct RunningGroup {
     hosted_writer: Option<u16>,
     /// Whether an earlier transaction is waiting for its commit.
     has_kept_turn: bool,
-    /// Whether a draft may be lost, so that it cannot commit.
+    /// Whether a draft may be lost, so that the group cannot commit.
     pub is_broken: bool,
-    /// Whether the current transaction is its last one.
+    /// Whether the current transaction is the group's last one.
     pub is_closed: bool,
-    /// Whether it has several transactions, which wait for each other.
+    /// Whether the group has several transactions, which wait for each other.
     pub is_shared: bool,
     /// The highest W of the transactions that are kept.
     w: u8,
     /// The result of its commit, once that has been attempted.
     outcome: Option<Committed>,
-    /// The decision with which it has committed, if it still holds its locks.
+    /// The committed decision, if the group still holds its locks.
     decision: Option<Decision>,
 }
 
@@ -118,17 +118,17 @@ impl RunningGroup {
         self.keys.contains_key(key) || self.optimistic.contains_key(key)
     }
 
-    /// The keys that it covers.
+    /// The locked and the optimistic keys.
     pub fn keys(&self) -> impl Iterator<Item = &StorageKey> {
         self.keys.keys().chain(self.optimistic.keys())
     }
 
-    /// The approximate size of its drafts at all hosts.
+    /// The approximate size of the drafts at all hosts.
     pub fn size(&self) -> Size {
         self.workspace.size().plus(Size::flat(self.hosted_bytes))
     }
 
-    /// Whether committing or freeing it takes long enough to be [offloaded](offload).
+    /// Whether committing or freeing the group takes long enough to be [offloaded](offload).
     pub fn is_large(&self) -> bool {
         offload::is_large(self.keys.len() + self.optimistic.len(), self.size().encoded)
     }
@@ -144,7 +144,7 @@ impl RunningGroup {
         self.view.nodes[usize::from(node)].tag
     }
 
-    /// Ends the turn of one transaction, and undoes its writes unless they are kept with some W.
+    /// Ends the turn of one transaction. `kept` is the W of its writes; with `None`, they are undone.
     pub fn end_turn(&mut self, kept: Option<u8>) {
         let is_kept = kept.is_some();
         self.has_kept_turn |= is_kept;

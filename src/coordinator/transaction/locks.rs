@@ -93,7 +93,7 @@ impl Locks {
         self.transactions.load(SeqCst) > 0
     }
 
-    /// A pass, unless one of the keys is locked.
+    /// Returns a pass, unless one of the keys is locked.
     #[inline]
     pub fn try_pass(&self, mut keys: impl Iterator<Item = Token>) -> Option<Pass<'_>> {
         // In this order: a transaction that this check misses waits for the section.
@@ -109,7 +109,7 @@ impl Locks {
         })
     }
 
-    /// A pass for all keys, if nothing else is using any. With one serving thread that is nearly always so, and it
+    /// Returns a pass for all keys, if nothing else is using any. With one serving thread that is nearly always so, and it
     /// makes a command on several keys atomic at no cost per key.
     pub fn try_exclusive(&self) -> Option<Pass<'_>> {
         let pass = (!self.is_exclusive.swap(true, SeqCst)).then(|| Pass {
@@ -170,7 +170,7 @@ impl Locks {
 }
 
 impl Lock {
-    /// Whether the key is one of its own.
+    /// Whether the lock includes this key.
     pub fn covers(&self, key: Token) -> bool {
         self.request.as_ref().is_some_and(|request| request.keys.contains(&key))
     }
@@ -242,7 +242,7 @@ impl LockSet {
             .or_else(|| self.unindexed.iter().find(|(keys, _)| keys.contains(&key)).map(|(_, lock)| lock))
     }
 
-    /// Requests the keys that it does not cover yet. Returns the locks of all the keys.
+    /// Requests the keys that the set does not cover yet. Returns the locks of all the keys.
     pub fn request(&mut self, locks: &Arc<Locks>, keys: &Keys) -> Vec<Arc<Lock>> {
         if self.unindexed.is_empty() {
             return vec![self.add(locks, keys.clone())];
@@ -281,7 +281,7 @@ impl LockSet {
         }
     }
 
-    /// Whether it has requested one of these keys.
+    /// Whether the group has requested one of these keys.
     pub fn overlaps(&self, keys: &Keys) -> bool {
         self.unindexed.iter().any(|(own, _)| own.overlaps(keys))
             || (!self.by_key.is_empty() && keys.iter().any(|key| self.by_key.contains_key(key)))

@@ -84,17 +84,17 @@ pub(super) struct Entry {
     /// The keys whose locks were granted, by request.
     pub(super) keys: Vec<Arc<[StorageKey]>>,
     pub(super) locks: LockSet,
-    /// The memory of its large lock requests and its large vote.
+    /// The memory that is charged for large lock requests and votes.
     pub(super) memory: Vec<Share>,
-    /// When it was opened.
+    /// When this node first heard of the group.
     pub(super) opened: Instant,
     /// The number of its last lock note.
     pub(super) notes: u32,
     /// The drafts that this node holds for another executor.
     pub(super) drafts: Option<Arc<HostedDrafts>>,
-    /// When its executor was last known to be running it.
+    /// When the executor was last known to be running the group.
     pub(super) heard: Instant,
-    /// Whether it has asked to wait for its locks, whichever group holds them.
+    /// Whether the group has asked to wait for its locks, whichever group holds them.
     pub(super) waits_for_any: bool,
     /// Whether this node has accepted writes that may have been acknowledged, and has not applied them yet.
     pub(super) has_open_proposal: bool,
@@ -102,7 +102,7 @@ pub(super) struct Entry {
     pub(super) is_unlocking: bool,
     /// Whether this node has applied the writes and unlocked the keys, so that only its vote is left.
     pub(super) is_unlocked: bool,
-    /// Whether it has ended, so that this node only has to catch up.
+    /// Whether the group has ended, so that this node only has to catch up.
     pub(super) has_ended: bool,
     /// Whether a task is [resolving](super::recovery) it.
     pub(super) is_being_resolved: bool,
@@ -120,7 +120,7 @@ impl Entry {
         !self.missing_nodes.is_empty() && self.missing_nodes.iter().all(is_down)
     }
 
-    /// Whether it has been granted the lock on a key.
+    /// Whether the group has been granted the lock on a key.
     pub(super) fn holds(&self, key: Token) -> bool {
         self.locks.get(key).is_some_and(|lock| !lock.is_queued())
     }

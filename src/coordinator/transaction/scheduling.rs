@@ -1,8 +1,8 @@
 //! The driver of the executor's [queue](crate::dynamo::transaction::queue): starts a task for each group, which locks the
 //! keys, gives each transaction its [`GroupTurn`], and commits.
 //!
-//! A group whose keys cannot be locked has not run anything yet. Its transactions return to the queue with fewer
-//! companions, so one busy or unavailable key does not fail the others.
+//! A group whose keys cannot be locked has not run anything yet. Its transactions return to the queue and form
+//! smaller groups, so one busy or unavailable key does not fail the others.
 
 use super::executor::{GroupTurn, Kept, Member};
 use super::group::{Committed, Locking, NotLocked, RunningGroup, TIME_PER_KEY};

@@ -32,7 +32,7 @@ impl GroupId {
 /// The information that any node needs in order to recover a group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupHeader {
-    /// Its name.
+    /// The group's identifier.
     pub id: GroupId,
     /// The nodes that decide its outcome. They stay the same when the ring changes.
     pub acceptors: Arc<[NodeTag]>,
@@ -45,7 +45,7 @@ pub struct GroupHeader {
 pub struct Write {
     /// The key.
     pub key: StorageKey,
-    /// Its new state.
+    /// The key's new state.
     pub state: NewState,
     /// The GC watermark of the node that held the draft, from before it read the key.
     pub gc_watermark: Hlc,
@@ -76,9 +76,9 @@ pub enum NewState {
 /// The outcome of a group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Decision {
-    /// It changes nothing.
+    /// The group changes nothing.
     Abort,
-    /// It makes these writes.
+    /// The group makes these writes.
     Commit(Arc<[Write]>),
 }
 
@@ -99,7 +99,7 @@ pub enum Ending {
     },
     /// A recovery has ended the group. Any home node may have missed its writes.
     Recovered {
-        /// Whether it was committed.
+        /// Whether the group was committed.
         is_committed: bool,
     },
 }
@@ -191,7 +191,7 @@ pub enum Response {
     Outcomes(Bytes),
     /// The writes in a workspace.
     Writes(Vec<Write>),
-    /// The acceptor has promised the ballot, and had accepted this.
+    /// The acceptor has promised the ballot, and reports the decision that it had accepted before.
     Promised(Option<(Ballot, Decision)>),
     /// The acceptor has promised this higher ballot.
     Outbid(Ballot),
@@ -237,7 +237,7 @@ impl Response {
 }
 
 impl Request {
-    /// The body of its frame.
+    /// Encodes the request as the body of a frame.
     pub fn body(&self) -> Vec<u8> {
         postcard::to_extend(self, vec![DATA, RequestKind::Transaction as u8]).unwrap_or_default()
     }

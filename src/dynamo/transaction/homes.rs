@@ -12,9 +12,9 @@ pub type Nodes = SmallVec<[u16; 8]>;
 /// The home nodes of one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Homes {
-    /// Those in the ring that serves reads, in preference order.
+    /// The nodes in the ring that serves reads, in preference order.
     pub read: Nodes,
-    /// Those in the other ring; empty unless the ring is changing.
+    /// The nodes in the other ring; empty unless the ring is changing.
     pub other: Nodes,
 }
 

@@ -18,14 +18,14 @@ pub const MEMBERS_MAX: usize = 256;
 /// The most groups that a node runs at a time.
 pub const GROUPS_MAX: usize = 64;
 
-/// With which others a transaction may share a group. The members of a group wait for each other and fail together.
+/// Which transactions may join the same group. The members of a group wait for each other and fail together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Sharing {
-    /// With none.
+    /// The transaction runs alone.
     Never,
-    /// With those that have a key in common with it.
+    /// Only transactions that have a key in common with it may join.
     SameKeys,
-    /// With any.
+    /// Any transaction may join.
     Freely,
 }
 
@@ -34,7 +34,7 @@ pub enum Sharing {
 pub struct Waiting<T> {
     /// The tokens of its keys.
     pub keys: Vec<Token>,
-    /// Its choice of companions.
+    /// Which other transactions may join its group.
     pub sharing: Sharing,
     /// The driver's data.
     pub member: T,
@@ -43,7 +43,7 @@ pub struct Waiting<T> {
 /// The transactions of one node.
 #[derive(Debug)]
 pub struct Queue<T> {
-    /// Oldest first.
+    /// The transactions that have no group yet, oldest first.
     pub waiting: VecDeque<Waiting<T>>,
     /// The keys of the running groups.
     busy: HashSet<Token>,

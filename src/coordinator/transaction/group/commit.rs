@@ -30,12 +30,12 @@ impl RunningGroup {
         coordinator.tell(&self.view, self.asked.iter().copied(), &release);
     }
 
-    /// Whether its commit has been attempted. It then takes no further transactions.
+    /// Whether the commit has been attempted. The group then takes no further transactions.
     pub fn has_outcome(&self) -> bool {
         self.outcome.is_some()
     }
 
-    /// Whether it has committed and still holds its locks, as far as it knows.
+    /// Whether the group has committed and still holds its locks, as far as the executor knows.
     pub fn holds_locks(&self) -> bool {
         self.decision.is_some()
     }

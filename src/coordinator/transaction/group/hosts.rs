@@ -67,7 +67,7 @@ impl RunningGroup {
         if failed.iter().any(|node| lagging_hosts.contains(node)) { Err(Failure::Aborted) } else { Ok(()) }
     }
 
-    /// Has nodes catch up, until `is_enough` accepts those that have not. Returns those.
+    /// Asks nodes to catch up, and returns those that still lag. Stops early once `is_enough` accepts that list.
     async fn catch_up(
         &self,
         coordinator: &Arc<Coordinator>,
@@ -88,7 +88,7 @@ impl RunningGroup {
         lagging
     }
 
-    /// Runs operations on keys that it covers. A host that fails breaks the group.
+    /// Runs operations on keys that the group covers. If a host fails, the group can no longer commit.
     pub async fn run(
         &mut self,
         coordinator: &Arc<Coordinator>,

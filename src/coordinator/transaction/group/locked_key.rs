@@ -45,7 +45,7 @@ impl LockedKey {
         self.grants.iter().flat_map(|(_, copy)| copy).all(|copy| **copy == Summary::default())
     }
 
-    /// Does without the copies of nodes that are about to stop, if the others are enough. The group would abort if such a
+    /// Ignores the copies of nodes that are about to stop, if the others are enough. The group would abort if such a
     /// node exited while it was a host, or while a host was catching up with it.
     pub(super) fn ignore_leaving_nodes(&mut self, view: &View) {
         while let Some(at) = self.grants.iter().position(|(node, _)| view.nodes[usize::from(*node)].is_leaving()) {
