@@ -9,6 +9,7 @@ use foldhash::HashSet;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use tokio::time::Instant;
 use tokio::sync::{Notify, oneshot};
 
 /// The groups that this node runs.
@@ -17,7 +18,9 @@ pub struct Executor {
     pub(super) queue: Mutex<Queue<Member>>,
     /// Whether a task is about to start the groups that can.
     pub(super) is_scheduled: AtomicBool,
-    pub(super) running: Arc<Mutex<HashSet<GroupId>>>,
+    /// When the latest group started, and whether a task is waiting to start the next one.
+pub(super) last_start: Mutex<Option<(Instant, bool)>>,
+pub(super) running: Arc<Mutex<HashSet<GroupId>>>,
     pub(super) applies: Mutex<ApplyLog>,
     /// Notified when a group in `applies` ends.
     pub(super) applied: Notify,

@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::time::Duration;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 /// A group gives no further turns once it has written this many bytes.
 const GROUP_BYTES_MAX: usize = 1 << 20;
@@ -33,6 +33,9 @@ const LINGER_DIVISOR: u32 = 4;
 
 /// The resolution of timers. A group does not linger on a network that is too fast for it.
 const LINGER_MIN: Duration = Duration::from_millis(1);
+
+/// If a round trip takes less than a millisecond, new transactions wait for the running group until it is this old.
+const BATCHING_MAX: Duration = Duration::from_millis(3);
 
 type Members = VecDeque<Waiting<Member>>;
 
@@ -56,7 +59,7 @@ impl Coordinator {
                 // The connections that are ready now join the same groups.
                 yield_to_ready().await;
                 coordinator.executor.is_scheduled.store(false, SeqCst);
-                coordinator.start_groups();
+coordinator.start_groups_when_due().await;
             });
         }
         match timeout(wait, taken).await {
@@ -68,12 +71,39 @@ impl Coordinator {
         }
     }
 
-    fn start_groups(self: &Arc<Self>) {
+    /// Starts the next groups, unless the running one is about to end and start them itself. On a fast network, its rounds
+/// cost more CPU than time. Waiting makes the next group larger, and lets the two share their frames and log writes.
+async fn start_groups_when_due(self: &Arc<Self>) {
+let executor = &self.executor;
+let is_busy = self.membership.round_trip().is_zero() && !executor.queue.lock().is_idle();
+let started = match &mut *executor.last_start.lock() {
+Some((started, has_timer)) if is_busy && started.elapsed() < BATCHING_MAX => {
+if std::mem::replace(has_timer, true) {
+return;
+}
+Some(*started)
+}
+_ => None,
+};
+if let Some(started) = started {
+sleep_until(started + BATCHING_MAX).await;
+if executor.last_start.lock().is_some_and(|(latest, _)| latest > started) {
+return;
+}
+}
+self.start_groups();
+}
+
+fn start_groups(self: &Arc<Self>) {
         let groups = {
             let mut queue = self.executor.queue.lock();
             queue.waiting.retain(|waiting| !waiting.member.turn.is_closed());
-            queue.start()
-        };
+            let groups = queue.start();
+if !groups.is_empty() {
+*self.executor.last_start.lock() = Some((Instant::now(), false));
+}
+groups
+};
         for members in groups {
             let coordinator = self.clone();
             spawn(async move {
