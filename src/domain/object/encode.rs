@@ -40,7 +40,7 @@ pub(super) const VERSION_OF_MEMBERS: u8 = 2;
 pub(super) const VALUE: u8 = 1;
 pub(super) const REGISTER: u8 = 2;
 pub(super) const EXPIRES: u8 = 4;
-const WRITER: u8 = 8;
+pub(super) const WRITER: u8 = 8;
 const COUNTER: u8 = 16;
 const INCREMENTS: u8 = 32;
 

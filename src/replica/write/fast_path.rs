@@ -228,20 +228,20 @@ impl Replica {
                 None => None,
             };
             let (kept, held) = held.as_ref().map_or((None, None), |(kept, held)| (*kept, Some(held)));
-            let (settled, mut unseen) = (self.collectable_up_to(), SmallVec::<[Dot; 2]>::new());
+            let (settled, mut unseen) = (self.collectable_up_to(), SmallVec::<[(Hlc, _); 2]>::new());
             let is_newer = match (held, copy.register()) {
-                (Some(held), _) => copy.supersedes(held, |dot| unseen.push(dot)),
+                (Some(held), _) => copy.supersedes(held, |hlc, writer| unseen.push((hlc, writer))),
                 (None, (set, at)) => {
-                    unseen.extend(copy.siblings().map(|sibling| sibling.dot));
+                    unseen.extend(copy.siblings().map(|sibling| (sibling.dot.hlc, sibling.writer)));
                     at.is_none() || set > settled
                 }
             };
-            if !is_newer || unseen.first()?.hlc <= settled {
+            if !is_newer || unseen.first()?.0 <= settled {
                 return None;
             }
-            self.observe_timestamp(now_ms, copy.highest(), || unseen.last().map(|dot| dot.actor.node));
-            for dot in unseen.iter().filter(|dot| dot.actor.node != self.tag) {
-                self.flushes.seen.raise(key.database(), dot.actor.node, dot.hlc);
+            self.observe_timestamp(now_ms, copy.highest(), || unseen.last().map(|(_, writer)| *writer));
+            for (hlc, writer) in unseen.iter().filter(|(_, writer)| *writer != self.tag) {
+self.flushes.seen.raise(key.database(), *writer, *hlc);
             }
             let new = whole_behind(key.as_bytes(), kept, object.len(), |out| out.extend_from_slice(object));
             let new = KeyValue::new(new, key.as_bytes().len());
