@@ -141,7 +141,8 @@ impl Node {
                 tracing::warn!(%error, "could not save the key counters; the next start will recount them");
             }
             if let Err(error) = recovery::save_retired_actors(&replica, &data_dir) {
-                tracing::error!(%error, "could not record that this node lacks some of its own writes; check this node's disk");
+                tracing::error!(%error, "could not record that this node lacks some of its own writes; the next start will recover as after a crash; check this node's disk");
+                return;
             }
             replica.store().stop();
             // Give up the unused lease. Otherwise, the next incarnation's timestamps would start ahead of real time.

@@ -1,7 +1,7 @@
 //! Scripted histories for the rules that make a write in one round trip safe.
 
 use crate::faults::Fault;
-use crate::histories::{History, a_set_runs_at_a_first_home_that_missed_a_write, with_defaults};
+use crate::histories::{History, a_set_runs_at_a_first_home_that_missed_a_write, run_history, with_defaults};
 use crate::resp::Value;
 use crate::round_trips::{ROUND_TRIP_MS, cluster, commands};
 use crate::run::{Awaited, Run};
@@ -85,20 +85,40 @@ fn send_until_accepted(run: &mut Run, command: &[&str]) -> Result<Awaited, Strin
     run.wait(1_000, |run| copy(run) != before)?.then_some(awaited).ok_or_else(|| "the write did not arrive".to_owned())
 }
 
-/// The third home node gets the draft by read repair, and therefore refuses the offer.
-fn the_only_acceptance_is_lost() -> Result<(), String> {
-    let mut run = cluster(3)?;
-    let [first, second, third] = homes(&run);
+/// Sends a write that only the second home node accepts, and loses that vote. The third home node gets the draft by read
+/// repair, and therefore refuses the offer.
+fn lose_acceptance(run: &mut Run, command: &[&str]) -> Result<Awaited, String> {
+    let [first, second, third] = homes(run);
     run.begin(&Fault::Slow(second, third, 1));
     run.begin(&Fault::Slow(first, third, 90));
-    let increment = send_until_accepted(&mut run, &["INCR", "k"])?;
+    let awaited = send_until_accepted(run, command)?;
     run.begin(&Fault::Cut(first, second));
     run.send(second, &["GET", "k"]);
     run.send(third, &["GET", "k"]);
+    Ok(awaited)
+}
+
+fn the_only_acceptance_is_lost() -> Result<(), String> {
+    let mut run = cluster(3)?;
+    let increment = lose_acceptance(&mut run, &["INCR", "k"])?;
     match run.reply(&increment)? {
         Value::Integer(1) | Value::Error(_) => Ok(()),
         reply => Err(format!("the only increment returned {reply:?}")),
     }
+}
+
+#[test]
+fn set_whose_acceptance_is_lost_succeeds_and_runs_once() {
+    let history = || {
+        let mut run = cluster(3)?;
+        let [first, ..] = homes(&run);
+        let set = lose_acceptance(&mut run, &["SET", "k", "5"])?;
+        assert_eq!(run.ask(first, &["INCR", "k"])?, Value::Integer(6));
+        assert_eq!(run.reply(&set)?.text(), "OK");
+        assert_eq!(run.ask(first, &["GET", "k"])?.text(), "6");
+        Ok(())
+    };
+    run_history(history, None).unwrap();
 }
 
 /// The draft has replaced a field. If the later write covered the draft's dot, the merge would drop both of its values.

@@ -96,6 +96,8 @@ pub struct Unreplicated {
     pub policy: Policy,
     /// What the other home nodes have done with the draft.
     pub votes: Votes,
+    /// Whether it is a `SET` whose base no other home node has confirmed.
+    pub is_unchecked: bool,
 }
 
 /// For each key whose `SET` is still reading, the positions of the later operations on that key. They start directly after
@@ -556,10 +558,16 @@ impl<'a> Dispatch<'a> {
 
     /// Continues a stored draft as an ordinary write, which the nodes that accepted it have already acknowledged.
     pub fn replicate(&mut self, at: u32, write: Unreplicated, gc_watermark: Hlc) -> Op {
-        let (Unreplicated { key, state, policy, votes }, Ctx { coordinator, view, .. }) = (write, self.ctx);
+        let (Unreplicated { key, state, policy, votes, is_unchecked }, Ctx { coordinator, view, .. }) =
+            (write, self.ctx);
         let (me, acknowledged) = (view.me as u16, 1 + votes.count(Vote::Accepted));
         let spares_fallbacks = acknowledged >= policy.w && coordinator.replica.paged_bytes(&key) > hinted_bytes_max();
-        let wanted = put::Wanted { sloppy: policy.sloppy && !spares_fallbacks, ..wanted(view, &key, policy, None) };
+        // The node that has refused may hold a version that hides this one, so no fallback node may count in its place.
+        let is_contested = is_unchecked && votes.count(Vote::Refused) > 0;
+        let wanted = put::Wanted {
+            sloppy: policy.sloppy && !spares_fallbacks && !is_contested,
+            ..wanted(view, &key, policy, None)
+        };
         let Ok((mut machine, mut sends)) = put::Put::start(me, candidates(view, &key, policy.n, &[]), wanted) else {
             homes(view, &key, policy.n).for_each(|node| coordinator.replica.in_flight.miss(self.ctx.tag(node)));
             return Op::over(key, Outcome::Failed(Failure::WriteUnsure { acknowledged, needed: policy.w }));
@@ -575,6 +583,9 @@ impl<'a> Dispatch<'a> {
         };
         // Later drafts may build on this one, so it keeps its timestamps.
         let mut op = Op::restamped_copy(key, OpState::Put { machine, stored: Some(stored), own_error: None }, 0);
+        if is_unchecked {
+            op.check_homes(&sends, at, &self.ctx, &mut self.outbound);
+        }
         op.send(&sends, at, &self.ctx, &mut self.outbound);
         for node in votes.nodes().filter(|node| votes.of(*node) == Vote::Unknown) {
             op.failed(node, true, at, &self.ctx, &mut self.outbound);

@@ -25,7 +25,7 @@ pub enum Vote {
 pub enum Effect {
     /// It changes nothing.
     None,
-    /// It replaces the value, so its commands may run twice.
+    /// It replaces the value, so a stale base only leaves a sibling behind.
     Overwrites,
     /// It has its intended effect even if the base was stale.
     Merges,
@@ -42,8 +42,6 @@ pub enum Decision {
     CommitUnchecked,
     /// Discard it, and run the commands again after a quorum read.
     Retry,
-    /// Store it, so that the retry replaces it at any node that has accepted it.
-    StoreAndRetry,
     /// Discard it, and report an unknown outcome. It survives only if a node has checked and accepted it.
     Abandon,
 }
@@ -86,7 +84,7 @@ impl Votes {
             _ if self.count(Vote::Pending) > 0 => return None,
             _ if self.count(Vote::Unknown) == 0 => Decision::Retry,
             Effect::None => Decision::Retry,
-            Effect::Overwrites => Decision::StoreAndRetry,
+            Effect::Overwrites => Decision::CommitUnchecked,
             Effect::Merges if self.count(Vote::Refused) == 0 => Decision::CommitUnchecked,
             Effect::Merges | Effect::Computes => Decision::Abandon,
         })
@@ -121,7 +119,7 @@ mod tests {
 
     #[test]
     fn only_writes_that_merge_survive_silence() {
-        assert_eq!(decide([Vote::Unknown; 2], Effect::Overwrites), Some(Decision::StoreAndRetry));
+        assert_eq!(decide([Vote::Unknown; 2], Effect::Overwrites), Some(Decision::CommitUnchecked));
         assert_eq!(decide([Vote::Unknown; 2], Effect::Merges), Some(Decision::CommitUnchecked));
         assert_eq!(decide([Vote::Unknown; 2], Effect::Computes), Some(Decision::Abandon));
     }

@@ -155,7 +155,14 @@ impl Proposal {
         if self.is_stored == Some(false) {
             self.fail((coordinator, view), actions);
         } else if let Some(state) = self.offer.state.take_if(|_| self.is_stored.is_some()) {
-            let write = Unreplicated { key: self.key.clone(), state, policy: self.policy, votes: self.votes.clone() };
+            let is_unchecked = self.effect == Effect::Overwrites && self.votes.count(Vote::Accepted) == 0;
+            let write = Unreplicated {
+                key: self.key.clone(),
+                state,
+                policy: self.policy,
+                votes: self.votes.clone(),
+                is_unchecked,
+            };
             actions.unreplicated.push((write, std::mem::take(&mut self.operations)));
         }
     }
@@ -182,11 +189,6 @@ impl Proposal {
                     replica.retire_actor(&mut actions.batch, &self.key, now_ms);
                 }
                 return self.fail((coordinator, view), actions);
-            }
-            Decision::StoreAndRetry => {
-                self.offer.state = None;
-                view.nodes.iter().for_each(|node| replica.in_flight.miss(node.tag));
-                actions.replies.decline(self.operations.drain(..));
             }
             Decision::CommitUnchecked => {
                 self.operations
