@@ -160,21 +160,21 @@ fn runaway_scripts_share_one_memory_budget_and_change_nothing() {
 #[test]
 fn heavy_plain_commands_run_as_transactions_through_any_node() {
     let cluster = Cluster::start_linked(5, &[], 2);
-    let homes = cluster.homes(0, 0, "z");
+    let homes = cluster.homes(0, 0, "l");
     let outsider = (0..5).find(|at| !homes.contains(at)).unwrap();
-    fill(&mut connect(&cluster), "ZADD z", 70_000, |at| format!("{at} m{at}"));
+    fill(&mut connect(&cluster), "RPUSH l", 70_000, |at| at.to_string());
     for (at, command, reply, is_heavy) in [
-        (outsider, "EXPIRE z 1000", 1, true),
-        (outsider, "EXPIRE z 2000", 1, false),
-        (homes[1], "ZREMRANGEBYSCORE z -inf (10", 10, false),
-        (homes[1], "ZREMRANGEBYSCORE z -inf (20010", 20_000, true),
-        (outsider, "ZREMRANGEBYRANK z 0 19999", 20_000, true),
+        (outsider, "EXPIRE l 1000", ":1", true),
+        (outsider, "EXPIRE l 2000", ":1", false),
+        (homes[1], "LTRIM l 10 -1", "+OK", false),
+        (homes[1], "LTRIM l 20000 -1", "+OK", true),
+        (outsider, "LTRIM l 20000 -1", "+OK", true),
     ] {
         let (before, words) = (info::total(&cluster, "transactions"), command.split(' ').collect::<Vec<_>>());
-        assert_eq!(beside_a_writer(&cluster, &mut cluster.connect(at), &words).integer(), reply, "{command}");
+        assert_eq!(beside_a_writer(&cluster, &mut cluster.connect(at), &words).to_string(), reply, "{command}");
         assert_eq!(info::total(&cluster, "transactions") > before, is_heavy, "{command}");
     }
     let mut pipeline = cluster.connect(outsider);
-    pipeline.write(b"ZCARD z\r\nZREMRANGEBYRANK z 0 19999\r\nZCARD z\r\nPERSIST z\r\n").unwrap();
-    assert_eq!([(); 4].map(|()| pipeline.receive().unwrap().integer()), [29_990, 20_000, 9990, 1]);
+    pipeline.write(b"LLEN l\r\nLTRIM l 20000 -1\r\nLLEN l\r\nPERSIST l\r\n").unwrap();
+    assert_eq!([(); 4].map(|()| pipeline.receive().unwrap().to_string()), [":29990", "+OK", ":9990", ":1"]);
 }
