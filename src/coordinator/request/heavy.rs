@@ -4,13 +4,13 @@
 //! transaction works on a private draft on another thread, and its commit is applied in slices. Only the commands on its
 //! own keys wait for it. Without a majority of home nodes, the batch runs as plain operations after all.
 
+use super::acks::AckLog;
 use super::route::Forwarding;
 use super::waits::Waits;
 use crate::coordinator::{Asker, Coordinator};
 use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome};
 use crate::runtime::env::spawn;
 use crate::runtime::offload;
-use super::acks::AckLog;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -36,7 +36,7 @@ impl Coordinator {
         (forwarding, deadline): (Forwarding, Instant),
     ) -> Pin<Box<dyn Future<Output = Attempt> + Send + 'a>> {
         Box::pin(async move {
- let sequences: Vec<usize> = (0..operations.len()).filter(|at| is_sequence(&operations[*at])).collect();
+            let sequences: Vec<usize> = (0..operations.len()).filter(|at| is_sequence(&operations[*at])).collect();
             if !sequences.is_empty() {
                 // A transaction takes no sequences, so their steps have to be sent again separately.
                 operations.retain(|operation| !is_sequence(operation));
@@ -44,27 +44,27 @@ impl Coordinator {
                 sequences.into_iter().for_each(|at| outcomes.insert(at, Outcome::Raced));
                 return Ok((outcomes, waits));
             }
-self.run_on_own_task(operations, asker).await
-})
-}
+            self.run_on_own_task(operations, asker).await
+        })
+    }
 
-/// The caller's task has to stay free, because it may be reporting progress to the node that forwarded the batch.
-async fn run_on_own_task(self: &Arc<Self>, operations: Vec<Operation>, asker: Asker<'_>) -> Attempt {
-let (coordinator, read_budget, acks) = (self.clone(), asker.read_budget.cloned(), AckLog::default());
-acks.set_writer(asker.acks.map_or(0, AckLog::writer));
-let count = operations.len();
-let work = async move {
-offload::begin_if(true).await;
-let asker = Asker { acks: Some(&acks), read_budget: read_budget.as_ref(), ..Asker::default() };
-let ran = coordinator.run_isolated(operations, asker).await;
-(ran, acks)
-};
-let Ok((ran, acks)) = spawn(async move { offload::scope(pin!(work)).await }).await else {
-return Ok((vec![Outcome::Failed(Failure::InDoubt); count], Waits::default()));
-};
-asker.acks.inspect(|own| own.include(&acks));
-ran.map(|(outcomes, times)| (outcomes, times.waits))
-}
+    /// The caller's task has to stay free, because it may be reporting progress to the node that forwarded the batch.
+    async fn run_on_own_task(self: &Arc<Self>, operations: Vec<Operation>, asker: Asker<'_>) -> Attempt {
+        let (coordinator, read_budget, acks) = (self.clone(), asker.read_budget.cloned(), AckLog::default());
+        acks.set_writer(asker.acks.map_or(0, AckLog::writer));
+        let count = operations.len();
+        let work = async move {
+            offload::begin_if(true).await;
+            let asker = Asker { acks: Some(&acks), read_budget: read_budget.as_ref(), ..Asker::default() };
+            let ran = coordinator.run_isolated(operations, asker).await;
+            (ran, acks)
+        };
+        let Ok((ran, acks)) = spawn(async move { offload::scope(pin!(work)).await }).await else {
+            return Ok((vec![Outcome::Failed(Failure::InDoubt); count], Waits::default()));
+        };
+        asker.acks.inspect(|own| own.include(&acks));
+        ran.map(|(outcomes, times)| (outcomes, times.waits))
+    }
 }
 
 fn is_sequence(operation: &Operation) -> bool {
