@@ -178,7 +178,7 @@ impl Coordinator {
     }
 
     /// Sends a request that has no response to some nodes.
-    pub(super) fn tell(self: &Arc<Self>, view: &View, nodes: impl Iterator<Item = u16>, request: &Request) {
+    pub(super) fn send_one_way(self: &Arc<Self>, view: &View, nodes: impl Iterator<Item = u16>, request: &Request) {
         for to in nodes.map(usize::from) {
             match &view.nodes[to].link {
                 Some(link) => link.tell(frame_body(request.body())),

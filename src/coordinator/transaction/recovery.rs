@@ -197,7 +197,7 @@ impl Coordinator {
         };
         // A recovering node does not know which nodes hold the locks.
         let release = Request::Release(group.clone(), Ending::Recovered { is_committed });
-        self.tell(&view, 0..view.nodes.len() as u16, &release);
+        self.send_one_way(&view, 0..view.nodes.len() as u16, &release);
         Ok(is_committed)
     }
 

@@ -110,20 +110,20 @@ groups
                 let keys: Vec<Token> = members.iter().flat_map(|waiting| &waiting.keys).copied().collect();
                 let mut started = Some((keys, VecDeque::from(members)));
                 let _ = catch_panic(offload::scope(pin!(coordinator.execute_group(&mut started)))).await;
-                coordinator.make_way(started);
+                coordinator.free_queue_keys(started);
             });
         }
     }
 
     /// Lets the next groups have a group's keys, and returns its remaining transactions to the queue.
-    fn make_way(self: &Arc<Self>, started: Option<Started>) {
+    fn free_queue_keys(self: &Arc<Self>, started: Option<Started>) {
         if let Some((keys, unfinished)) = started {
             self.executor.queue.lock().finish(&keys, unfinished.into());
             self.start_groups();
         }
     }
 
-    /// Runs a group to its end. It takes `started` if it makes way for the next groups before that.
+    /// Runs a group to its end. It takes `started` if it lets the next groups start before that.
     async fn execute_group(self: &Arc<Self>, started: &mut Option<Started>) {
         let Some((_, members)) = started.as_mut() else { return };
         let Some((group, count)) = self.lock_and_fill(members).await else { return };
@@ -134,7 +134,7 @@ groups
         let report = |committed: Committed| {
             self.stats.transaction_groups.fetch_add(u64::from(committed.is_ok()), Relaxed);
             kept.into_iter().for_each(|(_, report)| drop(report.send(committed.clone())));
-            self.make_way(started.take());
+            self.free_queue_keys(started.take());
         };
         group.finish(self, report).await;
     }

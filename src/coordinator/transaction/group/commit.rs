@@ -27,7 +27,7 @@ impl RunningGroup {
     /// Releases a group that has not proposed any writes.
     pub fn abort(&self, coordinator: &Arc<Coordinator>) {
         let release = Request::Release(self.header.clone(), Ending::Executed { missed: Vec::new() });
-        coordinator.tell(&self.view, self.asked.iter().copied(), &release);
+        coordinator.send_one_way(&self.view, self.asked.iter().copied(), &release);
     }
 
     /// Whether the commit has been attempted. The group then takes no further transactions.
@@ -86,7 +86,7 @@ impl RunningGroup {
         match &self.outcome {
             Some(Ok(Replication::Applied(missed))) if self.holds_locks() => {
                 let release = Request::Release(self.header.clone(), Ending::Executed { missed: missed.to_vec() });
-                coordinator.tell(&self.view, self.asked.iter().copied(), &release);
+                coordinator.send_one_way(&self.view, self.asked.iter().copied(), &release);
             }
             // This node's watermark must not pass the group before a recovery has ended it.
             Some(Err(Failure::InDoubt)) => {
@@ -149,7 +149,7 @@ impl RunningGroup {
                 |node: &u16| proposal.placement.share(*node).is_empty() && !header.acceptors.contains(&self.tag(*node));
             let idle: Nodes = self.asked.iter().copied().filter(is_idle).collect();
             self.asked.retain(|node| !idle.contains(node));
-            coordinator.tell(
+            coordinator.send_one_way(
                 &view,
                 idle.into_iter(),
                 &Request::Release(header.clone(), Ending::Executed { missed: Vec::new() }),
