@@ -9,8 +9,8 @@ use foldhash::HashSet;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use tokio::time::Instant;
 use tokio::sync::{Notify, oneshot};
+use tokio::time::Instant;
 
 /// The groups that this node runs.
 #[derive(Default)]
@@ -19,8 +19,8 @@ pub struct Executor {
     /// Whether a task is about to start the groups that can.
     pub(super) is_scheduled: AtomicBool,
     /// When the latest group started, and whether a task is waiting to start the next one.
-pub(super) last_start: Mutex<Option<(Instant, bool)>>,
-pub(super) running: Arc<Mutex<HashSet<GroupId>>>,
+    pub(super) last_start: Mutex<Option<(Instant, bool)>>,
+    pub(super) running: Arc<Mutex<HashSet<GroupId>>>,
     pub(super) applies: Mutex<ApplyLog>,
     /// Notified when a group in `applies` ends.
     pub(super) applied: Notify,

@@ -59,7 +59,7 @@ impl Coordinator {
                 // The connections that are ready now join the same groups.
                 yield_to_ready().await;
                 coordinator.executor.is_scheduled.store(false, SeqCst);
-coordinator.start_groups_when_due().await;
+                coordinator.start_groups_when_due().await;
             });
         }
         match timeout(wait, taken).await {
@@ -72,38 +72,38 @@ coordinator.start_groups_when_due().await;
     }
 
     /// Starts the next groups, unless the running one is about to end and start them itself. On a fast network, its rounds
-/// cost more CPU than time. Waiting makes the next group larger, and lets the two share their frames and log writes.
-async fn start_groups_when_due(self: &Arc<Self>) {
-let executor = &self.executor;
-let is_busy = self.membership.round_trip().is_zero() && !executor.queue.lock().is_idle();
-let started = match &mut *executor.last_start.lock() {
-Some((started, has_timer)) if is_busy && started.elapsed() < BATCHING_MAX => {
-if std::mem::replace(has_timer, true) {
-return;
-}
-Some(*started)
-}
-_ => None,
-};
-if let Some(started) = started {
-sleep_until(started + BATCHING_MAX).await;
-if executor.last_start.lock().is_some_and(|(latest, _)| latest > started) {
-return;
-}
-}
-self.start_groups();
-}
+    /// cost more CPU than time. Waiting makes the next group larger, and lets the two share their frames and log writes.
+    async fn start_groups_when_due(self: &Arc<Self>) {
+        let executor = &self.executor;
+        let is_busy = self.membership.round_trip().is_zero() && !executor.queue.lock().is_idle();
+        let started = match &mut *executor.last_start.lock() {
+            Some((started, has_timer)) if is_busy && started.elapsed() < BATCHING_MAX => {
+                if std::mem::replace(has_timer, true) {
+                    return;
+                }
+                Some(*started)
+            }
+            _ => None,
+        };
+        if let Some(started) = started {
+            sleep_until(started + BATCHING_MAX).await;
+            if executor.last_start.lock().is_some_and(|(latest, _)| latest > started) {
+                return;
+            }
+        }
+        self.start_groups();
+    }
 
-fn start_groups(self: &Arc<Self>) {
+    fn start_groups(self: &Arc<Self>) {
         let groups = {
             let mut queue = self.executor.queue.lock();
             queue.waiting.retain(|waiting| !waiting.member.turn.is_closed());
             let groups = queue.start();
-if !groups.is_empty() {
-*self.executor.last_start.lock() = Some((Instant::now(), false));
-}
-groups
-};
+            if !groups.is_empty() {
+                *self.executor.last_start.lock() = Some((Instant::now(), false));
+            }
+            groups
+        };
         for members in groups {
             let coordinator = self.clone();
             spawn(async move {

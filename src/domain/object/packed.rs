@@ -44,8 +44,8 @@ pub struct Packed<'a> {
 pub struct PackedSibling<'a> {
     /// The write that made it.
     pub dot: Dot,
-/// The node that created the dot.
-pub writer: NodeTag,
+    /// The node that created the dot.
+    pub writer: NodeTag,
     /// The member's name, which is empty for a string.
     pub name: &'a [u8],
     /// Its value.
@@ -191,7 +191,7 @@ impl<'a> Packed<'a> {
     }
 
     /// Whether merging with `held` is certain to produce this object. Calls `unseen` with the timestamp and writer of
-/// each sibling that `held` does not cover.
+    /// each sibling that `held` does not cover.
     pub fn supersedes(&self, held: &Packed<'_>, mut unseen: impl FnMut(Hlc, NodeTag)) -> bool {
         let mut entries = self.entries.iter().map(entry);
         let is_seen = |(actor, hlc)| entries.any(|own| own.0 == actor && own.1 >= hlc);
@@ -315,15 +315,15 @@ fn read_sibling<'a>(
     let (actor, last) = entry(entries.get((at & !(LAST | NAMED | SAME_REGISTER)) as usize)?);
     let hlc = if at & LAST != 0 { last } else { reader.u64().ok().map(Hlc).filter(|hlc| *hlc <= last)? };
     let mut writer = actor.node;
-let register = match (at & SAME_REGISTER != 0, reader.u8().ok()?) {
+    let register = match (at & SAME_REGISTER != 0, reader.u8().ok()?) {
         (true, VALUE) => None,
         (false, flags) if flags & !(REGISTER | EXPIRES | WRITER) == VALUE => {
             let set = if flags & REGISTER != 0 { Hlc(reader.u64().ok()?) } else { hlc };
             let expiry = if flags & EXPIRES != 0 { Some(reader.u64().ok()?) } else { None };
-if flags & WRITER != 0 {
-writer = reader.u64().ok().map(NodeTag).filter(|_| !is_named && actor.node == TRANSACTIONS)?;
-}
-Some((set, expiry))
+            if flags & WRITER != 0 {
+                writer = reader.u64().ok().map(NodeTag).filter(|_| !is_named && actor.node == TRANSACTIONS)?;
+            }
+            Some((set, expiry))
         }
         _ => return None,
     };

@@ -90,11 +90,11 @@ impl<T> Queue<T> {
     }
 
     /// Whether no group is running.
-pub fn is_idle(&self) -> bool {
-self.running == 0
-}
+    pub fn is_idle(&self) -> bool {
+        self.running == 0
+    }
 
-/// Takes up to `room` waiting transactions that need no other keys than those of a running group. `is_locked` says
+    /// Takes up to `room` waiting transactions that need no other keys than those of a running group. `is_locked` says
     /// whether the group has locked all keys of a transaction.
     pub fn fill(&mut self, room: usize, is_locked: impl Fn(&T) -> bool) -> Vec<Waiting<T>> {
         let (mut joined, mut passed_over) = (Vec::new(), HashSet::<Token>::default());

@@ -19,7 +19,9 @@ impl Replica {
     pub fn merge_committed(&self, batch: &mut Batch, write: &Write, conflict: Conflict) -> Result<(), Refusal> {
         let Write { key, state, gc_watermark } = write;
         let merged = match state {
-NewState::Object(object) if self.merge_packed(batch, key, (object, *gc_watermark), self.clock.now_ms()) => Ok(()),
+            NewState::Object(object) if self.merge_packed(batch, key, (object, *gc_watermark), self.clock.now_ms()) => {
+                Ok(())
+            }
             NewState::Object(object) => self.merge_encoded(batch, key, object, (*gc_watermark, true), conflict, None),
             NewState::Changes(changes) => self.merge_changes(batch, key, changes, *gc_watermark, None),
         };

@@ -241,7 +241,7 @@ impl Replica {
             }
             self.observe_timestamp(now_ms, copy.highest(), || unseen.last().map(|(_, writer)| *writer));
             for (hlc, writer) in unseen.iter().filter(|(_, writer)| *writer != self.tag) {
-self.flushes.seen.raise(key.database(), *writer, *hlc);
+                self.flushes.seen.raise(key.database(), *writer, *hlc);
             }
             let new = whole_behind(key.as_bytes(), kept, object.len(), |out| out.extend_from_slice(object));
             let new = KeyValue::new(new, key.as_bytes().len());
