@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use tokio::sync::{Notify, oneshot};
+use tokio::time::Instant;
 
 /// The groups that this node runs.
 #[derive(Default)]
@@ -17,6 +18,8 @@ pub struct Executor {
     pub(super) queue: Mutex<Queue<Member>>,
     /// Whether a task is about to start the groups that can.
     pub(super) is_scheduled: AtomicBool,
+    /// When the latest group started, and whether a task is waiting to start the next one.
+    pub(super) last_start: Mutex<Option<(Instant, bool)>>,
     pub(super) running: Arc<Mutex<HashSet<GroupId>>>,
     pub(super) applies: Mutex<ApplyLog>,
     /// Notified when a group in `applies` ends.
