@@ -5,6 +5,7 @@
 //! |---|---|
 //! | [`Replica::read_packed`] | a read of a small record |
 //! | [`Replica::put_packed`] | a plain `SET` of a key that is absent or holds one string |
+//! | [`Replica::update_packed`] | `SET NX` and similar commands on such a key |
 //! | [`Replica::edit_packed`] | commands that write a few named members into a small collection |
 //! | [`Replica::merge_packed`] | an incoming copy that has seen all of the local one, which is stored as received |
 //!
@@ -18,6 +19,8 @@ use super::{NotStored, Stored, Written};
 use crate::domain::causality::{Actor, Context, Dot, Hlc};
 use crate::domain::collection::{self, Collection, EncodedReply, Evaluation, Held, Kind, Member, Request, Write};
 use crate::domain::fault_injection::{Mutation, is_broken};
+use super::update::unchanged;
+use crate::domain::update::{self, Content, Evaluated, Update};
 use crate::domain::key::StorageKey;
 use crate::domain::object::digest::Digest;
 use crate::domain::object::packed::{Packed, Totals, put_string, string_bytes};
@@ -109,6 +112,40 @@ impl Replica {
         let new = KeyValue::new(new, key.as_bytes().len());
         note(&new, PackedChange::new(key, held, totals));
         Some((Ok(Stored::whole(&new, context)), Some(new)))
+    }
+
+    /// The fast path of [`Replica::edit`] for conditional puts, if no other copy was read. The caller holds the key's lock.
+    pub(super) fn update_packed(
+        &self,
+        key: &StorageKey,
+        old: Option<&Bytes>,
+        Change { edit, reading, .. }: &Change<'_>,
+        now_ms: u64,
+    ) -> Option<Written> {
+        let (Work::Update(requests), None, None) = (&edit.work, &edit.seen, &reading.record) else { return None };
+        if requests.iter().any(|request| request.needs_value || request.frees_space)
+            || !reading.object.is_empty()
+            || !self.can_evaluate(reading.gc_watermark)
+        {
+            return None;
+        }
+        let mut state = update::KeyState::default();
+        if let Some(old) = old {
+            let (_, held) = self.current(key, old, now_ms).filter(|(_, held)| held.kind().is_none())?;
+            (state.content, state.expiry) = (Content::String(Bytes::new()), held.register().1);
+        }
+        let Evaluated { replies, update } = self.evaluate_on(state, requests, now_ms).ok()?;
+        let put = match update {
+            Update::Keep => return Some((Err(unchanged(replies)), None)),
+            Update::Put(value, expiry) => Put { value: Some(value), expiry, basis: Basis::Local, id: None },
+            _ => return None,
+        };
+        let mut written = self.put_packed(key, old, &put, now_ms)?;
+        if let Ok(stored) = &mut written.0 {
+            let result = EditResult::Replies(replies);
+            stored.edited = Some(Box::new(Edited { result, context: stored.context.clone(), entry: None }));
+        }
+        Some(written)
     }
 
     /// The fast path of [`Replica::edit`], if the quorum read has found only the local record. The caller holds the
