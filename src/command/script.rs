@@ -72,7 +72,12 @@ async fn run(
 
 /// Runs an admitted script on a single node, in one transaction with those that other clients have just sent. Returns
 /// `None` if it has had no effect and has to run by itself.
-pub async fn run_combined(server: &Arc<Server>, session: &Session, entry: &Entry, arguments: &[Bytes]) -> Option<Reply> {
+pub async fn run_combined(
+    server: &Arc<Server>,
+    session: &Session,
+    entry: &Entry,
+    arguments: &[Bytes],
+) -> Option<Reply> {
     match invocation(server, session.port_kind, entry, arguments.into()).await {
         Ok(invocation) => combine::submit(server, session, &invocation)?.await.ok(),
         Err(line) => Some(Reply::Error(line)),

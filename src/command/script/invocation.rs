@@ -29,4 +29,3 @@ impl Invocation {
         bytes.max(self.script.body.len()) <= inline::INPUT_BYTES_MAX && !inline::skips(&self.script.sha)
     }
 }
-

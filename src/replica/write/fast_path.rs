@@ -15,17 +15,17 @@
 //! general path.
 
 use super::edit::Change;
+use super::update::unchanged;
 use super::{NotStored, Stored, Written};
 use crate::domain::causality::{Actor, Context, Dot, Hlc};
 use crate::domain::collection::{self, Collection, EncodedReply, Evaluation, Held, Kind, Member, Request, Write};
 use crate::domain::fault_injection::{Mutation, is_broken};
-use super::update::unchanged;
-use crate::domain::update::{self, Content, Evaluated, Update};
 use crate::domain::key::StorageKey;
 use crate::domain::object::digest::Digest;
 use crate::domain::object::packed::{Packed, Totals, put_string, string_bytes};
 use crate::domain::object::paged_bytes_min;
 use crate::domain::object::record::{self, Record, whole_behind};
+use crate::domain::update::{self, Content, Evaluated, Update};
 use crate::dynamo::message::operation::{Basis, EditResult, Edited, Put, Work};
 use crate::replica::Replica;
 use crate::replica::summary::backfill::state::Share;
