@@ -501,7 +501,8 @@ impl<P: Presence + Sync> Host for RequestBatch<'_, P> {
             return Begun { reads_only: reads_only && !writes(&step), step };
         }
 
-        if self.reads_server_state(number) && self.pending[position].found.is_some_and(Entry::reads_command_statistics) {
+        if self.reads_server_state(number) && self.pending[position].found.is_some_and(Entry::reads_command_statistics)
+        {
             self.account_early();
         }
         let child = self.pending[position].child;

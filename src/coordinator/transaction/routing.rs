@@ -108,8 +108,12 @@ impl Coordinator {
         spawn(async move {
             let _epoch = epoch;
             // After a panic, the call times out.
-let Ok(response) = responder.with_progress(running).await else { return };
-if offload::is_large(0, response.len()) { responder.send_copies(response).await } else { responder.send(response) }
+            let Ok(response) = responder.with_progress(running).await else { return };
+            if offload::is_large(0, response.len()) {
+                responder.send_copies(response).await
+            } else {
+                responder.send(response)
+            }
         });
     }
 }
