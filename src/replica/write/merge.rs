@@ -63,9 +63,9 @@ struct Merged {
 }
 
 impl Replica {
-    /// Takes in another replica's copy. It replaces a damaged record, whose slot is then rebuilt. `gc_watermark`: what
-    /// was settled where and when it was read; a lower one than a home's own, and the copy may be older than something
-    /// forgotten here: [`Refusal::Old`], and nothing was changed.
+    /// Merges another replica's copy. The copy replaces a damaged record, whose slot is then rebuilt. `gc_watermark` is
+    /// the source's watermark when it read the copy. If this home node's own is higher, the copy may contain data that
+    /// was garbage-collected here. The merge then fails with [`Refusal::Old`] and changes nothing.
     pub fn merge(
         &self,
         batch: &mut Batch,
@@ -78,9 +78,9 @@ impl Replica {
         self.merge_whole(batch, key, object, Terms { gc_watermark, is_put: false, conflict, home })
     }
 
-    /// As [`Replica::merge`], for what a coordinator has written just now. Whatever is new lies above all that is settled;
-    /// else whoever has forgotten more would take it for old, and what overwrites it be forgotten before all have it. So such a
-    /// write is refused, by homes and by those who stand in for them: [`Refusal::Behind`], and nothing was changed.
+    /// Like [`Replica::merge`], for a copy that a coordinator has just written. A new write must be above every
+    /// watermark. Otherwise a node could mistake it for collected data, or collect its successor before all replicas
+    /// have that. Home and fallback nodes refuse such a write with [`Refusal::Behind`], and change nothing.
     pub fn merge_put(
         &self,
         batch: &mut Batch,
@@ -93,8 +93,8 @@ impl Replica {
         self.merge_whole(batch, key, object, Terms { gc_watermark, is_put: true, conflict, home })
     }
 
-    /// As [`Replica::merge`] or [`Replica::merge_put`], of a copy that is still encoded. This takes much less memory for a large collection.
-    /// Fails with [`Refusal::Malformed`] if the copy cannot be decoded.
+    /// Like [`Replica::merge`] or [`Replica::merge_put`], for a copy that is still encoded. This takes much less memory
+    /// for a large collection. Fails with [`Refusal::Malformed`] if the copy cannot be decoded.
     pub fn merge_encoded(
         &self,
         batch: &mut Batch,
@@ -107,7 +107,8 @@ impl Replica {
         self.merge_bytes(batch, key, object, Terms { gc_watermark, is_put, conflict, home })
     }
 
-    /// As [`Replica::merge`] or [`Replica::merge_put`], of a copy without its values. If one of those is not here, nothing was changed: [`Refusal::Lacks`].
+    /// Like [`Replica::merge`] or [`Replica::merge_put`], for a copy without its values. Fails with [`Refusal::Lacks`],
+    /// and changes nothing, if this node lacks one of them.
     pub fn merge_metadata(
         &self,
         batch: &mut Batch,
@@ -185,7 +186,8 @@ impl Replica {
         Ok(())
     }
 
-    /// Takes in a slow collection from its encoding. Returns false if it has to be decoded, and nothing was changed.
+    /// Merges a slow collection directly from its encoding. Returns false, and changes nothing, if it has to be
+    /// decoded.
     #[cold]
     fn merge_without_decoding(
         &self,
@@ -286,7 +288,8 @@ impl Replica {
         self.merge_locked(batch, key, (Incoming::Whole(copy), bytes), terms)
     }
 
-    /// Reconciles a long collection with a copy that is at hand. `None` if the whole has to be judged, and nothing was changed.
+    /// Merges a copy into a large collection by applying their difference. Returns `None`, and changes nothing, if the
+    /// whole collections have to be merged.
     #[cold]
     fn merge_as_difference(
         &self,
@@ -304,7 +307,7 @@ impl Replica {
         self.merge_difference(batch, key, (&outline, difference), terms.gc_watermark, terms.home).map(drop)
     }
 
-    /// Makes the new record of one that was `seen`, without the key's lock (optimistic concurrency control).
+    /// Builds the new record from the `seen` one without holding the key's lock (optimistic concurrency control).
     #[cold]
     fn merge_beforehand(
         &self,
@@ -353,7 +356,8 @@ impl Replica {
         })
     }
 
-    /// Changes a record, and notes for which home so many bytes are kept. `flushed`: the version of the flushes from before the merge.
+    /// Changes a record, and adds a hint of `bytes` if the copy is kept for a `home` node. `flushed` is the version of
+    /// the flushes from before the merge.
     fn store_merged(
         &self,
         batch: &mut Batch,
@@ -366,12 +370,12 @@ impl Replica {
             .update(batch, key.as_bytes(), change)
             .map_err(|error| refusal("could not store a copy", &error))??;
         self.drop_flushed_since(flushed, batch, key);
-        // Only copies kept for others are measured.
+        // Only a hint needs the time.
         self.note_hint(batch, key, home, bytes, home.map_or(0, |_| wall_ms()));
         Ok(())
     }
 
-    /// What a copy makes of a record; `None`: that stays as it is.
+    /// Merges a copy with a record. Returns `None` if the record does not change.
     fn merged(
         &self,
         key: &StorageKey,

@@ -72,9 +72,9 @@ pub(super) struct Place {
 pub(super) struct Taken {
     /// The index in the group's writes: the offered one, unless the group already contains the key.
     pub index: usize,
-    /// For [`PendingWrites::remove`].
+    /// The version to pass to [`PendingWrites::remove`] after the commit.
     pub version: Version,
-    /// What to write.
+    /// The key and its new value.
     pub keyed: KeyValue,
     /// Obsolete keys to remove in the same commit.
     pub gone: Vec<Bytes>,

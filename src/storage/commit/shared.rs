@@ -163,7 +163,7 @@ impl Shared {
     }
 
     /// Whether the free space is below twice the configured minimum, or below [`ROOM_BYTES_MIN`].
-    pub(super) fn is_short_of_room(&self) -> bool {
+    pub(super) fn is_low_on_space(&self) -> bool {
         let floor = self.free_bytes_min.load(Ordering::Relaxed);
         self.free_bytes.load(Ordering::Relaxed) < floor.saturating_mul(2).max(ROOM_BYTES_MIN)
     }

@@ -423,8 +423,8 @@ impl Store {
     }
 
     /// Whether the disk is so full that work which frees space must keep running.
-    pub fn is_short_of_room(&self) -> bool {
-        self.shared.is_short_of_room()
+    pub fn is_low_on_space(&self) -> bool {
+        self.shared.is_low_on_space()
     }
 
     /// Replaces an error that only reports an earlier failure of the engine with that failure.

@@ -107,8 +107,8 @@ fn keep(store: &Store, batch: &mut Batch, key: &'static str) -> Option<Bytes> {
 }
 
 pub(in crate::storage) fn submit(store: &Store, batch: Batch, sync: bool) -> Receiver<Result<Committed, StorageError>> {
-    let (told, receiver) = channel();
-    store.submit(batch, sync, Box::new(move |result| drop(told.send(result))));
+    let (sender, receiver) = channel();
+    store.submit(batch, sync, Box::new(move |result| drop(sender.send(result))));
     receiver
 }
 
@@ -152,9 +152,9 @@ fn changes_are_visible_at_once_and_a_group_writes_each_key_once() {
     assert_eq!(engine.get(Keyspace::Objects, b"a").unwrap(), None);
     assert!(receivers.iter().all(|receiver| receiver.try_recv().is_err()));
     engine.shut(false);
-    assert_eq!(outcome_of(&gate).map(|told| (told.durable, told.number)), Ok((true, 1)));
+    assert_eq!(outcome_of(&gate).map(|committed| (committed.durable, committed.number)), Ok((true, 1)));
     for receiver in &receivers {
-        assert_eq!(outcome_of(receiver).map(|told| (told.durable, told.number)), Ok((true, 2)));
+        assert_eq!(outcome_of(receiver).map(|committed| (committed.durable, committed.number)), Ok((true, 2)));
     }
     let commits = engine.commits.lock();
     let keys: Vec<_> = commits[1].iter().map(|write| (write.key(), write.space)).collect();
@@ -181,10 +181,10 @@ fn a_batch_that_reads_an_unsubmitted_value_commits_it() {
     put(&store, &mut writer, "a", "1");
     assert_eq!(keep(&store, &mut looker, "a"), Some("1".into()));
     let looked = submit(&store, looker, true);
-    assert_eq!(outcome_of(&looked).map(|told| (told.durable, told.number)), Ok((true, 1)));
+    assert_eq!(outcome_of(&looked).map(|committed| (committed.durable, committed.number)), Ok((true, 1)));
     assert_eq!(engine.memory.crash(0), 0);
     assert_eq!(engine.get(Keyspace::Objects, b"a").unwrap(), Some("1".into()));
-    assert_eq!(outcome_of(&submit(&store, writer, false)).map(|told| (told.durable, told.number)), Ok((true, 1)));
+    assert_eq!(outcome_of(&submit(&store, writer, false)).map(|committed| (committed.durable, committed.number)), Ok((true, 1)));
 
     let mut nothing = Batch::new();
     keep(&store, &mut nothing, "a");
@@ -218,7 +218,7 @@ fn a_failed_group_is_rolled_back_and_fails_dependent_batches() {
     assert_eq!(outcome_of(&submit(&store, looker, false)), Err(StorageError::Overtaken));
     let mut later = Batch::new();
     put(&store, &mut later, "a", "2");
-    assert_eq!(outcome_of(&submit(&store, later, false)).map(|told| (told.durable, told.number)), Ok((true, 1)));
+    assert_eq!(outcome_of(&submit(&store, later, false)).map(|committed| (committed.durable, committed.number)), Ok((true, 1)));
     assert_eq!(store.stats().failures, 1);
 }
 
@@ -228,9 +228,9 @@ fn a_commit_is_reported_as_durable_only_after_an_fsync() {
     let store = store(engine.clone(), Fsync::No, false);
     let mut batch = Batch::new();
     put(&store, &mut batch, "a", "1");
-    assert_eq!(outcome_of(&submit(&store, batch, false)).map(|told| (told.durable, told.number)), Ok((false, 1)));
+    assert_eq!(outcome_of(&submit(&store, batch, false)).map(|committed| (committed.durable, committed.number)), Ok((false, 1)));
     assert!(is_ready(store.durable(0)) && !is_ready(store.durable(1)));
-    assert_eq!(outcome_of(&submit(&store, Batch::new(), true)).map(|told| (told.durable, told.number)), Ok((true, 1)));
+    assert_eq!(outcome_of(&submit(&store, Batch::new(), true)).map(|committed| (committed.durable, committed.number)), Ok((true, 1)));
     assert!(is_ready(store.durable(1)));
     let mut batch = Batch::new();
     put(&store, &mut batch, "a", "2");
