@@ -184,7 +184,10 @@ fn a_batch_that_reads_an_unsubmitted_value_commits_it() {
     assert_eq!(outcome_of(&looked).map(|committed| (committed.durable, committed.number)), Ok((true, 1)));
     assert_eq!(engine.memory.crash(0), 0);
     assert_eq!(engine.get(Keyspace::Objects, b"a").unwrap(), Some("1".into()));
-    assert_eq!(outcome_of(&submit(&store, writer, false)).map(|committed| (committed.durable, committed.number)), Ok((true, 1)));
+    assert_eq!(
+        outcome_of(&submit(&store, writer, false)).map(|committed| (committed.durable, committed.number)),
+        Ok((true, 1))
+    );
 
     let mut nothing = Batch::new();
     keep(&store, &mut nothing, "a");
@@ -218,7 +221,10 @@ fn a_failed_group_is_rolled_back_and_fails_dependent_batches() {
     assert_eq!(outcome_of(&submit(&store, looker, false)), Err(StorageError::Overtaken));
     let mut later = Batch::new();
     put(&store, &mut later, "a", "2");
-    assert_eq!(outcome_of(&submit(&store, later, false)).map(|committed| (committed.durable, committed.number)), Ok((true, 1)));
+    assert_eq!(
+        outcome_of(&submit(&store, later, false)).map(|committed| (committed.durable, committed.number)),
+        Ok((true, 1))
+    );
     assert_eq!(store.stats().failures, 1);
 }
 
@@ -228,9 +234,15 @@ fn a_commit_is_reported_as_durable_only_after_an_fsync() {
     let store = store(engine.clone(), Fsync::No, false);
     let mut batch = Batch::new();
     put(&store, &mut batch, "a", "1");
-    assert_eq!(outcome_of(&submit(&store, batch, false)).map(|committed| (committed.durable, committed.number)), Ok((false, 1)));
+    assert_eq!(
+        outcome_of(&submit(&store, batch, false)).map(|committed| (committed.durable, committed.number)),
+        Ok((false, 1))
+    );
     assert!(is_ready(store.durable(0)) && !is_ready(store.durable(1)));
-    assert_eq!(outcome_of(&submit(&store, Batch::new(), true)).map(|committed| (committed.durable, committed.number)), Ok((true, 1)));
+    assert_eq!(
+        outcome_of(&submit(&store, Batch::new(), true)).map(|committed| (committed.durable, committed.number)),
+        Ok((true, 1))
+    );
     assert!(is_ready(store.durable(1)));
     let mut batch = Batch::new();
     put(&store, &mut batch, "a", "2");
