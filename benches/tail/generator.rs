@@ -14,8 +14,8 @@
 //! - At most [`UNANSWERED_MAX`] requests are in flight. A request that is due beyond that limit fails.
 
 use crate::batch::{Batches, Plan};
-use crate::reckoning::sample::{Outcome, Sample, microseconds};
-use crate::reckoning::schedule::Schedule;
+use crate::statistics::sample::{Outcome, Sample, microseconds};
+use crate::statistics::schedule::Schedule;
 use crate::replies::Tally;
 use crate::wire::{Interest, Scratch, Wire, scratch};
 use rustix::event::Timespec;

@@ -7,7 +7,7 @@
 //! The benchmark runs five nodes as real processes (N=3, R=W=2, everysec). Proxies give each link a round trip of 2 ms.
 //! The load is a mix of plain commands and scripts ([`COMMANDS`]). A closed loop first finds the maximum rate.
 //! An open loop ([`generator`]) then runs at a third of that rate while a sequence of events is applied to the nodes
-//! ([`stage`]). A request belongs to the phase in which it was scheduled. [`reckoning`] defines the figures.
+//! ([`stage`]). A request belongs to the phase in which it was scheduled. [`statistics`] defines the figures.
 //!
 //! The third node's directory is an ext4 file system on a loop device, so that it can be frozen. This requires root. If
 //! the file system cannot be created, the benchmark prints a warning and skips the stalled-disk phase.
@@ -24,8 +24,8 @@ mod generator;
 #[expect(dead_code, reason = "the tests use more of it")]
 mod harness;
 mod machine;
-#[expect(dead_code, unused_imports, reason = "its tests are run as a program of their own, see there")]
-mod reckoning;
+#[expect(dead_code, unused_imports, reason = "its tests are built as a separate program")]
+mod statistics;
 #[path = "../load/replies.rs"]
 #[expect(dead_code, reason = "its tests are run with the load generator")]
 mod replies;
@@ -38,8 +38,8 @@ use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 use crew::{Run, perform};
 use harness::cluster::Cluster;
 use harness::still_disk::StillDisk;
-use reckoning::phase::{Figures, Phase};
-use reckoning::{marked, plot, table};
+use statistics::phase::{Figures, Phase};
+use statistics::{marked, plot, table};
 use stage::{NODES, ROUND_TRIP_MS, Run as Played, SCENARIOS, VICTIM};
 use std::net::SocketAddr;
 use std::path::Path;

@@ -113,10 +113,10 @@ struct Peer {
     /// How long the outstanding probe has waited since this node last granted the peer a lease.
     waited: Duration,
     is_silent: bool,
-    /// A write could not wait for the peer's lease. The peer is skipped until it grants one or asks for one, so that
-    /// a lasting disagreement delays only that write.
+    /// Set when a write ran out of time while it waited for this peer's lease. Later writes skip the peer instead of
+    /// waiting too, until it grants or requests a lease.
     is_overruled: bool,
-    /// Whether this node has run a write without the peer's lease since it last granted it one.
+    /// Set when this node writes without the peer's lease, and cleared when it accepts the peer's next probe.
     was_skipped: bool,
     /// The peer gets no lease while writes of an earlier generation are running.
     needs_generation: Generation,

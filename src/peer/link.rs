@@ -61,7 +61,7 @@ pub enum CallError {
     /// The link broke after the call may have been sent.
     #[error("the link broke before the response arrived; the peer may have acted on the call")]
     Lost,
-    /// The answer did not come in time; should it still come, it is ignored.
+    /// The response did not arrive in time. It is ignored if it arrives later.
     #[error("no response in time; the peer may have acted on the call, or still may")]
     Late,
 }
@@ -206,7 +206,7 @@ impl Link {
         self.state.lock().unheard_since
     }
 
-    /// Whether the connection stands, as far as is known.
+    /// Whether the connection appears to be open.
     pub fn is_up(&self) -> bool {
         self.state.lock().outbox.is_some()
     }
@@ -277,7 +277,7 @@ impl Link {
         }
     }
 
-    /// Tries to connect now instead of at the end of the pause. For when the peer has just dialed us.
+    /// Skips the rest of the backoff. Call this when the peer has just connected to this node.
     pub fn retry_now(&self) {
         if !self.is_up() {
             self.retry.notify_one();
