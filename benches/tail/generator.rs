@@ -14,9 +14,9 @@
 //! - At most [`UNANSWERED_MAX`] requests are in flight. A request that is due beyond that limit fails.
 
 use crate::batch::{Batches, Plan};
+use crate::replies::Tally;
 use crate::statistics::sample::{Outcome, Sample, microseconds};
 use crate::statistics::schedule::Schedule;
-use crate::replies::Tally;
 use crate::wire::{Interest, Scratch, Wire, scratch};
 use rustix::event::Timespec;
 use rustix::event::epoll::{self, CreateFlags, Event, EventData, EventFlags};
