@@ -57,7 +57,7 @@ pub fn eval(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
 }
 
 /// Runs an admitted script to its reply.
-async fn run(
+pub async fn run(
     server: &Arc<Server>,
     session: &Session,
     port_kind: PortKind,

@@ -6,6 +6,7 @@
 use super::blocking::{self, Attempt};
 use super::message::{self, Header, Ran, Shape, Verdict};
 use super::{ClientReply, Presence, RequestBatch, isolation};
+use crate::command::table::{self, Found};
 use crate::command::connection::transaction::GO;
 use crate::command::run::scheduler;
 use crate::command::run::timings::Timings;
@@ -122,6 +123,16 @@ pub(super) fn run<'a>(
         if shape == Shape::Scripts && requests.len() > 1 {
             let replies = Box::pin(script::run_together(server, session, &requests)).await;
             return if replies.is_empty() { Verdict::Split } else { Verdict::Ran(Ran { replies, ..Ran::default() }) };
+        }
+        if let (Shape::Scripts, [Request { arguments }]) = (shape, &requests[..])
+            && let Found::Command(entry) = table::find(arguments)
+            && entry.command.runs_script()
+            && entry.command.takes(arguments.len())
+            && !server.clients.is_watched()
+        {
+            // The client's node has admitted the script, so a batch would add nothing.
+            let reply = script::run(server, session, session.port_kind, entry, arguments[..].into()).await;
+            return Verdict::Ran(Ran { replies: vec![reply], ..Ran::default() });
         }
         let mut batch = RequestBatch::new(server, session, requests, &Detached, 0, Timings::start());
         (batch.proxied, batch.isolation.end) = (Some(shape), batch.asked);
