@@ -6,10 +6,10 @@
 use super::blocking::{self, Attempt};
 use super::message::{self, Header, Ran, Shape, Verdict};
 use super::{ClientReply, Presence, RequestBatch, isolation};
-use crate::command::table::{self, Found};
 use crate::command::connection::transaction::GO;
 use crate::command::run::scheduler;
 use crate::command::run::timings::Timings;
+use crate::command::table::{self, Found};
 use crate::command::{Server, failure, script};
 use crate::coordinator::transaction::TransactionOptions;
 use crate::coordinator::transaction::mode::TransactionKind;
