@@ -172,7 +172,7 @@ pub struct Server {
     pub lifetimes: Arc<Lifetimes>,
     /// Limits the RDB exports that run at once.
     pub exports: tokio::sync::Semaphore,
-    /// What SAVE and BGSAVE did.
+    /// The status of SAVE and BGSAVE.
     pub saves: Saves,
     /// Set until the node has joined its cluster. Meanwhile it serves only the commands that Redis serves while
     /// loading.
@@ -285,7 +285,7 @@ impl Server {
         Duration::from_millis(self.config.load().shutdown_drain_ms) + Duration::from_millis(500)
     }
 
-    /// The node stops: clients that have a choice should go elsewhere.
+    /// Marks the node as stopping, so that clients move to other nodes if they can.
     pub fn begin_stop(&self) {
         self.stopping.store(true, Ordering::Relaxed);
     }
@@ -320,8 +320,8 @@ impl CommandContext<'_> {
         Allowance::immediate(self.session.read_budget.clone())
     }
 
-    /// An operation on a key of the session's database, with the session's quorums. A key that is too long to be stored can be
-    /// read, and holds nothing; writing it is an error.
+    /// Builds an operation on a key of the session's database, with the session's quorums. A key that is too long to be
+    /// stored reads as missing, and writing it is an error.
     pub fn operation(&self, key: &Bytes, kind: OperationKind) -> Result<Operation, Reply> {
         if !kind.is_read() {
             storable(key)?;

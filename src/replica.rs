@@ -148,7 +148,7 @@ pub struct Replica {
     pub trees: Trees,
     /// In a snapshot, which has no Merkle trees, whether each database may have records.
     snapshot_databases: Option<[bool; DATABASES as usize]>,
-    /// Who compares with this node now.
+    /// Records which node is running an anti-entropy exchange with this one.
     pub repair_lock: RepairLock,
     /// The collections that are being sent or received in pieces.
     pub loans: loans::Loans,

@@ -51,7 +51,7 @@ fn during(cluster: &Cluster, suffer: impl FnOnce()) -> [Seen; 2] {
         });
         suffer();
         stop.store(true, Ordering::Relaxed);
-        clients.map(|client| client.join().expect("a client ends well"))
+        clients.map(|client| client.join().expect("a client does not panic"))
     })
 }
 
@@ -105,12 +105,12 @@ fn a_flapping_link_keeps_the_detector_stable() {
             } else {
                 network.heal(&[LONELY], &[0, 1])
             }
-            // The pace of the flapping, not a wait for anything.
+            // This sleep only sets the rate at which the link flaps.
             thread::sleep(due.saturating_duration_since(Instant::now()));
         }
         network.heal(&[LONELY], &[0, 1]);
     });
-    // Without damping there would be some thirty.
+    // Without damping, the node would be marked as down about thirty times.
     assert_calm(&cluster, &seen, 10);
 }
 

@@ -58,7 +58,7 @@ fn wait_until_same(cluster: &Cluster, database: u8, keys: usize) -> Vec<String> 
 fn number(cluster: &Cluster, node: usize, name: &str) -> u64 {
     let info = cluster.connect(node).run("INFO dynamo").text();
     let line = info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':').map(str::to_owned));
-    line.unwrap_or_else(|| panic!("INFO says no {name}")).trim().parse().expect("a number")
+    line.unwrap_or_else(|| panic!("INFO has no {name}")).trim().parse().expect("a number")
 }
 
 /// One number of INFO, added up over some nodes.

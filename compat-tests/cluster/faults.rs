@@ -48,7 +48,7 @@ fn soak() {
     let wish = |name: &str, default: u64| std::env::var(name).map_or(default, |text| text.parse().expect(name));
     let until = Instant::now() + Duration::from_secs(60 * wish(SOAK_MINUTES, 10));
     let mut seed = wish(SOAK_SEED, u64::from(std::process::id()));
-    let mut cluster = Cluster::start_apart(NODES, &[]).expect("soaking needs networks of one's own");
+    let mut cluster = Cluster::start_apart(NODES, &[]).expect("the soak test needs network namespaces");
     loop {
         let begun = Instant::now();
         let (keys, writes) = run(&mut cluster, seed);

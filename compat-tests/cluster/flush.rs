@@ -195,7 +195,7 @@ fn only_unreplicated_writes_of_a_partitioned_node_survive_a_flush() {
     wait_until_whole(&cluster, &[0, 1, 2], "after", 10);
     for at in 0..3 {
         let node = &cluster.nodes[at];
-        wait::until("what was written anew is everywhere", SOON_SECONDS, || local(node, "shared:7") == ["anew"]);
+        wait::until("the new value reaches every node", SOON_SECONDS, || local(node, "shared:7") == ["anew"]);
         wait::until("nothing else lives", SOON_SECONDS, || dbsize(node, 0) == 31 && recorded(node, 0) == 31);
         assert_eq!(node.connect().done("EXISTS shared:1 shared:8 other:0").to_string(), ":0");
     }

@@ -91,7 +91,7 @@ fn a_returned_home_node_gets_its_writes_and_fallback_nodes_delete_them() {
     wait::until("there is a hint for each key that the dead node is home of", DELIVERED_SECONDS, || {
         pending(&cluster, &[0, 1, 2, 3]).iter().sum::<usize>() >= missed
     });
-    let (key, homes) = keys.iter().find(|(_, homes)| homes.contains(&AWAY)).expect("it is home of some");
+    let (key, homes) = keys.iter().find(|(_, homes)| homes.contains(&AWAY)).expect("the stopped node is a home node of some key");
     let holders = (0..AWAY).filter(|at| !homes.contains(at) && local(&cluster, *at, key).is_some());
     assert_eq!(holders.count(), 1, "one fallback holds {key}");
     let steer = |cluster: &Cluster, how: &str| {
@@ -107,7 +107,7 @@ fn a_returned_home_node_gets_its_writes_and_fallback_nodes_delete_them() {
     let delivered: usize = (0..AWAY).map(|at| cluster.info(at, "hints_delivered")).sum();
     assert!(delivered >= missed, "{delivered} of {missed} delivered");
     let given_back: usize = (0..AWAY).map(|at| cluster.info(at, "copies_given_back")).sum();
-    assert!(given_back >= missed, "{given_back} of {missed} were let go of by nodes that are no homes");
+    assert!(given_back >= missed, "fallback nodes deleted {given_back} of {missed} copies");
 }
 
 /// The fallback node is also killed before it can deliver. After its restart, it counts its hints and delivers them.

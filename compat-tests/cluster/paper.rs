@@ -225,7 +225,7 @@ fn nodes_route_around_a_cut_link() {
         }
     }
     assert!(begun.elapsed() < Duration::from_secs(10), "60 writes took {:?}", begun.elapsed());
-    assert_eq!(cluster.connect(2).done("DYN.RING"), ring, "a cut changes no membership");
+    assert_eq!(cluster.connect(2).done("DYN.RING"), ring, "a partition does not change the membership");
     network.heal(&[0], &[1]);
     wait::until("both ends reach all three again", 30, || {
         [0, 1].iter().all(|at| !cluster.connect(*at).run("DYN.SET healed v W 3").is_error())

@@ -188,7 +188,7 @@ fn a_retried_put_makes_no_second_sibling() {
     let (context, _) = all(&cluster, 0, "k");
     cluster.connect(0).ask(&["DYN.SET", "k", "settled", "CONTEXT", &context, "W", "3"]);
     cluster.connect(1).done("DYN.SET k paid ID order-17");
-    assert_eq!(all(&cluster, 2, "k").1, ["settled"], "a late retry does not bring back what was settled");
+    assert_eq!(all(&cluster, 2, "k").1, ["settled"], "a late retry does not restore a replaced value");
 }
 
 #[test]

@@ -147,7 +147,7 @@ fn a_slow_home_node_is_avoided_but_not_marked_down() {
     for at in [0, 3 - slow] {
         assert_eq!(cluster.info(at, "members_down_total"), 0, "node {at} marked it as unreachable");
     }
-    assert!(answers_us(&cluster, slow) >= DELAY_MS as i64 * 500, "its slowness can be seen");
+    assert!(answers_us(&cluster, slow) >= DELAY_MS as i64 * 500, "the estimate reflects the delay");
     relay.delay(0);
     wait::until("it is known to be quick again", 60, || answers_us(&cluster, slow) < DELAY_MS as i64 * 50);
 }

@@ -25,7 +25,7 @@ fn local(cluster: &Cluster, at: usize, key: usize) -> usize {
 
 fn assert_nothing_lives(cluster: &Cluster, at: &[usize]) {
     for at in at {
-        KEYS.for_each(|key| assert_eq!(local(cluster, *at, key), 0, "key:{key} lives again on node {at}"));
+        KEYS.for_each(|key| assert_eq!(local(cluster, *at, key), 0, "key:{key} was resurrected on node {at}"));
         assert_eq!(cluster.connect(*at).done("DBSIZE").integer(), 0);
     }
 }

@@ -106,7 +106,7 @@ fn requests_may_be_split_at_any_byte() {
     };
     for at in 1..bytes.len() {
         connection.write(&bytes[..at]).unwrap();
-        // Long enough that the first piece is read alone, most times; the replies must be right either way.
+        // The pause usually makes the node read the first piece separately. The replies must be correct either way.
         std::thread::sleep(Duration::from_millis(1));
         connection.write(&bytes[at..]).unwrap();
         expect(&mut connection, at);
@@ -272,7 +272,7 @@ fn alive(node: &Node) {
     assert_eq!(connection.run("PING still-here").to_string(), "\"still-here\"");
 }
 
-/// Some bytes: anything from noise to almost a command.
+/// Generates bytes that range from random noise to an almost valid command.
 fn garbage(random: &mut Random) -> Vec<u8> {
     const PIECES: &[&str] = &[
         "*",

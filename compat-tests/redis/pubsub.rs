@@ -109,7 +109,7 @@ fn pubsub_continues_without_a_dead_node_and_includes_it_after_a_restart() {
     cluster.nodes[2].kill9();
     drop(gone);
     for number in 0..50 {
-        // The link is seen to be broken at once, or the answer is not waited for.
+        // The publisher's node either notices the broken link immediately or stops waiting for the response.
         assert_eq!(publish(&mut publisher, "news", &number.to_string()), 2);
     }
     for listener in &mut stay {
@@ -230,7 +230,7 @@ fn queued_messages_precede_the_unsubscribe_reply() {
     (0..20).for_each(|_| sent += publish(&mut publisher, "a", &text));
     late.write(&request(&["UNSUBSCRIBE", "a"])).unwrap();
     for number in 0..sent {
-        assert_eq!(late.receive().unwrap().items()[0].text(), "message", "{number} of {sent} came");
+        assert_eq!(late.receive().unwrap().items()[0].text(), "message", "{number} of {sent} arrived");
     }
     assert_eq!(late.receive().unwrap().to_string(), "[\"unsubscribe\", \"a\", :0]");
     assert_eq!(late.run("PING").to_string(), "+PONG");
@@ -324,7 +324,7 @@ fn idle_subscribers_do_not_time_out() {
     let mut quiet = listener(&cluster, 0, 2, "SUBSCRIBE a");
     let mut idle = cluster.connect(0);
     idle.done("PING");
-    assert!(reads_to_its_end(&idle), "an idle client is");
+    assert!(reads_to_its_end(&idle), "an idle client without subscriptions is disconnected");
     assert_eq!(publish(&mut cluster.connect(0), "a", "still here"), 1);
     assert_eq!(message(&mut quiet)[2], "still here");
 }

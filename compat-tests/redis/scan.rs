@@ -36,7 +36,7 @@ fn scan(connection: &mut Connection, options: &str) -> BTreeSet<Key> {
             return told;
         }
         let number = |text: &str| text.parse::<u64>().expect("a cursor is a number");
-        assert!(number(&next) > number(&cursor), "cursors go on");
+        assert!(number(&next) > number(&cursor), "the cursor advances");
         assert!(number(&next) < 10u64.pow(14), "Lua prints only 14 digits");
         cursor = next;
     }

@@ -239,6 +239,6 @@ fn had_seen(later: &Minted, event: &Minted) -> bool {
 /// than everything in the object.
 fn named(write: &Written) -> Option<Dot> {
     let Outcome::Acknowledged(Some(context)) = &write.outcome else { return None };
-    let context = token::decode(context.as_bytes()).expect("a context that a node gave");
+    let context = token::decode(context.as_bytes()).expect("the context is valid");
     context.entries().iter().map(|(actor, hlc)| Dot { hlc: *hlc, actor: *actor }).max()
 }

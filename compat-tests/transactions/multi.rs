@@ -168,7 +168,7 @@ fn watch_sees_what_other_nodes_did() {
     assert_eq!(replies(&mut here, &["MULTI", "SET k mine", "EXEC"])[2], "[+OK]");
 }
 
-/// Loops of WATCH, GET, SET at one node: each EXEC that is not nil counts, none is lost.
+/// Clients loop over WATCH, GET and SET on one node. Every EXEC that does not return nil must take effect.
 #[test]
 fn compare_and_set_at_one_node_loses_nothing() {
     let cluster = Cluster::start(3, &[]);
@@ -251,7 +251,7 @@ fn a_node_failure_loses_no_acknowledged_command_of_a_transaction() {
                             acknowledged.extend(done.map(|(key, _)| (key.clone(), at)));
                         }
                         Value::Error(line) => assert!(line.starts_with("EXECABORT "), "{line}"),
-                        other => panic!("nobody else writes these keys: {other}"),
+                        other => panic!("no other client writes these keys: {other}"),
                     }
                     at += 1;
                     run.fetch_add(1, Relaxed);
@@ -292,10 +292,10 @@ fn client_pause_blocks_the_commands_of_its_mode() {
     assert_eq!(replies(&mut operator, &["GET a", "MULTI", "GET a", "EXEC", "SET", "PING"])[3], "[nil]");
     pipeline(&mut plain, &["GET a", "SET a 1", "GET a"]);
     pipeline(&mut queues, &["EXEC"]);
-    assert_eq!(plain.receive().unwrap(), Value::Nil, "what came before it is answered");
+    assert_eq!(plain.receive().unwrap(), Value::Nil, "the earlier request gets its reply");
     wait::until("both are held", 20, || operator.done("INFO clients").text().contains("blocked_clients:2\r\n"));
     assert!(line_of(&mut operator, id).contains(" flags=b "));
-    assert_eq!(operator.done(&format!("CLIENT UNBLOCK {id}")).integer(), 0, "a pause is not ended so");
+    assert_eq!(operator.done(&format!("CLIENT UNBLOCK {id}")).integer(), 0, "CLIENT UNBLOCK does not end a pause");
     assert_eq!(cluster.connect(1).done("SET c 1").text(), "OK", "other nodes are not held");
     assert_eq!(operator.run("GET a"), Value::Nil);
     operator.done("CLIENT UNPAUSE");

@@ -60,7 +60,7 @@ pub fn select(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     ))
 }
 
-/// `ASKING`: slots do not move between nodes by hand, so it changes nothing.
+/// `ASKING`: has no effect, because slots are never migrated manually.
 pub fn asking(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     done(Reply::Ok)
 }

@@ -29,7 +29,7 @@ pub enum ChangedBy {
 }
 
 impl ChangedBy {
-    /// The sentence of the manual.
+    /// The sentence that explains this in the generated manual.
     pub fn sentence(self) -> &'static str {
         match self {
             ChangedBy::ConfigSet => "CONFIG SET changes it while the node runs.",
@@ -45,15 +45,15 @@ impl ChangedBy {
 pub struct Setting {
     /// Key, flag and `CONFIG GET` name, in kebab-case.
     pub name: &'static str,
-    /// The part of the manual it stands in.
+    /// The section of the manual that lists it.
     pub group: &'static str,
-    /// What its number counts; empty where it counts nothing.
+    /// The unit of its value, or an empty string if it has none.
     pub unit: &'static str,
-    /// The default, as a text that it parses.
+    /// The default value, as unparsed text.
     pub default: &'static str,
     /// What values it takes.
     pub range: Range,
-    /// What it means, and what follows from raising and lowering it.
+    /// Its description, including the effects of raising and lowering it.
     pub meaning: &'static str,
     /// What changes it once the node has started.
     pub changed_by: ChangedBy,
@@ -71,13 +71,14 @@ macro_rules! settings {
         $field:ident($name:literal): $kind:ty = $default:literal, $unit:literal, $range:expr, $changed:ident,
             $meaning:literal;
     )* })*) => {
-        /// All settings, typed. Each field's range is its row's; [`Config::check`] holds them against each other.
+        /// All settings as typed values. Each is within its row's range, and [`Config::check`] finds conflicts between
+        /// them.
         #[derive(Clone, PartialEq, Eq)]
         pub struct Config {
             $($(#[doc = $meaning] pub $field: $kind,)*)*
             /// The `[[database]]` tables, in the file's order.
             pub databases: Vec<DatabaseSettings>,
-            /// What was set of [`super::inert`], by name, where that is not the default.
+            /// The [inert](super::inert) settings that differ from their defaults, by name.
             pub inert: BTreeMap<&'static str, String>,
         }
 
@@ -100,7 +101,7 @@ macro_rules! settings {
         },)*)*];
 
         impl Default for Config {
-            /// What the table's default texts say.
+            /// Parses the defaults in the table.
             fn default() -> Config {
                 Config {
                     $($($field: Value::parse($default, &$range).expect("the table's defaults are in range"),)*)*
@@ -116,7 +117,7 @@ macro_rules! settings {
     (@changed by_split) => { ChangedBy::DynSplit };
 }
 
-/// The largest number Redis takes for its own counts of seconds and clients.
+/// The maximum that Redis accepts for numbers of seconds and clients.
 const INT_MAX: u64 = i32::MAX as u64;
 
 settings! {

@@ -381,7 +381,7 @@ fn data(coordinator: Arc<Coordinator>, from: NodeId, body: Bytes, answer: Respon
                     answer.is_caller_current(),
                 )
                 .await;
-                // Nothing is no page: whoever asked turns to another home at once.
+                // An empty body is not a valid page, so the caller immediately tries another home node.
                 answer.send_copies(page.unwrap_or_default()).await;
             });
         }),

@@ -246,11 +246,12 @@ pub enum AccessPattern {
     Repeated(usize),
     /// Only the version that WATCH records.
     Version,
-    /// Only an object with all siblings of the member that the third argument names.
+    /// All siblings of one member, whose name is the third argument.
     Siblings,
     /// All, unless the collection moves in [pieces](super::object::indexed::pieces). The reply is then empty.
     AllIfSmall,
-    /// Sorted set: those that its words name, any other one, and those whose scores lie in the ranges that follow from these.
+    /// Sorted set: the members that the arguments name, one arbitrary member, and the members in the score ranges that
+    /// the function computes from them.
     #[serde(skip)]
     Ranges(FindRanges),
     /// Stream: those that it looks up itself, through [`Evaluator::evaluate_stream`].
@@ -425,7 +426,7 @@ pub trait Elements {
     fn positions(&self, ranks: Range<usize>, value: &[u8]) -> Option<Vec<usize>>;
 }
 
-/// Who knows the commands.
+/// The callbacks through which the lower layers evaluate commands.
 #[derive(Clone, Copy, Debug)]
 pub struct Evaluator {
     /// Evaluates a request on the contents of its key, at a time in Unix milliseconds.

@@ -41,7 +41,7 @@ pub struct Health {
     silent: AtomicBool,
     slow: AtomicBool,
     stays_suspected: AtomicBool,
-    /// The incarnation (start number) in which it said that it is about to stop; 0: none.
+    /// The incarnation (start number) in which the node announced its shutdown, or 0 if it has not.
     left_incarnation: AtomicU64,
     /// When the link came up last, in Unix milliseconds.
     link_since_ms: AtomicU64,
@@ -49,7 +49,7 @@ pub struct Health {
     link_lost_ms: AtomicU64,
     late_in_a_row: AtomicU32,
     pinging: AtomicBool,
-    /// How often the member was found unreachable: by the failure detector, and for not answering in time.
+    /// How many times the failure detector (`downs`) or late responses marked the node as unreachable.
     downs: AtomicU64,
     lates: AtomicU64,
     answers: AtomicU32,

@@ -32,7 +32,7 @@ pub struct View {
     pub other: Option<Placement>,
     /// The phase of the ring change.
     pub phase: Phase,
-    /// The version of the configuration; 0 until the members change for the first time while there is data.
+    /// The version of the ring configuration. It is 0 until the first membership change in a cluster with data.
     pub version: u64,
     /// The configuration from which the rings are computed.
     pub configuration: Arc<Configuration>,
@@ -165,8 +165,8 @@ impl View {
         }
     }
 
-    /// The view of node `me` on `state`; none when `me` is not present in it. `rings` are those of `state`; `way` gives the
-    /// link and health of each other member.
+    /// Builds the view of node `me` from `state` and its `rings`. Returns `None` if `me` is not a member. `way` returns
+    /// the link and health of each other node.
     pub(super) fn of(
         state: &ClusterState,
         me: NodeId,

@@ -130,7 +130,7 @@ pub enum HandshakeError {
     /// The other side refused us.
     #[error("refused by the other node: {0}")]
     Theirs(Refusal),
-    /// We refuse the other side; it should be told with [`refuse`].
+    /// This node refuses the peer, and should notify it with [`refuse`].
     #[error("the other node is refused: {0}")]
     Ours(Refusal),
 }

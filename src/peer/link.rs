@@ -61,7 +61,7 @@ pub enum CallError {
     /// The link broke after the call may have been sent.
     #[error("the link broke before the response arrived; the peer may have acted on the call")]
     Lost,
-    /// The answer did not come in time; should it still come, it is ignored.
+    /// The response did not arrive in time, and is ignored if it arrives later.
     #[error("no response in time; the peer may have acted on the call, or still may")]
     Late,
 }
@@ -91,7 +91,7 @@ struct State {
     pending: BTreeMap<u64, Pending>,
     /// The sweep is running and need not be woken.
     sweeping: bool,
-    /// Since when calls have gone out without a byte coming back.
+    /// When the first call was sent since any data last arrived from the peer.
     unheard_since: Option<Instant>,
     /// Whether the first attempt to connect has succeeded or failed.
     has_dialed: bool,
@@ -206,7 +206,7 @@ impl Link {
         self.state.lock().unheard_since
     }
 
-    /// Whether the connection stands, as far as is known.
+    /// Whether the connection is believed to be up.
     pub fn is_up(&self) -> bool {
         self.state.lock().outbox.is_some()
     }
@@ -277,7 +277,7 @@ impl Link {
         }
     }
 
-    /// Tries to connect now instead of at the end of the pause. For when the peer has just dialed us.
+    /// Reconnects without waiting for the backoff. Call it when the peer has just connected to this node.
     pub fn retry_now(&self) {
         if !self.is_up() {
             self.retry.notify_one();

@@ -247,7 +247,7 @@ mod tests {
         let throttle = throttle();
         throttle.observe(Duration::from_millis(80));
         let seconds = tokio::time::timeout(Duration::from_millis(100), throttle.run()).await;
-        assert!(seconds.is_err(), "it runs for ever");
+        assert!(seconds.is_err(), "it never finishes");
         let stats = throttle.stats();
         assert_eq!((stats.bytes_per_s, stats.p99_us / 20_000), (16_000, 4));
     }

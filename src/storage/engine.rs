@@ -192,7 +192,7 @@ pub trait Engine: Send + Sync + 'static {
         Background::default()
     }
 
-    /// Makes everything committed so far durable. Commits go on meanwhile, as far as the engine can.
+    /// Makes everything committed so far durable. Commits continue in the meantime if the engine supports that.
     fn sync(&self) -> Result<(), StorageError>;
 
     /// Makes earlier commits durable after a failed commit or fsync. The data of a failed fsync may never reach the

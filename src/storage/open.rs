@@ -32,7 +32,7 @@ use super::reopen::Reopenable;
 pub enum EngineChoice {
     /// On disk.
     Disk(DiskSettings),
-    /// In memory: every start is fresh, no stop is clean.
+    /// The in-memory engine. It always starts empty, and never records a clean stop.
     Memory,
     /// An engine that outlives the store and is treated as a disk. Used in simulation.
     Given(Arc<dyn Engine>),

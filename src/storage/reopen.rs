@@ -232,7 +232,7 @@ impl Engine for Reopenable {
 
     fn reopen(&self, admit: &mut Admit<'_>) -> Result<(), StorageError> {
         match self.secure() {
-            // If an earlier reopen failed, the engine was already secured before it was closed.
+            // `Closed` means that an earlier attempt called `secure` and closed the engine, but could not reopen it.
             Ok(()) | Err(StorageError::Closed) => self.close()?,
             Err(error) => return Err(error),
         }

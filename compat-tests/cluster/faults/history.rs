@@ -81,9 +81,9 @@ mod tests {
         assert!(!complains(false, &writes, &["a", "b"]), "a plain SET elsewhere need not have seen it");
         assert!(complains(false, &writes, &["a"]));
         let late = [("a", Acknowledged), ("b", Unknown), ("c", Acknowledged)];
-        assert!(!complains(false, &late, &["b"]) && complains(true, &late, &["b"]), "only a chain's is never too late");
+        assert!(!complains(false, &late, &["b"]) && complains(true, &late, &["b"]), "a late write is an error only in a chain");
         assert!(complains(true, &writes, &["b", "d"]), "refused");
-        assert!(complains(true, &writes, &["b", "x"]), "nobody's");
+        assert!(complains(true, &writes, &["b", "x"]), "no client wrote x");
         assert!(complains(true, &writes, &["c", "c"]), "twice");
     }
 

@@ -37,7 +37,7 @@ fn deleted_items_do_not_resurface() {
             let cart = ITEMS.map(|name| !local(&cluster, at, &item(name)).is_empty());
             cart == [false, true, true, true]
         });
-        assert_eq!(local(&cluster, at, &item("bread")), ["2"], "node {at}: only what was put in anew");
+        assert_eq!(local(&cluster, at, &item("bread")), ["2"], "node {at} must have only the newly added items");
     }
     // The item stays deleted through later reads and exchanges.
     let compared = info::total(&cluster, "exchanges") + 6;
@@ -69,7 +69,7 @@ fn nearly_all_reads_see_one_version() {
             scope.spawn(move || shop(cluster, shopper))
         });
         let shoppers: Vec<_> = shoppers.collect();
-        for (versions, reads) in shoppers.into_iter().flat_map(|shopper| shopper.join().expect("a shopper ends well")) {
+        for (versions, reads) in shoppers.into_iter().flat_map(|shopper| shopper.join().expect("a shopper does not panic")) {
             *seen.entry(versions).or_default() += reads;
         }
     });

@@ -504,7 +504,7 @@ const ENDS: &str = "it ends the transaction, the connection or the node that the
 const MESSAGES: &str = "it is answered with messages, not with one reply; pubsub.rs is about them";
 const ALL_CLIENTS: &str = "it is about other connections, those of this test among them";
 
-/// What is not sent, and why.
+/// The commands that are never sent, each with the reason.
 pub const LEFT_OUT: &[(&str, &str)] = &[
     ("multi", "it is one of the ways that are compared"),
     ("exec", "it is one of the ways that are compared"),

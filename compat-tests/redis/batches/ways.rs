@@ -44,7 +44,7 @@ pub struct Server {
 
 impl Server {
     fn connect(self, protocol: u8) -> Connection {
-        let mut connection = Connection::open(self.address).expect("the server takes connections");
+        let mut connection = Connection::open(self.address).expect("the server accepts connections");
         connection.done(&format!("HELLO {protocol}"));
         connection
     }

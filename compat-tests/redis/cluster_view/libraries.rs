@@ -73,7 +73,7 @@ fn during(library: &str, nodes: usize, settings: &[(&str, &str)], happens: impl 
     let mut cluster = Cluster::start(nodes, settings);
     let load = Load::start(library, &cluster);
     happens(&mut cluster);
-    wait::until("nobody lists it", 10, || (0..nodes).filter(|at| *at != 1).all(|at| !is_listed(&cluster, at, 1)));
+    wait::until("no other node lists it", 10, || (0..nodes).filter(|at| *at != 1).all(|at| !is_listed(&cluster, at, 1)));
     let since = Instant::now();
     wait::until("the client has worked on", 60, || since.elapsed() > AFTERWARDS);
     load.stop()

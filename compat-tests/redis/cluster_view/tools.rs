@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 fn redis_cli_sees_a_cluster() {
     let mut cluster = Cluster::start(4, &[]);
     let (key, slot, owners) = key_with(&cluster, |owners| owners[0] == 1);
-    let stranger = (0..4).find(|node| !owners.contains(node)).expect("one of four is no home");
+    let stranger = (0..4).find(|node| !owners.contains(node)).expect("one of the four nodes is not a home node");
     let from = cluster.nodes[stranger].view;
     assert_eq!(redis_cli(from, &["-c", "SET", &key, "v"]).expect_well("redis-cli -c"), "OK\n");
     assert_eq!(redis_cli(from, &["-c", "GET", &key]).expect_well("redis-cli -c"), "v\n");

@@ -90,7 +90,7 @@ fn field(text: &str, name: &str) -> String {
 
 fn number(connection: &mut Connection, name: &str) -> f64 {
     let text = text(connection, "INFO everything");
-    field(&text, name).parse().unwrap_or_else(|_| panic!("{name} is no number:\n{text}"))
+    field(&text, name).parse().unwrap_or_else(|_| panic!("{name} is not a number:\n{text}"))
 }
 
 fn titles(text: &str) -> Vec<&str> {

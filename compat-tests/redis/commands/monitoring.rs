@@ -202,6 +202,6 @@ fn a_monitor_sees_what_runs() {
         assert_eq!(monitor.run("RESET").to_string(), "+RESET");
         other.run("PING");
         assert_eq!(monitor.run("GET gone").to_string(), "nil");
-        wait::until("nobody watches", 5, || !other.done("CLIENT LIST").text().contains(" flags=O "));
+        wait::until("no monitor is connected", 5, || !other.done("CLIENT LIST").text().contains(" flags=O "));
     }
 }

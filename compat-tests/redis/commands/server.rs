@@ -257,7 +257,7 @@ fn clients_are_listed_and_killed() {
     assert_eq!(one.run("CLIENT SETINFO FOO bar").to_string(), "-ERR Unrecognized option 'FOO'");
     other.done("SELECT 3");
     let id = other.run("CLIENT ID").integer();
-    // The connection that saw the cluster ready may not be gone yet.
+    // The connection that checked the cluster's readiness may still be open.
     let list = wait::found("only these two are listed", 10, || {
         let list = one.done("CLIENT LIST").text();
         (list.lines().count() == 2).then_some(list)
@@ -282,7 +282,7 @@ fn clients_are_listed_and_killed() {
     let mut fourth = cluster.connect(0);
     fourth.done("PING");
     assert_eq!(one.run("CLIENT KILL TYPE normal").integer(), 1, "the caller is spared");
-    assert_eq!(one.run("CLIENT KILL TYPE normal SKIPME no").integer(), 1, "unless it says not to");
+    assert_eq!(one.run("CLIENT KILL TYPE normal SKIPME no").integer(), 1, "SKIPME no also kills the caller");
 }
 
 /// CLIENT REPLY OFF silences, SKIP silences one reply, ON answers again.
@@ -301,7 +301,7 @@ fn client_reply_silences() {
     assert_eq!(connection.receive().unwrap().to_string(), "+PONG");
     for silenced in ["CLIENT REPLY OFF", "CLIENT REPLY SKIP"] {
         connection.send(&crate::harness::table::words(silenced)).unwrap();
-        assert_eq!(connection.run("RESET").to_string(), "+RESET", "it takes {silenced} back, and is heard itself");
+        assert_eq!(connection.run("RESET").to_string(), "+RESET", "RESET undoes CLIENT REPLY and gets a reply");
     }
 }
 

@@ -13,7 +13,7 @@ use crate::domain::collection::{Held, Write};
 use crate::resp::reply::Reply;
 use sketch::{Registers, Sketch};
 
-/// What a key holds; `None`: nothing.
+/// Decodes a key's sketch. Returns `None` if the key does not exist.
 fn held(held: &Held) -> Result<Option<Sketch>, Reply> {
     match held {
         Held::Nothing => Ok(None),

@@ -174,7 +174,7 @@ async fn go_on(mut walk: Scan, from: Cursor, options: &Options) -> Result<(u64, 
     }
 }
 
-/// The cursor and keys of a reply that ends at `next`. It omits the keys that the next call will return.
+/// Returns the cursor and the keys for one reply. Keys at or after `next` are left for the next call.
 fn ended_at(next: Next, keys: Vec<(u64, Bytes)>) -> (u64, Vec<Reply>) {
     let is_now = |token: u64| next.token.is_none_or(|until| token < until);
     (next.number, keys.into_iter().filter(|(token, _)| is_now(*token)).map(|(_, key)| Reply::Bulk(key)).collect())

@@ -76,7 +76,7 @@ pub struct Watching {
 }
 
 impl Watching {
-    /// Watches a batch, if anything is to be published.
+    /// Starts tracing a batch. Returns `None` if no events are enabled.
     pub fn begin(switch: &Switch) -> Option<Watching> {
         let wanted = switch.get();
         wanted.is_on().then(|| Watching { wanted, traces: BTreeMap::new(), waiting: BTreeMap::new() })

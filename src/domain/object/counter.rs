@@ -25,7 +25,7 @@ use crate::util::codec::integer::parse_integer;
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-/// What a counter sibling starts from.
+/// The initial value of a counter sibling.
 const BASE: &[u8] = b"0";
 
 /// Amounts to be added one after the other.

@@ -276,7 +276,7 @@ fn config(settings: Settings) -> Config {
         num_indirect_probes: some(3),
         max_transmissions: NonZeroU8::MIN.saturating_add(9),
         suspect_to_down_after: settings.suspicion,
-        // A node keeps its address and only ever comes back with a greater number: nothing piles up.
+        // A restarted node reuses its address with a higher start number, so down entries do not accumulate.
         remove_down_after: None,
         max_packet_size: some(PACKET_BYTES_MAX),
         notify_down_members: true,

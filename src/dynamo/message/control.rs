@@ -142,7 +142,7 @@ pub struct Reached {
     pub seen: Vec<(u8, NodeTag, Hlc)>,
 }
 
-/// A cluster state in three numbers.
+/// A summary with which nodes compare their cluster states.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Summary {
     /// The cluster's id.
@@ -236,7 +236,7 @@ pub enum Refusal {
          nothing changed; the node must request a place in the ring"
     )]
     HoldsData,
-    /// Whether the cluster holds data cannot be known now.
+    /// A node is down, so it is unknown whether the cluster holds data.
     #[error("could not check whether node {0} holds data; nothing changed; retry when it is up")]
     MemberDown(NodeId),
     /// The node was told to leave the cluster permanently.
@@ -306,8 +306,8 @@ impl Control {
     /// Encodes the message in the layout that the module describes.
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = vec![CONTROL, VERSION];
-        // Writing to a vector fails only for types whose length is unknown, which this one does not contain; a receiver
-        // refuses the bare header as damaged.
+        // Encoding into a vector fails only for types of unknown length, and this type contains none. If it did fail,
+        // the receiver would reject the empty message as damaged.
         bytes.extend(postcard::to_allocvec(self).unwrap_or_default());
         bytes
     }

@@ -32,7 +32,7 @@ pub struct ExchangeRequest {
     pub database: u8,
     /// The requester's role.
     pub asker: Asker,
-    /// What is asked.
+    /// The query.
     pub asked: Asked,
 }
 
@@ -49,7 +49,7 @@ pub enum Asker {
     Copies = 2,
 }
 
-/// What is asked.
+/// A query in an anti-entropy exchange.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Asked {
     /// The sums of token ranges; at most [`SUMS_MAX`].

@@ -55,7 +55,7 @@ const AMOUNT_BYTES: usize = 8;
 const NUMBER_BYTES_MIN: usize = 1;
 const REPLY_BYTES_MIN: usize = 5;
 
-/// Room for an outcome with a context of three actors.
+/// The expected size of an outcome whose context has three actors.
 const OUTCOME_BYTES: usize = 96;
 
 /// The body that forwards these operations.

@@ -80,7 +80,7 @@ impl State {
         State { digest: object.digest(key), until_ms: State::until_ms_of(object) }
     }
 
-    /// Until when an object shows a value; see [`State::until_ms`].
+    /// The time until which an object has a visible value; see [`State::until_ms`].
     pub fn until_ms_of<V>(object: &Object<V>) -> u64 {
         let deadlines = object.deadlines();
         let values = object.siblings.iter().filter(|sibling| sibling.value.is_some());

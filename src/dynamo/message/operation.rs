@@ -365,7 +365,7 @@ pub struct Put {
     pub value: Option<Bytes>,
     /// Absolute Unix milliseconds at which the new value expires.
     pub expiry: Option<u64>,
-    /// What the write has seen, and so replaces.
+    /// The versions that the write has seen, and therefore replaces.
     pub basis: Basis,
     /// The request ID (`ID`). A retry with the same ID never creates a second sibling.
     pub id: Option<Box<Bytes>>,
@@ -378,7 +378,7 @@ pub enum Basis {
     Local,
     /// Everything its coordinator holds, and these versions that it has found at other replicas.
     Covering(Box<Context>),
-    /// What the client's context names.
+    /// The versions that the client's context covers.
     Given(Box<Context>),
     /// Nothing: the value becomes a new sibling.
     Nothing,
@@ -395,7 +395,7 @@ impl Basis {
         Basis::Given(Box::new(context))
     }
 
-    /// Whether a write that has seen this may race.
+    /// Whether a write with this basis can end in [`Outcome::Raced`].
     pub fn may_race(&self) -> bool {
         matches!(self, Basis::Seen(_) | Basis::GotMetadata(_))
     }
@@ -432,7 +432,7 @@ pub enum Outcome {
     /// The read was skipped because other large values have used up the budget, and must be repeated. It never leaves
     /// its node.
     Deferred,
-    /// Not done, or not known to be done: the failure says which.
+    /// The operation failed, or its outcome is unknown.
     Failed(Failure),
 }
 
@@ -581,7 +581,8 @@ pub enum Failure {
     KeyTooLong,
     /// The value is too large to send to other home nodes; nothing was written.
     ValueTooLong,
-    /// There was no memory for the large values of the request; nothing was applied. It never leaves its node.
+    /// There was no memory for the request's large values, and nothing was applied. This failure is never sent to a
+    /// peer.
     NoMemory,
     /// The key holds another kind of value; nothing was applied.
     WrongType,

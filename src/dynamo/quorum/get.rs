@@ -472,7 +472,7 @@ mod tests {
         let (_, asks) = Get::<Bytes>::start(3, candidates("HHHF"), wanted(2, true)).unwrap();
         assert_eq!(asks.as_slice(), [0, 1]);
         let (_, asks) = Get::<Bytes>::start(3, candidates("hHHF"), wanted(2, true)).unwrap();
-        assert_eq!(asks.as_slice(), [1, 2], "no fallback has what was written before the home was lost");
+        assert_eq!(asks.as_slice(), [1, 2], "fallback nodes lack the writes from before the failure");
         let (_, asks) = Get::<Bytes>::start(3, candidates("hhHF"), wanted(2, true)).unwrap();
         assert_eq!(asks.as_slice(), [3, 2]);
     }
@@ -497,7 +497,7 @@ mod tests {
         get.answered(&key(), 0, Digest(0), None);
         assert!(get.can_hedge());
         assert_eq!(get.hedge().as_slice(), [2]);
-        assert!(!get.can_hedge() && get.hedge().is_empty(), "no fallback has what the homes have");
+        assert!(!get.can_hedge() && get.hedge().is_empty(), "fallback nodes lack the data of the home nodes");
         get.answered(&key(), 1, Digest(0), None);
         assert_eq!(get.verdict(), Verdict::Won);
         // The hedged request replaces a replica that fails later.

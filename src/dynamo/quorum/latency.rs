@@ -130,7 +130,7 @@ mod tests {
         (0..60).for_each(|_| latency.age());
         assert_eq!(latency.tail_us(50), None);
         (0..100).for_each(|_| latency.answered(100));
-        assert!(latency.tail_us(99).is_some_and(|us| us < 200), "what was slow a minute ago is forgotten");
+        assert!(latency.tail_us(99).is_some_and(|us| us < 200), "slow responses from a minute ago no longer count");
     }
 
     #[test]

@@ -45,7 +45,7 @@ pub type Sends = SmallVec<[Send; 4]>;
 enum State {
     /// Not sent to.
     Idle,
-    /// Sent, unanswered; whether an fsync was asked for.
+    /// Sent but not acknowledged yet. `sync` says whether an fsync was requested.
     Sent { sync: bool },
     /// Acknowledged.
     Applied(Disk),
@@ -268,7 +268,7 @@ impl Put {
         self.count(ring, |state| matches!(state, State::Sent { sync: true } | State::Applied(Disk::Asked)))
     }
 
-    /// How many may still turn out durable.
+    /// The number of replicas that may still acknowledge an fsync.
     fn may_sync(&self, ring: Ring) -> u8 {
         let may = |state: &State| matches!(state, State::Sent { .. } | State::Applied(Disk::Asked | Disk::Unasked));
         self.count(ring, may)
@@ -360,7 +360,7 @@ impl Put {
 }
 
 impl Wanted {
-    /// What is needed in each ring.
+    /// The thresholds that the write must reach in each ring.
     fn rings(&self) -> impl Iterator<Item = (Ring, Thresholds)> + use<> {
         [(Ring::Read, Some(self.needs)), (Ring::Other, self.other)]
             .into_iter()
@@ -445,7 +445,7 @@ mod tests {
         assert_eq!(put.failed(2, true).as_slice(), []);
         assert_eq!(put.verdict(), Verdict::Lost);
         assert_eq!(put.reach_again(|_| false).as_slice(), []);
-        assert_eq!(put.reach_again(|_| true).as_slice(), [send(1, None, false)], "2 was sent to, and may have it");
+        assert_eq!(put.reach_again(|_| true).as_slice(), [send(1, None, false)], "node 2 may already have received the write");
         assert_eq!(put.verdict(), Verdict::Pending);
         put.failed(1, false);
         assert_eq!(put.reach_again(|_| true).as_slice(), [], "once");

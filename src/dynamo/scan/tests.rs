@@ -238,5 +238,5 @@ fn a_page_ends_at_its_limits_on_name_bytes_and_scanned_bytes() {
     let mut page = PageBuilder::new(u32::MAX);
     let record = LOOKED_BYTES / 16;
     let end = (0..100).find_map(|token| page.ends_before(key(token, 1, "").as_bytes(), record));
-    assert_eq!(end, Some(Position::token(16)), "though nothing was found");
+    assert_eq!(end, Some(Position::token(16)), "the scan advances even if it finds no keys");
 }

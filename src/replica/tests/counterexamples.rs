@@ -139,7 +139,7 @@ fn an_old_copy_of_a_reaped_key_is_refused() {
     home.raise_gc_watermark(gc_watermark);
     assert_eq!(reap(&home, gc_watermark, true).records, 1);
     for hint in [Hlc(0), Hlc(gc_watermark.0 - 1)] {
-        assert_eq!(merge(&home, &copy, hint, None), Err(Refusal::Old), "a hint, a put or a repair that was late");
+        assert_eq!(merge(&home, &copy, hint, None), Err(Refusal::Old), "a late hint, write or repair is refused");
     }
     assert!(held(&home).is_empty());
 }

@@ -257,6 +257,6 @@ mod tests {
         let places: HashSet<u64> = (0..5000).map(|number| entry(number).hash() % 8192).collect();
         assert!(places.len() > 3000, "{}", places.len());
         let whole = MemtableEntry::new(KeyValue::copied(record.as_bytes(), b"the record"), CLEAN, false);
-        assert_eq!(whole.hash(), hash(whole.head), "found by its head alone, too");
+        assert_eq!(whole.hash(), hash(whole.head), "the head alone gives the same hash");
     }
 }

@@ -52,7 +52,7 @@ impl Events {
 pub fn events(entry: &Entry, arguments: &[Bytes], reply: &Reply, trace: &Trace) -> Vec<Event> {
     let (command, mut events) = (entry.command, Events::default());
     let sets_bits = matches!(command.emits, Emits::Fixed(event::Event { name: "setbit", .. }));
-    // A BITFIELD of which every part overflowed has written nothing new.
+    // A BITFIELD changes nothing if all its subcommands overflow.
     let is_refused = |reply: &Reply| matches!(reply, Reply::Encoded(parts) if !parts.contains(&b':'));
     if matches!(reply, Reply::Error(_)) || (sets_bits && is_refused(reply)) {
         return events.0;

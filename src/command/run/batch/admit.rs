@@ -19,11 +19,11 @@ use bytes::Bytes;
 /// The error for a client that has not logged in.
 pub const NOT_AUTHENTICATED: &str = "NOAUTH Authentication required.";
 
-/// As many bytes of an unknown command's arguments are shown.
+/// The maximum number of argument bytes quoted in the error for an unknown command.
 const SHOWN_BYTES: usize = 128;
 
-/// Lets a request through to its handler, or says in Redis's words why not. `child`: it was queued, and let through then;
-/// a name and a number of words it still needs.
+/// Returns a request's handler, or the error with which Redis would reject it. A `child` of EXEC was admitted when it
+/// was queued, so only its name, arity and permissions are checked again.
 pub fn admit(
     found: Option<&'static Entry>,
     arguments: &[Bytes],
@@ -55,12 +55,12 @@ pub fn admit(
     Ok(handler)
 }
 
-/// What C would print of a word: all before its first NUL.
+/// Truncates an argument at its first NUL, as C's `printf` does.
 fn printed(argument: &[u8]) -> &[u8] {
     argument.split(|byte| *byte == 0).next().unwrap_or_default()
 }
 
-/// The error for words that name nothing.
+/// The error for an unknown command or subcommand.
 fn not_found(arguments: &[Bytes]) -> String {
     let first = |argument: &Bytes| text(printed(&argument[..argument.len().min(SHOWN_BYTES)])).into_owned();
     if let Found::NoSubcommand(container) = table::find(arguments) {

@@ -14,7 +14,7 @@ use crate::resp::reply::Reply;
 use crate::session::Session;
 use bytes::Bytes;
 
-/// Why a request is refused to its user, if it is. `permitted` remembers the judgement.
+/// Returns an error if the user may not run the request. `permitted` caches the result of the check.
 pub fn refusal(
     entry: &'static Entry,
     arguments: &[Bytes],
@@ -43,7 +43,7 @@ fn denial_message(entry: &Entry, denied: Denied) -> String {
     }
 }
 
-/// For what was allowed when it was queued.
+/// The error for a command whose permission was revoked after it was queued.
 fn changed_since(denied: Denied) -> String {
     let reason = match denied {
         Denied::Command => "no permission to execute the command or subcommand",

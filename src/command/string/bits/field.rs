@@ -9,7 +9,7 @@ pub struct Kind {
     pub bits: u8,
 }
 
-/// What is done with a number that does not fit.
+/// How to handle a number that does not fit in its field.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Overflow {
     /// Its highest bits are lost.

@@ -10,7 +10,7 @@ use crate::storage::commit::paged::deltas::IndexState;
 use proptest::prelude::*;
 use std::sync::Arc;
 
-/// With so many a hash is slow.
+/// The number of fields that makes a hash count as slow to merge.
 pub(in crate::replica::write) const FIELDS: usize = 300;
 
 const HOME: NodeTag = NodeTag(7);
@@ -19,7 +19,7 @@ fn terms(home: Option<NodeTag>) -> Terms {
     Terms { gc_watermark: Hlc(1), is_put: false, conflict: Conflict::Siblings, home }
 }
 
-/// What a node makes of an object: it writes or removes these fields.
+/// Returns the object after `node` has written or removed these fields.
 pub(in crate::replica::write) fn edited(mut object: Object, node: u64, fields: &[(usize, bool)]) -> Object {
     let (actor, now_ms) = (Actor { node: NodeTag(node), actor_epoch: Hlc(1) }, wall_ms());
     let mut timestamp = |above: Hlc| Some(Hlc(above.0 + 1).max(Hlc::from_ms(now_ms)));

@@ -139,7 +139,7 @@ fn data_from_a_failed_fsync_is_durable_before_writes_resume() {
     bench.store.sync().unwrap_err();
     bench.disk.refuse_writes(false);
     until("it takes writes again", || bench.store.is_writable());
-    assert_eq!(bench.disk.crash(0), 0, "all of it was said to be durable");
+    assert_eq!(bench.disk.crash(0), 0, "every write was reported as durable");
     assert_eq!(bench.disk.get(Keyspace::Objects, b"acknowledged").unwrap(), Some("v".into()));
 }
 

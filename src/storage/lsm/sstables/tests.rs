@@ -175,7 +175,7 @@ fn paused_compaction_runs_only_urgent_merges() {
     let Background { compactions, runs_most, compaction_backlog_bytes, .. } = tree.background();
     assert_eq!((compactions, runs_most, compaction_backlog_bytes > 0), (0, u64::from(urgent), true));
     ingest(&tree, &mut model, &numbered(urgent, 50, Some(50)));
-    wait_until("what is urgent is merged", || tree.background().compactions > 0);
+    wait_until("the urgent compaction runs", || tree.background().compactions > 0);
     (0..20).for_each(|round| ingest(&tree, &mut model, &numbered(round, 50, Some(50))));
     tree.steer(false, 0);
     wait_until("the rest is merged", || tree.background().compaction_backlog_bytes == 0);

@@ -9,7 +9,7 @@ use std::fmt;
 /// How two replies are allowed to differ.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Order {
-    /// They must be identical.
+    /// The replies must be identical.
     Same,
     /// The elements may come in any order.
     Any,
