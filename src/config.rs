@@ -238,7 +238,7 @@ impl Config {
     /// Returns a copy of these settings with the `[[database]]` table for `index` applied, if there is one.
     pub fn for_database(&self, index: u8) -> Config {
         let database = self.databases.iter().find(|database| database.index == index);
-        database.map_or_else(|| self.clone(), |database| database.laid_over(self))
+        database.map_or_else(|| self.clone(), |database| database.overlaid_on(self))
     }
 }
 

@@ -373,7 +373,7 @@ impl Membership {
     /// Returns once each has responded or timed out. This node keeps working until [`Membership::stop`].
     pub async fn leave_service(&self) {
         self.leaving.store(true, Ordering::Relaxed);
-        self.tell_driver(Command::Leave).await;
+        self.stop_driver(Command::Leave).await;
     }
 
     /// Whether this node is about to stop.
@@ -393,11 +393,11 @@ impl Membership {
 
     /// Notifies the other nodes, then stops the links and the driver.
     pub async fn stop(&self) {
-        self.tell_driver(Command::Stop).await;
+        self.stop_driver(Command::Stop).await;
     }
 
     /// Sends the driver a shutdown command, and waits a limited time for it to finish.
-    async fn tell_driver(&self, command: impl FnOnce(oneshot::Sender<()>) -> Command) {
+    async fn stop_driver(&self, command: impl FnOnce(oneshot::Sender<()>) -> Command) {
         let (done, finished) = oneshot::channel();
         let sending = async {
             if self.commands.send(command(done)).await.is_ok() {

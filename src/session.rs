@@ -86,9 +86,9 @@ pub struct ClusterSession {
 #[derive(Debug, Default)]
 pub struct Export {
     /// Whether it accepts a file that ends with a mark instead of starting with its size.
-    pub takes_mark: bool,
+    pub accepts_eof_marker: bool,
     /// Whether it wants only the file, and not the later changes.
-    pub is_only_file: bool,
+    pub is_rdb_only: bool,
     /// Whether it wants only the function libraries.
     pub omits_keys: bool,
     /// The slots to export, once it has sent `SYNC`.
@@ -245,7 +245,7 @@ impl Session {
     pub fn reset(&mut self, default: Arc<User>) {
         self.swap_scope(Scope::default());
         self.unlisten();
-        self.speak(Protocol::Resp2);
+        self.switch_protocol(Protocol::Resp2);
         let is_open = default.rules().needs_no_password();
         self.become_user(default, is_open);
         self.replies = Replies::On;
@@ -265,7 +265,7 @@ impl Session {
     }
 
     /// Switches the protocol of all later replies and pushed messages.
-    pub fn speak(&mut self, protocol: Protocol) {
+    pub fn switch_protocol(&mut self, protocol: Protocol) {
         self.protocol = protocol;
         let number = if protocol == Protocol::Resp3 { 3 } else { 2 };
         if self.is_subscribed() {

@@ -101,7 +101,7 @@ fn wanted(matches: &ArgMatches, name: &str) -> bool {
 }
 
 fn cluster() -> Cluster {
-    Cluster::start_apart(NODES, &[]).expect("network namespaces need root and iproute2")
+    Cluster::start_in_namespaces(NODES, &[]).expect("network namespaces need root and iproute2")
 }
 
 fn addresses(cluster: &Cluster) -> Vec<SocketAddr> {

@@ -166,7 +166,7 @@ fn expiries_mean_the_same_everywhere() {
 /// clock is fast. The writes are further apart than the drift bound; closer ones may go either way.
 #[test]
 fn a_fast_clock_wins_no_tie_by_more_than_the_bound() {
-    let Some(cluster) = Cluster::prepared_apart(3, &[("r", "1"), ("w", "1")]) else { return };
+    let Some(cluster) = Cluster::prepared_in_namespaces(3, &[("r", "1"), ("w", "1")]) else { return };
     let cluster = three(cluster);
     cluster.set_policy(RIGHT, 1, "CONFLICT newest");
     let network = cluster.network.as_ref().expect("it was started with one");

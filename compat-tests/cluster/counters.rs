@@ -103,7 +103,7 @@ fn settled(cluster: &Cluster) -> usize {
 /// For comparison, KeyDB kept 17,163 of the 30,000 increments.
 #[test]
 fn thirty_thousand_increments_survive_partitions_and_kills() {
-    let Some(mut cluster) = Cluster::start_apart(3, &[("request-timeout-ms", "500")]) else { return };
+    let Some(mut cluster) = Cluster::start_in_namespaces(3, &[("request-timeout-ms", "500")]) else { return };
     let nodes: Vec<SocketAddr> = cluster.nodes.iter().map(|node| node.address).collect();
     let sent = AtomicUsize::new(0);
     let acknowledged: usize = thread::scope(|scope| {
@@ -168,7 +168,7 @@ fn network(cluster: &Cluster) -> &crate::harness::network::Network {
 /// increment.
 #[test]
 fn counters_created_on_both_sides_of_a_partition_add_up() {
-    let Some(cluster) = Cluster::start_apart(5, &[]) else { return };
+    let Some(cluster) = Cluster::start_in_namespaces(5, &[]) else { return };
     // By default, the side without a read quorum of home nodes refuses to start from zero.
     cluster.set_policy(0, 0, "BEST-EFFORT yes");
     let sides = [vec![0, 1], vec![2, 3, 4]];

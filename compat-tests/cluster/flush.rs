@@ -174,7 +174,7 @@ fn a_node_killed_before_or_after_a_flush_resurrects_nothing() {
 /// after the heal. Writes that only it had, including overwrites, survive and reach all nodes.
 #[test]
 fn only_unreplicated_writes_of_a_partitioned_node_survive_a_flush() {
-    let Some(cluster) = Cluster::start_apart(3, &[("r", "1"), ("w", "1")]) else { return };
+    let Some(cluster) = Cluster::start_in_namespaces(3, &[("r", "1"), ("w", "1")]) else { return };
     write(&cluster, &[2], "shared", 50);
     wait_until_whole(&cluster, &[0, 1, 2], "shared", 50);
     let network = cluster.network.as_ref().expect("it can be cut");

@@ -85,7 +85,7 @@ fn plain_writes_in_turn_leave_one_value() {
 /// with that context leaves one value on every node.
 #[test]
 fn writes_on_both_sides_of_a_partition_become_siblings() {
-    let Some(cluster) = Cluster::start_apart(3, &[]) else { return };
+    let Some(cluster) = Cluster::start_in_namespaces(3, &[]) else { return };
     let network = cluster.network.as_ref().expect("it was started with one");
     cluster.connect(0).done("SET k before");
     isolate_first_node(&cluster);
@@ -109,7 +109,7 @@ fn writes_on_both_sides_of_a_partition_become_siblings() {
 
 #[test]
 fn a_write_survives_a_concurrent_delete() {
-    let Some(cluster) = Cluster::start_apart(3, &[]) else { return };
+    let Some(cluster) = Cluster::start_in_namespaces(3, &[]) else { return };
     let network = cluster.network.as_ref().expect("it was started with one");
     cluster.connect(0).done("SET k before");
     isolate_first_node(&cluster);
@@ -125,7 +125,7 @@ fn a_write_survives_a_concurrent_delete() {
 /// With `newest`, every node keeps only the later value after a partition (§6).
 #[test]
 fn newest_keeps_the_later_one() {
-    let Some(cluster) = Cluster::start_apart(3, &[]) else { return };
+    let Some(cluster) = Cluster::start_in_namespaces(3, &[]) else { return };
     cluster.set_policy(0, 0, "CONFLICT newest");
     let network = cluster.network.as_ref().expect("it was started with one");
     cluster.connect(0).done("SET k before");
@@ -193,7 +193,7 @@ fn a_retried_put_makes_no_second_sibling() {
 
 #[test]
 fn a_put_retried_across_a_partition_makes_no_second_sibling() {
-    let Some(cluster) = Cluster::start_apart(3, &[]) else { return };
+    let Some(cluster) = Cluster::start_in_namespaces(3, &[]) else { return };
     let network = cluster.network.as_ref().expect("it was started with one");
     cluster.connect(0).done("SET unrelated v");
     network.cut(&[0], &[1, 2]);

@@ -287,8 +287,8 @@ fn any_home_node_serves_reads_of_an_idle_large_collection() {
     let before = forwarded();
     for at in 0..3 {
         let mut connection = cluster.connect(at);
-        let told = ["SISMEMBER s 7", "SCARD s", "TYPE s"];
-        assert_eq!(told.map(|line| connection.run(line).to_string()), [":1", ":20000", "+set"]);
+        let listed = ["SISMEMBER s 7", "SCARD s", "TYPE s"];
+        assert_eq!(listed.map(|line| connection.run(line).to_string()), [":1", ":20000", "+set"]);
     }
     assert_eq!(forwarded(), before);
     for at in 0..3 {
@@ -312,9 +312,9 @@ fn every_node_finds_a_large_collection_before_its_index_is_loaded() {
     for at in 0..4 {
         let mut connection = cluster.connect(at);
         assert_eq!(texts(&connection.done("KEYS *")), ["s"], "node {at}");
-        let told =
+        let listed =
             ["TYPE s", "EXISTS s t", "PEXPIRETIME s", "SISMEMBER s 7"].map(|line| connection.run(line).to_string());
-        assert_eq!(told, ["+set", ":1", ":99999999999999", ":1"], "node {at}");
+        assert_eq!(listed, ["+set", ":1", ":99999999999999", ":1"], "node {at}");
     }
 }
 
@@ -446,11 +446,11 @@ fn a_slow_reader_gets_a_snapshot_of_a_large_collection() {
     for connection in &mut slow {
         let reply = connection.receive().unwrap();
         assert_eq!(reply.field("00007").text(), value(7, 1));
-        let told: Vec<String> = match &reply {
+        let listed: Vec<String> = match &reply {
             Value::Map(entries) => entries.iter().map(|(_, value)| value.text()).collect(),
             flat => flat.items().iter().skip(1).step_by(2).map(Value::text).collect(),
         };
-        assert!(told.len() == 12_000 && told.iter().all(|value| value.starts_with('1')), "{} fields", told.len());
+        assert!(listed.len() == 12_000 && listed.iter().all(|value| value.starts_with('1')), "{} fields", listed.len());
     }
     assert_eq!(other.run("HLEN h").integer(), 11_999);
 }

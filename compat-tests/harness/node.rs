@@ -188,17 +188,17 @@ impl Node {
     }
 
     /// Sends SIGTERM without waiting. Call [`Node::stopped`] later to reap the process.
-    pub fn tell_to_stop(&self) {
+    pub fn request_stop(&self) {
         self.signal(Signal::TERM);
     }
 
     /// Sends SIGTERM, waits for the process to exit, and returns its exit status.
     pub fn sigterm(&mut self) -> ExitStatus {
-        self.tell_to_stop();
+        self.request_stop();
         self.stopped()
     }
 
-    /// Waits for the process to exit after [`Node::tell_to_stop`], and returns its exit status.
+    /// Waits for the process to exit after [`Node::request_stop`], and returns its exit status.
     pub fn stopped(&mut self) -> ExitStatus {
         let process = self.process.as_mut().expect("the node runs");
         wait::until("the node ends after SIGTERM", 20, || process.try_wait().is_ok_and(|status| status.is_some()));

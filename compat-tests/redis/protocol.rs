@@ -72,7 +72,7 @@ fn a_deep_pipeline_keeps_its_order() {
 
 /// A pipeline whose replies nobody reads yet is not lost and does not stop other clients.
 #[test]
-fn a_client_that_does_not_read_harms_nobody() {
+fn a_client_that_does_not_read_does_not_block_others() {
     let cluster = Cluster::single(&[]);
     let mut lazy = cluster.connect(0);
     let value = "x".repeat(10_000);

@@ -351,12 +351,12 @@ fn redis_cli_listens_and_publishes() {
         )
     });
     wait::until("redis-cli listens", 10, || {
-        let said = redis_cli(cluster.nodes[0].address, &["PUBLISH", "news", "hello"]);
-        said.expect_well("redis-cli").trim() == "1"
+        let printed = redis_cli(cluster.nodes[0].address, &["PUBLISH", "news", "hello"]);
+        printed.expect_well("redis-cli").trim() == "1"
     });
     cluster.connect(1).done("CLIENT KILL TYPE pubsub");
-    let said = listening.join().expect("redis-cli ran").output;
-    assert!(said.starts_with("subscribe\nnews\n1\nmessage\nnews\nhello\n"), "{said}");
+    let printed = listening.join().expect("redis-cli ran").output;
+    assert!(printed.starts_with("subscribe\nnews\n1\nmessage\nnews\nhello\n"), "{printed}");
 }
 
 /// The libraries' own listeners: redis-py, ioredis and node-redis, in both protocols, at and from every node.

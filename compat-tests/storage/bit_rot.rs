@@ -228,7 +228,7 @@ fn the_metadata_is_repaired() {
 }
 
 #[test]
-fn the_scrub_finds_damage_that_nobody_reads() {
+fn the_scrub_finds_damage_in_unread_data() {
     let mut cluster = three_filled();
     let dir = cluster.nodes[2].dir.clone();
     scrub(&cluster, 2);

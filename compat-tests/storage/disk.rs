@@ -279,7 +279,7 @@ fn a_node_recovers_from_failed_fsyncs() {
 
 /// Each fsync of one node takes a second: clients of all three nodes, that one included, hardly notice.
 #[test]
-fn slow_fsyncs_of_one_node_delay_nobody() {
+fn slow_fsyncs_of_one_node_delay_no_client() {
     let _alone = alone();
     let Some(disk) = BadDisk::new() else { return };
     let mut cluster = Cluster::prepared(3, &[], None);

@@ -12,7 +12,7 @@ pub mod steps;
 pub mod unfinished;
 pub mod writer;
 
-use super::cluster::{Cluster, Patience, STABLE_SOON};
+use super::cluster::{Cluster, RetryBudget, STABLE_SOON};
 use super::connection::Shapes;
 use super::progress::{Summary, notice, seconds, shown};
 use crate::command::rdb::record::Record;
@@ -261,7 +261,7 @@ impl Loader {
 
     /// Waits until all keys so far are durable.
     pub fn settle(&mut self) -> Result<(), String> {
-        let mut patience = Patience::new(self.cluster.timeout);
+        let mut patience = RetryBudget::new(self.cluster.timeout);
         loop {
             self.flush()?;
             self.cluster.require_stable()?;

@@ -1,6 +1,6 @@
 //! One side of a comparison or a migration: a server whose keys can be listed and read.
 
-use super::cluster::{Cluster, Patience};
+use super::cluster::{Cluster, RetryBudget};
 use super::connection::Shapes;
 use super::dump::Dumped;
 use super::progress::shown;
@@ -118,7 +118,7 @@ impl Cluster {
         spools: bool,
         visit: &mut dyn FnMut(Value) -> Result<(), String>,
     ) -> Result<(), String> {
-        let mut patience = Patience::new(self.timeout);
+        let mut patience = RetryBudget::new(self.timeout);
         for mut keys in pipelines(keys) {
             while let Err(error) = self.read_pipeline(database, &mut keys, spools, visit)? {
                 patience.wait(&format!("cannot read the key {} from {}", shown(&keys[0]), self.fail_over(&error)))?;

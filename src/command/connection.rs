@@ -227,7 +227,7 @@ fn greet(session: &mut Session, arguments: &[Bytes], users: &Users) -> Result<()
         session.client.facts.lock().name = Bytes::copy_from_slice(name);
     }
     if let Some(protocol) = protocol {
-        session.speak(protocol);
+        session.switch_protocol(protocol);
     }
     Ok(())
 }

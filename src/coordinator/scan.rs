@@ -252,14 +252,14 @@ impl Coordinator {
         timeout: Duration,
     ) -> Option<KeysPage> {
         let Some(link) = &view.nodes[usize::from(node)].link else {
-            return tokio::time::timeout(timeout, self.keys_own(request)).await.ok().flatten();
+            return tokio::time::timeout(timeout, self.list_own_keys(request)).await.ok().flatten();
         };
         let answer = link.ask(request.into_body(), timeout).await.ok()?;
         KeysPage::read(&answer).ok().flatten()
     }
 
     /// Lists a page of this node's keys. Returns `None` if it cannot list them.
-    pub(super) async fn keys_own(self: &Arc<Self>, request: KeysRequest) -> Option<KeysPage> {
+    pub(super) async fn list_own_keys(self: &Arc<Self>, request: KeysRequest) -> Option<KeysPage> {
         if !self.await_proposals().await {
             return None;
         }

@@ -95,7 +95,7 @@ impl Driver {
         if self.state.as_ref().is_some_and(|state| state.members.contains_key(&from)) {
             let known = self.changes.reports.insert(from, report.clone());
             if known.is_none_or(|known| known != report) {
-                self.look_at_change();
+                self.refresh_change_status();
             }
         }
     }
@@ -129,7 +129,7 @@ impl Driver {
         let is_known = self.changes.reports.get(&self.me.id) == Some(&report);
         if !is_known {
             self.changes.reports.insert(self.me.id, report.clone());
-            self.look_at_change();
+            self.refresh_change_status();
         }
         let last_sent = self.changes.last_sent.as_ref();
         let is_fresh = last_sent.is_some_and(|(last_sent, at)| *last_sent == report && at.elapsed() < REPORT_EVERY);
@@ -181,7 +181,7 @@ impl Driver {
     }
 
     /// Recomputes and publishes the status of the ring change.
-    pub(super) fn look_at_change(&mut self) {
+    pub(super) fn refresh_change_status(&mut self) {
         let (Some(membership), Some(state), Some(due)) = (self.membership.upgrade(), &self.state, self.due()) else {
             return;
         };

@@ -135,13 +135,13 @@ impl SeedClient {
     }
 
     /// This node's join request, with its current address.
-    fn me_now(&self) -> JoinRequest {
+    fn own_join_request(&self) -> JoinRequest {
         let Some(membership) = self.membership.upgrade() else { return self.me.clone() };
         let view = membership.view();
         let own = view.own();
         let host = self.peers.own_address.found().unwrap_or_else(|| own.host.clone());
         let (cluster_port, announced) = (own.cluster_port, own.announced.clone());
-        AnnouncedAddress { host, cluster_port, announced, is_found_out: false }.put_into(self.me.clone())
+        AnnouncedAddress { host, cluster_port, announced, is_provisional: false }.put_into(self.me.clone())
     }
 
     /// Asks one seed. Returns its response and a description for the log.
@@ -155,7 +155,7 @@ impl SeedClient {
             // Connecting reveals this node's own address. A failure is reported by the request below.
             drop(identify(&self.peers, seed).await);
         }
-        let joiner = JoinRequest { cluster_id, ..self.me_now() };
+        let joiner = JoinRequest { cluster_id, ..self.own_join_request() };
         if self.instead_of.is_none() {
             let (answer, sentence) = self.put(seed, Control::Join(joiner.clone())).await;
             if answer != SeedResponse::Refused(Refusal::HoldsData) {

@@ -105,7 +105,7 @@ pub(super) fn fsync(setting: AppendFsync) -> Fsync {
 /// Starts the clock at the previous incarnation's lease, so that no timestamp is issued twice. Also returns the time
 /// from which actor epochs are valid. An unclean shutdown or a truncated log invalidates all earlier actors, because
 /// this node may have lost some of its own writes.
-pub(super) fn wind_clock(config: &Config, opened: &Opened) -> Result<(NodeClock, Hlc), StartError> {
+pub(super) fn restore_clock(config: &Config, opened: &Opened) -> Result<(NodeClock, Hlc), StartError> {
     let clock = NodeClock::new(opened.lease, opened.lease, config.max_clock_drift_ms);
     let lease = clock.next_lease();
     opened.data_dir.write_lease(lease)?;

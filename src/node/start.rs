@@ -6,7 +6,7 @@ use super::listen::{ListenError, listen};
 use super::logging::LogHandle;
 use super::notify;
 use super::protection::{self, Protection, is_exposed};
-use super::recovery::{engine, fsync, open_storage, take_gc_watermark, take_sums, wind_clock};
+use super::recovery::{engine, fsync, open_storage, take_gc_watermark, take_sums, restore_clock};
 use super::{Node, note_removal};
 use crate::command::admin::shared_settings;
 use crate::command::cluster::tls_ports;
@@ -16,7 +16,7 @@ use crate::command::run::{batch, collection};
 use crate::command::{self, Apply, Server, acl};
 use crate::config::Config;
 use crate::coordinator::Coordinator;
-use crate::coordinator::expiry_events::Tell;
+use crate::coordinator::expiry_events::OnExpired;
 use crate::coordinator::peer_service::PeerService;
 use crate::domain::collection::Evaluator;
 use crate::dynamo::handoff::hint_limits::HintLimits;
@@ -123,7 +123,7 @@ impl Node {
         // This must happen before peers are served, and before garbage collection or a ring change can proceed.
         coordinator.restore_groups().map_err(|error| StartError::of_store(&opened, error))?;
         let watcher = coordinator.clone();
-        tasks.push(for_ever("watching requests", move || {
+        tasks.push(spawn_supervised("watching requests", move || {
             let watcher = watcher.clone();
             async move { watcher.watch().await }
         }));
@@ -140,7 +140,7 @@ impl Node {
         register_callbacks(&server);
         acl::follow(&server);
         let watched = server.clone();
-        tasks.push(for_ever("watching the TLS files", move || {
+        tasks.push(spawn_supervised("watching the TLS files", move || {
             let watched = watched.clone();
             tls.clone().watch(move || watched.config.load_full())
         }));
@@ -166,7 +166,7 @@ impl Node {
         tasks.extend(serving_tasks(&server, users, stability, &data_dir));
         let serving = server.clone();
         let sentinel = sentinel_addresses.map(|addresses| {
-            for_ever("the Sentinel port", move || sentinel::serve(addresses.clone(), serving.clone()))
+            spawn_supervised("the Sentinel port", move || sentinel::serve(addresses.clone(), serving.clone()))
         });
         Ok(Node { data_dir, replica, membership, coordinator, server, client_server, sentinel, tasks })
     }
@@ -174,7 +174,7 @@ impl Node {
 
 /// Creates the replica, and restores the state that the previous incarnation saved.
 async fn open_replica(config: &Config, opened: &Opened, checkpoint: &Checkpoint) -> Result<Arc<Replica>, StartError> {
-    let (clock, actor_epochs_valid_from) = wind_clock(config, opened)?;
+    let (clock, actor_epochs_valid_from) = restore_clock(config, opened)?;
     let (store, tag) = (opened.store.clone(), opened.node_id.tag());
     let replica = Arc::new(Replica::new(store, tag, clock, actor_epochs_valid_from, config.max_siblings));
     replica.throttle.set(config.background_latency_target_ms, config.background_bytes_per_s_max);
@@ -194,19 +194,19 @@ async fn open_replica(config: &Config, opened: &Opened, checkpoint: &Checkpoint)
 fn replica_tasks(replica: &Arc<Replica>, data_dir: &Arc<DataDir>) -> Vec<JoinHandle<()>> {
     let (stamping, place, steered, counting) = (replica.clone(), data_dir.clone(), replica.clone(), replica.clone());
     let mut tasks = vec![
-        for_ever("renewing the clock lease", move || renew_lease(stamping.clone(), place.clone())),
-        for_ever("controlling background work", move || steer_throttle(steered.clone())),
-        for_ever("counting records", move || backfill::run(counting.clone())),
+        spawn_supervised("renewing the clock lease", move || renew_lease(stamping.clone(), place.clone())),
+        spawn_supervised("controlling background work", move || steer_throttle(steered.clone())),
+        spawn_supervised("counting records", move || backfill::run(counting.clone())),
     ];
     let writing = replica.clone();
-    tasks.push(for_ever("writing back collections", move || writing.clone().write_back()));
+    tasks.push(spawn_supervised("writing back collections", move || writing.clone().write_back()));
     if !is_simulated() {
         tasks.push(spawn(replica.store().run_inline()));
     }
     // The simulated disk has no files that could rot.
     if !is_simulated() {
         let damaged = replica.clone();
-        tasks.push(for_ever("repairing damaged data", move || damage::run(damaged.clone())));
+        tasks.push(spawn_supervised("repairing damaged data", move || damage::run(damaged.clone())));
     }
     tasks
 }
@@ -223,23 +223,23 @@ async fn cluster_tasks(
     let (registers, data_dir) = (coordinator.registers.clone(), &opened.data_dir);
     let mut tasks = Vec::new();
     let (driver, members, place, lost) = (stability.clone(), membership.clone(), data_dir.clone(), opened.lost);
-    tasks.push(for_ever("causal stability", move || {
+    tasks.push(spawn_supervised("causal stability", move || {
         stability::run(driver.clone(), members.clone(), place.clone(), lost)
     }));
     // This starts before clients are served, because a new node takes part in the ring change that adds it.
     let (driver, members, copies) = (stability.clone(), membership.clone(), replica.clone());
-    tasks.push(for_ever("changing the ring", move || transfer::run(members.clone(), driver.clone(), copies.clone())));
+    tasks.push(spawn_supervised("changing the ring", move || transfer::run(members.clone(), driver.clone(), copies.clone())));
     let shared = registers.clone();
-    tasks.push(for_ever("comparing shared registers", move || shared.clone().run()));
+    tasks.push(spawn_supervised("comparing shared registers", move || shared.clone().run()));
     rebuild::report::follow(&registers, replica.clone());
     let rebuilder = Rebuilder { membership: membership.clone(), replica: replica.clone(), registers, is_volatile };
     let rebuilding = rebuilder.clone();
-    tasks.push(for_ever("rebuilding", move || rebuilding.clone().run()));
+    tasks.push(spawn_supervised("rebuilding", move || rebuilding.clone().run()));
     rebuilder.decided_if_alone().await;
     if !membership.is_formed() {
         // A node that restarts while leaving serves no clients, but must still deliver its hints.
         let (members, copies) = (membership.clone(), replica.clone());
-        tasks.push(for_ever("handing off hints before serving", move || {
+        tasks.push(spawn_supervised("handing off hints before serving", move || {
             hand_back_unserved(members.clone(), copies.clone())
         }));
         tracing::info!(seeds = ?config.seeds, "looking for the cluster; clients are not served until it is found");
@@ -274,12 +274,12 @@ fn disk_tasks(server: &Arc<Server>, data_dir: &Arc<DataDir>) -> Vec<JoinHandle<(
     let replica = server.coordinator.replica();
     let mut tasks = Vec::new();
     let (scrubbed, place, configured) = (replica.clone(), data_dir.clone(), server.clone());
-    tasks.push(for_ever("scrubbing", move || {
+    tasks.push(spawn_supervised("scrubbing", move || {
         let configured = configured.clone();
         scrub::run(scrubbed.clone(), place.clone(), move || configured.config.load().scrub_interval_ms)
     }));
     let evicting = server.clone();
-    tasks.push(for_ever("evicting", move || evict(evicting.clone())));
+    tasks.push(spawn_supervised("evicting", move || evict(evicting.clone())));
     tasks
 }
 
@@ -293,22 +293,22 @@ fn serving_tasks(
     let (coordinator, membership) = (&server.coordinator, server.coordinator.membership());
     let mut tasks = Vec::new();
     let watched = server.clone();
-    tasks.push(for_ever("watching the log", move || latency::watch_log(watched.clone())));
+    tasks.push(spawn_supervised("watching the log", move || latency::watch_log(watched.clone())));
     let (followed, place) = (server.clone(), data_dir.clone());
-    tasks.push(for_ever("following the cluster", move || {
+    tasks.push(spawn_supervised("following the cluster", move || {
         follow_cluster(followed.clone(), users.clone(), stability.clone(), place.clone())
     }));
     let (coordinating, publishing) = (coordinator.clone(), server.clone());
-    let tell: Arc<Tell> = Arc::new(Box::new(move |key| keyspace_events::tell_expired(&publishing, key)));
-    tasks.push(for_ever("publishing expiry events", move || coordinating.clone().tell_expired(tell.clone())));
+    let on_expired: Arc<OnExpired> = Arc::new(Box::new(move |key| keyspace_events::publish_expired(&publishing, key)));
+    tasks.push(spawn_supervised("publishing expiry events", move || coordinating.clone().publish_expired(on_expired.clone())));
     let watched = server.clone();
-    tasks.push(for_ever("watching rates", move || watched.clone().watch_rates()));
+    tasks.push(spawn_supervised("watching rates", move || watched.clone().watch_rates()));
     let watched = server.clone();
-    tasks.push(for_ever("watching alerts", move || status::watch_alerts(watched.clone())));
+    tasks.push(spawn_supervised("watching alerts", move || status::watch_alerts(watched.clone())));
     // Heartbeats only steer clients, and the simulated ones choose their nodes themselves.
     if !is_simulated() {
         let watched = membership.clone();
-        tasks.push(for_ever("sending heartbeats", move || watched.clone().watch_contact()));
+        tasks.push(spawn_supervised("sending heartbeats", move || watched.clone().watch_contact()));
     }
     tasks
 }
@@ -325,7 +325,7 @@ fn with_place(mut config: Config, given: &BTreeSet<String>, own: &view::Node) ->
 }
 
 /// Spawns a task that runs for the node's lifetime, and is restarted if it panics.
-fn for_ever<F>(what: &'static str, work: impl Fn() -> F + Send + Sync + 'static) -> JoinHandle<()>
+fn spawn_supervised<F>(what: &'static str, work: impl Fn() -> F + Send + Sync + 'static) -> JoinHandle<()>
 where
     F: Future<Output = ()> + Send + 'static,
 {
@@ -344,10 +344,10 @@ fn repairs(
     let (purged, noted) = (replica.clone(), data_dir.clone());
     let ((members, copies), (others, hints), (all, compared)) = (both(), both(), both());
     [
-        for_ever("purging flushed data", move || flush_purge::run(purged.clone(), noted.clone())),
-        for_ever("handoff", move || handoff::run(others.clone(), hints.clone())),
-        for_ever("reaping", move || reap::run(members.clone(), copies.clone())),
-        for_ever("comparing", move || {
+        spawn_supervised("purging flushed data", move || flush_purge::run(purged.clone(), noted.clone())),
+        spawn_supervised("handoff", move || handoff::run(others.clone(), hints.clone())),
+        spawn_supervised("reaping", move || reap::run(members.clone(), copies.clone())),
+        spawn_supervised("comparing", move || {
             exchange::run(all.clone(), stability.clone(), compared.clone(), exchange_interval.clone())
         }),
     ]
@@ -425,18 +425,18 @@ async fn open_to_clients(
         found?;
         server.found_cluster();
         let client_server = ClientServer::open(entrances, server.clone());
-        notify::tell(notify::SERVING);
+        notify::report(notify::SERVING);
         return Ok(client_server);
     }
     let client_server = ClientServer::open(entrances, server.clone());
-    notify::tell(notify::SEEKING);
+    notify::report(notify::SEEKING);
     tokio::select! {
         found = found => found?,
         () = server.shutdown.asked() => return Err(StartError::ToldToStop),
         () = gone => return Err(StartError::ToldToStop),
     }
     server.found_cluster();
-    notify::tell(notify::SERVING);
+    notify::report(notify::SERVING);
     Ok(client_server)
 }
 
@@ -512,7 +512,7 @@ async fn renew_lease(replica: Arc<Replica>, data_dir: Arc<DataDir>) {
 }
 
 async fn evict(server: Arc<Server>) {
-    server.coordinator.evict(&|| server.config.load_full(), &|key| keyspace_events::tell_evicted(&server, key)).await;
+    server.coordinator.evict(&|| server.config.load_full(), &|key| keyspace_events::publish_evicted(&server, key)).await;
 }
 
 /// Runs the control loops for the repair throttle and for pauses. It never returns.

@@ -296,7 +296,7 @@ impl Connection {
             drop(ran.claim);
             self.batch_limit.replied(count - self.requests.len(), bytes);
             self.release_memory();
-            if self.dismissal.waits_in_vain(&self.session) {
+            if self.dismissal.is_wait_futile(&self.session) {
                 return Err(Ended::CutOff);
             }
             was_blocked = ran.is_blocked;

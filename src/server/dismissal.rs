@@ -64,7 +64,7 @@ impl Dismissal {
     }
 
     /// Whether the client is waiting for elements or messages that cannot arrive.
-    pub(super) fn waits_in_vain(&self, session: &Session) -> bool {
+    pub(super) fn is_wait_futile(&self, session: &Session) -> bool {
         (session.waiter.is_some() || session.is_subscribed()) && self.lacks_quorum(session.scope())
     }
 

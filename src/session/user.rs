@@ -178,7 +178,7 @@ impl Rules {
     }
 
     /// Whether a client may log in with this password. The comparison takes constant time.
-    pub fn lets_in(&self, password: &[u8]) -> bool {
+    pub fn accepts_password(&self, password: &[u8]) -> bool {
         let given = hash(password);
         let is_match = self.passwords.iter().fold(false, |is_match, hash| is_match | bool::from(hash.ct_eq(&given)));
         self.enabled && (self.any_password || is_match)
@@ -281,10 +281,10 @@ mod tests {
     #[test]
     fn disabled_user_cannot_log_in() {
         let mut rules = Rules { passwords: vec![hash(b"a"), hash(b"b")], ..Rules::new() };
-        assert!(!rules.lets_in(b"a"));
+        assert!(!rules.accepts_password(b"a"));
         rules.enabled = true;
-        assert!(rules.lets_in(b"a") && rules.lets_in(b"b") && !rules.lets_in(b"c") && !rules.lets_in(b""));
+        assert!(rules.accepts_password(b"a") && rules.accepts_password(b"b") && !rules.accepts_password(b"c") && !rules.accepts_password(b""));
         rules.any_password = true;
-        assert!(rules.lets_in(b"c") && rules.needs_no_password());
+        assert!(rules.accepts_password(b"c") && rules.needs_no_password());
     }
 }

@@ -61,7 +61,7 @@ impl Fault {
             Fault::Cut(node) => network.cut(&[node], &others),
             Fault::Mute(node) => others.iter().for_each(|other| network.cut_one_way(node, *other)),
             Fault::Deaf(node) => others.iter().for_each(|other| network.cut_one_way(*other, node)),
-            Fault::Rough(node) => network.roughen(node),
+            Fault::Rough(node) => network.make_lossy(node),
         }
     }
 

@@ -18,7 +18,7 @@ fn item(name: &str) -> String {
 /// items. If the other side concurrently adds the same item again, it stays.
 #[test]
 fn deleted_items_do_not_resurface() {
-    let Some(cluster) = Cluster::start_apart(3, &[("r", "1"), ("w", "1")]) else { return };
+    let Some(cluster) = Cluster::start_in_namespaces(3, &[("r", "1"), ("w", "1")]) else { return };
     let network = cluster.network.as_ref().expect("it was started with one");
     for name in ["milk", "bread"] {
         cluster.connect(0).done(&format!("DYN.SET {} 1 W 3", item(name)));

@@ -1,6 +1,6 @@
 //! The ways to send a sequence of commands, and the state that results from each.
 
-use super::commands::Told;
+use super::commands::Comparison;
 use super::forms::{DATABASES, KEYS, KEYS_OF_ONE_TYPE, Request};
 use crate::harness::resp::{Connection, Value, request};
 use std::net::SocketAddr;
@@ -147,12 +147,12 @@ pub fn send(connection: &mut Connection, way: Way, requests: &[Vec<u8>]) -> Vec<
 /// How the second result differs from the first, if it does.
 pub fn difference(sequence: &[Request], first: &Result, second: &Result) -> Option<String> {
     for ((request, one), other) in sequence.iter().zip(&first.replies).zip(&second.replies) {
-        if !same(request.row.told, one, other) {
+        if !same(request.row.comparison, one, other) {
             return Some(format!("{} answers {other} and not {one}", request.text()));
         }
     }
     let left = first.left.iter().zip(&second.left);
-    let differs = |(one, other): &(&Value, &Value)| !same(Told::Milliseconds, one, other);
+    let differs = |(one, other): &(&Value, &Value)| !same(Comparison::Milliseconds, one, other);
     let differing = left.enumerate().find(|(_, pair)| differs(pair));
     differing.map(|(at, (one, other))| {
         let each = first.left.len() / DATABASES.len();
@@ -160,15 +160,15 @@ pub fn difference(sequence: &[Request], first: &Result, second: &Result) -> Opti
     })
 }
 
-fn same(told: Told, one: &Value, other: &Value) -> bool {
+fn same(comparison: Comparison, one: &Value, other: &Value) -> bool {
     if one.is_error() || other.is_error() {
         return one == other;
     }
-    match (told, one, other) {
-        (Told::Seconds, Value::Integer(one), Value::Integer(other)) => near(*one, *other, 1),
-        (Told::Milliseconds, Value::Integer(one), Value::Integer(other)) => near(*one, *other, 1000),
-        (Told::AnyOrder, Value::Array(one), Value::Array(other)) => sorted(one) == sorted(other),
-        (Told::AnyOrder, Value::Map(one), Value::Map(other)) => {
+    match (comparison, one, other) {
+        (Comparison::Seconds, Value::Integer(one), Value::Integer(other)) => near(*one, *other, 1),
+        (Comparison::Milliseconds, Value::Integer(one), Value::Integer(other)) => near(*one, *other, 1000),
+        (Comparison::AnyOrder, Value::Array(one), Value::Array(other)) => sorted(one) == sorted(other),
+        (Comparison::AnyOrder, Value::Map(one), Value::Map(other)) => {
             let pairs = |map: &[(Value, Value)]| {
                 sorted(
                     &map.iter()
@@ -178,9 +178,9 @@ fn same(told: Told, one: &Value, other: &Value) -> bool {
             };
             pairs(one) == pairs(other)
         }
-        (Told::Scan, Value::Array(one), Value::Array(other)) => sorted(one[1].items()) == sorted(other[1].items()),
-        (Told::Values, Value::Array(one), Value::Array(other)) => one[1] == other[1],
-        (Told::Type, one, other) => std::mem::discriminant(one) == std::mem::discriminant(other),
+        (Comparison::Scan, Value::Array(one), Value::Array(other)) => sorted(one[1].items()) == sorted(other[1].items()),
+        (Comparison::Values, Value::Array(one), Value::Array(other)) => one[1] == other[1],
+        (Comparison::Type, one, other) => std::mem::discriminant(one) == std::mem::discriminant(other),
         (_, one, other) => one == other,
     }
 }

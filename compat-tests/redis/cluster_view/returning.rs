@@ -85,10 +85,10 @@ fn a_scan_over_the_masters_misses_nothing_when_a_node_comes_back() {
     let mut cluster = without_one();
     let mut scans: Vec<(Connection, String)> =
         [0, 2].map(|at| (cluster.nodes[at].connect_view(), "0".to_owned())).into();
-    let mut told = BTreeSet::new();
+    let mut reported = BTreeSet::new();
     let mut step = |connection: &mut Connection, cursor: &mut String| {
         let reply = connection.done(&format!("SCAN {cursor} COUNT 20"));
-        told.extend(reply.items()[1].items().iter().map(|key| key.text()));
+        reported.extend(reply.items()[1].items().iter().map(|key| key.text()));
         *cursor = reply.items()[0].text();
         cursor != "0"
     };
@@ -101,7 +101,7 @@ fn a_scan_over_the_masters_misses_nothing_when_a_node_comes_back() {
     for (connection, cursor) in &mut scans {
         while step(connection, cursor) {}
     }
-    assert_eq!(told.len(), KEYS);
+    assert_eq!(reported.len(), KEYS);
 }
 
 /// redis-py's cluster client stays open while a node fails and returns. Its totals over the masters must be complete.
@@ -114,16 +114,16 @@ fn a_cluster_client_discovers_a_returned_node() {
     let mut child = piped.spawn().expect("compat-tests/run installs what this needs");
     let mut output = BufReader::new(child.stdout.take().expect("it was piped"));
     let mut input = child.stdin.take().expect("it was piped");
-    let mut said = |wanted: &str| {
+    let mut printed = |wanted: &str| {
         let mut line = String::new();
         output.read_line(&mut line).expect("its output is text");
         assert_eq!(line.trim(), wanted);
     };
-    said("written");
+    printed("written");
     cluster.nodes[AWAY].kill9();
     wait::until("no other node lists it", 10, || [0, 2].iter().all(|at| !is_listed(&cluster, *at, AWAY)));
     input.write_all(b"it is gone\n").expect("it still reads");
-    said("written without it");
+    printed("written without it");
     bring_back(&mut cluster);
     input.write_all(b"it is back\n").expect("it still reads");
     drop(input);

@@ -86,7 +86,7 @@ fn a_node_that_stops_sends_its_clients_elsewhere_first() {
         wait::until("the client has written", 10, || {
             cluster.connect(0).run(&format!("GET {key}")).to_string() != "nil"
         });
-        cluster.nodes[1].tell_to_stop();
+        cluster.nodes[1].request_stop();
         wait::until("no other node lists it", 5, || [0, 2, 3].iter().all(|at| !is_listed(&cluster, *at, 1)));
         let moved = idle.run(&format!("GET {key}"));
         assert!(moved.error().starts_with(&format!("MOVED {slot} ")), "{moved}");

@@ -301,7 +301,7 @@ fn client_reply_silences() {
     assert_eq!(connection.receive().unwrap().to_string(), "+PONG");
     for silenced in ["CLIENT REPLY OFF", "CLIENT REPLY SKIP"] {
         connection.send(&crate::harness::table::words(silenced)).unwrap();
-        assert_eq!(connection.run("RESET").to_string(), "+RESET", "RESET undoes CLIENT REPLY and gets a reply");
+        assert_eq!(connection.run("RESET").to_string(), "+RESET", "RESET undoes {silenced} and gets a reply");
     }
 }
 

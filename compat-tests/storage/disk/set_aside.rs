@@ -54,7 +54,7 @@ fn a_store_that_was_set_aside_can_be_put_back_after_the_cluster_ran_without_it()
 }
 
 fn stop_all(cluster: &mut Cluster) {
-    cluster.nodes.iter().for_each(|node| node.tell_to_stop());
+    cluster.nodes.iter().for_each(|node| node.request_stop());
     cluster.nodes.iter_mut().for_each(|node| assert!(node.stopped().success()));
 }
 

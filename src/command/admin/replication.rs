@@ -20,8 +20,8 @@ pub fn replconf(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let export = &mut context.session.export;
     for pair in arguments[1..].chunks(2) {
         match pair {
-            [name, value] if is(name, "capa") => export.takes_mark |= is(value, "eof"),
-            [name, value] if is(name, "rdb-only") => export.is_only_file = value == "1",
+            [name, value] if is(name, "capa") => export.accepts_eof_marker |= is(value, "eof"),
+            [name, value] if is(name, "rdb-only") => export.is_rdb_only = value == "1",
             [name, _] if is(name, "rdb-filter-only") => export.omits_keys = true,
             [_, _] => {}
             _ => return done(syntax_error()),
@@ -39,7 +39,7 @@ pub fn psync(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
 pub fn sync(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     let (slots, session) = (cover(context), &mut *context.session);
     let reads = KeyAccess { reads: true, writes: false };
-    if !session.export.is_only_file || !session.export.takes_mark {
+    if !session.export.is_rdb_only || !session.export.accepts_eof_marker {
         return done(Reply::error(NO_REPLICAS));
     } else if !session.user.rules().selectors.iter().any(|selector| selector.allows_all_keys(reads)) {
         return done(Reply::error("NOPERM an export needs permission to read all keys"));

@@ -38,7 +38,7 @@ pub fn type_of(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
 }
 
 fn name_type(outcomes: Outcomes, now_ms: u64) -> Reply {
-    reply_or_error(looked_one(outcomes).map(|head| Reply::Simple(type_name(&head, now_ms))))
+    reply_or_error(single_metadata(outcomes).map(|head| Reply::Simple(type_name(&head, now_ms))))
 }
 
 /// The name that TYPE returns for an object.
@@ -46,7 +46,7 @@ pub fn type_name<V: Value>(object: &Object<V>, now_ms: u64) -> &'static str {
     object.shown(now_ms).map_or("none", |shown| shown.kind().map_or("string", Kind::name))
 }
 
-fn looked_one(mut outcomes: Outcomes) -> Result<Metadata, Reply> {
+fn single_metadata(mut outcomes: Outcomes) -> Result<Metadata, Reply> {
     outcomes.pop().map_or_else(|| Err(failure::out_of_step()), looked)
 }
 

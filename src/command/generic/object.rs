@@ -42,14 +42,14 @@ const NOT_LFU: &str = "ERR An LFU maxmemory policy is not selected, access frequ
 /// `OBJECT ENCODING key`: `int`, `embstr` or `raw`; of collections what the settings say.
 pub fn encoding(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let config = context.server.config.load_full();
-    tell(context, arguments, move |Excerpt { held, omitted }| {
+    inspect_with(context, arguments, move |Excerpt { held, omitted }| {
         Reply::Bulk(Bytes::from_static(encoding_of(held, *omitted, &config).as_bytes()))
     })
 }
 
 /// `OBJECT REFCOUNT key`
 pub fn refcount(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    tell(context, arguments, |excerpt| {
+    inspect_with(context, arguments, |excerpt| {
         let number = if let Held::String(value) = &excerpt.held { parse_integer(value) } else { None };
         let is_shared = number.is_some_and(|number| (0..SHARED_NUMBERS).contains(&number));
         Reply::Integer(if is_shared { SHARED_REFERENCES } else { 1 })
@@ -68,7 +68,7 @@ pub fn freq(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let counter = |score, now_ms| Reply::Integer(logarithmic_counter(weight(score, now_ms)).into());
     match Measure::of(context.server.config.load().maxmemory_policy) {
         measure @ Some(Measure::Frequency) => report_score(context, &arguments[2], measure, counter),
-        _ => tell(context, arguments, |_| Reply::error(NOT_LFU)),
+        _ => inspect_with(context, arguments, |_| Reply::error(NOT_LFU)),
     }
 }
 
@@ -128,16 +128,16 @@ const HELP: [&str; 15] = [
     "    Prints this help.",
 ];
 
-fn tell(
+fn inspect_with(
     context: &mut CommandContext,
     arguments: &[Bytes],
     what: impl FnOnce(&Excerpt) -> Reply + Send + 'static,
 ) -> Step {
     let target = Target::named(context, &arguments[2]);
-    or_reply(target.map(|target| tell_by(excerpt::sample(&context.server.coordinator, target, SAMPLES), what)))
+    or_reply(target.map(|target| inspect_with_read(excerpt::sample(&context.server.coordinator, target, SAMPLES), what)))
 }
 
-fn tell_by(read: Operation, what: impl FnOnce(&Excerpt) -> Reply + Send + 'static) -> Step {
+fn inspect_with_read(read: Operation, what: impl FnOnce(&Excerpt) -> Reply + Send + 'static) -> Step {
     let then = move |mut outcomes: Outcomes, now_ms| {
         let excerpt =
             outcomes.pop().map_or_else(|| Err(failure::out_of_step()), |outcome| Excerpt::of(outcome, now_ms));
@@ -227,7 +227,7 @@ mod tests {
 
     #[test]
     fn a_missing_key_is_nil_before_anything_else() {
-        let step = tell_by(target().operation(OperationKind::Get), |_| Reply::error("not reached"));
+        let step = inspect_with_read(target().operation(OperationKind::Get), |_| Reply::error("not reached"));
         assert_eq!(replies(after_get(step, Object::default())), Reply::Null);
     }
 }

@@ -92,7 +92,7 @@ pub fn scan(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
         Scan::new(&context.server.coordinator, session.stored(), session.r, cover_of_scan(context), from.start());
     let is_upgrading = context.server.coordinator.membership().has_outdated_node();
     Step::Wait(Box::pin(async move {
-        let (cursor, keys) = match go_on(walk, from, &options).await {
+        let (cursor, keys) = match scan_until_full(walk, from, &options).await {
             Ok(found) => found,
             Err(failed) => return failure::reply_to_read(failed),
         };
@@ -147,7 +147,7 @@ impl OfType {
 }
 
 /// Scans from a cursor until there is enough for a reply. Returns the next cursor and the keys.
-async fn go_on(mut walk: Scan, from: Cursor, options: &Options) -> Result<(u64, Vec<Reply>), Failure> {
+async fn scan_until_full(mut walk: Scan, from: Cursor, options: &Options) -> Result<(u64, Vec<Reply>), Failure> {
     let looked_max = options.count.saturating_mul(10).max(LOOKED_MIN);
     let (mut keys, mut live, mut looked, mut bytes, mut step) = (Vec::new(), 0, 0, 0, 0);
     loop {

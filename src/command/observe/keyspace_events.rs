@@ -52,12 +52,12 @@ fn publish(coordinator: &Coordinator, acks: Option<&AckLog>, wanted: KeyspaceEve
 }
 
 /// Publishes that a key has expired.
-pub fn tell_expired(server: &Server, key: &StorageKey) {
+pub fn publish_expired(server: &Server, key: &StorageKey) {
     publish(&server.coordinator, None, server.keyspace_events.get(), &Event::expired(key));
 }
 
 /// Publishes that a key was evicted.
-pub fn tell_evicted(server: &Server, key: &StorageKey) {
+pub fn publish_evicted(server: &Server, key: &StorageKey) {
     publish(
         &server.coordinator,
         None,

@@ -312,12 +312,12 @@ fn put_after_value(out: &mut Vec<u8>, put: &Put) {
         }
         Basis::Nothing => put_u8(out, 2),
         // Only the dots are compared, so the values are not sent.
-        Basis::Seen(object) => put_hollow(out, Object::clone(object).into_metadata()),
-        Basis::GotMetadata(head) => put_hollow(out, Metadata::clone(head)),
+        Basis::Seen(object) => put_without_values(out, Object::clone(object).into_metadata()),
+        Basis::GotMetadata(head) => put_without_values(out, Metadata::clone(head)),
     }
 }
 
-fn put_hollow(out: &mut Vec<u8>, head: Metadata) {
+fn put_without_values(out: &mut Vec<u8>, head: Metadata) {
     put_u8(out, 3);
     let Ok(hollow) = head.with(|_| Ok::<_, Infallible>(Bytes::new()));
     hollow.encode_piece(out);

@@ -363,7 +363,7 @@ pub fn listen(step: Step, trace: &Arc<Mutex<Trace>>, looks_first: bool) -> Step 
     let Step::Ask(mut operations, then) = step else { return step };
     let writes = operations.iter().any(|operation| !operation.kind.is_read());
     if looks_first && writes && !operations.iter().any(is_counted) {
-        return look_first(operations, then, trace);
+        return probe_first(operations, then, trace);
     }
     let plans: Vec<TracedOperation> = operations.iter_mut().map(TracedOperation::of).collect();
     let (listened, after) = (trace.clone(), trace.clone());
@@ -406,7 +406,7 @@ fn is_counted(operation: &Operation) -> bool {
 }
 
 /// Probes the keys of a step before running it.
-fn look_first(operations: Operations, then: Then, trace: &Arc<Mutex<Trace>>) -> Step {
+fn probe_first(operations: Operations, then: Then, trace: &Arc<Mutex<Trace>>) -> Step {
     let look = |operation: &Operation| Operation {
         key: operation.key.clone(),
         kind: OperationKind::Probe,

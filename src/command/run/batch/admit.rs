@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn refusals_are_redis_s() {
+    fn rejections_match_redis() {
         assert_eq!(refusal("foo a b", true), "ERR unknown command 'foo', with args beginning with: 'a' 'b' ");
         assert_eq!(refusal("FOO", true), "ERR unknown command 'FOO', with args beginning with: ");
         assert_eq!(refusal("client foo", true), "ERR unknown subcommand 'foo'. Try CLIENT HELP.");
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn subscribers_of_resp2_only_subscribe_and_leave() {
+    fn resp2_subscribers_cannot_run_ordinary_commands() {
         let mut session = stranger(true);
         session.subscriptions = [0, 0, 1];
         let context = "only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context";
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn a_user_is_refused_what_it_may_not_do() {
+    fn commands_without_permission_are_rejected() {
         let mut session = stranger(true);
         let mut rules = Rules::everything();
         rules.selectors[0].keys = Some(Vec::new());
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn strangers_may_only_log_in_and_leave() {
+    fn unauthenticated_clients_may_only_log_in_or_quit() {
         assert_eq!(refusal("get a", false), "NOAUTH Authentication required.");
         assert_eq!(refusal("get", false), "ERR wrong number of arguments for 'get' command");
         for open in ["auth x", "hello", "hello 3", "quit", "reset"] {

@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn runs_refusals_and_failures_count_apart_and_share_the_time() {
+    fn calls_rejections_and_failures_are_counted_separately() {
         let mut pending = vec![
             pending_reply("get a", value()),
             pending_reply("get b", Reply::Null),
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn times_are_kept_when_they_are_tracked() {
+    fn latencies_are_recorded_when_tracking_is_on() {
         let times = |tracks| {
             let stats = counted(&[pending_reply("get a", value()), pending_reply("get b", value())], tracks);
             let get = &stats.commands[usize::from(table().named(b"get").unwrap().number)];

@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_read_for_its_own_sake_counts() {
+    fn only_keys_read_for_the_client_count_as_hits_or_misses() {
         for line in ["GET a", "MGET a b", "EXISTS a b", "TTL a", "OBJECT ENCODING a"] {
             assert_eq!(of(line), (1, 1), "{line}");
         }

@@ -111,7 +111,7 @@ impl PendingReply {
     }
 
     pub fn tell_in_cluster_words(&mut self) {
-        self.reply = self.reply.take().map(redirect::in_cluster_words);
+        self.reply = self.reply.take().map(redirect::translate_error);
     }
 
     /// Whether the reply is complete, and can therefore be sent before the batch ends.
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn an_exec_answers_with_what_its_commands_answered() {
+    fn exec_returns_the_replies_of_its_commands() {
         let (ok, value) = (|| Some(Reply::Ok), Reply::Bulk(Bytes::from_static(b"v")));
         let whole = exec(&[("get a", Some(value.clone())), ("set a v", ok())]);
         assert_eq!(whole, Some(Reply::Array(vec![value.clone(), Reply::Ok])));
