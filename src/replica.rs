@@ -123,7 +123,7 @@ pub struct Replica {
     actor_epochs_valid_from: AtomicU64,
     /// The number of the store's lost batches that `actor_epochs_valid_from` accounts for.
     losses_seen: AtomicU64,
-    /// The store's failed commits when the last backfill for them began.
+    /// The store's count of failed commits when they last triggered a backfill.
     failures_recounted: AtomicU64,
     siblings_max: AtomicU32,
     rebuild: Rebuild,
@@ -152,7 +152,7 @@ pub struct Replica {
     pub repair_lock: RepairLock,
     /// The collections that are being sent or received in pieces.
     pub loans: loans::Loans,
-    /// What work in the background draws from.
+    /// The rate limit for background work.
     pub throttle: RepairThrottle,
     /// The requests and copies that this node has in flight.
     pub in_flight: InFlightEpochs,
@@ -229,7 +229,7 @@ impl Replica {
     }
 
     /// Like [`Replica::read`], but neither logs nor records a failure.
-    fn copy_of(&self, key: &StorageKey) -> Result<Object, Trouble> {
+    fn copy_of(&self, key: &StorageKey) -> Result<Object, CopyReadError> {
         self.completed(key, self.glance(key)?)
     }
 
@@ -382,7 +382,7 @@ impl Replica {
 }
 
 /// Why a copy cannot be read.
-enum Trouble {
+enum CopyReadError {
     Store(StorageError),
     Record(Damaged),
 }

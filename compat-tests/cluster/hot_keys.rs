@@ -8,7 +8,7 @@ const CLIENTS: usize = 90;
 const ROUNDS: usize = 20;
 const WRITES: usize = CLIENTS * ROUNDS;
 
-/// A slow machine must not look like a failure, during which replies may repeat.
+/// Long timeouts keep a slow machine from causing a failover, during which two clients may get the same number.
 const SETTINGS: &[(&str, &str)] = &[("request-timeout-ms", "30000"), ("first-home-timeout-ms", "10000")];
 
 /// Sends a command whose reply grows by one each time, and checks that each number is returned once.

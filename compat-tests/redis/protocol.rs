@@ -139,12 +139,12 @@ fn a_malformed_request_gets_an_error_and_closes_the_connection() {
         ("SET 'a\r\n", "unbalanced quotes in request"),
         (&long, "too big inline request"),
     ];
-    for (sent, told) in cases {
+    for (sent, expected_error) in cases {
         let mut connection = cluster.connect(0);
         connection.write(format!("PING\r\n{sent}").as_bytes()).unwrap();
         let all = String::from_utf8(connection.rest().unwrap()).unwrap();
         let shown = &sent[..sent.len().min(40)];
-        assert_eq!(all, format!("+PONG\r\n-ERR Protocol error: {told}\r\n"), "{shown:?}");
+        assert_eq!(all, format!("+PONG\r\n-ERR Protocol error: {expected_error}\r\n"), "{shown:?}");
     }
 }
 
@@ -167,13 +167,13 @@ fn unauthenticated_clients_have_lower_request_limits() {
     let mut cluster = Cluster::prepared(1, &[("requirepass", "s3cret")], None);
     cluster.nodes[0].start();
     wait::until("the node listens", 20, || cluster.nodes[0].try_connect().is_ok());
-    for (sent, told) in
+    for (sent, expected_error) in
         [("*11\r\n", "unauthenticated multibulk length"), ("*2\r\n$16385\r\n", "unauthenticated bulk length")]
     {
         let mut connection = cluster.connect(0);
         connection.write(sent.as_bytes()).unwrap();
         let all = String::from_utf8(connection.rest().unwrap()).unwrap();
-        assert_eq!(all, format!("-ERR Protocol error: {told}\r\n"), "{sent:?}");
+        assert_eq!(all, format!("-ERR Protocol error: {expected_error}\r\n"), "{sent:?}");
     }
 }
 

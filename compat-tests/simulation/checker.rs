@@ -137,8 +137,8 @@ impl Key<'_> {
         }
     }
 
-    /// The events that are not lost: those that are present, are deletes, may expire, or were replaced by another such
-    /// event.
+    /// Returns the writes that do not count as lost. A write qualifies if it is still stored, is a delete or has an
+    /// expiry. It also qualifies if a qualifying write replaced it.
     fn accounted(&self) -> BTreeSet<Dot> {
         let mut events = self.minted.clone();
         // A write has a higher dot than every event that it has seen.

@@ -38,7 +38,8 @@ pub const BATCH_BYTES_MAX: usize = 1 << 20;
 /// Once this many bytes are set aside, the loader waits for the node that is down.
 const ASIDE_BYTES_MAX: usize = 16 << 20;
 
-/// The time between checkpoints doubles from the first value to the second, because each takes a second or two.
+/// The first and the longest interval between checkpoints. The interval doubles each time, because a checkpoint takes a
+/// second or two.
 const CHECKPOINT_INTERVALS: [Duration; 2] = [Duration::from_secs(10), Duration::from_secs(60)];
 
 /// A key on its way to the cluster.
@@ -78,7 +79,7 @@ pub struct Loader {
 }
 
 impl Loader {
-    /// Starts or continues a load. `input` describes its keys and their order, so it must differ if those do.
+    /// Starts or resumes a load. `input` identifies the keys and their order, and must change whenever they do.
     pub fn open(cluster: Cluster, options: &ArgMatches, input: &str) -> Result<Loader, String> {
         Loader::open_in(cluster, super::arguments::state_dir(options), options.get_flag("replace"), input)
     }

@@ -254,7 +254,7 @@ pub enum AccessPattern {
     /// the function computes from them.
     #[serde(skip)]
     Ranges(FindRanges),
-    /// Stream: those that it looks up itself, through [`Evaluator::evaluate_stream`].
+    /// Stream: the command looks up its own members, through [`Evaluator::evaluate_stream`].
     #[serde(skip)]
     Ordered,
 }
@@ -329,7 +329,7 @@ pub struct Request {
     pub needs: AccessPattern,
     /// Whether it only adds members, so that it may run without knowing what the key holds.
     pub merges: bool,
-    /// Where it claims memory. The node that evaluates it sets this.
+    /// The allowance from which it claims memory. The node that evaluates the request sets this.
     #[serde(skip)]
     pub allowance: Allowance,
 }
@@ -435,7 +435,7 @@ pub struct Evaluator {
     pub evaluate_stream: fn(&Request, &dyn Ordered, u64) -> Evaluation,
     /// Builds a reply directly from the pages of a list, if the command supports that.
     pub tell: fn(&Request, &dyn Elements) -> Option<Bytes>,
-    /// What a request with these words has to see.
+    /// Returns the access pattern of a request with these arguments.
     pub needs: fn(&[Bytes]) -> AccessPattern,
     /// Evaluates a command that changes a key as a whole.
     pub update: update::Evaluate,

@@ -478,7 +478,7 @@ impl Connection {
 
 /// Serves a running batch: it detects a disconnect (without reading) or a shutdown, and writes early replies.
 struct Watched<'a> {
-    /// The write side, and why the connection has to end, if it has to.
+    /// The write half, and the reason for closing the connection, if any.
     writer: Mutex<(&'a mut ReplyWriter, Option<Ended>)>,
     /// Cloned only when a command waits, because all connections contend for the channel's receiver count.
     stop: &'a watch::Receiver<bool>,

@@ -110,7 +110,7 @@ fn memory() {
 
 /// DEBUG answers as in Redis 7 where it is allowed.
 #[test]
-fn debug() {
+fn debug_matches_redis() {
     hold(&[DEBUG]);
     let subject = Subject::start();
     let raw = |protocol: u8, request: &str, bytes: &[u8]| {

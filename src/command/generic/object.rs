@@ -39,7 +39,7 @@ const SHARED_REFERENCES: i64 = i32::MAX as i64;
 const NOT_LFU: &str = "ERR An LFU maxmemory policy is not selected, access frequency not tracked. Please note that when \
                        switching between policies at runtime LRU and LFU data will take some time to adjust.";
 
-/// `OBJECT ENCODING key`: `int`, `embstr` or `raw`; of collections what the settings say.
+/// `OBJECT ENCODING key`: `int`, `embstr` or `raw` for a string. A collection's encoding depends on the settings.
 pub fn encoding(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let config = context.server.config.load_full();
     inspect_with(context, arguments, move |Excerpt { held, omitted }| {

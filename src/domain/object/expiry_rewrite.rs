@@ -9,7 +9,7 @@ use crate::domain::causality::{Actor, Dot, Hlc, NodeTag};
 /// No write has this actor.
 const RESERVED: Actor = Actor { node: NodeTag(u64::MAX), actor_epoch: Hlc(u64::MAX) };
 
-/// Replaces the registers of the members that expire at or after a given time, or never.
+/// A rule that gives members a new expiry register. It skips the members that expire before `from_ms`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ExpiryRewrite {
     pub(super) register: Register,

@@ -182,12 +182,12 @@ pub fn next(facts: Facts) -> Result<Configuration, Waiting> {
 }
 
 impl Facts<'_> {
-    /// The members outside `gone` that have not sent a report for the current configuration that satisfies `said`.
-    fn unconfirmed(&self, gone: &BTreeSet<NodeId>, said: impl Fn(&ChangeReport) -> bool) -> BTreeSet<NodeId> {
+    /// The members outside `gone` that have not sent a report for the current configuration that satisfies `predicate`.
+    fn unconfirmed(&self, gone: &BTreeSet<NodeId>, predicate: impl Fn(&ChangeReport) -> bool) -> BTreeSet<NodeId> {
         let digest = self.configuration.digest();
         let has_said = |id: &&NodeId| {
             let report = self.reports.get(id).filter(|report| report.digest == digest);
-            report.is_some_and(&said)
+            report.is_some_and(&predicate)
         };
         self.members.iter().filter(|id| !gone.contains(id) && !has_said(id)).copied().collect()
     }

@@ -93,7 +93,7 @@ pub enum Request {
         /// The digest of the requester's copy.
         known: Digest,
     },
-    /// Merge this into what you hold, if you hold the values that it names: then they need not travel.
+    /// Merges an object that is sent without its values. The replica must already have them.
     WriteMetadata {
         /// The key.
         key: StorageKey,

@@ -25,7 +25,7 @@ const WEIGHT: u32 = 1 << 10;
 /// The tail is estimated only if the total weight is at least that of this many new samples.
 const MEASUREMENTS_MIN: u32 = 16;
 
-/// Below this, peers count as equally fast: asking the preferred one is worth more than some microseconds.
+/// Peers that respond within this time count as equally fast, so the preference list decides between them.
 const SAME_US: u32 = 1000;
 
 /// The response times of one peer.

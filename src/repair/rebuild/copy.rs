@@ -64,7 +64,8 @@ pub struct Given {
     by: Vec<u16>,
     /// Hashes of the siblings, each with its key.
     siblings: HashSet<u128>,
-    /// The joined contexts of each large collection. A merge has removed every sibling that they cover and that was not held.
+    /// The joined contexts of each large collection. Merging has already removed the covered siblings that the home
+    /// nodes no longer hold.
     contexts: HashMap<StorageKey, Context>,
     /// The keys of damaged records, whose siblings are unknown.
     damaged: HashSet<StorageKey>,
@@ -197,7 +198,7 @@ async fn commit(replica: &Arc<Replica>, batch: Batch) -> Result<(), Failed> {
     }
 }
 
-/// Drops the siblings of some databases that the complete home nodes have garbage-collected.
+/// Drops the local siblings that the complete home nodes have garbage-collected, in the given databases.
 pub async fn drop_forgotten(
     replica: &Arc<Replica>,
     wanted: Wanted,

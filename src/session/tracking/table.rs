@@ -29,7 +29,7 @@ pub struct Counts {
     pub clients: usize,
     /// The tracked keys.
     pub keys: usize,
-    /// The pairs of a key and a client.
+    /// The number of (key, client) pairs.
     pub items: usize,
     /// The distinct prefixes.
     pub prefixes: usize,
@@ -41,7 +41,7 @@ type Reads = SmallVec<[(u64, u64); 1]>;
 /// The tracking table.
 #[derive(Default)]
 pub struct Table {
-    /// The reads of readers that have left are removed lazily.
+    /// The readers of each key. Entries of disconnected readers are removed lazily.
     keys: IndexMap<Bytes, Reads, foldhash::fast::RandomState>,
     items: usize,
     name_bytes: usize,
