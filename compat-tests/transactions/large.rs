@@ -92,7 +92,7 @@ fn scripts_use_many_undeclared_keys_of_distant_nodes_in_a_few_rounds() {
 }
 
 #[test]
-fn a_search_ends_at_a_key_that_was_guessed_to_be_absent() {
+fn a_script_that_probes_many_missing_keys_finds_the_existing_remote_key() {
     let cluster = Cluster::start(5, &[]);
     let mut connection = connect(&cluster);
     let last = (40..).find(|at| !cluster.homes(0, 0, &format!("slot:{at}")).contains(&0)).unwrap();

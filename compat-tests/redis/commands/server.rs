@@ -35,7 +35,7 @@ fn hello_switches_the_protocol() {
 
 /// With a password set, nothing but AUTH, HELLO, QUIT and RESET is answered before it is given.
 #[test]
-fn a_password_is_asked_for() {
+fn commands_require_the_configured_password() {
     let cluster = Cluster::prepared(1, &[("requirepass", "s3cret")], None);
     let mut cluster = cluster;
     cluster.nodes[0].start();

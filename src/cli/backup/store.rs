@@ -20,7 +20,8 @@ pub struct Stored {
 pub trait Store: Send + Sync {
     /// Locks the repository until the returned file is closed. Returns `None` if the storage has no file locks.
     ///
-    /// It fails with `WouldBlock` if another run holds the lock, and with `StorageFull` only if none does.
+    /// It fails with `WouldBlock` if another run holds the lock. A `StorageFull` error implies that no other run holds
+    /// it.
     fn lock(&self) -> io::Result<Option<File>> {
         Ok(None)
     }
