@@ -73,9 +73,9 @@ words! {
     }
     /// Which keyspace events a node publishes on its cluster view.
     ClusterViewEvents {
-        /// Those of the whole cluster.
+        /// Events for all keys in the cluster.
         All = "all",
-        /// Those of the slots that it is the master of.
+        /// Only events for keys in this node's own slots.
         Own = "own",
     }
     /// When the write-ahead log is fsynced. The values mean the same as in Redis.
@@ -167,7 +167,7 @@ words! {
     }
     /// What merging does with concurrent values.
     Conflict {
-        /// Keeps them all until a write that has seen them.
+        /// Keeps all values until a write that has seen them replaces them.
         Siblings = "siblings",
         /// Keeps the newest.
         Newest = "newest",

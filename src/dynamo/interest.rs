@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_are_assumed_until_a_forgotten_subscription_is_restored() {
+    fn a_subscriber_assumes_that_keys_changed_while_its_subscription_was_lost() {
         let (mut subscriber, mut source) = subscribed();
         (0..=TICKS_MAX).for_each(|_| source.tick());
         assert!(!subscriber.tick(|_| true));

@@ -79,7 +79,7 @@ impl Drop for Stop<'_> {
 pub struct Workload {
     /// The number of acknowledged steps of each writer.
     steps: [AtomicUsize; WRITERS.len()],
-    /// The first writer's steps before the latest action began.
+    /// The number of steps that the first writer had completed when the latest action began.
     counted_before: usize,
 }
 

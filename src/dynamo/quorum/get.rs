@@ -85,8 +85,8 @@ pub struct Get<V = Bytes> {
 }
 
 impl<V: Value> Get<V> {
-    /// Starts a read coordinated by `me`. The nodes to ask are returned; if `me` is among them it comes first: read the
-    /// local copy before asking the others, so that they can be told its digest.
+    /// Starts a read that `me` coordinates, and returns the nodes to ask. If `me` is among them, it comes first, so
+    /// that the digest of the local copy can be sent to the others.
     pub fn start(me: u16, candidates: Candidates, wanted: Wanted) -> Result<(Get<V>, Asks), TooFew> {
         let reachable = countable(&candidates, wanted.n, |candidate| wanted.sloppy || candidate.home);
         if reachable < wanted.r {
@@ -153,8 +153,8 @@ impl<V: Value> Get<V> {
         self.position(node).is_some_and(|at| self.candidates[at].home)
     }
 
-    /// Handles the first response from a home node, and checks the fallback copies against it. `None` means that it
-    /// matches this node's own fallback copy.
+    /// Handles the first response from a home node, and checks the fallback copies against it. `object` is `None` if
+    /// the home node's copy equals this node's fallback copy.
     fn begin_with(&mut self, object: Option<Object<V>>) {
         let fallback_copies = std::mem::take(&mut self.fallback_copies);
         let own = || fallback_copies.iter().find(|(node, _)| *node == self.me).map(|(_, own)| own.clone());
@@ -194,7 +194,7 @@ impl<V: Value> Get<V> {
         self.used_fallbacks
     }
 
-    /// From now on, answers from fallback nodes alone do not win the read.
+    /// Makes the read succeed only if at least one home node responds.
     pub fn require_home(&mut self) {
         self.needs_home = true;
     }

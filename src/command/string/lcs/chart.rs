@@ -9,7 +9,8 @@
 pub struct Chart<'a> {
     a: &'a [u8],
     b: &'a [u8],
-    /// One bit for each cell, with a row for each byte of `a`: whether backtracking shortens `a` if the bytes differ.
+    /// The backtracking table, with one bit per cell and one row per byte of `a`. Where the bytes differ, a set bit
+    /// means that the next step drops a byte of `a` instead of `b`.
     shortens_a: Vec<u64>,
     /// The length of the longest common subsequence.
     pub length: usize,
