@@ -48,8 +48,8 @@ impl Dismissal {
         std::future::pending().await
     }
 
-    /// Whether the requests are bound to fail, or to publish a message that the other nodes would miss. Running them would
-    /// only keep the client here until they time out.
+    /// Whether to close the connection instead of running these requests. While the node is cut off, they would either
+    /// time out or publish a message that the other nodes miss.
     pub(super) fn refuses(&self, session: &Session, requests: &[Request]) -> bool {
         let commands = requests.iter().filter_map(|request| match table::find(&request.arguments) {
             Found::Command(entry) => Some(entry),

@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn distances_have_a_sign() {
+    fn distance_is_negative_below_the_median_and_positive_above() {
         let median = MedianRange { low: 10, high: 20 };
         assert_eq!([5, 10, 15, 20, 27].map(|offset| median.distance(offset)), [-5, 0, 0, 0, 7]);
     }
