@@ -118,7 +118,8 @@ fn a_flapping_link_keeps_the_detector_stable() {
 #[test]
 fn a_silent_node_is_detected_within_the_reported_time() {
     let _alone = alone();
-    let Some(cluster) = Cluster::start_in_namespaces(3, &[("probe-period-ms", "200"), ("suspicion-timeout-ms", "500")]) else {
+    let Some(cluster) = Cluster::start_in_namespaces(3, &[("probe-period-ms", "200"), ("suspicion-timeout-ms", "500")])
+    else {
         return;
     };
     let bound = Duration::from_millis(cluster.info(0, "failure_detection_ms_max") as u64);

@@ -91,7 +91,8 @@ fn a_returned_home_node_gets_its_writes_and_fallback_nodes_delete_them() {
     wait::until("there is a hint for each key that the dead node is home of", DELIVERED_SECONDS, || {
         pending(&cluster, &[0, 1, 2, 3]).iter().sum::<usize>() >= missed
     });
-    let (key, homes) = keys.iter().find(|(_, homes)| homes.contains(&AWAY)).expect("the stopped node is a home node of some key");
+    let (key, homes) =
+        keys.iter().find(|(_, homes)| homes.contains(&AWAY)).expect("the stopped node is a home node of some key");
     let holders = (0..AWAY).filter(|at| !homes.contains(at) && local(&cluster, *at, key).is_some());
     assert_eq!(holders.count(), 1, "one fallback holds {key}");
     let steer = |cluster: &Cluster, how: &str| {

@@ -154,7 +154,9 @@ fn a_slow_reader_keeps_its_snapshot_when_the_collection_is_deleted() {
     slow.socket().peek(&mut [0]).unwrap();
     assert_eq!(other.run("DEL l").integer(), 1);
     let returned = slow.receive().unwrap();
-    assert!(returned.items().iter().map(|element| element.text()).eq((0..MEMBERS).map(|number| format!("{number:0500}"))));
+    assert!(
+        returned.items().iter().map(|element| element.text()).eq((0..MEMBERS).map(|number| format!("{number:0500}")))
+    );
 }
 
 #[test]

@@ -158,7 +158,10 @@ fn the_nodes_use_the_port_and_dir_flags() {
         let refused = command(None).args(["--dev-cluster", "3", flag, value]).output().expect("the program starts");
         let printed = String::from_utf8_lossy(&refused.stderr).into_owned();
         assert_eq!(refused.status.code(), Some(1), "usage errors exit with code 1");
-        assert!(printed.starts_with(&format!("dynamis-server: {flag} ")) && printed.contains("--dev-cluster"), "{printed}");
+        assert!(
+            printed.starts_with(&format!("dynamis-server: {flag} ")) && printed.contains("--dev-cluster"),
+            "{printed}"
+        );
     }
 }
 

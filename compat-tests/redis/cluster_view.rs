@@ -362,7 +362,9 @@ fn the_announced_address_can_change_at_runtime() {
     assert!(refused.error().starts_with(failed) && refused.error().contains("nothing changed"), "{refused}");
     assert_eq!(cluster.connect(1).run("CONFIG GET timeout").to_string(), "[\"timeout\", \"0\"]");
     set("cluster-announce-ip 127.0.0.9");
-    wait::until("the node is listed as failed", VIEW_SECONDS, || [0, 2].iter().all(|at| line(*at).contains("master,fail - ")));
+    wait::until("the node is listed as failed", VIEW_SECONDS, || {
+        [0, 2].iter().all(|at| line(*at).contains("master,fail - "))
+    });
     set("cluster-announce-ip 127.0.0.2");
     all_list(&format!("127.0.0.2:{view}@{bus}"));
     assert_eq!(cluster.connect(1).run("GET k").text(), "v");

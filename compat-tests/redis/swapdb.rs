@@ -71,9 +71,15 @@ fn a_swap_moves_the_data_policy_and_counts_of_a_database() {
     }
     assert_eq!(cluster.connect(1).run("SWAPDB 2 3").to_string(), "+OK");
     for (node, before) in cluster.nodes.iter().zip(&mut selected) {
-        assert_replies(before, &[("MGET a b only", "[nil, nil, \"here\"]"), ("DBSIZE", ":1"), ("KEYS *", "[\"only\"]")]);
+        assert_replies(
+            before,
+            &[("MGET a b only", "[nil, nil, \"here\"]"), ("DBSIZE", ":1"), ("KEYS *", "[\"only\"]")],
+        );
         let mut connection = at(node, 3);
-        assert_replies(&mut connection, &[("MGET a b only", "[\"1\", \"2\", nil]"), ("DBSIZE", ":4"), ("TTL a", ":-1")]);
+        assert_replies(
+            &mut connection,
+            &[("MGET a b only", "[\"1\", \"2\", nil]"), ("DBSIZE", ":4"), ("TTL a", ":-1")],
+        );
         assert!((500_000..=600_000).contains(&connection.done("PTTL short").integer()));
         assert_eq!(connection.done("DYN.GET cart").items()[1].items().len(), 2, "both siblings");
         assert_eq!(connection.done("SCAN 0 COUNT 100").items()[1].items().len(), 4);

@@ -67,6 +67,7 @@ pub fn faults(copies: &BTreeMap<StorageKey, Object>, gathered: &[Gathered]) -> V
         Some(format!("{}: {} {}: {one:?}", one.key, one.member, if belongs { "is lost" } else { "has come back" }))
     };
     let is_any = gathered.is_empty() || gathered.iter().any(|one| matches!(one.added, Outcome::Acknowledged(_)));
-    let none_acknowledged = (!is_any).then(|| format!("none of {} additions was acknowledged: {:?}", gathered.len(), gathered[0]));
+    let none_acknowledged =
+        (!is_any).then(|| format!("none of {} additions was acknowledged: {:?}", gathered.len(), gathered[0]));
     gathered.iter().filter_map(fault).chain(none_acknowledged).collect()
 }

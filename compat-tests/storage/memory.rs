@@ -118,7 +118,10 @@ fn an_idle_client_is_disconnected_when_others_need_its_memory() {
     other.socket().set_write_timeout(Some(Duration::from_secs(40))).expect("a timeout can be set");
     assert_eq!(other.ask(&["SET", "b", &"v".repeat(100 * MIB)]).to_string(), "+OK");
     let read_error = idle.receive().expect_err("it has sent no request");
-    assert!(![ErrorKind::WouldBlock, ErrorKind::TimedOut].contains(&read_error.kind()), "still connected: {read_error}");
+    assert!(
+        ![ErrorKind::WouldBlock, ErrorKind::TimedOut].contains(&read_error.kind()),
+        "still connected: {read_error}"
+    );
 }
 
 /// Stores values that together exceed what a request keeps at first, so that reading them all takes the overdraft.

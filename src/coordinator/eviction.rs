@@ -76,7 +76,8 @@ impl Coordinator {
                     sleep(CHECK_INTERVAL).await;
                 }
             };
-            let round = Round { coordinator: self, settings, policy, on_evicted, acks: AckLog::default(), kept: (0, 0) };
+            let round =
+                Round { coordinator: self, settings, policy, on_evicted, acks: AckLog::default(), kept: (0, 0) };
             tokio::select! {
                 biased;
                 () = round.run(&mut rounds, start_bytes, limit) => {}

@@ -367,7 +367,8 @@ fn data(coordinator: Arc<Coordinator>, from: NodeId, body: Bytes, answer: Respon
         Some(RequestKind::Keys) => KeysRequest::read(&rest).map(|request| {
             spawn(async move {
                 // The caller stops waiting after the timeout, so a scan that has not started by then is dropped.
-                let page = tokio::time::timeout(coordinator.request_timeout(), coordinator.list_own_keys(request)).await;
+                let page =
+                    tokio::time::timeout(coordinator.request_timeout(), coordinator.list_own_keys(request)).await;
                 answer.send(page.ok().flatten().map(KeysPage::into_body).unwrap_or_default());
             });
         }),

@@ -6,7 +6,7 @@ use super::listen::{ListenError, listen};
 use super::logging::LogHandle;
 use super::notify;
 use super::protection::{self, Protection, is_exposed};
-use super::recovery::{engine, fsync, open_storage, take_gc_watermark, take_sums, restore_clock};
+use super::recovery::{engine, fsync, open_storage, restore_clock, take_gc_watermark, take_sums};
 use super::{Node, note_removal};
 use crate::command::admin::shared_settings;
 use crate::command::cluster::tls_ports;
@@ -228,7 +228,9 @@ async fn cluster_tasks(
     }));
     // This starts before clients are served, because a new node takes part in the ring change that adds it.
     let (driver, members, copies) = (stability.clone(), membership.clone(), replica.clone());
-    tasks.push(spawn_supervised("changing the ring", move || transfer::run(members.clone(), driver.clone(), copies.clone())));
+    tasks.push(spawn_supervised("changing the ring", move || {
+        transfer::run(members.clone(), driver.clone(), copies.clone())
+    }));
     let shared = registers.clone();
     tasks.push(spawn_supervised("comparing shared registers", move || shared.clone().run()));
     rebuild::report::follow(&registers, replica.clone());
@@ -300,7 +302,9 @@ fn serving_tasks(
     }));
     let (coordinating, publishing) = (coordinator.clone(), server.clone());
     let on_expired: Arc<OnExpired> = Arc::new(Box::new(move |key| keyspace_events::publish_expired(&publishing, key)));
-    tasks.push(spawn_supervised("publishing expiry events", move || coordinating.clone().publish_expired(on_expired.clone())));
+    tasks.push(spawn_supervised("publishing expiry events", move || {
+        coordinating.clone().publish_expired(on_expired.clone())
+    }));
     let watched = server.clone();
     tasks.push(spawn_supervised("watching rates", move || watched.clone().watch_rates()));
     let watched = server.clone();
@@ -512,7 +516,10 @@ async fn renew_lease(replica: Arc<Replica>, data_dir: Arc<DataDir>) {
 }
 
 async fn evict(server: Arc<Server>) {
-    server.coordinator.evict(&|| server.config.load_full(), &|key| keyspace_events::publish_evicted(&server, key)).await;
+    server
+        .coordinator
+        .evict(&|| server.config.load_full(), &|key| keyspace_events::publish_evicted(&server, key))
+        .await;
 }
 
 /// Runs the control loops for the repair throttle and for pauses. It never returns.

@@ -9,7 +9,7 @@
 
 pub(super) mod damaged;
 
-use super::{Refusal, Replica, CopyReadError, refusal};
+use super::{CopyReadError, Refusal, Replica, refusal};
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
 use crate::domain::object::digest::Digest;

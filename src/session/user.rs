@@ -283,7 +283,12 @@ mod tests {
         let mut rules = Rules { passwords: vec![hash(b"a"), hash(b"b")], ..Rules::new() };
         assert!(!rules.accepts_password(b"a"));
         rules.enabled = true;
-        assert!(rules.accepts_password(b"a") && rules.accepts_password(b"b") && !rules.accepts_password(b"c") && !rules.accepts_password(b""));
+        assert!(
+            rules.accepts_password(b"a")
+                && rules.accepts_password(b"b")
+                && !rules.accepts_password(b"c")
+                && !rules.accepts_password(b"")
+        );
         rules.any_password = true;
         assert!(rules.accepts_password(b"c") && rules.needs_no_password());
     }

@@ -38,7 +38,9 @@ impl History {
             };
             match self.writes[at].1 {
                 WriteOutcome::Unknown if !self.chain => late = true,
-                WriteOutcome::Refused => return Some(format!("{value} is held, and nothing was changed by it, said the node")),
+                WriteOutcome::Refused => {
+                    return Some(format!("{value} is held, and nothing was changed by it, said the node"));
+                }
                 WriteOutcome::Acknowledged if self.chain && Some(at) < last => {
                     return Some(format!("{value} is back, or stayed, though an acknowledged write had seen it"));
                 }
@@ -77,11 +79,17 @@ mod tests {
         assert!(!finds_violation(true, &writes, &["b", "c"]));
         assert!(!finds_violation(true, &writes, &["c"]));
         assert!(finds_violation(true, &writes, &[]));
-        assert!(finds_violation(true, &writes, &["a"]) && finds_violation(true, &writes, &["a", "b"]), "a was overwritten");
+        assert!(
+            finds_violation(true, &writes, &["a"]) && finds_violation(true, &writes, &["a", "b"]),
+            "a was overwritten"
+        );
         assert!(!finds_violation(false, &writes, &["a", "b"]), "a plain SET elsewhere need not have seen it");
         assert!(finds_violation(false, &writes, &["a"]));
         let late = [("a", Acknowledged), ("b", Unknown), ("c", Acknowledged)];
-        assert!(!finds_violation(false, &late, &["b"]) && finds_violation(true, &late, &["b"]), "a late write is an error only in a chain");
+        assert!(
+            !finds_violation(false, &late, &["b"]) && finds_violation(true, &late, &["b"]),
+            "a late write is an error only in a chain"
+        );
         assert!(finds_violation(true, &writes, &["b", "d"]), "refused");
         assert!(finds_violation(true, &writes, &["b", "x"]), "no client wrote x");
         assert!(finds_violation(true, &writes, &["c", "c"]), "twice");

@@ -69,7 +69,9 @@ fn nearly_all_reads_see_one_version() {
             scope.spawn(move || shop(cluster, shopper))
         });
         let shoppers: Vec<_> = shoppers.collect();
-        for (versions, reads) in shoppers.into_iter().flat_map(|shopper| shopper.join().expect("a shopper does not panic")) {
+        for (versions, reads) in
+            shoppers.into_iter().flat_map(|shopper| shopper.join().expect("a shopper does not panic"))
+        {
             *seen.entry(versions).or_default() += reads;
         }
     });

@@ -1,6 +1,6 @@
 //! The request templates for the hash, set, sorted set and list commands.
 
-use super::commands::{Row, Comparison, row};
+use super::commands::{Comparison, Row, row};
 
 /// The request templates.
 pub const ROWS: &[Row] = &[
@@ -111,7 +111,8 @@ pub const ROWS: &[Row] = &[
     row("geopos", &["GEOPOS places $values"]),
     row("geohash", &["GEOHASH places $values"]),
     row("geodist", &["GEODIST places $value $value KM"]),
-    row("geosearch", &["GEOSEARCH places FROMLONLAT 1 1 BYRADIUS 500 km ASC WITHHASH"]).comparison(Comparison::AnyOrder),
+    row("geosearch", &["GEOSEARCH places FROMLONLAT 1 1 BYRADIUS 500 km ASC WITHHASH"])
+        .comparison(Comparison::AnyOrder),
     row("geosearchstore", &["GEOSEARCHSTORE $scored places FROMLONLAT 1 1 BYBOX 500 500 km"]),
     row("georadius", &["GEORADIUS places 1 1 500 km", "GEORADIUS places 1 1 500 km STORE $scored"])
         .comparison(Comparison::AnyOrder),

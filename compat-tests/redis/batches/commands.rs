@@ -323,7 +323,9 @@ const ROWS: &[Row] = &[
     row("flushall", &["FLUSHALL"]),
     row("swapdb", &["SWAPDB $db $db"]),
     // What only Dynamis has.
-    row("dyn.get", &["DYN.GET $key", "DYN.GET $key R 1", "DYN.GET $key R 9"]).comparison(Comparison::Values).not_redis(OURS),
+    row("dyn.get", &["DYN.GET $key", "DYN.GET $key R 1", "DYN.GET $key R 9"])
+        .comparison(Comparison::Values)
+        .not_redis(OURS),
     row("dyn.get", &["DYN.GET $key LOCAL"]).of_one_node().comparison(Comparison::Values).not_redis(OURS),
     row(
         "dyn.set",

@@ -178,7 +178,9 @@ fn same(comparison: Comparison, one: &Value, other: &Value) -> bool {
             };
             pairs(one) == pairs(other)
         }
-        (Comparison::Scan, Value::Array(one), Value::Array(other)) => sorted(one[1].items()) == sorted(other[1].items()),
+        (Comparison::Scan, Value::Array(one), Value::Array(other)) => {
+            sorted(one[1].items()) == sorted(other[1].items())
+        }
         (Comparison::Values, Value::Array(one), Value::Array(other)) => one[1] == other[1],
         (Comparison::Type, one, other) => std::mem::discriminant(one) == std::mem::discriminant(other),
         (_, one, other) => one == other,

@@ -73,7 +73,9 @@ fn during(library: &str, nodes: usize, settings: &[(&str, &str)], happens: impl 
     let mut cluster = Cluster::start(nodes, settings);
     let load = Load::start(library, &cluster);
     happens(&mut cluster);
-    wait::until("no other node lists it", 10, || (0..nodes).filter(|at| *at != 1).all(|at| !is_listed(&cluster, at, 1)));
+    wait::until("no other node lists it", 10, || {
+        (0..nodes).filter(|at| *at != 1).all(|at| !is_listed(&cluster, at, 1))
+    });
     let since = Instant::now();
     wait::until("the client has worked on", 60, || since.elapsed() > AFTERWARDS);
     load.stop()
@@ -86,8 +88,10 @@ fn a_graceful_stop_fails_nothing() {
         let reported = during(library, 4, &[("shutdown-drain-ms", "1500")], |cluster| cluster.nodes[1].request_stop());
         println!("{library}, graceful stop: {reported:?}");
         // node-redis throws away what it has queued for a node the moment the node is no longer listed.
-        let own =
-            reported.text.lines().filter(|line| library.starts_with("node-redis") && line.ends_with("Disconnects client"));
+        let own = reported
+            .text
+            .lines()
+            .filter(|line| library.starts_with("node-redis") && line.ends_with("Disconnects client"));
         assert_eq!(reported.failures, own.count(), "{library}: {}", reported.text);
         assert!(reported.operations > 100, "{library}: {}", reported.text);
     }

@@ -36,7 +36,11 @@ pub fn read(path: &Path, manner: ParseOptions) -> Result<Vec<(String, Rules)>, S
 }
 
 /// Parses the text of an ACL file. `source` names its origin in error messages.
-pub fn parse(text: &(impl AsRef<[u8]> + ?Sized), source: &str, manner: ParseOptions) -> Result<Vec<(String, Rules)>, String> {
+pub fn parse(
+    text: &(impl AsRef<[u8]> + ?Sized),
+    source: &str,
+    manner: ParseOptions,
+) -> Result<Vec<(String, Rules)>, String> {
     let (mut users, mut errors): (Vec<(String, Rules)>, Vec<String>) = Default::default();
     for (number, line) in config_lines::split(text.as_ref()) {
         let not_text = "the line is not UTF-8; change it, or give its password as a hash, as ACL LIST does";

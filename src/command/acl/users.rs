@@ -89,8 +89,9 @@ impl Users {
     /// Authenticates a user. The check takes as long for an unknown name as for a known one.
     pub fn log_in(&self, name: &[u8], password: &[u8]) -> Option<Arc<User>> {
         let user = std::str::from_utf8(name).ok().and_then(|name| self.get(name));
-        let accepts_password =
-            user.as_ref().map_or_else(|| Rules::new().accepts_password(password), |user| user.rules().accepts_password(password));
+        let accepts_password = user
+            .as_ref()
+            .map_or_else(|| Rules::new().accepts_password(password), |user| user.rules().accepts_password(password));
         user.filter(|_| accepts_password)
     }
 

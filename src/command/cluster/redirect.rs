@@ -114,8 +114,7 @@ mod tests {
         for failure in [Failure::WriteUnsure { acknowledged: 1, needed: 2 }, Failure::ForwardLost] {
             assert!(error_for(failure).starts_with("NOQUORUM "));
         }
-        let partly =
-            line(translate_error(failure::of_another_key(1, "NOREPLICAS Not enough good replicas to write.")));
+        let partly = line(translate_error(failure::of_another_key(1, "NOREPLICAS Not enough good replicas to write.")));
         assert!(partly.starts_with("NOQUORUM "), "{partly}");
         let inside = Reply::Array(vec![Reply::Ok, Reply::error("NOREPLICAS x")]);
         assert_eq!(translate_error(inside.clone()), inside, "the other commands of an EXEC were applied");

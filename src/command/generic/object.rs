@@ -134,7 +134,9 @@ fn inspect_with(
     what: impl FnOnce(&Excerpt) -> Reply + Send + 'static,
 ) -> Step {
     let target = Target::named(context, &arguments[2]);
-    or_reply(target.map(|target| inspect_with_read(excerpt::sample(&context.server.coordinator, target, SAMPLES), what)))
+    or_reply(
+        target.map(|target| inspect_with_read(excerpt::sample(&context.server.coordinator, target, SAMPLES), what)),
+    )
 }
 
 fn inspect_with_read(read: Operation, what: impl FnOnce(&Excerpt) -> Reply + Send + 'static) -> Step {

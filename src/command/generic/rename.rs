@@ -142,7 +142,8 @@ impl Transfer {
                 if !self.replaces && new.shown(now_ms).is_some() {
                     return Err(Reply::Integer(0));
                 }
-                let way = ActiveTransfer { from, to, moves: self.moves, replaces: self.replaces, done: self.answers.done };
+                let way =
+                    ActiveTransfer { from, to, moves: self.moves, replaces: self.replaces, done: self.answers.done };
                 let removal = way.removal(old, now_ms);
                 Ok(way.carry(carried, removal))
             }))

@@ -445,7 +445,11 @@ mod tests {
         assert_eq!(put.failed(2, true).as_slice(), []);
         assert_eq!(put.verdict(), Verdict::Lost);
         assert_eq!(put.reach_again(|_| false).as_slice(), []);
-        assert_eq!(put.reach_again(|_| true).as_slice(), [send(1, None, false)], "node 2 may already have received the write");
+        assert_eq!(
+            put.reach_again(|_| true).as_slice(),
+            [send(1, None, false)],
+            "node 2 may already have received the write"
+        );
         assert_eq!(put.verdict(), Verdict::Pending);
         put.failed(1, false);
         assert_eq!(put.reach_again(|_| true).as_slice(), [], "once");

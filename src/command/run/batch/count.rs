@@ -99,11 +99,7 @@ mod tests {
         pending.push(PendingReply { reply: None, ..pending_reply("get a", Reply::Ok) });
         pending.push(PendingReply { counted: true, ..pending_reply("get a", value()) });
         let stats = counted(&pending, false);
-        assert_eq!(
-            of(&stats, "get"),
-            [2, 150, 1, 0],
-            "queued, unexecuted and already counted requests are skipped"
-        );
+        assert_eq!(of(&stats, "get"), [2, 150, 1, 0], "queued, unexecuted and already counted requests are skipped");
         assert_eq!(of(&stats, "set"), [1, 75, 0, 1]);
         assert_eq!((stats.commands_run.sum(), stats.errors.sum()), (4, 2));
     }
