@@ -5,6 +5,7 @@
 //! |---|---|
 //! | [`Replica::read_packed`] | a read of a small record |
 //! | [`Replica::put_packed`] | a plain `SET` of a key that is absent or holds one string |
+//! | [`Replica::update_packed`] | `SET NX` and similar commands on such a key |
 //! | [`Replica::edit_packed`] | commands that write a few named members into a small collection |
 //! | [`Replica::merge_packed`] | an incoming copy that has seen all of the local one, which is stored as received |
 //!
@@ -14,6 +15,7 @@
 //! general path.
 
 use super::edit::Change;
+use super::update::unchanged;
 use super::{NotStored, Stored, Written};
 use crate::domain::causality::{Actor, Context, Dot, Hlc};
 use crate::domain::collection::{self, Collection, EncodedReply, Evaluation, Held, Kind, Member, Request, Write};
@@ -23,6 +25,7 @@ use crate::domain::object::digest::Digest;
 use crate::domain::object::packed::{Packed, Totals, put_string, string_bytes};
 use crate::domain::object::paged_bytes_min;
 use crate::domain::object::record::{self, Record, whole_behind};
+use crate::domain::update::{self, Content, Evaluated, Update};
 use crate::dynamo::message::operation::{Basis, EditResult, Edited, Put, Work};
 use crate::replica::Replica;
 use crate::replica::summary::backfill::state::Share;
@@ -109,6 +112,40 @@ impl Replica {
         let new = KeyValue::new(new, key.as_bytes().len());
         note(&new, PackedChange::new(key, held, totals));
         Some((Ok(Stored::whole(&new, context)), Some(new)))
+    }
+
+    /// The fast path of [`Replica::edit`] for conditional puts, if no other copy was read. The caller holds the key's lock.
+    pub(super) fn update_packed(
+        &self,
+        key: &StorageKey,
+        old: Option<&Bytes>,
+        Change { edit, reading, .. }: &Change<'_>,
+        now_ms: u64,
+    ) -> Option<Written> {
+        let (Work::Update(requests), None, None) = (&edit.work, &edit.seen, &reading.record) else { return None };
+        if requests.iter().any(|request| request.needs_value || request.frees_space)
+            || !reading.object.is_empty()
+            || !self.can_evaluate(reading.gc_watermark)
+        {
+            return None;
+        }
+        let mut state = update::KeyState::default();
+        if let Some(old) = old {
+            let (_, held) = self.current(key, old, now_ms).filter(|(_, held)| held.kind().is_none())?;
+            (state.content, state.expiry) = (Content::String(Bytes::new()), held.register().1);
+        }
+        let Evaluated { replies, update } = self.evaluate_on(state, requests, now_ms).ok()?;
+        let put = match update {
+            Update::Keep => return Some((Err(unchanged(replies)), None)),
+            Update::Put(value, expiry) => Put { value: Some(value), expiry, basis: Basis::Local, id: None },
+            _ => return None,
+        };
+        let mut written = self.put_packed(key, old, &put, now_ms)?;
+        if let Ok(stored) = &mut written.0 {
+            let result = EditResult::Replies(replies);
+            stored.edited = Some(Box::new(Edited { result, context: stored.context.clone(), entry: None }));
+        }
+        Some(written)
     }
 
     /// The fast path of [`Replica::edit`], if the quorum read has found only the local record. The caller holds the
@@ -228,20 +265,20 @@ impl Replica {
                 None => None,
             };
             let (kept, held) = held.as_ref().map_or((None, None), |(kept, held)| (*kept, Some(held)));
-            let (settled, mut unseen) = (self.collectable_up_to(), SmallVec::<[Dot; 2]>::new());
+            let (settled, mut unseen) = (self.collectable_up_to(), SmallVec::<[(Hlc, _); 2]>::new());
             let is_newer = match (held, copy.register()) {
-                (Some(held), _) => copy.supersedes(held, |dot| unseen.push(dot)),
+                (Some(held), _) => copy.supersedes(held, |hlc, writer| unseen.push((hlc, writer))),
                 (None, (set, at)) => {
-                    unseen.extend(copy.siblings().map(|sibling| sibling.dot));
+                    unseen.extend(copy.siblings().map(|sibling| (sibling.dot.hlc, sibling.writer)));
                     at.is_none() || set > settled
                 }
             };
-            if !is_newer || unseen.first()?.hlc <= settled {
+            if !is_newer || unseen.first()?.0 <= settled {
                 return None;
             }
-            self.observe_timestamp(now_ms, copy.highest(), || unseen.last().map(|dot| dot.actor.node));
-            for dot in unseen.iter().filter(|dot| dot.actor.node != self.tag) {
-                self.flushes.seen.raise(key.database(), dot.actor.node, dot.hlc);
+            self.observe_timestamp(now_ms, copy.highest(), || unseen.last().map(|(_, writer)| *writer));
+            for (hlc, writer) in unseen.iter().filter(|(_, writer)| *writer != self.tag) {
+                self.flushes.seen.raise(key.database(), *writer, *hlc);
             }
             let new = whole_behind(key.as_bytes(), kept, object.len(), |out| out.extend_from_slice(object));
             let new = KeyValue::new(new, key.as_bytes().len());
