@@ -126,7 +126,7 @@ async fn until(what: impl Fn() -> bool) {
 }
 
 #[tokio::test]
-async fn a_call_is_answered_and_a_tell_arrives() {
+async fn calls_get_responses_and_one_way_messages_arrive() {
     let (test_node, link, _changes) = pair(settings(identity(1))).await;
     assert_eq!(link.ask(b"hello".to_vec(), SOON).await, Ok(Bytes::from_static(b"hello")));
     link.tell(b"news".to_vec());

@@ -53,7 +53,7 @@ const WRITE_HEAD_BYTES: usize = 26;
 /// object ([`Refusal::Long`]), so that it is transferred only once.
 pub const ONE_OF_SEVERAL: Digest = Digest(u128::MAX);
 
-/// The upper half of a digest that requests only metadata.
+/// A reserved value for the upper half of a digest. It marks a read that wants only metadata.
 const LOOKING: u64 = 0xffff_ffff_ffff_fffe;
 
 /// Marks the requester's digest to request only metadata.
