@@ -48,7 +48,7 @@ impl EarlyReplies {
         for pending_reply in ready {
             self.handed_over += 1;
             if session.port_kind == PortKind::ClusterView {
-                pending_reply.tell_in_cluster_words();
+                pending_reply.translate_for_cluster_view();
             }
             answers.extend(pending_reply.hand_over());
             claim.join(std::mem::take(&mut pending_reply.claim));
