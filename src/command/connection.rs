@@ -60,7 +60,7 @@ pub fn select(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     ))
 }
 
-/// `ASKING`: slots do not move between nodes by hand, so it changes nothing.
+/// `ASKING`: has no effect, because slots are never migrated manually.
 pub fn asking(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     done(Reply::Ok)
 }
@@ -227,7 +227,7 @@ fn greet(session: &mut Session, arguments: &[Bytes], users: &Users) -> Result<()
         session.client.facts.lock().name = Bytes::copy_from_slice(name);
     }
     if let Some(protocol) = protocol {
-        session.speak(protocol);
+        session.switch_protocol(protocol);
     }
     Ok(())
 }

@@ -246,14 +246,15 @@ pub enum AccessPattern {
     Repeated(usize),
     /// Only the version that WATCH records.
     Version,
-    /// Only an object with all siblings of the member that the third argument names.
+    /// All siblings of one member, whose name is the third argument.
     Siblings,
     /// All, unless the collection moves in [pieces](super::object::indexed::pieces). The reply is then empty.
     AllIfSmall,
-    /// Sorted set: those that its words name, any other one, and those whose scores lie in the ranges that follow from these.
+    /// Sorted set: the members that the arguments name, one arbitrary member, and the members in the score ranges that
+    /// the function computes from them.
     #[serde(skip)]
     Ranges(FindRanges),
-    /// Stream: those that it looks up itself, through [`Evaluator::evaluate_stream`].
+    /// Stream: the command looks up its own members, through [`Evaluator::evaluate_stream`].
     #[serde(skip)]
     Ordered,
 }
@@ -328,7 +329,7 @@ pub struct Request {
     pub needs: AccessPattern,
     /// Whether it only adds members, so that it may run without knowing what the key holds.
     pub merges: bool,
-    /// Where it claims memory. The node that evaluates it sets this.
+    /// The allowance from which it claims memory. The node that evaluates the request sets this.
     #[serde(skip)]
     pub allowance: Allowance,
 }
@@ -425,7 +426,7 @@ pub trait Elements {
     fn positions(&self, ranks: Range<usize>, value: &[u8]) -> Option<Vec<usize>>;
 }
 
-/// Who knows the commands.
+/// The callbacks through which the lower layers evaluate commands.
 #[derive(Clone, Copy, Debug)]
 pub struct Evaluator {
     /// Evaluates a request on the contents of its key, at a time in Unix milliseconds.
@@ -434,7 +435,7 @@ pub struct Evaluator {
     pub evaluate_stream: fn(&Request, &dyn Ordered, u64) -> Evaluation,
     /// Builds a reply directly from the pages of a list, if the command supports that.
     pub tell: fn(&Request, &dyn Elements) -> Option<Bytes>,
-    /// What a request with these words has to see.
+    /// Returns the access pattern of a request with these arguments.
     pub needs: fn(&[Bytes]) -> AccessPattern,
     /// Evaluates a command that changes a key as a whole.
     pub update: update::Evaluate,

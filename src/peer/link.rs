@@ -91,7 +91,7 @@ struct State {
     pending: BTreeMap<u64, Pending>,
     /// The sweep is running and need not be woken.
     sweeping: bool,
-    /// Since when calls have gone out without a byte coming back.
+    /// When the first call was sent since any data last arrived from the peer.
     unheard_since: Option<Instant>,
     /// Whether the first attempt to connect has succeeded or failed.
     has_dialed: bool,

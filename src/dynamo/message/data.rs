@@ -53,7 +53,7 @@ const WRITE_HEAD_BYTES: usize = 26;
 /// object ([`Refusal::Long`]), so that it is transferred only once.
 pub const ONE_OF_SEVERAL: Digest = Digest(u128::MAX);
 
-/// The upper half of a digest that requests only metadata.
+/// A reserved value for the upper half of a digest. It marks a read that wants only metadata.
 const LOOKING: u64 = 0xffff_ffff_ffff_fffe;
 
 /// Marks the requester's digest to request only metadata.
@@ -93,7 +93,7 @@ pub enum Request {
         /// The digest of the requester's copy.
         known: Digest,
     },
-    /// Merge this into what you hold, if you hold the values that it names: then they need not travel.
+    /// Merges an object that is sent without its values. The replica must already have them.
     WriteMetadata {
         /// The key.
         key: StorageKey,
