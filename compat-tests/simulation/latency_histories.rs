@@ -2,7 +2,7 @@
 
 use crate::clients::PORT;
 use crate::connection::Connection;
-use crate::faults::{End, Fault};
+use crate::faults::{End, Fault, Plan};
 use crate::histories::{History, run_history, three, with_defaults};
 use crate::machine::name;
 use crate::resp::Value;
@@ -186,6 +186,34 @@ fn a_majority_never_steps_back() {
         set_round_trip(&mut run, &[0, 1], 2);
         set_round_trip(&mut run, &[2], 80);
         assert!(!run.wait(12_000, |run| stepped_back(run).len() > 2)?);
+        Ok(())
+    });
+}
+
+#[test]
+fn no_write_waits_for_a_timeout_while_a_node_joins() {
+    check(|| {
+        let plan = Plan { nodes: 5, newcomers: 1, sloppy: true, doubled: 0, faults: Vec::new(), ..Plan::draw(0) };
+        let mut run = Run::new(plan)?;
+        set_round_trip(&mut run, &[0, 1, 2, 3, 4], 2);
+        run.pass(3_000)?;
+        let (version, latencies_ms) = (node(&run, 0).view().version, Rc::new(RefCell::new(Vec::<u128>::new())));
+        let recorded = latencies_ms.clone();
+        run.spawn_client(async move {
+            let mut connection = Connection::open((name(0), PORT)).await?;
+            for key in (0..32).cycle() {
+                let sent = tokio::time::Instant::now();
+                let reply = connection.ask(&["INCR".to_owned(), format!("k{key}")]).await?;
+                assert!(!reply.is_error(), "{reply:?}");
+                recorded.borrow_mut().push(sent.elapsed().as_millis());
+            }
+            Ok(())
+        });
+        run.machines[5].waits.set(false);
+        let has_joined = |run: &Run| node(run, 0).view().version > version && node(run, 0).view().other.is_none();
+        assert!(run.wait(30_000, has_joined)?);
+        run.pass(1_000)?;
+        assert!(latencies_ms.borrow().iter().max().is_some_and(|ms| *ms < 80), "{latencies_ms:?}");
         Ok(())
     });
 }

@@ -128,7 +128,8 @@ impl Coordinator {
         for homes in ranges.iter().map(homes) {
             check_majority(homes.iter().filter(|home| pages.contains_key(home)).count(), homes)?;
         }
-        offload::begin_if(keys_max as usize >= OFFLOADED_KEYS_MIN).await;
+        let listed: usize = pages.values().map(|listing: &NodePage| listing.page.keys.len()).sum();
+        offload::begin_if(listed >= OFFLOADED_KEYS_MIN).await;
         Ok(pages.into_values().collect())
     }
 
