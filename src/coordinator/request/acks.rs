@@ -311,6 +311,6 @@ impl AckLog {
 
 async fn confirm(away: &[Arc<InFlightBatch>]) {
     for in_flight in away {
-        in_flight.confirm_away().await;
+        in_flight.confirm_forwarded().await;
     }
 }

@@ -71,7 +71,7 @@ pub struct Dispatch<'a> {
     /// Whether the current write may still be forwarded to another coordinator.
     may_leave: bool,
     /// The node to which each key's write was forwarded. Later operations on that key follow it, in order.
-    handed_on: HashMap<Token, u16>,
+    forwarded_to: HashMap<Token, u16>,
     /// Whether the current read needs the whole collection, however large it is.
     reads_whole: bool,
     /// Whether the key of the current operation has just been read by a `SET`.
@@ -120,7 +120,7 @@ impl<'a> Dispatch<'a> {
             slow: None,
             unleased: false,
             may_leave: false,
-            handed_on: HashMap::new(),
+            forwarded_to: HashMap::new(),
             reads_whole: false,
             is_current: false,
             is_unchecked: false,
@@ -183,7 +183,7 @@ impl<'a> Dispatch<'a> {
             match planned {
                 Plan::Forward(node) => {
                     coordinator.last_coordinators.note(key.token(), node, self.now_ms);
-                    self.handed_on.insert(key.token(), node);
+                    self.forwarded_to.insert(key.token(), node);
                 }
                 _ => coordinator.last_coordinators.forget(key.token(), self.now_ms),
             }
@@ -212,7 +212,7 @@ impl<'a> Dispatch<'a> {
                     let homes = homes(view, key, policy.n).filter(|home| *home != node);
                     self.hedge_after = self.hedge_after.max(self.hedge_delay(homes).map(|delay| delay * 2));
                 }
-                self.outbound.hand_on(node, at);
+                self.outbound.forward(node, at);
                 Op::new(key.clone(), OpState::away(operation, node, &self.ctx))
             }
         }
@@ -251,8 +251,8 @@ impl<'a> Dispatch<'a> {
     /// may not have it yet. Only that node is certain to replace that write, or to add a sibling that is newer.
     fn followed(&self, operation: &Operation, avoid: &[u16]) -> Option<u16> {
         let token = operation.key.token();
-        if !self.handed_on.is_empty()
-            && let Some(node) = self.handed_on.get(&token)
+        if !self.forwarded_to.is_empty()
+            && let Some(node) = self.forwarded_to.get(&token)
         {
             return Some(*node);
         }
@@ -312,7 +312,7 @@ impl<'a> Dispatch<'a> {
     }
 
     /// Whether the started operations need neither a commit nor a message.
-    pub fn asks_nobody(&self) -> bool {
+    pub fn needs_no_io(&self) -> bool {
         self.own_puts.is_empty() && self.outbound.is_empty()
     }
 
@@ -365,7 +365,7 @@ impl<'a> Dispatch<'a> {
 
     /// Runs a forwarded read here because its coordinator is slow. Returns `None` if that would not help.
     pub fn take_over(&mut self, at: u32, op: &Op) -> Option<Op> {
-        let (operation, slow) = op.away_read()?;
+        let (operation, slow) = op.forwarded_read()?;
         if matches!(operation.kind, OperationKind::Ask(_) | OperationKind::Probe)
             || self.ctx.coordinator.replica.has_index(&operation.key)
         {

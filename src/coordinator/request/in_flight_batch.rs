@@ -156,7 +156,7 @@ impl InFlightBatch {
             ops.push(op);
             longest = longest.max(if before > 0 { before } else { coordinator.replica.paged_bytes(ops[at].key()) });
         }
-        if dispatch.asks_nobody() && ops.iter().all(Op::is_decided) {
+        if dispatch.needs_no_io() && ops.iter().all(Op::is_decided) {
             return Started::Over(ops.iter_mut().map(Op::take).collect());
         }
         let Dispatch { outbound, batch, own_puts, sync, hedge_after, .. } = dispatch;
@@ -253,7 +253,7 @@ impl InFlightBatch {
         let mut hedged = 0;
         let mut state = self.state.lock();
         // A read that was forwarded after a write of its key must see that write, so it cannot be taken over.
-        let in_order = state.ops.iter().any(Op::is_writing_away);
+        let in_order = state.ops.iter().any(Op::awaits_forwarded_write);
         if let Some(late) = state.ops.iter().find_map(Op::awaited) {
             state.waited.is_late(late);
         }
@@ -310,14 +310,14 @@ impl InFlightBatch {
 
     /// Whether the batch has forwarded writes that may have reached more replicas than their coordinator reported.
     pub fn has_forwarded_writes(&self) -> bool {
-        self.state.lock().ops.iter().any(|op| op.away_write().is_some())
+        self.state.lock().ops.iter().any(|op| op.forwarded_write().is_some())
     }
 
     /// Checks which home nodes have received the forwarded writes by now.
-    pub async fn confirm_away(&self) {
+    pub async fn confirm_forwarded(&self) {
         let writes: Vec<_> = {
             let state = self.state.lock();
-            let away = |(at, op): (usize, &Op)| op.away_write().map(|(key, evidence)| (at, key, evidence));
+            let away = |(at, op): (usize, &Op)| op.forwarded_write().map(|(key, evidence)| (at, key, evidence));
             state.ops.iter().enumerate().filter_map(away).collect()
         };
         for (at, key, evidence) in writes {
@@ -373,7 +373,7 @@ impl InFlightBatch {
             let _ = waiter.send(());
         }
         self.send(outbound);
-        self.go_on_when_unlocked(ready);
+        self.resume_when_unlocked(ready);
         if !behind.is_empty() {
             self.timestamp_again(behind);
         }

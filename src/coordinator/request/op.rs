@@ -229,7 +229,7 @@ impl Op {
     }
 
     /// The read and its coordinator, if it was forwarded and is unanswered.
-    pub fn away_read(&self) -> Option<(&Operation, u16)> {
+    pub fn forwarded_read(&self) -> Option<(&Operation, u16)> {
         match &self.state {
             OpState::Forwarded { operation: Some(operation), node, .. } if operation.kind.is_read() => {
                 Some((operation, *node))
@@ -239,7 +239,7 @@ impl Op {
     }
 
     /// Whether it is a write that another coordinator has not answered yet.
-    pub fn is_writing_away(&self) -> bool {
+    pub fn awaits_forwarded_write(&self) -> bool {
         matches!(&self.state, OpState::Forwarded { operation: Some(operation), .. } if !operation.kind.is_read())
     }
 
@@ -249,7 +249,7 @@ impl Op {
     }
 
     /// The key and the evidence of a write that another coordinator ran.
-    pub fn away_write(&self) -> Option<(StorageKey, Evidence)> {
+    pub fn forwarded_write(&self) -> Option<(StorageKey, Evidence)> {
         match &self.state {
             OpState::Forwarded { written: Some(evidence), .. } => Some((self.key.clone(), evidence.clone())),
             _ => None,

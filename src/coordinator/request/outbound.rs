@@ -117,7 +117,7 @@ impl Outbound {
     }
 
     /// Forwards an operation to another coordinator.
-    pub fn hand_on(&mut self, node: u16, at: u32) {
+    pub fn forward(&mut self, node: u16, at: u32) {
         match self.away.iter_mut().find(|(to, _)| *to == node) {
             Some((_, ops)) => ops.push(at),
             None => self.away.push((node, vec![at])),

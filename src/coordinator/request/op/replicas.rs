@@ -153,7 +153,7 @@ impl Op {
             (OpState::Get(read_op), Response::Object(_) | Response::Refused(Refusal::Ahead))
                 if read_op.if_behind.is_some() && !self.decided =>
             {
-                self.hand_on(node, at, ctx, outbound);
+                self.forward(node, at, ctx, outbound);
             }
             (OpState::Get(_), Response::Refused(Refusal::Ahead)) if !self.decided => match self.catch_ups_left {
                 0 => outbound.read_whole(node, &self.key, at),
@@ -191,7 +191,7 @@ impl Op {
                 self.conclude(Outcome::Deferred);
             }
             (OpState::Get(_) | OpState::GetMetadata(_), Response::Refused(Refusal::Long)) if !self.decided => {
-                self.hand_on(node, at, ctx, outbound);
+                self.forward(node, at, ctx, outbound);
             }
             (OpState::Put { .. }, Response::Behind(settled)) => self.fell_behind(node, settled, at, ctx, outbound),
             // Its store failed: the copy may be there after a restart.
@@ -214,7 +214,7 @@ impl Op {
 
     /// Forwards a read because `refuser` has a large value or a newer copy. A read of a collection goes to the first
     /// home, which is never behind.
-    fn hand_on(&mut self, refuser: u16, at: u32, ctx: &Ctx<'_>, outbound: &mut Outbound) {
+    fn forward(&mut self, refuser: u16, at: u32, ctx: &Ctx<'_>, outbound: &mut Outbound) {
         let (purpose, r, if_behind) = match &mut self.state {
             OpState::Get(read_op) => (read_op.purpose.take(), read_op.machine.needed(), read_op.if_behind),
             OpState::GetMetadata(read_op) => (Purpose::Read(OperationKind::Probe), read_op.machine.needed(), None),
@@ -231,7 +231,7 @@ impl Op {
         let operation = Operation { key: self.key.clone(), kind, r: Some(r), w: None, local: Default::default() };
         let node = node.unwrap_or(refuser);
         self.state = OpState::away(operation, node, ctx);
-        outbound.hand_on(node, at);
+        outbound.forward(node, at);
     }
 
     /// Continues after a catch-up between this node and another home node.
