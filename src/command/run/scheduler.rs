@@ -110,9 +110,7 @@ pub trait Host {
     /// Whether a round with a joint operation takes effect at one moment, as it does on a single node.
     fn can_join_round(&self) -> bool;
     /// Whether these operations may be steps of an [`OperationKind::Sequence`].
-    fn can_sequence(&self, _operations: &[Operation]) -> bool {
-        false
-    }
+    fn can_sequence(&self, operations: &[Operation]) -> bool;
     /// Whether the operations of this command have to be joint, because no transaction protects them.
     fn is_joint(&self, number: usize) -> bool;
 
