@@ -434,7 +434,7 @@ pub struct Evaluator {
     /// Evaluates a request whose access pattern is [`AccessPattern::Ordered`] on the index of a stream.
     pub evaluate_stream: fn(&Request, &dyn Ordered, u64) -> Evaluation,
     /// Builds a reply directly from the pages of a list, if the command supports that.
-    pub tell: fn(&Request, &dyn Elements) -> Option<Bytes>,
+    pub reply_in_place: fn(&Request, &dyn Elements) -> Option<Bytes>,
     /// Returns the access pattern of a request with these arguments.
     pub needs: fn(&[Bytes]) -> AccessPattern,
     /// Evaluates a command that changes a key as a whole.

@@ -256,7 +256,7 @@ fn register_callbacks(server: &Arc<Server>) {
         update: crate::command::run::update::evaluate,
         evaluate: collection::evaluate_request,
         evaluate_stream: collection::evaluate_stream,
-        tell: collection::tell,
+        reply_in_place: collection::reply_in_place,
         needs: collection::needs,
     });
     coordinator.routing.set_handler(batch::proxy::handler(server));

@@ -127,7 +127,7 @@ pub(super) fn answer(
             Some(Ok(reply.into()))
         }
         _ => {
-            let reply = (indexed.kind() == Kind::List).then(|| (evaluator.tell)(request, indexed)).flatten();
+            let reply = (indexed.kind() == Kind::List).then(|| (evaluator.reply_in_place)(request, indexed)).flatten();
             reply.map(Ok).or_else(|| Some(indexed.evaluate(request, evaluator, now_ms)?.reply))
         }
     }

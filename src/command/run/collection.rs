@@ -121,7 +121,7 @@ fn protocol(request: &Request) -> Protocol {
 }
 
 /// Builds a reply directly from the elements of a large list, if the command supports that.
-pub fn tell(request: &Request, elements: &dyn Elements) -> Option<Bytes> {
+pub fn reply_in_place(request: &Request, elements: &dyn Elements) -> Option<Bytes> {
     let (entry, _) = evaluated(&request.arguments)?;
     entry.command.in_place?(request, elements, protocol(request))
 }

@@ -4,7 +4,7 @@
 use super::redis_oracle::model::Model;
 use super::redis_oracle::requests::{Order, Request as Drawn};
 use super::redis_oracle::wire::Value;
-use crate::command::run::collection::{self, evaluate_request, tell};
+use crate::command::run::collection::{self, evaluate_request, reply_in_place};
 use crate::command::table::{Found, find};
 use crate::domain::causality::{Actor, Hlc, NodeTag};
 use crate::domain::collection::{Evaluation, Held, Request, Write};
@@ -27,7 +27,7 @@ fn indexed(held: Held) -> Option<Indexed> {
 
 /// Evaluates a request on the B+ tree, as a replica does. Returns `None` if it needs the whole collection.
 fn by_index(indexed: &Indexed, request: &Request) -> Option<Evaluation> {
-    let reply = tell(request, indexed).map(|reply| Evaluation { reply: Ok(reply), writes: Vec::new() });
+    let reply = reply_in_place(request, indexed).map(|reply| Evaluation { reply: Ok(reply), writes: Vec::new() });
     reply.or_else(|| Some(evaluate_request(request, &indexed.select(request, &mut request.allowance.meter())?, 0)))
 }
 

@@ -112,7 +112,7 @@ fn on_histories(compare: impl Fn(&mut Twins, &[Object]) -> usize) {
     proptest!(ProptestConfig::with_cases(150), |(states in states(), settled in moment(), flushed in moment())| {
         let [fast, general] = [replica_behind(), replica_behind()];
         for replica in [&fast, &general] {
-            replica.set_evaluator(Evaluator { update: |_, _, _| unreachable!(), evaluate_stream: |_, _, _| unreachable!(), evaluate, tell: |_, _| None, needs: |_| AccessPattern::All });
+            replica.set_evaluator(Evaluator { update: |_, _, _| unreachable!(), evaluate_stream: |_, _, _| unreachable!(), evaluate, reply_in_place: |_, _| None, needs: |_| AccessPattern::All });
             replica.raise_gc_watermark(settled);
             replica.apply_flush(&FlushVectors::from([(0, FlushVector::from_iter([(NodeTag(6), flushed)]))]));
         }
@@ -186,7 +186,7 @@ fn an_edit_merges_a_read_record_that_differs_from_the_stored_one() {
         update: |_, _, _| unreachable!(),
         evaluate_stream: |_, _, _| unreachable!(),
         evaluate,
-        tell: |_, _| None,
+        reply_in_place: |_, _| None,
         needs: |_| AccessPattern::All,
     });
     home.edit(&[], &test_support::put("a", "1"), 1);

@@ -40,7 +40,7 @@ const EVALUATOR: Evaluator = Evaluator {
     update: |_, _, _| unreachable!(),
     evaluate_stream: |_, _, _| unreachable!(),
     evaluate,
-    tell: |_, _| None,
+    reply_in_place: |_, _| None,
     needs: |arguments| request_of(arguments).needs,
 };
 

@@ -52,7 +52,7 @@ fn holding(object: &Object) -> Arc<Replica> {
         update: |_, _, _| unreachable!(),
         evaluate_stream: |_, _, _| unreachable!(),
         evaluate: |_, _, _| panic!("no command is run"),
-        tell: |_, _| None,
+        reply_in_place: |_, _| None,
         needs: |_| AccessPattern::All,
     });
     committed(&replica, |batch| replica.merge(batch, &key(), object.clone(), Hlc(1), Conflict::Siblings, None))
