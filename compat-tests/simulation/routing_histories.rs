@@ -136,8 +136,7 @@ fn check_throughput(run: &mut Run, command: &str, warm_up: u64) -> Result<(), St
     let mut counts = counts.take();
     counts.sort_unstable();
     println!("{command}: {counts:?}");
-    // The executor's own clients need no hop, so they can be in every group, and the others only in every second one.
-    let is_fair = counts[29] <= 2 * (counts[0] + 1);
+    let is_fair = 4 * counts[0] >= 3 * counts[29];
     let is_fast = counts.iter().sum::<u64>() >= 6 * ROUND_TRIPS;
     (is_fair && is_fast).then_some(()).ok_or(format!("{command}: {counts:?} commands in {ROUND_TRIPS} round trips"))
 }

@@ -64,7 +64,7 @@ fn pipelined_scripts_share_commits_and_still_run_exactly_once_in_order() {
         let mut connection = cluster.connect(0);
         let lengths: Vec<i64> = pipeline(&mut connection, &[APPEND; 200]).iter().map(Value::integer).collect();
         assert_eq!(lengths, (1..=200).collect::<Vec<_>>());
-        assert!(info::number(&cluster, 0, "transactions") < 200);
+        assert!((0..nodes).map(|node| cluster.info(node, "transactions")).sum::<usize>() < 200);
 
         let endless = "redis.call('DEL', KEYS[1]) while true do end";
         let replies = pipeline(&mut connection, &[APPEND, endless, APPEND, "return (", APPEND, "error('no')", APPEND]);
@@ -147,8 +147,13 @@ fn a_long_script_holds_only_its_keys_and_is_killed_through_any_node() {
     let (mut slow, mut other) = (cluster.connect(0), cluster.connect(1));
     assert!(other.run("SCRIPT KILL").error().starts_with("NOTBUSY "));
     slow.send(&["EVAL", "redis.call('SET', KEYS[1], 'new') while true do end", "1", "held"]).unwrap();
-    let holder = cluster.connect(0).done("CLUSTER MYID");
-    wait::until("the script holds its key", 10, || *other.done("DYN.EXPLAIN held").field("locked-by") == holder);
+    let ids = [0, 1, 2].map(|node| cluster.connect(node).done("CLUSTER MYID"));
+    let mut executor = None;
+    wait::until("the script holds its key", 10, || {
+        let explained = other.done("DYN.EXPLAIN held");
+        executor = ids.iter().position(|id| id == explained.field("locked-by"));
+        executor.is_some()
+    });
     assert_eq!(eval(&mut cluster.connect(0), "return redis.call('INCR', KEYS[1])", &["free"]).integer(), 1);
     // A read waits only if it meets the lock. Either way, it must not see the uncommitted write.
     let read = other.run("GET held");
@@ -157,7 +162,7 @@ fn a_long_script_holds_only_its_keys_and_is_killed_through_any_node() {
     assert!(slow.receive().unwrap().error().contains("killed by user"));
     assert_eq!(eval(&mut other, "return redis.call('GET', KEYS[1])", &["held"]), Value::Nil);
     assert!(slow.done("SLOWLOG GET").to_string().contains("while true do end"));
-    assert!(info::number(&cluster, 0, "transactions_aborted") >= 1);
+    assert!(info::number(&cluster, executor.unwrap(), "transactions_aborted") >= 1);
 }
 
 #[test]
