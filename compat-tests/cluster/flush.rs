@@ -174,7 +174,7 @@ fn a_node_killed_before_or_after_a_flush_resurrects_nothing() {
 /// after the heal. Writes that only it had, including overwrites, survive and reach all nodes.
 #[test]
 fn only_unreplicated_writes_of_a_partitioned_node_survive_a_flush() {
-    let Some(cluster) = Cluster::start_apart(3, &[("r", "1"), ("w", "1")]) else { return };
+    let Some(cluster) = Cluster::start_in_namespaces(3, &[("r", "1"), ("w", "1")]) else { return };
     write(&cluster, &[2], "shared", 50);
     wait_until_whole(&cluster, &[0, 1, 2], "shared", 50);
     let network = cluster.network.as_ref().expect("it can be cut");
@@ -195,7 +195,7 @@ fn only_unreplicated_writes_of_a_partitioned_node_survive_a_flush() {
     wait_until_whole(&cluster, &[0, 1, 2], "after", 10);
     for at in 0..3 {
         let node = &cluster.nodes[at];
-        wait::until("what was written anew is everywhere", SOON_SECONDS, || local(node, "shared:7") == ["anew"]);
+        wait::until("the new value reaches every node", SOON_SECONDS, || local(node, "shared:7") == ["anew"]);
         wait::until("nothing else lives", SOON_SECONDS, || dbsize(node, 0) == 31 && recorded(node, 0) == 31);
         assert_eq!(node.connect().done("EXISTS shared:1 shared:8 other:0").to_string(), ":0");
     }

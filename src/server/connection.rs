@@ -296,7 +296,7 @@ impl Connection {
             drop(ran.claim);
             self.batch_limit.replied(count - self.requests.len(), bytes);
             self.release_memory();
-            if self.dismissal.waits_in_vain(&self.session) {
+            if self.dismissal.is_wait_futile(&self.session) {
                 return Err(Ended::CutOff);
             }
             was_blocked = ran.is_blocked;
@@ -478,7 +478,7 @@ impl Connection {
 
 /// Serves a running batch: it detects a disconnect (without reading) or a shutdown, and writes early replies.
 struct Watched<'a> {
-    /// The write side, and why the connection has to end, if it has to.
+    /// The write half, and the reason for closing the connection, if any.
     writer: Mutex<(&'a mut ReplyWriter, Option<Ended>)>,
     /// Cloned only when a command waits, because all connections contend for the channel's receiver count.
     stop: &'a watch::Receiver<bool>,
