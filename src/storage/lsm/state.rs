@@ -26,6 +26,7 @@ use super::settings::{DiskSettings, FULL_TABLES_MAX, LOG_BYTES_MAX, LOG_SHARE};
 use super::value_files::ValueFiles;
 use super::wal::Unsynced;
 use super::write_delay::{DELAYED_FROM, WriteDelay};
+use crate::domain::object::delta::is_block;
 use crate::domain::object::patch::patched_bytes_min;
 use crate::domain::object::record::{Record, is_string, is_whole};
 use crate::storage::checkpoint::Checkpoint;
@@ -39,6 +40,9 @@ const ROOM_WAIT_MAX: Duration = Duration::from_secs(60);
 
 /// The maximum number of records queued for moving their values to blob files. A later scan finds the others.
 const MISPLACED_MAX: usize = 1024;
+
+/// A smaller string or collection takes less time to log whole than to compare with its previous value.
+const DIFFED_RECORD_BYTES_MIN: usize = 2 << 10;
 
 /// The engine's state, except for the log. It is shared with the background threads.
 pub(super) struct EngineState {
@@ -186,6 +190,9 @@ impl EngineState {
     /// The value against which the log should try to encode a write as a diff.
     pub(super) fn diff_base(&self, write: &Write) -> Option<Bytes> {
         let new = write.value().filter(|new| write.space == Keyspace::Objects && new.len() >= patched_bytes_min())?;
+        if new.len() < DIFFED_RECORD_BYTES_MIN && is_whole(new) && !is_block(new) {
+            return None;
+        }
         // Most strings are replaced by unrelated ones.
         if is_string(new) && !self.edited.contains(write.key()) {
             return None;

@@ -291,10 +291,10 @@ fn a_growing_value_is_rewritten_rarely_and_keeps_few_blobs() {
 fn a_logged_diff_without_its_base_loses_the_key_and_reports_it() {
     let folder = tempfile::tempdir().unwrap();
     let engine = DiskEngine::open(folder.path(), &DiskSettings::default()).unwrap();
-    edit(&engine, 1, &[7; 2_000]);
+    edit(&engine, 1, &[7; 3_000]);
     // The memtable gets a value that the log lacks, as if its record had been damaged.
-    engine.state.apply(&[write(with_value(1, 2, vec![8; 2_000]))]);
-    edit(&engine, 3, &[8; 2_001]);
+    engine.state.apply(&[write(with_value(1, 2, vec![8; 3_000]))]);
+    edit(&engine, 3, &[8; 3_001]);
     replace(&engine, write(keyed(2, 4, 10)), false);
     drop(engine);
     let engine = open(folder.path());
