@@ -21,6 +21,10 @@ use std::sync::Arc;
 /// The most groups that a node may have acknowledged but not yet applied. Further clients wait for their writes.
 const BACKLOG_MAX: usize = 4096;
 
+/// The most keys of a group that replies early. Applying more takes longer than the client's next script would wait for an
+/// undeclared key.
+const EARLY_KEYS_MAX: usize = 1024;
+
 type Report<'a> = &'a mut (dyn FnMut(Committed) + Send);
 
 impl RunningGroup {
@@ -195,7 +199,7 @@ impl RunningGroup {
             (usize::from(self.w)..=usize::from(policy.r)).contains(&majority(homes))
         };
         self.view.phase == Phase::Stable
-            && !offload::is_large(self.keys.len(), size_of_writes(writes))
+            && self.keys.len() <= EARLY_KEYS_MAX && !offload::is_large(0, size_of_writes(writes))
             && writes.iter().all(is_majority_enough)
             && !coordinator.membership.has_outdated_node()
             && coordinator.executor.applies.lock().backlog() < BACKLOG_MAX
