@@ -36,7 +36,7 @@ const NOTICED_MS: u64 = 4_000;
 pub const HISTORIES: &[(Mutation, History)] = &[
     (Mutation::LocksAtOneHome, the_other_homes_are_locked_for_a_stalled_group),
     (Mutation::LocksSkipSlowHomes, plain_writes_at_a_distant_home),
-    (Mutation::PlainWriteIgnoresLock, plain_writes_at_a_distant_home),
+    (Mutation::PlainWriteIgnoresLock, plain_writes_between_the_lock_and_the_vote),
     (Mutation::PlainReadIgnoresLock, reads_while_the_writes_are_on_their_way),
     (Mutation::LocksNotLogged, the_executor_dies_with_the_only_vote_and_the_acceptor_restarts),
     (Mutation::VotesNotLogged, the_executor_dies_with_the_only_copy_and_the_acceptor_restarts),
@@ -285,6 +285,21 @@ fn plain_writes_at_a_distant_home() -> Result<(), String> {
         }
     }
     script.check(true)
+}
+
+/// The executor is far from the other nodes, so a plain write has time to finish there while they hold the lock.
+fn plain_writes_between_the_lock_and_the_vote() -> Result<(), String> {
+let mut script = Script::new(3, &[])?;
+let [first, second, executor] = script.run.preference_list(LIST[0])[..] else { unreachable!("three nodes") };
+script.slow_down(&[(executor, first), (executor, second)], 60);
+for _ in 0..3 {
+script.write(executor, LIST);
+script.until_logged(first, false)?;
+script.send(first, LIST, (true, true));
+script.await_success()?;
+script.pass(600)?;
+}
+script.check(true)
 }
 
 fn reads_while_the_writes_are_on_their_way() -> Result<(), String> {

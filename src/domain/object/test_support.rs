@@ -2,7 +2,7 @@
 
 use super::Object;
 use super::edit::{Edited, Editor, NotEdited};
-use crate::domain::causality::{Actor, Hlc, NodeTag};
+use crate::domain::causality::{ Hlc, NodeTag};
 use crate::domain::collection::{Change, Held, Kind, Member, Write};
 use crate::domain::policy::Conflict;
 use bytes::Bytes;
@@ -33,7 +33,12 @@ impl Home {
         Home { object: Object::default(), node, actor_epoch: Hlc(node), last: Hlc(0) }
     }
 
-    /// Switches to a new actor, because a restart may have lost earlier writes.
+    /// A node that writes under the actor of cluster transactions.
+pub(crate) fn executor(node: u64) -> Home {
+Home { actor_epoch: Hlc(u64::MAX), ..Home::new(node) }
+}
+
+/// Switches to a new actor, because a restart may have lost earlier writes.
     pub(crate) fn restart(&mut self, last: Hlc) {
         self.last = Hlc(last.0 + 1);
         self.actor_epoch = self.last;
@@ -58,8 +63,9 @@ impl Home {
             *last = Hlc(above.max(*last).0 + 1).max(Hlc::from_ms(now_ms));
             Some(*last)
         };
-        let actor = Actor { node: NodeTag(self.node), actor_epoch: self.actor_epoch };
-        let editor = &mut Editor { actor, writer: actor.node, now_ms, timestamp: &mut timestamp, doubtful: &|_| false };
+        let writer = NodeTag(self.node);
+let actor = super::request::actor_of(writer, self.actor_epoch);
+let editor = &mut Editor { actor, writer, now_ms, timestamp: &mut timestamp, doubtful: &|_| false };
         let edited = object.edit(write, expiry, editor)?;
         self.object = object;
         Ok(edited)

@@ -42,8 +42,8 @@ fn states() -> impl Strategy<Value = Vec<Object>> {
         3 => select(&[None, Some(PAST_MS), Some(FUTURE_MS)][..]).prop_map(Step::Expire),
         8 => (0..3usize).prop_map(Step::Take),
     ];
-    vec((0..3usize, step), 1..14).prop_map(|steps| {
-        let mut homes = [6, 7, 8].map(Home::new);
+    (vec((0..3usize, step), 1..14), proptest::bool::weighted(0.3)).prop_map(|(steps, has_executor)| {
+        let mut homes = [Home::new(6), Home::new(7), if has_executor { Home::executor(8) } else { Home::new(8) }];
         let after = |(now_ms, (at, step)): (u64, (usize, Step))| {
             match step {
                 Step::Write(write) => drop(homes[at].edit(&[], &write, now_ms)),
@@ -109,7 +109,7 @@ fn sums(replica: &Replica) -> impl PartialEq + std::fmt::Debug {
 /// Runs `compare` on random histories. It must return how often the fast path was taken.
 fn on_histories(compare: impl Fn(&mut Twins, &[Object]) -> usize) {
     let (taken, moment) = (Cell::new(0), || prop_oneof![2 => Just(0), 1 => 1..10u64].prop_map(Hlc::from_ms));
-    proptest!(ProptestConfig::with_cases(150), |(states in states(), settled in moment(), flushed in moment())| {
+    proptest!(ProptestConfig::with_cases(200), |(states in states(), settled in moment(), flushed in moment())| {
         let [fast, general] = [replica_behind(), replica_behind()];
         for replica in [&fast, &general] {
             replica.set_evaluator(Evaluator { update: |_, _, _| unreachable!(), evaluate_stream: |_, _, _| unreachable!(), evaluate, reply_in_place: |_, _| None, needs: |_| AccessPattern::All });
