@@ -289,17 +289,17 @@ fn plain_writes_at_a_distant_home() -> Result<(), String> {
 
 /// The executor is far from the other nodes, so a plain write has time to finish there while they hold the lock.
 fn plain_writes_between_the_lock_and_the_vote() -> Result<(), String> {
-let mut script = Script::new(3, &[])?;
-let [first, second, executor] = script.run.preference_list(LIST[0])[..] else { unreachable!("three nodes") };
-script.slow_down(&[(executor, first), (executor, second)], 60);
-for _ in 0..3 {
-script.write(executor, LIST);
-script.until_logged(first, false)?;
-script.send(first, LIST, (true, true));
-script.await_success()?;
-script.pass(600)?;
-}
-script.check(true)
+    let mut script = Script::new(3, &[])?;
+    let [first, second, executor] = script.run.preference_list(LIST[0])[..] else { unreachable!("three nodes") };
+    script.slow_down(&[(executor, first), (executor, second)], 60);
+    for _ in 0..3 {
+        script.write(executor, LIST);
+        script.until_logged(first, false)?;
+        script.send(first, LIST, (true, true));
+        script.await_success()?;
+        script.pass(600)?;
+    }
+    script.check(true)
 }
 
 fn reads_while_the_writes_are_on_their_way() -> Result<(), String> {

@@ -2,7 +2,7 @@
 
 use super::Object;
 use super::edit::{Edited, Editor, NotEdited};
-use crate::domain::causality::{ Hlc, NodeTag};
+use crate::domain::causality::{Hlc, NodeTag};
 use crate::domain::collection::{Change, Held, Kind, Member, Write};
 use crate::domain::policy::Conflict;
 use bytes::Bytes;
@@ -34,11 +34,11 @@ impl Home {
     }
 
     /// A node that writes under the actor of cluster transactions.
-pub(crate) fn executor(node: u64) -> Home {
-Home { actor_epoch: Hlc(u64::MAX), ..Home::new(node) }
-}
+    pub(crate) fn executor(node: u64) -> Home {
+        Home { actor_epoch: Hlc(u64::MAX), ..Home::new(node) }
+    }
 
-/// Switches to a new actor, because a restart may have lost earlier writes.
+    /// Switches to a new actor, because a restart may have lost earlier writes.
     pub(crate) fn restart(&mut self, last: Hlc) {
         self.last = Hlc(last.0 + 1);
         self.actor_epoch = self.last;
@@ -64,8 +64,8 @@ Home { actor_epoch: Hlc(u64::MAX), ..Home::new(node) }
             Some(*last)
         };
         let writer = NodeTag(self.node);
-let actor = super::request::actor_of(writer, self.actor_epoch);
-let editor = &mut Editor { actor, writer, now_ms, timestamp: &mut timestamp, doubtful: &|_| false };
+        let actor = super::request::actor_of(writer, self.actor_epoch);
+        let editor = &mut Editor { actor, writer, now_ms, timestamp: &mut timestamp, doubtful: &|_| false };
         let edited = object.edit(write, expiry, editor)?;
         self.object = object;
         Ok(edited)

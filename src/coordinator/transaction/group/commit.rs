@@ -199,7 +199,8 @@ impl RunningGroup {
             (usize::from(self.w)..=usize::from(policy.r)).contains(&majority(homes))
         };
         self.view.phase == Phase::Stable
-            && self.keys.len() <= EARLY_KEYS_MAX && !offload::is_large(0, size_of_writes(writes))
+            && self.keys.len() <= EARLY_KEYS_MAX
+            && !offload::is_large(0, size_of_writes(writes))
             && writes.iter().all(is_majority_enough)
             && !coordinator.membership.has_outdated_node()
             && coordinator.executor.applies.lock().backlog() < BACKLOG_MAX
