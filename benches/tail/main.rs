@@ -181,7 +181,7 @@ fn plan(task: Task, pipeline: u64, extent: &Extent) -> Plan {
 
 /// Sends requests in a closed loop, and returns the rate per second.
 fn closed(addresses: &[SocketAddr], task: Task, requests: u64, extent: &Extent) -> Result<f64, String> {
-    let plan = plan(task, if task == Task::Fill { 64 } else { 1 }, extent);
+    let plan = plan(task, if task == Task::Fill { 16 } else { 1 }, extent);
     let (addresses, time_max) = (addresses.to_vec(), Duration::from_secs(60));
     let done = perform(&Run { plan, requests, clients: CLIENTS, threads: 1, addresses, lots: Vec::new(), time_max })?;
     match done.all.tally.first_error {
