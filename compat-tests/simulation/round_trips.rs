@@ -4,12 +4,14 @@ use crate::faults::Fault;
 use crate::histories::{run_history, with_defaults};
 use crate::resp::Value;
 use crate::run::Run;
+use dynamis::util::simulated::HAS_REAL_FRAMES;
 
 /// The round trip between any two nodes. A client's own latency is well below it.
 pub const ROUND_TRIP_MS: u64 = 60;
 
 /// Starts a cluster with default settings and equally long links, in which every node has recently written.
 pub fn cluster(nodes: usize) -> Result<Run, String> {
+    HAS_REAL_FRAMES.set(true);
     let mut run = with_defaults(nodes)?;
     for a in 0..nodes {
         (0..a).for_each(|b| run.begin(&Fault::Slow(a, b, ROUND_TRIP_MS / 2)));

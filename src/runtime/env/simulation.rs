@@ -62,6 +62,7 @@ pub fn leave() {
     MINTED.with_borrow_mut(Vec::clear);
     mutate(None);
     DUPLICATE_ONE_IN.set(0);
+    crate::util::simulated::HAS_REAL_FRAMES.set(false);
 }
 
 /// A write as seen by the replica that assigned its dot. Checkers compare the final state with these records.
