@@ -189,6 +189,7 @@ mod tests {
             Plan::Read(Readers { if_behind: Some(first), .. }) => format!("read or to {}", place(first)),
             Plan::Read(_) => "read".to_owned(),
             Plan::Write(_) => "write".to_owned(),
+            Plan::Draft => "draft".to_owned(),
             Plan::WriteAlone(_) => "alone".to_owned(),
             Plan::ReadThenWrite(_) => "read, write".to_owned(),
             Plan::Forward(node) => format!("to {}", place(node)),
