@@ -367,7 +367,8 @@ fn data(coordinator: Arc<Coordinator>, from: NodeId, body: Bytes, answer: Respon
         Some(RequestKind::Keys) => KeysRequest::read(&rest).map(|request| {
             spawn(async move {
                 // The caller stops waiting after the timeout, so a scan that has not started by then is dropped.
-                let page = tokio::time::timeout(coordinator.request_timeout(), coordinator.keys_own(request)).await;
+                let page =
+                    tokio::time::timeout(coordinator.request_timeout(), coordinator.list_own_keys(request)).await;
                 answer.send(page.ok().flatten().map(KeysPage::into_body).unwrap_or_default());
             });
         }),
@@ -381,7 +382,7 @@ fn data(coordinator: Arc<Coordinator>, from: NodeId, body: Bytes, answer: Respon
                     answer.is_caller_current(),
                 )
                 .await;
-                // Nothing is no page: whoever asked turns to another home at once.
+                // An empty body is not a valid page, so the caller immediately tries another home node.
                 answer.send_copies(page.unwrap_or_default()).await;
             });
         }),
