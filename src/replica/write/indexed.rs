@@ -228,7 +228,9 @@ impl Replica {
             }
             let own = indexed.summary(key);
             let before = if is_broken(Mutation::ChangesAppliedUnseen) { own.clone() } else { before };
-            let deltas = indexed.apply(key, &before, deltas)?;
+            let mut lifetimes = deltas.iter().map(|delta| delta.written.lifetime);
+let is_slow = lifetimes.any(|new| new > own.newest && is_slow_to_expire(indexed, new.1, now_ms));
+let deltas = offload::run_if(is_slow, || indexed.apply(key, &before, deltas))?;
             self.note_changes(key, (&own, indexed), &deltas)?;
             Some(((), deltas))
         };
@@ -289,6 +291,10 @@ impl Replica {
     }
 }
 
+fn is_slow_to_expire(indexed: &Indexed, at: Option<u64>, now_ms: u64) -> bool {
+offload::is_large(indexed.len(), 0) && indexed.expiry_visits_all(at, now_ms)
+}
+
 impl IndexEdit<'_> {
     fn run(&mut self, request: &Request, evaluator: Evaluator) -> Result<EncodedReply, Stop> {
         let evaluation = self.indexed.evaluate(request, evaluator, self.now_ms);
@@ -323,7 +329,8 @@ impl IndexEdit<'_> {
     fn expire(&mut self, expiry: NewExpiry) -> Result<(), Stop> {
         let at = expiry.at(self.indexed.expiry(), self.replica.clock.now_ms()).ok_or(Stop::Raced)?;
         let dot = Dot { actor: self.actor()?, hlc: self.timestamp()? };
-        self.deltas = self.indexed.expire(dot, at).ok_or(Stop::NeedsAll)?;
+        let is_slow = is_slow_to_expire(self.indexed, at, self.now_ms);
+self.deltas = offload::run_if(is_slow, || self.indexed.expire(dot, at)).ok_or(Stop::NeedsAll)?;
         self.first = Some(dot.hlc);
         Ok(())
     }
