@@ -229,8 +229,8 @@ impl Replica {
             let own = indexed.summary(key);
             let before = if is_broken(Mutation::ChangesAppliedUnseen) { own.clone() } else { before };
             let mut lifetimes = deltas.iter().map(|delta| delta.written.lifetime);
-let is_slow = lifetimes.any(|new| new > own.newest && is_slow_to_expire(indexed, new.1, now_ms));
-let deltas = offload::run_if(is_slow, || indexed.apply(key, &before, deltas))?;
+            let is_slow = lifetimes.any(|new| new > own.newest && is_slow_to_expire(indexed, new.1, now_ms));
+            let deltas = offload::run_if(is_slow, || indexed.apply(key, &before, deltas))?;
             self.note_changes(key, (&own, indexed), &deltas)?;
             Some(((), deltas))
         };
@@ -292,7 +292,7 @@ let deltas = offload::run_if(is_slow, || indexed.apply(key, &before, deltas))?;
 }
 
 fn is_slow_to_expire(indexed: &Indexed, at: Option<u64>, now_ms: u64) -> bool {
-offload::is_large(indexed.len(), 0) && indexed.expiry_visits_all(at, now_ms)
+    offload::is_large(indexed.len(), 0) && indexed.expiry_visits_all(at, now_ms)
 }
 
 impl IndexEdit<'_> {
@@ -330,7 +330,7 @@ impl IndexEdit<'_> {
         let at = expiry.at(self.indexed.expiry(), self.replica.clock.now_ms()).ok_or(Stop::Raced)?;
         let dot = Dot { actor: self.actor()?, hlc: self.timestamp()? };
         let is_slow = is_slow_to_expire(self.indexed, at, self.now_ms);
-self.deltas = offload::run_if(is_slow, || self.indexed.expire(dot, at)).ok_or(Stop::NeedsAll)?;
+        self.deltas = offload::run_if(is_slow, || self.indexed.expire(dot, at)).ok_or(Stop::NeedsAll)?;
         self.first = Some(dot.hlc);
         Ok(())
     }
