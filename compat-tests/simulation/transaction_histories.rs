@@ -453,9 +453,9 @@ fn transactions_queue_for_one_key() -> Result<(), String> {
 }
 
 fn a_home_is_cut_off_from_the_writes() -> Result<(), String> {
-let mut script = Script::new(3, &[])?;
-// The lock reaches B before A can vote, and C has forgotten its vote before B asks for it.
-script.slow_down(&[(A, B), (A, C)], 10);
+    let mut script = Script::new(3, &[])?;
+    // The lock reaches B before A can vote, and C has forgotten its vote before B asks for it.
+    script.slow_down(&[(A, B), (A, C)], 10);
     script.write(A, BOTH);
     script.until_logged(A, true)?;
     // With its connection closed, B recovers the group before anti-entropy brings it the write.
