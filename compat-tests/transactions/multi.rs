@@ -220,8 +220,8 @@ fn a_missed_quorum_aborts_a_transaction_unless_it_runs_as_plain_commands() {
     assert_eq!(got[4], "[+OK, \"2\"]");
 }
 
-/// A node is killed while clients run transactions on the others. Every EXEC returns an array, and each command that
-/// returned OK in it has taken effect.
+/// A node is killed while clients run transactions on the others. Each command that returned OK in an EXEC has taken
+/// effect. A transaction that the killed node was executing is in doubt, and takes effect completely or not at all.
 #[test]
 fn a_node_failure_loses_no_acknowledged_command_of_a_transaction() {
     let mut cluster = Cluster::start(3, &[]);
@@ -232,7 +232,7 @@ fn a_node_failure_loses_no_acknowledged_command_of_a_transaction() {
             let (stop, run) = (&stop, &run);
             move || {
                 let mut connection = Connection::open(address).unwrap();
-                let (mut acknowledged, mut at) = (Vec::new(), 0);
+                let (mut acknowledged, mut at, mut in_doubt) = (Vec::new(), 0, None);
                 while !stop.load(Relaxed) {
                     let keys: Vec<String> = (0..5).map(|part| format!("tx:{of}:{at}:{part}")).collect();
                     let sets: Vec<String> = keys.iter().map(|key| format!("SET {key} {at}")).collect();
@@ -250,12 +250,18 @@ fn a_node_failure_loses_no_acknowledged_command_of_a_transaction() {
                             let done = keys.iter().zip(parts).filter(|(_, part)| part.to_string() == "+OK");
                             acknowledged.extend(done.map(|(key, _)| (key.clone(), at)));
                         }
+Value::Error(line) if line.starts_with("NOQUORUM ") => {
+assert!(in_doubt.replace(keys.join(" ")).is_none(), "a second transaction is in doubt: {line}");
+}
                         Value::Error(line) => assert!(line.starts_with("EXECABORT "), "{line}"),
                         other => panic!("no other client writes these keys: {other}"),
                     }
                     at += 1;
                     run.fetch_add(1, Relaxed);
                 }
+if let Some(keys) = in_doubt {
+assert!(matches!(connection.done(&format!("EXISTS {keys}")).integer(), 0 | 5), "{keys}");
+}
                 acknowledged
             }
         };
