@@ -250,18 +250,21 @@ fn a_node_failure_loses_no_acknowledged_command_of_a_transaction() {
                             let done = keys.iter().zip(parts).filter(|(_, part)| part.to_string() == "+OK");
                             acknowledged.extend(done.map(|(key, _)| (key.clone(), at)));
                         }
-Value::Error(line) if line.starts_with("NOQUORUM ") => {
-assert!(in_doubt.replace(keys.join(" ")).is_none(), "a second transaction is in doubt: {line}");
-}
+                        Value::Error(line) if line.starts_with("NOQUORUM ") => {
+                            assert!(
+                                in_doubt.replace(keys.join(" ")).is_none(),
+                                "a second transaction is in doubt: {line}"
+                            );
+                        }
                         Value::Error(line) => assert!(line.starts_with("EXECABORT "), "{line}"),
                         other => panic!("no other client writes these keys: {other}"),
                     }
                     at += 1;
                     run.fetch_add(1, Relaxed);
                 }
-if let Some(keys) = in_doubt {
-assert!(matches!(connection.done(&format!("EXISTS {keys}")).integer(), 0 | 5), "{keys}");
-}
+                if let Some(keys) = in_doubt {
+                    assert!(matches!(connection.done(&format!("EXISTS {keys}")).integer(), 0 | 5), "{keys}");
+                }
                 acknowledged
             }
         };
