@@ -3,7 +3,7 @@
 //! A transaction executes at the first home of its lowest declared key. All transactions on a busy key then meet in one
 //! queue, and share their rounds. A later home node of that key is preferred if only it stores all the keys, and a
 //! [detour](crate::dynamo::transaction::detours) overrides both. The choice is only a hint, because majority locks
-//! isolate a transaction on any node.
+//! isolate a transaction on any node. A busy home node therefore keeps the transactions whose keys are not locked.
 
 pub mod state;
 
@@ -54,6 +54,9 @@ impl Coordinator {
         }
         let detour = routing.origin.get().and_then(|origin| routing.detours.lock().executor(keys, origin.elapsed()));
         let detour = detour.and_then(|executor| view.index_of_tag(executor)).map(|at| at as u16);
+        if detour.is_none() && self.is_cheaper_here(&view, keys, policy) {
+            return None;
+        }
         let mut candidates = SmallVec::<[u16; 8]>::from_slice(homes(&view, lowest, policy));
         if keys.len() > 1 {
             // Each command on a large key of which the executor has no copy would cost a round trip.
@@ -65,6 +68,16 @@ impl Coordinator {
             self.detect_collisions(keys, policy);
         }
         view.nodes[executor].link.clone().filter(|link| !link.is_outdated())
+    }
+
+    /// Whether this node is running other transactions, stores all the keys, and sees no lock on them. Forwarding would
+    /// then avoid no collision, and would scatter transactions that can share a group over several smaller ones.
+    fn is_cheaper_here(&self, view: &View, keys: &[Token], policy: Policy) -> bool {
+        let is_busy = !self.executor.queue.lock().is_idle();
+        is_busy
+            && keys
+                .iter()
+                .all(|key| homes(view, *key, policy).contains(&(view.me as u16)) && !self.locks.is_locked(*key))
     }
 
     /// Checks whether other executors hold keys of a transaction that is about to run here, and announces a detour
