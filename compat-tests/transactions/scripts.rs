@@ -125,6 +125,7 @@ fn a_script_that_is_stopped_changes_and_publishes_nothing() {
         eval(&mut connection, "while true do end", &[]);
         assert!(connection.run("EXEC").error().contains("nothing was changed"));
         assert_eq!(connection.done("GET key").text(), "old");
+        connection.done("CONFIG SET script-timeout-ms 60000");
         // A script that raises an error keeps its effects, as in Redis.
         assert!(
             eval(

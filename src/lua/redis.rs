@@ -30,8 +30,9 @@ const CONSTANTS: [(&str, i64); 11] = [
 /// Longer messages of `redis.log` are truncated.
 const LOG_BYTES_MAX: usize = 16 << 10;
 
-/// Enough capacity for the arguments of most commands.
-const COMMAND_BYTES: usize = 96;
+/// The size of the allocation that the first arguments of a command share. It is small, because a draft that keeps one
+/// of them keeps all of it without being charged for that.
+const SHARED_BYTES_MAX: usize = 128;
 
 const WRONG_ARGUMENTS: &[u8] = b"ERR wrong number or type of arguments";
 
@@ -76,28 +77,32 @@ fn arguments(call: &Call) -> Result<Arguments> {
     collect(call, call.arguments.len(), &|at| Ok(Cow::Borrowed(call.value(at))))
 }
 
-/// Copies the arguments into one allocation.
 fn collect<'a>(call: &Call, count: usize, value_at: &dyn Fn(usize) -> Result<Cow<'a, Value>>) -> Result<Arguments> {
     if count == 0 {
         return Ok(Err("ERR Please specify at least one argument for this redis lib call"));
     }
-    let (mut buffer, mut lengths) = (Vec::with_capacity(COMMAND_BYTES), SmallVec::<[usize; 16]>::new());
+    let (mut shared, mut lengths) = (Vec::<u8>::with_capacity(SHARED_BYTES_MAX), SmallVec::<[usize; 16]>::new());
+    let (mut others, mut bytes) = (Vec::<Bytes>::new(), 0_usize);
+    let mut add = |argument: &[u8]| {
+        bytes += argument.len();
+        if bytes <= SHARED_BYTES_MAX {
+            shared.extend_from_slice(argument);
+            lengths.push(argument.len());
+        } else {
+            others.push(Bytes::copy_from_slice(argument));
+        }
+        call.state.check_size(bytes)
+    };
     for at in 1..=count {
-        let (value, start) = (value_at(at)?, buffer.len());
+        let value = value_at(at)?;
         match (&*value, number::of(&value)) {
-            (Value::String(text), _) => {
-                let text = text.as_bytes();
-                call.state.check_size(start + text.len())?;
-                buffer.extend_from_slice(&text);
-            }
-            (_, Some(number)) => buffer.extend_from_slice(double(number).as_bytes()),
+            (Value::String(text), _) => add(&text.as_bytes()[..])?,
+            (_, Some(number)) => add(double(number).as_bytes())?,
             _ => return Ok(Err("ERR Lua redis lib command arguments must be strings or integers")),
         }
-        lengths.push(buffer.len() - start);
     }
-    buffer.shrink_to(4 * COMMAND_BYTES);
-    let mut buffer = Bytes::from(buffer);
-    Ok(Ok(lengths.into_iter().map(|length| buffer.split_to(length)).collect()))
+    let mut shared = Bytes::from(shared);
+    Ok(Ok(lengths.into_iter().map(|length| shared.split_to(length)).chain(others).collect()))
 }
 
 /// `redis.call` and `redis.pcall` for very many arguments. Takes a table of them, their count, and whether to raise
