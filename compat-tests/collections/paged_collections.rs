@@ -84,8 +84,8 @@ fn commands_after_a_start_read_few_pages(mut cluster: Cluster) {
             text => text.text(),
         };
         let read = info::total(&cluster, "pages_read") - before;
-// In a cluster, the first home node reads the pages for its draft, and again when it stores the change.
-let readers = nodes + i64::from(nodes > 1);
+        // In a cluster, the first home node reads the pages for its draft, and again when it stores the change.
+        let readers = nodes + i64::from(nodes > 1);
         assert!(reply == returned && read <= 12 * readers, "{command}: {reply}, {read} pages");
     }
     if nodes > 1 {
