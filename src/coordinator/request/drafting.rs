@@ -56,8 +56,13 @@ impl Coordinator {
 
     /// Queues operations of a batch, each with its position.
     pub(super) fn queue_for_drafts(self: &Arc<Self>, batch: &Arc<InFlightBatch>, operations: Vec<(u32, Operation)>) {
-        let queued =
-            operations.into_iter().map(|(at, operation)| Queued { batch: batch.clone(), at, operation, outcome: None });
+        let queued = operations.into_iter().map(|(at, operation)| Queued {
+            batch: Arc::downgrade(batch),
+            generation: batch.generation(),
+            at,
+            operation,
+            outcome: None,
+        });
         self.draft_queue.0.lock().waiting.extend(queued);
         self.schedule_drafts();
     }

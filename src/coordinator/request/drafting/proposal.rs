@@ -9,18 +9,22 @@ use crate::coordinator::request::waits::Cause;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::domain::policy::Policy;
+use crate::dynamo::first_home::Generation;
 use crate::dynamo::message::operation::{Failure, Operation, Outcome};
 use crate::dynamo::quorum::draft::{Decision, Effect, Vote, Votes};
 use crate::membership::view::View;
 use crate::replica::write::draft::{Draft, Offer};
 use crate::storage::commit::batch::Batch;
 use smallvec::SmallVec;
-use std::sync::Arc;
+use std::sync::Weak;
 use std::sync::atomic::Ordering::Relaxed;
 
 /// An operation whose batch is waiting for it.
 pub struct Queued {
-    pub batch: Arc<InFlightBatch>,
+    /// Weak, because the batch refers to the coordinator that owns the queue.
+    pub batch: Weak<InFlightBatch>,
+    /// See [`InFlightBatch::generation`].
+    pub generation: Option<Generation>,
     /// Its position in the batch.
     pub at: u32,
     pub operation: Operation,
@@ -67,8 +71,14 @@ impl Replies {
     pub fn deliver(self, causes: &[Cause]) {
         let mut rest = self.0.into_iter().peekable();
         while let Some(batch) = rest.peek().map(|queued| queued.batch.clone()) {
-            let own = std::iter::from_fn(|| rest.next_if(|queued| Arc::ptr_eq(&queued.batch, &batch)));
-            batch.drafted(own.map(|queued| (queued.at, queued.outcome.ok_or(queued.operation))), causes);
+            let own = std::iter::from_fn(|| rest.next_if(|queued| Weak::ptr_eq(&queued.batch, &batch)));
+            match batch.upgrade() {
+                Some(batch) => {
+                    batch.drafted(own.map(|queued| (queued.at, queued.outcome.ok_or(queued.operation))), causes)
+                }
+                // The connection has closed; its writes stand.
+                None => own.for_each(drop),
+            }
         }
     }
 }

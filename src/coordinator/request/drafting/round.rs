@@ -59,10 +59,10 @@ impl Round {
         // The epoch must be entered before anything is read or gets a timestamp.
         let (epoch, view) = (coordinator.replica.in_flight.enter(), coordinator.view());
         let (gc_watermark, now_ms) = (coordinator.replica.gc_watermark_sent(), coordinator.now_ms());
-        let newest = keys.iter().flat_map(|key| &key.operations).filter_map(|queued| queued.batch.generation()).max();
+        let newest = keys.iter().flat_map(|key| &key.operations).filter_map(|queued| queued.generation).max();
         let turn = newest.and_then(|generation| coordinator.first_homes.resume(generation));
-        let may_run = |Queued { batch, operation, .. }: &Queued| {
-            (operation.kind.is_read() || (turn.is_some() && batch.generation() == newest))
+        let may_run = |Queued { generation, operation, .. }: &Queued| {
+            (operation.kind.is_read() || (turn.is_some() && *generation == newest))
                 && fits_draft(&view, operation)
                 && coordinator.replica.takes(&operation.kind)
         };
