@@ -187,7 +187,9 @@ impl Detector {
     fn repeat_suspicions(&mut self) -> Result<(), foca::Error> {
         let suspects = self.foca.iter_members().filter(|member| member.state() == State::Suspect);
         // Foca gossips an update only if it supersedes the known state.
-        let repeated: Vec<_> = suspects.map(|member| Member::new(*member.id(), member.incarnation().saturating_add(1), State::Suspect)).collect();
+        let repeated: Vec<_> = suspects
+            .map(|member| Member::new(*member.id(), member.incarnation().saturating_add(1), State::Suspect))
+            .collect();
         self.foca.apply_many(repeated.into_iter(), true, &mut self.runtime)
     }
 
