@@ -201,6 +201,8 @@ impl Proposal {
                 return self.fail((coordinator, view), actions);
             }
             Decision::CommitUnchecked => {
+                // The next draft would overtake this write, and make the replicas look ahead of it.
+                coordinator.suspend_drafts(self.key.token());
                 self.operations
                     .iter_mut()
                     .filter(|queued| queued.operation.kind.is_read())
