@@ -85,7 +85,7 @@ fn an_oversized_collection_is_read_and_changed_within_the_memory_budget() {
     const BUDGET: u64 = 512 << 10;
     let engine = paged();
     let store = store_of(&engine, BUDGET);
-    for step in 0..2500 {
+    for step in 0..4000 {
         let rank = step * 7919 % ELEMENTS;
         assert_eq!(element(&store, rank).unwrap().value, rank.to_string());
         rewrite(&store, rank);
