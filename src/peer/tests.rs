@@ -193,7 +193,8 @@ async fn response_above_the_queue_limit_does_not_drop_the_next_one() {
 
 #[tokio::test]
 async fn large_responses_are_sent_in_turn_without_dropping_others() {
-    let limits = Limits { load_bytes_max: 1 << 20, queue_bytes_max: 2 << 20, frame_bytes_max: 11 << 20, ..Limits::default() };
+    let limits =
+        Limits { load_bytes_max: 1 << 20, queue_bytes_max: 2 << 20, frame_bytes_max: 11 << 20, ..Limits::default() };
     let node = TestNode::open("127.0.0.1:0", limited(identity(2), limits)).await;
     let (link, mut changes) = link_to(&node.address, &settings(identity(1)), 2);
     change(&mut changes).await;
