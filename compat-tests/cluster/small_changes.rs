@@ -109,3 +109,18 @@ fn a_replica_that_missed_a_change_gets_the_whole_value() {
     let expected = Value::Bulk(expected.into_bytes());
     until("the others return all changes", 60, || cluster.connect(1).run(&format!("GET {key}")) == expected);
 }
+
+#[test]
+fn concurrent_appends_to_a_string_beyond_the_initial_read_budget_all_apply() {
+    const BYTES: i64 = 5_000_000;
+    let cluster = Cluster::single(&[]);
+    cluster.connect(0).done(&format!("SETRANGE key {} x", BYTES - 1));
+    let mut connections: Vec<_> = (0..20).map(|_| cluster.connect(0)).collect();
+    let mut lengths = Vec::new();
+    for _ in 0..3 {
+        connections.iter_mut().for_each(|connection| connection.send(&["APPEND", "key", "x"]).unwrap());
+        lengths.extend(connections.iter_mut().map(|connection| connection.receive().unwrap().integer() - BYTES));
+    }
+    lengths.sort_unstable();
+    assert_eq!(lengths, (1..=60).collect::<Vec<i64>>());
+}

@@ -142,7 +142,15 @@ impl Coordinator {
         let Some(CombinedWrite { operation, members }) = group else { return };
         let (acks, read_budget) = (Arc::new(AckLog::default()), self.read_budget());
         let asker = Asker { acks: Some(&acks), read_budget: Some(&read_budget), ..Asker::default() };
-        let (mut outcomes, times) = self.run_from(vec![operation], asker, Instant::now()).await;
+        let mut retry = operation.kind.updates().is_some().then(|| operation.clone());
+        let (mut outcomes, mut times) = self.run_from(vec![operation], asker, Instant::now()).await;
+        // An update of a large string may have to wait for memory, and no member can widen the group's budget.
+        while matches!(outcomes[..], [Outcome::Deferred])
+            && let Some(operation) = retry.take()
+        {
+            retry = read_budget.widen(false).await.then(|| operation.clone());
+            (outcomes, times) = self.run_from(vec![operation], asker, Instant::now()).await;
+        }
         drop(round);
         let mut outcome = outcomes.pop().unwrap_or(Outcome::Failed(Failure::ForwardLost));
         for (part, member) in members {

@@ -52,6 +52,7 @@ pub struct Op {
 }
 
 /// The progress of an operation.
+#[expect(clippy::large_enum_variant, reason = "boxing it would cost an allocation per write")]
 pub enum OpState {
     /// A write coordinated here.
     Put {
