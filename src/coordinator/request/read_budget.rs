@@ -162,6 +162,11 @@ impl ReadBudget {
         self.wanted_bytes.store(0, Relaxed);
     }
 
+    /// Resets the count of claims after a draft was dropped, so that its commands can claim the same memory again.
+    pub(super) fn claim_again(&self) {
+        self.claimed_bytes.store(0, Relaxed);
+    }
+
     /// Defers all reads until the budget is widened.
     pub fn close(&self) {
         self.is_last_try.store(false, Relaxed);

@@ -453,6 +453,7 @@ impl Coordinator {
                 }
                 Ended::Declined(operation) => {
                     rounds.was_declined = true;
+                    asker.read_budget.inspect(|read_budget| read_budget.claim_again());
                     unplaced.push((at, *operation));
                     Outcome::Failed(Failure::Busy)
                 }
