@@ -6,13 +6,19 @@ use mlua::{MultiValue, Result, Value};
 /// The number of steps that takes a few milliseconds at worst.
 const STEPS_MAX: f64 = 4e6;
 
+/// The matcher recurses once for each quantifier, so the length of a pattern bounds its stack.
+const PATTERN_BYTES_MAX: usize = 512;
+
 /// The length of the longest number that Lua converts to a string.
 const NUMBER_BYTES_MAX: usize = 24;
 
 /// Takes a text and a pattern, and stops an inline run if matching them could take long.
 pub fn admit_match(call: &Call) -> Result<MultiValue> {
+    // `string.gsub` has a large frame, and its callback may call it again.
+    call.state.check_stack()?;
     let text_bytes = call.value(1).as_string().map_or(NUMBER_BYTES_MAX, |text| text.as_bytes().len());
     let steps = match call.value(2) {
+        Value::String(pattern) if pattern.as_bytes().len() > PATTERN_BYTES_MAX => f64::INFINITY,
         Value::String(pattern) => match_steps(text_bytes, &pattern.as_bytes()),
         _ => match_steps(text_bytes, b"-1e-100"),
     };

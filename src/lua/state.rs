@@ -6,6 +6,9 @@ use bytes::Bytes;
 use mlua::{Error, Lua, Result};
 use std::cell::{Cell, RefCell};
 
+/// The stack that an inline run may use in the functions that recurse with large frames. A serving thread has 2 MiB.
+const INLINE_STACK_BYTES_MAX: usize = 128 << 10;
+
 /// A reason to end a run that the script cannot catch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Halt {
@@ -31,10 +34,17 @@ pub struct State {
     /// The source and line of the error that ended the script.
     pub error_position: Cell<Option<String>>,
     host: RefCell<Option<SharedHost>>,
+    /// The position of the stack when the run began.
+    stack_start: Cell<usize>,
     /// The size of the heap when the run began.
     used_before: Cell<usize>,
     /// The number of bytes by which the run may grow the heap.
     allowed_growth: Cell<Option<usize>>,
+}
+
+fn stack_position() -> usize {
+    let marker = 0_u8;
+    std::ptr::from_ref(std::hint::black_box(&marker)).addr()
 }
 
 impl State {
@@ -44,6 +54,7 @@ impl State {
 
     /// Clears everything that the previous run left behind, and connects the next run to its host.
     pub fn begin(&self, lua: &Lua, host: SharedHost) -> Result<()> {
+        self.stack_start.set(stack_position());
         self.resp3.set(false);
         self.random.set(None);
         self.error_position.set(None);
@@ -63,6 +74,12 @@ impl State {
     /// Stops an inline run before something that could take long or that cannot be rolled back.
     pub fn stop_if_inline(&self) -> Result<()> {
         if self.is_inline { Err(self.halt(Halt::Stopped)) } else { Ok(()) }
+    }
+
+    /// Stops an inline run that has recursed too deeply for its thread.
+    pub fn check_stack(&self) -> Result<()> {
+        let is_deep = self.stack_start.get().abs_diff(stack_position()) > INLINE_STACK_BYTES_MAX;
+        if is_deep { self.stop_if_inline() } else { Ok(()) }
     }
 
     /// Ends the run, and returns the error that unwinds the script. The first reason is the one that is reported.

@@ -74,8 +74,7 @@ impl Threads {
     /// Starts the runtime. `io_threads` must be at least 1. A thread calls `before_standby` whenever it enters standby.
     pub fn start(io_threads: usize, before_standby: fn()) -> io::Result<Threads> {
         let mut builder = Builder::new_multi_thread();
-        // Short scripts run on these threads.
-        builder.enable_all().thread_stack_size(crate::lua::STACK_BYTES);
+        builder.enable_all();
         if io_threads > 1 {
             return Ok(Threads { _open: None, runtime: builder.worker_threads(io_threads).build()? });
         }

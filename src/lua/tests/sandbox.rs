@@ -109,6 +109,20 @@ fn an_inline_run_stops_before_a_library_call_that_could_take_long() {
 }
 
 #[test]
+fn an_inline_run_stops_before_it_overflows_an_ordinary_stack() {
+    let mut interpreter = Interpreter::inline(16 << 20).unwrap();
+    for code in [
+        "local function f() string.gsub('a', 'a', f) end f()",
+        "local t = {} t.a = t cjson.encode_max_depth(1e9) cjson.encode(t)",
+        "cjson.decode_max_depth(1e9) cjson.decode(('['):rep(1e4))",
+        "cmsgpack.unpack(('\\145'):rep(1e4))",
+        "string.find('', ('a*'):rep(5000))",
+    ] {
+        assert_eq!(run(&mut interpreter, code, &[]), "Stopped", "{code}");
+    }
+}
+
+#[test]
 fn the_memory_limit_cannot_be_caught() {
     for code in [
         "local t = {} for i = 1, 1e9 do t[i] = {} end",
