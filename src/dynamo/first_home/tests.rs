@@ -153,6 +153,8 @@ fn a_paused_first_home_does_not_trust_its_old_leases() {
     let mut world = World::new(2);
     assert_eq!(world.settle(0).0, Choice::At(tag(0)));
     world.stopped = Some(0);
+    // Node 1 has probed in return, and forwards to node 0 until that response is overdue.
+    (0..150).for_each(|_| world.step());
     assert_eq!(world.settle(1).0, Choice::At(tag(1)));
     world.stopped = None;
     assert_eq!(world.choose(0, false), Choice::Wait);
