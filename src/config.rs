@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_for_tls_may_be_the_only_one() {
+    fn the_tls_port_may_be_the_only_port() {
         let mut config = Config::default();
         config.set("tls-port", "6380").unwrap();
         assert_eq!(

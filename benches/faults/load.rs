@@ -107,7 +107,7 @@ impl Seen {
     }
 }
 
-/// A load: every client sets one of its keys and gets it, in turn.
+/// A load in which every client alternately sets and gets one of its keys.
 pub struct Load {
     shared: Arc<Shared>,
     clients: Vec<JoinHandle<()>>,

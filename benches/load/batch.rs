@@ -62,8 +62,8 @@ enum Slot {
     Value,
 }
 
-/// Any command, as `HSET hash:{key} field:{digit} {value}`, or several that are separated by ` ; `. If they are
-/// separated by ` | ` instead, each request is one of them, chosen at random.
+/// A command template such as `HSET hash:{key} field:{digit} {value}`, or several that are separated by ` ; `. If they
+/// are separated by ` | ` instead, each request is one of them, chosen at random.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Command {
     commands: Vec<Vec<(String, Option<Slot>)>>,

@@ -104,7 +104,7 @@ struct Line {
     pending: VecDeque<Pending>,
     /// The last call of [`Control::call_home`] that this connection has acted on.
     calls: u64,
-    /// Whether something waits to be written.
+    /// Whether the connection has unsent requests.
     touched: bool,
 }
 

@@ -23,7 +23,7 @@ fn later() {
     wait::until("the clock goes on", 5, || now_ms() > until);
 }
 
-/// A connection whose reads and writes concern its node alone.
+/// A connection that reads and writes with a quorum of one.
 fn lone(cluster: &Cluster, at: usize) -> Connection {
     let mut connection = cluster.connect(at);
     connection.done("DYN.QUORUM R 1 W 1");

@@ -24,7 +24,7 @@ use storm::Fault;
 const NODES: usize = 5;
 /// Writes acknowledged under each fault, and again after it.
 const WRITES_PER_FAULT: usize = 400;
-/// Pairs of faults in a run.
+/// The number of pairs of simultaneous faults in a run.
 const PAIRS: usize = 4;
 /// The time within which all home nodes must agree after the last fault.
 const WHOLE_SECONDS: u64 = 60;
@@ -34,7 +34,7 @@ const SEED: u64 = 7;
 const SOAK_MINUTES: &str = "DYNAMIS_SOAK_MINUTES";
 const SOAK_SEED: &str = "DYNAMIS_SOAK_SEED";
 
-/// One fault after the other, then two at a time.
+/// Injects the faults one at a time, and then in pairs.
 #[test]
 fn faults_in_turn_and_together_lose_nothing() {
     let Some(mut cluster) = Cluster::start_in_namespaces(NODES, &[]) else { return };

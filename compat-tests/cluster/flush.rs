@@ -18,7 +18,7 @@ fn dbsize(node: &Node, database: u8) -> i64 {
     connection.done("DBSIZE").integer()
 }
 
-/// The values a node itself holds of a key of database 0.
+/// The values in a node's own copy of a key in database 0.
 fn local(node: &Node, key: &str) -> Vec<String> {
     let reply = node.connect().done(&format!("DYN.GET {key} LOCAL"));
     reply.items()[1].items().iter().map(|value| value.text()).collect()
@@ -117,7 +117,7 @@ fn flushdb_empties_one_database() {
     cluster.nodes.iter().for_each(|node| assert_eq!((dbsize(node, 0), dbsize(node, 3)), (0, 1)));
 }
 
-/// Commands of one connection take effect in order, in one buffer too.
+/// A connection's commands take effect in order, even within one pipeline.
 #[test]
 fn a_flush_among_other_commands_flushes_what_came_before_it() {
     let cluster = Cluster::start(3, &[]);

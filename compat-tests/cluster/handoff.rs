@@ -14,7 +14,7 @@ const DELIVERED_SECONDS: u64 = 15;
 /// A key and its home nodes.
 type Homed = (String, Vec<usize>);
 
-/// Five nodes, N=3; one is killed, and keys are written through the others.
+/// Starts five nodes with N=3, kills one, and writes keys through the others.
 fn written_without_one(settings: &[(&str, &str)]) -> (Cluster, Vec<Homed>) {
     let mut cluster = Cluster::start(5, settings);
     let keys: Vec<Homed> = (0..KEYS)
@@ -50,7 +50,7 @@ fn wait_until_delivered(cluster: &Cluster) {
     });
 }
 
-/// The values a node itself holds of a key; none when it has no record of it.
+/// The values in a node's own copy of a key. The result is empty if the node has no copy.
 fn local(cluster: &Cluster, at: usize, key: &str) -> Option<Vec<String>> {
     let reply = cluster.connect(at).run(&format!("DYN.GET {key} LOCAL"));
     let known = reply.items()[0].to_string() != "nil";

@@ -93,7 +93,7 @@ impl Test {
 
     fn join(&mut self) {
         let (new, seeds) = (self.cluster.nodes.len(), self.cluster.nodes[0].bus.to_string());
-        // The weight makes it the first home node of many keys.
+        // The weight makes the new node the first home node of many keys.
         self.clients.add_node(self.cluster.add(&seeds, &[("weight", "8")]).address);
         self.clients.run_during(|| self.cluster.start_and_settle());
         self.clients.check("while a node joined");

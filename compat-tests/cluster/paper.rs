@@ -191,7 +191,7 @@ fn writes_continue_while_home_nodes_are_down() {
         connection.done("SELECT 1");
         assert!(connection.run("SET k v").error().starts_with("NOREPLICAS"), "strict: one of three homes is up");
     }
-    // Two of three are enough for an answer: the last copy may still be on its way.
+    // Two of three replicas are enough for the reply, so the last copy may still be in transit.
     wait::until("two fallbacks hold what two homes should", 10, || {
         let explanation = cluster.connect(up[0]).done("DYN.EXPLAIN k");
         let holds =

@@ -150,7 +150,7 @@ fn three_nodes_become_five_and_then_four_despite_kills() {
     check(&cluster, &[1, 2, 3, 4], &observed);
 }
 
-/// Five fresh nodes are started at one moment, and all ask the same member.
+/// Five new nodes start at the same time, and all join through the same seed.
 #[test]
 fn five_nodes_join_at_once() {
     let (mut cluster, load) = loaded(3);

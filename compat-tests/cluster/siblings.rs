@@ -33,8 +33,8 @@ fn isolate_first_node(cluster: &Cluster) {
     (1..3).for_each(|at| cluster.wait_until_reachable(at, &[1, 2]));
 }
 
-/// Two DYN.SETs that saw nothing make two siblings; one context covers both; GET shows one of them, the same everywhere;
-/// a DYN.SET with that context leaves one.
+/// Two DYN.SETs without a context create two siblings, and GET returns the same one on every node. A DYN.SET with a
+/// context that covers both leaves one value.
 #[test]
 fn writes_without_a_context_become_siblings() {
     let cluster = Cluster::start(3, &[]);
@@ -50,7 +50,7 @@ fn writes_without_a_context_become_siblings() {
     }
 }
 
-/// A context covers what its reader saw and nothing else: a sibling that came meanwhile stays.
+/// A context covers only what its reader saw, so a sibling that was written after the read survives.
 #[test]
 fn a_context_does_not_cover_what_its_reader_did_not_see() {
     let cluster = Cluster::start(3, &[]);
@@ -124,7 +124,7 @@ fn a_write_survives_a_concurrent_delete() {
 
 /// With `newest`, every node keeps only the later value after a partition (§6).
 #[test]
-fn newest_keeps_the_later_one() {
+fn the_newest_policy_keeps_the_later_write() {
     let Some(cluster) = Cluster::start_in_namespaces(3, &[]) else { return };
     cluster.set_policy(0, 0, "CONFLICT newest");
     let network = cluster.network.as_ref().expect("it was started with one");

@@ -8,9 +8,9 @@ use crate::harness::resp::Connection;
 use crate::harness::wait;
 use std::time::{Duration, Instant};
 
-/// Keys read, one after the other.
+/// The number of keys that are read in sequence.
 const KEYS: usize = 600;
-/// How slow the slow node is.
+/// The delay of the traffic to the slow node.
 const DELAY_MS: u64 = 200;
 
 /// Writes a key with retries, because the latency of writes is not under test.

@@ -41,7 +41,7 @@ fn check_costs(cluster: &Cluster, bytes_max: u64, counter: impl Fn() -> u64) {
     for (build, repetitions, change, _) in CASES {
         (0..*repetitions).for_each(|number| run(&mut connection, build, number, &mut random));
         let cost = |number: usize| {
-            // A replica that is still busy with one change would need the next one whole.
+            // A replica that is still busy with one change would need the whole value for the next one.
             connection.done(&format!("WAIT {} 10000", cluster.nodes.len().min(3) - 1));
             let before = counter();
             run(&mut connection, change, number, &mut random);

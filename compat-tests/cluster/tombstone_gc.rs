@@ -18,7 +18,7 @@ fn for_all_keys(cluster: &Cluster, at: &[usize], command: &str) {
     }
 }
 
-/// The values a node itself holds of a key.
+/// The values in a node's own copy of a key.
 fn local(cluster: &Cluster, at: usize, key: usize) -> usize {
     cluster.connect(at).done(&format!("DYN.GET key:{key} LOCAL")).items()[1].items().len()
 }

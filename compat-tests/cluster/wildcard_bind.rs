@@ -5,7 +5,7 @@ use crate::harness::cluster::Cluster;
 use crate::harness::resp::{Connection, Value};
 use std::net::SocketAddr;
 
-/// Every address with its port that CLUSTER SLOTS names.
+/// The addresses and ports that CLUSTER SLOTS lists.
 fn named(connection: &mut Connection) -> Vec<String> {
     let slots = connection.done("CLUSTER SLOTS");
     let nodes = slots.items().iter().flat_map(|range| range.items()[2..].iter());

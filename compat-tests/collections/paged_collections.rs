@@ -160,7 +160,7 @@ fn a_slow_reader_keeps_its_snapshot_when_the_collection_is_deleted() {
 }
 
 #[test]
-fn very_long_collections_are_renamed_copied_and_stored() {
+fn very_large_collections_are_renamed_copied_and_stored() {
     let cluster = Cluster::start(3, &[("request-timeout-ms", "15000")]);
     let mut connection = cluster.connect(0);
     for start in (0..MANY).step_by(1000) {
@@ -198,7 +198,7 @@ fn very_long_collections_are_renamed_copied_and_stored() {
 }
 
 #[test]
-fn no_client_sees_part_of_a_rename_in_chunks() {
+fn no_client_sees_a_partial_result_of_a_chunked_rename() {
     let cluster = Cluster::start(3, &[("request-timeout-ms", "15000")]);
     let (mut renaming, mut other) = (cluster.connect(0), cluster.connect(1));
     for start in (0..MANY).step_by(1000) {

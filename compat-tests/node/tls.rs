@@ -231,7 +231,7 @@ fn nodes_admit_only_peers_with_a_trusted_certificate() {
 }
 
 #[test]
-fn a_port_for_tls_can_be_the_only_one() {
+fn the_tls_port_can_be_the_only_port() {
     let authority = Authority::new();
     let client = authority.sign("client");
     let port = free_port();

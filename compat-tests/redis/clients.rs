@@ -108,7 +108,7 @@ fn redis_rb_works() {
     alone_and_in_a_cluster(&[&[]], |words| ruby("client.rb", words));
 }
 
-/// phpredis, one node and RedisCluster, and PHP's sessions on both.
+/// Covers phpredis's standalone and RedisCluster clients, and PHP sessions on both.
 #[test]
 fn phpredis_works() {
     alone_and_in_a_cluster(&[&[]], |words| php("client.php", words));
@@ -137,8 +137,8 @@ fn redis_cli_pipes() {
     assert_eq!(cluster.connect(0).run("DBSIZE").integer(), 2000);
 }
 
-/// redis-benchmark with -t ping,set,get,incr,mset and any -c, -P, -r, -d, --threads, -3: every test runs to its end without an
-/// error, on one node and on three, and blind overwriting of one key makes no siblings.
+/// Runs redis-benchmark's ping, set, get, incr and mset tests with various -c, -P, -r, -d, --threads and -3 options, on
+/// one node and on three. Each must finish without an error, and overwriting one key must create no siblings.
 #[test]
 fn redis_benchmark_works() {
     let cluster = Cluster::start(3, &[]);
@@ -237,7 +237,7 @@ impl Script {
     }
 }
 
-/// Kills a node, and waits until every other one knows.
+/// Kills a node, and waits until all other nodes have detected that.
 fn kill(cluster: &mut Cluster, victim: usize) {
     cluster.nodes[victim].kill9();
     let others: Vec<usize> = (0..3).filter(|at| *at != victim).collect();

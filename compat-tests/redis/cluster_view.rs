@@ -95,7 +95,8 @@ fn partitions_are_merged_into_ranges() {
     println!("256 partitions of three nodes make {ranges} ranges");
 }
 
-/// CLUSTER NODES: every line a master with its ranges; the same on all nodes but for `myself`; CLUSTER SHARDS lists no replicas.
+/// CLUSTER NODES lists every node as a master with its ranges, and differs between nodes only in `myself`. CLUSTER
+/// SHARDS lists no replicas.
 #[test]
 fn cluster_nodes_lists_every_node_as_a_master() {
     let cluster = Cluster::start(4, &[("cluster-announce-hostname", "dynamis.example")]);
@@ -307,7 +308,7 @@ fn cluster_subcommands_answer() {
 /// With `cluster-view-port 0` the view has no listener, and CLUSTER announces `port`; `cluster-announce-port` announces
 /// another.
 #[test]
-fn the_view_can_be_off_or_elsewhere() {
+fn the_view_can_be_disabled_or_announce_another_port() {
     let off = Cluster::single(&[("cluster-view-port", "0")]);
     let port = |cluster: &Cluster| cluster.connect(0).done("CLUSTER SLOTS").items()[0].items()[2].items()[1].integer();
     assert_eq!(port(&off), i64::from(off.nodes[0].address.port()));

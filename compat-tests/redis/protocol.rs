@@ -90,7 +90,7 @@ fn a_client_that_does_not_read_does_not_block_others() {
     writer.join().unwrap().unwrap();
 }
 
-/// Requests cut in two at every byte, and sent byte by byte, are answered as if they had come whole.
+/// A request gets the same reply whether it arrives whole, split at any offset, or byte by byte.
 #[test]
 fn requests_may_be_split_at_any_byte() {
     let cluster = Cluster::single(&[]);
@@ -177,7 +177,7 @@ fn unauthenticated_clients_have_lower_request_limits() {
     }
 }
 
-/// Announcing a huge length takes no memory; only bytes that came do.
+/// Only the bytes that have arrived use memory, however large the announced length is.
 #[test]
 fn announced_lengths_take_no_memory() {
     let cluster = Cluster::single(&[]);

@@ -37,7 +37,7 @@ fn publish_to(publisher: &mut Connection, channel: &str, message: &str, receiver
     });
 }
 
-/// Subscribers of both protocols on every node hear what is published on every node, each publisher's messages in order.
+/// Subscribers of both protocols on every node receive the messages from all nodes, in each publisher's order.
 #[test]
 fn messages_from_any_node_reach_all_subscribers_in_order() {
     const EACH: usize = 200;
@@ -317,7 +317,7 @@ fn a_subscriber_above_the_soft_limit_is_eventually_disconnected() {
     assert_eq!(publish(&mut asker, "a", "x"), 0);
 }
 
-/// A listener is not disconnected for being quiet, as in Redis.
+/// As in Redis, a subscriber is not disconnected for being idle.
 #[test]
 fn idle_subscribers_do_not_time_out() {
     let cluster = Cluster::single(&[("timeout", "1")]);
@@ -335,7 +335,7 @@ fn redis_cli_listens_and_publishes() {
     let cluster = Cluster::start(3, &[]);
     let address: SocketAddr = cluster.nodes[1].address;
     let listening = std::thread::spawn(move || {
-        // It leaves when standard input and the timeout end.
+        // A subscribed redis-cli keeps running, so `timeout` ends it.
         crate::harness::clients::run(
             "timeout",
             &[
@@ -359,7 +359,8 @@ fn redis_cli_listens_and_publishes() {
     assert!(printed.starts_with("subscribe\nnews\n1\nmessage\nnews\nhello\n"), "{printed}");
 }
 
-/// The libraries' own listeners: redis-py, ioredis and node-redis, in both protocols, at and from every node.
+/// Covers the subscribers of redis-py, ioredis and node-redis in both protocols, with every node as publisher and as
+/// receiver.
 #[test]
 fn libraries_listen_and_publish() {
     let cluster = Cluster::start(3, &[]);

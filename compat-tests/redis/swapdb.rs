@@ -110,7 +110,7 @@ fn a_swap_moves_the_data_policy_and_counts_of_a_database() {
 
 /// Each command of a pipeline or an EXEC sees the swaps before it.
 #[test]
-fn a_swap_takes_effect_between_the_commands_of_one_buffer() {
+fn a_swap_takes_effect_between_the_commands_of_one_pipeline() {
     let cluster = Cluster::start(3, &[]);
     let mut connection = cluster.connect(0);
     for _ in 0..20 {
@@ -163,7 +163,7 @@ fn a_running_exec_keeps_its_databases_during_a_swap() {
 /// A swap through any node triggers WATCH if the key exists before or after it, even if the swap is undone. Keys of
 /// other databases are unaffected.
 #[test]
-fn watched_keys_of_both_databases_are_touched() {
+fn a_swap_triggers_watch_in_both_databases() {
     let cluster = Cluster::start(3, &[]);
     let (mut connection, mut other) = (cluster.connect(0), cluster.connect(1));
     let mut after = |before: &[&str], watched: &str, swaps: &[&str]| {

@@ -26,9 +26,9 @@ pub struct Gathered {
     pub key: String,
     /// The member, which is unique in the run.
     pub member: String,
-    /// The outcome of adding it.
+    /// The outcome of adding the member.
     pub added: Outcome,
-    /// The outcome of removing it, if a client tried to.
+    /// The outcome of removing the member, if a client tried to.
     pub removed: Option<Outcome>,
 }
 

@@ -71,7 +71,7 @@ pub fn run(plan: Plan, mutation: Option<Mutation>) -> Result<Summary, String> {
 pub struct Run {
     plan: Rc<Plan>,
     sim: Sim<'static>,
-    /// Its machines.
+    /// The simulation's machines.
     pub machines: Vec<Rc<Machine>>,
     history: Rc<History>,
     random: StdRng,

@@ -385,7 +385,7 @@ fn a_reader_loses_its_locks_while_it_catches_up() -> Result<(), String> {
 /// B and C must be able to finish the group without the node that has stored the plain write.
 fn the_executor_dies_with_the_only_copy_of_a_plain_write() -> Result<(), String> {
     let mut script = Script::new(3, &[])?;
-    // A draft would be stored at the other nodes first.
+    // Disable drafts, because the other nodes would store a draft first.
     (0..3).filter_map(|node| script.node(node)).for_each(|own| own.locks.drafts.shut());
     (0..12).try_for_each(|_| script.commit(A, LIST))?;
     script.slow_down(&[(A, B), (A, C), (B, C)], 20);
@@ -579,7 +579,7 @@ fn a_rebuilt_node_votes_while_another_node_is_down() {
         script.pass(NOTICED_MS)?;
         script.commit(A, BOTH)?;
         script.commit(B, BOTH)?;
-        // B deletes this note after a round of causal stability, which would let it vote in any case.
+        // B deletes this note after a round of causal stability, and could then vote in any case.
         let note = script.run.machines[B].disk.get(Keyspace::Meta, b"transaction/");
         note.ok().flatten().ok_or("setup failed: C was killed too late")?;
         script.check(false)

@@ -38,7 +38,7 @@ fn redis_py_transactions_work() {
     }
 }
 
-/// Several transactions in one write, with plain commands between them, and one that comes in pieces.
+/// Sends several transactions in one write with plain commands between them, and one transaction in fragments.
 #[test]
 fn transactions_can_be_pipelined_and_split_anywhere() {
     let cluster = Cluster::start(3, &[]);
@@ -84,7 +84,7 @@ fn transactions_can_be_pipelined_and_split_anywhere() {
     }
     let cut: Vec<String> = lines.iter().map(|_| connection.receive().unwrap().to_string()).collect();
     assert_eq!(cut, wanted);
-    // Longer than a batch.
+    // This transaction is longer than one batch.
     let sets: Vec<String> = (0..3000).map(|at| format!("SET long:{at} {at}")).collect();
     let long: Vec<&str> = ["MULTI"].into_iter().chain(sets.iter().map(String::as_str)).chain(["EXEC"]).collect();
     let answered = replies(&mut connection, &long);
@@ -94,7 +94,7 @@ fn transactions_can_be_pipelined_and_split_anywhere() {
 
 /// CLIENT REPLY applies to transactions as a whole, and HELLO in one changes the protocol.
 #[test]
-fn replies_of_a_transaction_are_whole_or_none() {
+fn client_reply_applies_to_a_whole_transaction() {
     let cluster = Cluster::single(&[]);
     let mut connection = cluster.connect(0);
     pipeline(&mut connection, &["CLIENT REPLY OFF", "MULTI", "SET a 1", "EXEC", "CLIENT REPLY ON", "GET a"]);
@@ -143,7 +143,7 @@ fn a_queue_is_bounded_by_the_query_buffer_limit() {
     assert_eq!(cluster.connect(0).run("GET k"), Value::Nil);
 }
 
-/// A watched key that is changed at another node, deleted there, or expires, makes EXEC answer nil; nothing ran.
+/// EXEC returns nil and runs nothing if a watched key expires, or is changed or deleted through another node.
 #[test]
 fn watch_sees_what_other_nodes_did() {
     let cluster = Cluster::start(3, &[]);
@@ -326,7 +326,7 @@ fn client_pause_blocks_the_commands_of_its_mode() {
 
 /// CLIENT UNBLOCK ends a WAIT with the current count or with an error. Inside EXEC, WAIT never blocks.
 #[test]
-fn a_wait_can_be_ended() {
+fn client_unblock_ends_a_wait() {
     let mut cluster = Cluster::start(3, &[]);
     let (mut waits, mut operator) = (cluster.connect(0), cluster.connect(0));
     let id = waits.done("CLIENT ID").integer();

@@ -56,7 +56,7 @@ impl RetryBudget {
 /// The snapshot that a backup reads.
 struct Snapshot {
     id: String,
-    /// Why it can no longer be read. New connections then read the live data.
+    /// Why the snapshot can no longer be read. New connections then read the live data.
     loss: OnceLock<String>,
 }
 
@@ -229,7 +229,7 @@ impl Cluster {
         }
     }
 
-    /// As [`Cluster::try_call`], but an error reply is an error too.
+    /// Like [`Cluster::try_call`], but also treats an error reply as a failure.
     pub fn call(&mut self, database: u8, arguments: &[impl AsRef<[u8]>]) -> Result<Reply, String> {
         match self.try_call(database, arguments)? {
             Reply::Error(line) => Err(format!("{} failed: {line}", arguments[0].as_ref().escape_ascii())),

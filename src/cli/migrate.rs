@@ -76,7 +76,7 @@ struct Migration<'a> {
     is_fresh: bool,
     /// The queued large keys, each with the time of its change, and the earliest time to copy the next one.
     large: (VecDeque<(u64, Bytes, Instant)>, Instant),
-    /// How long the latest large key took.
+    /// How long it took to copy the latest large key.
     large_cost: Duration,
     /// The number of keys left in the current round, and when the oldest of them changed.
     round: (usize, Option<Instant>),

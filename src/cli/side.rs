@@ -22,7 +22,7 @@ const REQUEST_BYTES: usize = 32;
 /// What a server holds under a key.
 #[derive(Clone, Debug)]
 pub struct Value {
-    /// It holds nothing if the key does not exist.
+    /// The key's record, which is empty if the key does not exist.
     pub record: Record,
     pub unsupported: Option<Unsupported>,
     /// Whether the expiry time was computed from a remaining time.

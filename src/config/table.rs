@@ -18,13 +18,13 @@ use std::path::PathBuf;
 /// What changes a setting once the node has started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ChangedBy {
-    /// `CONFIG SET`, while the node runs; and a restart.
+    /// `CONFIG SET` or a restart changes the setting.
     ConfigSet,
-    /// A restart alone.
+    /// Only a restart changes the setting.
     Restart,
-    /// `DYN.DATABASE`, for the whole cluster: the configuration only says what a cluster is founded with.
+    /// `DYN.DATABASE` changes the setting for the whole cluster. The configured value applies only to a new cluster.
     DynDatabase,
-    /// `DYN.SPLIT`, for the whole cluster: the configuration only says what a cluster is founded with.
+    /// `DYN.SPLIT` changes the setting for the whole cluster. The configured value applies only to a new cluster.
     DynSplit,
 }
 
@@ -40,28 +40,28 @@ impl ChangedBy {
     }
 }
 
-/// One setting's facts.
+/// The definition of one setting.
 #[derive(Debug)]
 pub struct Setting {
     /// Key, flag and `CONFIG GET` name, in kebab-case.
     pub name: &'static str,
-    /// The section of the manual that lists it.
+    /// The section of the manual that lists the setting.
     pub group: &'static str,
-    /// The unit of its value, or an empty string if it has none.
+    /// The unit of the setting's value, or an empty string if it has none.
     pub unit: &'static str,
     /// The default value, as unparsed text.
     pub default: &'static str,
-    /// What values it takes.
+    /// The values that the setting accepts.
     pub range: Range,
-    /// Its description, including the effects of raising and lowering it.
+    /// The setting's description, including the effects of raising and lowering it.
     pub meaning: &'static str,
-    /// What changes it once the node has started.
+    /// What changes the setting once the node has started.
     pub changed_by: ChangedBy,
-    /// Whether its value must not be printed.
+    /// Whether the setting's value must not be printed.
     pub secret: bool,
     /// Shows the value, as `CONFIG GET` does.
     pub(super) get: fn(&Config, &Range) -> String,
-    /// Parses, checks the range, stores.
+    /// Parses a value, checks its range and stores it.
     pub(super) set: fn(&mut Config, &str, &Range) -> Result<(), Refusal>,
 }
 

@@ -89,17 +89,17 @@ words! {
     }
     /// Which keys are evicted. The keywords and their order match Redis.
     EvictionPolicy {
-        /// Those with an expiry time, the least recently used first.
+        /// Keys with an expiry time, the least recently used first.
         VolatileLru = "volatile-lru",
-        /// Those with an expiry time, the least frequently used first.
+        /// Keys with an expiry time, the least frequently used first.
         VolatileLfu = "volatile-lfu",
-        /// Those with an expiry time, in any order.
+        /// Keys with an expiry time, in any order.
         VolatileRandom = "volatile-random",
-        /// Those that expire first.
+        /// The keys that expire first.
         VolatileTtl = "volatile-ttl",
-        /// The least recently used.
+        /// The least recently used keys.
         AllKeysLru = "allkeys-lru",
-        /// The least frequently used.
+        /// The least frequently used keys.
         AllKeysLfu = "allkeys-lfu",
         /// Any keys.
         AllKeysRandom = "allkeys-random",
@@ -175,7 +175,7 @@ words! {
 }
 
 impl EvictionPolicy {
-    /// Whether it evicts only keys with an expiry time.
+    /// Whether the policy evicts only keys with an expiry time.
     pub fn is_volatile(self) -> bool {
         matches!(self, Self::VolatileLru | Self::VolatileLfu | Self::VolatileRandom | Self::VolatileTtl)
     }

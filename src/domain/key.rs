@@ -196,7 +196,7 @@ impl StorageKey {
         })
     }
 
-    /// Whether it can be stored: the user's key is not too long.
+    /// Whether the user key is short enough to be stored.
     pub fn is_storable(&self) -> bool {
         // Checking the high byte is enough, because no stored key is that long.
         self.0[9] != TOO_LONG.to_be_bytes()[0]

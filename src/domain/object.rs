@@ -89,7 +89,7 @@ impl<V> Default for Object<V> {
 /// One value of a key, or the tombstone a delete left.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Sibling<V = Bytes> {
-    /// The write that made it.
+    /// The write that made the sibling.
     pub dot: Dot,
     /// The node that created the dot. This is the actor's node, except for writes with an `ID`.
     pub writer: NodeTag,

@@ -56,7 +56,7 @@ pub struct RingPosition {
     pub node: NodeId,
     /// The node's failure domain, or empty if it has none.
     pub zone: String,
-    /// Its share of the partitions, relative to the others'.
+    /// The node's share of the partitions, relative to the others'.
     pub weight: u32,
 }
 

@@ -35,9 +35,9 @@ pub struct Request {
 /// A key as a command sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeyState {
-    /// Its value.
+    /// The key's value.
     pub content: Content,
-    /// When it expires, in Unix milliseconds.
+    /// When the key expires, in Unix milliseconds.
     pub expiry: Option<u64>,
 }
 

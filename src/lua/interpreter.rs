@@ -32,7 +32,7 @@ const STACK_INPUTS_MAX: usize = 1000;
 pub enum Ended {
     /// The script returned or raised an error. Its writes are kept in both cases.
     Replied(Reply),
-    /// The host has stopped it, or an inline run could not continue.
+    /// The host has stopped the script, or an inline run could not continue.
     Stopped,
     /// The script exceeded a limit, which this error line names. Its writes must be discarded.
     Aborted(String),

@@ -44,7 +44,7 @@ pub(super) struct Driver {
     pub(super) settings: Settings,
     pub(super) hooks: Hooks,
     pub(super) membership: Weak<Membership>,
-    /// `None`: in no cluster yet.
+    /// The cluster state, or `None` until this node is in a cluster.
     pub(super) state: Option<ClusterState>,
     /// The previous state, encoded. Other nodes usually have it when they learn of a change.
     before: Vec<u8>,

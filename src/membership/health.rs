@@ -33,7 +33,7 @@ pub struct Health {
     swim_up: AtomicBool,
     /// The failure detector reports the node as down, but this node is checking that with pings.
     disputed: AtomicBool,
-    /// The node is disputed, but responds.
+    /// The failure detector reports the node as down, but it responds to this node.
     vouched: AtomicBool,
     /// Whether the node has responded in the current interval, and in the previous one.
     heard: [AtomicBool; 2],
@@ -119,7 +119,7 @@ impl Health {
         self.left_incarnation.load(Ordering::Relaxed) >= incarnation.max(1)
     }
 
-    /// The member says that it is about to stop.
+    /// Records the node's announcement that it is about to stop.
     pub fn leaves(&self, incarnation: u64) {
         self.left_incarnation.fetch_max(incarnation, Ordering::Relaxed);
     }
@@ -145,7 +145,7 @@ impl Health {
         self.link_up.load(Ordering::Relaxed)
     }
 
-    /// Whether it is unreachable for not answering in time.
+    /// Whether the node is unreachable for not answering in time.
     pub fn is_late(&self) -> bool {
         self.late_in_a_row.load(Ordering::Relaxed) >= LATE_MAX
     }
@@ -225,7 +225,7 @@ impl Health {
         (self.downs.load(Ordering::Relaxed), self.lates.load(Ordering::Relaxed))
     }
 
-    /// The link came up or went down at this Unix millisecond. A new connection starts with a clean slate.
+    /// Records that the link came up or went down at this Unix millisecond. A new connection starts with a clean slate.
     pub fn link(&self, up: bool, now_ms: u64) {
         self.late_in_a_row.store(0, Ordering::Relaxed);
         if up {
@@ -365,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn three_late_answers_in_a_row_make_it_unreachable_and_one_answer_reachable() {
+    fn three_late_responses_make_a_node_unreachable_until_it_responds_again() {
         let health = Health::default();
         health.link(true, 0);
         for _ in 0..5 {

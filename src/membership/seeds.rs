@@ -101,7 +101,7 @@ impl SeedClient {
             let Some(view) = self.membership.upgrade().map(|membership| membership.view()) else { return };
             let is_lost = |node: &Node| !node.is_dead && node.link.as_ref().is_some_and(|link| !link.is_up());
             for seed in self.seeds.iter().filter(|_| view.nodes.iter().any(is_lost)) {
-                // Gossip already brings all that a connected seed knows.
+                // Gossip already delivers everything that a connected seed knows.
                 if let Ok(hello) = identify(&self.peers, seed).await
                     && view.index_of(&hello.node_id).is_none_or(|at| is_lost(&view.nodes[at]))
                 {

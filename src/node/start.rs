@@ -203,7 +203,7 @@ fn replica_tasks(replica: &Arc<Replica>, data_dir: &Arc<DataDir>) -> Vec<JoinHan
     if !is_simulated() {
         tasks.push(spawn(replica.store().run_inline()));
     }
-    // The simulated disk has no files that could rot.
+    // The simulated disk has no files that could become corrupted.
     if !is_simulated() {
         let damaged = replica.clone();
         tasks.push(spawn_supervised("repairing damaged data", move || damage::run(damaged.clone())));

@@ -248,7 +248,7 @@ impl Holder {
         self.lane
     }
 
-    /// Whether it ever held anything.
+    /// Whether the holder ever held anything.
     pub fn is_used(&self) -> bool {
         self.is_used.load(Ordering::Relaxed)
     }

@@ -259,7 +259,7 @@ impl Connection {
             let holder = self.session.read_budget.holder.clone();
             let presence = Watched::new(&mut self.writer, &self.stop, Some(holder));
             let (count, scope) = (self.requests.len(), self.session.scope());
-            // A batch cannot be cancelled, so it runs to its end after the client has been sent away.
+            // A batch cannot be cancelled, so it runs to its end after the client has been disconnected.
             let dismiss = async {
                 self.dismissal.quorum_lost(scope).await;
                 presence.hang_up().await;
@@ -498,7 +498,7 @@ impl<'a> Watched<'a> {
         writer.close().await;
     }
 
-    /// Why the connection has to end, if it has to.
+    /// The reason to close the connection, if there is one.
     fn ended(self) -> Option<Ended> {
         self.writer.into_inner().1
     }

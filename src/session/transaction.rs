@@ -105,13 +105,13 @@ impl Transaction {
 pub struct Watched {
     /// The key, with the database that it was in.
     pub key: StorageKey,
-    /// The index under which it was watched.
+    /// The index under which the key was watched.
     pub index: u8,
     /// The stored database that the index referred to.
     pub place: Place,
-    /// R for reading it again (`DYN.QUORUM`); `None` selects the database's.
+    /// The read quorum for checking the key again (`DYN.QUORUM`); `None` selects the database's.
     pub r: Option<u8>,
-    /// Its version when it was first watched.
+    /// The key's version when it was first watched.
     pub version: WatchVersion,
 }
 

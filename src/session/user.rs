@@ -199,7 +199,7 @@ pub fn hash(password: &[u8]) -> PasswordHash {
 /// An ACL user, shared by the connections that are logged in as it.
 #[derive(Debug)]
 pub struct User {
-    /// Its name.
+    /// The user's name.
     pub name: String,
     rules: ArcSwap<Rules>,
     unlimited: AtomicBool,
@@ -241,7 +241,7 @@ impl User {
         self.unlimited.store(unlimited, Ordering::Release);
     }
 
-    /// Whether it may run every command with every key and channel.
+    /// Whether the user may run every command with every key and channel.
     #[inline]
     pub fn is_unlimited(&self) -> bool {
         self.unlimited.load(Ordering::Relaxed)

@@ -89,7 +89,7 @@ impl<T: Entry> RankedMap<T> {
 
     /// [Visits](RankedMap::visit) the entries from rank `from` on, until `see` returns false.
     pub fn visit_while(&self, from: usize, mut see: impl FnMut(u64, &T) -> bool) -> Option<()> {
-        // The steps double, so at most as many entries are read in vain as were wanted.
+        // The step size doubles, so no more entries are read unnecessarily than the caller has used.
         let (mut rank, mut continues) = (from, true);
         while continues && rank < self.len() {
             let end = rank + (rank - from).max(2);

@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn one_slow_request_in_a_hundred_shows_at_the_tail_and_not_in_the_middle() {
+    fn one_slow_request_in_a_hundred_raises_the_tail_but_not_the_median() {
         let samples: Vec<Sample> =
             (0..10_000).map(|at| answered(at * 100, if at % 100 == 99 { 30_000 } else { 500 })).collect();
         let figures = Figures::of(&phase(0, 1), &samples);

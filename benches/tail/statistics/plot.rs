@@ -65,7 +65,7 @@ pub fn decades(buckets: &[Bucket]) -> (f64, f64) {
     (low, high.max(low * 10.0))
 }
 
-/// The picture, as SVG.
+/// Draws the chart as SVG.
 pub fn draw(phases: &[Phase], marks: &[Mark], samples: &[Sample]) -> Result<String, String> {
     let mut picture = String::new();
     let area = SVGBackend::with_string(&mut picture, SIZE).into_drawing_area();
@@ -133,7 +133,7 @@ fn paint(
         let at = mark.at.as_secs_f64();
         chart.draw_series([PathElement::new([(at, low), (at, high)], RED.mix(0.6).stroke_width(1))])?;
         let text = style(13).transform(FontTransform::Rotate90).pos(Pos::new(HPos::Left, VPos::Bottom));
-        // Below the phase's number.
+        // Place the label below the phase's number.
         let top = high / (high / low).powf(0.06);
         chart.draw_series([Text::new(mark.text.clone(), (at, top), text)])?;
     }
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn the_scale_ends_at_powers_of_ten_around_everything() {
+    fn the_axis_ends_at_powers_of_ten_that_enclose_all_latencies() {
         let around = |least: u32, most: u32| decades(&buckets(&[answered(0, least), answered(100_000, most)]));
         let near = |(low, high): (f64, f64), wanted: (f64, f64)| {
             (low / wanted.0 - 1.0).abs() + (high / wanted.1 - 1.0).abs() < 1e-9
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn a_picture_names_its_marks_and_numbers_its_phases() {
+    fn the_chart_labels_its_events_and_numbers_its_phases() {
         let phase = |begin: u64, end: u64| Phase {
             name: "a name".to_owned(),
             begin: Duration::from_secs(begin),

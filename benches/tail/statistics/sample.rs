@@ -5,24 +5,24 @@ use std::time::Duration;
 /// How a request ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// It got a successful reply.
+    /// The request got a successful reply.
     Answered,
-    /// It got an error, its connection broke, or no node accepted a connection.
+    /// The request got an error, its connection broke, or no node accepted a connection.
     Failed,
 }
 
 /// One request. Times are microseconds.
 #[derive(Clone, Copy, Debug)]
 pub struct Sample {
-    /// The node that it was sent to.
+    /// The node that the request was sent to.
     pub node: u8,
-    /// When it was due, from the beginning of the load.
+    /// When the request was due, from the beginning of the load.
     pub due_us: u32,
     /// The delay from the scheduled time until it was sent, caused by the generator or by connecting.
     pub sent_late_us: u32,
     /// The time from the scheduled time until the reply arrived.
     pub latency_us: u32,
-    /// How it ended.
+    /// How the request ended.
     pub outcome: Outcome,
 }
 

@@ -233,7 +233,7 @@ fn no_files_import_each_other_in_a_cycle() {
 }
 
 #[test]
-fn a_cycle_is_found_through_re_exports_and_not_where_there_is_none() {
+fn cycles_are_found_through_re_exports_without_false_positives() {
     let prepared = |code: &str| flatten_inline_modules(&without_tests(&without_comments(code)).0);
     let files =
         |rows: &[(&str, &str)]| -> Files { rows.iter().map(|(module, code)| (path(module), prepared(code))).collect() };

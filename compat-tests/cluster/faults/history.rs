@@ -10,9 +10,9 @@
 /// The outcome of a write, as its client saw it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WriteOutcome {
-    /// It was acknowledged.
+    /// The write was acknowledged.
     Acknowledged,
-    /// It may have taken effect: an error that says so, or a broken connection.
+    /// The write may have taken effect: its error says so, or the connection broke.
     Unknown,
     /// The node reported that nothing was changed.
     Refused,

@@ -43,7 +43,7 @@ pub struct Load {
 }
 
 impl Load {
-    /// Starts writing. The same seed makes the same writers; `name` is the beginning of their keys.
+    /// Starts writing. The same seed produces the same writers, and `name` is the prefix of their keys.
     pub fn start(cluster: &Cluster, seed: u64, name: &str) -> Load {
         let shared = Arc::new(Shared::default());
         let nodes: Vec<SocketAddr> = cluster.nodes.iter().map(|node| node.address).collect();

@@ -43,7 +43,7 @@ fn the_ring_is_even_and_the_same_everywhere() {
 }
 
 /// §4.2: "the number of virtual nodes that a node is responsible for can be decided based on its capacity": a node of
-/// weight 2 is home to twice as much.
+/// weight 2 stores twice as many partitions.
 #[test]
 fn a_stronger_node_takes_more() {
     let mut cluster = Cluster::prepared(NODES, &[("storage-engine", "memory"), ("n", "2")], None);

@@ -21,7 +21,7 @@ use std::time::Duration;
 
 /// The number of clients.
 const WORKERS: usize = 4;
-/// Keys that each of them writes over and over.
+/// The number of keys that each client writes repeatedly.
 const KEYS: usize = 60;
 /// How long a client waits for a reply before it goes elsewhere.
 const PATIENCE: Duration = Duration::from_secs(5);

@@ -114,7 +114,7 @@ impl Workload {
         })
     }
 
-    /// Asserts that a node has a state which the cluster had during the latest action.
+    /// Asserts that a node has a state that the cluster had during the latest action.
     pub fn check(&self, copy: &mut Connection) {
         let [accounts, mut counts, equal] = ["account", "count", "equal"]
             .map(|group| numbers(copy, &format!("MGET {}", join(0..KEYS, |key| format!("{group}:{key}")))));

@@ -7,7 +7,7 @@ use super::{collections, streams};
 /// The part of a reply that is deterministic, and is therefore compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Comparison {
-    /// All.
+    /// The whole reply.
     Exactly,
     /// The items of an array, in any order.
     AnyOrder,
@@ -26,15 +26,15 @@ pub enum Comparison {
 /// A command and its request templates.
 #[derive(Clone, Copy, Debug)]
 pub struct Row {
-    /// Its whole name, as in `COMMAND LIST`.
+    /// The command's whole name, as in `COMMAND LIST`.
     pub name: &'static str,
     /// The request templates.
     pub forms: &'static [&'static str],
-    /// The part of its reply that is compared.
+    /// The part of the command's reply that is compared.
     pub comparison: Comparison,
-    /// It reports one node's own data, which is unpredictable in a cluster.
+    /// The command reports one node's own data, which is unpredictable in a cluster.
     pub one_node: bool,
-    /// Why it is not compared with Redis, if it is not.
+    /// Why the command is not compared with Redis, if it is not.
     pub not_redis: Option<&'static str>,
 }
 
@@ -58,7 +58,7 @@ impl Row {
         self
     }
 
-    /// Whether it uses keys. Such commands are sent most often.
+    /// Whether the command uses keys. Such commands are sent most often.
     pub fn has_keys(&self) -> bool {
         let is_key = |word: &str| {
             matches!(
@@ -248,7 +248,7 @@ const ROWS: &[Row] = &[
     row("lpos", &["LPOS $key $value", "LPOS $key $value COUNT 0"]),
     row("lmove", &["LMOVE $key $key LEFT RIGHT", "LMOVE $key $key RIGHT RIGHT"]),
     row("rpoplpush", &["RPOPLPUSH $key $key"]),
-    // Sorting, places, sketches.
+    // Sorting, geo commands and HyperLogLog.
     row("sort", &["SORT $key", "SORT $key ALPHA DESC", "SORT $key BY a* GET # ALPHA", "SORT $key ALPHA STORE $key"]),
     row("sort_ro", &["SORT_RO $key ALPHA LIMIT 0 2"]),
     row("geoadd", &["GEOADD $key 13.36 38.11 $field", "GEOADD $key 15.08 37.50 $field 2.35 48.85 $field"]),
@@ -322,7 +322,7 @@ const ROWS: &[Row] = &[
     row("flushdb", &["FLUSHDB", "FLUSHDB SYNC", "FLUSHDB ASYNC"]),
     row("flushall", &["FLUSHALL"]),
     row("swapdb", &["SWAPDB $db $db"]),
-    // What only Dynamis has.
+    // The commands that only Dynamis has.
     row("dyn.get", &["DYN.GET $key", "DYN.GET $key R 1", "DYN.GET $key R 9"])
         .comparison(Comparison::Values)
         .not_redis(OURS),

@@ -17,11 +17,11 @@ static RUNS: AtomicU64 = AtomicU64::new(0);
 pub enum Way {
     /// Each request waits for the previous reply.
     OneByOne,
-    /// All in one write.
+    /// All requests are sent in one write.
     OneWrite,
-    /// All in one write, between MULTI and EXEC.
+    /// All requests are sent in one write, between MULTI and EXEC.
     Multi,
-    /// All in one write, the middle third of them between MULTI and EXEC.
+    /// All requests are sent in one write, with the middle third between MULTI and EXEC.
     PartlyMulti,
 }
 
@@ -36,9 +36,9 @@ pub struct Result {
 /// A server the sequences are sent to.
 #[derive(Clone, Copy, Debug)]
 pub struct Server {
-    /// Where it is.
+    /// The server's address.
     pub address: SocketAddr,
-    /// Whether it is a real Redis.
+    /// Whether the server is a real Redis.
     pub is_redis: bool,
 }
 
@@ -78,7 +78,7 @@ impl Server {
                     }
                     false => match connection.ask(&["DYN.GET", key]) {
                         Value::Array(items) => items[1].clone(),
-                        // It holds a collection by now.
+                        // The key now holds a collection.
                         other => other,
                     },
                 });

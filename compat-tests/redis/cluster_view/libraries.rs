@@ -83,7 +83,7 @@ fn during(library: &str, nodes: usize, settings: &[(&str, &str)], happens: impl 
 
 /// During a graceful stop, no library that follows MOVED loses a command.
 #[test]
-fn a_graceful_stop_fails_nothing() {
+fn a_graceful_stop_causes_no_failed_command() {
     for library in ["redis-py", "redis-py-7", "ioredis", "ioredis-5", "node-redis", "node-redis-5", "redis"] {
         let reported = during(library, 4, &[("shutdown-drain-ms", "1500")], |cluster| cluster.nodes[1].request_stop());
         println!("{library}, graceful stop: {reported:?}");
@@ -99,8 +99,8 @@ fn a_graceful_stop_fails_nothing() {
 
 /// One of three or four nodes is killed. These libraries find the next owner within their own retries.
 #[test]
-fn a_killed_node_costs_most_libraries_nothing() {
-    // While the dead node is still listed fred tries to reach it, and everything waits.
+fn most_libraries_see_no_error_when_a_node_is_killed() {
+    // While the dead node is still listed, fred keeps trying to reach it, and all commands wait.
     for (library, nodes, gap_ms_max) in [
         ("redis-py", 4, 3000),
         ("ioredis", 4, 3000),

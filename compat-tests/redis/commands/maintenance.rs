@@ -188,7 +188,7 @@ fn readonly_and_asking_are_accepted_and_debug_reload_is_refused() {
 
 /// BGSAVE completes, updates LASTSAVE, and fsyncs all data.
 #[test]
-fn a_background_save_is_the_last_save() {
+fn bgsave_updates_lastsave() {
     let cluster = Cluster::single(&[("appendfsync", "no")]);
     let mut connection = cluster.connect(0);
     let syncs = |connection: &mut Connection| info(connection, "fsyncs").parse::<u64>().unwrap();
@@ -204,7 +204,7 @@ fn a_background_save_is_the_last_save() {
     assert_eq!(rewriting, "+Background append only file rewriting started");
 }
 
-/// SHUTDOWN answers nothing, stops the process as SIGTERM does, and everything acknowledged is there afterwards.
+/// SHUTDOWN sends no reply and stops the process as SIGTERM does. Every acknowledged write survives.
 #[test]
 fn shutdown_stops_the_node_and_keeps_everything() {
     for request in ["SHUTDOWN", "SHUTDOWN NOSAVE NOW FORCE"] {

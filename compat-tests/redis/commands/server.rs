@@ -33,7 +33,7 @@ fn hello_switches_the_protocol() {
     assert!(matches!(connection.done("HELLO"), Value::Array(_)), "RESET goes back to RESP2");
 }
 
-/// With a password set, nothing but AUTH, HELLO, QUIT and RESET is answered before it is given.
+/// If a password is set, only AUTH, HELLO, QUIT and RESET are accepted before the client logs in.
 #[test]
 fn commands_require_the_configured_password() {
     let cluster = Cluster::prepared(1, &[("requirepass", "s3cret")], None);
@@ -129,7 +129,7 @@ fn quit_closes() {
 
 /// Each port reports its own number, as a Redis server on that port would.
 #[test]
-fn info_names_the_port_that_is_asked() {
+fn info_reports_the_port_that_the_client_connected_to() {
     let cluster = Cluster::single(&[]);
     let node = &cluster.nodes[0];
     for (mut connection, port) in [(node.connect(), node.address.port()), (node.connect_view(), node.view.port())] {
@@ -138,7 +138,7 @@ fn info_names_the_port_that_is_asked() {
     }
 }
 
-/// INFO has the fields tools read, by sections, in Redis's form.
+/// INFO has the fields that tools read, in Redis's sections and format.
 #[test]
 fn info_has_what_tools_read() {
     let cluster = Cluster::single(&[]);
@@ -285,9 +285,9 @@ fn clients_are_listed_and_killed() {
     assert_eq!(one.run("CLIENT KILL TYPE normal SKIPME no").integer(), 1, "SKIPME no also kills the caller");
 }
 
-/// CLIENT REPLY OFF silences, SKIP silences one reply, ON answers again.
+/// CLIENT REPLY OFF suppresses all replies, SKIP suppresses one, and ON enables them again.
 #[test]
-fn client_reply_silences() {
+fn client_reply_suppresses_replies() {
     let cluster = Cluster::single(&[]);
     let mut connection = cluster.connect(0);
     for line in ["CLIENT REPLY OFF", "SET k v", "CLIENT REPLY ON"] {
@@ -374,7 +374,7 @@ fn every_slot_has_one_master(cluster: &Cluster, slots: &Value) {
     }
 }
 
-/// WAIT returns how many replicas acknowledged this connection's last write, beside the coordinator itself.
+/// WAIT returns how many replicas acknowledged this connection's last write, not counting the coordinator.
 #[test]
 fn wait_counts_replicas() {
     let mut cluster = Cluster::start(3, &[]);

@@ -105,7 +105,7 @@ fn ports_in_use_are_refused() {
     }
 }
 
-/// A directory that another node uses; that node is not disturbed.
+/// The node that already uses the directory must not be affected.
 #[test]
 fn a_directory_in_use_is_refused() {
     let cluster = Cluster::single(&[]);

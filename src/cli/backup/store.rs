@@ -9,7 +9,7 @@ use std::io;
 #[derive(Clone, Copy, Debug)]
 pub struct Stored {
     pub bytes: u64,
-    /// In Unix milliseconds.
+    /// The modification time, in Unix milliseconds.
     pub modified_ms: u64,
 }
 

@@ -135,7 +135,7 @@ impl Delta {
         ExpiryRewrite::from_marker(self.removed.first()?.dot, self.written.lifetime)
     }
 
-    /// The approximate size of its encoding.
+    /// The approximate size of the delta's encoding.
     pub fn encoded_bytes(&self) -> usize {
         let removed = |one: &Removed| DOT_BYTES + 5 + one.name.as_ref().map_or(0, Bytes::len);
         self.written.encoded_bytes() + self.removed.iter().map(removed).sum::<usize>()
@@ -251,7 +251,7 @@ impl Block {
         delta.encode(&mut self.body);
     }
 
-    /// How many bytes of deltas it has.
+    /// How many bytes of deltas the block has.
     pub fn delta_bytes(&self) -> usize {
         self.body.len() - HEADER_BYTES
     }

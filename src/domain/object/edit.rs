@@ -42,7 +42,7 @@ const FEW: usize = 8;
 pub struct Editor<'a, V> {
     /// The actor of the new dots.
     pub actor: Actor,
-    /// Which node mints the dots.
+    /// The node that creates the dots.
     pub writer: NodeTag,
     /// The time, in Unix milliseconds.
     pub now_ms: u64,

@@ -13,7 +13,7 @@ const RESERVED: Actor = Actor { node: NodeTag(u64::MAX), actor_epoch: Hlc(u64::M
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ExpiryRewrite {
     pub(super) register: Register,
-    /// In Unix milliseconds.
+    /// The earliest expiry time that the rule applies to, in Unix milliseconds.
     pub(super) from_ms: u64,
 }
 
@@ -23,7 +23,7 @@ impl ExpiryRewrite {
         if own.1.is_none_or(|at| at >= self.from_ms) { self.register } else { own }
     }
 
-    /// The dot that marks its delta.
+    /// The dot that marks the rewrite's delta.
     pub(super) fn marker(self) -> Dot {
         Dot { hlc: Hlc(self.from_ms), actor: RESERVED }
     }

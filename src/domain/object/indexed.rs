@@ -139,7 +139,7 @@ impl Indexed {
         })
     }
 
-    /// Whether one of its pages could not be read.
+    /// Whether one of the index's pages could not be read.
     pub fn has_failed(&self) -> bool {
         (self.members.has_failed() || self.scores.has_failed()) && !is_broken(Mutation::LostPageIsEmpty)
     }
@@ -179,7 +179,7 @@ impl Indexed {
         self.lowest
     }
 
-    /// Whether it has expired.
+    /// Whether the collection has expired.
     pub fn is_over(&self, now_ms: u64) -> bool {
         self.newest.1.is_some_and(|at| at <= now_ms)
     }
@@ -234,7 +234,7 @@ impl Indexed {
         self.changes
     }
 
-    /// How many members it has.
+    /// How many members the collection has.
     pub fn len(&self) -> usize {
         self.members.len()
     }
@@ -448,7 +448,7 @@ impl Indexed {
         self.unless_failed(removed)
     }
 
-    /// Adds a sibling. `None` if this cannot be indexed any more.
+    /// Adds a sibling. Returns `None` if the collection can no longer be indexed.
     fn put(&mut self, sibling: &Sibling<Held>) -> Option<()> {
         match name_of(sibling) {
             Some(name) => self.rescored(name, |index| index.put_unscored(sibling)),
@@ -466,7 +466,7 @@ impl Indexed {
                     other.and_then(|other| if other.dot > sibling.dot { self.put_entry(other) } else { Some(other) });
                 if let Some(older) = older {
                     self.count_in(older.dot, older.digest(), older.encoded_bytes());
-                    // A copy, so that the rival does not keep its page in memory.
+                    // Copy the rival, so that it does not keep its page in memory.
                     self.rivals.push(IndexEntry::of(&older.sibling(self.kind)).sibling(self.kind));
                 }
             }
@@ -510,7 +510,7 @@ impl Indexed {
             if index.take_entry(name, |entry| entry.dot == one.dot).is_none() {
                 return false;
             }
-            // Its newest rival takes its place.
+            // The removed sibling's newest rival takes its place.
             if let Some(next) = index.rivals.remove_newest(name) {
                 index.members.insert(entry::key(index.kind, name).0, IndexEntry::of(&next));
             }

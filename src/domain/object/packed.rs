@@ -35,20 +35,20 @@ pub struct Packed<'a> {
     kind: Option<Kind>,
     register: Register,
     first: Dot,
-    /// The sum of its members' digests.
+    /// The sum of the object's members' digests.
     digests: u128,
 }
 
 /// A view of an encoded sibling.
 #[derive(Clone, Copy, Debug)]
 pub struct PackedSibling<'a> {
-    /// The write that made it.
+    /// The write that made the sibling.
     pub dot: Dot,
     /// The node that created the dot.
     pub writer: NodeTag,
     /// The member's name, which is empty for a string.
     pub name: &'a [u8],
-    /// Its value.
+    /// The sibling's value.
     pub value: &'a [u8],
     /// Kind, name and value, encoded.
     body: &'a [u8],
@@ -74,22 +74,22 @@ impl<'a> Iterator for Siblings<'a> {
 /// The properties of a packed object that Merkle trees, key counters and the reaper need.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Totals {
-    /// Its digest.
+    /// The object's digest.
     pub digest: Digest,
     /// When the object expires, in Unix milliseconds.
     pub expiry: Option<u64>,
     highest: Hlc,
-    /// How many more context entries it has than siblings.
+    /// How many more context entries the object has than siblings.
     spare_entries: usize,
 }
 
 impl Totals {
-    /// Whether it [may have garbage](super::Object::may_have_garbage).
+    /// Whether the object [may have garbage](super::Object::may_have_garbage).
     pub fn may_have_garbage(&self) -> bool {
         self.expiry.is_some() || self.spare_entries > ENTRIES_SPARE
     }
 
-    /// As [`Object::collectable_from`](super::Object::collectable_from).
+    /// The equivalent of [`Object::collectable_from`](super::Object::collectable_from).
     pub fn collectable_from(&self, drift_ms_max: u64) -> Hlc {
         let expiry = self.expiry.filter(|_| self.spare_entries == 0);
         expiry.map_or(self.highest, |at| self.highest.max(gone(at, drift_ms_max)))
@@ -153,30 +153,30 @@ impl<'a> Packed<'a> {
         self.first.hlc
     }
 
-    /// The highest HLC in it.
+    /// The highest HLC in the object.
     pub fn highest(&self) -> Hlc {
         self.entries.iter().map(|bytes| entry(bytes).1).fold(self.register.0, Hlc::max)
     }
 
-    /// Its context.
+    /// The object's context.
     #[inline]
     pub fn context(&self) -> Context {
         self.entries.iter().map(entry).collect()
     }
 
-    /// Whether its context covers a dot.
+    /// Whether the object's context covers a dot.
     #[inline]
     pub fn covers(&self, dot: Dot) -> bool {
         self.entries.iter().map(entry).any(|(actor, hlc)| actor == dot.actor && hlc >= dot.hlc)
     }
 
-    /// Its siblings, sorted by dot.
+    /// The object's siblings, sorted by dot.
     #[inline]
     pub fn siblings(&self) -> impl Iterator<Item = PackedSibling<'a>> + use<'a> {
         Siblings { reader: Reader::new(self.siblings), entries: self.entries, is_named: self.kind.is_some() }
     }
 
-    /// Its digest under a key.
+    /// The object's digest under a key.
     pub fn digest(&self, key: &StorageKey) -> Digest {
         match self.kind {
             Some(_) => of_members(self.digests, self.register, key),
@@ -184,7 +184,7 @@ impl<'a> Packed<'a> {
         }
     }
 
-    /// Its totals under a key.
+    /// The object's totals under a key.
     pub fn totals(&self, key: &StorageKey) -> Totals {
         let spare_entries = self.entries.len().saturating_sub(self.count);
         Totals { digest: self.digest(key), expiry: self.register.1, highest: self.highest(), spare_entries }

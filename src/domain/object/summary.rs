@@ -53,7 +53,7 @@ impl Summary {
         self.digest == other.digest || (self.seen.descends(&other.seen) && self.newest >= other.newest)
     }
 
-    /// As [`Summary::includes`], for a home node that may have collected the garbage up to `settled`.
+    /// Like [`Summary::includes`], for a home node that may have collected the garbage up to `settled`.
     pub fn includes_above(&self, other: &Summary, settled: Hlc) -> bool {
         let has_seen = |(actor, hlc): &(Actor, Hlc)| *hlc <= settled || self.seen.get(actor) >= Some(*hlc);
         self.digest == other.digest || other.seen.entries().iter().all(has_seen)

@@ -80,7 +80,7 @@ impl WatchVersion {
         self.live != later.live || later.seen.entries().iter().any(unseen)
     }
 
-    /// About how much memory it takes, in bytes.
+    /// About how much memory the version takes, in bytes.
     pub fn bytes(&self) -> usize {
         size_of::<WatchVersion>() + size_of_val(self.seen.entries())
     }

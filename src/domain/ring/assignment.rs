@@ -224,7 +224,7 @@ impl Assignment {
         self.nodes.get(node as usize).is_some_and(|node| node.is_present)
     }
 
-    /// Whether a row's prefix has changed in this step: only there can a move be free.
+    /// Whether a row's prefix has changed in this step. A move can be free only in such a row.
     pub(super) fn has_changed(&self, stage: &BalanceStage, row: usize) -> bool {
         self.former[row][..stage.prefix] != self.rows[row][..stage.prefix]
     }

@@ -22,7 +22,7 @@ pub fn decode(lua: &Lua, input: &[u8], settings: &Settings) -> Result<Value> {
 #[derive(Clone, Copy, PartialEq)]
 enum Token {
     Punctuation(u8),
-    /// Its contents are in [`Decoder::text`].
+    /// A string, whose contents are in [`Decoder::text`].
     String,
     Number(f64),
     Boolean(bool),

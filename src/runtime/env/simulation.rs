@@ -73,7 +73,7 @@ pub struct Minted {
     pub dot: Dot,
     /// The written value, or `None` for a delete.
     pub value: Option<Vec<u8>>,
-    /// Whether it can expire.
+    /// Whether the write can expire.
     pub expires: bool,
     /// The siblings that the write replaced on that replica.
     pub replaced: Vec<Dot>,

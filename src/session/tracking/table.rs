@@ -9,7 +9,7 @@ use indexmap::IndexMap;
 use smallvec::SmallVec;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The most bytes that the names of the tracked keys may have together.
+/// The maximum total size of the tracked keys' names.
 const NAME_BYTES_MAX: usize = 128 << 20;
 
 /// The actions that the caller must perform after a change to the table.
@@ -59,7 +59,7 @@ pub struct Table {
 
 #[derive(Default)]
 struct Reader {
-    /// When its running batch began.
+    /// When the reader's running batch began.
     batch: Option<u64>,
     has_read: bool,
     /// The keys to invalidate at the end of that batch.

@@ -31,9 +31,9 @@ pub trait Entry: Clone + Send + Sync + 'static {
 
 /// A change to any number of entries, which keeps their names and sizes.
 pub trait Transform<T>: std::fmt::Debug + Send + Sync {
-    /// Whether it applies to an entry.
+    /// Whether the transform applies to an entry.
     fn changes(&self, entry: &T) -> bool;
 
-    /// Changes an entry if it applies to it.
+    /// Changes an entry if the transform applies to it.
     fn apply(&self, entry: &mut T);
 }

@@ -35,7 +35,8 @@ pub(super) struct Child<T> {
     pub(super) node: OnceLock<Arc<Node<T>>>,
     /// A leaf's page, without the patch.
     pub(super) encoded: OnceLock<Arc<EncodedLeaf>>,
-    /// Covers both the page and the patch. A leaf gets one when its page is evicted, or when it is split.
+    /// A Bloom filter that covers both the page and the patch. A leaf gets one when its page is evicted, or when it is
+    /// split.
     pub(super) filter: Option<Arc<Filter>>,
     /// Whether the node was used since the last eviction pass.
     pub(super) is_used: AtomicBool,
@@ -99,7 +100,7 @@ impl<T: Entry> Node<T> {
         if let Node::Branch(branch) = self { branch.height } else { 0 }
     }
 
-    /// How many entries or children it has.
+    /// How many entries or children the node has.
     pub(super) fn width(&self) -> usize {
         if let Node::Branch(branch) = self { branch.children.len() } else { self.length() }
     }

@@ -29,7 +29,7 @@ pub(super) const CHANGE_BYTES_MAX: usize = LEAF_BYTES_MAX;
 /// The new state of one key.
 pub(super) enum Change<'a, T> {
     Put(T),
-    /// Holds the name.
+    /// Removes the entry with this name.
     Remove(&'a [u8]),
 }
 
@@ -80,7 +80,7 @@ pub(super) struct Patch<T> {
     base_numbers: RangeInclusive<u64>,
     /// The estimated size of the page that will replace the patch.
     page_bytes: usize,
-    /// What has happened to all entries of the page, in order. The log is always up to date.
+    /// The transforms to apply to the page's entries, in order. The entries in the log are already transformed.
     transforms: Vec<Arc<dyn Transform<T>>>,
 }
 

@@ -86,7 +86,7 @@ impl Body {
         self.is_broken_off = true;
     }
 
-    /// Whether it was [broken off](Body::break_off), and must not be sent.
+    /// Whether the body was [broken off](Body::break_off), and must not be sent.
     pub fn is_broken_off(&self) -> bool {
         self.is_broken_off
     }

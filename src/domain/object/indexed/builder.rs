@@ -36,25 +36,25 @@ pub struct Builder {
     members: BulkLoader<IndexEntry>,
     scores: ScoreSort,
     writers: Writers,
-    /// The newest register that the key and the members so far really have.
+    /// The newest register that was actually found in the key and in the members added so far.
     newest: Register,
     next_page: u64,
 }
 
 /// A collection whose pages have all been written.
 pub struct Built {
-    /// Its root record.
+    /// The collection's root record.
     pub root: Vec<u8>,
     /// The layout in that record.
     pub layout: Layout,
-    /// Its digest.
+    /// The collection's digest.
     pub digest: Digest,
     /// See [`Indexed::sample`].
     pub sample: Object<Held>,
 }
 
 impl Builder {
-    /// Starts a collection. The head's digest and lower bound are ignored, and so are any strings in its past.
+    /// Starts a collection. The head's digest and lower bound are ignored, and so are any strings in its `past` field.
     pub fn new(Head { kind, summary, past, .. }: Head, actor_epoch: Option<Hlc>) -> Builder {
         let mut indexed = Indexed {
             actor_epoch,

@@ -77,12 +77,12 @@ impl<'a> Encoded<'a> {
         &self.sample
     }
 
-    /// Its index, without any member.
+    /// The collection's index, without any member.
     pub fn header(&self) -> &Indexed {
         &self.header
     }
 
-    /// Drops its tombstones, as garbage collection does.
+    /// Drops the collection's tombstones, as garbage collection does.
     pub fn drop_tombstones(&mut self) {
         self.sample.siblings.retain(|sibling| sibling.value.is_some());
         for tombstone in std::mem::take(&mut self.header.tombstones) {

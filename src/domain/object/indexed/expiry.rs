@@ -35,7 +35,7 @@ impl Transform<IndexEntry> for ExpiryRewrite {
 }
 
 impl Indexed {
-    /// When it expires, in Unix milliseconds.
+    /// When the collection expires, in Unix milliseconds.
     pub fn expiry(&self) -> Option<u64> {
         self.newest.1
     }

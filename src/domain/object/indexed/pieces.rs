@@ -42,7 +42,7 @@ pub struct Head {
 }
 
 impl Head {
-    /// Appends the kind (u8), the summary, the lower bound (u64), and the past with a length prefix.
+    /// Appends the kind (u8), the summary, the lower bound (u64), and the `past` field with a length prefix.
     pub fn encode(&self, out: &mut Vec<u8>) {
         put_u8(out, self.kind as u8);
         self.summary.encode(out);

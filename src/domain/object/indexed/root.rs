@@ -106,7 +106,7 @@ impl Indexed {
         self.scores.recount_memory();
     }
 
-    /// About how much memory it takes.
+    /// About how much memory the index takes.
     pub fn memory_bytes(&self) -> usize {
         size_of::<Indexed>() + self.rivals.memory_bytes() + self.members.memory_bytes() + self.scores.memory_bytes()
     }

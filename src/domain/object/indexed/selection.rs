@@ -84,7 +84,7 @@ impl Indexed {
         Some((evaluator.evaluate)(request, &self.select(request, &mut meter)?, now_ms))
     }
 
-    /// About how much memory a command takes that has to see all members.
+    /// The approximate memory use of a command that needs all members.
     pub fn decoded_bytes(&self) -> usize {
         self.bytes() + self.len() * DECODED_MEMBER_BYTES
     }
@@ -226,7 +226,7 @@ impl Indexed {
             let (mut rank, mut wanted) = (run[0].0, run.iter().peekable());
             self.members.visit(rank..run[run.len() - 1].0 + 1, |_, entry| {
                 while let Some((_, place)) = wanted.next_if(|(own, _)| *own == rank) {
-                    // A copy, so that the member does not keep its page in memory.
+                    // Copy the member, so that it does not keep its page in memory.
                     members[*place] = Some(entry::Pair::new(entry.pair.name(), &self.shown(entry).value).member());
                 }
                 rank += 1;
