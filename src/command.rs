@@ -93,7 +93,7 @@ pub const REDIS_VERSION: &str = "7.2.4";
 /// Our own version.
 pub const DYNAMIS_VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// The most memory that a script may use, unless a request may use less.
+/// The memory limit of a script. The limit of a request applies instead if it is lower.
 const SCRIPT_BYTES_MAX: u64 = 256 << 20;
 
 /// A callback that applies changed settings.
@@ -117,11 +117,11 @@ pub struct DirectCall<'a> {
 pub struct ScriptCommands {
     /// Runs any command.
     pub run: RunCommand,
-    /// Runs a command if that takes no waiting.
+    /// Runs a command if it can finish without waiting.
     pub run_directly: fn(&mut CommandContext<'_>, DirectCall<'_>) -> Option<Reply>,
 }
 
-/// What all connections share.
+/// The state that all connections share.
 pub struct Server {
     /// Runs operations, and provides the view of the cluster.
     pub coordinator: Arc<Coordinator>,
@@ -156,13 +156,13 @@ pub struct Server {
     pub events: Mutex<Events>,
     /// When the process started.
     pub started: Instant,
-    /// Bytes of memory in RAM when clients were first served.
+    /// The resident memory when the node began to serve clients, in bytes.
     pub startup_bytes: u64,
     /// The memory budgets, which were fixed at the start.
     pub sizes: Sizes,
     /// The current rates of commands and traffic.
     pub rates: Rates,
-    /// The throughput and latency of the last minutes.
+    /// The throughput and latency of the last few minutes.
     pub traffic: Mutex<Traffic>,
     /// The recent growth of the counters that have alerts.
     pub alerts: Mutex<Alerts>,
@@ -181,7 +181,7 @@ pub struct Server {
     stopping: AtomicBool,
     /// The signal that SHUTDOWN raises.
     pub shutdown: Shutdown,
-    /// 40 hex digits, new at each start.
+    /// A run ID of 40 hex digits, generated at each start.
     pub run_id: String,
     /// The configuration file, if there is one.
     pub config_file: Option<PathBuf>,
@@ -306,7 +306,7 @@ impl Server {
 pub struct CommandContext<'a> {
     /// The connection that sent the command.
     pub session: &'a mut Session,
-    /// What all connections share.
+    /// The state that all connections share.
     pub server: &'a Arc<Server>,
     /// The wall clock in Unix milliseconds. Commands that start together share one reading.
     pub now_ms: u64,

@@ -191,7 +191,7 @@ pub struct Coordinator {
     pub locks: Arc<Locks>,
     /// The journal of popped elements that are on their way to clients.
     pub deliveries: Deliveries,
-    /// What eviction has done, and how much it slows writers down.
+    /// The eviction statistics and the write throttle.
     pub eviction: Eviction,
     /// Chooses the executors of transactions.
     pub routing: Routing,
@@ -287,7 +287,8 @@ impl Coordinator {
             return Ok(Object::default());
         }
         let held = self.replica.read(key).map_err(|_| Failure::Damaged)?;
-        // An operator may want to see what is left of lost data, but a missing copy proves nothing there.
+        // An operator may want to inspect what remains after a data loss, but a missing copy then does not prove that
+        // the key is absent.
         match self.replica.fenced(key).filter(|_| held.is_empty()) {
             Some(slots) => Err(Failure::DataLost { slots }),
             None => Ok(held),

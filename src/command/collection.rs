@@ -39,7 +39,7 @@ pub struct Call<'a> {
     pub resp3: bool,
     /// A random seed for SPOP and related commands. Each request gets a different one.
     pub seed: u64,
-    /// Where it claims memory for results that can be much larger than its words and keys.
+    /// The memory allowance for results that can be much larger than the request's arguments and keys.
     pub allowance: &'a Allowance,
 }
 

@@ -177,7 +177,7 @@ fn log_in(session: &mut Session, arguments: &[Bytes], users: &Users) -> Result<(
     }
 }
 
-/// What HELLO asks for.
+/// The parsed options of HELLO.
 #[derive(Default)]
 struct Handshake<'a> {
     login: Option<&'a [Bytes]>,

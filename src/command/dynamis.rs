@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn get_shows_every_live_sibling_and_the_context_of_all() {
+    fn get_returns_every_live_sibling_and_their_combined_context() {
         let siblings =
             object(&[(1, Some("a"), None), (2, None, None), (3, Some("old"), Some(NOW_MS)), (4, Some("b"), None)]);
         let values = Reply::Array(vec![Reply::text("a"), Reply::text("b")]);

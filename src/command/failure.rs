@@ -96,7 +96,7 @@ pub fn of_half_done(known: &str, line: &str) -> Reply {
     Reply::Error(format!("NOQUORUM {known}: {line}"))
 }
 
-/// Whether an error line says that nothing was changed, for a reason that passes without an operator.
+/// Whether an error line reports a failure that changed nothing and should clear up without an operator.
 pub fn is_temporary(line: &str) -> bool {
     (line.starts_with("NOREPLICAS ") && !line.contains(DATA_LOST)) || line.starts_with("BUSY ")
 }

@@ -52,11 +52,11 @@ pub fn eval(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let (port_kind, request) = (session.port_kind, Arc::<[Bytes]>::from(arguments));
     let (server, session) = (server.clone(), session.for_script());
     let running = async move { run(&server, &session, port_kind, entry, request).await };
-    // As in Redis, a script that has started goes on when its client disconnects.
+    // As in Redis, a running script continues if its client disconnects.
     Step::Wait(Box::pin(Uncancellable::new(running)))
 }
 
-/// Runs an admitted script to its reply.
+/// Runs an admitted script and returns its reply.
 pub async fn run(
     server: &Arc<Server>,
     session: &Session,
@@ -104,7 +104,7 @@ pub async fn run_together(server: &Arc<Server>, session: &Session, requests: &[R
     Supervisor { server, session, invocations: &invocations }.run_together().await
 }
 
-/// Checks a request, and finds its script. An error is an error line.
+/// Validates a request and finds its script. A failure returns the text of the error reply.
 async fn invocation(
     server: &Arc<Server>,
     port_kind: PortKind,

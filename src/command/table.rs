@@ -147,7 +147,7 @@ impl Entry {
             || self.name.starts_with("latency|")
     }
 
-    /// Whether it is a container.
+    /// Whether the command has subcommands.
     pub fn has_subcommands(&self) -> bool {
         self.subcommands.0 < self.subcommands.1
     }

@@ -58,9 +58,9 @@ pub struct Handover {
 /// The elements that a pop has removed.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Popped {
-    /// Their key.
+    /// The key from which the elements were popped.
     pub key: StorageKey,
-    /// The write that puts them back.
+    /// The write that puts the elements back.
     pub undo: Write,
 }
 

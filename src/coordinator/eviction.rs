@@ -162,7 +162,7 @@ impl Round<'_> {
     async fn evict(&mut self, mut candidates: Vec<(Candidate, Usage)>, cutoff: Option<Rank>) -> u64 {
         let (coordinator, policy) = (self.coordinator, self.policy);
         let is_chosen = |usage: &Usage| usage.rank(policy).is_some_and(|rank| Some(rank) <= cutoff);
-        // A score can only raise a rank, so the keys that stay anyway need none.
+        // A score can only raise a key's rank, so keys that are already above the cutoff need no score.
         let at_risk = candidates.iter_mut().filter(|(_, usage)| is_chosen(usage)).collect();
         self.add_scores(at_risk).await;
         let operation = |key, kind| Operation { key, kind, r: None, w: None, local: Default::default() };

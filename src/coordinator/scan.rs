@@ -84,7 +84,7 @@ impl Scan {
         Scan { snapshot, ..self }
     }
 
-    /// Where it continues; `None` when it is over.
+    /// The position from which the scan continues, or `None` once it has finished.
     pub fn position(&self) -> Option<&Position> {
         self.at.as_ref()
     }

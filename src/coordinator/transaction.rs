@@ -172,7 +172,7 @@ impl Transaction {
 impl Drop for Transaction {
     fn drop(&mut self) {
         self.acks.set_transaction(None);
-        // It may have written in place.
+        // The transaction may have written in place.
         drop(TransactionWrites::take(&self.coordinator, &self.open, &self.acks));
         // A script's thread may outlive the transaction, and must not keep its locks.
         self.open.fail(Failure::Aborted);
@@ -226,7 +226,7 @@ impl Coordinator {
         Ok(Some(transaction))
     }
 
-    /// The time by which keys expire for a connection. As in Redis, it stands still during a transaction.
+    /// The clock reading that a connection's expiry checks use. As in Redis, it is frozen during a transaction.
     #[inline]
     pub fn now_ms_for(&self, acks: &AckLog) -> u64 {
         acks.transaction().map_or_else(|| self.now_ms(), |open| open.now_ms)
@@ -246,7 +246,7 @@ impl Coordinator {
             .locks
             .acquire(Owner::Transaction, options.keys.iter().map(StorageKey::token).collect(), self.lock_wait_max())
             .await?;
-        // In this order: a ring change waits only for the epochs that were entered before it.
+        // The order matters: a ring change waits only for the epochs that were entered before it.
         let epoch = self.replica.in_flight.enter();
         let workspace = Some((Workspace::new(&self.replica), epoch));
         Ok(self.is_single_node().then(|| Alone { declared, others: Default::default(), workspace, commit_guard: None }))

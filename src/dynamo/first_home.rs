@@ -68,7 +68,8 @@ pub enum Choice {
     Wait,
 }
 
-/// Identifies the knowledge under which a write started. It rises whenever this node may have lost keys to another.
+/// Identifies the lease state under which a write started. It increases whenever another node may have become the first
+/// home of some of this node's keys.
 pub type Generation = u64;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -86,7 +87,8 @@ enum Standing {
 #[derive(Clone, Copy, Debug)]
 struct Lease {
     requested_at: Duration,
-    /// Never later than the timeout after the probe was sent, which is the earliest time that the peer skips this node.
+    /// When the lease expires. This is at most one timeout after the probe was sent, because the peer may skip this
+    /// node from then on.
     until: Duration,
     /// When the peer becomes [overdue](Standing::Overdue).
     overdue_at: Duration,

@@ -15,7 +15,7 @@ use foldhash::HashMap;
 use smallvec::SmallVec;
 use std::sync::Arc;
 
-/// The number of keys from which a request is wide.
+/// The minimum number of keys in a wide request.
 const WIDE_KEYS_MIN: usize = if cfg!(test) { 3 } else { 4096 };
 
 /// The keys of a request, sorted and without duplicates.
@@ -91,7 +91,8 @@ struct Queue {
 pub struct LockTable {
     queues: HashMap<Token, Queue>,
     wide: Vec<Request>,
-    /// For each request, the later ones that wait for it outside the queues, because they read or one is wide.
+    /// For each request, the later requests that wait for it outside the queues. That happens if the later one is a
+    /// read, or if either is wide.
     followers: HashMap<Ticket, Vec<Ticket>>,
     /// For each request that is not granted, the number of queues and requests that it waits for; never zero.
     waiting: HashMap<Ticket, usize>,

@@ -77,7 +77,7 @@ struct Pending {
     deadline: Instant,
     /// How far each report of progress moves the deadline ahead.
     timeout: Duration,
-    /// The outbox batch its frame is in.
+    /// The outbox batch that contains the call's frame.
     batch: u64,
     done: Done,
 }
@@ -201,7 +201,7 @@ impl Link {
         receiver.await.unwrap_or(Err(CallError::Lost))
     }
 
-    /// Since when calls have been sent without a byte coming back.
+    /// When the first call was sent since any data last arrived from the peer.
     pub fn unheard_since(&self) -> Option<Instant> {
         self.state.lock().unheard_since
     }

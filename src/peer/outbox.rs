@@ -252,7 +252,7 @@ impl Outbox {
         self.load.load(Ordering::Relaxed).max(slow) <= self.load_max
     }
 
-    /// Waits until it [has room](Outbox::has_room), or closes.
+    /// Waits until the outbox [has room](Outbox::has_room), or closes.
     pub async fn room(&self, what: Size) {
         if !self.has_room(what) {
             self.wait_for(|outbox| outbox.has_room(what)).await;

@@ -248,7 +248,7 @@ impl Replica {
     /// Purges a large collection without assembling it. Returns false if only some of its members were flushed.
     fn drop_flushed_indexed(&self, batch: &mut Batch, key: &StorageKey) -> Result<bool, StorageError> {
         let snapshot = self.store.read_indexed(key.as_bytes(), Indexed::snapshot)?;
-        // If the newest member of a writer was flushed, so were all its others.
+        // If a writer's newest member was flushed, so were all of that writer's older members.
         let sampled = snapshot.and_then(|snapshot| Some((snapshot.sample()?, snapshot.summary(key).digest)));
         let Some((sample, digest)) = sampled else { return Ok(false) };
         let remains = |indexed: &Indexed| {

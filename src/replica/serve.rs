@@ -23,15 +23,15 @@ use std::sync::Arc;
 /// A write that was refused because it may predate data that this node has garbage-collected ([`Refusal::Old`]).
 #[derive(Clone, Debug, PartialEq)]
 pub struct OldCopy {
-    /// Its position in the frame.
+    /// The write's position in the frame.
     pub at: usize,
     /// The key.
     pub key: StorageKey,
     /// The copy.
     pub object: Object,
-    /// Whether it is to be fsynced before it is acknowledged.
+    /// Whether the write is to be fsynced before it is acknowledged.
     pub sync: bool,
-    /// Whether it is a new write, which is acknowledged only if its new version is stored.
+    /// Whether this is a new write, which is acknowledged only if its new version is stored.
     pub is_put: bool,
 }
 

@@ -85,7 +85,7 @@ pub struct Expiry<'a> {
     pub seen: &'a Metadata,
     /// The home nodes' merged copies, if they were read because values were missing here.
     pub reading: Option<&'a Object>,
-    /// Absolute Unix milliseconds; `None`: the key no longer expires.
+    /// The new expiry in Unix milliseconds, or `None` to remove the expiry.
     pub at: Option<u64>,
 }
 
@@ -98,7 +98,7 @@ pub enum NotStored {
     Lacks,
     /// There was nothing to change.
     Unchanged(Box<Edited>),
-    /// The reason; nothing was applied.
+    /// The write failed for this reason; nothing was applied.
     Failed(Failure),
 }
 

@@ -89,7 +89,7 @@ impl Write {
         self.keyed.key()
     }
 
-    /// The new value; none removes the key.
+    /// The new value, or `None` to remove the key.
     pub fn value(&self) -> Option<&[u8]> {
         self.keyed.value()
     }

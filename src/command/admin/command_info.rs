@@ -183,7 +183,7 @@ fn entry(entry: &'static Entry) -> Reply {
     ])
 }
 
-/// Where the keys are, in the form that proxies and cluster clients read.
+/// Describes the positions of the keys, in the format that proxies and cluster clients read.
 fn key_specification(keys: &Keys) -> Reply {
     let number = |name, value: i32| pair(name, Reply::Integer(value.into()));
     let of_type = |kind: &str, spec| Reply::Map(vec![pair("type", Reply::text(kind)), pair("spec", Reply::Map(spec))]);
@@ -250,7 +250,7 @@ fn argument(argument: &Argument) -> Reply {
         pair("type", Reply::text(argument.kind.name())),
         pair("display_text", Reply::text(argument.name)),
     ];
-    // SORT's patterns stand for keys.
+    // The patterns of SORT refer to keys.
     if argument.kind == crate::command::table::argument::Kind::Key || argument.specification > 0 {
         map.push(pair("key_spec_index", Reply::Integer(argument.specification.into())));
     }

@@ -33,7 +33,7 @@ const LAST_BACKUP: &str = "last-backup";
 /// The shared register with the ID of the cluster whose backup was last restored into this one.
 const RESTORED_FROM: &str = "restored-from";
 
-/// One `DYN.SCAN` that finds no key ends after this many steps.
+/// The maximum number of steps for a `DYN.SCAN` call that finds no key.
 const STEPS_MAX: usize = 16;
 
 /// The longest wait of `DYN.STABLE`.

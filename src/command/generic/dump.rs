@@ -142,7 +142,7 @@ fn restore_at(target: Target, arguments: &[Bytes], now_ms: u64, limit: u64) -> R
         }));
     }
     match Restored::open(arguments, options.absolute, now_ms, limit, &target.allowance) {
-        // Only a command that has read something can wait for memory and start again.
+        // A command can wait for memory and restart only after it has read something.
         Err(reply) if reply == Refused::Deferred.into() => Ok(target.probe(|_, _| Err(Refused::Deferred.into()))),
         restored => replace(target, restored?, now_ms),
     }

@@ -27,7 +27,7 @@ const SAMPLES: usize = 1024;
 /// The longest string for which Redis uses the `embstr` encoding, in bytes.
 const EMBEDDED_BYTES_MAX: usize = 44;
 
-/// What a short element adds to a listpack, in addition to its own bytes.
+/// The overhead of a short element in a listpack, in bytes.
 const LISTPACK_ENTRY_BYTES: usize = 2;
 
 /// Redis shares one object among all keys for each integer below this.
@@ -81,7 +81,8 @@ fn logarithmic_counter(accesses: f64) -> u8 {
     }
 }
 
-/// Builds a reply from a key's access score and the current time. Without a measure, only the last write counts.
+/// Builds a reply from a key's access score and the current time. If the eviction policy does not track accesses, only
+/// the last write counts.
 fn report_score(
     context: &mut CommandContext,
     key: &Bytes,

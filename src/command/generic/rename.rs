@@ -90,7 +90,7 @@ impl CopyOptions {
 struct Transfer {
     /// Whether the old key is deleted.
     moves: bool,
-    /// Whether a value under the new key is replaced; otherwise the answer is 0.
+    /// Whether an existing destination is overwritten. If it is not, the command returns 0.
     replaces: bool,
     answers: Answers,
 }
@@ -130,7 +130,7 @@ impl Transfer {
         })
     }
 
-    /// Reads both keys, and decides.
+    /// Reads both keys, and decides whether the transfer can proceed.
     fn begin(self, from: Target, to: Target) -> Step {
         let reads =
             smallvec![from.clone().operation(OperationKind::Get), to.clone().operation(OperationKind::GetString)];
@@ -154,7 +154,7 @@ impl Transfer {
 
 /// The value that is copied.
 enum Carried {
-    /// Values, each with its expiry: the oldest, and the others in the order of their dots.
+    /// The string siblings, each with its expiry: the oldest one, and then the others ordered by dot.
     Strings { oldest: (Bytes, Option<u64>), others: Vec<(Bytes, Option<u64>)> },
     /// A collection, and its expiry.
     Collection(Collection, Option<u64>),

@@ -167,7 +167,7 @@ async fn scan_until_full(mut walk: Scan, from: Cursor, options: &Options) -> Res
             (Err(failed), None) => return Err(failed),
         }
         let enough = live >= options.count || looked >= looked_max || bytes >= REPLY_BYTES || step >= STEPS_MAX;
-        // Keys that no cursor can separate are returned together.
+        // Keys that map to the same cursor are returned together.
         if let Some(next) = next(&walk).filter(|_| enough || walk.is_over()) {
             return Ok(ended_at(next, keys));
         }

@@ -80,11 +80,11 @@ pub struct Batched {
     pub answers: Vec<ClientReply>,
     /// Whether the client is still connected. If not, the replies end before the command that was waiting.
     pub is_here: bool,
-    /// The memory of the answers, to be kept until they are written.
+    /// The memory claim for the replies, which must be held until they are written.
     pub claim: Claim,
     /// Whether the first remaining request is a [blocking] command that waits for the session's waiter.
     pub is_blocked: bool,
-    /// The popped elements in the last answer, to be settled once it is written.
+    /// The elements popped for the last reply. The delivery must be settled once that reply is written.
     pub delivery: Option<Delivery>,
 }
 
@@ -134,7 +134,7 @@ async fn run_in_rounds<P: Presence + Sync>(
         watching.publish(&server.coordinator, &batch.session.acks, &rest);
     }
     let RequestBatch { mut pending, requests: mut done, order, mut asked, attempt, .. } = batch;
-    // A request that is held is no child of an EXEC, so its slot is its place among the requests.
+    // A delayed request is never a child of an EXEC, so its slot equals its index among the requests.
     let held = match (&attempt, ended) {
         (Attempt::Blocked(position), _) => Some(*position),
         (_, Ended::Held(number)) => Some(order[number]),
@@ -208,7 +208,7 @@ struct RequestBatch<'a, P> {
     /// The requests, at the same positions as their pending replies.
     requests: Vec<Request>,
     presence: &'a P,
-    /// The wall clock in Unix milliseconds: read at the start and whenever something was waited for.
+    /// The wall clock in Unix milliseconds, read at the start and after each wait.
     now_ms: u64,
     timings: Timings,
     pending: Vec<PendingReply>,
@@ -216,7 +216,8 @@ struct RequestBatch<'a, P> {
     asked: usize,
     early_replies: EarlyReplies,
     reply_memory: ReplyMemory,
-    /// Whether reads without memory may wait for the writes of their round: once for each answer, so that the batch ends.
+    /// Whether reads that lack memory may be retried after the writes of their round. This is allowed once per reply,
+    /// so that the batch terminates.
     may_postpone: bool,
     /// The positions of the requests in the order in which they run, which has the children of an `EXEC` directly after it.
     order: Vec<usize>,
@@ -524,7 +525,7 @@ impl<P: Presence + Sync> Host for RequestBatch<'_, P> {
         Begun { step, reads_only }
     }
 
-    /// An EXEC is run to its end.
+    /// An EXEC always runs to completion.
     fn is_closing(&self, next: usize) -> bool {
         self.session.closing && !self.pending[self.order[next]].child
     }
@@ -619,7 +620,7 @@ impl<P: Presence + Sync> Host for RequestBatch<'_, P> {
             self.early_replies.send(&mut self.pending[..may_send], self.session, self.presence).await
         };
         let Session { acks, read_budget, .. } = &*self.session;
-        // Writes release their memory when they are done, so what was left out gets another try after them.
+        // Writes release their memory when they finish, so the deferred operations are retried after them.
         let is_postponed =
             !has_room && self.may_postpone && operations.iter().any(|operation| !operation.kind.is_read());
         if is_postponed {

@@ -91,7 +91,7 @@ fn evaluate_command(request: &Request, selection: &Selection, now_ms: u64) -> Re
     let Request { resp3, seed, allowance, .. } = request;
     let arguments = selection.arguments.as_ref().unwrap_or(&request.arguments);
     let Some((entry, evaluate)) = evaluated(arguments) else {
-        // A node of a later release may have sent it.
+        // The request may come from a node that runs a later release.
         let evaluator = stream::evaluator(arguments).ok_or_else(|| {
             Reply::error("ERR the node that stores this key does not support this command; nothing was changed")
         })?;
@@ -220,7 +220,8 @@ fn begin(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Repl
                     })))
                 }
                 None if command.multi_key == MultiKey::PopsFirst => Ok(popping::begin(many)),
-                // A join takes several rounds, so it needs locks. A key may have become paged since they were left out.
+                // A join takes several rounds, so it needs locks. A key may have become paged since the batch decided
+                // to skip locking.
                 None if command.combines_collections()
                     && many.targets.len() > 1
                     && context.server.coordinator.is_single_node()
@@ -245,7 +246,7 @@ fn without_repeats<'a>(
     arguments: &'a [Bytes],
     places: &'a [usize],
 ) -> impl Iterator<Item = &'a usize> + use<'a> {
-    // Destinations and the first key of a difference have a role of their own.
+    // Destinations and the first key of a difference are special, so they are never dropped as duplicates.
     let first_source = match (command.group, command.multi_key) {
         (Group::Set, MultiKey::Union | MultiKey::Intersection) => command.without_members.end,
         (Group::Set, MultiKey::Difference) => command.without_members.end + 1,

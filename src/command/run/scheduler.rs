@@ -78,14 +78,14 @@ const WINDOW_MAX: usize = 2048;
 /// The number of rounds that one window should take.
 const ROUNDS_PER_WINDOW: usize = 16;
 
-/// What a command that raced [`ATTEMPTS_MAX`] times answers.
+/// The error for a command that has lost a race [`ATTEMPTS_MAX`] times.
 pub const RACED_OUT: &str = "ERR key changed too often while this command ran; nothing was changed";
 
 /// A command that has started.
 pub struct Begun {
-    /// What it does first.
+    /// The command's first step.
     pub step: Step,
-    /// Whether it never writes.
+    /// Whether the command is read-only.
     pub reads_only: bool,
 }
 
@@ -117,7 +117,8 @@ pub trait Host {
     /// Whether a transaction ends or starts before this command, which may be one past the last.
     fn is_boundary(&self, next: usize) -> bool;
 
-    /// Ends or starts that transaction. Afterwards there is no boundary before the command, unless it may not begin.
+    /// Ends or starts the transaction at a boundary. Afterwards there is no boundary before the command, unless it may
+    /// not begin.
     fn cross_boundary(&mut self, next: usize) -> impl Future<Output = ()> + Send;
 
     /// Receives a command's reply. It is called once for each command that has started.
@@ -289,7 +290,8 @@ async fn finish<H: Host + Send>(host: &mut H, mut tasks: Vec<Task>, started: &mu
     let (mut rounds, mut was_declined) = (0, false);
     while !tasks.is_empty() {
         rounds += 1;
-        // A round without sequences waits for the transaction or repairs the replica that was in their way.
+        // After a sequence is declined, one round runs without sequences. That round waits for the transaction or
+        // repairs the replica that blocked the sequence.
         let (mut going, staying) = part(tasks, host, !std::mem::take(&mut was_declined));
         let (operations, shares) = gather(&mut going);
         let asked = operations.len();

@@ -19,7 +19,7 @@ use smallvec::smallvec;
 /// Enough capacity for the facts and a number.
 const RESULT_BYTES: usize = 32;
 
-/// The most common results for each byte of facts, so that they need no allocation.
+/// Precomputed results for each encoding of [`Facts`], so that the most common replies need no allocation.
 static OK: [[u8; 6]; 256] = with_all_facts(*b"?+OK\r\n");
 static NULL: [[u8; 6]; 256] = with_all_facts(*b"?$-1\r\n");
 static INTEGERS: [[[u8; 5]; 256]; 2] = [with_all_facts(*b"?:0\r\n"), with_all_facts(*b"?:1\r\n")];

@@ -133,7 +133,7 @@ impl Calls {
         Ok(entry)
     }
 
-    /// Runs a command if that takes no waiting.
+    /// Runs a command if it can finish without waiting.
     fn run_directly(&mut self, entry: &'static Entry, arguments: &[Bytes]) -> Option<Reply> {
         let Calls { server, session, transaction, tally, place, .. } = self;
         let on_thread =
@@ -184,7 +184,7 @@ impl Calls {
         }
     }
 
-    /// Corrects the reply of `KEYS`, which has scanned the store, by the keys that the transaction has written.
+    /// Adjusts the reply of `KEYS`, which scans only the store, to reflect the transaction's writes.
     fn with_written_keys(&mut self, pattern: &[u8], mut keys: Vec<Reply>) -> Reply {
         let Place::Thread(runtime, _) = &self.place else { return Reply::Null };
         let written = runtime.block_on(self.transaction.written_keys());
@@ -211,7 +211,7 @@ impl Host for Calls {
             Err(line) => return Reply::error(line),
         };
         if self.follows_others && entry.command.reads_store() {
-            // It would miss the writes of the earlier scripts.
+            // The command would miss the writes of the earlier scripts.
             self.transaction.fail(Failure::Aborted);
             return Reply::Null;
         }

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use tokio::sync::oneshot;
 
-/// Queues a script. Without a reply, it has had no effect.
+/// Queues a script. If no reply is returned, the script has had no effect.
 pub fn submit(server: &Arc<Server>, session: &Session, invocation: &Invocation) -> Option<oneshot::Receiver<Reply>> {
     if session.client.no_touch.load(Relaxed) || !invocation.may_run_inline() {
         return None;
@@ -45,7 +45,7 @@ async fn run_queue(server: Arc<Server>) {
     };
     for ((acks, report), reply) in clients.into_iter().zip(replies) {
         replicas.into_iter().for_each(|count| acks.note_ended(count));
-        // The connection may have closed; its writes stand.
+        // The connection may have closed, but what it wrote remains in effect.
         let _ = report.send(reply);
     }
 }

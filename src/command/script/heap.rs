@@ -12,9 +12,9 @@ const GROWTH_MAX: usize = 3;
 /// How a run gets memory for its heap.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Growth {
-    /// In moderate steps. The run fails if it needs a larger one.
+    /// The heap grows in moderate steps. The run fails if it needs a larger step.
     Gradual,
-    /// It reserves this many bytes before it starts, and may then grow to the limit in one step.
+    /// The run reserves this many bytes before it starts. The heap may then grow to the limit in one step.
     Reserved(usize),
 }
 

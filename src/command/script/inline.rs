@@ -14,7 +14,7 @@ use std::time::Duration;
 /// The largest source, and the largest request, of a script that runs inline.
 pub const INPUT_BYTES_MAX: usize = 256 << 10;
 
-/// The most by which an inline run may grow the Lua heap. This also bounds the time of most library functions.
+/// The maximum growth of the Lua heap during an inline run. This also bounds the time of most library functions.
 pub const GROWTH_BYTES_MAX: usize = 1 << 20;
 
 /// The memory limit of a serving thread's interpreter, including its compiled scripts.

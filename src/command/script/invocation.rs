@@ -23,7 +23,7 @@ pub struct Invocation {
 }
 
 impl Invocation {
-    /// Whether it is worth trying [inline].
+    /// Whether the script should first be tried [inline].
     pub fn may_run_inline(&self) -> bool {
         let bytes: usize = self.request.iter().map(|argument| argument.len() + size_of::<Bytes>()).sum();
         bytes.max(self.script.body.len()) <= inline::INPUT_BYTES_MAX && !inline::skips(&self.script.sha)

@@ -14,7 +14,7 @@ use std::time::Duration;
 /// A job starts no further script after this time, so that it does not count as long-running.
 const TIME_MAX: Duration = Duration::from_millis(10);
 
-/// It also starts no further script once its replies have this many bytes.
+/// A job starts no further script once its replies reach this size.
 const REPLY_BYTES_MAX: usize = 1 << 20;
 
 /// Why a job's writes have to be discarded.

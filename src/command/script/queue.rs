@@ -15,7 +15,7 @@ pub(super) struct Queue {
     /// A copy of the first client's session, with an acknowledgement log of its own.
     pub session: Session,
     pub invocations: Vec<Invocation>,
-    /// Each script's client. One whose channel is dropped runs its script by itself.
+    /// The reply channel of each script's client. If a channel is dropped, that client runs its script separately.
     pub clients: Vec<(Arc<AckLog>, oneshot::Sender<Reply>)>,
 }
 

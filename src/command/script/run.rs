@@ -39,7 +39,7 @@ use tokio::time::{Instant, timeout};
 /// After this time, a script counts as long-running. It is also how often such a script is checked.
 const LONG: Duration = Duration::from_millis(50);
 
-/// How often an optimistic script with many undeclared keys may fail before it locks them one by one.
+/// How many times an optimistic script with many undeclared keys may fail before it locks them one by one.
 const OPTIMISTIC_FAILURES_MAX: usize = 4;
 
 /// The reads of an optimistic script are confirmed when it has found no new key for this long, plus a quarter of its age.
@@ -63,7 +63,7 @@ pub struct Supervisor<'a> {
     pub server: &'a Arc<Server>,
     /// The caller's session.
     pub session: &'a Session,
-    /// Never empty.
+    /// The scripts to run. There is always at least one.
     pub invocations: &'a [Invocation],
 }
 
@@ -85,15 +85,15 @@ const SHORT: Attempt =
 
 /// Why a run has no reply to commit.
 enum Interrupted {
-    /// Its transaction has failed.
+    /// The script's transaction has failed.
     Failed(Failure),
-    /// It is holding up its group.
+    /// The script is delaying the other transactions in its group.
     TooLong,
     /// Lua was refused memory; this is the error line.
     OutOfMemory(String),
-    /// It has exceeded another limit of the interpreter; this is the error line.
+    /// The script has exceeded another limit of the interpreter; this is the error line.
     Aborted(String),
-    /// It was killed or has run out of time; this is the error line.
+    /// The script was killed or has run out of time; this is the error line.
     Stopped(String),
 }
 
@@ -139,12 +139,12 @@ impl Supervisor<'_> {
         })
     }
 
-    /// Runs a single script to its reply.
+    /// Runs a single script and returns its reply.
     pub async fn run(self) -> Reply {
         let client = &self.session.client;
         let shown = (client.last_command.load(Relaxed), client.database.load(Relaxed));
         let reply = match self.session.acks.transaction() {
-            // The reply of its `EXEC` says why it has failed.
+            // The reply to the enclosing `EXEC` reports the cause of the failure.
             Some(open) => Box::pin(self.run_within(&open)).await.map_err(|_| failure::reply(Failure::ScriptStopped)),
             None => self.run_as_transaction().await,
         };
@@ -250,7 +250,8 @@ impl Supervisor<'_> {
                 None => deadline += started.elapsed(),
                 Some(_) if is_optimistic => {
                     deadline += started.elapsed();
-                    // An attempt that has multiplied the known keys has made progress, and the memory limit bounds those.
+                    // An attempt that has multiplied the number of known keys counts as progress. The memory limit
+                    // bounds that number.
                     failures += usize::from(open.discovered_count() < next_batch(open.declared_count));
                     if keys.len() - self.invocations[0].keys <= MANY_KEYS || failures == OPTIMISTIC_FAILURES_MAX {
                         kind = TransactionKind::Script;

@@ -17,7 +17,7 @@ pub fn substr(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     getrange(context, arguments)
 }
 
-/// The longest value a command may make, in bytes: `proto-max-bulk-len`.
+/// The maximum size of a value that a command may create, in bytes (`proto-max-bulk-len`).
 pub fn value_bytes_max(context: &CommandContext) -> u64 {
     context.server.config.load().proto_max_bulk_len
 }

@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 /// The state of a node's journal.
 #[derive(Default)]
 pub struct Deliveries {
-    /// The start of the names of this process's entries.
+    /// The name prefix of the entries that this process writes.
     pub(super) prefix: OnceLock<Vec<u8>>,
     pub(super) count: AtomicU64,
     pub(super) is_restored: AtomicBool,

@@ -24,7 +24,8 @@ pub(super) fn serve(coordinator: Arc<Coordinator>, requests: Vec<Request>, mut r
     let replica = &coordinator.replica;
     let reading = replica.fetch_ahead(keys(&requests));
     let is_cold = |key: &StorageKey| replica.has_index(key) && replica.index_state(key) == IndexState::Cold;
-    // A transaction replies just before it unlocks its keys here. Its client's next write waits, unless others would too.
+    // A transaction replies just before it unlocks its keys here. Its client's next write waits for the unlock, unless
+    // that would delay other writes.
     let is_fenced = coordinator.locks.are_in_use()
         && keys(&requests).count() == 1
         && coordinator.locks.is_fenced(keys(&requests).map(StorageKey::token), coordinator.now_ms());
@@ -58,7 +59,7 @@ pub(super) fn keys(requests: &[Request]) -> impl Iterator<Item = &StorageKey> + 
 fn vote(coordinator: &Coordinator, requests: Vec<Request>, responder: Responder) {
     let (view, now_ms, count) = (coordinator.view(), coordinator.now_ms(), requests.len().div_ceil(2));
     let ignores_locks = is_broken(Mutation::DraftIgnoresLock) || is_broken(Mutation::PlainWriteIgnoresLock);
-    // The passes keep transactions out until the writes are visible.
+    // Holding the passes prevents transactions from locking these keys until the writes are visible.
     let frame_pass = coordinator.locks.try_pass(keys(&requests).filter(|_| !ignores_locks).map(StorageKey::token));
     let mut key_passes = Vec::new();
     let mut check = |key: &StorageKey, base: Digest, write: Option<&Request>| {

@@ -45,7 +45,8 @@ pub struct AckLog {
 pub struct Relayed {
     least: Option<usize>,
     receipts: Vec<Receipt>,
-    /// That node publishes them, which keeps them in order with the connection's other messages.
+    /// The pub/sub messages. The client's node publishes them, which keeps them in order with the connection's other
+    /// messages.
     pub messages: Vec<Published>,
 }
 
@@ -56,7 +57,7 @@ struct Log {
     open: VecDeque<Arc<InFlightBatch>>,
     /// The transactions that were acknowledged before they were applied, by executor.
     receipts: Vec<Receipt>,
-    /// `None` before the first write.
+    /// The writes that WAITAOF has to cover, or `None` before the first write.
     unsynced: Option<Unsynced>,
 }
 

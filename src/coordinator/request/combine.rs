@@ -128,7 +128,7 @@ impl Coordinator {
             return Err((operation, round));
         }
         let ((member, ran), (start, started)) = (oneshot::channel(), oneshot::channel());
-        // A task of its own, so that the group does not depend on any one connection staying open.
+        // Run the group in its own task, so that it does not depend on any one connection staying open.
         spawn(self.clone().run_combined(operation.key.clone(), started));
         busy.group = Some(CombinedWrite { members: vec![(0..operation.kind.parts(), member)], operation });
         busy.start = Some(start);
@@ -146,7 +146,7 @@ impl Coordinator {
         drop(round);
         let mut outcome = outcomes.pop().unwrap_or(Outcome::Failed(Failure::ForwardLost));
         for (part, member) in members {
-            // The connection may have closed; its write stands.
+            // The connection may have closed, but what it wrote remains in effect.
             let _ = member.send((outcome.take_part(part), times, acks.clone()));
         }
     }

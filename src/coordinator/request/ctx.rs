@@ -20,7 +20,7 @@ use std::sync::atomic::Ordering;
 pub struct Ctx<'a> {
     /// The coordinator.
     pub coordinator: &'a Arc<Coordinator>,
-    /// Its view when the batch started.
+    /// The coordinator's view when the batch started.
     pub view: &'a Arc<View>,
     /// The memory budget for large values; `None` if they are not counted.
     pub read_budget: Option<&'a Arc<ReadBudget>>,

@@ -64,7 +64,7 @@ pub struct Dispatch<'a> {
     pub sync: bool,
     /// When to hedge the reads that are still unanswered; `None` if no read can be hedged.
     pub hedge_after: Option<Duration>,
-    /// A node that is to be asked last.
+    /// A slow node, which should be contacted last.
     slow: Option<u16>,
     /// Whether a write could not get a timestamp. No later operation starts then, so that all keep their order.
     unleased: bool,
@@ -76,7 +76,7 @@ pub struct Dispatch<'a> {
     reads_whole: bool,
     /// Whether the key of the current operation has just been read by a `SET`.
     is_current: bool,
-    /// Whether that read has reached too few home nodes.
+    /// Whether the read of that `SET` reached too few home nodes.
     is_unchecked: bool,
     /// The size of the largest object that was stored.
     pub stored_bytes_max: usize,
@@ -90,13 +90,13 @@ pub struct Dispatch<'a> {
 pub struct Unreplicated {
     /// The key.
     pub key: StorageKey,
-    /// Its new state.
+    /// The key's new state.
     pub state: NewState,
     /// The quorums of the write.
     pub policy: Policy,
     /// What the other home nodes have done with the draft.
     pub votes: Votes,
-    /// Whether it is a `SET` whose base no other home node has confirmed.
+    /// Whether the draft is a `SET` whose base no other home node has confirmed.
     pub is_unchecked: bool,
 }
 
@@ -238,7 +238,7 @@ impl<'a> Dispatch<'a> {
         let (is_probe, purpose) = (matches!(kind, OperationKind::Probe), Purpose::Read(kind));
         let is_metadata = matches!(purpose, Purpose::Read(OperationKind::GetMetadata));
         let compares = is_probe && self.known(&key, &purpose, policy.n).is_some();
-        // Metadata is short, so a replica sends it rather than have the read forwarded.
+        // Metadata is small, so a replica returns it directly instead of asking for the read to be forwarded.
         readers.may_forward &= !is_metadata && !compares;
         match is_metadata || (is_probe && !compares) {
             true => self.begin_get::<Length>(at, key, purpose, policy, readers),
@@ -316,7 +316,8 @@ impl<'a> Dispatch<'a> {
         self.own_puts.is_empty() && self.outbound.is_empty()
     }
 
-    /// Continues an operation whose read has finished. With `may_leave`, a `SET` that this node cannot store goes to another.
+    /// Continues an operation whose read has finished. With `may_leave`, a `SET` that this node cannot store is
+    /// forwarded to another node.
     pub fn resume(&mut self, Ready { at, operation, next }: Ready, may_leave: bool) -> Op {
         debug_assert!(at != UNPLACED);
         if self.unleased && !operation.kind.is_read() {
@@ -342,7 +343,7 @@ impl<'a> Dispatch<'a> {
                     policy,
                     candidates,
                 );
-                // A command that has changed nothing may owe its reply to a write that is still in flight.
+                // Even if a command changed nothing, its reply may depend on a write that is still in flight.
                 if op.has_only_read()
                     && self.ctx.needs_confirming(op.key(), policy, agreed)
                     && let Ended::Outcome(outcome) = op.take()
@@ -430,7 +431,7 @@ impl<'a> Dispatch<'a> {
         let known = if V::MAY_COMPARE { self.known(&key, &purpose, policy.n) } else { None };
         let own = match &known {
             Some(known) => known.digest,
-            // At R = 1, a value has to come here in any case.
+            // With R = 1, the value has to be transferred to this node anyway.
             None if may_forward && !(policy.r == 1 && purpose.returns_values()) => ONE_OF_SEVERAL,
             None => Digest::default(),
         };

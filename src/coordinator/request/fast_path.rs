@@ -109,7 +109,7 @@ pub async fn write(
                 ctx.view().nodes.iter().for_each(|node| ctx.replica.in_flight.miss(node.tag));
             }
             drop(epoch);
-            // The connection may have closed; its writes stand.
+            // The connection may have closed, but what it wrote remains in effect.
             let _ = sender.send(result);
         };
         coordinator.replica.submit(batch, false, done);

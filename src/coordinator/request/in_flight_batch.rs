@@ -38,20 +38,20 @@ const MEMBERS_COST: u64 = 4;
 pub struct InFlightBatch {
     coordinator: Arc<Coordinator>,
     view: Arc<View>,
-    /// When its undecided operations fail. Waiting for a transaction extends it.
+    /// When the batch's undecided operations fail. Waiting for a transaction extends it.
     deadline: Mutex<Instant>,
     /// The frames that replicas have yet to answer. The links time them out unless the replicas report progress.
     unanswered: AtomicUsize,
-    /// The knowledge under which this node is the first home of some of its keys.
+    /// The lease generation under which this node is the first home of some of the batch's keys.
     generation: Option<Generation>,
     /// Whether a write that this node cannot store may still go to another one.
     may_leave: bool,
     /// See [`Asker::holds_locks`].
     holds_locks: bool,
-    /// Whether all its operations are reads, which wait only for transactions that have voted.
+    /// Whether all the batch's operations are reads, which wait only for transactions that have voted.
     only_reads: bool,
-    /// Whether it reads a whole collection or writes a value that is too large to handle on a link's task, where other
-    /// responses would wait behind it.
+    /// Whether the batch reads a whole collection or writes a value that is too large to handle on a link's task, where
+    /// other responses would wait behind it.
     reads_long: bool,
     read_budget: Option<Arc<ReadBudget>>,
     /// Alive while any response is outstanding, because each pending call holds it.
@@ -348,7 +348,7 @@ impl InFlightBatch {
                 step(op, &ctx, &mut outbound, *at);
                 op.decide(&ctx, &mut outbound);
                 state.undecided -= usize::from(!before && op.is_decided());
-                // The continuation is undecided in place of the operation that it continues.
+                // The continuation replaces the original operation in the count of undecided operations.
                 let next = state.ops.len() as u32;
                 let ready = outbound.ready.last_mut().filter(|ready| ready.at == UNPLACED);
                 let behind = outbound.behind.last_mut().filter(|behind| behind.at == UNPLACED);
@@ -369,7 +369,7 @@ impl InFlightBatch {
         let (ready, behind) = (std::mem::take(&mut outbound.ready), std::mem::take(&mut outbound.behind));
         std::mem::take(&mut outbound.catch_ups).into_iter().for_each(|waiting| self.catch_up(waiting));
         if let Some(waiter) = waiter {
-            // The connection may have closed; its writes stand.
+            // The connection may have closed, but what it wrote remains in effect.
             let _ = waiter.send(());
         }
         self.send(outbound);

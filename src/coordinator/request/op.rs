@@ -22,13 +22,13 @@ use std::sync::atomic::Ordering;
 
 /// How an operation left its batch.
 pub enum Ended {
-    /// With this outcome.
+    /// The operation finished with this outcome.
     Outcome(Outcome),
     /// The node that it was sent to did not start it. Plan it again without that node.
     Unplaced(Box<Operation>, u16),
     /// This node has to renew its clock lease first. Nothing was done.
     Unleased(Box<Operation>),
-    /// It could not run on a draft. Plan it again with a quorum read.
+    /// The operation could not run on a draft. Plan it again with a quorum read.
     Declined(Box<Operation>),
     /// Nothing was done, and no node is at fault. Plan it again, or return this failure if that has gone on for too long.
     Postponed(Box<Operation>, Failure),
@@ -37,15 +37,15 @@ pub enum Ended {
 /// One operation of a batch.
 pub struct Op {
     key: StorageKey,
-    /// Its progress.
+    /// The operation's progress.
     pub state: OpState,
     ended: Option<Ended>,
     decided: bool,
     /// How many more times its write may get a new timestamp.
     timestamps_left: u8,
-    /// How many more catch-ups it may wait for.
+    /// How many more catch-ups the operation may wait for.
     catch_ups_left: u8,
-    /// Whether it starts over after a catch-up, because a replica has refused to send its copy whole.
+    /// Whether the operation starts over after a catch-up, because a replica has refused to send its copy whole.
     starts_over: bool,
     /// The nodes whose next response belongs to [`Op::check_homes`].
     checked_homes: SmallVec<[u16; 4]>,
@@ -55,7 +55,7 @@ pub struct Op {
 pub enum OpState {
     /// A write coordinated here.
     Put {
-        /// Its quorum.
+        /// The write's quorum machine.
         machine: put::Put,
         /// The copy to send. It is dropped once every replica has responded.
         stored: Option<Stored>,
@@ -73,7 +73,7 @@ pub enum OpState {
         /// W; zero for a read.
         w: u8,
     },
-    /// At another coordinator, or completed by a draft.
+    /// The operation was forwarded to another coordinator, or completed by a draft.
     Forwarded {
         /// The operation, kept in case it has to be planned again.
         operation: Option<Box<Operation>>,
@@ -84,7 +84,7 @@ pub enum OpState {
         /// Lets WAIT ask the replicas whether they have the write.
         written: Option<Evidence>,
     },
-    /// Ended before it started.
+    /// The operation ended before anything was sent.
     Over,
 }
 
@@ -171,12 +171,13 @@ impl Op {
         (self.ended, self.decided) = (Some(Ended::Postponed(operation, Failure::NoMemory)), true);
     }
 
-    /// Whether it has been stored here and is waiting for its write quorum.
+    /// Whether the operation has been stored here and is waiting for its write quorum.
     pub fn is_writing(&self) -> bool {
         !self.decided && matches!(self.state, OpState::Put { .. })
     }
 
-    /// Whether it is a write that has ended without changing its key, with a reply that depends on the key's state.
+    /// Whether the operation is a write that has ended without changing its key, with a reply that depends on the key's
+    /// state.
     pub fn has_only_read(&self) -> bool {
         let Some(Ended::Outcome(outcome)) = &self.ended else { return false };
         matches!(
@@ -185,7 +186,7 @@ impl Op {
         )
     }
 
-    /// Whether it has ended without an outcome, and will be planned again.
+    /// Whether the operation has ended without an outcome, and will be planned again.
     pub fn is_planned_again(&self) -> bool {
         !matches!(self.ended, None | Some(Ended::Outcome(_)))
     }
@@ -205,12 +206,12 @@ impl Op {
         }
     }
 
-    /// Its key.
+    /// The operation's key.
     pub fn key(&self) -> &StorageKey {
         &self.key
     }
 
-    /// Whether it has an outcome.
+    /// Whether the operation has an outcome.
     pub fn is_decided(&self) -> bool {
         self.decided
     }
@@ -238,12 +239,12 @@ impl Op {
         }
     }
 
-    /// Whether it is a write that another coordinator has not answered yet.
+    /// Whether the operation is a write that another coordinator has not answered yet.
     pub fn awaits_forwarded_write(&self) -> bool {
         matches!(&self.state, OpState::Forwarded { operation: Some(operation), .. } if !operation.kind.is_read())
     }
 
-    /// Whether it is a write that was forwarded to its key's first home.
+    /// Whether the operation is a write that was forwarded to its key's first home.
     pub fn is_at_first_home(&self) -> bool {
         matches!(&self.state, OpState::Forwarded { operation: Some(operation), .. } if operation.kind.needs_first_home())
     }
@@ -276,7 +277,7 @@ impl Op {
         Some(usize::from(acknowledged).saturating_sub(1))
     }
 
-    /// How it ended.
+    /// How the operation ended.
     pub fn take(&mut self) -> Ended {
         self.ended.take().unwrap_or(Ended::Outcome(Outcome::Failed(Failure::ForwardLost)))
     }

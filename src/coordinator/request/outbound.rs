@@ -25,7 +25,7 @@ pub struct Ready {
     pub at: u32,
     /// The operation.
     pub operation: Operation,
-    /// How it continues.
+    /// How the operation continues.
     pub next: Next,
 }
 
@@ -55,7 +55,7 @@ pub struct Behind {
     pub machine: put::Put,
     /// What was sent.
     pub written: Stored,
-    /// How many more new timestamps it may get after this one.
+    /// How many more new timestamps the write may get after this one.
     pub timestamps_left: u8,
 }
 

@@ -47,8 +47,9 @@ pub(super) fn time_to_move(bytes: u64) -> Duration {
     Duration::from_millis(bytes / BYTES_PER_MS_MIN)
 }
 
-/// What a holder may read before it has to ask for more. Under a small limit this leaves a client memory for what its commands
-/// build. A forwarded request cannot ask again, so it may read up to the limit.
+/// The bytes that a holder may read before it has to ask for more. If the limit is small, this leaves the client some
+/// memory for the results that its commands build. A forwarded request cannot ask again, so it may read up to the
+/// limit.
 fn first_bytes(holder: &Holder) -> u64 {
     match holder.lane() {
         Lane::Forwarded => holder.request_bytes_max(),
@@ -94,7 +95,7 @@ impl ReadBudget {
         self.kept_bytes.load(Relaxed)
     }
 
-    /// Keeps what was read; `None` if it is left out.
+    /// Charges a read result to the budget. Returns `None` if the read must be deferred.
     pub(in crate::coordinator) fn keep(&self, object: Object) -> Option<Object> {
         match self.share(object.decoded_bytes()) {
             None => Some(object),
@@ -212,7 +213,7 @@ impl ReadBudget {
         }
         let is_within_limit = self.is_within_limit(bytes);
         let share = if is_within_limit { self.holder.try_take(bytes) } else { None };
-        // For a large value the budget was asked before it was sent.
+        // A large value was already checked against the budget before it was sent.
         if !is_within_limit || (share.is_none() && bytes < BUDGETED_BYTES_MIN as u64) {
             self.wanted_bytes.fetch_max(bytes, Relaxed);
         }
@@ -276,7 +277,7 @@ pub(in crate::coordinator) fn set_allowances(operations: &mut [Operation], read_
         if let OperationKind::Edit(edit) = &mut operation.kind
             && let Work::Update(requests) = &mut edit.work
         {
-            // The first update defers all of them. Each later one frees the value that it replaces.
+            // Deferring the first update defers them all. Each later update frees the value that it replaces.
             for (at, request) in requests.iter_mut().enumerate() {
                 let allowance = if at == 0 { Allowance::deferring } else { Allowance::immediate };
                 request.allowance = allowance(read_budget.clone());

@@ -22,7 +22,7 @@ const FALLBACKS_MAX: usize = 8;
 pub enum Forwarding {
     /// It may be forwarded once, for example if this node is not a home node of the key.
     Once,
-    /// Only to the first home: it was forwarded already, or no other node could be reached.
+    /// The operation may go only to the first home, because it was already forwarded or no other node was reachable.
     Never,
 }
 

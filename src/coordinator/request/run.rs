@@ -27,7 +27,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How often an operation is planned again because its coordinator was unreachable or had no clock lease.
+/// How many times an operation is planned again because its coordinator was unreachable or had no clock lease.
 const PLACINGS_MAX: usize = 4;
 
 /// How long a forwarded write waits for memory at its first home.
@@ -170,7 +170,7 @@ impl Coordinator {
         }
         let holder =
             asker.read_budget.map(|read_budget| &read_budget.holder).filter(|_| large_write_limiter::is_large(written));
-        // Memory is reserved first, so that a batch never waits for it while it holds a turn.
+        // Reserve memory first, so that a batch never waits for memory while it holds a large-write permit.
         if let Some(holder) = holder
             && (written as u64 > holder.request_bytes_max() || holder.ensure(written as u64).await.is_err())
         {
@@ -178,7 +178,7 @@ impl Coordinator {
             let waits = Waits { turn_us: (ended - now).as_micros() as u64, ..Waits::default() };
             return (vec![Outcome::Failed(Failure::NoMemory); operations.len()], Times { begun: now, ended, waits });
         }
-        // The batches that hold the turns may be waiting for this transaction.
+        // The batches that hold the permits may be waiting for this transaction.
         let turn = if transaction.is_some() { None } else { self.large_writes.take(written).await };
         let mut begun = now;
         if turn.is_some() {

@@ -135,7 +135,7 @@ impl Coordinator {
         }
     }
 
-    /// Drops a snapshot when its lease expires or the disk needs it to go.
+    /// Drops a snapshot when its lease expires or disk space runs low.
     async fn watch_snapshot(self: Arc<Self>, id: SnapshotId, losses: u64) {
         while let Some(renewed_at) = self.snapshots.get(id).map(|local| local.renewed_at) {
             if renewed_at.elapsed() >= LEASE {

@@ -34,7 +34,7 @@ impl Coordinator {
 
     pub(super) fn list_groups(&self) -> Response {
         let Ok(now) = self.replica.clock.timestamp(self.now_ms(), Hlc(0)) else { return Response::Refused };
-        // In this order: an executor opens a group that is in doubt before it stops running it.
+        // The order matters: an executor opens a group that is in doubt before it stops running it.
         let mut groups: Vec<GroupId> = self.executor.running.lock().iter().copied().collect();
         groups.extend(self.participant.state.lock().groups.keys());
         groups.sort_unstable();

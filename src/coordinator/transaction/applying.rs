@@ -103,7 +103,7 @@ impl Slices<'_> {
         for (deltas, context) in slices {
             let state = NewState::Changes([encode_changes(&before, &[]), deltas].concat().into());
             self.merge(&Write { state, ..write.clone() }, Replica::merge_committed, false).await.then_some(())?;
-            // Only the context can show that a copy has an intermediate state, because the digest of that is unknown.
+            // The digest of an intermediate state is unknown, so only the context can show that a copy has that state.
             before.seen.join(&context);
             before.digest = Default::default();
         }

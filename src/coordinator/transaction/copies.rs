@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::sync::oneshot;
 
-/// How often a catch-up waits for changes in transit or for the transfers of others.
+/// How many times a catch-up waits for changes in transit or for the transfers of others.
 const WAITS_MAX: u8 = 8;
 
 /// A lock response takes no further copies once they have this many bytes.
@@ -113,7 +113,7 @@ impl Coordinator {
     }
 
     async fn catch_up_with_one(&self, view: &View, Source { key, node, summary }: &Source) -> bool {
-        // A short copy is fetched sooner than a timer fires.
+        // Fetching a small copy is faster than waiting for a timer.
         let first = if self.replica.has_index(key) { 0 } else { RETRY_DELAYS.len() as u8 };
         for waited in first..WAITS_MAX {
             if self.summarize(key).is_some_and(|own| own.includes(summary)) {

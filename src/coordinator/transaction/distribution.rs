@@ -1,4 +1,4 @@
-//! Has the home nodes apply the writes of a committed group, and counts their acknowledgements.
+//! Tells the home nodes to apply the writes of a committed group, and counts their acknowledgements.
 
 use super::calls::Calls;
 use super::voting::{Proposal, time_to_process};

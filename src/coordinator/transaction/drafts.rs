@@ -1,4 +1,5 @@
-//! Runs operations in a [`Workspace`], for this node's transactions or for an executor that is no home node of their keys.
+//! Runs operations in a [`Workspace`], for this node's transactions or for an executor that is not a home node of their
+//! keys.
 
 use super::participant::{Hosted, HostedDrafts};
 use crate::coordinator::Coordinator;
@@ -15,7 +16,7 @@ use crate::runtime::offload;
 use std::sync::Arc;
 use tokio::sync::Mutex;
 
-/// How often the operations of one round wait for a new clock lease.
+/// How many times the operations of one round wait for a new clock lease.
 const LEASES_MAX: usize = 4;
 
 impl Coordinator {

@@ -103,7 +103,7 @@ impl Coordinator {
         }
     }
 
-    /// Forgets the outcomes that nobody can ask for any more, and stops abstaining if it is time to.
+    /// Discards the outcomes that no node can ask for any more, and stops abstaining once that is safe.
     pub(super) fn tidy_up(&self, state: &mut State) {
         let old = state.votes.collect_garbage(self.replica.gc_watermark());
         self.forget_notes(old.into_iter().map(|id| note_key(id, 0)));

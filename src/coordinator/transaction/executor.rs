@@ -1,4 +1,5 @@
-//! The state of a node as an executor: its waiting transactions, its running groups, and the turns that those hand out.
+//! The state of a node as an executor: its waiting transactions, its running groups, and each transaction's turn in its
+//! group.
 
 use super::group::{Committed, NotLocked, RunningGroup};
 use crate::domain::key::StorageKey;
@@ -16,7 +17,7 @@ use tokio::time::Instant;
 #[derive(Default)]
 pub struct Executor {
     pub(super) queue: Mutex<Queue<Member>>,
-    /// Whether a task is about to start the groups that can.
+    /// Whether a task is about to start the groups that are ready.
     pub(super) is_scheduled: AtomicBool,
     /// When the latest group started, and whether a task is waiting to start the next one.
     pub(super) last_start: Mutex<Option<(Instant, bool)>>,

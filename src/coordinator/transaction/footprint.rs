@@ -17,7 +17,7 @@ pub const COMMIT_BYTES_MAX: usize = 480 << 20;
 /// The memory that the lock on a key takes, in addition to the key's name.
 pub const LOCK_BYTES: usize = 256;
 
-/// A commit holds its writes twice more than the workspace did: in the frame or record, and in the log's buffer.
+/// A commit holds two extra copies of its writes: one in the frame or record, and one in the log's buffer.
 const COMMIT_COPIES: usize = 2;
 
 /// A transaction is charged once it uses the limit of one request divided by this.

@@ -75,8 +75,8 @@ impl Coordinator {
     }
 }
 
-/// The first time at which one of these copies expires. Time stands still in a transaction, which may therefore extend the
-/// key's life afterwards. A read must not have found the key expired in between.
+/// The earliest expiry among these copies. A transaction's clock is frozen, so it may still extend a key's TTL after
+/// that time. No read may see the key as expired in the meantime.
 fn next_expiry(copies: &Copies, now_ms: u64) -> Option<u64> {
     let deadlines = copies.summaries.iter().flatten().filter_map(|summary| summary.newest.1);
     deadlines.filter(|at_ms| *at_ms > now_ms.saturating_sub(CLOCK_SKEW_MS)).min()

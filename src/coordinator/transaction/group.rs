@@ -106,7 +106,7 @@ pub struct RunningGroup {
     pub is_shared: bool,
     /// The highest W of the transactions that are kept.
     w: u8,
-    /// The result of its commit, once that has been attempted.
+    /// The result of the group's commit, once that has been attempted.
     outcome: Option<Committed>,
     /// The committed decision, if the group still holds its locks.
     decision: Option<Decision>,

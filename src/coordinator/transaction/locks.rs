@@ -24,7 +24,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
-/// A plain batch usually needs its pass for microseconds, so a transaction yields this often before it sleeps.
+/// A plain batch usually needs its pass for microseconds, so a transaction yields this many times before it sleeps.
 const YIELDS_MAX: usize = 64;
 
 /// The locks of one node.
@@ -34,7 +34,7 @@ pub struct Locks {
     transactions: AtomicUsize,
     /// The plain batches that found their keys unlocked, and are running.
     passed: Sections,
-    /// Whether a batch holds the exclusive pass, or is about to find out that it cannot.
+    /// Whether a batch holds the exclusive pass or is trying to take it.
     is_exclusive: AtomicBool,
     /// The requests in the table, including those of plain batches.
     requests: AtomicUsize,
@@ -96,7 +96,7 @@ impl Locks {
     /// Returns a pass, unless one of the keys is locked.
     #[inline]
     pub fn try_pass(&self, mut keys: impl Iterator<Item = Token>) -> Option<Pass<'_>> {
-        // In this order: a transaction that this check misses waits for the section.
+        // The order matters: a transaction that this check misses waits for the section.
         let section = self.passed.enter();
         let is_locked = self.are_in_use() && {
             let state = self.state.lock();
@@ -117,7 +117,7 @@ impl Locks {
             _lock: None,
             exclusive: Some(&self.is_exclusive),
         })?;
-        // In this order: a batch or request that this check misses sees the flag.
+        // The order matters: a batch or request that this check misses sees the flag.
         (self.requests.load(SeqCst) == 0 && self.passed.grace_period().is_over()).then_some(pass)
     }
 

@@ -22,7 +22,7 @@ pub enum TransactionKind {
     MergingCommands,
     /// Any other `EXEC`, or a command on which applications build locks and queues, such as `SET NX` or `LMOVE`.
     Commands,
-    /// Commands of which one must not run without isolation in a cluster: a stream write or a blocking pop.
+    /// Commands that include a stream write or a blocking pop, which must not run without isolation in a cluster.
     StrictCommands,
     /// An `EXEC` that contains a script.
     CommandsWithScript,
@@ -33,18 +33,18 @@ pub enum TransactionKind {
 }
 
 impl TransactionKind {
-    /// Whether it is refused if it does not fit into a workspace.
+    /// Whether the transaction is refused if it does not fit into a workspace.
     pub fn needs_workspace(self) -> bool {
         !matches!(self, Self::MultiKey | Self::MergingCommands | Self::Commands)
     }
 
-    /// Whether it runs a script.
+    /// Whether the transaction runs a script.
     pub fn has_script(self) -> bool {
         matches!(self, Self::CommandsWithScript | Self::Script | Self::OptimisticScripts)
     }
 
-    /// How long it waits for an undeclared key. It holds other keys meanwhile, so the wait may be a deadlock. A script
-    /// gives up early, because it can start again.
+    /// How long the transaction waits for an undeclared key. It holds other keys meanwhile, so the wait may be a
+    /// deadlock. A script gives up early, because it can start again.
     pub(super) fn patience(self) -> Duration {
         Duration::from_millis(if matches!(self, Self::Script | Self::OptimisticScripts) { 20 } else { 2000 })
     }
@@ -57,7 +57,7 @@ pub struct Facts {
     pub quorums_overlap: bool,
     /// Why the transaction cannot commit, if too few home nodes are available for a majority or for W.
     pub no_majority: Option<Failure>,
-    /// Whether the keys can be locked nevertheless, because only W is out of reach.
+    /// Whether a majority is available to lock the keys, even though W is out of reach.
     pub can_lock: bool,
     /// Whether plain commands may succeed without that majority.
     pub has_plain_quorums: bool,
@@ -68,15 +68,15 @@ pub struct Facts {
 /// How the commands run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Mode {
-    /// As plain commands, because their quorums promise no order.
+    /// The commands run without isolation, because their quorums guarantee no ordering.
     Plain,
-    /// With their keys locked.
+    /// The commands run with their keys locked.
     Isolated,
-    /// With their keys locked, but with the quorums of plain writes.
+    /// The commands run with their keys locked, but use the quorums of plain writes.
     InPlace,
-    /// As plain commands for lack of a majority. The text says why that is allowed.
+    /// The commands run without isolation, because there is no majority. The text says why that is allowed.
     Downgraded(&'static str),
-    /// Not at all.
+    /// The commands are refused.
     Refused(Failure),
 }
 
@@ -103,7 +103,7 @@ mod tests {
     const KINDS: [TransactionKind; 6] =
         [MultiKey, MergingCommands, Commands, StrictCommands, CommandsWithScript, Script];
 
-    /// The initial of each kind's mode.
+    /// The first letter of the mode for each kind of transaction.
     fn modes(facts: Facts) -> String {
         KINDS.iter().map(|kind| format!("{:?}", mode(*kind, facts.clone())).remove(0)).collect()
     }

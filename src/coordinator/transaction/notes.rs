@@ -54,7 +54,7 @@ impl Coordinator {
         }
     }
 
-    /// Takes up the locks and votes from before a restart. Call it before anything else uses the coordinator.
+    /// Restores the locks and votes from before a restart. Call it before anything else uses the coordinator.
     pub fn restore_groups(&self) -> Result<(), StorageError> {
         let mut notes = Vec::new();
         self.replica.store().scan(Keyspace::Meta, PREFIX, None, &mut |key, note| {

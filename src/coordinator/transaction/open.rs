@@ -44,8 +44,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The memory that a held message needs in addition to its channel and text.
 const MESSAGE_BYTES: usize = 200;
 
-/// The wait until a transaction may be acknowledged. If it has written, the result is the fewest replicas beside the
-/// first that have a write.
+/// A future that completes when a transaction may be acknowledged. If the transaction wrote anything, it yields the
+/// lowest replica count among the writes, excluding the first replica.
 pub type Commit = Pin<Box<dyn Future<Output = Result<Option<usize>, Failure>> + Send>>;
 
 /// The number of subscribers that have received a message.
@@ -53,29 +53,29 @@ pub type Received = Pin<Box<dyn Future<Output = u64> + Send>>;
 
 /// An open transaction.
 pub struct Open {
-    /// The kind of commands that it runs.
+    /// The kind of commands that the transaction runs.
     pub kind: TransactionKind,
-    /// The time by which its keys expire, in Unix milliseconds.
+    /// The fixed time that the transaction uses for expiry checks, in Unix milliseconds.
     pub now_ms: u64,
-    /// Whether it is in a group or has a script, and so may abort after it has run commands.
+    /// Whether the transaction is in a group or has a script, and so may abort after it has run commands.
     pub may_abort: bool,
-    /// The messages that it publishes if it commits.
+    /// The messages that the transaction publishes if it commits.
     pub(super) messages: parking_lot::Mutex<Vec<HeldMessage>>,
-    /// Its memory.
+    /// The transaction's memory account.
     pub footprint: Footprint,
-    /// The number of its declared keys.
+    /// The number of keys that the transaction declared.
     pub declared_count: usize,
-    /// The changes to report when it ends.
+    /// The changes to report when the transaction ends.
     pub(in crate::coordinator) changes: parking_lot::Mutex<Changes>,
     pub(super) state: Mutex<State>,
     failure: OnceLock<Failure>,
-    /// Whether it has left its workspace, so that a failure no longer undoes it.
+    /// Whether the transaction has left its workspace, so that a failure no longer undoes it.
     is_in_place: AtomicBool,
     /// Whether the script of an `EXEC` is using keys optimistically.
     is_speculating: AtomicBool,
-    /// Whether that script has to be rolled back.
+    /// Whether a speculating script has read stale data, and has to be rolled back.
     has_stale_reads: AtomicBool,
-    /// The undeclared keys that it has asked for.
+    /// The undeclared keys that the transaction has asked for.
     discovered: parking_lot::Mutex<Vec<StorageKey>>,
 }
 
@@ -84,9 +84,9 @@ type HeldMessage = (Published, oneshot::Sender<Received>);
 
 #[expect(clippy::large_enum_variant, reason = "a box would cost every transaction of a single node an allocation")]
 pub(super) enum State {
-    /// On a single node.
+    /// The transaction runs on a single node.
     Alone(Alone),
-    /// In a cluster, with the home nodes and the W of the keys that it has written.
+    /// The transaction runs in a cluster. This holds the home nodes and the W of the keys that it has written.
     Member(GroupTurn, Vec<(SmallVec<[NodeTag; 3]>, u8)>),
     Ended,
 }
@@ -95,9 +95,10 @@ pub(super) struct Alone {
     pub(super) declared: Lock,
     /// The locks of undeclared keys, and those keys.
     pub(super) others: (Vec<Lock>, HashSet<Token>),
-    /// Its writes so far, for which ring changes and garbage collection wait. `None` if they go directly to the store.
+    /// The transaction's writes so far, for which ring changes and garbage collection wait. `None` if they go directly
+    /// to the store.
     pub(super) workspace: Option<(Workspace, EpochGuard)>,
-    /// Prevents snapshots while it writes in place.
+    /// Prevents snapshots while the transaction writes in place.
     pub(super) commit_guard: Option<CommitGuard>,
 }
 
@@ -127,7 +128,7 @@ impl Open {
         }
     }
 
-    /// Why it has failed, if it has.
+    /// The transaction's failure, if any.
     pub fn failure(&self) -> Option<&Failure> {
         self.failure.get()
     }
@@ -137,7 +138,7 @@ impl Open {
         self.failure().is_some() || self.has_stale_reads.load(Relaxed)
     }
 
-    /// Whether it may use undeclared keys before it has locked them.
+    /// Whether the transaction may use undeclared keys before it has locked them.
     pub fn is_optimistic(&self) -> bool {
         self.kind == TransactionKind::OptimisticScripts || self.is_speculating.load(Relaxed)
     }
@@ -153,7 +154,7 @@ impl Open {
         }
     }
 
-    /// The keys that it may have written.
+    /// The keys that the transaction may have written.
     pub async fn written_keys(&self) -> Vec<StorageKey> {
         match &mut *self.state.lock().await {
             State::Alone(Alone { workspace: Some((workspace, _)), .. }) => workspace.keys().cloned().collect(),
@@ -162,18 +163,18 @@ impl Open {
         }
     }
 
-    /// The undeclared keys that it has asked for.
+    /// The undeclared keys that the transaction has asked for.
     pub fn discovered(&self) -> Vec<StorageKey> {
         self.discovered.lock().clone()
     }
 
-    /// The number of undeclared keys that it has asked for.
+    /// The number of undeclared keys that the transaction has asked for.
     pub fn discovered_count(&self) -> usize {
         self.discovered.lock().len()
     }
 
-    /// Charges its memory to the budget. A script waits until there is room, because it can grow without bound. Other
-    /// transactions have already been admitted with their requests and reads.
+    /// Charges the transaction's memory to the budget. A script waits until there is room, because it can grow without
+    /// bound. Other transactions have already been admitted with their requests and reads.
     pub async fn charge_memory(&self) {
         if self.footprint.owed_bytes() == 0 {
             return;
@@ -191,18 +192,18 @@ impl Open {
         }
     }
 
-    /// Makes it fail.
+    /// Marks the transaction as failed.
     pub fn fail(&self, failure: Failure) {
         self.fail_with(failure);
     }
 
-    /// Makes it fail, and returns its first failure.
+    /// Marks the transaction as failed, and returns its first failure.
     fn fail_with(&self, failure: Failure) -> Failure {
         let failure = if self.is_in_place.load(Relaxed) { Failure::Interrupted(Box::new(failure)) } else { failure };
         self.failure.get_or_init(|| failure).clone()
     }
 
-    /// Whether it runs on a single node.
+    /// Whether the transaction runs on a single node.
     pub(super) fn is_alone(&self) -> bool {
         self.state.try_lock().is_ok_and(|state| matches!(*state, State::Alone(_)))
     }
@@ -218,7 +219,7 @@ impl State {
         }
     }
 
-    /// The size of its drafts at all nodes.
+    /// The size of the transaction's drafts at all nodes.
     fn size(&mut self) -> Size {
         match self {
             State::Member(turn, _) => turn.group().size(),
@@ -226,7 +227,7 @@ impl State {
         }
     }
 
-    /// Whether committing or freeing it takes long enough to be [offloaded](offload).
+    /// Whether committing or freeing the transaction takes long enough to be [offloaded](offload).
     pub(super) fn is_large(&mut self) -> bool {
         match self {
             State::Alone(Alone { others, workspace, .. }) => offload::is_large(

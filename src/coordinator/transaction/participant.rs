@@ -88,7 +88,7 @@ pub(super) struct Entry {
     pub(super) memory: Vec<Share>,
     /// When this node first heard of the group.
     pub(super) opened: Instant,
-    /// The number of its last lock note.
+    /// The number of the group's last lock note.
     pub(super) notes: u32,
     /// The drafts that this node holds for another executor.
     pub(super) drafts: Option<Arc<HostedDrafts>>,
@@ -104,9 +104,9 @@ pub(super) struct Entry {
     pub(super) is_unlocked: bool,
     /// Whether the group has ended, so that this node only has to catch up.
     pub(super) has_ended: bool,
-    /// Whether a task is [resolving](super::recovery) it.
+    /// Whether a task is [resolving](super::recovery) the group.
     pub(super) is_being_resolved: bool,
-    /// Whether that task is recovering it.
+    /// Whether the resolving task is running a recovery.
     pub(super) is_being_recovered: bool,
     /// The unreachable nodes, if the latest attempt has failed for lack of a majority.
     pub(super) missing_nodes: Vec<NodeTag>,
@@ -134,7 +134,7 @@ pub(super) fn tokens(keys: &[StorageKey]) -> Keys {
 pub struct HostedDrafts(pub(super) tokio::sync::Mutex<Hosted>);
 
 pub(super) struct Hosted {
-    /// Taken when its writes are collected.
+    /// The workspace, or `None` once its writes have been collected.
     pub(super) workspace: Option<Workspace>,
     pub(super) next_step: u32,
     /// The transaction of the last step.

@@ -29,7 +29,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
-/// How long a group may be silent before its executor is asked about it, and how long that has to respond.
+/// How long a group may be silent before its executor is asked about it, and how long the executor has to respond.
 const SILENCE_MAX: Duration = Duration::from_millis(400);
 
 /// How often open groups are checked. Competing recoveries also pause for up to this long.

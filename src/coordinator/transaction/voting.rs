@@ -161,7 +161,7 @@ impl Coordinator {
         for acceptor in group.acceptors.iter() {
             match view.index_of_tag(*acceptor).filter(|at| !view.nodes[*at].is_dead) {
                 Some(at) => phase.acceptors.push(at as u16),
-                // Its votes have left the cluster with it.
+                // A node that has left the cluster has taken its votes with it.
                 None => phase.tally = phase.tally.take().or(phase.poll.count(Response::Abstained)),
             }
         }

@@ -15,7 +15,7 @@ enum Message {
 struct World {
     random: StdRng,
     now: Duration,
-    /// The least delay of a message.
+    /// The minimum delay of a message.
     latency: Duration,
     nodes: Vec<Leases>,
     /// Each node's ring. Ring `r` puts node `r % 3` first.

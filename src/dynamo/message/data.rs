@@ -132,7 +132,7 @@ pub enum Request {
         key: StorageKey,
         /// The encoded object, or a [patch](crate::domain::object::patch) that yields it.
         object: Bytes,
-        /// Answer only when it is fsynced.
+        /// Whether the replica must fsync the write before it responds.
         sync: bool,
         /// If the receiver is a fallback node, the home node for which it keeps this copy (§4.6).
         home: Option<NodeTag>,
@@ -149,7 +149,7 @@ impl Request {
         crate::domain::object::patch::expanded_bytes(object)
     }
 
-    /// The key it is about.
+    /// The request's key.
     pub fn key(&self) -> &StorageKey {
         match self {
             Request::Read { key, .. } | Request::ReadSmall { key, .. } | Request::Compare { key, .. } => key,
@@ -339,15 +339,15 @@ pub enum Response {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Refusal {
-    /// Its record of the key is damaged.
+    /// The replica's record of the key is damaged.
     Damaged = 0,
-    /// Its storage failed, but the write may still have been stored.
+    /// The replica's storage failed, but the write may still have been stored.
     Storage = 1,
-    /// It could not read the request.
+    /// The replica could not read the request.
     Malformed = 2,
-    /// It has lost copies on disk, and serves no reads while it rebuilds them from the other home nodes.
+    /// The replica has lost copies on disk, and serves no reads while it rebuilds them from the other home nodes.
     Rebuilding = 3,
-    /// Its storage takes no writes now, or could not be read; nothing was changed.
+    /// The replica's storage is refusing writes or could not be read; nothing was changed.
     Unwritable = 4,
     /// The copy may be older than something that was garbage-collected, and not every other home node could be asked.
     /// Nothing was stored ([`crate::dynamo::stability`]).
@@ -356,14 +356,14 @@ pub enum Refusal {
     Long = 6,
     /// The put's timestamp is already causally stable here. This is sent as [`Response::Behind`].
     Behind = 7,
-    /// It needs the whole object, because it lacks a value that the metadata refers to, or the base state of the
-    /// changes.
+    /// The replica needs the whole object, because it lacks a value that the metadata refers to, or the base state of
+    /// the changes.
     Lacks = 8,
-    /// It is ahead of the requester, which has to catch up.
+    /// The replica is ahead of the requester, which has to catch up.
     Ahead = 9,
     /// A transaction has held the key for too long.
     Locked = 10,
-    /// Its copy differs, and has to be fetched in [pieces](super::pieces).
+    /// The replica's copy differs, and has to be fetched in [pieces](super::pieces).
     Large = 11,
 }
 

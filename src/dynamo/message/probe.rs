@@ -26,7 +26,7 @@ pub struct Status {
 /// Whether a node has given up its role as first home because it is slow.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Role {
-    /// Whether it leaves its keys to their other home nodes.
+    /// Whether the node leaves its keys to their other home nodes.
     pub has_stepped_back: bool,
     /// Whether `has_stepped_back` is about to change, or has just changed.
     pub is_changing: bool,

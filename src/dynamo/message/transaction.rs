@@ -124,7 +124,7 @@ pub struct Step {
     pub member: u16,
     /// The transactions whose writes are to be undone.
     pub discarded: Vec<u16>,
-    /// The time by which the transaction's keys expire, in Unix milliseconds.
+    /// The fixed time that the transaction uses for expiry checks, in Unix milliseconds.
     pub now_ms: u64,
     /// The operations, encoded as for [forwarding](super::forward). `None` asks for the writes.
     pub operations: Option<Bytes>,
@@ -214,7 +214,7 @@ pub enum Response {
 /// A node's copies of some keys.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Copies {
-    /// In the order of the request. `None` stands for a copy that is incomplete or damaged.
+    /// The summaries, in the order of the request. `None` stands for a copy that is incomplete or damaged.
     pub summaries: Vec<Option<Summary>>,
     /// Whether the node has room for writes that free no space.
     pub is_writable: bool,

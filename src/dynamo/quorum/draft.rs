@@ -8,41 +8,41 @@ use smallvec::SmallVec;
 /// What a home node has done with a draft.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Vote {
-    /// It has not responded yet.
+    /// The node has not responded yet.
     Pending,
-    /// It has the same base, and has stored the draft.
+    /// The node has the same base, and has stored the draft.
     Accepted,
-    /// It has stored nothing, and never will.
+    /// The node has stored nothing, and never will.
     Refused,
     /// The draft did not leave this node.
     NotSent,
-    /// It may have stored the draft, or may still do so.
+    /// The node may have stored the draft, or may still do so.
     Unknown,
 }
 
 /// How a draft depends on its base, from least to most.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Effect {
-    /// It changes nothing.
+    /// The draft changes nothing.
     None,
-    /// It replaces the value, so a stale base only leaves a sibling behind.
+    /// The draft replaces the value, so a stale base only leaves a sibling behind.
     Overwrites,
-    /// It has its intended effect even if the base was stale.
+    /// The draft has its intended effect even if the base was stale.
     Merges,
-    /// It is valid only if the base was current.
+    /// The draft is valid only if the base was current.
     Computes,
 }
 
 /// What the first home does with a draft.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Decision {
-    /// Store it, and reply once W nodes have it.
+    /// Store the draft, and reply once W nodes have it.
     Commit,
-    /// Replicate it like a write whose read has reached only fallback nodes. The replies of reads are not valid.
+    /// Replicate the draft like a write whose read has reached only fallback nodes. The replies of reads are not valid.
     CommitUnchecked,
-    /// Discard it, and run the commands again after a quorum read.
+    /// Discard the draft, and run the commands again after a quorum read.
     Retry,
-    /// Discard it, and report an unknown outcome. It survives only if a node has checked and accepted it.
+    /// Discard the draft, and report an unknown outcome. It survives only if a node has checked and accepted it.
     Abandon,
 }
 
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn only_writes_that_merge_survive_silence() {
+    fn only_mergeable_writes_commit_when_no_voter_responds() {
         assert_eq!(decide([Vote::Unknown; 2], Effect::Overwrites), Some(Decision::CommitUnchecked));
         assert_eq!(decide([Vote::Unknown; 2], Effect::Merges), Some(Decision::CommitUnchecked));
         assert_eq!(decide([Vote::Unknown; 2], Effect::Computes), Some(Decision::Abandon));

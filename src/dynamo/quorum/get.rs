@@ -280,7 +280,7 @@ impl<V: Value> Get<V> {
         }
     }
 
-    /// How many have answered.
+    /// The number of replicas that have responded.
     pub fn answers(&self) -> u8 {
         let answered = self.states.iter().filter(|state| matches!(state, State::Answered(_))).count();
         u8::try_from(answered).unwrap_or(u8::MAX)
@@ -314,7 +314,7 @@ impl<V: Value> Get<V> {
         pairs.filter(|(candidate, state)| candidate.home && stale(state)).map(|(candidate, _)| candidate.node).collect()
     }
 
-    /// How many are needed.
+    /// The number of replicas required.
     pub fn needed(&self) -> u8 {
         self.wanted.r
     }
@@ -418,7 +418,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stale_home_is_named_for_repair_and_a_concurrent_value_is_kept() {
+    fn a_stale_home_node_is_marked_for_repair_and_a_concurrent_value_is_kept() {
         let (mut get, _) = Get::<Bytes>::start(0, candidates("HHH"), wanted(3, true)).unwrap();
         let (a, b) = (object(7, 5), object(8, 6));
         get.answered(&key(), 0, Digest(0), Some(a.clone()));
@@ -452,7 +452,7 @@ mod tests {
         assert_eq!((get.verdict(), get.answers()), (Verdict::Pending, 1));
         get.answered(&key(), 2, Digest(0), Some(object(7, 5)));
         assert_eq!((get.verdict(), get.stale(&key()).as_slice()), (Verdict::Won, &[0][..]));
-        // One copy may lack what the damaged one held and acknowledged.
+        // A single other copy may lack a write that the damaged replica had acknowledged.
         let (mut one, _) = Get::<Bytes>::start(0, candidates("HHH"), wanted(1, true)).unwrap();
         assert_eq!(one.damaged(0).as_slice(), [1]);
         one.answered(&key(), 1, Digest(0), Some(object(7, 5)));
@@ -533,7 +533,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_node_is_asked_twice_and_r_answers_win(
+        fn no_node_is_asked_twice_and_r_responses_reach_the_quorum(
             ups in proptest::collection::vec(any::<bool>(), 5),
             r in 1u8..=3,
             sloppy in any::<bool>(),

@@ -37,7 +37,7 @@ pub struct Latency {
 }
 
 impl Default for Latency {
-    /// Nothing is known.
+    /// Starts without any samples.
     fn default() -> Latency {
         Latency { typical_us: 0, buckets: [0; BUCKETS], measured: false }
     }

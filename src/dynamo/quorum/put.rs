@@ -43,7 +43,7 @@ pub type Sends = SmallVec<[Send; 4]>;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
-    /// Not sent to.
+    /// The write has not been sent to this node.
     Idle,
     /// Sent but not acknowledged yet. `sync` says whether an fsync was requested.
     Sent { sync: bool },
@@ -75,7 +75,7 @@ pub struct Put {
     /// For each fallback node, the home node for which it keeps its copy.
     meant: SmallVec<[Option<u16>; 4]>,
     wanted: Wanted,
-    /// Whether some replica may have applied it without saying so.
+    /// Whether a replica may have applied the write without acknowledging it.
     unsure: bool,
 }
 
@@ -207,7 +207,7 @@ impl Put {
         self.weakest().0
     }
 
-    /// How many have acknowledged, and how many are needed, in the ring that is furthest from its quorum.
+    /// The received and required acknowledgements in the ring that is furthest from its quorum.
     fn weakest(&self) -> (u8, u8) {
         let standing = |ring, needs: Thresholds| (self.count(ring, is_applied), needs.w);
         let read = standing(Ring::Read, self.wanted.needs);
@@ -263,7 +263,7 @@ impl Put {
         self.count(ring, |state| matches!(state, State::Applied(Disk::Durable)))
     }
 
-    /// How many have been asked to fsync and have not answered.
+    /// The number of replicas with an outstanding fsync request.
     fn syncing(&self, ring: Ring) -> u8 {
         self.count(ring, |state| matches!(state, State::Sent { sync: true } | State::Applied(Disk::Asked)))
     }

@@ -119,7 +119,7 @@ proptest! {
         from in 0u16..80,
         parts in 1u32..6,
     ) {
-        // Some overlap, some are neighbours.
+        // Some ranges overlap, and some are adjacent.
         let runs = runs.into_iter().map(|(first, more)| Slots { first: first * 200, last: first * 200 + 49 + more * 150 });
         let runs: Vec<Slots> = runs.collect();
         let naive: BTreeSet<u16> = runs.iter().flat_map(|run| run.first..=run.last).collect();

@@ -32,7 +32,7 @@ pub enum Sharing {
 /// A waiting transaction.
 #[derive(Debug)]
 pub struct Waiting<T> {
-    /// The tokens of its keys.
+    /// The tokens of the transaction's keys.
     pub keys: Vec<Token>,
     /// Which other transactions may join its group.
     pub sharing: Sharing,
@@ -60,7 +60,7 @@ impl<T> Queue<T> {
     /// Takes the groups that can start now. Call [`Queue::finish`] once for each.
     pub fn start(&mut self) -> Vec<Vec<Waiting<T>>> {
         let mut groups: Vec<Vec<Waiting<T>>> = Vec::new();
-        // The new group that has each key, or `None` if a transaction that keeps waiting has it.
+        // Maps each key to the new group that claims it, or to `None` if a transaction that is still waiting claims it.
         let mut owners: HashMap<Token, Option<usize>> = HashMap::default();
         let mut common = None;
         for waiting in std::mem::take(&mut self.waiting) {

@@ -63,7 +63,7 @@ impl Receipt {
 /// An executor's record of the groups that it has acknowledged before they were applied, by timestamp.
 #[derive(Debug, Default)]
 pub struct ApplyLog {
-    /// The first such group since the node started.
+    /// The first group that was acknowledged early since the node started.
     first: Option<Hlc>,
     applying: BTreeSet<Hlc>,
     misses: BTreeMap<NodeTag, Misses>,

@@ -28,7 +28,8 @@ pub struct Votes {
 }
 
 impl Votes {
-    /// The outcome of a group that is known to have ended. Below the GC watermark nobody needs the true outcome any more.
+    /// The outcome of a group that is known to have ended. Below the GC watermark no node needs the true outcome any
+    /// more.
     pub fn ended(&self, id: GroupId, gc_watermark: Hlc) -> Option<bool> {
         self.recovered.get(&id).copied().or((id.timestamp <= gc_watermark).then_some(false))
     }

@@ -6,8 +6,8 @@
 //!   has it. Then they have garbage-collected it, and this node has lost the write that superseded it. It is dropped
 //!   ([`Replica::forget_stable`]) once all home nodes have responded. Until then it can be neither trusted nor dropped,
 //!   and the partition is not rebuilt.
-//! - It proves nothing that the other nodes have the *key*. Once its context has been pruned, a value no longer records
-//!   which siblings it overwrote.
+//! - Finding the *key* on the other nodes is not enough to keep a sibling. Once its context has been pruned, a value no
+//!   longer records which siblings it overwrote.
 //! - If no home node is complete, nothing proves that a value was deleted, so everything that any of them holds is
 //!   kept.
 

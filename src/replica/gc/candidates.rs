@@ -100,7 +100,7 @@ impl Replica {
             // A damaged record is left to anti-entropy.
             match value.map(|value| Record::decode(&Bytes::copy_from_slice(value))) {
                 None => match self.indexed_collectable_from(&key) {
-                    // It has changed recently, or has not expired yet.
+                    // The collection has changed recently, or has not expired yet.
                     Some(from) if from > below.gc_watermark => {
                         keep_marked(&key);
                         self.gc_candidates.expect(from);

@@ -11,7 +11,7 @@ use crate::storage::commit::paged::deltas::IndexState;
 /// Changing this many members takes tens of milliseconds.
 const CHANGED_MEMBERS_MIN: usize = 16_384;
 
-/// Reading this many takes about as long.
+/// Reading this many members takes tens of milliseconds.
 const READ_MEMBERS_MIN: usize = 65_536;
 
 /// A command with this many arguments is heavy whatever its key holds.

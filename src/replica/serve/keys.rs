@@ -15,7 +15,8 @@ use bytes::Bytes;
 use std::ops::ControlFlow;
 
 impl Replica {
-    /// The keys of a database from a place on, until the page is full; `None` if one of the slots is incomplete. Reads the disk.
+    /// Lists one page of a database's keys from a given position. Returns `None` if a slot is incomplete. Reads the
+    /// disk.
     pub fn keys(&self, request: &KeysRequest) -> Result<Option<KeysPage>, StorageError> {
         if self.is_incomplete_in(1 << request.database, &request.slots) {
             return Ok(None);

@@ -294,7 +294,7 @@ fn a_reaped_expired_value_is_not_restored_from_a_peer() {
     holder.raise_gc_watermark(gc_watermark);
     merge(&holder, &written([expiring(1000)]), gc_watermark, None).unwrap();
     assert!(is_stored(&holder));
-    // If it has a sibling, only the expired value is dropped, and it does not count as unseen.
+    // If the expired value has a sibling, only the expired value is dropped, and it does not count as unseen.
     let mut beside = written([expiring(1000)]);
     beside.put(&Default::default(), sibling(3, 95, Some("stays")), Conflict::Siblings);
     assert_eq!(merge(&replica, &beside, gc_watermark, None), Ok(()));

@@ -36,9 +36,9 @@ const PAGED_BYTES_MAX: usize = 4 * DRAFT_BYTES_MAX;
 
 /// The draft of one key.
 pub struct Draft {
-    /// The stored record that it started from. It is `None` if the key is absent or paged.
+    /// The stored record that the draft started from. It is `None` if the key is absent or paged.
     base: Option<Bytes>,
-    /// The version of the flushes from before the base was read.
+    /// The version of the flush vectors from before the base was read.
     flushed: u64,
     policy: Policy,
     form: Form,
@@ -63,7 +63,7 @@ struct Decoded {
     encoded: Option<KeyValue>,
 }
 
-/// What the other home nodes receive of a draft.
+/// The form in which a draft is sent to the other home nodes.
 pub struct Offer {
     /// The digest of the copy that the draft started from.
     pub base: Digest,

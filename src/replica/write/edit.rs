@@ -58,7 +58,7 @@ impl Size {
         self.bytes + added <= COLLECTION_BYTES_MAX && self.members + added / MEMBER_BYTES <= COLLECTION_MEMBERS_MAX
     }
 
-    /// Whether it has grown beyond a limit. One that was beyond it already may stay so.
+    /// Whether the collection has grown beyond a limit. A collection that already exceeded the limit may stay above it.
     pub(super) fn outgrows(self, before: Size) -> bool {
         self.bytes > COLLECTION_BYTES_MAX.max(before.bytes) || self.members > COLLECTION_MEMBERS_MAX.max(before.members)
     }
@@ -68,16 +68,16 @@ impl Size {
 pub const TOO_DEEP: &str = "ERR too many inserts are nested at one position of this list; nothing was changed; \
                             delete the list and write it again";
 
-/// What to change, and what R replicas held a moment ago.
+/// An edit, together with the result of its quorum read.
 #[derive(Clone, Debug)]
 pub struct Change<'a> {
-    /// What to do.
+    /// The edit to apply.
     pub edit: &'a Edit,
-    /// What was read.
+    /// The result of the quorum read.
     pub reading: Reading,
 }
 
-/// A record while it is edited.
+/// A record that is being edited.
 struct RecordEdit<'a> {
     replica: &'a Replica,
     object: Object<Held>,

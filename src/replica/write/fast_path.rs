@@ -43,7 +43,7 @@ const NAMES_MAX: usize = 16;
 /// The members that commands have put, each name once.
 type Puts = SmallVec<[Member; 1]>;
 
-/// What the Merkle trees and key counters have to learn about a new packed record.
+/// The data needed to update the Merkle trees and key counters for a new packed record.
 #[derive(Clone, Copy)]
 pub(super) struct PackedChange {
     pub(super) state_before: KeyState,

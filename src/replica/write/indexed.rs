@@ -41,7 +41,7 @@ const DELTA_MEMBERS: usize = 1024;
 
 /// Why nothing was changed.
 pub(super) enum Stop {
-    /// It needs the whole collection.
+    /// The edit needs the whole collection.
     NeedsAll,
     /// The collection would be too large.
     Full,
@@ -60,7 +60,7 @@ impl From<NotEdited> for Stop {
     }
 }
 
-/// An index while commands change it.
+/// An index that commands are editing.
 struct IndexEdit<'a> {
     replica: &'a Replica,
     indexed: &'a mut Indexed,
@@ -75,12 +75,12 @@ struct IndexEdit<'a> {
 
 /// What an edit has done to an index.
 pub(super) struct IndexChanges {
-    /// The replies of its commands.
+    /// The replies of the edit's commands.
     pub(super) replies: Vec<EncodedReply>,
     pub(super) deltas: Vec<Delta>,
-    /// Its first timestamp.
+    /// The edit's first timestamp.
     first: Option<Hlc>,
-    /// The counter entry that it added to last.
+    /// The counter entry that the edit added to last.
     pub(super) entry: Option<Entry>,
 }
 

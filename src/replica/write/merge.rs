@@ -223,7 +223,7 @@ impl Replica {
         if old.as_ref().is_some_and(|old| is_large_collection(old) || !Record::decode(old).is_ok_and(is_superseded)) {
             return Ok(false);
         }
-        // The sample is refused whenever the whole would be, and loses the same tombstones.
+        // The sample is refused whenever the whole copy would be, and the same tombstones are dropped from both.
         let Ok(Some(Merged { before, after })) =
             self.merged(key, old.as_ref(), Incoming::Whole(copy.sample().clone()), terms)
         else {

@@ -33,7 +33,7 @@ pub fn work_for(update: Update) -> Option<Work> {
     })
 }
 
-/// The result of commands that have changed nothing, which the empty context shows.
+/// The result of commands that changed nothing. An empty context marks this case.
 pub(super) fn unchanged(replies: Vec<EncodedReply>) -> NotStored {
     NotStored::Unchanged(Box::new(Edited {
         result: EditResult::Replies(replies),

@@ -54,9 +54,9 @@ const DECODED_REQUESTS_MAX: usize = 64;
 /// The size of drafts, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Size {
-    /// The memory that they take.
+    /// The memory that the drafts use.
     pub memory: usize,
-    /// The size of the writes that they become.
+    /// The size of the drafts once they are encoded as writes.
     pub encoded: usize,
 }
 
@@ -86,7 +86,7 @@ impl Size {
 #[derive(Clone)]
 pub struct Workspace {
     drafts: IndexMap<StorageKey, Draft, foldhash::fast::RandomState>,
-    /// The encoded copies of keys for which this node is no home node. An absent key has no bytes.
+    /// The encoded copies of keys for which this node is not a home node. An absent key has no bytes.
     borrowed: HashMap<StorageKey, Bytes>,
     size: Size,
     needs_fsync: bool,
@@ -105,7 +105,7 @@ pub struct Workspace {
 struct UndoLog {
     /// The number of drafts at that time.
     count: usize,
-    /// Those of them that have been written since, by position.
+    /// The previous contents of the drafts that have been written since then, by position.
     overwritten: HashMap<usize, Draft>,
 }
 
@@ -116,7 +116,7 @@ struct Draft {
     base: Option<Arc<Object<Held>>>,
     conflict: Conflict,
     is_changed: bool,
-    /// Its part of the workspace's size.
+    /// The draft's part of the workspace's size.
     size: Size,
 }
 
@@ -234,7 +234,7 @@ impl Workspace {
         self.drafts.is_empty()
     }
 
-    /// An estimate of its current size. A value that was overwritten no longer counts.
+    /// An estimate of the workspace's current size. A value that was overwritten no longer counts.
     pub fn size(&self) -> Size {
         self.size
     }
@@ -244,7 +244,8 @@ impl Workspace {
         self.needs_fsync
     }
 
-    /// Answers a read; `None` if the store has to. A collection is not decoded if that takes more than `bytes_max`.
+    /// Answers a read; returns `None` if it must go to the store. A collection is not decoded if that takes more than
+    /// `bytes_max`.
     pub fn read(
         &mut self,
         replica: &Replica,
@@ -535,7 +536,7 @@ impl Draft {
         }
     }
 
-    /// Whether applying it may visit many members, however small its deltas are.
+    /// Whether applying the draft may visit many members, however small its deltas are.
     fn changes_expiry_of_many(&self) -> bool {
         let Form::Paged(paged) = &self.form else { return false };
         offload::is_large(paged.indexed.len(), 0)
@@ -549,7 +550,7 @@ impl Draft {
                 Size { memory: encoded + size_of_val(&object.siblings[..]), encoded }
             }
             Form::Paged(paged) if paged.edits.is_some() => paged.deltas_size,
-            // It is decoded once more for the commit.
+            // The draft is decoded once more for the commit.
             Form::Paged(paged) => Size { memory: paged.indexed.decoded_bytes(), encoded: paged.indexed.bytes() },
         };
         Size {
@@ -632,7 +633,7 @@ impl Draft {
 impl Paged {
     /// Runs an edit through the index. Returns `None` if it needs the whole collection.
     fn edit(&mut self, replica: &Replica, work: &Work, now_ms: u64) -> Option<Result<Outcome, NotStored>> {
-        // An edit that stops halfway spoils the index that it ran on.
+        // An edit that stops halfway leaves its index inconsistent.
         let mut indexed = Some(&self.indexed).filter(|indexed| !indexed.is_over(now_ms))?.clone();
         let IndexChanges { replies, mut deltas, entry, .. } = match replica.edit_index(&mut indexed, work, now_ms) {
             Ok(changes) if !indexed.has_failed() => changes,
@@ -657,7 +658,7 @@ impl Paged {
         Some(Ok(Outcome::Edited(edited)))
     }
 
-    /// As much of the collection as a write needs. One that overwrites it needs no more than one member.
+    /// Returns the part of the collection that a write needs. An overwrite needs at most one member.
     fn part_for(&self, kind: &OperationKind, now_ms: u64) -> Result<Record, Failure> {
         let indexed = &self.indexed;
         let object = match kind {

@@ -260,7 +260,7 @@ impl Committer {
             group.push(submission);
             if bytes > GROUP_BYTES_MAX {
                 group_commit.commit(&self.shared, group);
-                // A group's submitters do not wait for the next one.
+                // A group's submitters do not wait for the next group.
                 self.shared.outcomes.deliver();
                 bytes = 0;
             }

@@ -190,7 +190,7 @@ impl GroupCommit {
         for entry_id in touched {
             self.take(shared, *entry_id, &mut gone);
         }
-        // The group takes all of an atomic batch if it has any of it, and may thereby overlap another one.
+        // A group that includes part of an atomic batch must take all of it, which may pull in another atomic batch.
         let mut left = usize::MAX;
         while atomic_batches.len() < std::mem::replace(&mut left, atomic_batches.len()) {
             atomic_batches.retain(|entries| {

@@ -17,7 +17,7 @@ pub(super) struct KeyMutex {
 pub(super) struct KeyGuard<'a> {
     mutex: &'a KeyMutex,
     hash: u64,
-    /// `None` once it has been narrowed.
+    /// The guard of the shared mutex, or `None` once the lock has been narrowed to one key.
     shared: Option<MutexGuard<'a, Vec<u64>>>,
 }
 
@@ -62,7 +62,7 @@ impl Drop for KeyGuard<'_> {
         if self.shared.is_none() {
             let mut held = self.mutex.held.lock();
             held.retain(|hash| *hash != self.hash);
-            // A fair unlock keeps a writer that comes straight back from starving those that wait.
+            // Unlock fairly, so that a writer that immediately locks again cannot starve the waiters.
             self.mutex.released.notify_all();
             MutexGuard::unlock_fair(held);
         }

@@ -13,14 +13,14 @@ use std::sync::Arc;
 /// The entries of each finished atomic batch that no group has taken yet.
 type AtomicBatches = Vec<Vec<EntryId>>;
 
-/// It changes only under the lock of the atomic batches.
+/// The reserved keys. They change only while the list of atomic batches is locked.
 #[derive(Default)]
 pub(super) struct Reservations {
     keys: Mutex<Vec<Arc<HashSet<Bytes>>>>,
     ended: Condvar,
 }
 
-/// Reserves keys until it is dropped.
+/// A guard that reserves keys until it is dropped.
 pub(super) struct Reservation<'a> {
     all: &'a Reservations,
     batches: &'a Mutex<AtomicBatches>,

@@ -346,12 +346,12 @@ impl Store {
         delta_chain::records_of(self.shared.pending_writes.keys_between(from, to))
     }
 
-    /// Blocks until everything submitted so far is committed. Never call it in a `done`.
+    /// Blocks until everything submitted so far is committed. Never call it from a `done` callback.
     pub fn commit_barrier(&self) -> Result<(), StorageError> {
         self.wait(Batch::new(), false)
     }
 
-    /// Blocks until everything submitted so far is fsynced. Never call it in a `done`.
+    /// Blocks until everything submitted so far is fsynced. Never call it from a `done` callback.
     pub fn sync(&self) -> Result<(), StorageError> {
         self.wait(Batch::new(), true)
     }

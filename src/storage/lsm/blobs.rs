@@ -129,7 +129,7 @@ pub(super) struct Blobs {
     /// Recently written or read values. The entry of a diff holds the value that results from it.
     cache: Cache<BlobRef, Bytes, Weight>,
     bytes: AtomicU64,
-    /// When `bytes` is next counted afresh.
+    /// When `bytes` is next recomputed.
     recount_at: Mutex<Instant>,
     /// Each pin, with the deletions that are waiting for it.
     pins: Mutex<Vec<(Weak<BlobPin>, Postponed)>>,
@@ -148,7 +148,7 @@ impl Blobs {
             found.push(number);
             bytes += allocated(&entry.metadata().at(&entry.path())?);
         }
-        // The oldest last: they are taken from the end.
+        // Put the oldest file last, because files are popped from the end.
         found.sort_unstable_by(|a, b| b.cmp(a));
         Ok(Blobs {
             next: AtomicU64::new(found.first().map_or(1, |newest| newest + 1)),
@@ -384,7 +384,7 @@ impl Blobs {
         Ok(true)
     }
 
-    /// Whether a value is on the disk as it was written. Reads it in chunks, past the caches.
+    /// Whether a value is on the disk as it was written. Reads it in chunks, bypassing the caches.
     pub(super) fn is_intact(&self, blob: &BlobRef) -> io::Result<bool> {
         let mut file = match UncachedFile::open(&path(&self.folder, blob.file)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),

@@ -128,7 +128,7 @@ impl MemtableEntry {
     }
 }
 
-/// The first eight bytes of a key as a number; a shorter one is filled up with zeros.
+/// The first eight bytes of a key as a number; a shorter one is padded with zeros.
 pub(super) fn head(key: &[u8]) -> u64 {
     let padded = || std::array::from_fn(|at| key.get(at).copied().unwrap_or_default());
     u64::from_be_bytes(key.first_chunk().copied().unwrap_or_else(padded))

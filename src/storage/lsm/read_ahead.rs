@@ -37,13 +37,13 @@ const REMEMBERED: u32 = 64;
 /// The value of [`ReadAhead::slow`] that means 100%.
 const ALL: u32 = 1 << 20;
 
-/// A thread asks the kernel about one in this many of its slow reads.
+/// A thread checks the kernel's I/O counters once per this many slow reads.
 const CHECK_EVERY: u32 = 8;
 
 /// Whether a read of the tables that took this long waited for the disk.
 ///
-/// Time alone does not tell: the readers themselves compete for the cores, which would keep reads slow and read-ahead
-/// on.
+/// The duration alone is not enough to decide: the readers themselves compete for the cores, which would keep reads
+/// slow and read-ahead on.
 pub(super) fn was_from_disk(took: Duration) -> bool {
     thread_local! {
         /// The thread's slow reads, the bytes that it had read from disks at the last check, and whether those had

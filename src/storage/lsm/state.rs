@@ -100,7 +100,7 @@ struct InMemory {
     active: MetaMemtable,
     /// The log segments of the active table. The last one is the newest segment.
     segments: Vec<u64>,
-    /// Oldest first.
+    /// The full memtables, oldest first.
     full: VecDeque<Arc<LoggedTable>>,
 }
 
@@ -108,7 +108,7 @@ struct InMemory {
 pub(super) struct ReadSnapshot {
     /// The range in each memtable, newest first.
     pub(super) in_memory: Vec<MemtableRange>,
-    /// `None` for objects, which use `scan_objects` instead.
+    /// The snapshot of the on-disk tables. It is `None` for objects, which use `scan_objects` instead.
     pub(super) tables: Option<Snapshot>,
 }
 

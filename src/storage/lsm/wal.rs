@@ -184,7 +184,7 @@ impl Wal {
 
     /// Records that the files from an earlier call of [`Wal::unsynced`] have been fsynced.
     pub(super) fn synced(&mut self, segments: &[Unsynced]) {
-        // The newest of them may have grown since; nothing is added to older ones.
+        // The newest of these segments may have grown since then, but older ones never change.
         let newest = segments.last().map_or(0, |(number, _)| *number);
         self.unsynced.retain(|(number, _)| *number >= newest);
         let is_synced = |value: &Arc<File>| segments.iter().any(|(_, file)| Arc::ptr_eq(file, value));
@@ -289,7 +289,7 @@ mod tests {
     }
 
     struct All {
-        /// Each with the writes of its records.
+        /// The replayed segments, each with the writes of its records.
         segments: Vec<(Segment, Vec<Vec<Write>>)>,
         next_sequence: u64,
         next_number: u64,

@@ -119,7 +119,7 @@ fn put_diff(old: &[u8], new: &[u8], record: &mut Vec<u8>) -> Option<u32> {
     Some((record.len() - start) as u32)
 }
 
-/// Applies a logged diff. Returns `None` if it was made from another value than `old`.
+/// Applies a logged diff. Returns `None` if it was computed from a value other than `old`.
 pub(super) fn apply_diff(old: &[u8], logged: &[u8]) -> Option<Vec<u8>> {
     let (hash, steps) = logged.split_first_chunk()?;
     let mut new = Vec::with_capacity(old.len() + steps.len());

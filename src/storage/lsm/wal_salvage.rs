@@ -11,7 +11,8 @@ use crate::storage::damage::{HINTS_LOST_KEY, LogDamage, slot_of};
 use crate::storage::data_dir::commit_id::{COMMIT_ID_KEY, CommitId};
 use crate::storage::engine::{Keyspace, Write};
 
-/// Tells damage from a torn write during a replay, and collects the damage. A record that was fsynced cannot be torn.
+/// Distinguishes damage from a torn write during a replay, and collects the damage. A record that was fsynced cannot be
+/// torn.
 #[derive(Debug, Default)]
 pub(super) struct Salvager {
     /// The last commit that is known to be fsynced.
@@ -81,7 +82,7 @@ fn salvage(record: &[u8], synced_id: &[u8]) -> Option<Salvaged> {
         let key = StorageKey::from_bytes(Bytes::copy_from_slice(write.key()));
         let tokens = key.map(|key| (key.token(), Token::of(key.user_key())));
         match (write.space, tokens) {
-            // Such a key is an object's, whatever the keyspace byte says.
+            // Such a key belongs to an object, regardless of the keyspace byte.
             (_, Some((stored, computed))) if stored == computed => {
                 salvaged.writes.push(Write::remove(Keyspace::Objects, write.key()));
                 salvaged.lost.push(only(stored));

@@ -19,7 +19,7 @@ struct Options {
     rank: i64,
     /// The number of matches to return, or 0 for all. `None` returns one match without an enclosing array.
     count: Option<usize>,
-    /// How many elements are compared, 0 for all.
+    /// The maximum number of elements to compare, or 0 for all.
     compared_max: usize,
 }
 

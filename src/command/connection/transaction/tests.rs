@@ -13,7 +13,7 @@ fn watched(key: &str, object: &Object) -> Watched {
     Watched { version: WatchVersion::of(&key, object, NOW_MS, Hlc(0)), key, index: 0, place: place(), r: None }
 }
 
-/// The place of database 0 if nothing was ever swapped.
+/// The stored database for index 0, assuming no swaps.
 fn place() -> Place {
     Places::default().of(0)
 }

@@ -18,7 +18,7 @@ use bytes::Bytes;
 pub struct Event {
     /// The letter of its class, as in `notify-keyspace-events`.
     pub class: u8,
-    /// Its name.
+    /// The event's name.
     pub name: &'static str,
     /// The key.
     pub key: StorageKey,
@@ -48,7 +48,7 @@ impl Events {
     }
 }
 
-/// The events of a command that was answered.
+/// The events of a command that has finished.
 pub fn events(entry: &Entry, arguments: &[Bytes], reply: &Reply, trace: &Trace) -> Vec<Event> {
     let (command, mut events) = (entry.command, Events::default());
     let sets_bits = matches!(command.emits, Emits::Fixed(event::Event { name: "setbit", .. }));

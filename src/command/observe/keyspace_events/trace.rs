@@ -48,7 +48,7 @@ pub struct Traced {
     pub key: StorageKey,
     /// Its previous number of members, if that is known.
     pub members: Option<usize>,
-    /// What was written last.
+    /// The command's last write to the key.
     pub written: Option<Written>,
     /// The type of the collection in which one member was written, if the command does not imply it.
     pub settled: Option<Kind>,
@@ -229,7 +229,7 @@ enum What {
     Reports,
     /// The command may have been surrounded by auxiliary commands.
     Counts {
-        /// Whether the first and the last count the members.
+        /// Whether the first and last commands are auxiliary ones that count the members.
         counts: bool,
         notification: Notification,
     },
@@ -246,7 +246,7 @@ enum What {
 
 /// How to extract a command's reply from those of the auxiliary commands around it.
 enum Notification {
-    /// It is the one before the last, or the only one.
+    /// The client's reply is the second to last, or the only one.
     Itself,
     /// `CH` was added, so the reply counts the changed members. The client gets the number of new members instead,
     /// unless it has sent `CH` itself.

@@ -24,17 +24,17 @@ use crate::session::waiters::{KEYS_MAX, Waiter};
 use crate::session::{Replies, Session};
 use bytes::Bytes;
 
-/// The attempt of a batch.
+/// The state of a batch's attempt to run a blocking command.
 #[derive(Debug, Default)]
 pub enum Attempt {
-    /// None has started.
+    /// No attempt has started.
     #[default]
     None,
-    /// It is the request at this position.
+    /// The request at this position is being attempted.
     Running(usize, Line),
     /// The request at this position has to wait.
     Blocked(usize),
-    /// It has its reply, perhaps with popped elements.
+    /// The attempt has produced a reply, which may contain popped elements.
     Answered(Option<Delivery>),
 }
 
@@ -59,7 +59,7 @@ pub fn ending(session: &Session) -> Option<Reply> {
     })
 }
 
-/// Puts the client in line, unless it already is. This must precede the attempt's locks.
+/// Adds the client to the wait queues, unless it is already in them. Call this before the attempt takes its locks.
 pub fn join(
     server: &Server,
     session: &mut Session,

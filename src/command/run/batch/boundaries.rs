@@ -63,7 +63,7 @@ impl<P: Presence + Sync> RequestBatch<'_, P> {
             (self.attempt, self.isolation.end) = (Attempt::Running(first, block.line.clone()), next + 1);
             let request = (entry, &self.requests[first].arguments[..]);
             let pending_reply = &mut self.pending[first];
-            // A client that may not use the keys must not take a place in their lines.
+            // A client without permission for the keys must not join their wait queues.
             if admit(Some(entry), request.1, self.session, false, &mut pending_reply.permitted).is_ok()
                 && let Err(refusal) = blocking::join(self.server, self.session, request, block)
             {
@@ -139,7 +139,8 @@ impl<P: Presence + Sync> RequestBatch<'_, P> {
         self.is_script(next) && self.session.transaction.is_none() && self.may_delegate()
     }
 
-    /// Whether several scripts that may share a transaction start here. Monitors and client tracking need each by itself.
+    /// Whether several scripts that may share a transaction start here. Monitors and client tracking require each
+    /// script to run separately.
     fn starts_scripts(&self, next: usize) -> bool {
         self.is_script(next)
             && self.is_script(next + 1)

@@ -56,7 +56,7 @@ fn run_steps(context: &mut CommandContext, call: &DirectCall<'_>, lookups: &mut 
     while let Step::Ask(mut operations, then) = step {
         let is_allowed = match call.is_inline {
             true => !may_take_long(context, call.entry, &operations),
-            // Only an inline run is rolled back, so no other may give up after a write.
+            // Only an inline run can be rolled back, so other runs must not give up after a write.
             false => operations.len() == 1 && then.answers(),
         };
         let outcomes = is_allowed.then(|| run_operations(context, call, &mut operations, lookups))??;

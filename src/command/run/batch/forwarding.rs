@@ -1,4 +1,4 @@
-//! Has a [segment](super::segment) run by its [executor](crate::coordinator::transaction::routing), and collects the
+//! Sends a [segment](super::segment) to its [executor](crate::coordinator::transaction::routing), and collects the
 //! replies. The segment's commands then pass through this batch without running, so that the statistics, the slow log
 //! and `CLIENT REPLY` treat them like any others.
 //!

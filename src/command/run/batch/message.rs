@@ -55,15 +55,15 @@ pub struct Header {
 /// The result of running a segment. Only [`Verdict::Ran`] and [`Verdict::InDoubt`] may have changed anything.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Verdict {
-    /// It has run, or some of its scripts have.
+    /// The segment has run, or at least some of its scripts have.
     Ran(Ran),
-    /// Its commit has ended with this `NOQUORUM` error.
+    /// The commit ended with this `NOQUORUM` error.
     InDoubt(String),
-    /// Its transaction could not start, and this is the error.
+    /// The transaction failed to start, with this error.
     Refused(String),
-    /// Its units have to run separately.
+    /// The segment's units have to run separately.
     Split,
-    /// It has to run on the client's node.
+    /// The segment has to run on the client's node.
     Declined,
 }
 

@@ -176,7 +176,7 @@ pub fn answers(mut pending: Vec<PendingReply>, asked: usize) -> Vec<ClientReply>
                 // The commit has failed.
                 true if pending_reply.reply.is_some() => pending_reply.reply.take(),
                 true => Some(Reply::Array(whole.into_iter().map(|answer| answer.reply).collect())),
-                // The client was gone before the end.
+                // The client disconnected before the EXEC finished.
                 false => None,
             };
         }

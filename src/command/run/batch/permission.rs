@@ -56,7 +56,7 @@ fn changed_since(denied: Denied) -> String {
     )
 }
 
-/// Notes a refusal.
+/// Records a denied request.
 pub fn note(server: &Server, session: &Session, pending: &PendingReply, arguments: &[Bytes], denied: Denied) {
     let (reason, object) = match denied {
         Denied::Command => (Reason::Command, pending.found.map(|entry| entry.name.as_bytes()).unwrap_or_default()),

@@ -33,7 +33,7 @@ use std::sync::atomic::Ordering::Relaxed;
 /// The most sessions that are kept for later segments.
 const IDLE_SESSIONS_MAX: usize = 256;
 
-/// The client of a segment. It stays until the end, and takes no reply before the commit.
+/// The placeholder client of a segment. It never disconnects, and accepts no reply before the commit.
 struct Detached;
 
 impl Presence for Detached {
@@ -172,7 +172,7 @@ impl RequestBatch<'_, Detached> {
         }
     }
 
-    /// Starts an attempt whose waiter is in no line, because the client waits on its own node.
+    /// Starts an attempt without joining any wait queue, because the client waits on its own node.
     fn begin_detached_attempt(&mut self, has_blocked: bool) {
         let arguments = &self.requests[0].arguments;
         let block = self.pending[0].found.and_then(|entry| blocking::wanted_outside_multi(entry, arguments));

@@ -29,9 +29,9 @@ static MULTI: LazyLock<Request> = LazyLock::new(|| Request { arguments: smallvec
 /// The requests of one transaction.
 pub struct Segment {
     pub shape: Shape,
-    /// Their positions in the batch. If the first is an `EXEC`, its commands are in the session's queue.
+    /// The requests' positions in the batch. If the first is an `EXEC`, its commands are in the session's queue.
     pub positions: Range<usize>,
-    /// Their declared and watched keys.
+    /// The requests' declared and watched keys.
     pub keys: SmallVec<[Token; 4]>,
     pub totals: Totals,
 }
@@ -41,7 +41,7 @@ pub struct Segment {
 pub struct Totals {
     pub scripts: usize,
     pub has_exec: bool,
-    /// Whether any of them may write or publish.
+    /// Whether any of the requests may write or publish.
     pub has_effects: bool,
     bytes: usize,
 }

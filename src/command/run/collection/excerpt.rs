@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 pub struct Excerpt {
     /// The requested members.
     pub held: Held,
-    /// How many others there are.
+    /// The number of members that the excerpt omits.
     pub omitted: usize,
 }
 
@@ -35,7 +35,7 @@ impl Excerpt {
         }
     }
 
-    /// The members that it has.
+    /// The members in the excerpt.
     pub fn members(&self) -> &[Member] {
         if let Held::Collection(collection) = &self.held { &collection.members } else { &[] }
     }

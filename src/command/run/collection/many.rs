@@ -21,7 +21,7 @@ pub(super) struct Many {
 }
 
 impl Many {
-    /// Reads its keys.
+    /// Builds the reads of the command's keys.
     pub(super) fn reads(&self) -> Operations {
         let kind = || match self.command.multi_key.reads_excerpts().then_some(self.request.needs) {
             Some(needs) => {

@@ -32,7 +32,7 @@ pub struct Task {
     pub is_signal: bool,
     /// Whether it runs in a sequence in the current round.
     pub is_sequenced: bool,
-    /// What it has read in a sequence before it had to wait for memory. A new read would see the later writes.
+    /// What the command read in a sequence before it had to wait for memory. A new read would see the later writes.
     pub pinned: Option<Box<Outcome>>,
     pub attempts: u16,
 }
@@ -42,11 +42,11 @@ pub struct Task {
 pub enum Access {
     /// The command only reads, or is certain to reply after this step, so later commands may share its round.
     SurelyDone,
-    /// It is an increment, which may share its round with other increments.
+    /// The step is an increment, which may share its round with other increments.
     Adds,
-    /// It is a single-key edit, which may share its round with other edits.
+    /// The step is a single-key edit, which may share its round with other edits.
     Edits,
-    /// It is an update, which may share its round with other updates.
+    /// The step is an update, which may share its round with other updates.
     Updates,
     /// No other step on its keys may share its round.
     Alone,
@@ -56,8 +56,8 @@ pub enum Access {
 pub enum Share {
     /// The outcomes of this range of operations.
     Own(Range<usize>),
-    /// Some amounts, or requests, of an operation that several tasks share.
+    /// This task's increments or requests within an operation that several tasks share.
     Amounts { operation: usize, amounts: Range<usize> },
-    /// Some amounts, or requests, of one step of a sequence.
+    /// This task's increments or requests within one step of a sequence.
     Step { operation: usize, step: usize, part: Range<usize> },
 }

@@ -35,7 +35,7 @@ enum Order {
     Claim(u8, u8, u8),
     /// Reads two keys, then reads the second again and returns its value.
     Look(u8, u8),
-    /// Breaks the rule: reads a key, then another.
+    /// Reads a key and then an undeclared one, which the scheduler forbids.
     Stray(u8, u8),
     /// A write that cannot restart. Returns whether it raced.
     Commit(u8),
@@ -87,7 +87,7 @@ fn get(number: u8) -> Operation {
     Operation { key: key(number), kind: OperationKind::Get, r: None, w: None, local: Default::default() }
 }
 
-/// What a read saw: the fake store answers with the value as an HLC in a context of one entry.
+/// Extracts the value from a read. The fake store encodes it as the HLC of a single-entry context.
 fn seen(outcome: &Outcome) -> u64 {
     match outcome {
         Outcome::Got(object) => object.context.highest().0,
@@ -641,7 +641,8 @@ fn any_order() -> impl Strategy<Value = Order> {
 proptest! {
     #[test]
     fn replies_match_sequential_execution(orders in proptest::collection::vec(any_order(), 0..30), races in 0u32..20, has_sequences in any::<bool>()) {
-        // Commands with several keys may be written in part before a race on another key: only one-key commands race here.
+        // A multi-key command may have written some keys before it races on another, so only single-key commands race
+        // here.
         let several = |order: &Order| match order {
             Order::Bump(keys) => keys.len() > 1,
             Order::Move(..) | Order::Claim(..) => true,

@@ -23,7 +23,7 @@ pub struct Match {
     pub a: usize,
     /// Where it begins in the second string.
     pub b: usize,
-    /// How long it is.
+    /// The length of the run.
     pub bytes: usize,
 }
 

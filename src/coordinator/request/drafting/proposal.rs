@@ -21,10 +21,10 @@ use std::sync::atomic::Ordering::Relaxed;
 /// An operation whose batch is waiting for it.
 pub struct Queued {
     pub batch: Arc<InFlightBatch>,
-    /// Its position in the batch.
+    /// The operation's position in the batch.
     pub at: u32,
     pub operation: Operation,
-    /// Its outcome on the draft; `None` if it has not run or is declined.
+    /// The operation's outcome on the draft; `None` if it has not run or is declined.
     pub outcome: Option<Outcome>,
 }
 

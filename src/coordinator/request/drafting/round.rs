@@ -99,7 +99,7 @@ impl Round {
         if proposals.len() < count {
             coordinator.schedule_drafts();
         }
-        // A write that merges needs time to turn to fallback nodes. Any other can only gain by waiting.
+        // A mergeable write must leave time to try fallback nodes. Other writes cannot use them, so they wait longer.
         let has_fallback = |proposal: &Proposal| {
             proposal.effect != Effect::Computes
                 && proposal.policy.sloppy

@@ -28,7 +28,7 @@ impl InFlightBatch {
                 op.caught_up(&waiting, caught_up, at, ctx, outbound);
             });
             if in_time.is_none() {
-                // The next request needs the catch-up too.
+                // Later requests will need this catch-up too.
                 catching_up.await;
             }
         });

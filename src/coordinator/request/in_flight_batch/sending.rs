@@ -66,7 +66,7 @@ impl InFlightBatch {
             }
             let (in_flight, epoch) = (self.clone(), self.epoch.upgrade());
             self.unanswered.fetch_add(1, Ordering::Relaxed);
-            // Leave time to turn to another node, if there is one.
+            // Leave time to try another node, if there is one.
             let timeout = if hurry { left * 2 / 5 } else { left };
             let done = move |result: Result<Bytes, CallError>| {
                 let (timing, takes_long) =

@@ -238,7 +238,7 @@ impl RunningGroup {
                 writes.extend(more);
             }
         }
-        // Changes are of no use without the state that they were made to, and the host may be lost.
+        // Deltas are useless without their base state, and the host may fail.
         let (mut sources, mut doubtful) = (BTreeMap::<u16, Vec<Source>>::new(), Vec::new());
         for Write { key, state, .. } in writes.iter().filter(|_| !is_broken(Mutation::ChangesOnLoneCopy)) {
             let NewState::Changes(changes) = state else { continue };

@@ -78,7 +78,7 @@ impl Round {
         self.is_granted = self.wanted.values().all(LockedKey::is_granted);
     }
 
-    /// Why some key has no majority, if that is so.
+    /// The reason for the refusal, if some key lacks a majority.
     fn refusal(&self) -> Option<NotLocked> {
         let locked = self.wanted.values().find(|locked| !self.is_granted && !locked.is_granted())?;
         let reachable = locked.homes.count(|node| locked.copy_at(node).is_some());
@@ -184,7 +184,8 @@ impl RunningGroup {
         let (mut asked_at, mut is_only_slow, mut has_timed_out) = (Instant::now(), false, false);
         let mut heard_at = asked_at;
         while Instant::now() < calls.deadline {
-            // A node that is queuing says so regularly, so one that is silent for longer is passed over.
+            // A node that has queued the request reports that regularly, so a node that stays silent for longer is
+            // skipped.
             let is_awaited = |node: u16, heard_at: Instant| {
                 let is_useful = !round.is_granted || round.awaits_stragglers || usize::from(node) == view.me;
                 (is_useful

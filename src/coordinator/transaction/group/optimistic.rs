@@ -84,7 +84,7 @@ impl RunningGroup {
     pub async fn validate(&mut self, coordinator: &Arc<Coordinator>, patience: Duration) -> bool {
         let mut read: Vec<_> = std::mem::take(&mut self.optimistic).into_iter().collect();
         if read.len() > VALIDATED_AT_ONCE {
-            // The lock tables can then tell at a glance that the batches do not overlap.
+            // This lets the lock tables detect cheaply that the batches do not overlap.
             read.sort_by_cached_key(|(key, _)| key.token());
         }
         for batch in read.chunks(VALIDATED_AT_ONCE) {

@@ -17,8 +17,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use tokio::sync::oneshot;
 
 impl Open {
-    /// Locks the keys that it has used optimistically. Returns whether it has read their current state. If not, it fails,
-    /// or only its speculation does.
+    /// Locks the keys that the transaction has used optimistically. Returns whether it has read their current state. If
+    /// not, it fails, or only its speculation does.
     pub async fn confirm_reads(&self, coordinator: &Arc<Coordinator>) -> bool {
         let State::Member(turn, _) = &mut *self.state.lock().await else { return true };
         offload::begin_if(turn.group().is_large()).await;
@@ -31,8 +31,8 @@ impl Open {
         is_valid
     }
 
-    /// Makes it fail unless it was isolated: its optimistic keys must be unchanged, and it must have kept its locks
-    /// while it wrote in place.
+    /// Makes the transaction fail unless it was isolated: its optimistic keys must be unchanged, and it must have kept
+    /// its locks while it wrote in place.
     pub(in crate::coordinator::transaction) async fn validate(
         &self,
         coordinator: &Arc<Coordinator>,
@@ -136,7 +136,7 @@ fn apply(coordinator: &Arc<Coordinator>, workspace: Workspace, epoch: EpochGuard
             own.view().nodes.iter().for_each(|node| own.replica.in_flight.miss(node.tag));
         }
         drop(epoch);
-        // The connection may have closed; its writes stand.
+        // The connection may have closed, but what it wrote remains in effect.
         let _ = report.send(applied.and(result.map(drop).map_err(|error| lone_failure(&error))));
     };
     coordinator.replica.submit(batch, sync, done);

@@ -150,7 +150,7 @@ impl Open {
                 let group = Some(turn.group()).filter(|group| !group.has_outcome())?;
                 note_writes(&group.view, operations, written);
                 let outcomes = group.run(coordinator, operations, read_budget, self.now_ms).await;
-                // Unlike a wrong type, these failures must not leave the rest of the transaction to commit.
+                // Unlike a type error, these failures must prevent the rest of the transaction from committing.
                 let failure = outcomes.iter().find_map(|outcome| match outcome {
                     Outcome::Failed(failure @ (Failure::Aborted | Failure::ClockSpent | Failure::Storage(_))) => {
                         Some(failure)

@@ -121,7 +121,7 @@ impl World {
         })
     }
 
-    /// How long until everyone agrees, in milliseconds.
+    /// The time until all nodes agree, in milliseconds.
     fn until_agreed(&mut self, limit_ms: u64) -> u64 {
         let start = self.now_ms;
         while !self.agrees() {
@@ -160,7 +160,7 @@ fn the_reported_detection_bound_holds_for_different_settings() {
             world.until_agreed(5000);
             world.run(seed * 137 + 2000);
             world.silent.insert(1);
-            // Everyone else agrees one round of gossip after the last one has found out.
+            // All nodes agree one gossip round after the last of them detects the failure.
             let bound_ms = settings.detection_max(count).as_millis() as u64 + 500;
             assert!(world.until_agreed(60_000) <= bound_ms, "{count} members, {settings:?}");
         }

@@ -28,7 +28,7 @@ fn evaluate(replica: &Replica, object: &Object<Held>, request: &Request, now_ms:
     Some((evaluator.evaluate)(request, &object.select(request, now_ms), now_ms))
 }
 
-/// Answers a read of named members. Returns `None` if the general path has to.
+/// Answers a read of named members. Returns `None` if the read needs the general path.
 pub(super) fn read(replica: &Replica, object: &Object<Held>, request: &Request, now_ms: u64) -> Option<EncodedReply> {
     (request.needs == AccessPattern::Named).then(|| evaluate(replica, object, request, now_ms))?.map(|read| read.reply)
 }

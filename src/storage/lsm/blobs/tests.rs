@@ -107,7 +107,7 @@ enum Step {
     Remove(u8),
     Tidy,
     GiveBack,
-    /// The process dies and the next one opens what it left.
+    /// The process crashes, and a new one opens its files.
     Reopen,
 }
 

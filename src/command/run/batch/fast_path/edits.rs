@@ -31,7 +31,7 @@ pub async fn run(
 ) -> (Vec<Reply>, Waits) {
     let (mut replies, mut waits) = (vec![Reply::Null; requests.len()], Waits::default());
     let (mut groups, mut attempts) = (by_key(requests), 0);
-    // The result of an update starts with a byte of facts.
+    // The result of an update starts with one byte that encodes its `Facts`.
     let reply_of =
         |result: Bytes| Reply::Encoded(if repeated.1 == FastPath::Update { result.slice(1..) } else { result });
     while !groups.is_empty() {
