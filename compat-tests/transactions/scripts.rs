@@ -64,7 +64,7 @@ fn pipelined_scripts_share_commits_and_still_run_exactly_once_in_order() {
         let mut connection = cluster.connect(0);
         let lengths: Vec<i64> = pipeline(&mut connection, &[APPEND; 200]).iter().map(Value::integer).collect();
         assert_eq!(lengths, (1..=200).collect::<Vec<_>>());
-        assert!(info::number(&cluster, 0, "transactions") < 200);
+        assert!(info::total(&cluster, "transactions") < 200);
 
         let endless = "redis.call('DEL', KEYS[1]) while true do end";
         let replies = pipeline(&mut connection, &[APPEND, endless, APPEND, "return (", APPEND, "error('no')", APPEND]);
