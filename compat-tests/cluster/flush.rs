@@ -170,8 +170,8 @@ fn a_node_killed_before_or_after_a_flush_resurrects_nothing() {
     none_of(&cluster, &[0, 1, 2], "young", 20);
 }
 
-/// A node is partitioned during the flush. Its writes that had reached other nodes are flushed, also from its own copy
-/// after the heal. Writes that only it had, including overwrites, survive and reach all nodes.
+/// A node is cut off during a flush. When it returns, it drops the writes that it had replicated before the flush. The
+/// writes that no other node had seen survive, and reach all nodes.
 #[test]
 fn only_unreplicated_writes_of_a_partitioned_node_survive_a_flush() {
     let Some(cluster) = Cluster::start_in_namespaces(3, &[("r", "1"), ("w", "1")]) else { return };

@@ -45,7 +45,8 @@ const OPTIMISTIC_FAILURES_MAX: usize = 4;
 /// The reads of an optimistic script are confirmed when it has found no new key for this long, plus a quarter of its age.
 const QUIET: Duration = Duration::from_millis(100);
 
-/// They are also confirmed whenever the number of the script's keys has grown by this factor, and by [`BATCH_KEYS_MIN`].
+/// A script's reads are also confirmed whenever its number of keys has grown by this factor, and by at least
+/// [`BATCH_KEYS_MIN`].
 const BATCH_GROWTH: usize = 4;
 
 /// The fewest keys for which a script that is still finding keys is interrupted.
@@ -70,12 +71,12 @@ pub struct Supervisor<'a> {
 /// The conditions of one attempt.
 #[derive(Clone, Copy)]
 struct Attempt {
-    /// Whether other transactions or commands are waiting for it, so that it has to end within [`LONG`].
+    /// Whether other transactions or commands are waiting, so that the attempt has to end within [`LONG`].
     must_be_short: bool,
     /// Whether earlier requests of the pipeline may have run in the same transaction.
     follows_others: bool,
     growth: Growth,
-    /// The number of undeclared keys that the transaction had locked before.
+    /// The number of undeclared keys that the transaction had locked before this attempt.
     locked_undeclared: usize,
 }
 

@@ -29,7 +29,8 @@ const CONFIRM_EVERY: Duration = Duration::from_millis(20);
 pub struct AckLog {
     wake: Arc<Notify>,
     log: Mutex<Log>,
-    /// The connection's open transaction. It is kept here because the log accompanies all operations of a connection.
+    /// The connection's open transaction. It is kept here because every operation of the connection is given this
+    /// struct.
     transaction: Mutex<Option<Arc<Open>>>,
     /// Lets plain commands avoid locking `transaction`.
     has_transaction: AtomicBool,
@@ -88,7 +89,7 @@ impl Log {
         }
     }
 
-    /// Folds the batches whose counts are final into the minimum.
+    /// Stops tracking the finished batches, and keeps only their lowest number of acknowledgements.
     fn prune(&mut self) {
         while let Some(in_flight) = self.open.front() {
             let (acknowledged, settled) = in_flight.acknowledged();

@@ -52,7 +52,7 @@ pub(super) fn spawn_work(work: impl Future<Output = ()> + Send + 'static) {
     }
 }
 
-/// A response as it arrives. The link's task does not decode it, because other responses wait behind it.
+/// A response that may still be encoded. Decoding it on the link's task would delay the responses behind it.
 enum Arrived {
     Decoded(Response),
     Encoded(Bytes),
@@ -66,7 +66,7 @@ pub struct Calls<'a> {
     pub deadline: Instant,
     /// How long another node may be silent.
     silence_max: Duration,
-    /// The nodes that have not responded yet. It bounds the channel.
+    /// The nodes that have not responded yet. The channel holds at most one response from each.
     pub pending: SmallVec<[u16; 8]>,
     sender: UnboundedSender<(u16, Arrived)>,
     receiver: UnboundedReceiver<(u16, Arrived)>,
