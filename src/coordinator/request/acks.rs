@@ -29,7 +29,8 @@ const CONFIRM_EVERY: Duration = Duration::from_millis(20);
 pub struct AckLog {
     wake: Arc<Notify>,
     log: Mutex<Log>,
-    /// The connection's open transaction. It is kept here because the log accompanies all operations of a connection.
+    /// The connection's open transaction. It is kept here because every operation of the connection is given this
+    /// struct.
     transaction: Mutex<Option<Arc<Open>>>,
     /// Lets plain commands avoid locking `transaction`.
     has_transaction: AtomicBool,
@@ -45,7 +46,8 @@ pub struct AckLog {
 pub struct Relayed {
     least: Option<usize>,
     receipts: Vec<Receipt>,
-    /// That node publishes them, which keeps them in order with the connection's other messages.
+    /// The pub/sub messages. The client's node publishes them, which keeps them in order with the connection's other
+    /// messages.
     pub messages: Vec<Published>,
 }
 
@@ -56,7 +58,7 @@ struct Log {
     open: VecDeque<Arc<InFlightBatch>>,
     /// The transactions that were acknowledged before they were applied, by executor.
     receipts: Vec<Receipt>,
-    /// `None` before the first write.
+    /// The writes that WAITAOF has to cover, or `None` before the first write.
     unsynced: Option<Unsynced>,
 }
 
@@ -87,7 +89,7 @@ impl Log {
         }
     }
 
-    /// Folds the batches whose counts are final into the minimum.
+    /// Stops tracking the finished batches, and keeps only their lowest number of acknowledgements.
     fn prune(&mut self) {
         while let Some(in_flight) = self.open.front() {
             let (acknowledged, settled) = in_flight.acknowledged();

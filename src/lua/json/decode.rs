@@ -23,7 +23,7 @@ pub fn decode(lua: &Lua, state: &State, input: &[u8], settings: &Settings) -> Re
 #[derive(Clone, Copy, PartialEq)]
 enum Token {
     Punctuation(u8),
-    /// Its contents are in [`Decoder::text`].
+    /// A string, whose contents are in [`Decoder::text`].
     String,
     Number(f64),
     Boolean(bool),

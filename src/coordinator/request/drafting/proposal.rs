@@ -25,10 +25,10 @@ pub struct Queued {
     pub batch: Weak<InFlightBatch>,
     /// See [`InFlightBatch::generation`].
     pub generation: Option<Generation>,
-    /// Its position in the batch.
+    /// The operation's position in the batch.
     pub at: u32,
     pub operation: Operation,
-    /// Its outcome on the draft; `None` if it has not run or is declined.
+    /// The operation's outcome on the draft; `None` if it has not run or is declined.
     pub outcome: Option<Outcome>,
 }
 
