@@ -219,7 +219,8 @@ impl Coordinator {
                 Tally::Agreed(Decision::Abort) => self.poll(view, group, ballot, Some(Decision::Abort)).await,
                 tally => tally,
             };
-            // Without a higher ballot, too few acceptors are reachable.
+            // A retry helps only if a higher ballot has won. Any other failure means that too few acceptors are
+            // reachable.
             if !matches!(tally, Tally::Failed(highest) if highest > ballot) || Instant::now() >= deadline {
                 break;
             }
