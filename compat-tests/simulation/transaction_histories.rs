@@ -531,6 +531,8 @@ fn the_first_home_returns_while_a_transaction_holds_its_key() -> Result<(), Stri
     let mut script = Script::new(3, &[("exchange-interval-ms", "500")])?;
     let [first, executor, acceptor] = script.run.preference_list(LIST[0])[..] else { unreachable!("three nodes") };
     script.slow_down(&[(executor, acceptor)], 300);
+    // The failure detectors must adapt to the slow link while a third node can still relay their probes.
+    script.pass(2 * NOTICED_MS)?;
     // Otherwise the returning node would vote, and the transaction would end at once.
     let cut = Fault::Cut(executor, first);
     script.run.begin(&cut);
