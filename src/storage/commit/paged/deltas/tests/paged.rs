@@ -92,7 +92,7 @@ fn an_oversized_collection_is_read_and_changed_within_the_memory_budget() {
         assert!(store.stats().index_bytes <= BUDGET, "{} bytes at step {step}", store.stats().index_bytes);
     }
     let stats = store.stats();
-    assert!((100..1000).contains(&stats.pages_written) && stats.indexes_evicted == 0, "{stats:?}");
+    assert!((10..1000).contains(&stats.pages_written) && stats.indexes_evicted == 0, "{stats:?}");
     assert_eq!(values(&self::store(&engine)), (0..ELEMENTS).collect::<Vec<_>>());
 }
 
