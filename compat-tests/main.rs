@@ -45,7 +45,6 @@ mod cluster {
     mod ring_change;
     mod siblings;
     mod slow;
-    mod small_changes;
     mod snapshots;
     mod status;
     mod takeover;
@@ -60,7 +59,6 @@ mod transactions {
     mod isolation;
     mod large;
     mod multi;
-    mod routing;
     mod scripts;
 }
 

@@ -22,7 +22,7 @@ pub struct Addition {
     pub key: String,
     /// The amount to add.
     pub amount: i64,
-    /// How the increment ended.
+    /// How it ended.
     pub outcome: Outcome,
 }
 

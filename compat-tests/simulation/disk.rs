@@ -52,7 +52,7 @@ impl Disk {
         self.state().log.iter().filter(|(_, synced)| !synced).count()
     }
 
-    /// Discards the last `commits` unsynced commits.
+    /// Loses the last `commits` that were not synced.
     pub fn lose_unsynced(&self, commits: usize) {
         let mut state = self.state();
         for _ in 0..commits {

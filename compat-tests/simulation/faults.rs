@@ -30,13 +30,13 @@ const FORGETTING_COUNTS_EACH: u64 = 4 * COUNTING_EACH;
 /// How a node goes down.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum End {
-    /// The node shuts down cleanly.
+    /// It shuts down cleanly.
     Stopped,
-    /// The node is killed, and loses up to this fraction of its unsynced commits.
+    /// It is killed, and loses up to this fraction of its unsynced commits.
     Crashed(f64),
-    /// The node is killed, and its disk is erased.
+    /// It is killed, and its disk is erased.
     Wiped,
-    /// The node is killed, and its disk silently loses this many commits, even synced ones.
+    /// It is killed, and its disk silently loses this many commits, even synced ones.
     Truncated(usize),
 }
 
@@ -62,9 +62,9 @@ pub enum Fault {
 /// A fault with its time.
 #[derive(Clone, Debug)]
 pub struct Planned {
-    /// When the fault begins, in milliseconds from the start of the clients.
+    /// When it begins, in milliseconds from the start of the clients.
     pub at_ms: u64,
-    /// When the fault ends.
+    /// When it ends.
     pub until_ms: u64,
     /// The fault to inject.
     pub fault: Fault,
@@ -73,7 +73,7 @@ pub struct Planned {
 /// The settings, load and faults of a run.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// The seed the plan was drawn from.
+    /// The seed it was drawn from.
     pub seed: u64,
     /// How many machines run nodes.
     pub nodes: usize,

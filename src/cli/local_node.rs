@@ -84,7 +84,7 @@ impl LocalNode {
 
 impl Drop for LocalNode {
     fn drop(&mut self) {
-        // The process may have exited already.
+        // It may have ended already.
         let _ = self.child.kill().and_then(|()| self.child.wait());
     }
 }

@@ -33,7 +33,7 @@ pub enum ConfigError {
         name: String,
         /// The text, shortened.
         text: String,
-        /// What is wrong with the value.
+        /// What is wrong with it.
         why: Refusal,
     },
     /// The setting can only be given at start.
@@ -82,7 +82,7 @@ pub enum ConfigError {
     InFile {
         /// The file.
         path: PathBuf,
-        /// What is wrong in the file.
+        /// What is wrong in it.
         why: Box<ConfigError>,
     },
     /// The file cannot be read.

@@ -31,15 +31,15 @@ pub enum Kind {
 /// A setting without effect.
 #[derive(Clone, Copy, Debug)]
 pub struct Inert {
-    /// The setting's name in redis.conf.
+    /// Its name in redis.conf.
     pub name: &'static str,
-    /// The setting's other name, if it has one.
+    /// Its other name, if it has one.
     pub alias: Option<&'static str>,
     /// Redis 7.0's default.
     pub default: &'static str,
-    /// The values that the setting accepts.
+    /// What values it takes.
     pub kind: Kind,
-    /// Whether Redis reads the setting only at startup.
+    /// Whether Redis reads it only at startup.
     pub at_start: bool,
 }
 
@@ -80,7 +80,7 @@ impl Inert {
         self
     }
 
-    /// Whether `name` is the setting's name or alias, ignoring case.
+    /// Whether `name` is its name or alias, ignoring case.
     pub fn is_called(&self, name: &str) -> bool {
         self.name.eq_ignore_ascii_case(name) || self.alias.is_some_and(|alias| alias.eq_ignore_ascii_case(name))
     }

@@ -73,9 +73,9 @@ words! {
     }
     /// Which keyspace events a node publishes on its cluster view.
     ClusterViewEvents {
-        /// Events for all keys in the cluster.
+        /// Those of the whole cluster.
         All = "all",
-        /// Only events for keys in this node's own slots.
+        /// Those of the slots that it is the master of.
         Own = "own",
     }
     /// When the write-ahead log is fsynced. The values mean the same as in Redis.
@@ -89,17 +89,17 @@ words! {
     }
     /// Which keys are evicted. The keywords and their order match Redis.
     EvictionPolicy {
-        /// Keys with an expiry time, the least recently used first.
+        /// Those with an expiry time, the least recently used first.
         VolatileLru = "volatile-lru",
-        /// Keys with an expiry time, the least frequently used first.
+        /// Those with an expiry time, the least frequently used first.
         VolatileLfu = "volatile-lfu",
-        /// Keys with an expiry time, in any order.
+        /// Those with an expiry time, in any order.
         VolatileRandom = "volatile-random",
-        /// The keys that expire first.
+        /// Those that expire first.
         VolatileTtl = "volatile-ttl",
-        /// The least recently used keys.
+        /// The least recently used.
         AllKeysLru = "allkeys-lru",
-        /// The least frequently used keys.
+        /// The least frequently used.
         AllKeysLfu = "allkeys-lfu",
         /// Any keys.
         AllKeysRandom = "allkeys-random",
@@ -167,7 +167,7 @@ words! {
     }
     /// What merging does with concurrent values.
     Conflict {
-        /// Keeps all values until a write that has seen them replaces them.
+        /// Keeps them all until a write that has seen them.
         Siblings = "siblings",
         /// Keeps the newest.
         Newest = "newest",
@@ -175,7 +175,7 @@ words! {
 }
 
 impl EvictionPolicy {
-    /// Whether the policy evicts only keys with an expiry time.
+    /// Whether it evicts only keys with an expiry time.
     pub fn is_volatile(self) -> bool {
         matches!(self, Self::VolatileLru | Self::VolatileLfu | Self::VolatileRandom | Self::VolatileTtl)
     }

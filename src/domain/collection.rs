@@ -33,14 +33,14 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// Returns the kind that has this number.
+    /// The kind of that number.
     pub fn of(number: u8) -> Option<Kind> {
         [Kind::Hash, Kind::Set, Kind::SortedSet, Kind::List, Kind::Stream]
             .into_iter()
             .find(|kind| *kind as u8 == number)
     }
 
-    /// The name that `TYPE` returns.
+    /// What TYPE calls it.
     pub fn name(self) -> &'static str {
         match self {
             Kind::Hash => "hash",
@@ -51,7 +51,7 @@ impl Kind {
         }
     }
 
-    /// Whether the collection's members are ordered by name.
+    /// Whether its members are ordered by name.
     pub fn is_ordered(self) -> bool {
         matches!(self, Kind::List | Kind::Stream)
     }
@@ -69,9 +69,9 @@ pub struct Member {
 /// A collection as a reader sees it. It has at least one member, because a key without members does not exist.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Collection {
-    /// The collection's type.
+    /// Its type.
     pub kind: Kind,
-    /// The members, which have distinct names.
+    /// Its members, each name once.
     pub members: Vec<Member>,
 }
 
@@ -86,7 +86,7 @@ pub trait Ordered {
     /// The value of the member with this name.
     fn value(&self, name: &[u8]) -> Option<Bytes>;
 
-    /// The members in this range of ranks. Ranks beyond the end are ignored.
+    /// The members with these ranks, as far as they exist.
     fn members_at(&self, ranks: Range<usize>) -> Box<dyn Iterator<Item = Member> + '_>;
 
     /// The member with this rank.
@@ -141,9 +141,9 @@ pub enum Change {
     PushTail(Bytes),
     /// List: a new element between two neighbours.
     Insert {
-        /// The position of the preceding element, or `None` to insert at the head.
+        /// The position before it; `None`: it becomes the first.
         after: Option<Bytes>,
-        /// The position of the following element, or `None` to insert at the tail.
+        /// The position after it; `None`: it becomes the last.
         before: Option<Bytes>,
         /// The element.
         value: Bytes,
@@ -166,7 +166,7 @@ pub enum Write {
 /// follows the key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AccessPattern {
-    /// All members.
+    /// All.
     #[default]
     All,
     /// The members that the arguments name, from the third on.
@@ -180,9 +180,9 @@ pub enum AccessPattern {
     /// List, sorted set: the members between two inclusive ranks, where negative ranks count from the end. The ranks
     /// start at the third argument, and the command is evaluated as if there were no other members.
     Ranks {
-        /// The first rank.
+        /// The first.
         start: i64,
-        /// The last rank.
+        /// The last.
         end: i64,
         /// Whether ranks are counted in reverse order.
         is_reverse: bool,
@@ -191,9 +191,9 @@ pub enum AccessPattern {
     },
     /// List: the elements outside the index range in the third and fourth arguments, as if there were no others.
     Outside {
-        /// The first index of the excluded range.
+        /// The first that is not needed.
         start: i64,
-        /// The last index of the excluded range.
+        /// The last that is not needed.
         end: i64,
     },
     /// Sorted set: this many members with the lowest scores.
@@ -246,16 +246,14 @@ pub enum AccessPattern {
     Repeated(usize),
     /// Only the version that WATCH records.
     Version,
-    /// All siblings of one member, whose name is the third argument.
+    /// Only an object with all siblings of the member that the third argument names.
     Siblings,
-    /// All members, unless the collection is transferred in [pieces](super::object::indexed::pieces). The reply is then
-    /// empty.
+    /// All, unless the collection moves in [pieces](super::object::indexed::pieces). The reply is then empty.
     AllIfSmall,
-    /// Sorted set: the members that the arguments name, one arbitrary member, and the members in the score ranges that
-    /// the function computes from them.
+    /// Sorted set: those that its words name, any other one, and those whose scores lie in the ranges that follow from these.
     #[serde(skip)]
     Ranges(FindRanges),
-    /// Stream: the command looks up its own members, through [`Evaluator::evaluate_stream`].
+    /// Stream: those that it looks up itself, through [`Evaluator::evaluate_stream`].
     #[serde(skip)]
     Ordered,
 }
@@ -287,7 +285,7 @@ impl Eq for FindRanges {}
 impl AccessPattern {
     /// Serializes the first five patterns as they are and any other as `All`. The receiver derives the pattern again from
     /// the request's arguments.
-    fn serialize_for_peer<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+    fn told<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match self {
             AccessPattern::All
             | AccessPattern::Named
@@ -314,7 +312,7 @@ pub enum Query {
 /// it in one step.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Request {
-    /// What the request asks for.
+    /// What it asks for.
     #[serde(skip)]
     pub query: Query,
     /// The arguments, starting with the command's name. They are slices of a read buffer, so copy any that you keep.
@@ -323,14 +321,14 @@ pub struct Request {
     pub resp3: bool,
     /// The seed for commands that choose random members.
     pub seed: u64,
-    /// Whether the request is accepted even if the disk is full.
+    /// Whether it is accepted even if the disk is full.
     pub frees_space: bool,
-    /// The members that the request needs. A node that receives the request recomputes this with [`Evaluator::needs`].
-    #[serde(serialize_with = "AccessPattern::serialize_for_peer")]
+    /// The members that it needs. A node that receives the request recomputes this with [`Evaluator::needs`].
+    #[serde(serialize_with = "AccessPattern::told")]
     pub needs: AccessPattern,
-    /// Whether the request only adds members, so that it may run without knowing what the key holds.
+    /// Whether it only adds members, so that it may run without knowing what the key holds.
     pub merges: bool,
-    /// The allowance from which the request claims memory. The node that evaluates the request sets this.
+    /// Where it claims memory. The node that evaluates it sets this.
     #[serde(skip)]
     pub allowance: Allowance,
 }
@@ -356,7 +354,7 @@ impl Request {
         Request { query: Query::Excerpt, ..Request::new(arguments, needs) }
     }
 
-    /// The names of the members that the request needs; `None` if it does not select members by name.
+    /// The names of the members that it needs; `None` if it does not select members by name.
     pub fn names(&self) -> Option<impl ExactSizeIterator<Item = &Bytes> + Clone> {
         let (skipped, step) = match self.needs {
             AccessPattern::Named => (0, 1),
@@ -381,7 +379,7 @@ pub struct Selection {
 /// The members that a [`Selection`] leaves out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rest {
-    /// The number of omitted members that count for the reply: all for a length, or the preceding ones for a rank.
+    /// The number of them that count for the reply: all for a length, or the preceding ones for a rank.
     Count(usize),
     /// The cursor of the next [page](AccessPattern::Page), or 0 after the last page.
     Cursor(u64),
@@ -407,7 +405,7 @@ impl From<Held> for Selection {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Evaluation {
     /// The reply for the client.
-    pub reply: EncodedReply,
+    pub told: EncodedReply,
     /// The writes to apply, in order.
     pub writes: Vec<Write>,
 }
@@ -427,7 +425,7 @@ pub trait Elements {
     fn positions(&self, ranks: Range<usize>, value: &[u8]) -> Option<Vec<usize>>;
 }
 
-/// The callbacks through which the lower layers evaluate commands.
+/// Who knows the commands.
 #[derive(Clone, Copy, Debug)]
 pub struct Evaluator {
     /// Evaluates a request on the contents of its key, at a time in Unix milliseconds.
@@ -435,15 +433,15 @@ pub struct Evaluator {
     /// Evaluates a request whose access pattern is [`AccessPattern::Ordered`] on the index of a stream.
     pub evaluate_stream: fn(&Request, &dyn Ordered, u64) -> Evaluation,
     /// Builds a reply directly from the pages of a list, if the command supports that.
-    pub reply_in_place: fn(&Request, &dyn Elements) -> Option<Bytes>,
-    /// Returns the access pattern of a request with these arguments.
+    pub tell: fn(&Request, &dyn Elements) -> Option<Bytes>,
+    /// What a request with these words has to see.
     pub needs: fn(&[Bytes]) -> AccessPattern,
     /// Evaluates a command that changes a key as a whole.
     pub update: update::Evaluate,
 }
 
 impl Write {
-    /// Approximately how many bytes the write may add.
+    /// Approximately how many bytes it may add.
     pub fn bytes(&self) -> usize {
         let member = |member: &Member| member.name.len() + member.value.len();
         match self {
@@ -466,7 +464,7 @@ impl Write {
         }
     }
 
-    /// Whether the write only removes.
+    /// Whether it only removes.
     pub fn frees_space(&self) -> bool {
         match self {
             Write::Change(_, changes) => changes.iter().all(|change| matches!(change, Change::Remove(_))),

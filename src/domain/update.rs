@@ -21,8 +21,6 @@ pub struct Request {
     pub resp3: bool,
     /// Whether the command needs the bytes of a string.
     pub needs_value: bool,
-    /// Whether its reply may contain the whole string.
-    pub returns_value: bool,
     /// Whether a node with a full disk accepts the command.
     pub frees_space: bool,
     /// The longest value that the command may build: `proto-max-bulk-len` of the client's node.
@@ -35,9 +33,9 @@ pub struct Request {
 /// A key as a command sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeyState {
-    /// The key's value.
+    /// Its value.
     pub content: Content,
-    /// When the key expires, in Unix milliseconds.
+    /// When it expires, in Unix milliseconds.
     pub expiry: Option<u64>,
 }
 

@@ -46,7 +46,7 @@ impl Changes {
 /// This node's interests, and its subscriptions at the other nodes.
 #[derive(Default)]
 pub struct Subscriber {
-    /// The topics, ordered by version.
+    /// In the order of their versions.
     topics: IndexMap<Topic, Held, foldhash::fast::RandomState>,
     /// Increases with each new topic.
     version: u64,
@@ -108,12 +108,12 @@ impl Subscriber {
         self.topics.contains_key(&topic)
     }
 
-    /// Whether this node has no topics.
+    /// Whether it has no topics.
     pub fn is_empty(&self) -> bool {
         self.topics.is_empty()
     }
 
-    /// The topic version up to which every change is either reported or conservatively assumed to have happened.
+    /// The version up to which every change is either reported or assumed.
     pub fn settled(&self) -> u64 {
         let live = self.sources.iter().flat_map(BTreeMap::values).filter(|source| !source.is_lost);
         live.map(|source| source.confirmed).min().unwrap_or(self.version)
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn a_subscriber_assumes_that_keys_changed_while_its_subscription_was_lost() {
+    fn changes_are_assumed_until_a_forgotten_subscription_is_restored() {
         let (mut subscriber, mut source) = subscribed();
         (0..=TICKS_MAX).for_each(|_| source.tick());
         assert!(!subscriber.tick(|_| true));

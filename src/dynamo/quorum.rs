@@ -15,7 +15,6 @@
 //! # Non-goals
 //! The machines do not send, wait or read a clock. A deadline is an event like any other.
 
-pub mod draft;
 pub mod get;
 pub mod latency;
 pub mod put;
@@ -40,7 +39,7 @@ pub struct Candidate {
 pub enum Ring {
     /// The ring that serves reads.
     Read,
-    /// The ring that takes only writes during a ring change.
+    /// The other one, while the ring changes.
     Other,
 }
 
@@ -76,9 +75,9 @@ pub enum Verdict {
 /// Too few candidates are reachable for a quorum. Nothing was sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TooFew {
-    /// The number of candidates that could count towards the quorum.
+    /// How many could count.
     pub reachable: u8,
-    /// The number of replicas required.
+    /// How many are needed.
     pub needed: u8,
 }
 

@@ -44,19 +44,19 @@ type Seal = [u8; 32];
 /// A node's description of itself. The version must always stay the first field, so that every release can read it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
-    /// The protocol the node speaks.
+    /// The protocol it speaks.
     pub version: u16,
-    /// The node's cluster.
+    /// Its cluster.
     pub cluster_name: String,
-    /// The node's id.
+    /// Its id.
     pub node_id: NodeId,
-    /// The node's incarnation.
+    /// Its incarnation.
     pub start_number: u64,
     /// The host under which it can be reached.
     pub host: String,
     /// The port, at that host, of its listener.
     pub cluster_port: u16,
-    /// A random nonce, which is never reused.
+    /// Random, never used twice.
     pub nonce: [u8; 16],
     /// The node's protocol level, which is sent after the other fields.
     #[serde(skip)]
@@ -93,7 +93,7 @@ pub enum Refusal {
          port"
     )]
     Unreadable,
-    /// Nodes on other machines are refused unless the cluster has a secret.
+    /// Without a secret, nodes of other machines are not let in.
     #[error(
         "the refusing node is in protected mode, and accepts nodes on other machines only if it has a \
          `cluster-secret`; set the same `cluster-secret` on all nodes or, on a trusted network, set `protected-mode \
@@ -130,7 +130,7 @@ pub enum HandshakeError {
     /// The other side refused us.
     #[error("refused by the other node: {0}")]
     Theirs(Refusal),
-    /// This node refuses the peer, and should notify it with [`refuse`].
+    /// We refuse the other side; it should be told with [`refuse`].
     #[error("the other node is refused: {0}")]
     Ours(Refusal),
 }

@@ -39,9 +39,9 @@ const WITH_KEYS_OF_TEN: usize = 9;
 /// A command that is sent.
 #[derive(Clone)]
 pub struct Request {
-    /// The command's row in the table.
+    /// Its row in the table.
     pub row: &'static Row,
-    /// The request's arguments.
+    /// Its arguments.
     pub words: Vec<Vec<u8>>,
 }
 

@@ -117,7 +117,7 @@ pub const COUNTERS_ERRORS: &[Row] = &[
     ("INCRBYFLOAT n", "-ERR wrong number of arguments for 'incrbyfloat' command"),
 ];
 
-/// Floating-point increments.
+/// Sums with fractions.
 pub const FLOATS: &[Row] = &[
     ("DEL f", "*"),
     ("INCRBYFLOAT f 1", "\"1\""),

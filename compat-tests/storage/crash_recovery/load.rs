@@ -19,12 +19,12 @@ const RECONNECT_AFTER: Duration = Duration::from_millis(20);
 struct Shared {
     stop: AtomicBool,
     count: AtomicUsize,
-    results: Mutex<Observations>,
+    results: Mutex<Told>,
 }
 
 /// The results that the writers received.
 #[derive(Default)]
-pub struct Observations {
+pub struct Told {
     /// Keys whose write was acknowledged; the value is the key.
     pub acknowledged: Vec<String>,
     /// Each writer's own key, with the last number acknowledged there.
@@ -63,7 +63,7 @@ impl Load {
     }
 
     /// Stops the writers and returns their results.
-    pub fn stop(self) -> Observations {
+    pub fn stop(self) -> Told {
         self.shared.stop.store(true, Ordering::Relaxed);
         self.writers.into_iter().for_each(|writer| writer.join().expect("a writer does not panic"));
         std::mem::take(&mut self.shared.results.lock().expect("no writer panicked"))
@@ -116,7 +116,7 @@ fn write_once(
     refused.map_or(Ok(()), |reply| Err(reply.to_string()))
 }
 
-impl Observations {
+impl Told {
     /// The errors that clients of these nodes saw.
     pub fn errors_of(&self, nodes: &[usize]) -> Vec<&str> {
         self.errors.iter().filter(|(node, _)| nodes.contains(node)).map(|(_, error)| error.as_str()).collect()

@@ -14,9 +14,9 @@ pub type Digest = [u8; 16];
 /// A key, which sorts in storage order.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Key {
-    /// The key's place in the ring.
+    /// Its place in the ring.
     pub token: u64,
-    /// The key's name.
+    /// Its name.
     pub name: Bytes,
 }
 

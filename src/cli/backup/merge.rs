@@ -17,7 +17,7 @@ pub struct Merge<'a> {
     repository: &'a Repository,
     reads_data: bool,
     damage: Option<&'a Damage>,
-    /// The runs, newest first.
+    /// The newest comes first.
     runs: Vec<Run<'a>>,
 }
 

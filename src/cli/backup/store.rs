@@ -9,7 +9,7 @@ use std::io;
 #[derive(Clone, Copy, Debug)]
 pub struct Stored {
     pub bytes: u64,
-    /// The modification time, in Unix milliseconds.
+    /// In Unix milliseconds.
     pub modified_ms: u64,
 }
 
@@ -20,8 +20,7 @@ pub struct Stored {
 pub trait Store: Send + Sync {
     /// Locks the repository until the returned file is closed. Returns `None` if the storage has no file locks.
     ///
-    /// It fails with `WouldBlock` if another run holds the lock. A `StorageFull` error implies that no other run holds
-    /// it.
+    /// It fails with `WouldBlock` if another run holds the lock, and with `StorageFull` only if none does.
     fn lock(&self) -> io::Result<Option<File>> {
         Ok(None)
     }

@@ -29,11 +29,11 @@ pub enum Outcome {
     Exists,
     /// Nothing was changed, and a retry may succeed.
     Unchanged(String),
-    /// The write may have taken effect, or may still do so.
+    /// It may have taken effect, or may still do so.
     InDoubt,
-    /// The cluster rejects this key.
+    /// The cluster will not take this key.
     Refused(String),
-    /// The cluster rejects all keys.
+    /// The cluster will not take any key.
     Fatal(String),
 }
 

@@ -34,22 +34,22 @@ pub struct Function {
 /// The libraries in one version of the registers.
 #[derive(Default)]
 pub struct Catalog {
-    /// The libraries, by name.
+    /// By name.
     pub libraries: BTreeMap<String, Library>,
-    /// The functions, by lowercase name.
+    /// By name in lower case.
     functions: HashMap<Vec<u8>, Function>,
 }
 
-/// How to handle a new library whose name is already in use.
+/// What happens to a stored library that has the name of a new one.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Policy {
-    /// The new library is refused.
+    /// The new one is refused.
     Append,
-    /// The new library is refused unless it is identical. Cluster clients send each change to every node.
+    /// The new one is refused unless it is the same. Cluster clients send each change to every node.
     AppendOrRepeat,
-    /// The new library replaces the existing one.
+    /// It is replaced.
     Replace,
-    /// All existing libraries are deleted first.
+    /// It is deleted, and so are all others.
     Flush,
 }
 
@@ -59,7 +59,7 @@ pub enum Conflict {
     Library(String),
     /// Another library has a function of this name.
     Function(String),
-    /// The libraries would exceed [`BYTES_MAX`].
+    /// They would exceed [`BYTES_MAX`].
     TooLarge,
 }
 
@@ -81,7 +81,7 @@ impl Catalog {
         catalog
     }
 
-    /// Looks up a function by name, ignoring case.
+    /// The function with this name, in any case.
     pub fn function(&self, name: &[u8]) -> Option<&Function> {
         self.functions.get(&name.to_ascii_lowercase())
     }

@@ -4,6 +4,8 @@
 //! its host, and may grow only moderately until the next poll. A script that needs more starts again with a reservation.
 
 use crate::coordinator::transaction::open::Open;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use tokio::runtime::Handle;
 
 /// The factor by which a heap may grow between two polls. A table that doubles briefly needs three times its size.
@@ -12,9 +14,9 @@ const GROWTH_MAX: usize = 3;
 /// How a run gets memory for its heap.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Growth {
-    /// The heap grows in moderate steps. The run fails if it needs a larger step.
+    /// In moderate steps. The run fails if it needs a larger one.
     Gradual,
-    /// The run reserves this many bytes before it starts. The heap may then grow to the limit in one step.
+    /// It reserves this many bytes before it starts, and may then grow to the limit in one step.
     Reserved(usize),
 }
 
@@ -22,29 +24,31 @@ pub enum Growth {
 pub struct Heap {
     growth: Growth,
     /// Whether the heap has been large enough to be charged.
-    was_large: bool,
+    was_large: AtomicBool,
 }
 
 impl Heap {
     /// The heap of scripts that have not started.
     pub fn new(growth: Growth) -> Heap {
-        Heap { growth, was_large: false }
+        Heap { growth, was_large: AtomicBool::new(false) }
     }
 
     /// Whether the interpreter should be discarded afterwards, so that its memory is freed.
     pub fn was_large(&self) -> bool {
-        self.was_large
+        self.was_large.load(Relaxed)
     }
 
     /// Blocks until `bytes` are charged or the transaction has failed. Returns the size to which the heap may grow.
-    pub fn charge(&mut self, transaction: &Open, runtime: &Handle, bytes: usize) -> usize {
+    pub fn charge(&self, transaction: &Open, runtime: &Handle, bytes: usize) -> usize {
         let footprint = &transaction.footprint;
         let (charged, allowed) = match self.growth {
             Growth::Gradual => (bytes, GROWTH_MAX * bytes + footprint.uncharged_bytes()),
             Growth::Reserved(reserved) => (bytes.max(reserved), usize::MAX),
         };
         let usage = footprint.update(|usage| (usage.heap, usage.spare) = (bytes, charged - bytes));
-        self.was_large |= charged >= footprint.uncharged_bytes();
+        if charged >= footprint.uncharged_bytes() {
+            self.was_large.store(true, Relaxed);
+        }
         if footprint.owed_bytes() > 0 {
             runtime.block_on(transaction.charge_memory());
         }

@@ -19,11 +19,11 @@ const PROBATION: Duration = Duration::from_secs(2);
 /// Whether clients may be sent to a node. The later variants are preferred.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Status {
-    /// The node is unreachable, loading, stopping or cut off.
+    /// It is unreachable, loading, stopping or cut off.
     Down,
-    /// The node has been in service for less than [`PROBATION`].
+    /// It has been in service for less than [`PROBATION`].
     Returning,
-    /// The node is in service.
+    /// It is in service.
     Up,
 }
 

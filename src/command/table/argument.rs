@@ -43,17 +43,17 @@ impl Kind {
 /// One argument.
 #[derive(Clone, Copy, Debug)]
 pub struct Argument {
-    /// The argument's name.
+    /// Its name.
     pub name: &'static str,
-    /// The argument's kind.
+    /// Its kind.
     pub kind: Kind,
     /// The keyword that precedes it.
     pub token: Option<&'static str>,
-    /// Whether the argument may be omitted.
+    /// Whether it may be left out.
     pub optional: bool,
-    /// Whether the argument may be repeated.
+    /// Whether it may be repeated.
     pub multiple: bool,
-    /// Whether the keyword is repeated with each value.
+    /// Whether its keyword is repeated with it.
     pub multiple_token: bool,
     /// For a key, the index of the key specification that describes it.
     pub specification: u8,
@@ -75,38 +75,38 @@ impl Argument {
         }
     }
 
-    /// Marks the argument as optional.
+    /// It may be left out.
     pub const fn optional(mut self) -> Argument {
         self.optional = true;
         self
     }
 
-    /// Marks the argument as repeatable.
+    /// It may be repeated.
     pub const fn multiple(mut self) -> Argument {
         self.multiple = true;
         self
     }
 
-    /// Marks the argument as repeatable, each time with its keyword.
+    /// It may be repeated, each time with its keyword.
     pub const fn multiple_with_token(mut self) -> Argument {
         self.multiple = true;
         self.multiple_token = true;
         self
     }
 
-    /// Assigns this key to the command's second key specification.
+    /// It is a key of the command's second key specification.
     pub const fn of_second_keys(mut self) -> Argument {
         self.specification = 1;
         self
     }
 
-    /// Assigns this key to the command's third key specification.
+    /// It is a key of the command's third key specification.
     pub const fn of_third_keys(mut self) -> Argument {
         self.specification = 2;
         self
     }
 
-    /// Sets the keyword that precedes the argument.
+    /// A keyword precedes it.
     pub const fn after(mut self, token: &'static str) -> Argument {
         self.token = Some(token);
         self
@@ -148,12 +148,12 @@ pub const fn token(name: &'static str, token: &'static str) -> Argument {
     Argument::of(name, Kind::PureToken).after(token)
 }
 
-/// A choice among the given arguments.
+/// One of these.
 pub const fn one_of(name: &'static str, inside: &'static [Argument]) -> Argument {
     Argument { inside, ..Argument::of(name, Kind::OneOf) }
 }
 
-/// A sequence of all the given arguments.
+/// All of these.
 pub const fn block(name: &'static str, inside: &'static [Argument]) -> Argument {
     Argument { inside, ..Argument::of(name, Kind::Block) }
 }

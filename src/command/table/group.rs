@@ -37,7 +37,7 @@ pub enum Group {
     Pubsub,
     /// Lua scripts and functions.
     Scripting,
-    /// The Dynamis-specific commands for siblings, contexts and quorums.
+    /// Siblings, contexts and quorums: what only Dynamis has.
     Dynamis,
 }
 

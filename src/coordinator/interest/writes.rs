@@ -17,14 +17,14 @@ pub struct BatchWrites<'a> {
     coordinator: &'a Coordinator,
     acks: Option<&'a AckLog>,
     transaction: Option<&'a Open>,
-    /// The tracked writes, or `None` if no node was interested when the batch began.
+    /// `None` if no node was interested when the batch began.
     writes: Option<Vec<Write>>,
 }
 
 struct Write {
     position: usize,
     key: StorageKey,
-    /// Whether every read will see the write once it has finished.
+    /// Whether every read sees it once it has ended.
     is_settled: bool,
 }
 

@@ -11,11 +11,11 @@ pub const fn is_open() -> bool {
 pub const fn note_taken() {}
 
 #[cfg(test)]
-pub use test_support::*;
+pub use trial::*;
 
 /// The switch that test builds use.
 #[cfg(test)]
-mod test_support {
+mod trial {
     use std::cell::Cell;
 
     thread_local! {

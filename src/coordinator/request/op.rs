@@ -12,24 +12,21 @@ use super::read_op::ReadOp;
 use super::route::policy;
 use crate::domain::key::StorageKey;
 use crate::domain::object::value::Length;
-use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome};
+use crate::dynamo::message::operation::{Failure, Operation, Outcome};
 use crate::dynamo::quorum::{Verdict, put};
 use crate::peer::link::CallError;
 use crate::replica::write::Stored;
 use crate::storage::error::StorageError;
-use smallvec::SmallVec;
 use std::sync::atomic::Ordering;
 
 /// How an operation left its batch.
 pub enum Ended {
-    /// The operation finished with this outcome.
+    /// With this outcome.
     Outcome(Outcome),
     /// The node that it was sent to did not start it. Plan it again without that node.
     Unplaced(Box<Operation>, u16),
     /// This node has to renew its clock lease first. Nothing was done.
     Unleased(Box<Operation>),
-    /// The operation could not run on a draft. Plan it again with a quorum read.
-    Declined(Box<Operation>),
     /// Nothing was done, and no node is at fault. Plan it again, or return this failure if that has gone on for too long.
     Postponed(Box<Operation>, Failure),
 }
@@ -37,26 +34,23 @@ pub enum Ended {
 /// One operation of a batch.
 pub struct Op {
     key: StorageKey,
-    /// The operation's progress.
+    /// Its progress.
     pub state: OpState,
     ended: Option<Ended>,
     decided: bool,
     /// How many more times its write may get a new timestamp.
     timestamps_left: u8,
-    /// How many more catch-ups the operation may wait for.
+    /// How many more catch-ups it may wait for.
     catch_ups_left: u8,
-    /// Whether the operation starts over after a catch-up, because a replica has refused to send its copy whole.
+    /// Whether it starts over after a catch-up, because a replica has refused to send its copy whole.
     starts_over: bool,
-    /// The nodes whose next response belongs to [`Op::check_homes`].
-    checked_homes: SmallVec<[u16; 4]>,
 }
 
 /// The progress of an operation.
-#[expect(clippy::large_enum_variant, reason = "boxing it would cost an allocation per write")]
 pub enum OpState {
     /// A write coordinated here.
     Put {
-        /// The write's quorum machine.
+        /// Its quorum.
         machine: put::Put,
         /// The copy to send. It is dropped once every replica has responded.
         stored: Option<Stored>,
@@ -69,12 +63,7 @@ pub enum OpState {
     GetMetadata(Box<ReadOp<Length>>),
     /// A read whose write is another operation of the batch.
     Continued(u32),
-    /// Waiting for the outcome of a [draft](super::drafting).
-    Drafting {
-        /// W; zero for a read.
-        w: u8,
-    },
-    /// The operation was forwarded to another coordinator, or completed by a draft.
+    /// At another coordinator.
     Forwarded {
         /// The operation, kept in case it has to be planned again.
         operation: Option<Box<Operation>>,
@@ -85,7 +74,7 @@ pub enum OpState {
         /// Lets WAIT ask the replicas whether they have the write.
         written: Option<Evidence>,
     },
-    /// The operation ended before anything was sent.
+    /// Ended before it started.
     Over,
 }
 
@@ -126,7 +115,6 @@ impl Op {
             timestamps_left: TIMESTAMPS_MAX,
             catch_ups_left: CATCH_UPS_MAX,
             starts_over: false,
-            checked_homes: SmallVec::new(),
         }
     }
 
@@ -172,13 +160,12 @@ impl Op {
         (self.ended, self.decided) = (Some(Ended::Postponed(operation, Failure::NoMemory)), true);
     }
 
-    /// Whether the operation has been stored here and is waiting for its write quorum.
+    /// Whether it has been stored here and is waiting for its write quorum.
     pub fn is_writing(&self) -> bool {
         !self.decided && matches!(self.state, OpState::Put { .. })
     }
 
-    /// Whether the operation is a write that has ended without changing its key, with a reply that depends on the key's
-    /// state.
+    /// Whether it is a write that has ended without changing its key, with a reply that depends on the key's state.
     pub fn has_only_read(&self) -> bool {
         let Some(Ended::Outcome(outcome)) = &self.ended else { return false };
         matches!(
@@ -187,7 +174,7 @@ impl Op {
         )
     }
 
-    /// Whether the operation has ended without an outcome, and will be planned again.
+    /// Whether it has ended without an outcome, and will be planned again.
     pub fn is_planned_again(&self) -> bool {
         !matches!(self.ended, None | Some(Ended::Outcome(_)))
     }
@@ -207,12 +194,12 @@ impl Op {
         }
     }
 
-    /// The operation's key.
+    /// Its key.
     pub fn key(&self) -> &StorageKey {
         &self.key
     }
 
-    /// Whether the operation has an outcome.
+    /// Whether it has an outcome.
     pub fn is_decided(&self) -> bool {
         self.decided
     }
@@ -222,16 +209,12 @@ impl Op {
         match &self.state {
             OpState::Put { machine, .. } => machine.all_answered(),
             OpState::Forwarded { written, .. } => written.is_none(),
-            OpState::Get(_)
-            | OpState::GetMetadata(_)
-            | OpState::Drafting { .. }
-            | OpState::Continued(_)
-            | OpState::Over => true,
+            OpState::Get(_) | OpState::GetMetadata(_) | OpState::Continued(_) | OpState::Over => true,
         }
     }
 
     /// The read and its coordinator, if it was forwarded and is unanswered.
-    pub fn forwarded_read(&self) -> Option<(&Operation, u16)> {
+    pub fn away_read(&self) -> Option<(&Operation, u16)> {
         match &self.state {
             OpState::Forwarded { operation: Some(operation), node, .. } if operation.kind.is_read() => {
                 Some((operation, *node))
@@ -240,18 +223,18 @@ impl Op {
         }
     }
 
-    /// Whether the operation is a write that another coordinator has not answered yet.
-    pub fn awaits_forwarded_write(&self) -> bool {
+    /// Whether it is a write that another coordinator has not answered yet.
+    pub fn is_writing_away(&self) -> bool {
         matches!(&self.state, OpState::Forwarded { operation: Some(operation), .. } if !operation.kind.is_read())
     }
 
-    /// Whether the operation is a write that was forwarded to its key's first home.
+    /// Whether it is a write that was forwarded to its key's first home.
     pub fn is_at_first_home(&self) -> bool {
         matches!(&self.state, OpState::Forwarded { operation: Some(operation), .. } if operation.kind.needs_first_home())
     }
 
     /// The key and the evidence of a write that another coordinator ran.
-    pub fn forwarded_write(&self) -> Option<(StorageKey, Evidence)> {
+    pub fn away_write(&self) -> Option<(StorageKey, Evidence)> {
         match &self.state {
             OpState::Forwarded { written: Some(evidence), .. } => Some((self.key.clone(), evidence.clone())),
             _ => None,
@@ -278,7 +261,7 @@ impl Op {
         Some(usize::from(acknowledged).saturating_sub(1))
     }
 
-    /// How the operation ended.
+    /// How it ended.
     pub fn take(&mut self) -> Ended {
         self.ended.take().unwrap_or(Ended::Outcome(Outcome::Failed(Failure::ForwardLost)))
     }
@@ -333,25 +316,6 @@ impl Op {
         self.conclude(outcome);
     }
 
-    /// Takes the outcome from a draft, or the operation itself if it was declined.
-    pub fn drafted(&mut self, result: Result<Outcome, Operation>, ctx: &Ctx<'_>) {
-        let OpState::Drafting { w } = std::mem::replace(&mut self.state, OpState::Over) else { return };
-        match result {
-            Ok(outcome) => {
-                // WAIT learns about further replicas as it does for a forwarded write. Only an expiry needs the time.
-                if w > 0
-                    && let written @ Some(_) = Evidence::of(None, &outcome, 0)
-                {
-                    self.state = OpState::Forwarded { operation: None, node: ctx.view.me as u16, w, written };
-                }
-                self.conclude(ctx.take_in_outcome(outcome, w == 0));
-            }
-            // The scheduler sends the steps separately.
-            Err(Operation { kind: OperationKind::Sequence(_), .. }) => self.conclude(Outcome::Raced),
-            Err(operation) => (self.ended, self.decided) = (Some(Ended::Declined(Box::new(operation))), true),
-        }
-    }
-
     /// Records the outcome. A read drops its copies and ignores late answers: the batch may be remembered for WAIT indefinitely, and must not hold
     /// memory for large values meanwhile.
     fn conclude(&mut self, outcome: Outcome) {
@@ -379,8 +343,6 @@ impl Op {
             OpState::Put { machine, own_error, .. } => put_failure(machine, own_error.as_deref()),
             OpState::Get(read_op) => read_op.failure(),
             OpState::GetMetadata(read_op) => read_op.failure(),
-            OpState::Drafting { w: 0 } => Failure::ReadShort { answered: 1, needed: 2 },
-            OpState::Drafting { w } => Failure::WriteUnsure { acknowledged: 0, needed: *w },
             OpState::Forwarded { .. } | OpState::Continued(_) | OpState::Over => Failure::ForwardLost,
         };
         self.conclude(Outcome::Failed(failure));

@@ -50,11 +50,11 @@ impl Waits {
 /// When a batch started and ended, and what it waited for.
 #[derive(Clone, Copy, Debug)]
 pub struct Times {
-    /// When the batch started, after any wait for a permit.
+    /// When it started, after any wait for a permit.
     pub begun: Instant,
-    /// When the batch's last operation was decided.
+    /// When its last operation was decided.
     pub ended: Instant,
-    /// What the batch waited for.
+    /// What it waited for.
     pub waits: Waits,
 }
 

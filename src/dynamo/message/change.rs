@@ -17,11 +17,11 @@ pub struct Progress {
     pub version: u64,
     /// Whether all the node's requests that began under an earlier version have ended.
     pub knows: bool,
-    /// Whether the node has copied and fsynced all its partitions in the target ring.
+    /// Whether it has copied and fsynced all its partitions in the target ring.
     pub complete: bool,
-    /// Whether the node stores only the partitions that it owns in the ring that serves reads.
+    /// Whether it stores only the partitions that it owns in the ring that serves reads.
     pub empty: bool,
-    /// The number of partitions that the node has to copy.
+    /// How many partitions are to be copied to it.
     pub partitions: u32,
     /// How many of them have been copied.
     pub partitions_done: u32,
@@ -49,7 +49,7 @@ pub struct ChangeReport {
 /// The number of a proposal. A higher one takes precedence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Ballot {
-    /// Increases with each attempt.
+    /// Rises with each try.
     pub round: u64,
     /// The proposer.
     pub by: NodeTag,
@@ -90,7 +90,7 @@ pub struct VoteRequest {
 pub enum VoteResponse {
     /// The voter will accept no lower ballot. This includes the proposal that it has accepted before, if any.
     Promised(Option<Box<(Ballot, Proposal)>>),
-    /// The voter has accepted the proposal.
+    /// It is accepted.
     Accepted,
     /// The voter has already promised this ballot.
     Outbid(Ballot),

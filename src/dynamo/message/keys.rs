@@ -80,7 +80,7 @@ impl State {
         State { digest: object.digest(key), until_ms: State::until_ms_of(object) }
     }
 
-    /// The time until which an object has a visible value; see [`State::until_ms`].
+    /// Until when an object shows a value; see [`State::until_ms`].
     pub fn until_ms_of<V>(object: &Object<V>) -> u64 {
         let deadlines = object.deadlines();
         let values = object.siblings.iter().filter(|sibling| sibling.value.is_some());
@@ -94,7 +94,7 @@ impl State {
 }
 
 impl KeysRequest {
-    /// Encodes the message as a frame body.
+    /// The body.
     pub fn into_body(self) -> Vec<u8> {
         let mut out = vec![DATA, RequestKind::Keys as u8, self.database];
         put_bytes(&mut out, &self.from);
@@ -115,7 +115,7 @@ impl KeysRequest {
 }
 
 impl KeysPage {
-    /// Encodes the message as a frame body.
+    /// The body.
     pub fn into_body(self) -> Vec<u8> {
         let mut out = Vec::with_capacity(16 + self.keys.iter().map(Listed::bytes).sum::<usize>());
         put_u64(&mut out, self.flush_digest);
@@ -144,7 +144,7 @@ impl KeysPage {
         out
     }
 
-    /// Decodes a body. Returns `None` if the node refused the request.
+    /// Reads a body; `None`: the node refused.
     pub fn read(body: &Bytes) -> Result<Option<KeysPage>, Damaged> {
         if body.is_empty() {
             return Ok(None);
@@ -193,12 +193,12 @@ fn read_state(reader: &mut Reader<'_>) -> Result<Option<State>, Damaged> {
 pub struct Count {
     /// The database.
     pub database: u8,
-    /// The slot ranges in which to count keys.
+    /// Where to count.
     pub slots: Vec<Slots>,
 }
 
 impl Count {
-    /// Encodes the message as a frame body.
+    /// The body.
     pub fn into_body(self) -> Vec<u8> {
         let mut out = vec![DATA, RequestKind::Count as u8, self.database];
         put_slots(&mut out, &self.slots);

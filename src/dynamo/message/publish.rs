@@ -19,7 +19,7 @@ use crate::util::codec::{Damaged, Reader, put_bytes, put_count, put_flag, put_u3
 use bytes::Bytes;
 
 /// A message on its way to another node's subscribers.
-#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Published {
     /// Whether the channel is a shard channel.
     pub shard: bool,
@@ -30,7 +30,7 @@ pub struct Published {
 }
 
 impl Published {
-    /// Encodes the message as a frame body.
+    /// The body.
     pub fn body(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(7 + self.channel.len() + self.message.len());
         out.extend([DATA, RequestKind::Publish as u8]);
@@ -54,16 +54,16 @@ impl Published {
 pub enum Names {
     /// The names that have subscribers, optionally filtered by a glob pattern.
     Matching(Option<Bytes>),
-    /// Exactly these names.
+    /// Exactly these.
     These(Vec<Bytes>),
 }
 
 /// Requests the subscriptions of a node's clients.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Survey {
-    /// The kind of subscription: 0 for channels, 1 for patterns, 2 for shard channels.
+    /// 0 channels, 1 patterns, 2 shard channels.
     pub kind: u8,
-    /// The names to report.
+    /// Which of them.
     pub names: Names,
 }
 
@@ -71,7 +71,7 @@ pub struct Survey {
 const KINDS: u8 = 3;
 
 impl Survey {
-    /// Encodes the message as a frame body.
+    /// The body.
     pub fn body(&self) -> Vec<u8> {
         let mut out = vec![DATA, RequestKind::Subscriptions as u8, self.kind];
         let (exactly, names) = match &self.names {
@@ -102,7 +102,7 @@ impl Survey {
     }
 }
 
-/// The number of subscribers for each name.
+/// How many subscribe to each name.
 pub type Subscribed = Vec<(Bytes, u32)>;
 
 /// The answer to a [`Survey`].

@@ -18,7 +18,7 @@ pub enum ScriptRequest {
 }
 
 impl ScriptRequest {
-    /// Encodes the request as a frame body.
+    /// The body of its frame.
     pub fn body(&self) -> Vec<u8> {
         postcard::to_extend(self, vec![DATA, RequestKind::Script as u8]).unwrap_or_default()
     }

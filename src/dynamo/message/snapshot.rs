@@ -57,7 +57,7 @@ pub enum Request {
 }
 
 impl Request {
-    /// Encodes the request as a frame body.
+    /// The body of its frame.
     pub fn body(&self, id: SnapshotId) -> Vec<u8> {
         postcard::to_extend(&(id, self), vec![DATA, RequestKind::Snapshot as u8]).unwrap_or_default()
     }

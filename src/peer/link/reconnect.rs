@@ -118,7 +118,7 @@ impl Link {
     }
 }
 
-/// The reconnect delay, with exponential backoff and jitter.
+/// The pause before the next try: doubling, with jitter.
 struct Pause {
     next: Duration,
     max: Duration,

@@ -22,7 +22,7 @@ pub fn allowed_bytes() -> u64 {
 /// The memory that is assumed where `/proc` is not mounted.
 const UNKNOWN_BYTES: u64 = 2 << 30;
 
-/// The machine's total memory.
+/// All memory of the machine.
 pub fn machine_bytes() -> Option<u64> {
     Some(number_after("/proc/meminfo", "MemTotal:")? * 1024)
 }

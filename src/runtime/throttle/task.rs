@@ -13,7 +13,7 @@ pub enum Task {
     Rebuild,
     /// Garbage-collects tombstones, expired values and old context entries.
     Reap,
-    /// Deletes from disk the data that `FLUSHALL` and `FLUSHDB` have hidden.
+    /// Removes the data that `FLUSHALL` and `FLUSHDB` have hidden from the disk.
     Flush,
     /// Counts the keys after an unclean shutdown.
     Count,
@@ -28,12 +28,11 @@ pub enum Task {
 /// Whether a task may be paused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Pausing {
-    /// The task may be paused at any time. The text describes the consequences.
+    /// It may be paused at any time. The text describes the consequences.
     Free(&'static str),
-    /// The task reclaims disk space, so it may be paused only while space is available. The text describes the
-    /// consequences.
+    /// It reclaims disk space, so it may be paused only while space is available. The text describes the consequences.
     WhileRoom(&'static str),
-    /// The task cannot be paused. The text gives the reason.
+    /// It cannot be paused. The text gives the reason.
     Never(&'static str),
 }
 
@@ -73,7 +72,7 @@ impl Task {
         Task::ALL.into_iter().find(|task| task.name().as_bytes().eq_ignore_ascii_case(name))
     }
 
-    /// Whether the task may be paused.
+    /// Whether it may be paused.
     pub fn pausing(self) -> Pausing {
         match self {
             Task::Handoff => Pausing::Free(

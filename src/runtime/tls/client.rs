@@ -17,9 +17,9 @@ use std::sync::Arc;
 pub enum Verified {
     /// Nothing at all.
     Nothing,
-    /// The signature, and also the name if a system CA has signed the certificate.
+    /// Its signature, and its name if a CA of the system has signed it.
     Signature,
-    /// The signature and the name.
+    /// Its signature and its name.
     Name,
 }
 

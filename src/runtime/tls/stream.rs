@@ -26,7 +26,7 @@ impl Stream {
         }
     }
 
-    /// Whether the connection uses TLS.
+    /// Whether it speaks TLS.
     pub fn is_tls(&self) -> bool {
         matches!(self, Stream::Tls(_))
     }

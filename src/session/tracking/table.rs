@@ -9,7 +9,7 @@ use indexmap::IndexMap;
 use smallvec::SmallVec;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The maximum total size of the tracked keys' names.
+/// The most bytes that the names of the tracked keys may have together.
 const NAME_BYTES_MAX: usize = 128 << 20;
 
 /// The actions that the caller must perform after a change to the table.
@@ -29,7 +29,7 @@ pub struct Counts {
     pub clients: usize,
     /// The tracked keys.
     pub keys: usize,
-    /// The number of (key, client) pairs.
+    /// The pairs of a key and a client.
     pub items: usize,
     /// The distinct prefixes.
     pub prefixes: usize,
@@ -41,7 +41,7 @@ type Reads = SmallVec<[(u64, u64); 1]>;
 /// The tracking table.
 #[derive(Default)]
 pub struct Table {
-    /// The readers of each key. Entries of disconnected readers are removed lazily.
+    /// The reads of readers that have left are removed lazily.
     keys: IndexMap<Bytes, Reads, foldhash::fast::RandomState>,
     items: usize,
     name_bytes: usize,
@@ -59,7 +59,7 @@ pub struct Table {
 
 #[derive(Default)]
 struct Reader {
-    /// When the reader's running batch began.
+    /// When its running batch began.
     batch: Option<u64>,
     has_read: bool,
     /// The keys to invalidate at the end of that batch.

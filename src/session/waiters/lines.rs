@@ -9,13 +9,13 @@ use std::collections::BTreeMap;
 /// The line in which a blocked client waits.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Line {
-    /// The client pops from a list.
+    /// It pops from a list.
     List,
-    /// The client pops from a sorted set.
+    /// It pops from a sorted set.
     SortedSet,
-    /// The client reads a stream for this consumer group.
+    /// It reads a stream for this consumer group.
     Group(Bytes),
-    /// The client reads a stream and takes nothing away, so all clients in this line are woken together.
+    /// It reads a stream and takes nothing away, so all clients in this line are woken together.
     Readers,
 }
 

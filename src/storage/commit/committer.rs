@@ -137,7 +137,7 @@ impl Committer {
     /// Wakes the inline committer, or the commit thread if the inline committer is not running.
     pub(super) fn wake_inline(&self) {
         self.inline.wake.notify_one();
-        // The inline committer may have exited just before this work arrived, so the commit thread has to take over.
+        // An exiting inline committer wakes the thread too, but it may have done so before this work arrived.
         if !self.has_inline() {
             self.queue.wake();
         }
@@ -260,7 +260,7 @@ impl Committer {
             group.push(submission);
             if bytes > GROUP_BYTES_MAX {
                 group_commit.commit(&self.shared, group);
-                // A group's submitters do not wait for the next group.
+                // A group's submitters do not wait for the next one.
                 self.shared.outcomes.deliver();
                 bytes = 0;
             }

@@ -6,11 +6,11 @@ use super::layout::{Group, Header, Stream};
 /// The stream properties from which `entries-read` and `lag` are computed.
 #[derive(Default)]
 pub struct Progress {
-    /// The stream's counters.
+    /// Its counters.
     pub header: Header,
-    /// The number of entries.
+    /// The number of its entries.
     pub length: u64,
-    /// The ID of the first entry.
+    /// The ID of its first entry.
     pub first_id: Id,
 }
 

@@ -26,9 +26,9 @@ impl Display for Kind {
 /// The metric that exports one `INFO` field.
 #[derive(Debug)]
 pub struct Metric {
-    /// The field name in INFO.
+    /// Its name in INFO.
     pub field: &'static str,
-    /// The Prometheus metric name.
+    /// Its name for Prometheus.
     pub name: &'static str,
     /// The metric type.
     pub kind: Kind,

@@ -24,31 +24,26 @@ use crate::session::waiters::{KEYS_MAX, Waiter};
 use crate::session::{Replies, Session};
 use bytes::Bytes;
 
-/// The state of a batch's attempt to run a blocking command.
+/// The attempt of a batch.
 #[derive(Debug, Default)]
 pub enum Attempt {
-    /// No attempt has started.
+    /// None has started.
     #[default]
     None,
-    /// The request at this position is being attempted.
+    /// It is the request at this position.
     Running(usize, Line),
     /// The request at this position has to wait.
     Blocked(usize),
-    /// The attempt has produced a reply, which may contain popped elements.
+    /// It has its reply, perhaps with popped elements.
     Answered(Option<Delivery>),
 }
 
 /// How a request would wait if it started now.
 #[inline]
 pub fn wanted(session: &Session, entry: &Entry, arguments: &[Bytes]) -> Option<Block> {
+    let blocks = entry.command.blocks?;
     let may_wait = session.transaction.is_none() && !session.is_script;
-    may_wait.then(|| wanted_outside_multi(entry, arguments)).flatten()
-}
-
-/// How a request waits if it is neither queued nor called by a script.
-#[inline]
-pub fn wanted_outside_multi(entry: &Entry, arguments: &[Bytes]) -> Option<Block> {
-    entry.command.blocks.filter(|_| entry.command.takes(arguments.len())).and_then(|blocks| blocks(arguments))
+    (may_wait && entry.command.takes(arguments.len())).then(|| blocks(arguments)).flatten()
 }
 
 /// The reply to a command whose wait has ended without another attempt.
@@ -59,7 +54,7 @@ pub fn ending(session: &Session) -> Option<Reply> {
     })
 }
 
-/// Adds the client to the wait queues, unless it is already in them. Call this before the attempt takes its locks.
+/// Puts the client in line, unless it already is. This must precede the attempt's locks.
 pub fn join(
     server: &Server,
     session: &mut Session,
@@ -81,15 +76,15 @@ pub fn join(
     })
 }
 
-/// Ends the transaction of the attempt at `position`, which has its reply. A forwarded attempt brings its `delivery`.
+/// Ends the transaction of the attempt at `position`, which has its reply.
 pub async fn finish(
     server: &Server,
     session: &mut Session,
     isolation: &mut Isolation,
     pending: &mut [PendingReply],
     (position, line): (usize, Line),
-    mut delivery: Option<Delivery>,
 ) -> Attempt {
+    let mut delivery = None;
     if let Some(popped) = session.waiter.as_ref().and_then(|waiter| waiter.popped.lock().take()) {
         delivery = Some(server.coordinator.begin_delivery(popped).await);
     }

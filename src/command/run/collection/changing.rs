@@ -34,7 +34,7 @@ pub(super) struct Changing {
     reply: Reply,
     changed: i64,
     attempts: u8,
-    /// Whether a modified key is named twice, as when a destination is also a source.
+    /// Whether a key that it changes is named twice: a destination may be a source, too.
     names_a_key_twice: bool,
 }
 

@@ -3,19 +3,19 @@
 /// The type of a field: how many bits, and whether the highest one is a sign.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Kind {
-    /// Whether the field is signed.
+    /// Whether it has a sign.
     pub signed: bool,
-    /// The width in bits: 1 to 64 if signed, or 1 to 63 if unsigned.
+    /// Its width: 1 to 64 with a sign, 1 to 63 without.
     pub bits: u8,
 }
 
-/// How to handle a number that does not fit in its field.
+/// What is done with a number that does not fit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Overflow {
-    /// The number wraps around, losing its highest bits.
+    /// Its highest bits are lost.
     #[default]
     Wrap,
-    /// The number is clamped to the field's range.
+    /// The nearest number that fits takes its place.
     Saturate,
     /// Nothing is written.
     Fail,

@@ -9,8 +9,7 @@
 pub struct Chart<'a> {
     a: &'a [u8],
     b: &'a [u8],
-    /// The backtracking table, with one bit per cell and one row per byte of `a`. Where the bytes differ, a set bit
-    /// means that the next step drops a byte of `a` instead of `b`.
+    /// One bit for each cell, with a row for each byte of `a`: whether backtracking shortens `a` if the bytes differ.
     shortens_a: Vec<u64>,
     /// The length of the longest common subsequence.
     pub length: usize,
@@ -23,7 +22,7 @@ pub struct Match {
     pub a: usize,
     /// Where it begins in the second string.
     pub b: usize,
-    /// The length of the run.
+    /// How long it is.
     pub bytes: usize,
 }
 
@@ -100,7 +99,7 @@ mod tests {
     use proptest::prelude::*;
 
     /// Finds the length by trying every subsequence of `a`.
-    fn longest_by_brute_force(a: &[u8], b: &[u8]) -> usize {
+    fn longest_by_trying(a: &[u8], b: &[u8]) -> usize {
         let is_in = |mask: u32| {
             let mut rest = b.iter();
             (0..a.len()).filter(|at| mask & (1 << at) != 0).all(|at| rest.any(|byte| *byte == a[at]))
@@ -114,7 +113,7 @@ mod tests {
             a in proptest::collection::vec(0u8..4, 0..9), b in proptest::collection::vec(0u8..4, 0..9)
         ) {
             let chart = Chart::draw(&a, &b);
-            prop_assert_eq!(chart.length, longest_by_brute_force(&a, &b));
+            prop_assert_eq!(chart.length, longest_by_trying(&a, &b));
             prop_assert_eq!(length(&a, &b), chart.length);
             prop_assert_eq!(chart.common().len(), chart.length);
             let (mut before_a, mut before_b) = (a.len(), b.len());

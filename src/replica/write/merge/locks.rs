@@ -3,16 +3,15 @@
 use crate::domain::key::StorageKey;
 use parking_lot::{Mutex, MutexGuard};
 
-/// The maximum number of concurrent slow merges.
+/// So many slow copies may be merged at a time.
 const LANES: usize = 32;
 
-/// Serializes the merges when several home nodes send the same collection at once. The first copy becomes the record,
-/// and the others are merged into it as differences.
+/// Several homes may send a copy of one collection at a time: the first becomes the record, the others go into it as differences.
 #[derive(Default)]
 pub(in crate::replica) struct SlowMerges([Mutex<()>; LANES]);
 
 impl SlowMerges {
-    /// Locks the key's lane. Take this lock before any other.
+    /// Taken before any other lock.
     pub(super) fn turn(&self, key: &StorageKey) -> MutexGuard<'_, ()> {
         self.0[key.token().0 as usize % LANES].lock()
     }

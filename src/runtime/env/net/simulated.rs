@@ -11,9 +11,9 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 /// A socket, or one half of it.
 #[derive(Debug)]
 pub enum Socket<Real, Simulated> {
-    /// A kernel socket.
+    /// The kernel provides it.
     Real(Real),
-    /// A socket that Turmoil simulates.
+    /// Turmoil provides it.
     Simulated(Simulated),
 }
 

@@ -79,8 +79,7 @@ pub(in crate::storage::commit) enum Slot {
 }
 
 impl Slot {
-    /// The slot of a damaged collection. It forces a full read, which detects the damage. Its countdown is zero, so the
-    /// repaired copy can be indexed immediately.
+    /// A damaged collection. A full read detects the damage, and the copy that replaces it can be indexed at once.
     pub(in crate::storage::commit) const DAMAGED: Slot = Slot::Unfit(0);
 
     fn memory_bytes(&self) -> usize {

@@ -29,7 +29,7 @@ pub(super) struct Run {
 pub(super) struct Partition {
     /// The inclusive lower bound of its keys.
     pub(super) from: Bytes,
-    /// The partition's runs, newest first.
+    /// Newest first.
     pub(super) runs: Vec<Run>,
 }
 
