@@ -45,6 +45,7 @@ mod cluster {
     mod ring_change;
     mod siblings;
     mod slow;
+    mod small_changes;
     mod snapshots;
     mod status;
     mod takeover;
@@ -59,6 +60,7 @@ mod transactions {
     mod isolation;
     mod large;
     mod multi;
+    mod routing;
     mod scripts;
 }
 

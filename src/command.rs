@@ -12,6 +12,16 @@
 //!   handler whose first step requests operations must have no other side effects.
 //!
 //! This module does not read sockets, know the network addresses of nodes, or decide quorums.
+//!
+//! # Waits
+//! - A blocked client waits until its timeout, `CLIENT UNBLOCK` or the end of its connection, and so does `WAIT`. The
+//!   node probes a blocked client's keys every second, in case the report of a change was lost.
+//! - A script waits 5 s for a thread, and runs for at most `script-timeout-ms`. A thread that does not stop within
+//!   another second is abandoned.
+//! - Each client that `CLIENT PAUSE` blocks has its own timer for the end of the pause.
+//! - `INFO keyspace`, `MEMORY STATS` and `DBSIZE` wait for a recount of the keys until it makes no progress for 5 s.
+//! - A change to users or shared settings waits for the previous one, for the disk, and for 2 s per node.
+//! - `SAVE` waits for the disk. `FLUSHALL SYNC` waits for the purge, or until its client disconnects.
 
 pub mod step;
 pub mod failure;
@@ -36,6 +46,7 @@ pub mod sentinel;
 
 use crate::config::Config;
 use crate::coordinator::Coordinator;
+use crate::coordinator::transaction::open::Open;
 use crate::domain::allowance::Allowance;
 use crate::domain::key::{KEY_BYTES_MAX, StorageKey};
 use crate::dynamo::message::operation::{Failure, Operation, OperationKind};
@@ -65,6 +76,7 @@ use observe::slowlog::log::SlowLog;
 use observe::stats::Stats;
 use observe::traffic::Traffic;
 use parking_lot::Mutex;
+use script::tally::Tally;
 
 use script::cache::Scripts;
 use script::catalog::Catalog;
@@ -81,7 +93,7 @@ pub const REDIS_VERSION: &str = "7.2.4";
 /// Our own version.
 pub const DYNAMIS_VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// The most memory that a script may use, unless a request may use less.
+/// The memory limit of a script. The limit of a request applies instead if it is lower.
 const SCRIPT_BYTES_MAX: u64 = 256 << 20;
 
 /// A callback that applies changed settings.
@@ -91,7 +103,25 @@ pub type Apply = Box<dyn Fn(&Config) + Send + Sync>;
 pub type RunCommand =
     for<'a> fn(&'a Arc<Server>, &'a mut Session, Request) -> Pin<Box<dyn Future<Output = Option<Reply>> + Send + 'a>>;
 
-/// What all connections share.
+/// A script's command that is about to run without waiting.
+pub struct DirectCall<'a> {
+    entry: &'static table::Entry,
+    arguments: &'a [Bytes],
+    transaction: &'a Open,
+    tally: &'a mut Tally,
+    /// Whether the script runs on a serving thread, and is rolled back if the command cannot finish.
+    is_inline: bool,
+}
+
+/// The functions with which scripts run commands. They are passed in because the commands in turn run scripts.
+pub struct ScriptCommands {
+    /// Runs any command.
+    pub run: RunCommand,
+    /// Runs a command if it can finish without waiting.
+    pub run_directly: fn(&mut CommandContext<'_>, DirectCall<'_>) -> Option<Reply>,
+}
+
+/// The state that all connections share.
 pub struct Server {
     /// Runs operations, and provides the view of the cluster.
     pub coordinator: Arc<Coordinator>,
@@ -115,7 +145,7 @@ pub struct Server {
     pub waiters: Arc<Waiters>,
     /// Lua scripts.
     pub scripts: Scripts,
-    run_command: RunCommand,
+    script_commands: ScriptCommands,
     /// The statistics for INFO.
     pub stats: Stats,
     /// Which keyspace events are published.
@@ -126,13 +156,13 @@ pub struct Server {
     pub events: Mutex<Events>,
     /// When the process started.
     pub started: Instant,
-    /// Bytes of memory in RAM when clients were first served.
+    /// The resident memory when the node began to serve clients, in bytes.
     pub startup_bytes: u64,
     /// The memory budgets, which were fixed at the start.
     pub sizes: Sizes,
     /// The current rates of commands and traffic.
     pub rates: Rates,
-    /// The throughput and latency of the last minutes.
+    /// The throughput and latency of the last few minutes.
     pub traffic: Mutex<Traffic>,
     /// The recent growth of the counters that have alerts.
     pub alerts: Mutex<Alerts>,
@@ -142,7 +172,7 @@ pub struct Server {
     pub lifetimes: Arc<Lifetimes>,
     /// Limits the RDB exports that run at once.
     pub exports: tokio::sync::Semaphore,
-    /// What SAVE and BGSAVE did.
+    /// The status of SAVE and BGSAVE.
     pub saves: Saves,
     /// Set until the node has joined its cluster. Meanwhile it serves only the commands that Redis serves while
     /// loading.
@@ -151,7 +181,7 @@ pub struct Server {
     stopping: AtomicBool,
     /// The signal that SHUTDOWN raises.
     pub shutdown: Shutdown,
-    /// 40 hex digits, new at each start.
+    /// A run ID of 40 hex digits, generated at each start.
     pub run_id: String,
     /// The configuration file, if there is one.
     pub config_file: Option<PathBuf>,
@@ -187,7 +217,7 @@ impl Server {
         config_file: Option<PathBuf>,
         tls: Arc<Tls>,
         apply: Apply,
-        run_command: RunCommand,
+        script_commands: ScriptCommands,
     ) -> Arc<Server> {
         let run_id = random_bytes::<20>().iter().map(|byte| format!("{byte:02x}")).collect();
         let saves = Saves::new(coordinator.now_ms() / 1000);
@@ -195,7 +225,7 @@ impl Server {
         Arc::new(Server {
             tracker: Tracker::new(coordinator.clone(), clients.clone(), &config),
             scripts: Scripts::new(coordinator.memory.request_bytes_max().min(SCRIPT_BYTES_MAX) as usize),
-            run_command,
+            script_commands,
             sizes: Sizes::of(&config),
             coordinator,
             users: Users::new(&config),
@@ -255,7 +285,7 @@ impl Server {
         Duration::from_millis(self.config.load().shutdown_drain_ms) + Duration::from_millis(500)
     }
 
-    /// The node stops: clients that have a choice should go elsewhere.
+    /// Marks the node as stopping, so that clients move to other nodes if they can.
     pub fn begin_stop(&self) {
         self.stopping.store(true, Ordering::Relaxed);
     }
@@ -276,7 +306,7 @@ impl Server {
 pub struct CommandContext<'a> {
     /// The connection that sent the command.
     pub session: &'a mut Session,
-    /// What all connections share.
+    /// The state that all connections share.
     pub server: &'a Arc<Server>,
     /// The wall clock in Unix milliseconds. Commands that start together share one reading.
     pub now_ms: u64,
@@ -290,8 +320,8 @@ impl CommandContext<'_> {
         Allowance::immediate(self.session.read_budget.clone())
     }
 
-    /// An operation on a key of the session's database, with the session's quorums. A key that is too long to be stored can be
-    /// read, and holds nothing; writing it is an error.
+    /// Builds an operation on a key of the session's database, with the session's quorums. A key that is too long to be
+    /// stored reads as missing, and writing it is an error.
     pub fn operation(&self, key: &Bytes, kind: OperationKind) -> Result<Operation, Reply> {
         if !kind.is_read() {
             storable(key)?;

@@ -18,11 +18,28 @@
 //!
 //! # Out of scope
 //! Only a [transaction] is isolated across keys. A write that may have been applied is never retried.
+//!
+//! # Waits
+//! - A batch waits for its operations for `request-timeout-ms`, plus 6 s if only this node's disk is outstanding. A
+//!   watchdog abandons a request that nothing else ends. With N = 1, a write waits for as long as the disk takes.
+//! - Each step of a scan has `request-timeout-ms`, after which another node is asked. So do `PUBLISH`, `DYN.EXPLAIN`,
+//!   `DYN.STATUS`, and the check of a frame's copies that may predate garbage collection. Four scans of all keys run at
+//!   a time.
+//! - Between 1 and 16 batches that write more than 64 KiB run at a time, and the others wait for them.
+//! - A writer waits for capacity in the store's queue until the store fails, and in a link's queue until the link
+//!   closes or its peer is marked as unreachable. It waits 1 s for a timestamp within the clock lease.
+//! - A request for a key that a transaction holds gets `BUSY` after 5 s plus 50 round trips.
+//! - A node that holds a lock or a vote asks the executor after 400 ms of silence, or 100 ms if it is down. It recovers
+//!   the group unless that is still running, which needs a majority of the home nodes.
+//! - A forwarded transaction gets `NOQUORUM` once its executor has reported no progress for `request-timeout-ms`. The
+//!   executor of a blocking pop waits as long as for a lock until the client's node has logged the elements.
+//! - A snapshot pauses writes for at most 900 ms, or eight round trips if that is longer, and is then retried.
 
 pub mod request;
 pub mod first_homes;
 pub mod best_effort;
 pub mod deliveries;
+pub mod draft_gate;
 pub mod peer_service;
 mod access_scores;
 pub mod eviction;
@@ -66,6 +83,7 @@ use pubsub::Subscribers;
 use request::acks::AckLog;
 use request::catch_up::CatchUps;
 use request::combine::BusyKeys;
+use request::drafting::DraftQueue;
 use request::hedge_timer::HedgeTimer;
 use request::large_write_limiter::LargeWriteLimiter;
 use request::last_coordinators::LastCoordinators;
@@ -80,6 +98,7 @@ use std::time::Duration;
 use transaction::executor::Executor;
 use transaction::locks::Locks;
 use transaction::participant::Participant;
+use transaction::routing::state::Routing;
 use write_gate::WriteGate;
 
 /// How often a client that waits for a peer's link checks whether that peer is still reachable.
@@ -92,9 +111,13 @@ pub struct CoordinatorStats {
     pub gets: StripedCounter,
     /// Writes coordinated here.
     pub puts: StripedCounter,
-    /// Operations forwarded to another coordinator.
+    /// Operations that ran on a draft, in one round trip.
+    pub drafted: StripedCounter,
+    /// Votes against the drafts of this node.
+    pub drafts_refused: AtomicU64,
+    /// Operations and transactions forwarded to another coordinator.
     pub forwarded: AtomicU64,
-    /// Operations coordinated here for another node.
+    /// Operations and transactions coordinated here for another node.
     pub forwarded_in: AtomicU64,
     /// Replicas repaired after a read.
     pub read_repairs: AtomicU64,
@@ -163,12 +186,15 @@ pub struct Coordinator {
     /// Chooses the node for each write that depends on the state of its key.
     pub first_homes: Arc<FirstHomes>,
     busy_keys: BusyKeys,
+    draft_queue: DraftQueue,
     /// The keys that transactions hold.
     pub locks: Arc<Locks>,
     /// The journal of popped elements that are on their way to clients.
     pub deliveries: Deliveries,
-    /// What eviction has done, and how much it slows writers down.
+    /// The eviction statistics and the write throttle.
     pub eviction: Eviction,
+    /// Chooses the executors of transactions.
+    pub routing: Routing,
     executor: Executor,
     participant: Participant,
     /// Held from a local change to a collection until that change is queued on the links.
@@ -200,9 +226,11 @@ impl Coordinator {
         let coordinator = Arc::new(Coordinator {
             first_homes: FirstHomes::new(membership.clone(), replica.clone()),
             busy_keys: BusyKeys::default(),
+            draft_queue: DraftQueue::default(),
             locks: Arc::default(),
             deliveries: Deliveries::default(),
             eviction: Eviction::default(),
+            routing: Routing::default(),
             executor: Executor::default(),
             participant: Participant::default(),
             membership,
@@ -241,6 +269,7 @@ impl Coordinator {
         tokio::join!(
             self.hedge_timer.watch(),
             self.overdue.watch(),
+            self.first_homes.keep_renewing(),
             self.watch_groups(),
             self.await_earlier_groups(),
             self.watch_interests()
@@ -258,7 +287,8 @@ impl Coordinator {
             return Ok(Object::default());
         }
         let held = self.replica.read(key).map_err(|_| Failure::Damaged)?;
-        // An operator may want to see what is left of lost data, but a missing copy proves nothing there.
+        // An operator may want to inspect what remains after a data loss, but a missing copy then does not prove that
+        // the key is absent.
         match self.replica.fenced(key).filter(|_| held.is_empty()) {
             Some(slots) => Err(Failure::DataLost { slots }),
             None => Ok(held),
@@ -290,6 +320,10 @@ impl Coordinator {
     ) -> Pin<Box<dyn Future<Output = Result<(), NotDone>> + Send>> {
         let (coordinator, replica) = (self.clone(), self.replica.clone());
         Box::pin(async move {
+            if !coordinator.await_proposals_in_cluster().await {
+                let reason = "a transaction is still being committed; nothing changed; try again";
+                return Err(NotDone::NothingChanged(reason.to_owned()));
+            }
             let flushed = coordinator.membership.flush(databases).await;
             coordinator.report(None, 0);
             flushed?;

@@ -1,7 +1,8 @@
 //! Runs Lua 5.1 scripts and functions with the API, libraries and conversions of Redis 7.
 //!
 //! The engine performs no I/O and starts no threads: a script reaches the store only through a [`host::Host`]. Create
-//! one [`interpreter::Interpreter`] per thread, on a thread with [`STACK_BYTES`] of stack.
+//! one [`interpreter::Interpreter`] per thread, on a thread with [`STACK_BYTES`] of stack. An inline interpreter needs only
+//! an ordinary stack, because it stops a script that recurses deeply.
 
 pub mod script;
 pub mod library;
@@ -11,6 +12,7 @@ pub mod interpreter;
 mod number;
 mod state;
 mod native;
+mod cost;
 mod failure;
 mod to_lua;
 mod to_reply;

@@ -23,6 +23,15 @@
 //! A new node does not get a place in the ring immediately if the cluster holds data, or might hold some on an
 //! unreachable node. In that case the ring changes by a vote, and data moves first ([`change`], [`desired_state`]). Two
 //! clusters are never merged; the node logs one message for each other cluster that it meets.
+//!
+//! # Waits
+//! - A change such as `FLUSHALL`, `SWAPDB` or a new address waits for the disk, and for 2 s per node. If the membership
+//!   task dies, its dropped response channel ends the wait. `CLUSTER MEET` waits 8 s.
+//! - Each request of a vote takes at most 2 s, and the vote is retried indefinitely. If its proposer dies, another
+//!   voter proposes again.
+//! - A ring change has no deadline. A node that is down blocks it until that node returns or is declared dead. Nodes
+//!   report their progress every second and after each change.
+//! - `DYN.DATABASE` waits 30 s for its ring change, which then completes without the client.
 
 mod call;
 pub mod ring_request;
@@ -364,7 +373,7 @@ impl Membership {
     /// Returns once each has responded or timed out. This node keeps working until [`Membership::stop`].
     pub async fn leave_service(&self) {
         self.leaving.store(true, Ordering::Relaxed);
-        self.tell_driver(Command::Leave).await;
+        self.stop_driver(Command::Leave).await;
     }
 
     /// Whether this node is about to stop.
@@ -384,11 +393,11 @@ impl Membership {
 
     /// Notifies the other nodes, then stops the links and the driver.
     pub async fn stop(&self) {
-        self.tell_driver(Command::Stop).await;
+        self.stop_driver(Command::Stop).await;
     }
 
     /// Sends the driver a shutdown command, and waits a limited time for it to finish.
-    async fn tell_driver(&self, command: impl FnOnce(oneshot::Sender<()>) -> Command) {
+    async fn stop_driver(&self, command: impl FnOnce(oneshot::Sender<()>) -> Command) {
         let (done, finished) = oneshot::channel();
         let sending = async {
             if self.commands.send(command(done)).await.is_ok() {

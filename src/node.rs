@@ -5,6 +5,14 @@
 //! - Clients are served once the node is in a cluster. Until then their connections wait for at most a second, and then
 //!   get the replies that Redis gives while it loads, such as `LOADING`.
 //! - After [`Node::stop`], every acknowledged write is on disk and the next start is fast.
+//!
+//! # Waits
+//! - A new node waits without a deadline for its cluster, for the cluster's users, and for all nodes to count it. A
+//!   restarted node waits 500 ms for its links, and for the flushes and user changes that it missed.
+//! - A stopping node waits `shutdown-drain-ms` for cluster and Sentinel clients to leave, 5 s plus 50 round trips for
+//!   other nodes' requests and transactions, and 2 s to notify the other nodes. Its last fsync has no deadline, because
+//!   acknowledged writes must reach the disk.
+//! - A [`dev_cluster`] gives its nodes 60 s to start, and kills those that take more than 20 s to exit.
 
 mod error;
 mod cluster;
@@ -121,6 +129,7 @@ impl Node {
         self.close().await;
         self.membership.stop().await;
         self.tasks.iter().for_each(JoinHandle::abort);
+        self.server.coordinator.stop_drafting();
         let (replica, data_dir) = (self.replica, self.data_dir);
         let stopped = spawn_blocking(move || {
             replica.stop_acking_hints();
@@ -130,6 +139,10 @@ impl Node {
             }
             if let Err(error) = save_sums(&replica, &data_dir) {
                 tracing::warn!(%error, "could not save the key counters; the next start will recount them");
+            }
+            if let Err(error) = recovery::save_retired_actors(&replica, &data_dir) {
+                tracing::error!(%error, "could not record that this node lacks some of its own writes; the next start will recover as after a crash; check this node's disk");
+                return;
             }
             replica.store().stop();
             // Give up the unused lease. Otherwise, the next incarnation's timestamps would start ahead of real time.

@@ -23,6 +23,15 @@
 //! # Out of scope
 //! The transport does not interpret message bodies, and never sends a call twice. Without TLS, traffic is not
 //! encrypted.
+//!
+//! # Waits
+//! - Connecting and the handshake take at most 2 s, and so does the wait for one of the 256 handshake slots. A link
+//!   retries after at most 2 s, or at once when its peer connects to this node.
+//! - A call waits until its deadline. A connection is closed if a call is overdue and it has been silent for 5 s.
+//!   However it ends, it fails its calls and wakes the tasks that wait for its outbox.
+//! - The operating system drops a peer that has not read for 30 s.
+//! - A large frame waits 60 s for memory and 5 s for each chunk. Its sender keeps 4 to 128 chunks of 256 KiB
+//!   unacknowledged, depending on the bandwidth and delay, and small frames overtake it.
 
 mod stats;
 pub mod frame;

@@ -160,7 +160,7 @@ async fn serve(Loaded { config, file, given, .. }: Loaded, log: LogHandle) -> Re
         () = node.server().shutdown.asked() => {}
         () = node.gone() => tracing::info!("this node is no longer a member; stopping"),
     }
-    notify::tell(notify::STOPPING);
+    notify::report(notify::STOPPING);
     node.stop().await;
     Ok(())
 }

@@ -13,6 +13,22 @@
 //! - [`scrub`] reads all data periodically to find bit rot, and [`damage`] drops what is damaged so that it is rebuilt.
 //! - [`pauses`] honours an operator's pauses of background work for as long as that is safe.
 //! - [`stability`] determines which writes every home node has on disk, and [`reap`] garbage-collects below that point.
+//!
+//! # Waits
+//! Every task is restarted if it panics, and retries a request that times out. The background budget gives the tasks at
+//! least 64 KiB per second, and an operator's pause lasts at most a day.
+//!
+//! | Task | Timeout | Notes |
+//! |---|---|---|
+//! | Stability | 4 s per call | A node that is down blocks the watermark |
+//! | Anti-entropy | 10 s per request, plus 1 s per 4 MB | The peer releases its repair lock after 3 s of silence |
+//! | Handoff | 10 s per page, plus 1 s per 4 MB | It polls for returned home nodes every 200 ms |
+//! | Rebuilding | 95 s per page | A page may hold the largest possible collection |
+//! | Copying partitions | 95 s per page, 10 s per request | Four pages of 1 MiB are in flight |
+//! | Handing partitions over | 10 s per request | It retries after 0.2 to 5 s |
+//! | A collection in pieces | 95 s per piece | The sender releases a snapshot that is not read for 120 s |
+//!
+//! A repeated transfer of partitions compares the data that has already arrived, and does not send it again.
 
 mod homes;
 pub mod backfill;

@@ -25,6 +25,7 @@ mod inspection;
 mod index_loader;
 pub mod loans;
 mod lend;
+mod patch;
 mod read_indexed;
 pub mod serve;
 mod snapshot;
@@ -122,7 +123,7 @@ pub struct Replica {
     actor_epochs_valid_from: AtomicU64,
     /// The number of the store's lost batches that `actor_epochs_valid_from` accounts for.
     losses_seen: AtomicU64,
-    /// The store's failed commits when the last backfill for them began.
+    /// The store's count of failed commits when they last triggered a backfill.
     failures_recounted: AtomicU64,
     siblings_max: AtomicU32,
     rebuild: Rebuild,
@@ -147,11 +148,11 @@ pub struct Replica {
     pub trees: Trees,
     /// In a snapshot, which has no Merkle trees, whether each database may have records.
     snapshot_databases: Option<[bool; DATABASES as usize]>,
-    /// Who compares with this node now.
+    /// Records which node is running an anti-entropy exchange with this one.
     pub repair_lock: RepairLock,
     /// The collections that are being sent or received in pieces.
     pub loans: loans::Loans,
-    /// What work in the background draws from.
+    /// The rate limit for background work.
     pub throttle: RepairThrottle,
     /// The requests and copies that this node has in flight.
     pub in_flight: InFlightEpochs,
@@ -228,7 +229,7 @@ impl Replica {
     }
 
     /// Like [`Replica::read`], but neither logs nor records a failure.
-    fn copy_of(&self, key: &StorageKey) -> Result<Object, Trouble> {
+    fn copy_of(&self, key: &StorageKey) -> Result<Object, CopyReadError> {
         self.completed(key, self.glance(key)?)
     }
 
@@ -312,7 +313,7 @@ impl Replica {
         done: impl FnOnce(Result<Committed, StorageError>) + Send + 'static,
     ) {
         let replica = self.clone();
-        let told: Done = Box::new(move |result| {
+        let on_commit: Done = Box::new(move |result| {
             if let Err(error) = &result {
                 replica.stats.commits_failed.fetch_add(1, Ordering::Relaxed);
                 // The key counts and the Merkle trees include the writes that were lost.
@@ -325,7 +326,7 @@ impl Replica {
             }
             done(result);
         });
-        self.store.submit(batch, sync, told);
+        self.store.submit(batch, sync, on_commit);
     }
 
     /// Actors with an epoch before the returned one are invalid. Call this after reading the record and before taking a
@@ -381,7 +382,7 @@ impl Replica {
 }
 
 /// Why a copy cannot be read.
-enum Trouble {
+enum CopyReadError {
     Store(StorageError),
     Record(Damaged),
 }

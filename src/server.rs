@@ -10,6 +10,13 @@
 //!   closes the remaining connections.
 //!
 //! The server knows nothing about commands; it passes requests to [`crate::command::run::batch`].
+//!
+//! # Waits
+//! - A connection waits for a request until `timeout`. Keepalive detects a vanished client, and `CLIENT KILL` or a
+//!   shutdown ends any wait for the socket.
+//! - A client that holds memory which other requests need is disconnected after 10 s in which it moves less than 1 MiB.
+//! - `admin-port` serves 64 connections at a time, each for 15 s, of which its request may take 5 s. The console runs
+//!   16 requests at a time, and refuses others with status 503.
 
 mod dismissal;
 mod ended;

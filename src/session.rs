@@ -74,7 +74,7 @@ pub enum PortKind {
 /// The routing state of a connection to the cluster view.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ClusterSession {
-    /// The latest sequence number of this node's returned slots at the time the client connected.
+    /// The sequence number of the latest return of slots to another node, as of when the client connected.
     pub since: u32,
     /// Whether the client has sent `READONLY`, so that any owner of a key may serve its reads.
     pub reads_anywhere: bool,
@@ -85,13 +85,13 @@ pub struct ClusterSession {
 /// A client's options for an RDB export.
 #[derive(Debug, Default)]
 pub struct Export {
-    /// Whether it accepts a file that ends with a mark instead of starting with its size.
-    pub takes_mark: bool,
-    /// Whether it wants only the file, and not the later changes.
-    pub is_only_file: bool,
-    /// Whether it wants only the function libraries.
+    /// Whether the client accepts a file that ends with a mark instead of starting with its size.
+    pub accepts_eof_marker: bool,
+    /// Whether the client wants only the file, and not the later changes.
+    pub is_rdb_only: bool,
+    /// Whether the client wants only the function libraries.
     pub omits_keys: bool,
-    /// The slots to export, once it has sent `SYNC`.
+    /// The slots to export, once the client has sent `SYNC`.
     pub slots: Option<SlotRanges>,
 }
 
@@ -126,16 +126,16 @@ pub struct Session {
     pub answered_anyway: bool,
     /// Stops reading and running commands. The connection closes once its pending replies are written.
     pub closing: bool,
-    /// How many subscriptions of each kind it has.
+    /// How many subscriptions of each kind the client has.
     pub subscriptions: Counts,
-    /// Whether it is in `MONITOR` mode.
+    /// Whether the client is in `MONITOR` mode.
     pub is_monitor: bool,
     /// The position of the push queue when the current command changed the subscriptions, protocol or `MONITOR` mode,
     /// or 0 if it changed none. Earlier messages are written before the command's reply, and later ones after it.
     pub after: u64,
     /// Which replicas acknowledged this connection's writes, for WAIT.
     pub acks: Arc<AckLog>,
-    /// Limits the memory that its requests may use for large values. It is unlimited by default.
+    /// Limits the memory that the client's requests may use for large values. It is unlimited by default.
     pub read_budget: Arc<ReadBudget>,
     /// The commands queued since `MULTI`, or `None` outside a transaction.
     pub transaction: Option<Transaction>,
@@ -143,15 +143,15 @@ pub struct Session {
     pub changed: Option<StorageKey>,
     /// The watched keys. `EXEC` fails if any of them has changed.
     pub watches: Arc<WatchList>,
-    /// The blocking command that it is running.
+    /// The blocking command that the client is running.
     pub waiter: Option<Waiter>,
-    /// Whether it runs the commands of a script.
+    /// Whether the session runs the commands of a script.
     pub is_script: bool,
     /// The state of `CLIENT TRACKING`; `None` while that is off.
     pub tracking: Option<Box<Tracking>>,
     /// The state of `REPLCONF` and `SYNC`.
     pub export: Export,
-    /// The record that it is reading with `DYN.DUMP … CURSOR`.
+    /// The record that the client is reading with `DYN.DUMP … CURSOR`.
     pub dump: Option<dump::Dump>,
 }
 
@@ -245,7 +245,7 @@ impl Session {
     pub fn reset(&mut self, default: Arc<User>) {
         self.swap_scope(Scope::default());
         self.unlisten();
-        self.speak(Protocol::Resp2);
+        self.switch_protocol(Protocol::Resp2);
         let is_open = default.rules().needs_no_password();
         self.become_user(default, is_open);
         self.replies = Replies::On;
@@ -265,7 +265,7 @@ impl Session {
     }
 
     /// Switches the protocol of all later replies and pushed messages.
-    pub fn speak(&mut self, protocol: Protocol) {
+    pub fn switch_protocol(&mut self, protocol: Protocol) {
         self.protocol = protocol;
         let number = if protocol == Protocol::Resp3 { 3 } else { 2 };
         if self.is_subscribed() {
@@ -276,7 +276,7 @@ impl Session {
         }
     }
 
-    /// Whether it has a subscription of any kind.
+    /// Whether the client has a subscription of any kind.
     pub fn is_subscribed(&self) -> bool {
         self.subscriptions != Counts::default()
     }
@@ -286,7 +286,7 @@ impl Session {
         self.is_monitor || self.is_subscribed()
     }
 
-    /// Ends all its subscriptions, and MONITOR.
+    /// Ends all of the client's subscriptions, and leaves `MONITOR` mode.
     fn unlisten(&mut self) {
         if self.is_subscribed() {
             let (_, counts, pushed) = self.client.resubscribe(|register, client| register.leave(client.id));

@@ -27,6 +27,18 @@
 //! Storage makes no policy decisions: it does not merge versions, keep clocks, retry requests or discard a damaged
 //! directory. It inspects a record only to locate its large values and to combine it with its pages and deltas. The
 //! module that encodes a record is responsible for detecting that it is damaged.
+//!
+//! # Waits
+//! - A commit waits for memtable capacity for `request-timeout-ms`. It then fails without writing anything, and edits
+//!   are refused until there is capacity.
+//! - A batch waits for the parallel reads of its records, and for the indexes of its large collections, which are
+//!   loaded eight at a time. If the other thread panics, the batch does that work itself.
+//! - The flush thread waits for compaction while a partition has more than 50 sorted runs, unless that partition cannot
+//!   be compacted. It retries a failed flush after 0.1 to 5 s, and first waits for startup to save a checkpoint.
+//! - The compaction thread survives panics, and looks for work at least every 10 s.
+//! - `FLUSHALL SYNC` waits 60 s for the memtables to be flushed, at most three times. The rest is removed in the
+//!   background.
+//! - Startup waits 150 ms for the directory lock of a process that has just been killed.
 
 pub mod commit;
 pub mod error;

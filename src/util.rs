@@ -6,6 +6,7 @@ pub mod glob;
 pub mod inline;
 pub mod config_lines;
 pub mod striped;
+pub mod shared_log;
 pub mod grace_period;
 pub mod histogram;
 pub mod btree;

@@ -42,7 +42,7 @@ pub fn fill(addresses: &[SocketAddr], keys: std::ops::Range<usize>, version: u64
         for (at, address) in addresses.iter().enumerate() {
             let (keys, value, nodes) = (keys.clone(), value.as_str(), addresses.len());
             scope.spawn(move || {
-                let mut connection = Connection::open(*address).expect("a node takes connections");
+                let mut connection = Connection::open(*address).expect("a node accepts connections");
                 let mine: Vec<String> = keys.skip(at).step_by(nodes).map(key).collect();
                 for portion in mine.chunks(PIPELINE) {
                     portion.iter().for_each(|key| connection.send(&["SET", key, value]).expect("it takes requests"));
@@ -107,7 +107,7 @@ impl Seen {
     }
 }
 
-/// A load: every client sets one of its keys and gets it, in turn.
+/// A load in which every client alternately sets and gets one of its keys.
 pub struct Load {
     shared: Arc<Shared>,
     clients: Vec<JoinHandle<()>>,

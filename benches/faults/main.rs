@@ -101,7 +101,7 @@ fn wanted(matches: &ArgMatches, name: &str) -> bool {
 }
 
 fn cluster() -> Cluster {
-    Cluster::start_apart(NODES, &[]).expect("network namespaces need root and iproute2")
+    Cluster::start_in_namespaces(NODES, &[]).expect("network namespaces need root and iproute2")
 }
 
 fn addresses(cluster: &Cluster) -> Vec<SocketAddr> {
@@ -230,7 +230,7 @@ fn converge(keys: usize) {
 
 /// Gives these keys version 2.
 fn change(address: SocketAddr, keys: &[usize]) {
-    let mut connection = harness::resp::Connection::open(address).expect("a node takes connections");
+    let mut connection = harness::resp::Connection::open(address).expect("a node accepts connections");
     for number in keys {
         let reply = connection.ask(&["SET", &load::key(*number), &load::value(2)]);
         assert_eq!(reply.to_string(), "+OK");

@@ -13,7 +13,7 @@ from contextlib import suppress
 from functools import partial
 
 import data
-from rig import Failed, Result, Rig, encode
+from rig import WRITE_BACK_S, Failed, Result, Rig, encode
 
 # For each data set: the commands whose cost should not depend on its size, and those whose cost should be linear.
 COMMANDS = {
@@ -85,8 +85,6 @@ QUADRATIC = "LCS"
 
 REPEATS = 10
 ROUNDS = 3
-# A write-back starts when a collection has been idle for up to two seconds.
-WRITE_BACK_S = 2.2
 
 
 def lines(text: str) -> list[str]:
@@ -118,7 +116,8 @@ class Walk:
         if name == "stream":
             rig.send(b"XGROUP CREATE stream g 0\r\n")
             rig.send_each([b"XREADGROUP GROUP g ann COUNT 500 STREAMS stream >\r\n"] * (size // 5000))
-        rig.settle(WRITE_BACK_S)
+        rig.wait_for_write_back()
+        self.writes = rig.send(b"COMMAND LIST FILTERBY ACLCAT write\r\n").decode().upper().replace("|", " ").split()
 
     def request(self, line: str, in_script: bool = False) -> bytes:
         half, part, number = self.size // 2, self.size // 50, next(self.elements)
@@ -147,7 +146,14 @@ class Walk:
         if before:
             self.rig.send(self.request(before))
             self.rig.settle()
-        result = self.rig.measure(partial(self.rig.send, self.request(command, in_script)))
+        request = self.request(command, in_script)
+
+        def work() -> None:
+            self.rig.send(request)
+            if self.name != "string" and command.split()[0] in self.writes:
+                self.rig.wait_for_write_back()
+
+        result = self.rig.measure(work)
         if after and self.rig.send(encode("EXISTS", self.name)) == b":0\r\n":
             self.rig.send(self.request(after))
         return result

@@ -27,6 +27,8 @@ POLL_S = 0.05
 SETTLING_S_MAX = 15
 # The nodes are idle when they use less than this share of a core, beyond what they use without any work.
 IDLE_SHARE = 0.1
+# A write-back starts when a collection has been idle for up to two seconds.
+WRITE_BACK_S = 2.2
 END = b"end-of-replies\r\n"
 
 
@@ -109,6 +111,13 @@ class Rig(ExitStack):
             time.sleep(POLL_S)
             if self.system.cpu_s() - before > (IDLE_SHARE + self.idle_share) * POLL_S:
                 busy = time.monotonic()
+
+    def wait_for_write_back(self) -> None:
+        """Waits until the nodes have stopped writing pages, so that this work is not charged to the next row."""
+        before = None
+        while before != (before := [self.info("pages_written", node) for node in range(len(self.system.ports))]):
+            time.sleep(WRITE_BACK_S)
+        self.settle()
 
     def measure(self, work: Callable[[], object], settles: bool = True) -> Result:
         """Runs `work` beside a client that writes other keys. With `settles`, it includes the work of replicas that lag."""

@@ -48,7 +48,7 @@ class Run:
             except (Failed, OSError) as error:
                 return Result(error=f"in the preparation: {error}"), 0
             index_bytes = int(rig.info("indexes_bytes"))
-            rig.settle(commands.WRITE_BACK_S if index_bytes else 0.1)
+            rig.wait_for_write_back()
             return rig.measure(work), index_bytes
 
     def run_workloads(self) -> None:

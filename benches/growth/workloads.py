@@ -6,9 +6,12 @@ from collections.abc import Callable
 from functools import partial
 
 import data
-from rig import TIMEOUT_S, Failed, Rig, encode, versus
+from rig import BENCHES, Failed, Rig, encode, versus
 
 Work = Callable[[], object]
+
+BULLMQ = str(BENCHES.parent / "compat-tests/clients/queues/bullmq-drain.mjs")
+PROGRAM_TIMEOUT_S = 1200
 
 DRAIN = """for i = 0, ARGV[1] - 1 do
     local job = 'job:' .. i
@@ -44,10 +47,25 @@ def runaway(rig: Rig, _size: int) -> Work:
     return work
 
 
-def tool(*arguments: str) -> None:
-    ended = subprocess.run([versus.SERVER, *arguments], capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
+def program(*command: str) -> None:
+    ended = subprocess.run(command, capture_output=True, text=True, timeout=PROGRAM_TIMEOUT_S, check=False)
     if ended.returncode:
         raise Failed(" ".join(ended.stderr.split()[-20:]))
+
+
+def tool(*arguments: str) -> None:
+    program(versus.SERVER, *arguments)
+
+
+def drain(rig: Rig, size: int) -> Work:
+    """This needs the packages that compat-tests/install provides."""
+    program("node", BULLMQ, str(rig.system.ports[0]), str(size // 5))
+    return partial(program, "node", BULLMQ, str(rig.system.ports[0]))
+
+
+def remove_half(rig: Rig, size: int) -> Work:
+    fill(rig, size)()
+    return partial(rig.send, encode("ZREMRANGEBYSCORE", "zset", 0, size // 2))
 
 
 def backup(rig: Rig, size: int) -> Work:
@@ -59,6 +77,17 @@ def restore(rig: Rig, size: int) -> Work:
     backup(rig, size)()
     rig.send(b"FLUSHALL\r\n")
     return partial(tool, "restore", f"{rig.system.directory}/backup", "--to", f"redis://127.0.0.1:{rig.system.ports[0]}")
+
+
+def export_rdb(rig: Rig, size: int) -> Work:
+    rig.send_each(data.requests("hash", size))
+    return partial(program, "redis-cli", "-h", "127.0.0.1", "-p", str(rig.system.ports[0]), "--rdb", f"{rig.system.directory}/dump.rdb")
+
+
+def import_rdb(rig: Rig, size: int) -> Work:
+    export_rdb(rig, size)()
+    rig.send(b"FLUSHALL\r\n")
+    return partial(tool, "import", f"{rig.system.directory}/dump.rdb", "--to", f"redis://127.0.0.1:{rig.system.ports[0]}")
 
 
 def copy(rig: Rig, size: int) -> Work:
@@ -80,10 +109,12 @@ SMALL = ("--maxmemory", "256mb")
 # Each has a title, the settings of its nodes, and whether its cost should be linear. n is the size.
 WORKLOADS: list[tuple[str, tuple[str, ...], bool, Callable[[Rig, int], Work]]] = [
     ("a script removes half of a sorted set", (), True, partial(script, "redis.call('ZREMRANGEBYSCORE', 'zset', 0, ARGV[1] / 2)", "zset", 1)),
+    ("a plain command removes half of a sorted set", (), True, remove_half),
     ("`MULTI` with n/5 commands on one key", (), True, partial(multi, b"RPUSH list %d")),
     ("`MULTI` with n/5 keys", (), True, partial(multi, b"SET key:%d value")),
     ("a script sets 7 bits in 12n bytes", (), True, partial(script, "for i = 1, 7 do redis.call('SETBIT', 'string', i, 1) end", "string", 1)),
     ("a script drains n/5 jobs", (), True, partial(script, DRAIN, "keys", 5)),
+    ("BullMQ drains n/5 jobs", (), True, drain),
     ("a script renames a list", (), True, partial(script, "redis.call('RENAME', 'list', 'other')", "list", 1)),
     ("a script sets n/5 undeclared keys", (), True, partial(script, "for i = 1, ARGV[1] do redis.call('SET', i, i) end", "", 5)),
     ("a script builds n/10 similar strings", (), True, partial(script, SIMILAR, "", 10)),
@@ -91,5 +122,7 @@ WORKLOADS: list[tuple[str, tuple[str, ...], bool, Callable[[Rig, int], Work]]] =
     ("filling a sorted set, `maxmemory 256mb`", SMALL, True, fill),
     ("backup of a hash", (), True, backup),
     ("restore of a hash", (), True, restore),
+    ("export of a hash", (), True, export_rdb),
+    ("import of a hash", (), True, import_rdb),
     ("a ring change copies a hash", (), True, copy),
 ]

@@ -62,10 +62,12 @@ enum Slot {
     Value,
 }
 
-/// Any command, as `HSET hash:{key} field:{digit} {value}`, or several that are separated by ` ; `.
+/// A command template such as `HSET hash:{key} field:{digit} {value}`, or several that are separated by ` ; `. If they
+/// are separated by ` | ` instead, each request is one of them, chosen at random.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Command {
     commands: Vec<Vec<(String, Option<Slot>)>>,
+    is_choice: bool,
 }
 
 impl Command {
@@ -77,7 +79,12 @@ impl Command {
             let found = slots.iter().find_map(|(name, slot)| Some((word.strip_suffix(name)?, *slot)));
             found.map_or((word.to_owned(), None), |(text, slot)| (text.to_owned(), Some(slot)))
         };
-        Command { commands: text.split(" ; ").map(|command| command.split_whitespace().map(word).collect()).collect() }
+        let is_choice = text.contains(" | ");
+        let commands = text.split(if is_choice { " | " } else { " ; " });
+        Command {
+            commands: commands.map(|command| command.split_whitespace().map(word).collect()).collect(),
+            is_choice,
+        }
     }
 }
 
@@ -125,11 +132,15 @@ impl Batches {
                 None => self.next() % plan.keys,
             };
             if let Some(command) = &plan.command {
-                for (at, words) in command.commands.iter().enumerate() {
+                let mut commands = &command.commands[..];
+                if command.is_choice {
+                    commands = std::slice::from_ref(&commands[self.next() as usize % commands.len()]);
+                }
+                for (at, words) in commands.iter().enumerate() {
                     let number = if at == 0 { number } else { self.next() % plan.keys };
                     self.put_command(words, number, plan, out);
                 }
-                replies += command.commands.len() as u64 - 1;
+                replies += commands.len() as u64 - 1;
                 replies += self.put_wait(plan, index + 1 == first + count, out);
                 continue;
             }

@@ -14,9 +14,9 @@ const LATENCY_NS_MAX: u64 = 120_000_000_000;
 
 /// The state that all connections of a thread share.
 pub struct Shared {
-    /// What to do.
+    /// The workload to run.
     pub plan: Plan,
-    /// Writes the requests.
+    /// Generates the requests.
     pub batches: Batches,
     /// The number of the next command.
     pub next: u64,
@@ -49,7 +49,7 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// Connects, blocking.
+    /// Blocks until the connection is open.
     pub fn open(address: SocketAddr, plan: &Plan, lot: Option<Arc<[u64]>>) -> Result<Connection, String> {
         // The integer replies of a custom command cannot be distinguished from those of `WAIT`.
         let wire = Wire::open(address, if plan.command.is_some() { 0 } else { plan.replicas })?;

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 /// The settings of one run.
 pub struct Run {
-    /// What to do.
+    /// The workload to run.
     pub plan: Plan,
     /// The total number of commands.
     pub requests: u64,

@@ -113,7 +113,7 @@ fn figure_8() {
     for lines in [256, 512, 1024, 2048, 4096, 8192, 16384] {
         let each = (lines / NODES).max(1);
         let first = mean(|random| by_tokens(each, random));
-        // Half of the lines are tokens, the others partitions.
+        // Half of the metadata entries are tokens, and the other half are partitions.
         let second = mean(|random| by_tokens_and_partitions((each / 2).max(1), lines / 2, random));
         let here = efficiency(&load_of(&Ring::new(&members(NODES, 0), partitions(lines))));
         println!("| {lines} | {first:.1} | {second:.1} | {here:.1} |");

@@ -7,7 +7,7 @@ use dynamis::domain::key::{Partitions, Token};
 use dynamis::domain::ring::{Ring, RingMember};
 use std::hint::black_box;
 
-/// Nodes that joined one after the other, spread over three zones, every fourth twice as large.
+/// Nodes that joined one after the other, spread over three zones. Every fourth node has twice the weight.
 fn members(count: u16) -> Vec<RingMember> {
     let id = |n: u16| {
         let mut bytes = [n as u8; 20];

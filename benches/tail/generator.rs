@@ -14,9 +14,9 @@
 //! - At most [`UNANSWERED_MAX`] requests are in flight. A request that is due beyond that limit fails.
 
 use crate::batch::{Batches, Plan};
-use crate::reckoning::sample::{Outcome, Sample, microseconds};
-use crate::reckoning::schedule::Schedule;
 use crate::replies::Tally;
+use crate::statistics::sample::{Outcome, Sample, microseconds};
+use crate::statistics::schedule::Schedule;
 use crate::wire::{Interest, Scratch, Wire, scratch};
 use rustix::event::Timespec;
 use rustix::event::epoll::{self, CreateFlags, Event, EventData, EventFlags};
@@ -28,12 +28,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// The total number of connections to all nodes.
-pub const CONNECTIONS: usize = 24;
+/// The total number of connections to all nodes. With this many, a request rarely queues behind another on its connection.
+pub const CONNECTIONS: usize = 200;
 /// The limit on requests in flight, which is about one second of load on a fast machine.
 const UNANSWERED_MAX: usize = 100_000;
 /// Space for this many seconds of samples is reserved at the start. Unused pages cost no memory.
-const RUN_SECONDS: u64 = 200;
+const RUN_SECONDS: u64 = 300;
 /// How long the generator waits for outstanding replies after its last request.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest sleep, which determines how soon the generator notices a signal from [`Control`].
@@ -90,6 +90,7 @@ impl Control {
 
 /// A request that waits for its answer.
 struct Pending {
+    node: u8,
     due: Duration,
     sent_late_us: u32,
 }
@@ -103,7 +104,7 @@ struct Line {
     pending: VecDeque<Pending>,
     /// The last call of [`Control::call_home`] that this connection has acted on.
     calls: u64,
-    /// Whether something waits to be written.
+    /// Whether the connection has unsent requests.
     touched: bool,
 }
 
@@ -223,11 +224,12 @@ impl Generator {
         match &mut line.wire {
             Some(wire) if self.unanswered < UNANSWERED_MAX => {
                 self.batches.fill(&self.plan, None, 0, 1, wire.out());
-                line.pending.push_back(Pending { due, sent_late_us: late_us });
+                line.pending.push_back(Pending { node: line.at as u8, due, sent_late_us: late_us });
                 line.touched = true;
                 self.unanswered += 1;
             }
             _ => self.load.samples.push(Sample {
+                node: line.at as u8,
                 due_us: microseconds(due),
                 sent_late_us: late_us,
                 latency_us: late_us,
@@ -311,7 +313,7 @@ impl Generator {
 impl Pending {
     fn ended(self, now: Duration, outcome: Outcome) -> Sample {
         let latency_us = microseconds(now.saturating_sub(self.due));
-        Sample { due_us: microseconds(self.due), sent_late_us: self.sent_late_us, latency_us, outcome }
+        Sample { node: self.node, due_us: microseconds(self.due), sent_late_us: self.sent_late_us, latency_us, outcome }
     }
 }
 

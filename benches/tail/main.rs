@@ -1,13 +1,13 @@
 //! Measures tail latency (p99.9) in steady state and during faults and background work, and prints a Markdown table.
 //!
 //! ```text
-//! benches/tail/run [--record] [--quick] [--rate REQUESTS_PER_SECOND] [--svg docs/latency.svg]
+//! benches/tail/run [--binary PATH] [--record] [--quick] [--only SCENARIO,...] [--rate REQUESTS_PER_SECOND] [--svg docs/latency.svg]
 //! ```
 //!
-//! The benchmark runs four nodes as real processes on 127.0.0.1 (N=3, R=W=2, everysec); with only three, no node could
-//! store a hint. The load is half `SET` and half `GET`, with 100 B values. A closed loop first finds the maximum rate.
-//! An open loop ([`generator`]) then runs at half that rate while a sequence of events is applied to the nodes
-//! ([`stage`]). A request belongs to the phase in which it was scheduled. [`reckoning`] defines the figures.
+//! The benchmark runs five nodes as real processes (N=3, R=W=2, everysec). Proxies give each link a round trip of 2 ms.
+//! The load is a mix of plain commands and scripts ([`COMMANDS`]). A closed loop first finds the maximum rate.
+//! An open loop ([`generator`]) then runs at a third of that rate while a sequence of events is applied to the nodes
+//! ([`stage`]). A request belongs to the phase in which it was scheduled. [`statistics`] defines the figures.
 //!
 //! The third node's directory is an ext4 file system on a loop device, so that it can be frozen. This requires root. If
 //! the file system cannot be created, the benchmark prints a warning and skips the stalled-disk phase.
@@ -24,8 +24,8 @@ mod generator;
 #[expect(dead_code, reason = "the tests use more of it")]
 mod harness;
 mod machine;
-#[expect(dead_code, unused_imports, reason = "its tests are run as a program of their own, see there")]
-mod reckoning;
+#[expect(dead_code, unused_imports, reason = "its tests are built as a separate program")]
+mod statistics;
 #[path = "../load/replies.rs"]
 #[expect(dead_code, reason = "its tests are run with the load generator")]
 mod replies;
@@ -38,15 +38,18 @@ use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 use crew::{Run, perform};
 use harness::cluster::Cluster;
 use harness::still_disk::StillDisk;
-use reckoning::phase::{Figures, Phase};
-use reckoning::{marked, plot, table};
-use stage::{NODES, Run as Played, VICTIM};
+use stage::{NODES, ROUND_TRIP_MS, Run as Played, SCENARIOS, VICTIM};
+use statistics::phase::{Figures, Phase};
+use statistics::{marked, plot, table};
 use std::net::SocketAddr;
 use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
 const VALUE_BYTES: usize = 100;
+/// Each request is one of these commands. The script is a rate limiter.
+const COMMANDS: &str = "GET key:{key} | GET key:{key} | SET key:{key} {value} | HSET hash:{key} field:{digit} {value} | \
+    EVAL return(redis.call('INCR',KEYS[1])==1)and(redis.call('EXPIRE',KEYS[1],600))or(0) 1 limit:{key}";
 /// Connections of the closed loop.
 const CLIENTS: u64 = 50;
 /// The length of the trial that estimates how many requests take [`TOP_SECONDS`].
@@ -63,10 +66,12 @@ const MARKS: [&str; 2] = ["<!-- benches/tail -->", "<!-- end of benches/tail -->
 /// The size of a run.
 struct Extent {
     keys: u64,
-    /// Requests per second, or `None` for half of the maximum rate.
+    /// Requests per second, or `None` for a third of the maximum rate.
     rate: Option<u64>,
     /// The factor for the duration of each phase.
     scale: f64,
+    /// The scenarios that follow the quiet phase.
+    scenarios: Vec<String>,
 }
 
 fn main() -> ExitCode {
@@ -91,14 +96,20 @@ fn main() -> ExitCode {
 fn command() -> Command {
     let flag = |name: &'static str| Arg::new(name).long(name).action(ArgAction::SetTrue);
     Command::new("tail").about("Measures tail latency during failures").args([
-        flag("measure").help("Does it"),
+        flag("measure").help("Runs the benchmark"),
         flag("bench").hide(true),
-        flag("quick").help("A few thousand requests: does it run, not how fast"),
+        flag("quick").help("Only checks that the benchmark works, with few keys and short phases"),
         flag("record").help("Puts the table into docs/measurements.md, too"),
+        Arg::new("only")
+            .long("only")
+            .value_delimiter(',')
+            .value_parser(SCENARIOS.map(|(name, _)| name))
+            .default_values(SCENARIOS.map(|(name, _)| name))
+            .help("The scenarios that follow the quiet phase"),
         Arg::new("rate")
             .long("rate")
             .value_parser(value_parser!(u64).range(1..))
-            .help("Requests a second; else measured"),
+            .help("Requests per second; by default, a third of the measured maximum"),
         Arg::new("svg").long("svg").default_value("docs/latency.svg").help("Where the picture goes"),
     ])
 }
@@ -106,10 +117,11 @@ fn command() -> Command {
 /// Runs the benchmark, writes the output files, and returns the table.
 fn measure(matches: &ArgMatches) -> Result<Vec<String>, String> {
     let rate = matches.get_one::<u64>("rate").copied();
+    let scenarios = matches.get_many::<String>("only").expect("has a default").cloned().collect();
     let extent = match matches.get_flag("quick") {
-        true => Extent { keys: 10_000, rate: rate.or(Some(2_000)), scale: 0.15 },
+        true => Extent { keys: 10_000, rate: rate.or(Some(500)), scale: 0.3, scenarios },
         // The keys must exceed a memtable, because overwriting keys in it does not fill it.
-        false => Extent { keys: 400_000, rate, scale: 1.0 },
+        false => Extent { keys: 300_000, rate, scale: 1.0, scenarios },
     };
     let about = machine::about();
     let (top, rate, played) = load(&extent)?;
@@ -129,24 +141,27 @@ fn measure(matches: &ArgMatches) -> Result<Vec<String>, String> {
     Ok(lines)
 }
 
-/// Fills the nodes, finds the maximum rate, and runs the phases at half of it. Returns both rates and the results.
+/// Fills the nodes, finds the maximum rate, and runs the phases at a third of it. Returns both rates and the results.
 fn load(extent: &Extent) -> Result<(Option<u64>, u64, Played), String> {
-    let mut cluster = Cluster::prepared(NODES, &[("cache-bytes", CACHE_BYTES)], None);
+    let mut cluster = Cluster::prepared_linked(NODES, &[("cache-bytes", CACHE_BYTES)]);
     let disk = StillDisk::mount(&cluster.nodes[VICTIM].dir, DISK_MEBIBYTES);
-    cluster.start_all();
+    cluster.start_and_settle();
     let addresses: Vec<SocketAddr> = cluster.nodes.iter().map(|node| node.address).collect();
     eprintln!("filling {} keys", extent.keys);
     closed(&addresses, Task::Fill, extent.keys, extent)?;
     stage::write_large_value(&cluster);
+    let all = Vec::from_iter(0..NODES);
+    cluster.links().set_round_trip(&all, &all, ROUND_TRIP_MS);
     let (top, rate) = match extent.rate {
         Some(rate) => (None, rate),
         None => {
             let trial = closed(&addresses, Task::Mixed, TRIAL_REQUESTS, extent)?;
             let top = closed(&addresses, Task::Mixed, (trial * TOP_SECONDS) as u64, extent)?;
-            (Some(top as u64), (top / 2.0) as u64)
+            (Some(top as u64), (top / 3.0) as u64)
         }
     };
-    let played = stage::play(cluster, disk, &addresses, &plan(Task::Mixed, 1, extent), rate, extent.scale)?;
+    let played =
+        stage::play(cluster, disk, &addresses, &plan(Task::Mixed, 1, extent), rate, extent.scale, &extent.scenarios)?;
     Ok((top, rate, played))
 }
 
@@ -160,7 +175,7 @@ fn plan(task: Task, pipeline: u64, extent: &Extent) -> Plan {
         value_bytes: VALUE_BYTES,
         values: None,
         seed: 1,
-        command: None,
+        command: (task == Task::Mixed).then(|| batch::Command::read(COMMANDS)),
     }
 }
 
@@ -180,14 +195,17 @@ fn closed(addresses: &[SocketAddr], task: Task, requests: u64, extent: &Extent) 
 /// Describes the machine, the load and what happened in the phases.
 fn paragraph(about: &str, extent: &Extent, top: Option<u64>, rate: u64, played: &Played) -> String {
     let why = match top {
-        Some(top) => format!("half of the {top} that a closed loop of {CLIENTS} connections reached beforehand"),
+        Some(top) => format!("a third of the {top} that a closed loop of {CLIENTS} connections reached beforehand"),
         None => "as set by --rate".to_owned(),
     };
     format!(
-        "{about} The cluster has {NODES} nodes, with N=3 R=W=2, appendfsync everysec and cache-bytes {CACHE_BYTES}. The \
-         load is half GET and half SET, on {} keys with {VALUE_BYTES}-byte values, over {} connections. It is an open \
+        "{about} The cluster has {NODES} nodes that are {ROUND_TRIP_MS} ms apart, with N=3 R=W=2, \
+         appendfsync everysec and cache-bytes {CACHE_BYTES}. The \
+         load is 40% GET, and 20% each of SET, HSET and a rate limiter script, \
+         on {} keys with {VALUE_BYTES}-byte values, over {} connections. It is an open \
          loop of {rate} requests per second, {why}. Latency is measured from the time at which a request was due, and \
-         that time also determines its phase. {}",
+         that time also determines its phase. While the third node is distant, is paused or serves a large client, \
+         the figures cover the clients of the other nodes. {}",
         extent.keys,
         generator::CONNECTIONS,
         played.facts.join(" "),

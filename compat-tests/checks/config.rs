@@ -37,7 +37,7 @@ fn every_file_loads() {
 
 /// `dynamis.toml` documents every setting with its default value.
 #[test]
-fn the_manual_is_the_default() {
+fn the_example_configuration_equals_the_defaults() {
     assert_eq!(loaded("dynamis.toml").config, Config::default());
 }
 

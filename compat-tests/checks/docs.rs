@@ -55,7 +55,7 @@ fn every_path_exists() {
     let mut missing = Vec::new();
     for (page, text) in pages() {
         for code in text.split('`').skip(1).step_by(2) {
-            // Commands with their arguments, and code blocks, name files, too.
+            // Command lines and code blocks also contain file names.
             let words = code.split_whitespace().map(|word| word.trim_end_matches([',', ';', '.']));
             let named =
                 words.filter(|word| FOLDERS.iter().any(|folder| word.starts_with(folder)) && !word.contains('*'));

@@ -32,7 +32,7 @@ struct Source {
     path: PathBuf,
     /// Its text.
     code: String,
-    /// How many `super::` lead from its top to the crate's root.
+    /// The number of `super::` steps from the file's module to the crate root.
     depth: usize,
 }
 

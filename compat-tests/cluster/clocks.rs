@@ -82,7 +82,7 @@ fn a_wrong_clock_is_reported() {
     let right = id(&cluster, RIGHT);
     assert!(
         (0..3).all(|at| named(&cluster, at).iter().all(|(named, _)| *named != right)),
-        "a right clock is not named"
+        "a correct clock is not reported"
     );
     assert!(!cluster.nodes[RIGHT].log().contains("own clock"));
 }
@@ -98,7 +98,7 @@ fn two_nodes_with_different_clocks_report_each_other() {
         wait::until("each names the other", 10, || {
             named(&cluster, at).iter().any(|(named, ahead)| *named == id && ahead.signum() == sign)
         });
-        assert_eq!(info::number(&cluster, at, "clock_correction_ms"), 0, "nobody is corrected");
+        assert_eq!(info::number(&cluster, at, "clock_correction_ms"), 0, "no clock is corrected");
     }
     // DYN.SET takes its timestamp from the client's node, whichever node is the key's first home.
     cluster.connect(0).done("DYN.SET k fast");
@@ -155,7 +155,7 @@ fn expiries_mean_the_same_everywhere() {
         let begun = Instant::now();
         cluster.connect(writer).done(&format!("SET short:{writer} v PX 3000"));
         let there = |reader: usize| cluster.connect(reader).run(&format!("GET short:{writer}")).to_string() == "\"v\"";
-        assert!((0..3).all(there) || begun.elapsed() > Duration::from_secs(1), "gone before its time");
+        assert!((0..3).all(there) || begun.elapsed() > Duration::from_secs(1), "the key expired too early");
         wait::until("it is gone everywhere", 8, || !(0..3).any(there));
         let lived = begun.elapsed();
         assert!(lived > Duration::from_millis(3000 - DRIFT_MS as u64 - 100), "it lived {lived:?}");
@@ -166,7 +166,7 @@ fn expiries_mean_the_same_everywhere() {
 /// clock is fast. The writes are further apart than the drift bound; closer ones may go either way.
 #[test]
 fn a_fast_clock_wins_no_tie_by_more_than_the_bound() {
-    let Some(cluster) = Cluster::prepared_apart(3, &[("r", "1"), ("w", "1")]) else { return };
+    let Some(cluster) = Cluster::prepared_in_namespaces(3, &[("r", "1"), ("w", "1")]) else { return };
     let cluster = three(cluster);
     cluster.set_policy(RIGHT, 1, "CONFLICT newest");
     let network = cluster.network.as_ref().expect("it was started with one");
@@ -222,7 +222,7 @@ fn a_fast_node_keeps_working_after_its_clock_is_corrected() {
         for reader in 0..3 {
             assert_eq!(cluster.connect(reader).run(&format!("GET own:{at}")).text(), "after");
             let both = cluster.connect(reader).done(&format!("DYN.GET both:{at}"));
-            assert_eq!(both.items()[1].items().len(), 2, "a dot given twice hides one of them: {both}");
+            assert_eq!(both.items()[1].items().len(), 2, "a reused dot would hide one of the values: {both}");
         }
     }
     for at in [RIGHT, SLOW] {

@@ -100,10 +100,10 @@ fn settled(cluster: &Cluster) -> usize {
     values[0].parse().expect("a counter holds a number")
 }
 
-/// KeyDB kept 17,163 of 30,000.
+/// For comparison, KeyDB kept 17,163 of the 30,000 increments.
 #[test]
 fn thirty_thousand_increments_survive_partitions_and_kills() {
-    let Some(mut cluster) = Cluster::start_apart(3, &[("request-timeout-ms", "500")]) else { return };
+    let Some(mut cluster) = Cluster::start_in_namespaces(3, &[("request-timeout-ms", "500")]) else { return };
     let nodes: Vec<SocketAddr> = cluster.nodes.iter().map(|node| node.address).collect();
     let sent = AtomicUsize::new(0);
     let acknowledged: usize = thread::scope(|scope| {
@@ -119,13 +119,13 @@ fn thirty_thousand_increments_survive_partitions_and_kills() {
             wait::until(&what, 60, || sent.load(Ordering::Relaxed) >= count);
         };
         fail_in_turn(&mut cluster, reached);
-        clients.into_iter().map(|client| client.join().expect("a client ends well")).sum()
+        clients.into_iter().map(|client| client.join().expect("a client does not panic")).sum()
     });
     (0..3).for_each(|at| cluster.wait_until_reachable(at, &[0, 1, 2]));
     let number = settled(&cluster);
     println!("{acknowledged} acknowledged, {SENT} sent, {number} counted");
     assert!((acknowledged..=SENT).contains(&number), "{number} is not in {acknowledged}..={SENT}");
-    assert!(acknowledged > SENT / 2, "{acknowledged} is too few to say anything");
+    assert!(acknowledged > SENT / 2, "{acknowledged} acknowledged writes are too few for this check");
     for at in 0..3 {
         assert_eq!(cluster.connect(at).done(&format!("GET {COUNTER}")).text(), number.to_string());
     }
@@ -168,7 +168,7 @@ fn network(cluster: &Cluster) -> &crate::harness::network::Network {
 /// increment.
 #[test]
 fn counters_created_on_both_sides_of_a_partition_add_up() {
-    let Some(cluster) = Cluster::start_apart(5, &[]) else { return };
+    let Some(cluster) = Cluster::start_in_namespaces(5, &[]) else { return };
     // By default, the side without a read quorum of home nodes refuses to start from zero.
     cluster.set_policy(0, 0, "BEST-EFFORT yes");
     let sides = [vec![0, 1], vec![2, 3, 4]];
@@ -189,7 +189,7 @@ fn counters_created_on_both_sides_of_a_partition_add_up() {
     assert_eq!(read.items()[1].to_string(), format!("[\"{sum}\"]"));
     assert_eq!(cluster.connect(1).done(&format!("DECRBY {COUNTER} 1")).integer(), sum - 1);
     cluster.connect(2).done(&format!("DEL {COUNTER}"));
-    assert_eq!(cluster.connect(4).done(&format!("INCR {COUNTER}")).integer(), 1, "a delete takes all of it");
+    assert_eq!(cluster.connect(4).done(&format!("INCR {COUNTER}")).integer(), 1, "a delete removes the whole value");
 }
 
 /// Checks the replies, WAIT and a pipeline over several keys, through nodes that are not home nodes.

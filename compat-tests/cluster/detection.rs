@@ -41,17 +41,17 @@ fn client(cluster: &Cluster, at: usize, stop: &AtomicBool) -> Seen {
     seen
 }
 
-/// Runs clients on the other two nodes while `suffer` disrupts the links, and returns what each client saw.
-fn during(cluster: &Cluster, suffer: impl FnOnce()) -> [Seen; 2] {
+/// Runs clients on the other two nodes while `inject_faults` disrupts the links, and returns what each client saw.
+fn during(cluster: &Cluster, inject_faults: impl FnOnce()) -> [Seen; 2] {
     let stop = AtomicBool::new(false);
     thread::scope(|scope| {
         let clients = [0, 1].map(|at| {
             let stop = &stop;
             scope.spawn(move || client(cluster, at, stop))
         });
-        suffer();
+        inject_faults();
         stop.store(true, Ordering::Relaxed);
-        clients.map(|client| client.join().expect("a client ends well"))
+        clients.map(|client| client.join().expect("a client does not panic"))
     })
 }
 
@@ -77,7 +77,7 @@ fn assert_calm(cluster: &Cluster, seen: &[Seen], falls_max: usize) {
 #[test]
 fn a_one_way_link_failure_keeps_the_detector_stable() {
     let _alone = alone();
-    let Some(cluster) = Cluster::start_apart(3, &[]) else { return };
+    let Some(cluster) = Cluster::start_in_namespaces(3, &[]) else { return };
     let network = cluster.network.as_ref().expect("it was given one");
     let seen = during(&cluster, || {
         network.cut_one_way(LONELY, 0);
@@ -92,7 +92,7 @@ fn a_one_way_link_failure_keeps_the_detector_stable() {
 #[test]
 fn a_flapping_link_keeps_the_detector_stable() {
     let _alone = alone();
-    let Some(cluster) = Cluster::start_apart(3, &[]) else { return };
+    let Some(cluster) = Cluster::start_in_namespaces(3, &[]) else { return };
     let network = cluster.network.as_ref().expect("it was given one");
     let seen = during(&cluster, || {
         let begun = Instant::now();
@@ -105,12 +105,12 @@ fn a_flapping_link_keeps_the_detector_stable() {
             } else {
                 network.heal(&[LONELY], &[0, 1])
             }
-            // The pace of the flapping, not a wait for anything.
+            // This sleep only sets the rate at which the link flaps.
             thread::sleep(due.saturating_duration_since(Instant::now()));
         }
         network.heal(&[LONELY], &[0, 1]);
     });
-    // Without damping there would be some thirty.
+    // Without damping, the node would be marked as down about thirty times.
     assert_calm(&cluster, &seen, 10);
 }
 
@@ -118,7 +118,8 @@ fn a_flapping_link_keeps_the_detector_stable() {
 #[test]
 fn a_silent_node_is_detected_within_the_reported_time() {
     let _alone = alone();
-    let Some(cluster) = Cluster::start_apart(3, &[("probe-period-ms", "200"), ("suspicion-timeout-ms", "500")]) else {
+    let Some(cluster) = Cluster::start_in_namespaces(3, &[("probe-period-ms", "200"), ("suspicion-timeout-ms", "500")])
+    else {
         return;
     };
     let bound = Duration::from_millis(cluster.info(0, "failure_detection_ms_max") as u64);

@@ -8,7 +8,7 @@ use crate::harness::wait;
 /// How soon a returned node must hold what it missed.
 const WHOLE_WITHIN_SECONDS: u64 = 30;
 
-/// Sends requests in portions and expects no error.
+/// Sends requests in batches, and expects no error.
 fn all(connection: &mut Connection, requests: &[Vec<String>]) {
     for portion in requests.chunks(200) {
         portion.iter().for_each(|request| connection.send(request).expect("a request can be sent"));
@@ -33,7 +33,7 @@ fn delete(connection: &mut Connection, keys: std::ops::Range<usize>) {
     all(connection, &keys.map(|at| words(&["DEL", &format!("key:{at}")])).collect::<Vec<_>>());
 }
 
-/// What a node's own disk holds of these keys, contexts included.
+/// A node's own copies of these keys, including their contexts.
 fn held(cluster: &Cluster, node: usize, database: u8, keys: usize) -> Vec<String> {
     let mut connection = cluster.connect(node);
     connection.done(&format!("SELECT {database}"));
@@ -54,14 +54,14 @@ fn wait_until_same(cluster: &Cluster, database: u8, keys: usize) -> Vec<String> 
     })
 }
 
-/// One number of INFO.
+/// A numeric field of INFO.
 fn number(cluster: &Cluster, node: usize, name: &str) -> u64 {
     let info = cluster.connect(node).run("INFO dynamo").text();
     let line = info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':').map(str::to_owned));
-    line.unwrap_or_else(|| panic!("INFO says no {name}")).trim().parse().expect("a number")
+    line.unwrap_or_else(|| panic!("INFO has no {name}")).trim().parse().expect("a number")
 }
 
-/// One number of INFO, added up over some nodes.
+/// The sum of a numeric INFO field over some nodes.
 fn total(cluster: &Cluster, nodes: std::ops::Range<usize>, name: &str) -> u64 {
     nodes.map(|node| number(cluster, node, name)).sum()
 }
@@ -83,7 +83,7 @@ fn three(keys: usize) -> Cluster {
     cluster
 }
 
-/// §4.7: new, overwritten and deleted keys, siblings and another database, all missed by a node that was killed.
+/// §4.7: a killed node misses new, overwritten and deleted keys, siblings, and writes to another database.
 #[test]
 fn a_returned_node_is_repaired_without_any_read() {
     const KEYS: usize = 4000;
@@ -140,7 +140,7 @@ fn repair_grows_with_the_difference() {
         let after = counted(&cluster, 0..3);
         let [repaired, bytes, exchanges] = [0, 1, 2].map(|at| after[at] - before[at]);
         let least = changed as u64;
-        // Two nodes may find the same key stale on the third at one moment.
+        // Two nodes may repair the same key on the third node at the same time.
         assert!((least..=2 * least).contains(&repaired), "{changed} changed, {repaired} repaired");
         let spent = bytes - exchanges * IDLE_BYTES;
         println!("{changed} of {KEYS} keys changed: {repaired} repaired for {spent} bytes");

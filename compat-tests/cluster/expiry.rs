@@ -23,7 +23,7 @@ fn later() {
     wait::until("the clock goes on", 5, || now_ms() > until);
 }
 
-/// A connection whose reads and writes concern its node alone.
+/// A connection that reads and writes with a quorum of one.
 fn lone(cluster: &Cluster, at: usize) -> Connection {
     let mut connection = cluster.connect(at);
     connection.done("DYN.QUORUM R 1 W 1");
@@ -52,8 +52,8 @@ fn wait_until_held(cluster: &Cluster, key: &str, value: &str, expires: impl Fn(i
 
 /// Partitions the last of three nodes, changes each key on both sides in turn, and heals the partition. Returns `None`
 /// if the system does not allow partitions.
-fn changed_apart(keys: &[(&str, [&str; 2])]) -> Option<Cluster> {
-    let cluster = Cluster::start_apart(3, &[])?;
+fn changed_during_partition(keys: &[(&str, [&str; 2])]) -> Option<Cluster> {
+    let cluster = Cluster::start_in_namespaces(3, &[])?;
     for (key, _) in keys {
         cluster.connect(0).done(&format!("DYN.SET {key} base PXAT 4000000000000 W 3"));
     }
@@ -118,7 +118,7 @@ fn the_later_expiry_change_across_a_partition_wins_everywhere() {
         ("prolonged", ["PEXPIREAT KEY 3900000000000", "PEXPIREAT KEY 4200000000000"]),
         ("again", ["GETEX KEY PXAT 3900000000000", "GETEX KEY PXAT 4300000000000"]),
     ];
-    let Some(cluster) = changed_apart(&keys) else { return };
+    let Some(cluster) = changed_during_partition(&keys) else { return };
     let ends = [-1, 4_100_000_000_001, 3_900_000_000_000, 4_200_000_000_000, 4_300_000_000_000];
     for ((key, _), end) in keys.iter().zip(ends) {
         wait_until_held(&cluster, key, "base", |at| at == end);
@@ -139,7 +139,7 @@ fn an_expiry_set_across_a_partition_does_not_affect_a_new_value() {
     ];
     let deleted = ("deleted", ["DEL KEY", "PEXPIREAT KEY 4500000000000"]);
     let all: Vec<_> = keys.iter().copied().chain([deleted]).collect();
-    let Some(cluster) = changed_apart(&all) else { return };
+    let Some(cluster) = changed_during_partition(&all) else { return };
     let ends = [-1, -1, 4_400_000_000_000, 4_000_000_000_000, -1];
     for ((key, _), end) in keys.iter().zip(ends) {
         wait_until_held(&cluster, key, "new", |at| at == end);

@@ -24,7 +24,7 @@ use storm::Fault;
 const NODES: usize = 5;
 /// Writes acknowledged under each fault, and again after it.
 const WRITES_PER_FAULT: usize = 400;
-/// Pairs of faults in a run.
+/// The number of pairs of simultaneous faults in a run.
 const PAIRS: usize = 4;
 /// The time within which all home nodes must agree after the last fault.
 const WHOLE_SECONDS: u64 = 60;
@@ -34,10 +34,10 @@ const SEED: u64 = 7;
 const SOAK_MINUTES: &str = "DYNAMIS_SOAK_MINUTES";
 const SOAK_SEED: &str = "DYNAMIS_SOAK_SEED";
 
-/// One fault after the other, then two at a time.
+/// Injects the faults one at a time, and then in pairs.
 #[test]
 fn faults_in_turn_and_together_lose_nothing() {
-    let Some(mut cluster) = Cluster::start_apart(NODES, &[]) else { return };
+    let Some(mut cluster) = Cluster::start_in_namespaces(NODES, &[]) else { return };
     run(&mut cluster, SEED);
 }
 
@@ -48,7 +48,7 @@ fn soak() {
     let wish = |name: &str, default: u64| std::env::var(name).map_or(default, |text| text.parse().expect(name));
     let until = Instant::now() + Duration::from_secs(60 * wish(SOAK_MINUTES, 10));
     let mut seed = wish(SOAK_SEED, u64::from(std::process::id()));
-    let mut cluster = Cluster::start_apart(NODES, &[]).expect("soaking needs networks of one's own");
+    let mut cluster = Cluster::start_in_namespaces(NODES, &[]).expect("the soak test needs network namespaces");
     loop {
         let begun = Instant::now();
         let (keys, writes) = run(&mut cluster, seed);
@@ -67,11 +67,11 @@ fn run(cluster: &mut Cluster, seed: u64) -> (usize, usize) {
     let load = Load::start(cluster, seed, &format!("run-{seed}"));
     load.wait_for(WRITES_PER_FAULT);
     for fault in Fault::each(&mut random, NODES) {
-        suffer(cluster, &load, &[fault]);
+        inject_faults(cluster, &load, &[fault]);
     }
     for _ in 0..PAIRS {
         let pair = Fault::pair(&mut random, NODES);
-        suffer(cluster, &load, &pair);
+        inject_faults(cluster, &load, &pair);
     }
     let histories = load.stop();
     (0..NODES).for_each(|at| cluster.wait_until_reachable(at, &[0, 1, 2, 3, 4]));
@@ -83,7 +83,7 @@ fn run(cluster: &mut Cluster, seed: u64) -> (usize, usize) {
 }
 
 /// The faults begin and end in the same order, with writes before, between and after.
-fn suffer(cluster: &mut Cluster, load: &Load, faults: &[Fault]) {
+fn inject_faults(cluster: &mut Cluster, load: &Load, faults: &[Fault]) {
     let begun = Instant::now();
     for fault in faults {
         fault.begin(cluster);

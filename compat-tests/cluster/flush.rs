@@ -18,7 +18,7 @@ fn dbsize(node: &Node, database: u8) -> i64 {
     connection.done("DBSIZE").integer()
 }
 
-/// The values a node itself holds of a key of database 0.
+/// The values in a node's own copy of a key in database 0.
 fn local(node: &Node, key: &str) -> Vec<String> {
     let reply = node.connect().done(&format!("DYN.GET {key} LOCAL"));
     reply.items()[1].items().iter().map(|value| value.text()).collect()
@@ -117,7 +117,7 @@ fn flushdb_empties_one_database() {
     cluster.nodes.iter().for_each(|node| assert_eq!((dbsize(node, 0), dbsize(node, 3)), (0, 1)));
 }
 
-/// Commands of one connection take effect in order, in one buffer too.
+/// A connection's commands take effect in order, even within one pipeline.
 #[test]
 fn a_flush_among_other_commands_flushes_what_came_before_it() {
     let cluster = Cluster::start(3, &[]);
@@ -170,11 +170,11 @@ fn a_node_killed_before_or_after_a_flush_resurrects_nothing() {
     none_of(&cluster, &[0, 1, 2], "young", 20);
 }
 
-/// A node is partitioned during the flush. Its writes that had reached other nodes are flushed, also from its own copy
-/// after the heal. Writes that only it had, including overwrites, survive and reach all nodes.
+/// A node is cut off during a flush. When it returns, it drops the writes that it had replicated before the flush. The
+/// writes that no other node had seen survive, and reach all nodes.
 #[test]
 fn only_unreplicated_writes_of_a_partitioned_node_survive_a_flush() {
-    let Some(cluster) = Cluster::start_apart(3, &[("r", "1"), ("w", "1")]) else { return };
+    let Some(cluster) = Cluster::start_in_namespaces(3, &[("r", "1"), ("w", "1")]) else { return };
     write(&cluster, &[2], "shared", 50);
     wait_until_whole(&cluster, &[0, 1, 2], "shared", 50);
     let network = cluster.network.as_ref().expect("it can be cut");
@@ -195,7 +195,7 @@ fn only_unreplicated_writes_of_a_partitioned_node_survive_a_flush() {
     wait_until_whole(&cluster, &[0, 1, 2], "after", 10);
     for at in 0..3 {
         let node = &cluster.nodes[at];
-        wait::until("what was written anew is everywhere", SOON_SECONDS, || local(node, "shared:7") == ["anew"]);
+        wait::until("the new value reaches every node", SOON_SECONDS, || local(node, "shared:7") == ["anew"]);
         wait::until("nothing else lives", SOON_SECONDS, || dbsize(node, 0) == 31 && recorded(node, 0) == 31);
         assert_eq!(node.connect().done("EXISTS shared:1 shared:8 other:0").to_string(), ":0");
     }

@@ -14,7 +14,7 @@ const DELIVERED_SECONDS: u64 = 15;
 /// A key and its home nodes.
 type Homed = (String, Vec<usize>);
 
-/// Five nodes, N=3; one is killed, and keys are written through the others.
+/// Starts five nodes with N=3, kills one, and writes keys through the others.
 fn written_without_one(settings: &[(&str, &str)]) -> (Cluster, Vec<Homed>) {
     let mut cluster = Cluster::start(5, settings);
     let keys: Vec<Homed> = (0..KEYS)
@@ -50,7 +50,7 @@ fn wait_until_delivered(cluster: &Cluster) {
     });
 }
 
-/// The values a node itself holds of a key; none when it has no record of it.
+/// The values in a node's own copy of a key. The result is empty if the node has no copy.
 fn local(cluster: &Cluster, at: usize, key: &str) -> Option<Vec<String>> {
     let reply = cluster.connect(at).run(&format!("DYN.GET {key} LOCAL"));
     let known = reply.items()[0].to_string() != "nil";
@@ -91,7 +91,8 @@ fn a_returned_home_node_gets_its_writes_and_fallback_nodes_delete_them() {
     wait::until("there is a hint for each key that the dead node is home of", DELIVERED_SECONDS, || {
         pending(&cluster, &[0, 1, 2, 3]).iter().sum::<usize>() >= missed
     });
-    let (key, homes) = keys.iter().find(|(_, homes)| homes.contains(&AWAY)).expect("it is home of some");
+    let (key, homes) =
+        keys.iter().find(|(_, homes)| homes.contains(&AWAY)).expect("the stopped node is a home node of some key");
     let holders = (0..AWAY).filter(|at| !homes.contains(at) && local(&cluster, *at, key).is_some());
     assert_eq!(holders.count(), 1, "one fallback holds {key}");
     let steer = |cluster: &Cluster, how: &str| {
@@ -107,7 +108,7 @@ fn a_returned_home_node_gets_its_writes_and_fallback_nodes_delete_them() {
     let delivered: usize = (0..AWAY).map(|at| cluster.info(at, "hints_delivered")).sum();
     assert!(delivered >= missed, "{delivered} of {missed} delivered");
     let given_back: usize = (0..AWAY).map(|at| cluster.info(at, "copies_given_back")).sum();
-    assert!(given_back >= missed, "{given_back} of {missed} were let go of by nodes that are no homes");
+    assert!(given_back >= missed, "fallback nodes deleted {given_back} of {missed} copies");
 }
 
 /// The fallback node is also killed before it can deliver. After its restart, it counts its hints and delivers them.

@@ -8,7 +8,7 @@ const CLIENTS: usize = 90;
 const ROUNDS: usize = 20;
 const WRITES: usize = CLIENTS * ROUNDS;
 
-/// A slow machine must not look like a failure, during which replies may repeat.
+/// Long timeouts keep a slow machine from causing a failover, during which two clients may get the same number.
 const SETTINGS: &[(&str, &str)] = &[("request-timeout-ms", "30000"), ("first-home-timeout-ms", "10000")];
 
 /// Sends a command whose reply grows by one each time, and checks that each number is returned once.
@@ -34,10 +34,10 @@ fn increments_share_rounds() {
 }
 
 #[test]
-fn appends_take_turns_and_none_fails() {
+fn appends_share_rounds() {
     let _alone = alone();
     let cluster = Cluster::start(3, SETTINGS);
     count_up(&cluster, "APPEND key x");
-    let races = info::total(&cluster, "command_races");
-    assert!(races < 10 * WRITES as i64, "{races} retries for {WRITES} appends");
+    let rounds = info::total(&cluster, "coordinated_puts");
+    assert!(rounds < WRITES as i64 / 2, "{rounds} rounds for {WRITES} appends");
 }

@@ -6,6 +6,20 @@
 //!
 //! `LINEARIZABLE_SEED` selects other commands, but the interleaving still depends on the machine. `LINEARIZABLE_ROUNDS`
 //! multiplies the number of rounds.
+//!
+//! # Rules
+//! - A write, script or `EXEC` takes effect at one moment between its request and its reply.
+//! - A plain read sees one moment, after every acknowledged write to its keys. It may miss a write in progress that an
+//!   earlier read saw.
+//! - A pipeline is ordered per key.
+//! - After `WATCH`, `EXEC` may abort without a reason, but must not commit if the key has changed.
+//! - A command that gets `NOREPLICAS`, `BUSY` or `LOADING` has no effect. After `NOQUORUM` or a closed connection, it
+//!   may take effect at any later time, or never. At most 2% of the operations may end in these ways.
+//!
+//! # Reading a failure
+//! A failure prints the end of the longest valid order, and marks with `!` the operations that cannot come next. If
+//! `on_redis` fails, the checker is wrong. If `with_one_client` fails, a reply differs from Redis's even without
+//! concurrency.
 
 mod checker;
 mod client;
@@ -79,7 +93,7 @@ impl Test {
 
     fn join(&mut self) {
         let (new, seeds) = (self.cluster.nodes.len(), self.cluster.nodes[0].bus.to_string());
-        // The weight makes it the first home node of many keys.
+        // The weight makes the new node the first home node of many keys.
         self.clients.add_node(self.cluster.add(&seeds, &[("weight", "8")]).address);
         self.clients.run_during(|| self.cluster.start_and_settle());
         self.clients.check("while a node joined");

@@ -113,7 +113,7 @@ fn later_versions_replace_earlier_ones_and_concurrent_ones_stay() {
 /// one cart, each merging what it reads; afterwards every item is in it.
 #[test]
 fn an_add_to_the_cart_is_never_lost() {
-    let Some(cluster) = Cluster::start_apart(3, &[("r", "1"), ("w", "1")]) else { return };
+    let Some(cluster) = Cluster::start_in_namespaces(3, &[("r", "1"), ("w", "1")]) else { return };
     let network = cluster.network.as_ref().expect("it was started with one");
     let mut expected = BTreeSet::new();
     let mut shop = |at: usize, item: String| {
@@ -191,7 +191,7 @@ fn writes_continue_while_home_nodes_are_down() {
         connection.done("SELECT 1");
         assert!(connection.run("SET k v").error().starts_with("NOREPLICAS"), "strict: one of three homes is up");
     }
-    // Two of three are enough for an answer: the last copy may still be on its way.
+    // Two of three replicas are enough for the reply, so the last copy may still be in transit.
     wait::until("two fallbacks hold what two homes should", 10, || {
         let explanation = cluster.connect(up[0]).done("DYN.EXPLAIN k");
         let holds =
@@ -213,7 +213,7 @@ fn writes_continue_while_home_nodes_are_down() {
 /// node, and the ring is unchanged. The link is used again automatically once it recovers.
 #[test]
 fn nodes_route_around_a_cut_link() {
-    let Some(cluster) = Cluster::start_apart(3, &[("request-timeout-ms", "1000")]) else { return };
+    let Some(cluster) = Cluster::start_in_namespaces(3, &[("request-timeout-ms", "1000")]) else { return };
     let network = cluster.network.as_ref().expect("it was started with one");
     let ring = cluster.connect(2).done("DYN.RING");
     network.cut(&[0], &[1]);
@@ -225,7 +225,7 @@ fn nodes_route_around_a_cut_link() {
         }
     }
     assert!(begun.elapsed() < Duration::from_secs(10), "60 writes took {:?}", begun.elapsed());
-    assert_eq!(cluster.connect(2).done("DYN.RING"), ring, "a cut changes no membership");
+    assert_eq!(cluster.connect(2).done("DYN.RING"), ring, "a partition does not change the membership");
     network.heal(&[0], &[1]);
     wait::until("both ends reach all three again", 30, || {
         [0, 1].iter().all(|at| !cluster.connect(*at).run("DYN.SET healed v W 3").is_error())
@@ -236,7 +236,7 @@ fn nodes_route_around_a_cut_link() {
 /// third node still reaches all nodes.
 #[test]
 fn a_one_way_link_failure_affects_only_its_ends() {
-    let Some(cluster) = Cluster::start_apart(3, &[("request-timeout-ms", "1000")]) else { return };
+    let Some(cluster) = Cluster::start_in_namespaces(3, &[("request-timeout-ms", "1000")]) else { return };
     let network = cluster.network.as_ref().expect("it was started with one");
     network.cut_one_way(0, 1);
     let begun = Instant::now();

@@ -163,7 +163,7 @@ fn a_write_in_doubt_says_so() {
 
 /// A read that too few replicas answer in time fails as a read: nothing was changed.
 #[test]
-fn a_read_without_enough_answers_changed_nothing() {
+fn a_read_without_a_quorum_reports_that_nothing_changed() {
     let cluster = Cluster::start(3, &[("request-timeout-ms", "1200"), ("sloppy", "no")]);
     let mut connection = cluster.connect(0);
     connection.done("SET k v");
@@ -177,7 +177,7 @@ fn a_read_without_enough_answers_changed_nothing() {
 
 /// A slow replica does not slow a quorum that can be met without it.
 #[test]
-fn a_frozen_node_does_not_slow_the_others_quorum() {
+fn a_frozen_node_does_not_delay_a_quorum_of_the_others() {
     let cluster = Cluster::start(3, &[("request-timeout-ms", TIMEOUT_MS)]);
     let mut connection = cluster.connect(0);
     connection.done("SET k v");
@@ -196,7 +196,7 @@ fn a_frozen_node_does_not_slow_the_others_quorum() {
 
 /// DYN.QUORUM affects only its own connection. 0 and DEFAULT restore the database's quorums.
 #[test]
-fn quorums_of_a_connection() {
+fn a_quorum_override_affects_only_its_connection() {
     let mut cluster = Cluster::start(3, &[("sloppy", "no")]);
     cluster.nodes[2].kill9();
     [0, 1].iter().for_each(|at| cluster.wait_until_reachable(*at, &[0, 1]));

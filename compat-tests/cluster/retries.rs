@@ -5,7 +5,7 @@ use crate::harness::wait;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 
-/// Clients at node 0, and how many keys each writes, once each.
+/// The number of clients at node 0, and the number of keys that each of them writes once.
 const CLIENTS: usize = 4;
 const KEYS: usize = 150;
 
@@ -46,7 +46,7 @@ fn a_forwarded_write_has_one_version_even_if_its_coordinator_fails() {
             reached(CLIENTS * KEYS / 3);
             cluster.nodes[still].thaw();
             cluster.nodes[dead].hit();
-            acknowledged.extend(clients.into_iter().flat_map(|client| client.join().expect("a client ends well")));
+            acknowledged.extend(clients.into_iter().flat_map(|client| client.join().expect("a client does not panic")));
         });
         cluster.nodes[dead].kill9();
         cluster.nodes[dead].restart();

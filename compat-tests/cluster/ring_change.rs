@@ -9,7 +9,7 @@ use crate::harness::cluster::{CHANGE_SECONDS, Cluster};
 use crate::harness::disk::BadDisk;
 use crate::harness::resp::Connection;
 use crate::harness::wait;
-use load::{Load, Told};
+use load::{Load, Observations};
 use std::net::SocketAddr;
 
 /// The number of keys that are written before the ring changes, and never modified.
@@ -44,11 +44,11 @@ fn info(connection: &mut Connection, name: &str) -> String {
 }
 
 /// Checks that every node returns the expected value for every key.
-fn check(cluster: &Cluster, nodes: &[usize], told: &Told) {
-    assert_eq!(told.errors, [""; 0], "clients saw errors");
-    assert_eq!(told.hidden, [""; 0], "acknowledged writes were hidden");
+fn check(cluster: &Cluster, nodes: &[usize], observed: &Observations) {
+    assert_eq!(observed.errors, [""; 0], "clients saw errors");
+    assert_eq!(observed.hidden, [""; 0], "acknowledged writes were hidden");
     let old = (0..keys()).map(|n| (format!("old:{n}"), n as u64));
-    let all: Vec<(String, u64)> = old.chain(told.acknowledged.clone()).collect();
+    let all: Vec<(String, u64)> = old.chain(observed.acknowledged.clone()).collect();
     for at in nodes {
         let mut connection = cluster.connect(*at);
         let mut missing = Vec::new();
@@ -76,14 +76,14 @@ fn a_node_joins_under_load() {
     load.turn_to(addresses(&cluster, &[0, 1, 2, 3]));
     cluster.wait_until_stable(&[0, 1, 2, 3]);
     load.wait_for(400);
-    let told = load.stop();
-    check(&cluster, &[0, 1, 2, 3], &told);
+    let observed = load.stop();
+    check(&cluster, &[0, 1, 2, 3], &observed);
     // Each key is stored on three of four nodes, and those that gave copies away have deleted them.
     wait::until("no node keeps copies that are not its own", CHANGE_SECONDS, || {
         let held = |at: usize| cluster.connect(at).run("INFO keyspace").text();
         let held: Vec<usize> = (0..4).map(|at| keys_of(&held(at))).collect();
         let all: usize = held.iter().sum();
-        all == 3 * (keys() + told.acknowledged.len()) && held.iter().all(|keys| *keys > 0)
+        all == 3 * (keys() + observed.acknowledged.len()) && held.iter().all(|keys| *keys > 0)
     });
 }
 
@@ -105,8 +105,8 @@ fn a_full_disk_on_a_new_node_stalls_only_the_ring_change() {
     cluster.connect(3).done("CONFIG SET free-space-min-bytes 1mb");
     cluster.wait_until_stable(&[0, 1, 2, 3]);
     load.wait_for(200);
-    let told = load.stop();
-    check(&cluster, &[0, 1, 2, 3], &told);
+    let observed = load.stop();
+    check(&cluster, &[0, 1, 2, 3], &observed);
 }
 
 /// The number of keys in database 0, according to INFO.
@@ -146,11 +146,11 @@ fn three_nodes_become_five_and_then_four_despite_kills() {
     cluster.nodes[0].wait_until_ended();
     cluster.wait_until_stable(&[1, 2, 3, 4]);
     load.wait_for(200);
-    let told = load.stop();
-    check(&cluster, &[1, 2, 3, 4], &told);
+    let observed = load.stop();
+    check(&cluster, &[1, 2, 3, 4], &observed);
 }
 
-/// Five fresh nodes are started at one moment, and all ask the same member.
+/// Five new nodes start at the same time, and all join through the same seed.
 #[test]
 fn five_nodes_join_at_once() {
     let (mut cluster, load) = loaded(3);
@@ -167,8 +167,8 @@ fn five_nodes_join_at_once() {
     cluster.wait_until_stable(&all);
     load.turn_to(addresses(&cluster, &all));
     load.wait_for(200);
-    let told = load.stop();
-    check(&cluster, &all, &told);
+    let observed = load.stop();
+    check(&cluster, &all, &observed);
 }
 
 /// After a permanently failed node is forgotten, the others replicate its data again.
@@ -182,8 +182,8 @@ fn the_data_of_a_forgotten_node_is_replicated_again() {
     wait::until("the dead node may be forgotten", CHANGE_SECONDS, forgotten);
     cluster.wait_until_stable(&[0, 1, 2]);
     load.wait_for(200);
-    let told = load.stop();
-    check(&cluster, &[0, 1, 2], &told);
+    let observed = load.stop();
+    check(&cluster, &[0, 1, 2], &observed);
 }
 
 /// A new node replaces a permanently failed one. It gets that node's partitions, and nothing else moves.
@@ -202,8 +202,8 @@ fn a_dead_node_is_replaced() {
     cluster.nodes[4].wait_until_serving();
     cluster.wait_until_stable(&[0, 1, 2, 4]);
     load.wait_for(200);
-    let told = load.stop();
-    check(&cluster, &[0, 1, 2, 4], &told);
+    let observed = load.stop();
+    check(&cluster, &[0, 1, 2, 4], &observed);
     for (n, before) in homes.iter().enumerate() {
         let wanted: Vec<usize> = before.iter().map(|home| if *home == 3 { 4 } else { *home }).collect();
         assert_eq!(cluster.homes(0, 0, &format!("old:{n}")), wanted, "old:{n}");
@@ -214,7 +214,7 @@ fn a_dead_node_is_replaced() {
 /// and then both are applied in one change.
 #[test]
 fn the_halves_of_a_partition_do_not_change_the_ring_separately() {
-    let Some(cluster) = Cluster::start_apart(4, &[]) else { return };
+    let Some(cluster) = Cluster::start_in_namespaces(4, &[]) else { return };
     let network = cluster.network.as_ref().expect("it can be cut");
     let versions = || -> Vec<usize> { (0..4).map(|at| cluster.info(at, "ring_version")).collect() };
     (0..200).for_each(|n| drop(cluster.connect(0).done(&format!("SET key:{n} {n}"))));

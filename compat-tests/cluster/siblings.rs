@@ -33,8 +33,8 @@ fn isolate_first_node(cluster: &Cluster) {
     (1..3).for_each(|at| cluster.wait_until_reachable(at, &[1, 2]));
 }
 
-/// Two DYN.SETs that saw nothing make two siblings; one context covers both; GET shows one of them, the same everywhere;
-/// a DYN.SET with that context leaves one.
+/// Two DYN.SETs without a context create two siblings, and GET returns the same one on every node. A DYN.SET with a
+/// context that covers both leaves one value.
 #[test]
 fn writes_without_a_context_become_siblings() {
     let cluster = Cluster::start(3, &[]);
@@ -50,7 +50,7 @@ fn writes_without_a_context_become_siblings() {
     }
 }
 
-/// A context covers what its reader saw and nothing else: a sibling that came meanwhile stays.
+/// A context covers only what its reader saw, so a sibling that was written after the read survives.
 #[test]
 fn a_context_does_not_cover_what_its_reader_did_not_see() {
     let cluster = Cluster::start(3, &[]);
@@ -85,7 +85,7 @@ fn plain_writes_in_turn_leave_one_value() {
 /// with that context leaves one value on every node.
 #[test]
 fn writes_on_both_sides_of_a_partition_become_siblings() {
-    let Some(cluster) = Cluster::start_apart(3, &[]) else { return };
+    let Some(cluster) = Cluster::start_in_namespaces(3, &[]) else { return };
     let network = cluster.network.as_ref().expect("it was started with one");
     cluster.connect(0).done("SET k before");
     isolate_first_node(&cluster);
@@ -109,7 +109,7 @@ fn writes_on_both_sides_of_a_partition_become_siblings() {
 
 #[test]
 fn a_write_survives_a_concurrent_delete() {
-    let Some(cluster) = Cluster::start_apart(3, &[]) else { return };
+    let Some(cluster) = Cluster::start_in_namespaces(3, &[]) else { return };
     let network = cluster.network.as_ref().expect("it was started with one");
     cluster.connect(0).done("SET k before");
     isolate_first_node(&cluster);
@@ -124,8 +124,8 @@ fn a_write_survives_a_concurrent_delete() {
 
 /// With `newest`, every node keeps only the later value after a partition (§6).
 #[test]
-fn newest_keeps_the_later_one() {
-    let Some(cluster) = Cluster::start_apart(3, &[]) else { return };
+fn the_newest_policy_keeps_the_later_write() {
+    let Some(cluster) = Cluster::start_in_namespaces(3, &[]) else { return };
     cluster.set_policy(0, 0, "CONFLICT newest");
     let network = cluster.network.as_ref().expect("it was started with one");
     cluster.connect(0).done("SET k before");
@@ -188,12 +188,12 @@ fn a_retried_put_makes_no_second_sibling() {
     let (context, _) = all(&cluster, 0, "k");
     cluster.connect(0).ask(&["DYN.SET", "k", "settled", "CONTEXT", &context, "W", "3"]);
     cluster.connect(1).done("DYN.SET k paid ID order-17");
-    assert_eq!(all(&cluster, 2, "k").1, ["settled"], "a late retry does not bring back what was settled");
+    assert_eq!(all(&cluster, 2, "k").1, ["settled"], "a late retry does not restore a replaced value");
 }
 
 #[test]
 fn a_put_retried_across_a_partition_makes_no_second_sibling() {
-    let Some(cluster) = Cluster::start_apart(3, &[]) else { return };
+    let Some(cluster) = Cluster::start_in_namespaces(3, &[]) else { return };
     let network = cluster.network.as_ref().expect("it was started with one");
     cluster.connect(0).done("SET unrelated v");
     network.cut(&[0], &[1, 2]);

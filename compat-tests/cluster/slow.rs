@@ -8,9 +8,9 @@ use crate::harness::resp::Connection;
 use crate::harness::wait;
 use std::time::{Duration, Instant};
 
-/// Keys read, one after the other.
+/// The number of keys that are read in sequence.
 const KEYS: usize = 600;
-/// How slow the slow node is.
+/// The delay of the traffic to the slow node.
 const DELAY_MS: u64 = 200;
 
 /// Writes a key with retries, because the latency of writes is not under test.
@@ -46,7 +46,7 @@ fn percentile(sorted: &[Duration], percentile: usize) -> Duration {
 }
 
 /// Node 0's estimate of another node's response time, in microseconds.
-fn answers_us(cluster: &Cluster, at: usize) -> i64 {
+fn response_estimate_us(cluster: &Cluster, at: usize) -> i64 {
     let members = cluster.connect(0).done("DYN.MEMBERS");
     let address = cluster.nodes[at].address.to_string();
     let row = members.items().iter().find(|member| member.field("address").text() == address).expect("it is a member");
@@ -55,7 +55,7 @@ fn answers_us(cluster: &Cluster, at: usize) -> i64 {
 
 /// The two other nodes, starting with the faster one, which node 0 asks first.
 fn quicker_first(cluster: &Cluster) -> [usize; 2] {
-    if answers_us(cluster, 1) < answers_us(cluster, 2) { [1, 2] } else { [2, 1] }
+    if response_estimate_us(cluster, 1) < response_estimate_us(cluster, 2) { [1, 2] } else { [2, 1] }
 }
 
 /// A frozen home node does not delay reads at R = 2, even before it is marked as down. Without hedging, the first reads
@@ -107,7 +107,7 @@ fn reads_through_other_nodes_do_not_wait_for_a_frozen_home_node() {
     };
     read();
     // Freezes the fastest node, which is certain to be asked for some of its keys even if others rank equally.
-    let frozen = (1..5).min_by_key(|at| answers_us(&cluster, *at)).expect("there are four others");
+    let frozen = (1..5).min_by_key(|at| response_estimate_us(&cluster, *at)).expect("there are four others");
     cluster.nodes[frozen].freeze();
     let took = read();
     cluster.nodes[frozen].thaw();
@@ -147,7 +147,7 @@ fn a_slow_home_node_is_avoided_but_not_marked_down() {
     for at in [0, 3 - slow] {
         assert_eq!(cluster.info(at, "members_down_total"), 0, "node {at} marked it as unreachable");
     }
-    assert!(answers_us(&cluster, slow) >= DELAY_MS as i64 * 500, "its slowness can be seen");
+    assert!(response_estimate_us(&cluster, slow) >= DELAY_MS as i64 * 500, "the estimate reflects the delay");
     relay.delay(0);
-    wait::until("it is known to be quick again", 60, || answers_us(&cluster, slow) < DELAY_MS as i64 * 50);
+    wait::until("it is known to be quick again", 60, || response_estimate_us(&cluster, slow) < DELAY_MS as i64 * 50);
 }

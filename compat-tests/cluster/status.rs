@@ -4,7 +4,7 @@ use crate::harness::cluster::Cluster;
 use crate::harness::resp::Value;
 use crate::harness::wait;
 
-/// The row of a node in a reply that has one for each.
+/// Finds a node's row in a reply that has one row per node.
 fn row(cluster: &Cluster, reply: &Value, at: usize) -> Value {
     let address = cluster.nodes[at].address.to_string();
     reply.items().iter().find(|row| row.field("address").text() == address).expect("every node has a row").clone()

@@ -18,14 +18,14 @@ fn for_all_keys(cluster: &Cluster, at: &[usize], command: &str) {
     }
 }
 
-/// The values a node itself holds of a key.
+/// The values in a node's own copy of a key.
 fn local(cluster: &Cluster, at: usize, key: usize) -> usize {
     cluster.connect(at).done(&format!("DYN.GET key:{key} LOCAL")).items()[1].items().len()
 }
 
-fn assert_nothing_lives(cluster: &Cluster, at: &[usize]) {
+fn assert_no_live_keys(cluster: &Cluster, at: &[usize]) {
     for at in at {
-        KEYS.for_each(|key| assert_eq!(local(cluster, *at, key), 0, "key:{key} lives again on node {at}"));
+        KEYS.for_each(|key| assert_eq!(local(cluster, *at, key), 0, "key:{key} was resurrected on node {at}"));
         assert_eq!(cluster.connect(*at).done("DBSIZE").integer(), 0);
     }
 }
@@ -47,12 +47,12 @@ fn deleted_keys_are_collected_and_stay_deleted() {
     for_all_keys(&cluster, &ALL, "DYN.SET KEY value W 3");
     for_all_keys(&cluster, &[1, 2, 0], "DEL KEY");
     wait_until_forgotten(&cluster);
-    assert_nothing_lives(&cluster, &ALL);
+    assert_no_live_keys(&cluster, &ALL);
     for at in ALL {
         cluster.nodes[at].kill9();
         cluster.nodes[at].restart();
         wait_until_all_reachable(&cluster);
-        assert_nothing_lives(&cluster, &ALL);
+        assert_no_live_keys(&cluster, &ALL);
     }
 }
 
@@ -76,7 +76,7 @@ fn a_node_that_was_down_during_deletes_resurrects_nothing() {
     cluster.nodes[2].kill9();
     (0..2).for_each(|at| cluster.wait_until_reachable(at, &[0, 1]));
     for_all_keys(&cluster, &[0, 1], "DEL KEY");
-    assert_nothing_lives(&cluster, &[0, 1]);
+    assert_no_live_keys(&cluster, &[0, 1]);
     // Waits long enough that the tombstones would have been collected with all three nodes up.
     let until = Instant::now() + Duration::from_secs(4);
     while Instant::now() < until {
@@ -86,7 +86,7 @@ fn a_node_that_was_down_during_deletes_resurrects_nothing() {
     cluster.nodes[2].restart();
     wait_until_all_reachable(&cluster);
     wait_until_forgotten(&cluster);
-    assert_nothing_lives(&cluster, &ALL);
+    assert_no_live_keys(&cluster, &ALL);
 }
 
 /// The context of a node's own copy of a key, as text; `None` if it has no record.
@@ -106,11 +106,11 @@ fn a_node_that_was_paused_during_deletes_resurrects_nothing() {
     cluster.nodes[2].freeze();
     (0..2).for_each(|at| cluster.wait_until_reachable(at, &[0, 1]));
     for_all_keys(&cluster, &[0, 1], "DEL KEY");
-    assert_nothing_lives(&cluster, &[0, 1]);
+    assert_no_live_keys(&cluster, &[0, 1]);
     cluster.nodes[2].thaw();
     wait_until_all_reachable(&cluster);
     wait_until_forgotten(&cluster);
-    assert_nothing_lives(&cluster, &ALL);
+    assert_no_live_keys(&cluster, &ALL);
 }
 
 /// An expired key leaves no record on any node, even one that was down when it expired.
@@ -128,7 +128,7 @@ fn expired_values_are_collected_and_do_not_come_back() {
     wait::until("no node has any record of them", SOON_SECONDS, || {
         ALL.iter().all(|at| KEYS.into_iter().all(|key| local_context(&cluster, *at, key).is_none()))
     });
-    assert_nothing_lives(&cluster, &ALL);
+    assert_no_live_keys(&cluster, &ALL);
 }
 
 /// A key's context keeps the entries of its many writers and incarnations only until they are causally stable. Its

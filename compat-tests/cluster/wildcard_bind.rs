@@ -5,7 +5,7 @@ use crate::harness::cluster::Cluster;
 use crate::harness::resp::{Connection, Value};
 use std::net::SocketAddr;
 
-/// Every address with its port that CLUSTER SLOTS names.
+/// The addresses and ports that CLUSTER SLOTS lists.
 fn named(connection: &mut Connection) -> Vec<String> {
     let slots = connection.done("CLUSTER SLOTS");
     let nodes = slots.items().iter().flat_map(|range| range.items()[2..].iter());
@@ -21,7 +21,7 @@ fn named(connection: &mut Connection) -> Vec<String> {
 #[test]
 fn nodes_that_listen_everywhere_find_each_other() {
     let settings = [("bind", "*"), ("cluster-announce-ip", "")];
-    let Some(mut cluster) = Cluster::prepared_apart(3, &settings) else { return };
+    let Some(mut cluster) = Cluster::prepared_in_namespaces(3, &settings) else { return };
     cluster.nodes[0].set("seeds", "");
     cluster.nodes[0].start();
     cluster.nodes[0].wait_until_serving();

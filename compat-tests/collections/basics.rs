@@ -64,7 +64,7 @@ fn every_node_serves_every_collection_type() {
 /// siblings.
 #[test]
 fn members_written_on_both_sides_of_a_partition_are_merged() {
-    let Some(cluster) = Cluster::start_apart(3, &[]) else { return };
+    let Some(cluster) = Cluster::start_in_namespaces(3, &[]) else { return };
     let network = cluster.network.as_ref().expect("the cluster has a simulated network");
     cluster.connect(0).done("HSET h both 0 gone 0 count 5");
     network.cut(&[0], &[1, 2]);
@@ -105,7 +105,7 @@ fn members_written_on_both_sides_of_a_partition_are_merged() {
 /// and a write with their context resolves them without affecting other members.
 #[test]
 fn siblings_in_large_collections_can_be_read_and_resolved() {
-    let Some(cluster) = Cluster::start_apart(3, &[]) else { return };
+    let Some(cluster) = Cluster::start_in_namespaces(3, &[]) else { return };
     let network = cluster.network.as_ref().expect("the cluster has a simulated network");
     let filler = "x".repeat(40);
     let names = (0..400).map(|number| format!("{number}-{filler}"));

@@ -105,7 +105,7 @@ fn a_range_that_is_too_long_for_an_excerpt_is_stored() {
 }
 
 #[test]
-fn members_of_long_collections_are_found_by_name() {
+fn members_of_large_collections_are_found_by_name() {
     let cluster = Cluster::single(&[]);
     let mut connection = cluster.connect(0);
     fill(&mut connection, "HSET h", |number| vec![format!("f{number}"), number.to_string()]);
@@ -160,7 +160,7 @@ fn a_large_list_with_one_replica_can_be_changed_through_any_node() {
 }
 
 #[test]
-fn a_long_sorted_set_is_read_by_rank_and_score() {
+fn a_large_sorted_set_is_read_by_rank_and_score() {
     let cluster = Cluster::start(3, &[]);
     let mut connection = cluster.connect(1);
     // Each score has two members.
@@ -196,7 +196,7 @@ fn a_long_sorted_set_is_read_by_rank_and_score() {
 }
 
 #[test]
-fn a_long_set_is_scanned_page_by_page_through_any_node() {
+fn a_large_set_is_scanned_page_by_page_through_any_node() {
     let cluster = Cluster::start(3, &[]);
     let mut connections = [0, 1, 2].map(|node| cluster.connect(node));
     fill(&mut connections[0], "SADD s", |number| vec![format!("m{number}")]);
@@ -287,8 +287,8 @@ fn any_home_node_serves_reads_of_an_idle_large_collection() {
     let before = forwarded();
     for at in 0..3 {
         let mut connection = cluster.connect(at);
-        let told = ["SISMEMBER s 7", "SCARD s", "TYPE s"];
-        assert_eq!(told.map(|line| connection.run(line).to_string()), [":1", ":20000", "+set"]);
+        let listed = ["SISMEMBER s 7", "SCARD s", "TYPE s"];
+        assert_eq!(listed.map(|line| connection.run(line).to_string()), [":1", ":20000", "+set"]);
     }
     assert_eq!(forwarded(), before);
     for at in 0..3 {
@@ -312,9 +312,9 @@ fn every_node_finds_a_large_collection_before_its_index_is_loaded() {
     for at in 0..4 {
         let mut connection = cluster.connect(at);
         assert_eq!(texts(&connection.done("KEYS *")), ["s"], "node {at}");
-        let told =
+        let listed =
             ["TYPE s", "EXISTS s t", "PEXPIRETIME s", "SISMEMBER s 7"].map(|line| connection.run(line).to_string());
-        assert_eq!(told, ["+set", ":1", ":99999999999999", ":1"], "node {at}");
+        assert_eq!(listed, ["+set", ":1", ":99999999999999", ":1"], "node {at}");
     }
 }
 
@@ -446,17 +446,17 @@ fn a_slow_reader_gets_a_snapshot_of_a_large_collection() {
     for connection in &mut slow {
         let reply = connection.receive().unwrap();
         assert_eq!(reply.field("00007").text(), value(7, 1));
-        let told: Vec<String> = match &reply {
+        let listed: Vec<String> = match &reply {
             Value::Map(entries) => entries.iter().map(|(_, value)| value.text()).collect(),
             flat => flat.items().iter().skip(1).step_by(2).map(Value::text).collect(),
         };
-        assert!(told.len() == 12_000 && told.iter().all(|value| value.starts_with('1')), "{} fields", told.len());
+        assert!(listed.len() == 12_000 && listed.iter().all(|value| value.starts_with('1')), "{} fields", listed.len());
     }
     assert_eq!(other.run("HLEN h").integer(), 11_999);
 }
 
 #[test]
-fn members_move_between_long_collections_through_any_node() {
+fn members_move_between_large_collections_through_any_node() {
     let cluster = Cluster::start(4, &[]);
     for at in 0..4 {
         let mut connection = cluster.connect(at);
@@ -624,7 +624,7 @@ fn persist_keeps_a_large_set_on_every_home_node() {
 }
 
 #[test]
-fn transactions_watch_long_collections_through_any_node() {
+fn transactions_watch_large_collections_through_any_node() {
     let cluster = Cluster::start(4, &[]);
     for at in 0..4 {
         let (mut watcher, mut other) = (cluster.connect(at), cluster.connect((at + 1) % 4));
@@ -650,7 +650,7 @@ fn transactions_watch_long_collections_through_any_node() {
 
 /// `DEL` succeeds even while other clients keep pushing to the list.
 #[test]
-fn a_busy_long_list_is_deleted_and_every_home_drops_it() {
+fn deleting_a_busy_large_list_removes_it_from_every_home_node() {
     let cluster = Cluster::start(3, &[]);
     fill(&mut cluster.connect(0), "RPUSH l", |number| vec![format!("old{number}")]);
     let is_deleted = std::sync::atomic::AtomicBool::new(false);

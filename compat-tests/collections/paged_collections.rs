@@ -36,7 +36,7 @@ fn commands_after_a_start_read_few_pages(mut cluster: Cluster) {
     cluster.nodes.iter_mut().for_each(|node| assert!(node.sigterm().success()));
     cluster.start_all();
     let (nodes, mut connection) = (cluster.nodes.len() as i64, cluster.connect(0));
-    for (command, told) in [
+    for (command, returned) in [
         ("HGET h f12345", "12345"),
         ("HSET h f77 new", "0"),
         ("HINCRBY h f78 2", "80"),
@@ -84,7 +84,9 @@ fn commands_after_a_start_read_few_pages(mut cluster: Cluster) {
             text => text.text(),
         };
         let read = info::total(&cluster, "pages_read") - before;
-        assert!(reply == told && read <= 12 * nodes, "{command}: {reply}, {read} pages");
+        // In a cluster, the first home node reads the pages for its draft, and again when it stores the change.
+        let readers = nodes + i64::from(nodes > 1);
+        assert!(reply == returned && read <= 12 * readers, "{command}: {reply}, {read} pages");
     }
     if nodes > 1 {
         wait::until("the tombstones are collected", 60, || info::total(&cluster, "tombstones_reaped") >= nodes);
@@ -153,12 +155,14 @@ fn a_slow_reader_keeps_its_snapshot_when_the_collection_is_deleted() {
     // Wait until the reply has started. Most of it does not fit in the socket buffers.
     slow.socket().peek(&mut [0]).unwrap();
     assert_eq!(other.run("DEL l").integer(), 1);
-    let told = slow.receive().unwrap();
-    assert!(told.items().iter().map(|element| element.text()).eq((0..MEMBERS).map(|number| format!("{number:0500}"))));
+    let returned = slow.receive().unwrap();
+    assert!(
+        returned.items().iter().map(|element| element.text()).eq((0..MEMBERS).map(|number| format!("{number:0500}")))
+    );
 }
 
 #[test]
-fn very_long_collections_are_renamed_copied_and_stored() {
+fn very_large_collections_are_renamed_copied_and_stored() {
     let cluster = Cluster::start(3, &[("request-timeout-ms", "15000")]);
     let mut connection = cluster.connect(0);
     for start in (0..MANY).step_by(1000) {
@@ -166,7 +170,7 @@ fn very_long_collections_are_renamed_copied_and_stored() {
         connection.done(&format!("RPUSH l {}", numbers.join(" ")));
         connection.done(&format!("SADD s {}", numbers.join(" ")));
     }
-    for (at, (command, told)) in [
+    for (at, (command, returned)) in [
         ("PEXPIREAT l 99999999999999", ":1"),
         ("SET moved text", "+OK"),
         ("RENAMENX l moved", ":0"),
@@ -182,7 +186,7 @@ fn very_long_collections_are_renamed_copied_and_stored() {
     .into_iter()
     .enumerate()
     {
-        assert_eq!(cluster.connect(at % 3).run(command).to_string(), told, "{command}");
+        assert_eq!(cluster.connect(at % 3).run(command).to_string(), returned, "{command}");
     }
     let mut writes_of = |command: &str| {
         let before = info::total(&cluster, "coordinated_puts");
@@ -196,7 +200,7 @@ fn very_long_collections_are_renamed_copied_and_stored() {
 }
 
 #[test]
-fn no_client_sees_part_of_a_rename_in_chunks() {
+fn no_client_sees_a_partial_result_of_a_chunked_rename() {
     let cluster = Cluster::start(3, &[("request-timeout-ms", "15000")]);
     let (mut renaming, mut other) = (cluster.connect(0), cluster.connect(1));
     for start in (0..MANY).step_by(1000) {

@@ -97,3 +97,41 @@ fn dump_pieces_come_from_one_snapshot() {
     let digits = |text: &str| text.bytes().filter(u8::is_ascii_digit).map(u64::from).sum::<u64>();
     assert_eq!(digits(&record), digits(&whole.items()[1].text()));
 }
+
+#[test]
+fn a_collection_expires_and_is_flushed_within_the_memory_limit() {
+    let mut cluster = Cluster::single(&[("maxmemory", "256mb")]);
+    for removal in ["PEXPIRE h 1", "FLUSHALL SYNC"] {
+        write(&mut cluster.connect(0), 0..8000);
+        cluster.connect(0).done("EXPIRE h 1000");
+        assert!(cluster.nodes[0].peak_kib() < 256 << 10, "{} KiB", cluster.nodes[0].peak_kib());
+        cluster.nodes[0].kill9();
+        cluster.nodes[0].restart();
+        wait_until_it_has(&cluster, 0, 8000);
+        assert!((1..=1000).contains(&cluster.connect(0).done("TTL h").integer()));
+        cluster.connect(0).done(removal);
+        wait::until("the collection is removed", 120, || info::number(&cluster, 0, "indexes_bytes") == 0);
+        assert_eq!(cluster.connect(0).done("EXISTS h").integer(), 0);
+        assert!(cluster.nodes[0].peak_kib() < 256 << 10, "{removal}: {} KiB", cluster.nodes[0].peak_kib());
+    }
+}
+
+#[test]
+fn a_collection_with_many_conflicting_members_keeps_its_index() {
+    let mut cluster = Cluster::start_linked(2, &[("n", "2"), ("r", "1"), ("w", "1")], 10);
+    cluster.links().cut(&[0], &[1]);
+    for (at, fields) in [(0, 0..200), (1, 100..300)] {
+        cluster.wait_until_reachable(at, &[at]);
+        write(&mut cluster.connect(at), fields);
+    }
+    cluster.links().heal(&[0], &[1]);
+    (0..2).for_each(|at| wait_until_it_has(&cluster, at, 300));
+    cluster.nodes[0].kill9();
+    cluster.nodes[0].restart();
+    wait_until_it_has(&cluster, 0, 300);
+    wait::until("it is dumped in pieces", 30, || {
+        cluster.connect(0).run("DYN.DUMP h SMALL").to_string().ends_with("LARGE")
+    });
+    assert_eq!(cluster.connect(0).done("HDEL h 150 151").integer(), 2);
+    (0..2).for_each(|at| wait_until_it_has(&cluster, at, 298));
+}

@@ -8,7 +8,7 @@
 use bytes::{Bytes, BytesMut};
 use dynamis::cli::aof;
 use dynamis::cli::backup::index;
-use dynamis::command::acl::rules::{Manner, Unknown, describe, read};
+use dynamis::command::acl::rules::{ParseOptions, Unknown, describe, read};
 use dynamis::command::rdb::file_reader::{FileReader, Item};
 use dynamis::command::rdb::file_writer::FileWriter;
 use dynamis::command::rdb::payload;
@@ -113,7 +113,7 @@ pub fn cluster_state(bytes: &[u8]) {
         assert_eq!(Registers::decode(&registers.encode()).as_ref(), Ok(&registers));
     }
     if let Ok(text) = std::str::from_utf8(bytes) {
-        let manner = Manner { all_channels: false, unknown: Unknown::Kept };
+        let manner = ParseOptions { all_channels: false, unknown: Unknown::Kept };
         if let Ok(rules) = read(text, manner) {
             assert_eq!(read(&describe(&rules), manner), Ok(rules));
         }

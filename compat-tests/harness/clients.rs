@@ -9,7 +9,7 @@ const CLIENT_SECONDS: &str = "90";
 
 /// The output and exit status of a client.
 #[derive(Debug)]
-pub struct Said {
+pub struct ClientOutput {
     /// Standard output.
     pub output: String,
     /// Standard error.
@@ -18,7 +18,7 @@ pub struct Said {
     pub well: bool,
 }
 
-impl Said {
+impl ClientOutput {
     /// Returns the standard output. Panics if the client failed.
     pub fn expect_well(self, what: &str) -> String {
         assert!(self.well, "{what} failed:\n{}\n{}", self.output, self.errors);
@@ -32,7 +32,7 @@ pub fn folder() -> PathBuf {
 }
 
 /// Runs an installed program and waits for it to exit.
-pub fn run(program: &str, arguments: &[&str]) -> Said {
+pub fn run(program: &str, arguments: &[&str]) -> ClientOutput {
     let mut command = Command::new("timeout");
     command.arg(CLIENT_SECONDS).arg(program).args(arguments).stdin(Stdio::null());
     let output = command.output().unwrap_or_else(|error| panic!("{program} cannot be started: {error}"));
@@ -42,17 +42,17 @@ pub fn run(program: &str, arguments: &[&str]) -> Said {
         "{program} is not installed; compat-tests/run installs what these tests need"
     );
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    Said { output: text(&output.stdout), errors: text(&output.stderr), well: output.status.success() }
+    ClientOutput { output: text(&output.stdout), errors: text(&output.stderr), well: output.status.success() }
 }
 
 /// Runs redis-cli against a node.
-pub fn redis_cli(address: SocketAddr, arguments: &[&str]) -> Said {
+pub fn redis_cli(address: SocketAddr, arguments: &[&str]) -> ClientOutput {
     let (host, port) = (address.ip().to_string(), address.port().to_string());
     run("redis-cli", &[&["-h", &host, "-p", &port], arguments].concat())
 }
 
 /// Runs redis-benchmark against a node, quietly.
-pub fn redis_benchmark(address: SocketAddr, arguments: &[&str]) -> Said {
+pub fn redis_benchmark(address: SocketAddr, arguments: &[&str]) -> ClientOutput {
     let (host, port) = (address.ip().to_string(), address.port().to_string());
     run("redis-benchmark", &[&["-h", &host, "-p", &port, "-q"], arguments].concat())
 }

@@ -49,14 +49,14 @@ impl Cluster {
     }
 
     /// Starts a cluster with a network namespace for each node. Returns `None` if the system forbids that.
-    pub fn start_apart(count: usize, settings: &[(&str, &str)]) -> Option<Cluster> {
-        let mut cluster = Cluster::prepared_apart(count, settings)?;
+    pub fn start_in_namespaces(count: usize, settings: &[(&str, &str)]) -> Option<Cluster> {
+        let mut cluster = Cluster::prepared_in_namespaces(count, settings)?;
         cluster.start_all();
         Some(cluster)
     }
 
     /// Prepares a cluster with a network namespace for each node. Returns `None` if the system forbids that.
-    pub fn prepared_apart(count: usize, settings: &[(&str, &str)]) -> Option<Cluster> {
+    pub fn prepared_in_namespaces(count: usize, settings: &[(&str, &str)]) -> Option<Cluster> {
         let network = Network::new(count)?;
         Some(Cluster::prepared(count, settings, Some(network)))
     }

@@ -63,6 +63,11 @@ impl Links {
         self.update(these, those, |direction| direction.set_cut(false));
     }
 
+    /// The number of bytes that the nodes have sent to each other.
+    pub fn bytes(&self) -> u64 {
+        self.table.lock().directions.values().map(|direction| direction.bytes()).sum()
+    }
+
     fn update(&self, these: &[usize], those: &[usize], change: impl Fn(&Direction)) {
         let mut table = self.table.lock();
         for one in these {

@@ -122,7 +122,7 @@ impl Network {
 
     /// Delays the packets that a node sends, and drops some of them. If the kernel lacks netem, this prints a warning
     /// and limits the bandwidth instead, so that packets queue up and overflow the queue.
-    pub fn roughen(&self, node: usize) {
+    pub fn make_lossy(&self, node: usize) {
         let namespace = self.namespace(node);
         let begin = ["-n", &namespace, "qdisc", "replace", "dev", "bus", "root"];
         if run("tc", &[&begin[..], &NETEM].concat()).is_err() {
@@ -133,7 +133,7 @@ impl Network {
         }
     }
 
-    /// Undoes [`Network::roughen`].
+    /// Undoes [`Network::make_lossy`].
     pub fn smooth(&self, node: usize) {
         run("tc", &["-n", &self.namespace(node), "qdisc", "del", "dev", "bus", "root"]).expect("it was set");
     }

@@ -32,11 +32,11 @@ pub struct Node {
     pub log: PathBuf,
     /// The name and value of each command line flag.
     pub settings: Vec<(String, String)>,
-    /// The network namespace it runs in, if it has one of its own.
+    /// The network namespace the node runs in, if it has one of its own.
     pub namespace: Option<String>,
     /// Environment variables in addition to those of the test process.
     pub environment: Vec<(String, String)>,
-    /// The configuration file it is started with, if any.
+    /// The configuration file the node is started with, if any.
     pub file: Option<PathBuf>,
     /// The soft and hard limits on open files. With `None`, the node inherits the test's limits.
     pub open_files: Option<(u32, u32)>,
@@ -134,7 +134,7 @@ impl Node {
         self.try_connect().unwrap_or_else(|error| panic!("{} refuses: {error}", self.address))
     }
 
-    /// A new connection to its cluster view; panics when it is refused.
+    /// A new connection to the node's cluster view; panics when it is refused.
     pub fn connect_view(&self) -> Connection {
         Connection::open(self.view).unwrap_or_else(|error| panic!("{} refuses: {error}", self.view))
     }
@@ -188,17 +188,17 @@ impl Node {
     }
 
     /// Sends SIGTERM without waiting. Call [`Node::stopped`] later to reap the process.
-    pub fn tell_to_stop(&self) {
+    pub fn request_stop(&self) {
         self.signal(Signal::TERM);
     }
 
     /// Sends SIGTERM, waits for the process to exit, and returns its exit status.
     pub fn sigterm(&mut self) -> ExitStatus {
-        self.tell_to_stop();
+        self.request_stop();
         self.stopped()
     }
 
-    /// Waits for the process to exit after [`Node::tell_to_stop`], and returns its exit status.
+    /// Waits for the process to exit after [`Node::request_stop`], and returns its exit status.
     pub fn stopped(&mut self) -> ExitStatus {
         let process = self.process.as_mut().expect("the node runs");
         wait::until("the node ends after SIGTERM", 20, || process.try_wait().is_ok_and(|status| status.is_some()));

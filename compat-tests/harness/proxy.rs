@@ -20,6 +20,7 @@ const CUT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub struct Direction {
     delay_us: AtomicU64,
     is_cut: AtomicBool,
+    bytes: AtomicU64,
 }
 
 impl Direction {
@@ -31,6 +32,11 @@ impl Direction {
     /// Starts or stops holding back all bytes, including those in transit.
     pub fn set_cut(&self, is_cut: bool) {
         self.is_cut.store(is_cut, Ordering::Relaxed);
+    }
+
+    /// The number of bytes that have been sent.
+    pub fn bytes(&self) -> u64 {
+        self.bytes.load(Ordering::Relaxed)
     }
 
     fn wait_while_cut(&self) {
@@ -87,6 +93,7 @@ fn forward(mut from: &TcpStream, mut to: &TcpStream, direction: &Direction) {
             let length = from.read(&mut buffer).unwrap_or(0);
             let delay = Duration::from_micros(direction.delay_us.load(Ordering::Relaxed));
             in_transit.push_back((Instant::now() + delay, buffer[..length].to_vec()));
+            direction.bytes.fetch_add(length as u64, Ordering::Relaxed);
             is_open = length > 0;
             continue;
         }

@@ -12,7 +12,7 @@ pub fn found<T>(what: &str, seconds: u64, mut poll: impl FnMut() -> Option<T>) -
         if let Some(value) = poll() {
             return value;
         }
-        assert!(Instant::now() < deadline, "waited {seconds} s in vain until {what}");
+        assert!(Instant::now() < deadline, "timed out after {seconds} s waiting until {what}");
         std::thread::sleep(LOOK_EVERY);
     }
 }

@@ -185,7 +185,7 @@ fn the_admin_port_refuses_invalid_requests() {
 #[test]
 fn the_admin_port_follows_protected_mode_and_requirepass() {
     let settings = [("protected-mode", "yes"), ("admin-port", "9121"), ("admin-bind", "0.0.0.0")];
-    let Some(mut cluster) = Cluster::prepared_apart(1, &settings) else { return };
+    let Some(mut cluster) = Cluster::prepared_in_namespaces(1, &settings) else { return };
     let node = &mut cluster.nodes[0];
     node.restart();
     let admin = SocketAddr::new(node.address.ip(), 9121);

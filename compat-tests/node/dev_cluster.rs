@@ -129,8 +129,8 @@ fn three_nodes_start_and_ctrl_c_stops_them_all() {
     assert_eq!(cluster.commands.len(), 3);
     for line in &cluster.commands {
         let words: Vec<&str> = line.split(' ').collect();
-        let said = run(words[0], &words[1..]).expect_well(line);
-        assert!(!said.starts_with("ERR") && !said.contains("(error)"), "{line}: {said}");
+        let printed = run(words[0], &words[1..]).expect_well(line);
+        assert!(!printed.starts_with("ERR") && !printed.contains("(error)"), "{line}: {printed}");
     }
     let mut connection = Connection::open(cluster.nodes[2].address).unwrap();
     connection.done("SET kept yes");
@@ -156,9 +156,12 @@ fn the_nodes_use_the_port_and_dir_flags() {
     }
     for (flag, value) in [("--cluster-view-port", "0"), ("--seeds", "a:1"), ("--port", "55534")] {
         let refused = command(None).args(["--dev-cluster", "3", flag, value]).output().expect("the program starts");
-        let said = String::from_utf8_lossy(&refused.stderr).into_owned();
+        let printed = String::from_utf8_lossy(&refused.stderr).into_owned();
         assert_eq!(refused.status.code(), Some(1), "usage errors exit with code 1");
-        assert!(said.starts_with(&format!("dynamis-server: {flag} ")) && said.contains("--dev-cluster"), "{said}");
+        assert!(
+            printed.starts_with(&format!("dynamis-server: {flag} ")) && printed.contains("--dev-cluster"),
+            "{printed}"
+        );
     }
 }
 

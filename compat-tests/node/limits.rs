@@ -35,7 +35,7 @@ fn a_low_limit_of_open_files_is_raised_for_maxclients() {
 /// If the hard limit is too low, `maxclients` is reduced. The log and CONFIG GET report the new value, and that many
 /// clients are served.
 #[test]
-fn maxclients_is_what_the_limit_of_open_files_allows() {
+fn maxclients_is_reduced_to_fit_the_open_file_limit() {
     let cluster = limited((400, 400), "10000");
     assert!(cluster.nodes[0].log().contains("maxclients is 200, not 10000"), "{}", cluster.nodes[0].log());
     let mut clients = clients(&cluster, 200);

@@ -18,7 +18,7 @@ const REFUSED: &str = "-DENIED Redis is running in protected mode because protec
 /// Prepares nodes on separate machines, as if the user had set only `bind`. Returns `None` if the system does not allow
 /// network namespaces.
 fn machines(count: usize) -> Option<Cluster> {
-    let mut cluster = Cluster::prepared_apart(count, &[])?;
+    let mut cluster = Cluster::prepared_in_namespaces(count, &[])?;
     cluster.nodes.iter_mut().for_each(|node| node.settings.retain(|(name, _)| name != "protected-mode"));
     Some(cluster)
 }

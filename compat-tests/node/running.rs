@@ -50,9 +50,9 @@ impl Drop for Process {
 
 /// Returns the error of a start that must fail.
 fn refusal(arguments: &[&str]) -> String {
-    let said = run(&binary().to_string_lossy(), arguments);
-    assert!(!said.well && said.errors.starts_with("dynamis-server: "), "{arguments:?}: {said:?}");
-    said.errors
+    let printed = run(&binary().to_string_lossy(), arguments);
+    assert!(!printed.well && printed.errors.starts_with("dynamis-server: "), "{arguments:?}: {printed:?}");
+    printed.errors
 }
 
 /// Returns the error of a start with this configuration file.

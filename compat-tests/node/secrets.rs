@@ -10,7 +10,7 @@ use std::net::Ipv4Addr;
 const MARK: &str = "sesame";
 
 #[test]
-fn secrets_are_nowhere_to_be_seen() {
+fn secrets_appear_in_no_output() {
     let admin_port = free_port();
     let mut cluster = Cluster::prepared(
         1,

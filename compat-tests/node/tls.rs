@@ -4,7 +4,7 @@
 //! The tests use real clients: redis-cli, redis-py and openssl.
 
 use crate::harness::certificates::{Authority, Identity};
-use crate::harness::clients::{Said, python, run};
+use crate::harness::clients::{ClientOutput, python, run};
 use crate::harness::cluster::{Cluster, free_port};
 use crate::harness::node::Node;
 use crate::harness::wait;
@@ -30,7 +30,7 @@ fn secured(authority: &Authority, more: &[(&str, &str)]) -> (Cluster, u16) {
 }
 
 /// Runs redis-cli over TLS.
-fn cli(port: u16, authority: &Authority, identity: Option<&Identity>, arguments: &[&str]) -> Said {
+fn cli(port: u16, authority: &Authority, identity: Option<&Identity>, arguments: &[&str]) -> ClientOutput {
     let (port, authority) = (port.to_string(), authority.file());
     let mut all = vec!["-p", &port, "--tls", "--cacert", &authority];
     if let Some(identity) = identity {
@@ -53,7 +53,7 @@ fn with(identity: &Identity) -> String {
     format!("-cert {} -key {}", identity.certificate, identity.key)
 }
 
-fn log_says(node: &Node, words: &str) {
+fn expect_in_log(node: &Node, words: &str) {
     wait::until(&format!("the log says {words:?}"), 20, || node.log().contains(words));
 }
 
@@ -76,7 +76,7 @@ fn clients_must_present_a_certificate_from_a_trusted_ca() {
         (with(&stranger), "invalid peer certificate"),
     ] {
         assert!(!openssl(port, &arguments).contains("+PONG"), "{arguments}");
-        log_says(&cluster.nodes[0], reason);
+        expect_in_log(&cluster.nodes[0], reason);
         // The node logs at most one failed handshake per second.
         std::thread::sleep(std::time::Duration::from_millis(1100));
     }
@@ -110,7 +110,7 @@ fn certificates_are_read_again_without_a_restart() {
     std::fs::copy(&next.key, path("tls-key-file")).expect("a file can be replaced");
     wait::until("the new certificate is shown", 20, || openssl(port, "").contains("CN = next"));
     std::fs::write(path("tls-cert-file"), "nonsense").expect("a file can be replaced");
-    log_says(node, "the previous ones stay in use");
+    expect_in_log(node, "the previous ones stay in use");
     assert!(openssl(port, "").contains("CN = next"));
 
     let (third, mut admin) = (authority.sign("third"), cluster.connect(0));
@@ -227,11 +227,11 @@ fn nodes_admit_only_peers_with_a_trusted_certificate() {
         assert!(loading.starts_with("-LOADING"), "{loading}");
     }
     assert_eq!(cluster.info(0, "members"), 2);
-    log_says(&cluster.nodes[3], "this node's certificate has expired");
+    expect_in_log(&cluster.nodes[3], "this node's certificate has expired");
 }
 
 #[test]
-fn a_port_for_tls_can_be_the_only_one() {
+fn the_tls_port_can_be_the_only_port() {
     let authority = Authority::new();
     let client = authority.sign("client");
     let port = free_port();

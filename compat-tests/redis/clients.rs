@@ -108,7 +108,7 @@ fn redis_rb_works() {
     alone_and_in_a_cluster(&[&[]], |words| ruby("client.rb", words));
 }
 
-/// phpredis, one node and RedisCluster, and PHP's sessions on both.
+/// Covers phpredis's standalone and RedisCluster clients, and PHP sessions on both.
 #[test]
 fn phpredis_works() {
     alone_and_in_a_cluster(&[&[]], |words| php("client.php", words));
@@ -132,13 +132,13 @@ fn redis_cli_pipes() {
     }
     drop(input);
     let output = pipe.wait_with_output().unwrap();
-    let said = String::from_utf8_lossy(&output.stdout).into_owned();
-    assert!(said.contains("errors: 0, replies: 2000"), "{said}");
+    let printed = String::from_utf8_lossy(&output.stdout).into_owned();
+    assert!(printed.contains("errors: 0, replies: 2000"), "{printed}");
     assert_eq!(cluster.connect(0).run("DBSIZE").integer(), 2000);
 }
 
-/// redis-benchmark with -t ping,set,get,incr,mset and any -c, -P, -r, -d, --threads, -3: every test runs to its end without an
-/// error, on one node and on three, and blind overwriting of one key makes no siblings.
+/// Runs redis-benchmark's ping, set, get, incr and mset tests with various -c, -P, -r, -d, --threads and -3 options, on
+/// one node and on three. Each must finish without an error, and overwriting one key must create no siblings.
 #[test]
 fn redis_benchmark_works() {
     let cluster = Cluster::start(3, &[]);
@@ -155,11 +155,11 @@ fn redis_benchmark_works() {
         &["-c", "5", "--dbnum", "3"],
     ] {
         let arguments = [&["-t", "ping,set,get,incr,mset", "-n", "1000"], options].concat();
-        let said = redis_benchmark(address, &arguments).expect_well(&format!("redis-benchmark {options:?}"));
+        let printed = redis_benchmark(address, &arguments).expect_well(&format!("redis-benchmark {options:?}"));
         for test in ["PING_INLINE", "PING_MBULK", "SET", "GET", "INCR", "MSET"] {
-            assert!(said.contains(test), "{options:?} did not run {test}: {said}");
+            assert!(printed.contains(test), "{options:?} did not run {test}: {printed}");
         }
-        assert!(!said.contains("Error"), "{options:?}: {said}");
+        assert!(!printed.contains("Error"), "{options:?}: {printed}");
     }
     let values = cluster.connect(1).done("DYN.GET key:__rand_int__ R 3");
     assert_eq!(values.items()[1].items().len(), 1, "one value, however often it was overwritten");
@@ -226,18 +226,18 @@ impl Script {
         }
     }
 
-    fn go_on(&mut self) {
+    fn resume(&mut self) {
         self.input.write_all(b"go\n").unwrap();
     }
 
-    fn end_well(mut self) {
-        let mut said = String::new();
-        self.output.read_to_string(&mut said).unwrap();
-        assert!(self.process.wait().unwrap().success(), "{said}");
+    fn finish_successfully(mut self) {
+        let mut printed = String::new();
+        self.output.read_to_string(&mut printed).unwrap();
+        assert!(self.process.wait().unwrap().success(), "{printed}");
     }
 }
 
-/// Kills a node, and waits until every other one knows.
+/// Kills a node, and waits until all other nodes have detected that.
 fn kill(cluster: &mut Cluster, victim: usize) {
     cluster.nodes[victim].kill9();
     let others: Vec<usize> = (0..3).filter(|at| *at != victim).collect();
@@ -249,8 +249,8 @@ fn through_a_death(interpreter: &str, script: &str, words: &[&str], cluster: &mu
     let mut script = Script::start(interpreter, script, words);
     script.wait_until_ready();
     kill(cluster, victim);
-    script.go_on();
-    script.end_well();
+    script.resume();
+    script.finish_successfully();
 }
 
 /// Runs a script, and kills the last node between two of its rounds without waiting for the others to notice. The node
@@ -261,11 +261,11 @@ fn through_a_crash(interpreter: &str, script: &str) {
     let mut script = Script::start(interpreter, script, &with(&[], &addresses));
     script.wait_until_ready();
     cluster.nodes[2].kill9();
-    script.go_on();
+    script.resume();
     script.wait_until_ready();
     cluster.start_all();
-    script.go_on();
-    script.end_well();
+    script.resume();
+    script.finish_successfully();
 }
 
 fn python_here() -> String {

@@ -95,7 +95,8 @@ fn partitions_are_merged_into_ranges() {
     println!("256 partitions of three nodes make {ranges} ranges");
 }
 
-/// CLUSTER NODES: every line a master with its ranges; the same on all nodes but for `myself`; CLUSTER SHARDS lists no replicas.
+/// CLUSTER NODES lists every node as a master with its ranges, and differs between nodes only in `myself`. CLUSTER
+/// SHARDS lists no replicas.
 #[test]
 fn cluster_nodes_lists_every_node_as_a_master() {
     let cluster = Cluster::start(4, &[("cluster-announce-hostname", "dynamis.example")]);
@@ -141,7 +142,7 @@ fn cluster_nodes_lists_every_node_as_a_master() {
 fn a_node_that_does_not_own_a_key_redirects_to_its_master() {
     let cluster = Cluster::start(4, &[]);
     let (key, slot, owners) = key_with(&cluster, |owners| owners[0] == 2);
-    let stranger = (0..4).find(|node| !owners.contains(node)).expect("one of four is no home");
+    let stranger = (0..4).find(|node| !owners.contains(node)).expect("one of the four nodes is not a home node");
     let moved = format!("-MOVED {slot} {}", cluster.nodes[2].view);
     let mut away = cluster.nodes[stranger].connect_view();
     for line in [
@@ -215,7 +216,7 @@ fn a_transaction_must_use_one_slot_of_this_node() {
     let cluster = Cluster::start(4, &[]);
     let (key, slot, owners) = key_with(&cluster, |owners| owners[0] == 2);
     let (other, _, _) = key_with(&cluster, |homes| homes[0] != 2 && homes.contains(&2));
-    let stranger = (0..4).find(|node| !owners.contains(node)).expect("one of four is no home");
+    let stranger = (0..4).find(|node| !owners.contains(node)).expect("one of the four nodes is not a home node");
     let says = |at: usize, script: &[(String, String)]| {
         let mut connection = cluster.nodes[at].connect_view();
         for (line, wanted) in script {
@@ -307,11 +308,11 @@ fn cluster_subcommands_answer() {
 /// With `cluster-view-port 0` the view has no listener, and CLUSTER announces `port`; `cluster-announce-port` announces
 /// another.
 #[test]
-fn the_view_can_be_off_or_elsewhere() {
+fn the_view_can_be_disabled_or_announce_another_port() {
     let off = Cluster::single(&[("cluster-view-port", "0")]);
     let port = |cluster: &Cluster| cluster.connect(0).done("CLUSTER SLOTS").items()[0].items()[2].items()[1].integer();
     assert_eq!(port(&off), i64::from(off.nodes[0].address.port()));
-    assert!(Connection::open(off.nodes[0].view).is_err(), "nobody listens there");
+    assert!(Connection::open(off.nodes[0].view).is_err(), "the port is closed");
     let elsewhere = Cluster::single(&[("cluster-announce-port", "1234"), ("cluster-announce-bus-port", "2345")]);
     assert_eq!(port(&elsewhere), 1234);
     assert!(elsewhere.connect(0).done("CLUSTER NODES").text().contains("127.0.0.1:1234@2345 "));
@@ -362,7 +363,9 @@ fn the_announced_address_can_change_at_runtime() {
     assert!(refused.error().starts_with(failed) && refused.error().contains("nothing changed"), "{refused}");
     assert_eq!(cluster.connect(1).run("CONFIG GET timeout").to_string(), "[\"timeout\", \"0\"]");
     set("cluster-announce-ip 127.0.0.9");
-    wait::until("nobody is there", VIEW_SECONDS, || [0, 2].iter().all(|at| line(*at).contains("master,fail - ")));
+    wait::until("the node is listed as failed", VIEW_SECONDS, || {
+        [0, 2].iter().all(|at| line(*at).contains("master,fail - "))
+    });
     set("cluster-announce-ip 127.0.0.2");
     all_list(&format!("127.0.0.2:{view}@{bus}"));
     assert_eq!(cluster.connect(1).run("GET k").text(), "v");

@@ -29,8 +29,8 @@ mod substrings;
 mod tables;
 mod transactions;
 mod transfer;
-mod watching;
-mod upkeep;
+mod monitoring;
+mod maintenance;
 
 use crate::harness::cluster::Cluster;
 use crate::harness::resp::{Connection, Value};
@@ -282,15 +282,15 @@ fn command_lists_what_works_and_nothing_else() {
     assert_eq!(connection.run("COMMAND").items().len(), whole);
 
     for entry in connection.run("COMMAND").items() {
-        answers_something(&cluster, entry);
+        assert_is_implemented(&cluster, entry);
         for subcommand in entry.items()[9].items() {
-            answers_something(&cluster, subcommand);
+            assert_is_implemented(&cluster, subcommand);
         }
     }
 }
 
 /// Sends a listed command without arguments, and with too many. Neither request may be reported as unknown.
-fn answers_something(cluster: &Cluster, entry: &Value) {
+fn assert_is_implemented(cluster: &Cluster, entry: &Value) {
     let fields = entry.items();
     assert_eq!(fields.len(), 10, "an entry of COMMAND has ten fields: {entry}");
     let (name, arity) = (fields[0].text(), fields[1].integer());

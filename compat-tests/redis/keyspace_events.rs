@@ -82,7 +82,7 @@ fn other_nodes_publish_the_expiries_of_a_dead_node() {
 /// A node that was partitioned while a key's TTL was extended does not report the key as expired.
 #[test]
 fn a_ttl_extended_elsewhere_publishes_no_expiry() {
-    let Some(cluster) = Cluster::start_apart(3, &[]) else { return };
+    let Some(cluster) = Cluster::start_in_namespaces(3, &[]) else { return };
     let network = cluster.network.as_ref().expect("it was started with one");
     let mut listener = listeners(&cluster).swap_remove(0);
     let mut connection = cluster.connect(0);

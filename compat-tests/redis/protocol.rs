@@ -72,7 +72,7 @@ fn a_deep_pipeline_keeps_its_order() {
 
 /// A pipeline whose replies nobody reads yet is not lost and does not stop other clients.
 #[test]
-fn a_client_that_does_not_read_harms_nobody() {
+fn a_client_that_does_not_read_does_not_block_others() {
     let cluster = Cluster::single(&[]);
     let mut lazy = cluster.connect(0);
     let value = "x".repeat(10_000);
@@ -90,7 +90,7 @@ fn a_client_that_does_not_read_harms_nobody() {
     writer.join().unwrap().unwrap();
 }
 
-/// Requests cut in two at every byte, and sent byte by byte, are answered as if they had come whole.
+/// A request gets the same reply whether it arrives whole, split at any offset, or byte by byte.
 #[test]
 fn requests_may_be_split_at_any_byte() {
     let cluster = Cluster::single(&[]);
@@ -106,7 +106,7 @@ fn requests_may_be_split_at_any_byte() {
     };
     for at in 1..bytes.len() {
         connection.write(&bytes[..at]).unwrap();
-        // Long enough that the first piece is read alone, most times; the replies must be right either way.
+        // The pause usually makes the node read the first piece separately. The replies must be correct either way.
         std::thread::sleep(Duration::from_millis(1));
         connection.write(&bytes[at..]).unwrap();
         expect(&mut connection, at);
@@ -139,12 +139,12 @@ fn a_malformed_request_gets_an_error_and_closes_the_connection() {
         ("SET 'a\r\n", "unbalanced quotes in request"),
         (&long, "too big inline request"),
     ];
-    for (sent, told) in cases {
+    for (sent, expected_error) in cases {
         let mut connection = cluster.connect(0);
         connection.write(format!("PING\r\n{sent}").as_bytes()).unwrap();
         let all = String::from_utf8(connection.rest().unwrap()).unwrap();
         let shown = &sent[..sent.len().min(40)];
-        assert_eq!(all, format!("+PONG\r\n-ERR Protocol error: {told}\r\n"), "{shown:?}");
+        assert_eq!(all, format!("+PONG\r\n-ERR Protocol error: {expected_error}\r\n"), "{shown:?}");
     }
 }
 
@@ -167,17 +167,17 @@ fn unauthenticated_clients_have_lower_request_limits() {
     let mut cluster = Cluster::prepared(1, &[("requirepass", "s3cret")], None);
     cluster.nodes[0].start();
     wait::until("the node listens", 20, || cluster.nodes[0].try_connect().is_ok());
-    for (sent, told) in
+    for (sent, expected_error) in
         [("*11\r\n", "unauthenticated multibulk length"), ("*2\r\n$16385\r\n", "unauthenticated bulk length")]
     {
         let mut connection = cluster.connect(0);
         connection.write(sent.as_bytes()).unwrap();
         let all = String::from_utf8(connection.rest().unwrap()).unwrap();
-        assert_eq!(all, format!("-ERR Protocol error: {told}\r\n"), "{sent:?}");
+        assert_eq!(all, format!("-ERR Protocol error: {expected_error}\r\n"), "{sent:?}");
     }
 }
 
-/// Announcing a huge length takes no memory; only bytes that came do.
+/// Only the bytes that have arrived use memory, however large the announced length is.
 #[test]
 fn announced_lengths_take_no_memory() {
     let cluster = Cluster::single(&[]);
@@ -272,7 +272,7 @@ fn alive(node: &Node) {
     assert_eq!(connection.run("PING still-here").to_string(), "\"still-here\"");
 }
 
-/// Some bytes: anything from noise to almost a command.
+/// Generates bytes that range from random noise to an almost valid command.
 fn garbage(random: &mut Random) -> Vec<u8> {
     const PIECES: &[&str] = &[
         "*",

@@ -37,7 +37,7 @@ fn publish_to(publisher: &mut Connection, channel: &str, message: &str, receiver
     });
 }
 
-/// Subscribers of both protocols on every node hear what is published on every node, each publisher's messages in order.
+/// Subscribers of both protocols on every node receive the messages from all nodes, in each publisher's order.
 #[test]
 fn messages_from_any_node_reach_all_subscribers_in_order() {
     const EACH: usize = 200;
@@ -109,7 +109,7 @@ fn pubsub_continues_without_a_dead_node_and_includes_it_after_a_restart() {
     cluster.nodes[2].kill9();
     drop(gone);
     for number in 0..50 {
-        // The link is seen to be broken at once, or the answer is not waited for.
+        // The publisher's node either notices the broken link immediately or stops waiting for the response.
         assert_eq!(publish(&mut publisher, "news", &number.to_string()), 2);
     }
     for listener in &mut stay {
@@ -230,7 +230,7 @@ fn queued_messages_precede_the_unsubscribe_reply() {
     (0..20).for_each(|_| sent += publish(&mut publisher, "a", &text));
     late.write(&request(&["UNSUBSCRIBE", "a"])).unwrap();
     for number in 0..sent {
-        assert_eq!(late.receive().unwrap().items()[0].text(), "message", "{number} of {sent} came");
+        assert_eq!(late.receive().unwrap().items()[0].text(), "message", "{number} of {sent} arrived");
     }
     assert_eq!(late.receive().unwrap().to_string(), "[\"unsubscribe\", \"a\", :0]");
     assert_eq!(late.run("PING").to_string(), "+PONG");
@@ -317,14 +317,14 @@ fn a_subscriber_above_the_soft_limit_is_eventually_disconnected() {
     assert_eq!(publish(&mut asker, "a", "x"), 0);
 }
 
-/// A listener is not disconnected for being quiet, as in Redis.
+/// As in Redis, a subscriber is not disconnected for being idle.
 #[test]
 fn idle_subscribers_do_not_time_out() {
     let cluster = Cluster::single(&[("timeout", "1")]);
     let mut quiet = listener(&cluster, 0, 2, "SUBSCRIBE a");
     let mut idle = cluster.connect(0);
     idle.done("PING");
-    assert!(reads_to_its_end(&idle), "an idle client is");
+    assert!(reads_to_its_end(&idle), "an idle client without subscriptions is disconnected");
     assert_eq!(publish(&mut cluster.connect(0), "a", "still here"), 1);
     assert_eq!(message(&mut quiet)[2], "still here");
 }
@@ -335,7 +335,7 @@ fn redis_cli_listens_and_publishes() {
     let cluster = Cluster::start(3, &[]);
     let address: SocketAddr = cluster.nodes[1].address;
     let listening = std::thread::spawn(move || {
-        // It leaves when standard input and the timeout end.
+        // A subscribed redis-cli keeps running, so `timeout` ends it.
         crate::harness::clients::run(
             "timeout",
             &[
@@ -351,15 +351,16 @@ fn redis_cli_listens_and_publishes() {
         )
     });
     wait::until("redis-cli listens", 10, || {
-        let said = redis_cli(cluster.nodes[0].address, &["PUBLISH", "news", "hello"]);
-        said.expect_well("redis-cli").trim() == "1"
+        let printed = redis_cli(cluster.nodes[0].address, &["PUBLISH", "news", "hello"]);
+        printed.expect_well("redis-cli").trim() == "1"
     });
     cluster.connect(1).done("CLIENT KILL TYPE pubsub");
-    let said = listening.join().expect("redis-cli ran").output;
-    assert!(said.starts_with("subscribe\nnews\n1\nmessage\nnews\nhello\n"), "{said}");
+    let printed = listening.join().expect("redis-cli ran").output;
+    assert!(printed.starts_with("subscribe\nnews\n1\nmessage\nnews\nhello\n"), "{printed}");
 }
 
-/// The libraries' own listeners: redis-py, ioredis and node-redis, in both protocols, at and from every node.
+/// Covers the subscribers of redis-py, ioredis and node-redis in both protocols, with every node as publisher and as
+/// receiver.
 #[test]
 fn libraries_listen_and_publish() {
     let cluster = Cluster::start(3, &[]);

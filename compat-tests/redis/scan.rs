@@ -28,15 +28,15 @@ fn scan_once(connection: &mut Connection, cursor: &str, options: &str) -> (Strin
 
 /// Runs a whole scan. Nothing is being written, so no key may appear twice.
 fn scan(connection: &mut Connection, options: &str) -> BTreeSet<Key> {
-    let (mut cursor, mut told) = ("0".to_owned(), BTreeSet::new());
+    let (mut cursor, mut returned) = ("0".to_owned(), BTreeSet::new());
     loop {
         let (next, keys) = scan_once(connection, &cursor, options);
-        keys.into_iter().for_each(|key| assert!(told.insert(key.clone()), "{} twice", key.escape_ascii()));
+        keys.into_iter().for_each(|key| assert!(returned.insert(key.clone()), "{} twice", key.escape_ascii()));
         if next == "0" {
-            return told;
+            return returned;
         }
         let number = |text: &str| text.parse::<u64>().expect("a cursor is a number");
-        assert!(number(&next) > number(&cursor), "cursors go on");
+        assert!(number(&next) > number(&cursor), "the cursor advances");
         assert!(number(&next) < 10u64.pow(14), "Lua prints only 14 digits");
         cursor = next;
     }
@@ -102,20 +102,20 @@ fn every_node_returns_every_key() {
         }
     }
     let mut nodes: Vec<Connection> = (0..3).map(|at| cluster.connect(at)).collect();
-    let (mut cursor, mut told) = ("0".to_owned(), BTreeSet::new());
+    let (mut cursor, mut returned) = ("0".to_owned(), BTreeSet::new());
     for at in (0..3).cycle() {
         let (next, keys) = scan_once(&mut nodes[at], &cursor, "COUNT 30");
-        keys.into_iter().for_each(|key| assert!(told.insert(key)));
+        keys.into_iter().for_each(|key| assert!(returned.insert(key)));
         cursor = next;
         if cursor == "0" {
             break;
         }
     }
-    assert!(told == expected, "one scan at three nodes");
+    assert!(returned == expected, "one scan at three nodes");
 }
 
 /// Checks that SCAN, KEYS and DBSIZE report exactly these keys.
-fn assert_all_told(connection: &mut Connection, options: &str, expected: &BTreeSet<Key>, place: &str) {
+fn assert_lists_exactly(connection: &mut Connection, options: &str, expected: &BTreeSet<Key>, place: &str) {
     assert!(scan(connection, options) == *expected, "SCAN {place}");
     assert!(keys(connection, "*") == *expected, "KEYS {place}");
     assert_eq!(dbsize(connection), expected.len(), "DBSIZE {place}");
@@ -135,7 +135,7 @@ fn a_node_that_stores_few_of_the_keys_returns_them_all() {
         for at in 0..5 {
             let mut connection = cluster.connect(at);
             connection.done("SELECT 1");
-            assert_all_told(&mut connection, "COUNT 40", &expected, &format!("{policy} at node {at}"));
+            assert_lists_exactly(&mut connection, "COUNT 40", &expected, &format!("{policy} at node {at}"));
         }
         writer.done("FLUSHDB SYNC");
     }
@@ -151,7 +151,7 @@ fn a_home_that_lacks_keys_does_not_hide_them() {
     set_all(&mut cluster.connect(1), &expected);
     cluster.set_policy(0, 0, "N 2 R 2 W 2");
     for at in 0..3 {
-        assert_all_told(&mut cluster.connect(at), "COUNT 25", &expected, &format!("at node {at}"));
+        assert_lists_exactly(&mut cluster.connect(at), "COUNT 25", &expected, &format!("at node {at}"));
     }
 }
 
@@ -193,7 +193,7 @@ fn a_wiped_node_hides_nothing() {
     cluster.nodes[2].restart();
     cluster.wait_until_reachable(2, &[0, 1, 2]);
     for at in [2, 0, 1] {
-        assert_all_told(&mut cluster.connect(at), "COUNT 100", &expected, &format!("at node {at}"));
+        assert_lists_exactly(&mut cluster.connect(at), "COUNT 100", &expected, &format!("at node {at}"));
     }
 }
 
@@ -235,10 +235,10 @@ fn a_scan_returns_every_stable_key_despite_failures() {
     let address = cluster.nodes[0].address;
     std::thread::scope(|scope| {
         let _ends = Ends(&over);
-        scope.spawn(|| come_and_go(address, &over));
+        scope.spawn(|| churn_keys(address, &over));
         let by_cli = scope.spawn(move || redis_cli(address, &["--scan"]).expect_well("redis-cli --scan"));
 
-        let (mut cursor, mut told, mut calls) = ("0".to_owned(), BTreeSet::new(), 0);
+        let (mut cursor, mut returned, mut calls) = ("0".to_owned(), BTreeSet::new(), 0);
         let mut at = 0;
         loop {
             match calls {
@@ -255,7 +255,7 @@ fn a_scan_returns_every_stable_key_despite_failures() {
                     .and_then(|mut connection| connection.try_ask(&["SCAN", &cursor, "COUNT", "25"]));
                 reply.ok().filter(|reply| !reply.is_error())
             });
-            told.extend(reply.items()[1].items().iter().map(bytes));
+            returned.extend(reply.items()[1].items().iter().map(bytes));
             cursor = reply.items()[0].text();
             if cursor == "0" {
                 break;
@@ -263,8 +263,8 @@ fn a_scan_returns_every_stable_key_despite_failures() {
         }
         assert!(calls > 90, "all of it happened during the scan: {calls} calls");
         let written = |key: &Key| key.starts_with(b"stable:") || key.starts_with(b"passing:");
-        assert!(told.is_superset(&stable), "{} are missing", stable.difference(&told).count());
-        assert!(told.iter().all(written));
+        assert!(returned.is_superset(&stable), "{} are missing", stable.difference(&returned).count());
+        assert!(returned.iter().all(written));
         let by_cli: BTreeSet<Key> =
             by_cli.join().expect("redis-cli ran").lines().map(|line| line.as_bytes().to_vec()).collect();
         assert!(by_cli.is_superset(&stable), "{} are missing", stable.difference(&by_cli).count());
@@ -282,7 +282,7 @@ impl Drop for Ends<'_> {
 }
 
 /// Writes keys and deletes them again. A write may fail while a node dies.
-fn come_and_go(address: std::net::SocketAddr, over: &AtomicBool) {
+fn churn_keys(address: std::net::SocketAddr, over: &AtomicBool) {
     let mut connection = Connection::open(address).expect("the node answers");
     for round in 0.. {
         for line in [format!("SET passing:{} x", round % 500), format!("DEL passing:{}", (round + 250) % 500)] {
@@ -345,7 +345,7 @@ fn redis_cli_finds_big_keys() {
     let mut connection = cluster.connect(1);
     set_all(&mut connection, &(0..300).map(|at| format!("small:{at}").into_bytes()).collect::<Vec<_>>());
     connection.ask(&[&b"SET"[..], b"the-big-one", &[b'x'; 5000]]);
-    let said = redis_cli(cluster.nodes[2].address, &["--bigkeys"]).expect_well("redis-cli --bigkeys");
-    assert!(said.contains("Sampled 301 keys in the keyspace!"), "{said}");
-    assert!(said.contains("\"the-big-one\"") && said.contains("has 5000 bytes"), "{said}");
+    let printed = redis_cli(cluster.nodes[2].address, &["--bigkeys"]).expect_well("redis-cli --bigkeys");
+    assert!(printed.contains("Sampled 301 keys in the keyspace!"), "{printed}");
+    assert!(printed.contains("\"the-big-one\"") && printed.contains("has 5000 bytes"), "{printed}");
 }

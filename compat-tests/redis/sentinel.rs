@@ -100,7 +100,7 @@ fn the_port_has_its_own_password() {
 
 #[test]
 fn remote_clients_need_a_node_with_a_password_and_get_an_address_that_they_can_reach() {
-    let Some(mut cluster) = Cluster::prepared_apart(1, &[("protected-mode", "yes")]) else { return };
+    let Some(mut cluster) = Cluster::prepared_in_namespaces(1, &[("protected-mode", "yes")]) else { return };
     cluster.nodes[0].settings.retain(|(name, _)| name != "cluster-announce-ip");
     let address = start(&mut cluster)[0];
     assert!(connect(address).receive().unwrap().error().starts_with("DENIED "));

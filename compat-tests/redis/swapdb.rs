@@ -39,7 +39,7 @@ fn wait_for_order(cluster: &Cluster, wanted: &[u8]) {
     }
 }
 
-fn says(connection: &mut Connection, script: &[(&str, &str)]) {
+fn assert_replies(connection: &mut Connection, script: &[(&str, &str)]) {
     for (line, wanted) in script {
         assert_eq!(connection.run(line).to_string(), *wanted, "{line}");
     }
@@ -71,9 +71,15 @@ fn a_swap_moves_the_data_policy_and_counts_of_a_database() {
     }
     assert_eq!(cluster.connect(1).run("SWAPDB 2 3").to_string(), "+OK");
     for (node, before) in cluster.nodes.iter().zip(&mut selected) {
-        says(before, &[("MGET a b only", "[nil, nil, \"here\"]"), ("DBSIZE", ":1"), ("KEYS *", "[\"only\"]")]);
+        assert_replies(
+            before,
+            &[("MGET a b only", "[nil, nil, \"here\"]"), ("DBSIZE", ":1"), ("KEYS *", "[\"only\"]")],
+        );
         let mut connection = at(node, 3);
-        says(&mut connection, &[("MGET a b only", "[\"1\", \"2\", nil]"), ("DBSIZE", ":4"), ("TTL a", ":-1")]);
+        assert_replies(
+            &mut connection,
+            &[("MGET a b only", "[\"1\", \"2\", nil]"), ("DBSIZE", ":4"), ("TTL a", ":-1")],
+        );
         assert!((500_000..=600_000).contains(&connection.done("PTTL short").integer()));
         assert_eq!(connection.done("DYN.GET cart").items()[1].items().len(), 2, "both siblings");
         assert_eq!(connection.done("SCAN 0 COUNT 100").items()[1].items().len(), 4);
@@ -89,7 +95,7 @@ fn a_swap_moves_the_data_policy_and_counts_of_a_database() {
     // Later settings and flushes apply to the database that the index now refers to.
     cluster.set_policy(2, 3, "R 3");
     assert_eq!(cluster.connect(0).done("DYN.DATABASE 2").field("r").integer(), 1);
-    says(&mut selected[2], &[("SET new 1", "+OK"), ("COPY new copied DB 3", ":1"), ("MOVE new 3", ":1")]);
+    assert_replies(&mut selected[2], &[("SET new 1", "+OK"), ("COPY new copied DB 3", ":1"), ("MOVE new 3", ":1")]);
     assert_eq!(at(&cluster.nodes[0], 3).run("MGET new copied a").to_string(), "[\"1\", \"1\", \"1\"]");
     assert_eq!(selected[0].run("FLUSHDB").to_string(), "+OK");
     for node in &cluster.nodes {
@@ -97,14 +103,14 @@ fn a_swap_moves_the_data_policy_and_counts_of_a_database() {
     }
     assert_eq!(cluster.connect(2).run("SWAPDB 3 2").to_string(), "+OK");
     for (node, again) in cluster.nodes.iter().zip(&mut selected) {
-        says(again, &[("MGET a b", "[\"1\", \"2\"]"), ("DBSIZE", ":6")]);
+        assert_replies(again, &[("MGET a b", "[\"1\", \"2\"]"), ("DBSIZE", ":6")]);
         assert_eq!(at(node, 3).run("DBSIZE").to_string(), ":0");
     }
 }
 
 /// Each command of a pipeline or an EXEC sees the swaps before it.
 #[test]
-fn a_swap_takes_effect_between_the_commands_of_one_buffer() {
+fn a_swap_takes_effect_between_the_commands_of_one_pipeline() {
     let cluster = Cluster::start(3, &[]);
     let mut connection = cluster.connect(0);
     for _ in 0..20 {
@@ -157,7 +163,7 @@ fn a_running_exec_keeps_its_databases_during_a_swap() {
 /// A swap through any node triggers WATCH if the key exists before or after it, even if the swap is undone. Keys of
 /// other databases are unaffected.
 #[test]
-fn watched_keys_of_both_databases_are_touched() {
+fn a_swap_triggers_watch_in_both_databases() {
     let cluster = Cluster::start(3, &[]);
     let (mut connection, mut other) = (cluster.connect(0), cluster.connect(1));
     let mut after = |before: &[&str], watched: &str, swaps: &[&str]| {
@@ -183,7 +189,7 @@ fn watched_keys_of_both_databases_are_touched() {
 /// Both sides of a partition accept a swap. After it heals, all nodes apply both swaps in the same order.
 #[test]
 fn swaps_on_both_sides_of_a_partition_both_take_effect() {
-    let Some(cluster) = Cluster::start_apart(3, &[]) else { return };
+    let Some(cluster) = Cluster::start_in_namespaces(3, &[]) else { return };
     let network = cluster.network.as_ref().expect("it can be cut");
     mark(&cluster, 3);
     let apart = |swaps: &dyn Fn()| {

@@ -37,7 +37,7 @@ impl Cache {
         }
     }
 
-    /// Waits for a key's invalidation, and returns all those since the last call.
+    /// Waits until a key is invalidated, and returns every invalidation received since the last call.
     fn wait_for(&mut self, key: &str) -> Vec<String> {
         wait::until(&format!("{key} is invalidated"), 30, || {
             self.run("PING");

@@ -57,7 +57,7 @@ fn changing_a_user_closes_the_same_connections_as_in_redis() {
     listener.done("SUBSCRIBE news");
     let mut worker = logged_in(&cluster, 1, "a", "p");
     admin.done("ACL SETUSER a -get");
-    assert!(worker.run("GET k").to_string().starts_with("-NOPERM"), "it holds at once");
+    assert!(worker.run("GET k").to_string().starts_with("-NOPERM"), "the new rule applies immediately");
     admin.done("ACL SETUSER a resetchannels");
     assert!(listener.rest().expect("an end").is_empty(), "it may no longer listen");
     assert_eq!(worker.run("PING").to_string(), "+PONG");

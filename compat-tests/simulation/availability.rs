@@ -38,9 +38,9 @@ const W: usize = 2;
 /// A write that merges, and its result.
 #[derive(Debug)]
 pub struct MergingWrite {
-    /// The node that received it.
+    /// The node that received the write.
     pub node: usize,
-    /// When it began and ended, in milliseconds from the start of the clients.
+    /// When the write began and ended, in milliseconds from the start of the clients.
     pub time_ms: (u64, u64),
     /// The command and its error, if it failed.
     pub error: Option<String>,

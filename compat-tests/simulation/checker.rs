@@ -137,8 +137,8 @@ impl Key<'_> {
         }
     }
 
-    /// The events that are not lost: those that are present, are deletes, may expire, or were replaced by another such
-    /// event.
+    /// Returns the writes that do not count as lost. A write qualifies if it is still stored, is a delete or has an
+    /// expiry. It also qualifies if a qualifying write replaced it.
     fn accounted(&self) -> BTreeSet<Dot> {
         let mut events = self.minted.clone();
         // A write has a higher dot than every event that it has seen.
@@ -239,6 +239,6 @@ fn had_seen(later: &Minted, event: &Minted) -> bool {
 /// than everything in the object.
 fn named(write: &Written) -> Option<Dot> {
     let Outcome::Acknowledged(Some(context)) = &write.outcome else { return None };
-    let context = token::decode(context.as_bytes()).expect("a context that a node gave");
+    let context = token::decode(context.as_bytes()).expect("the context is valid");
     context.entries().iter().map(|(actor, hlc)| Dot { hlc: *hlc, actor: *actor }).max()
 }

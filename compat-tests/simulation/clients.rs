@@ -39,7 +39,7 @@ pub struct Written {
     pub key: String,
     /// The value, or `None` for a delete.
     pub value: Option<String>,
-    /// How it ended.
+    /// How the write ended.
     pub outcome: Outcome,
     /// The command and the node that received it.
     pub words: String,

@@ -22,7 +22,7 @@ pub struct Addition {
     pub key: String,
     /// The amount to add.
     pub amount: i64,
-    /// How it ended.
+    /// How the increment ended.
     pub outcome: Outcome,
 }
 

@@ -52,7 +52,7 @@ impl Disk {
         self.state().log.iter().filter(|(_, synced)| !synced).count()
     }
 
-    /// Loses the last `commits` that were not synced.
+    /// Discards the last `commits` unsynced commits.
     pub fn lose_unsynced(&self, commits: usize) {
         let mut state = self.state();
         for _ in 0..commits {

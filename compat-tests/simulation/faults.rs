@@ -30,13 +30,13 @@ const FORGETTING_COUNTS_EACH: u64 = 4 * COUNTING_EACH;
 /// How a node goes down.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum End {
-    /// It shuts down cleanly.
+    /// The node shuts down cleanly.
     Stopped,
-    /// It is killed, and loses up to this fraction of its unsynced commits.
+    /// The node is killed, and loses up to this fraction of its unsynced commits.
     Crashed(f64),
-    /// It is killed, and its disk is erased.
+    /// The node is killed, and its disk is erased.
     Wiped,
-    /// It is killed, and its disk silently loses this many commits, even synced ones.
+    /// The node is killed, and its disk silently loses this many commits, even synced ones.
     Truncated(usize),
 }
 
@@ -62,9 +62,9 @@ pub enum Fault {
 /// A fault with its time.
 #[derive(Clone, Debug)]
 pub struct Planned {
-    /// When it begins, in milliseconds from the start of the clients.
+    /// When the fault begins, in milliseconds from the start of the clients.
     pub at_ms: u64,
-    /// When it ends.
+    /// When the fault ends.
     pub until_ms: u64,
     /// The fault to inject.
     pub fault: Fault,
@@ -73,7 +73,7 @@ pub struct Planned {
 /// The settings, load and faults of a run.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// The seed it was drawn from.
+    /// The seed the plan was drawn from.
     pub seed: u64,
     /// How many machines run nodes.
     pub nodes: usize,

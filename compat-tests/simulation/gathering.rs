@@ -26,9 +26,9 @@ pub struct Gathered {
     pub key: String,
     /// The member, which is unique in the run.
     pub member: String,
-    /// The outcome of adding it.
+    /// The outcome of adding the member.
     pub added: Outcome,
-    /// The outcome of removing it, if a client tried to.
+    /// The outcome of removing the member, if a client tried to.
     pub removed: Option<Outcome>,
 }
 
@@ -67,6 +67,7 @@ pub fn faults(copies: &BTreeMap<StorageKey, Object>, gathered: &[Gathered]) -> V
         Some(format!("{}: {} {}: {one:?}", one.key, one.member, if belongs { "is lost" } else { "has come back" }))
     };
     let is_any = gathered.is_empty() || gathered.iter().any(|one| matches!(one.added, Outcome::Acknowledged(_)));
-    let nobody = (!is_any).then(|| format!("none of {} additions was acknowledged: {:?}", gathered.len(), gathered[0]));
-    gathered.iter().filter_map(fault).chain(nobody).collect()
+    let none_acknowledged =
+        (!is_any).then(|| format!("none of {} additions was acknowledged: {:?}", gathered.len(), gathered[0]));
+    gathered.iter().filter_map(fault).chain(none_acknowledged).collect()
 }

@@ -22,6 +22,7 @@ pub const HISTORIES: &[(Mutation, History)] = &[
     (Mutation::RoundSkipped, a_replica_loses_a_delete_in_a_crash),
     (Mutation::WatermarkWithoutWaiting, a_replica_misses_a_delete_in_a_partition),
     (Mutation::OverwritesUnread, a_set_runs_at_a_first_home_that_missed_a_write),
+    (Mutation::LateHomeUnchecked, the_read_of_a_set_times_out),
     (Mutation::FallbacksReportAbsent, two_fallback_nodes_are_cut_off_from_all_home_nodes),
 ];
 
@@ -188,7 +189,7 @@ pub fn with_defaults(nodes: usize) -> Result<Run, String> {
 }
 
 /// If the second `SET` left the first value as a sibling, that value would return when the second one expires.
-fn a_set_runs_at_a_first_home_that_missed_a_write() -> Result<(), String> {
+pub fn a_set_runs_at_a_first_home_that_missed_a_write() -> Result<(), String> {
     let mut run = with_defaults(3)?;
     let homes = run.preference_list("k");
     run.begin(&Fault::Cut(homes[0], homes[1]));
@@ -199,6 +200,31 @@ fn a_set_runs_at_a_first_home_that_missed_a_write() -> Result<(), String> {
     match run.ask(homes[2], &["GET", "k"])? {
         Value::Nil => Ok(()),
         value => Err(format!("a replaced value has returned: {value:?}")),
+    }
+}
+
+/// The only home node that the first home can reach is too late for the read, but in time for the write.
+fn the_read_of_a_set_times_out() -> Result<(), String> {
+    let mut run = with_defaults(3)?;
+    let (homes, key) = (run.preference_list("k"), StorageKey::new(0, b"k").expect("a short name"));
+    let first_home = run.machines[homes[0]].node.borrow().clone().expect("the node is running");
+    run.begin(&Fault::Cut(homes[0], homes[1]));
+    run.pass(4_000)?;
+    run.ask(homes[1], &["SET", "k", "old"])?;
+    run.ask(homes[0], &["SET", "starts the probes", "v"])?;
+    run.ask(homes[0], &["CONFIG", "SET", "request-timeout-ms", "100"])?;
+    let delay = Fault::Hold(homes[0], homes[2]);
+    run.begin(&delay);
+    // The first home offers no draft to a node that it has found silent.
+    run.pass(250)?;
+    let set = run.send(homes[0], &["SET", "k", "new", "PX", "1000"]);
+    run.wait(1_000, |_| first_home.local(&key).is_ok_and(|copy| !copy.is_empty()))?;
+    run.end(&delay);
+    let is_acknowledged = !run.reply(&set)?.is_error();
+    run.pass(1_500)?;
+    match run.ask(homes[2], &["GET", "k"])? {
+        value @ Value::Bulk(_) if is_acknowledged => Err(format!("a replaced value has returned: {value:?}")),
+        _ => Ok(()),
     }
 }
 

@@ -16,17 +16,17 @@ use std::time::Duration;
 
 /// One machine.
 pub struct Machine {
-    /// Its clock and random number generator.
+    /// The machine's clock and random number generator.
     pub host: Arc<Host>,
-    /// Its disk.
+    /// The machine's disk.
     pub disk: Arc<Disk>,
-    /// The node that runs on it, once it serves.
+    /// The node that runs on the machine, once it serves.
     pub node: RefCell<Option<Arc<Coordinator>>>,
     life: RefCell<Weak<Coordinator>>,
     stopping: Cell<bool>,
-    /// Whether the first start of its node is being held back.
+    /// Whether the first start of the machine's node is being held back.
     pub waits: Cell<bool>,
-    /// Whether it has left its cluster, or will never run again.
+    /// Whether the machine has left its cluster, or will never run again.
     pub gone: Cell<bool>,
     config: Config,
     dir: tempfile::TempDir,

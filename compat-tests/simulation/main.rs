@@ -21,15 +21,19 @@ mod collection_histories;
 mod connection;
 mod counting;
 mod disk;
+mod draft_histories;
 mod faults;
 mod gathering;
 mod histories;
+mod latency_histories;
 mod machine;
 mod moves;
 #[path = "../harness/resp.rs"]
 #[expect(dead_code, reason = "the black box tests use more of it")]
 mod resp;
 mod ring_histories;
+mod round_trips;
+mod routing_histories;
 mod run;
 mod serializability;
 mod transaction_histories;
@@ -246,8 +250,11 @@ fn is_detected_by_other_seeds(mutation: Mutation) -> bool {
 fn scripted_histories() -> impl Iterator<Item = &'static (Mutation, histories::History)> {
     histories::HISTORIES
         .iter()
+        .chain(latency_histories::HISTORIES)
+        .chain(routing_histories::HISTORIES)
         .chain(ring_histories::HISTORIES)
         .chain(collection_histories::HISTORIES)
+        .chain(draft_histories::HISTORIES)
         .chain(transaction_histories::HISTORIES)
 }
 

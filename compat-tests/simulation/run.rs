@@ -71,7 +71,7 @@ pub fn run(plan: Plan, mutation: Option<Mutation>) -> Result<Summary, String> {
 pub struct Run {
     plan: Rc<Plan>,
     sim: Sim<'static>,
-    /// Its machines.
+    /// The simulation's machines.
     pub machines: Vec<Rc<Machine>>,
     history: Rc<History>,
     random: StdRng,
@@ -280,6 +280,12 @@ impl Run {
             Ok(())
         });
         reply
+    }
+
+    /// Runs a task on a new client machine.
+    pub fn spawn_client(&mut self, task: impl Future<Output = turmoil::Result> + 'static) {
+        self.commands += 1;
+        self.sim.client(format!("client{}", self.commands), task);
     }
 
     /// Sends a command and waits for its reply. Returns `None` if there is none within `ms_max`.

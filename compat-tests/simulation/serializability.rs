@@ -20,18 +20,18 @@ pub const KEYS: [&str; 6] = ["list0", "list1", "list2", "text0", "text1", "text2
 /// A client's record of a transaction or a plain command.
 #[derive(Clone, Debug)]
 pub struct Transaction {
-    /// The unique value that it appends.
+    /// The unique value that the transaction appends.
     token: String,
     is_plain: bool,
-    /// Its keys, and whether it appends to each.
+    /// The transaction's keys, and whether it appends to each.
     keys: Vec<(&'static str, bool)>,
-    /// The tokens that it has found in each key.
+    /// The tokens that the transaction has found in each key.
     reads: Vec<Vec<String>>,
     /// The length of the list after a plain push, according to its reply.
     length: Option<i64>,
-    /// How it ended.
+    /// How the transaction ended.
     pub outcome: Outcome,
-    /// When it was sent and when it was acknowledged.
+    /// When the transaction was sent and when it was acknowledged.
     time_ms: (u64, u64),
 }
 
@@ -63,7 +63,7 @@ impl Transaction {
         self.keys.push((key, appends && (is_list(key) || !self.is_plain)));
     }
 
-    /// The commands that its client sends.
+    /// The commands that the transaction's client sends.
     pub fn commands(&self) -> Vec<Vec<String>> {
         let read =
             |(key, _): &(&str, bool)| if is_list(key) { format!("LRANGE {key} 0 -1") } else { format!("GET {key}") };
@@ -108,12 +108,12 @@ impl Transaction {
         (self.outcome, self.time_ms.1) = (Outcome::Acknowledged(None), now_ms);
     }
 
-    /// The keys that it reads or writes.
+    /// The keys that the transaction reads or writes.
     pub fn keys(&self) -> impl Iterator<Item = &'static str> {
         self.keys.iter().map(|key| key.0)
     }
 
-    /// Whether its client knows that it has taken effect.
+    /// Whether the transaction's client knows that it has taken effect.
     pub fn is_acknowledged(&self) -> bool {
         matches!(self.outcome, Outcome::Acknowledged(_))
     }

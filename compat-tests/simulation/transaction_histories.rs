@@ -3,10 +3,14 @@
 //! Every history ends with the [checker](crate::serializability) of the random runs. Two of them also assert their rule
 //! directly, because a violation would need a coincidence of several more faults to become visible to a client.
 
+mod early_replies;
+mod waiting;
+
 use crate::checker;
 use crate::faults::{End, Fault, Plan};
 use crate::histories::{History, run_history};
 use crate::machine::name;
+use crate::resp::Value;
 use crate::run::{Awaited, Run};
 use crate::serializability::{self, Transaction};
 use dynamis::coordinator::Coordinator;
@@ -32,7 +36,7 @@ const NOTICED_MS: u64 = 4_000;
 pub const HISTORIES: &[(Mutation, History)] = &[
     (Mutation::LocksAtOneHome, the_other_homes_are_locked_for_a_stalled_group),
     (Mutation::LocksSkipSlowHomes, plain_writes_at_a_distant_home),
-    (Mutation::PlainWriteIgnoresLock, plain_writes_at_a_distant_home),
+    (Mutation::PlainWriteIgnoresLock, plain_writes_between_the_lock_and_the_vote),
     (Mutation::PlainReadIgnoresLock, reads_while_the_writes_are_on_their_way),
     (Mutation::LocksNotLogged, the_executor_dies_with_the_only_vote_and_the_acceptor_restarts),
     (Mutation::VotesNotLogged, the_executor_dies_with_the_only_copy_and_the_acceptor_restarts),
@@ -46,6 +50,13 @@ pub const HISTORIES: &[(Mutation, History)] = &[
     (Mutation::ChangesOnLoneCopy, the_executor_dies_with_the_only_copy_of_a_plain_write),
     (Mutation::TransactionUnderOwnActor, a_plain_write_overtakes_an_undecided_transaction),
     (Mutation::UnlocksBeforeApply, transactions_queue_for_one_key),
+    (Mutation::UnlocksAtVote, transactions_queue_for_one_key),
+    (Mutation::RepliesBeforeDecision, early_replies::a_read_follows_the_death_of_the_executor),
+    (Mutation::VoteWithoutFence, early_replies::a_read_follows_the_death_of_the_executor),
+    (Mutation::ScansIgnoreVotes, early_replies::a_scan_follows_the_death_of_the_executor),
+    (Mutation::ScansIgnoreVotes, early_replies::a_key_count_follows_the_death_of_the_executor),
+    (Mutation::FlushIgnoresVotes, early_replies::a_flush_follows_the_death_of_the_executor),
+    (Mutation::RepliesBeforeWitnesses, early_replies::reads_at_distant_witnesses),
     (Mutation::UnlocksWithoutCatchUp, a_home_is_cut_off_from_the_writes),
     (Mutation::LockWithoutEpoch, a_home_restarts_with_a_lock),
     (Mutation::VotesAfterLoss, an_acceptor_loses_its_disk),
@@ -86,6 +97,8 @@ impl Script {
 
     /// Sends a transaction, or a plain command, that reads keys and may append to them.
     fn send(&mut self, node: usize, keys: &[&'static str], (is_plain, appends): (bool, bool)) {
+        // The histories choose their executors, which must be safe on any node.
+        self.node(node).inspect(|own| own.routing.set_enabled(false));
         let mut transaction = Transaction::new(format!("v{}", self.sent.len()), is_plain, self.now_ms);
         keys.iter().for_each(|key| transaction.add(key, appends));
         self.awaited.push((self.sent.len(), self.run.send_all(node, transaction.commands())));
@@ -172,6 +185,21 @@ impl Script {
         }
     }
 
+    /// Gives every link this latency, and lets the nodes measure it.
+    fn slow_down_all(&mut self, ms: u64) -> Result<(), String> {
+        let nodes = 0..self.run.machines.len();
+        self.slow_down(&nodes.flat_map(|one| (0..one).map(move |other| (one, other))).collect::<Vec<_>>(), ms);
+        self.pass(NOTICED_MS)
+    }
+
+    /// Sends a command that the checker does not see, and compares its reply.
+    fn expect(&mut self, node: usize, command: &[&str], expected: &Value) -> Result<(), String> {
+        let awaited = self.run.send(node, command);
+        self.until("a reply", |_| awaited.borrow().is_some())?;
+        let wrong = awaited.take().filter(|reply| reply != expected);
+        wrong.map_or(Ok(()), |reply| Err(format!("{command:?} returned {reply:?} instead of {expected:?}")))
+    }
+
     /// Drops the messages that are on their way to or from a node.
     fn lose_messages(&mut self, node: usize) {
         self.run.begin(&Fault::Split(vec![node]));
@@ -255,6 +283,21 @@ fn plain_writes_at_a_distant_home() -> Result<(), String> {
             script.commit(near, LIST)?;
             script.pass(200)?;
         }
+    }
+    script.check(true)
+}
+
+/// The executor is far from the other nodes, so a plain write has time to finish there while they hold the lock.
+fn plain_writes_between_the_lock_and_the_vote() -> Result<(), String> {
+    let mut script = Script::new(3, &[])?;
+    let [first, second, executor] = script.run.preference_list(LIST[0])[..] else { unreachable!("three nodes") };
+    script.slow_down(&[(executor, first), (executor, second)], 60);
+    for _ in 0..3 {
+        script.write(executor, LIST);
+        script.until_logged(first, false)?;
+        script.send(first, LIST, (true, true));
+        script.await_success()?;
+        script.pass(600)?;
     }
     script.check(true)
 }
@@ -357,6 +400,8 @@ fn a_reader_loses_its_locks_while_it_catches_up() -> Result<(), String> {
 /// B and C must be able to finish the group without the node that has stored the plain write.
 fn the_executor_dies_with_the_only_copy_of_a_plain_write() -> Result<(), String> {
     let mut script = Script::new(3, &[])?;
+    // Disable drafts, because the other nodes would store a draft first.
+    (0..3).filter_map(|node| script.node(node)).for_each(|own| own.locks.drafts.shut());
     (0..12).try_for_each(|_| script.commit(A, LIST))?;
     script.slow_down(&[(A, B), (A, C), (B, C)], 20);
     let versions =
@@ -409,7 +454,8 @@ fn transactions_queue_for_one_key() -> Result<(), String> {
 
 fn a_home_is_cut_off_from_the_writes() -> Result<(), String> {
     let mut script = Script::new(3, &[])?;
-    script.slow_down(&[(A, B)], 30);
+    // The lock reaches B before A can vote, and C has forgotten its vote before B asks for it.
+    script.slow_down(&[(A, B), (A, C)], 10);
     script.write(A, BOTH);
     script.until_logged(A, true)?;
     // With its connection closed, B recovers the group before anti-entropy brings it the write.
@@ -485,6 +531,8 @@ fn the_first_home_returns_while_a_transaction_holds_its_key() -> Result<(), Stri
     let mut script = Script::new(3, &[("exchange-interval-ms", "500")])?;
     let [first, executor, acceptor] = script.run.preference_list(LIST[0])[..] else { unreachable!("three nodes") };
     script.slow_down(&[(executor, acceptor)], 300);
+    // The failure detectors must adapt to the slow link while a third node can still relay their probes.
+    script.pass(2 * NOTICED_MS)?;
     // Otherwise the returning node would vote, and the transaction would end at once.
     let cut = Fault::Cut(executor, first);
     script.run.begin(&cut);
@@ -511,6 +559,27 @@ fn the_first_home_returns_while_a_transaction_holds_its_key() -> Result<(), Stri
     script.check(true)
 }
 
+/// A change of a string's expiry adds nothing to its context, but the executor must still catch up with it.
+#[test]
+fn a_transaction_sees_an_expiry_that_its_executor_has_missed() {
+    let history = || {
+        let mut script = Script::new(3, &[("request-timeout-ms", "5000")])?;
+        script.commit(A, ONE)?;
+        script.commit(C, ONE)?;
+        script.pass(100)?;
+        script.run.begin(&Fault::Cut(A, C));
+        script.pass(NOTICED_MS)?;
+        for (node, command) in [(C, "EXPIRE text0 1000"), (A, "PERSIST text0")] {
+            let commands =
+                ["MULTI", command, "EXEC"].map(|line| line.split(' ').map(str::to_owned).collect::<Vec<_>>());
+            let awaited = script.run.send_all(node, commands.to_vec());
+            assert_eq!(script.run.reply(&awaited)?, Value::Array(vec![Value::Integer(1)]), "{command}");
+        }
+        Ok(())
+    };
+    assert_eq!(crate::with_logging(|| run_history(history, None)), Ok(()));
+}
+
 /// C fails soon after B has restarted with an empty disk, so A has a majority only if B votes.
 #[test]
 fn a_rebuilt_node_votes_while_another_node_is_down() {
@@ -528,7 +597,7 @@ fn a_rebuilt_node_votes_while_another_node_is_down() {
         script.pass(NOTICED_MS)?;
         script.commit(A, BOTH)?;
         script.commit(B, BOTH)?;
-        // B deletes this note after a round of causal stability, which would let it vote in any case.
+        // B deletes this note after a round of causal stability, and could then vote in any case.
         let note = script.run.machines[B].disk.get(Keyspace::Meta, b"transaction/");
         note.ok().flatten().ok_or("setup failed: C was killed too late")?;
         script.check(false)

@@ -228,7 +228,7 @@ fn the_metadata_is_repaired() {
 }
 
 #[test]
-fn the_scrub_finds_damage_that_nobody_reads() {
+fn the_scrub_finds_damage_in_unread_data() {
     let mut cluster = three_filled();
     let dir = cluster.nodes[2].dir.clone();
     scrub(&cluster, 2);
@@ -313,7 +313,7 @@ fn steer(cluster: &Cluster, subcommand: &str) -> Value {
 }
 
 #[test]
-fn the_scrub_can_be_steered_and_continues_after_a_restart() {
+fn the_scrub_can_be_controlled_and_resumes_after_a_restart() {
     let mut cluster = Cluster::single(&SETTINGS);
     let replies =
         pipeline(&mut cluster.connect(0), (0..120).map(|number| format!("SET blob{number} {}", blob(number))));

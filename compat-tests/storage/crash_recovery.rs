@@ -25,7 +25,7 @@ const STOPS: usize = 5;
 /// Kills one of three nodes under load. Every acknowledged write is readable from the other two immediately, and from
 /// all three after the restart. Clients of the other two get errors only for writes that the dead node was running.
 #[test]
-fn a_killed_node_takes_no_acknowledged_write_with_it() {
+fn killing_a_node_loses_no_acknowledged_write() {
     let mut cluster = Cluster::start(3, &[]);
     let load = Load::start(&cluster);
     load.wait_for(WRITES_PER_PHASE);
@@ -48,7 +48,7 @@ fn a_killed_node_takes_no_acknowledged_write_with_it() {
 /// Kills all three nodes under load and restarts them. They form the same cluster without an operator's help, and keep
 /// every acknowledged write.
 #[test]
-fn a_killed_cluster_comes_back_with_all_it_acknowledged() {
+fn killing_all_nodes_loses_no_acknowledged_write() {
     let mut cluster = Cluster::start(3, &[]);
     cluster.set_policy(0, 3, "N 2 R 1 W 1");
     let load = Load::start(&cluster);

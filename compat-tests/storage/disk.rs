@@ -11,7 +11,7 @@ use crate::harness::permits::alone;
 use crate::harness::resp::Value;
 use crate::harness::still_disk::StillDisk;
 use crate::harness::wait;
-use crate::storage::crash_recovery::load::{Load, Told};
+use crate::storage::crash_recovery::load::{Load, Observations};
 use std::time::{Duration, Instant};
 
 /// The node with the bad disk.
@@ -53,7 +53,7 @@ fn not_on_own_disk(cluster: &Cluster, keys: &[String]) -> Vec<String> {
 
 /// Asserts that no client saw an error, and that every acknowledged write is readable through every node and eventually
 /// reaches the bad node's own store.
-fn assert_no_writes_lost(cluster: &Cluster, results: &Told) {
+fn assert_no_writes_lost(cluster: &Cluster, results: &Observations) {
     assert_eq!(results.errors_of(&[0, 1, 2]), [""; 0], "clients saw errors");
     wait::until("the node has all that was acknowledged on its own disk", RECOVERY_SECONDS, || {
         not_on_own_disk(cluster, &results.acknowledged).is_empty()
@@ -279,7 +279,7 @@ fn a_node_recovers_from_failed_fsyncs() {
 
 /// Each fsync of one node takes a second: clients of all three nodes, that one included, hardly notice.
 #[test]
-fn slow_fsyncs_of_one_node_delay_nobody() {
+fn slow_fsyncs_of_one_node_delay_no_client() {
     let _alone = alone();
     let Some(disk) = BadDisk::new() else { return };
     let mut cluster = Cluster::prepared(3, &[], None);

@@ -128,7 +128,7 @@ fn random_kills_neither_lose_nor_leak_large_values() {
     const KEYS: usize = 8;
     let mut cluster = Cluster::single(&[]);
     let mut random = Random::new(7);
-    // What each key holds: the number of its value and its length, and whether it expires; or nothing.
+    // A key's expected value number, length and whether it expires, or `None` if the key is missing.
     type Held = Option<(u64, u64, bool)>;
     let mut held: [Held; KEYS] = [None; KEYS];
     let mut number = 0;

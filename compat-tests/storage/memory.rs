@@ -62,7 +62,7 @@ fn pass(connection: &mut Connection, requests: &str, bytes: usize) {
 /// Many clients write and read values of 64 MiB at once, with single commands, pipelines and MGET. One also sets bits
 /// in a bitmap of that size. All succeed, although no node has enough memory to serve them simultaneously.
 #[test]
-fn clients_that_want_more_memory_than_there_is_wait_for_each_other() {
+fn clients_wait_for_each_other_when_memory_runs_out() {
     const VALUE: usize = 64 * MIB;
     let _alone = alone();
     // In a cluster, each node also buffers the copies that it sends to the others.
@@ -117,12 +117,15 @@ fn an_idle_client_is_disconnected_when_others_need_its_memory() {
     other.socket().set_read_timeout(Some(Duration::from_secs(40))).expect("a timeout can be set");
     other.socket().set_write_timeout(Some(Duration::from_secs(40))).expect("a timeout can be set");
     assert_eq!(other.ask(&["SET", "b", &"v".repeat(100 * MIB)]).to_string(), "+OK");
-    let told = idle.receive().expect_err("it has sent no request");
-    assert!(![ErrorKind::WouldBlock, ErrorKind::TimedOut].contains(&told.kind()), "still connected: {told}");
+    let read_error = idle.receive().expect_err("it has sent no request");
+    assert!(
+        ![ErrorKind::WouldBlock, ErrorKind::TimedOut].contains(&read_error.kind()),
+        "still connected: {read_error}"
+    );
 }
 
-/// Stores values that together exceed what a request keeps at first, so that reading them all takes the overdraft.
-/// Returns that request.
+/// Stores values that together exceed a request's initial read budget, so that reading them all needs the memory
+/// overdraft. Returns that request.
 fn overdrawing_read(connection: &mut Connection) -> String {
     let keys: Vec<String> = (0..9).map(|key| format!("large:{key}")).collect();
     keys.iter().for_each(|key| assert!(!connection.ask(&["SET", key, &"v".repeat(MIB)]).is_error()));

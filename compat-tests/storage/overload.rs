@@ -20,7 +20,7 @@ fn a_client_that_does_not_read_is_stopped() {
     let value = "v".repeat(100_000);
     cluster.connect(0).ask(&["SET", "large", &value]);
     let before_kib = cluster.nodes[0].resident_kib();
-    let mut stream = TcpStream::connect(cluster.nodes[0].address).expect("the node takes connections");
+    let mut stream = TcpStream::connect(cluster.nodes[0].address).expect("the node accepts connections");
     stream.set_write_timeout(Some(Duration::from_secs(1))).expect("a timeout can be set");
     let requests = "GET large\r\n".repeat(10_000);
     let mut sent = 0;
@@ -56,7 +56,7 @@ fn memory_stays_bounded_when_a_pipeline_switches_to_large_values() {
             cluster.nodes[0].restart();
         }
         let before_kib = cluster.nodes[0].resident_kib();
-        let mut stream = TcpStream::connect(cluster.nodes[0].address).expect("the node takes connections");
+        let mut stream = TcpStream::connect(cluster.nodes[0].address).expect("the node accepts connections");
         let mut read = BufReader::new(stream.try_clone().expect("a socket can be shared"));
         let mut pass = |bytes: usize| {
             std::io::copy(&mut (&mut read).take(bytes as u64), &mut std::io::sink()).expect("the node replies")
@@ -115,7 +115,7 @@ fn background_work_yields_to_clients_and_then_resumes() {
         for client in 0..8 {
             let (address, stop) = (addresses[client % 3], &stop);
             scope.spawn(move || {
-                let mut connection = Connection::open(address).expect("the node takes connections");
+                let mut connection = Connection::open(address).expect("the node accepts connections");
                 for turn in 0.. {
                     write_pipeline(&mut connection, &format!("busy:{client}"), turn);
                     if stop.load(Ordering::Relaxed) {

@@ -22,7 +22,7 @@ impl Drop for Stop<'_> {
 fn transfers_locks_rate_limits_and_counters_stay_exact() {
     // With four nodes, a sloppy quorum could be met without a majority.
     let settings = [("sloppy", "no")];
-    let Some(mut cluster) = Cluster::prepared_apart(4, &settings) else { return };
+    let Some(mut cluster) = Cluster::prepared_in_namespaces(4, &settings) else { return };
     let newcomer = cluster.nodes.pop().unwrap();
     let first = cluster.nodes[0].bus.to_string();
     cluster.nodes.iter_mut().for_each(|node| node.set("seeds", &first));

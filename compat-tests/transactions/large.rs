@@ -92,7 +92,7 @@ fn scripts_use_many_undeclared_keys_of_distant_nodes_in_a_few_rounds() {
 }
 
 #[test]
-fn a_search_ends_at_a_key_that_was_guessed_to_be_absent() {
+fn a_script_that_probes_many_missing_keys_finds_the_existing_remote_key() {
     let cluster = Cluster::start(5, &[]);
     let mut connection = connect(&cluster);
     let last = (40..).find(|at| !cluster.homes(0, 0, &format!("slot:{at}")).contains(&0)).unwrap();
@@ -155,4 +155,26 @@ fn runaway_scripts_share_one_memory_budget_and_change_nothing() {
     // One large allocation makes a script start again, which must not repeat its writes.
     let jump = "redis.call('INCR', 'runs') return #string.rep('x', 5e6) + redis.call('GET', 'runs')";
     assert_eq!(connect(&cluster).ask(&["EVAL", jump, "0"]).integer(), 5_000_001);
+}
+
+#[test]
+fn heavy_plain_commands_run_as_transactions_through_any_node() {
+    let cluster = Cluster::start_linked(5, &[], 2);
+    let homes = cluster.homes(0, 0, "l");
+    let outsider = (0..5).find(|at| !homes.contains(at)).unwrap();
+    fill(&mut connect(&cluster), "RPUSH l", 70_000, |at| at.to_string());
+    for (at, command, reply, is_heavy) in [
+        (outsider, "EXPIRE l 1000", ":1", true),
+        (outsider, "EXPIRE l 2000", ":1", false),
+        (homes[1], "LTRIM l 10 -1", "+OK", false),
+        (homes[1], "LTRIM l 20000 -1", "+OK", true),
+        (outsider, "LTRIM l 20000 -1", "+OK", true),
+    ] {
+        let (before, words) = (info::total(&cluster, "transactions"), command.split(' ').collect::<Vec<_>>());
+        assert_eq!(beside_a_writer(&cluster, &mut cluster.connect(at), &words).to_string(), reply, "{command}");
+        assert_eq!(info::total(&cluster, "transactions") > before, is_heavy, "{command}");
+    }
+    let mut pipeline = cluster.connect(outsider);
+    pipeline.write(b"LLEN l\r\nLTRIM l 20000 -1\r\nLLEN l\r\nPERSIST l\r\n").unwrap();
+    assert_eq!([(); 4].map(|()| pipeline.receive().unwrap().to_string()), [":29990", "+OK", ":9990", ":1"]);
 }

@@ -38,7 +38,7 @@ fn redis_py_transactions_work() {
     }
 }
 
-/// Several transactions in one write, with plain commands between them, and one that comes in pieces.
+/// Sends several transactions in one write with plain commands between them, and one transaction in fragments.
 #[test]
 fn transactions_can_be_pipelined_and_split_anywhere() {
     let cluster = Cluster::start(3, &[]);
@@ -84,7 +84,7 @@ fn transactions_can_be_pipelined_and_split_anywhere() {
     }
     let cut: Vec<String> = lines.iter().map(|_| connection.receive().unwrap().to_string()).collect();
     assert_eq!(cut, wanted);
-    // Longer than a batch.
+    // This transaction is longer than one batch.
     let sets: Vec<String> = (0..3000).map(|at| format!("SET long:{at} {at}")).collect();
     let long: Vec<&str> = ["MULTI"].into_iter().chain(sets.iter().map(String::as_str)).chain(["EXEC"]).collect();
     let answered = replies(&mut connection, &long);
@@ -94,7 +94,7 @@ fn transactions_can_be_pipelined_and_split_anywhere() {
 
 /// CLIENT REPLY applies to transactions as a whole, and HELLO in one changes the protocol.
 #[test]
-fn replies_of_a_transaction_are_whole_or_none() {
+fn client_reply_applies_to_a_whole_transaction() {
     let cluster = Cluster::single(&[]);
     let mut connection = cluster.connect(0);
     pipeline(&mut connection, &["CLIENT REPLY OFF", "MULTI", "SET a 1", "EXEC", "CLIENT REPLY ON", "GET a"]);
@@ -143,7 +143,7 @@ fn a_queue_is_bounded_by_the_query_buffer_limit() {
     assert_eq!(cluster.connect(0).run("GET k"), Value::Nil);
 }
 
-/// A watched key that is changed at another node, deleted there, or expires, makes EXEC answer nil; nothing ran.
+/// EXEC returns nil and runs nothing if a watched key expires, or is changed or deleted through another node.
 #[test]
 fn watch_sees_what_other_nodes_did() {
     let cluster = Cluster::start(3, &[]);
@@ -168,7 +168,7 @@ fn watch_sees_what_other_nodes_did() {
     assert_eq!(replies(&mut here, &["MULTI", "SET k mine", "EXEC"])[2], "[+OK]");
 }
 
-/// Loops of WATCH, GET, SET at one node: each EXEC that is not nil counts, none is lost.
+/// Clients loop over WATCH, GET and SET on one node. Every EXEC that does not return nil must take effect.
 #[test]
 fn compare_and_set_at_one_node_loses_nothing() {
     let cluster = Cluster::start(3, &[]);
@@ -220,8 +220,8 @@ fn a_missed_quorum_aborts_a_transaction_unless_it_runs_as_plain_commands() {
     assert_eq!(got[4], "[+OK, \"2\"]");
 }
 
-/// A node is killed while clients run transactions on the others. Every EXEC returns an array, and each command that
-/// returned OK in it has taken effect.
+/// A node is killed while clients run transactions on the others. Each command that returned OK in an EXEC has taken
+/// effect. A transaction that the killed node was executing is in doubt, and takes effect completely or not at all.
 #[test]
 fn a_node_failure_loses_no_acknowledged_command_of_a_transaction() {
     let mut cluster = Cluster::start(3, &[]);
@@ -232,7 +232,7 @@ fn a_node_failure_loses_no_acknowledged_command_of_a_transaction() {
             let (stop, run) = (&stop, &run);
             move || {
                 let mut connection = Connection::open(address).unwrap();
-                let (mut acknowledged, mut at) = (Vec::new(), 0);
+                let (mut acknowledged, mut at, mut in_doubt) = (Vec::new(), 0, None);
                 while !stop.load(Relaxed) {
                     let keys: Vec<String> = (0..5).map(|part| format!("tx:{of}:{at}:{part}")).collect();
                     let sets: Vec<String> = keys.iter().map(|key| format!("SET {key} {at}")).collect();
@@ -250,11 +250,20 @@ fn a_node_failure_loses_no_acknowledged_command_of_a_transaction() {
                             let done = keys.iter().zip(parts).filter(|(_, part)| part.to_string() == "+OK");
                             acknowledged.extend(done.map(|(key, _)| (key.clone(), at)));
                         }
+                        Value::Error(line) if line.starts_with("NOQUORUM ") => {
+                            assert!(
+                                in_doubt.replace(keys.join(" ")).is_none(),
+                                "a second transaction is in doubt: {line}"
+                            );
+                        }
                         Value::Error(line) => assert!(line.starts_with("EXECABORT "), "{line}"),
-                        other => panic!("nobody else writes these keys: {other}"),
+                        other => panic!("no other client writes these keys: {other}"),
                     }
                     at += 1;
                     run.fetch_add(1, Relaxed);
+                }
+                if let Some(keys) = in_doubt {
+                    assert!(matches!(connection.done(&format!("EXISTS {keys}")).integer(), 0 | 5), "{keys}");
                 }
                 acknowledged
             }
@@ -292,10 +301,10 @@ fn client_pause_blocks_the_commands_of_its_mode() {
     assert_eq!(replies(&mut operator, &["GET a", "MULTI", "GET a", "EXEC", "SET", "PING"])[3], "[nil]");
     pipeline(&mut plain, &["GET a", "SET a 1", "GET a"]);
     pipeline(&mut queues, &["EXEC"]);
-    assert_eq!(plain.receive().unwrap(), Value::Nil, "what came before it is answered");
+    assert_eq!(plain.receive().unwrap(), Value::Nil, "the earlier request gets its reply");
     wait::until("both are held", 20, || operator.done("INFO clients").text().contains("blocked_clients:2\r\n"));
     assert!(line_of(&mut operator, id).contains(" flags=b "));
-    assert_eq!(operator.done(&format!("CLIENT UNBLOCK {id}")).integer(), 0, "a pause is not ended so");
+    assert_eq!(operator.done(&format!("CLIENT UNBLOCK {id}")).integer(), 0, "CLIENT UNBLOCK does not end a pause");
     assert_eq!(cluster.connect(1).done("SET c 1").text(), "OK", "other nodes are not held");
     assert_eq!(operator.run("GET a"), Value::Nil);
     operator.done("CLIENT UNPAUSE");
@@ -326,7 +335,7 @@ fn client_pause_blocks_the_commands_of_its_mode() {
 
 /// CLIENT UNBLOCK ends a WAIT with the current count or with an error. Inside EXEC, WAIT never blocks.
 #[test]
-fn a_wait_can_be_ended() {
+fn client_unblock_ends_a_wait() {
     let mut cluster = Cluster::start(3, &[]);
     let (mut waits, mut operator) = (cluster.connect(0), cluster.connect(0));
     let id = waits.done("CLIENT ID").integer();

@@ -1,9 +1,11 @@
 //! Lua scripts as clients see them. Redis's own suite checks the language and its libraries (`compat-tests/suites`).
 
+use super::isolation::fill;
 use crate::harness::cluster::Cluster;
 use crate::harness::resp::{Connection, Value, request};
 use crate::harness::{info, wait};
 use std::thread::scope;
+use std::time::Duration;
 
 fn eval(connection: &mut Connection, script: &str, keys: &[&str]) -> Value {
     connection.ask(&[&["EVAL", script, &keys.len().to_string()], keys].concat())
@@ -62,7 +64,7 @@ fn pipelined_scripts_share_commits_and_still_run_exactly_once_in_order() {
         let mut connection = cluster.connect(0);
         let lengths: Vec<i64> = pipeline(&mut connection, &[APPEND; 200]).iter().map(Value::integer).collect();
         assert_eq!(lengths, (1..=200).collect::<Vec<_>>());
-        assert!(info::number(&cluster, 0, "transactions") < 200);
+        assert!(info::total(&cluster, "transactions") < 200);
 
         let endless = "redis.call('DEL', KEYS[1]) while true do end";
         let replies = pipeline(&mut connection, &[APPEND, endless, APPEND, "return (", APPEND, "error('no')", APPEND]);
@@ -123,6 +125,7 @@ fn a_script_that_is_stopped_changes_and_publishes_nothing() {
         eval(&mut connection, "while true do end", &[]);
         assert!(connection.run("EXEC").error().contains("nothing was changed"));
         assert_eq!(connection.done("GET key").text(), "old");
+        connection.done("CONFIG SET script-timeout-ms 60000");
         // A script that raises an error keeps its effects, as in Redis.
         assert!(
             eval(
@@ -145,8 +148,8 @@ fn a_long_script_holds_only_its_keys_and_is_killed_through_any_node() {
     let (mut slow, mut other) = (cluster.connect(0), cluster.connect(1));
     assert!(other.run("SCRIPT KILL").error().starts_with("NOTBUSY "));
     slow.send(&["EVAL", "redis.call('SET', KEYS[1], 'new') while true do end", "1", "held"]).unwrap();
-    let holder = cluster.connect(0).done("CLUSTER MYID");
-    wait::until("the script holds its key", 10, || *other.done("DYN.EXPLAIN held").field("locked-by") == holder);
+    let ids = [0, 1, 2].map(|node| cluster.connect(node).done("CLUSTER MYID"));
+    wait::until("the script holds its key", 10, || ids.contains(other.done("DYN.EXPLAIN held").field("locked-by")));
     assert_eq!(eval(&mut cluster.connect(0), "return redis.call('INCR', KEYS[1])", &["free"]).integer(), 1);
     // A read waits only if it meets the lock. Either way, it must not see the uncommitted write.
     let read = other.run("GET held");
@@ -155,7 +158,7 @@ fn a_long_script_holds_only_its_keys_and_is_killed_through_any_node() {
     assert!(slow.receive().unwrap().error().contains("killed by user"));
     assert_eq!(eval(&mut other, "return redis.call('GET', KEYS[1])", &["held"]), Value::Nil);
     assert!(slow.done("SLOWLOG GET").to_string().contains("while true do end"));
-    assert!(info::number(&cluster, 0, "transactions_aborted") >= 1);
+    assert!(info::total(&cluster, "transactions_aborted") >= 1);
 }
 
 #[test]
@@ -166,6 +169,94 @@ fn a_script_that_is_stuck_in_a_library_function_is_abandoned() {
         "redis.call('SET', KEYS[1], 'new') return string.find(string.rep('a', 5000), string.rep('a-', 20) .. 'b')";
     assert!(eval(&mut connection, stuck, &["key"]).error().contains("script-timeout-ms"));
     assert_eq!(eval(&mut connection, "return redis.call('EXISTS', KEYS[1])", &["key"]).integer(), 0);
+}
+
+/// Each script starts on the serving thread, and has written and published by the time that it needs a script thread.
+#[test]
+fn a_script_that_moves_to_a_script_thread_takes_effect_once() {
+    for cluster in [Cluster::single(&[]), Cluster::start(5, &[])] {
+        let (mut connection, mut subscriber) = (cluster.connect(0), cluster.connect(0));
+        subscriber.done("SUBSCRIBE news");
+        fill(&mut connection, "RPUSH list", 1000, |at| format!("element-{at}"));
+        let causes = ["for _ = 1, 1e6 do end", "redis.call('DBSIZE')", "string.rep('x', 2e6)", "string.rep('', 5e6)"];
+        for (round, cause) in (1_i64..).zip(causes) {
+            let script = format!(
+                "local length = redis.call('RPUSH', KEYS[1], 'b') redis.call('PUBLISH', 'news', {round}) {cause} return length"
+            );
+            connection.done("MULTI");
+            connection.done("RPUSH list a");
+            eval(&mut connection, &script, &["list"]);
+            assert_eq!(connection.done("EXEC").items()[1].integer(), 1000 + 2 * round, "{cause}");
+            assert_eq!(subscriber.receive().unwrap().items()[2].text(), round.to_string());
+        }
+        assert_eq!(connection.done("LLEN list").integer(), 1008);
+    }
+}
+
+/// With a round trip for each key, the script would exceed its time limit. In the second round it guesses wrongly that
+/// the jobs are absent, and is rolled back after it has written at other nodes.
+#[test]
+fn a_script_within_a_watched_exec_locks_its_undeclared_keys_in_batches() {
+    let cluster = Cluster::start_linked(5, &[], 20);
+    let mut connection = cluster.connect(0);
+    connection.socket().set_read_timeout(Some(Duration::from_secs(150))).unwrap();
+    let add = "local sum = 0 for i = 1, 8 do redis.call('RPUSH', 'log:' .. i, 'script') end \
+        for i = 1, 3000 do sum = sum + redis.call('HINCRBY', 'job:' .. i, 'runs', 1) end return sum";
+    // These lists are too large to borrow.
+    (1..=8).for_each(|at| fill(&mut connection, &format!("RPUSH log:{at}"), 500, |at| format!("element-{at}")));
+    for round in 1..=2_i64 {
+        connection.done("WATCH guard");
+        connection.done("MULTI");
+        (1..=8).for_each(|at| drop(connection.done(&format!("RPUSH log:{at} before"))));
+        eval(&mut connection, add, &[]);
+        connection.done("HGET job:3000 runs");
+        let replies = connection.done("EXEC");
+        assert_eq!((replies.items()[8].integer(), replies.items()[9].text()), (3000 * round, round.to_string()));
+    }
+    for at in 1..=8 {
+        let log = connection.done(&format!("LRANGE log:{at} 500 -1"));
+        assert_eq!(log.to_string(), r#"["before", "script", "before", "script"]"#);
+    }
+}
+
+/// The clients use two databases, and some of their scripts cannot finish in a shared transaction.
+#[test]
+fn concurrent_scripts_on_a_single_node_each_run_once_in_their_own_database() {
+    let cluster = Cluster::single(&[]);
+    let script = "local n = redis.call('INCR', KEYS[1]) if n % 50 == 0 then redis.call('DBSIZE') end return n";
+    let mut connections: Vec<Connection> = (0..16).map(|_| cluster.connect(0)).collect();
+    connections[8..].iter_mut().for_each(|connection| drop(connection.done("SELECT 1")));
+    for round in 0..50_i64 {
+        connections.iter_mut().for_each(|connection| connection.send(&["EVAL", script, "1", "counter"]).unwrap());
+        for clients in connections.chunks_mut(8) {
+            let mut numbers: Vec<i64> = clients.iter_mut().map(|client| client.receive().unwrap().integer()).collect();
+            numbers.sort_unstable();
+            assert_eq!(numbers, (8 * round + 1..=8 * round + 8).collect::<Vec<_>>());
+        }
+    }
+}
+
+#[test]
+fn a_script_counts_each_of_its_commands_once() {
+    let cluster = Cluster::single(&[]);
+    let mut connection = cluster.connect(0);
+    let commands = "redis.call('HSET', 'h', 'f', 1) redis.call('HGET', 'h', 'f') redis.call('HGET', 'absent', 'f') \
+        redis.pcall('INCR', 'h')";
+    eval(&mut connection, commands, &[]);
+    eval(&mut connection, &format!("{commands} redis.call('DBSIZE')"), &[]);
+    let report = connection.done("INFO everything").text();
+    for line in ["cmdstat_hget:calls=4,", "keyspace_hits:2\r", "keyspace_misses:2\r", "errorstat_WRONGTYPE:count=2\r"] {
+        assert!(report.contains(line), "{line}");
+    }
+}
+
+#[test]
+fn the_clock_stands_still_for_the_expiry_of_a_large_collection() {
+    let cluster = Cluster::single(&[]);
+    let mut connection = cluster.connect(0);
+    fill(&mut connection, "SADD set", 2000, |at| format!("member-{at}"));
+    let script = "for _ = 1, 3e6 do end redis.call('PEXPIRE', KEYS[1], 60000) return redis.call('PTTL', KEYS[1])";
+    assert_eq!(eval(&mut connection, script, &["set"]).integer(), 60_000);
 }
 
 #[test]

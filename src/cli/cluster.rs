@@ -28,14 +28,14 @@ pub fn is_transient(line: &str) -> bool {
 }
 
 /// Bounds a series of retries.
-pub struct Patience {
+pub struct RetryBudget {
     limit: Duration,
     failing_since: Option<Instant>,
 }
 
-impl Patience {
-    pub fn new(limit: Duration) -> Patience {
-        Patience { limit, failing_since: None }
+impl RetryBudget {
+    pub fn new(limit: Duration) -> RetryBudget {
+        RetryBudget { limit, failing_since: None }
     }
 
     /// Resets the time limit after a success.
@@ -56,7 +56,7 @@ impl Patience {
 /// The snapshot that a backup reads.
 struct Snapshot {
     id: String,
-    /// Why it can no longer be read. New connections then read the live data.
+    /// Why the snapshot can no longer be read. New connections then read the live data.
     loss: OnceLock<String>,
 }
 
@@ -169,7 +169,7 @@ impl Cluster {
 
     /// A connection that has selected a database, and uses a majority for R and W.
     pub fn connection(&mut self, database: u8) -> Result<&mut Connection, String> {
-        let (mut patience, mut failures) = (Patience::new(self.timeout), 0);
+        let (mut patience, mut failures) = (RetryBudget::new(self.timeout), 0);
         while let Err(error) = self.prepare(database) {
             let message = format!("cannot use {}", self.fail_over(&error));
             failures += 1;
@@ -218,7 +218,7 @@ impl Cluster {
 
     /// Sends an idempotent request, and retries until it succeeds or fails permanently.
     pub fn try_call(&mut self, database: u8, arguments: &[impl AsRef<[u8]>]) -> Result<Reply, String> {
-        let mut patience = Patience::new(self.timeout);
+        let mut patience = RetryBudget::new(self.timeout);
         loop {
             let error = match self.connection(database)?.call(arguments) {
                 Ok(Reply::Error(line)) if is_transient(&line) || line.starts_with("NOQUORUM") => self.fail_over(&line),
@@ -229,7 +229,7 @@ impl Cluster {
         }
     }
 
-    /// As [`Cluster::try_call`], but an error reply is an error too.
+    /// Like [`Cluster::try_call`], but also treats an error reply as a failure.
     pub fn call(&mut self, database: u8, arguments: &[impl AsRef<[u8]>]) -> Result<Reply, String> {
         match self.try_call(database, arguments)? {
             Reply::Error(line) => Err(format!("{} failed: {line}", arguments[0].as_ref().escape_ascii())),
@@ -264,7 +264,7 @@ impl Cluster {
     /// Waits while a key could lack a majority of its home nodes. A write would then miss the copy that it should
     /// replace.
     pub fn wait_for_majority(&mut self, database: u8) -> Result<(), String> {
-        let mut patience = Patience::new(self.timeout);
+        let mut patience = RetryBudget::new(self.timeout);
         loop {
             self.connection(database)?;
             self.poll()?;
@@ -309,7 +309,7 @@ impl Cluster {
 
     /// Takes a snapshot, which this client and its later duplicates then read. The inner error says why there is none.
     pub fn take_snapshot(&mut self) -> Result<Result<(), String>, String> {
-        let mut patience = Patience::new(self.timeout);
+        let mut patience = RetryBudget::new(self.timeout);
         let id = loop {
             let why = match self.connection(self.selected())?.call(&["DYN.SNAPSHOT", "CREATE"]) {
                 Ok(Reply::Error(line)) if is_transient(&line) => self.fail_over(&line.trim_start_matches("TRYAGAIN ")),

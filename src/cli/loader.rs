@@ -12,7 +12,7 @@ pub mod steps;
 pub mod unfinished;
 pub mod writer;
 
-use super::cluster::{Cluster, Patience, STABLE_SOON};
+use super::cluster::{Cluster, RetryBudget, STABLE_SOON};
 use super::connection::Shapes;
 use super::progress::{Summary, notice, seconds, shown};
 use crate::command::rdb::record::Record;
@@ -38,7 +38,8 @@ pub const BATCH_BYTES_MAX: usize = 1 << 20;
 /// Once this many bytes are set aside, the loader waits for the node that is down.
 const ASIDE_BYTES_MAX: usize = 16 << 20;
 
-/// The time between checkpoints doubles from the first value to the second, because each takes a second or two.
+/// The first and the longest interval between checkpoints. The interval doubles each time, because a checkpoint takes a
+/// second or two.
 const CHECKPOINT_INTERVALS: [Duration; 2] = [Duration::from_secs(10), Duration::from_secs(60)];
 
 /// A key on its way to the cluster.
@@ -78,7 +79,7 @@ pub struct Loader {
 }
 
 impl Loader {
-    /// Starts or continues a load. `input` describes its keys and their order, so it must differ if those do.
+    /// Starts or resumes a load. `input` identifies the keys and their order, and must change whenever they do.
     pub fn open(cluster: Cluster, options: &ArgMatches, input: &str) -> Result<Loader, String> {
         Loader::open_in(cluster, super::arguments::state_dir(options), options.get_flag("replace"), input)
     }
@@ -261,7 +262,7 @@ impl Loader {
 
     /// Waits until all keys so far are durable.
     pub fn settle(&mut self) -> Result<(), String> {
-        let mut patience = Patience::new(self.cluster.timeout);
+        let mut patience = RetryBudget::new(self.cluster.timeout);
         loop {
             self.flush()?;
             self.cluster.require_stable()?;

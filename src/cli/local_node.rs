@@ -84,7 +84,7 @@ impl LocalNode {
 
 impl Drop for LocalNode {
     fn drop(&mut self) {
-        // It may have ended already.
+        // The process may have exited already.
         let _ = self.child.kill().and_then(|()| self.child.wait());
     }
 }

@@ -16,7 +16,7 @@ mod listener;
 mod prompt;
 
 use super::arguments;
-use super::cluster::Patience;
+use super::cluster::RetryBudget;
 use super::connection::Shapes;
 use super::pass::{Page, Pass};
 use super::progress::{StatusLine, Summary, notice, seconds, shown};
@@ -76,7 +76,7 @@ struct Migration<'a> {
     is_fresh: bool,
     /// The queued large keys, each with the time of its change, and the earliest time to copy the next one.
     large: (VecDeque<(u64, Bytes, Instant)>, Instant),
-    /// How long the latest large key took.
+    /// How long it took to copy the latest large key.
     large_cost: Duration,
     /// The number of keys left in the current round, and when the oldest of them changed.
     round: (usize, Option<Instant>),
@@ -175,7 +175,7 @@ impl Migration<'_> {
             self.status.show(|| format!("copying: {} keys checked", self.listed));
         }
         self.copier.copy_functions(true)?;
-        let mut patience = Patience::new(self.shared.timeout);
+        let mut patience = RetryBudget::new(self.shared.timeout);
         while !self.settle()? {
             patience.wait("the nodes keep failing to confirm some writes; check their logs")?;
         }

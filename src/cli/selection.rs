@@ -32,7 +32,7 @@ impl Selection {
         Ok(Selection { databases: mappings.into_iter().collect(), pattern })
     }
 
-    /// Whether it selects all keys.
+    /// Whether all keys are selected.
     pub fn is_everything(&self) -> bool {
         self.databases.is_empty() && self.pattern.is_none()
     }

@@ -1,6 +1,6 @@
 //! One side of a comparison or a migration: a server whose keys can be listed and read.
 
-use super::cluster::{Cluster, Patience};
+use super::cluster::{Cluster, RetryBudget};
 use super::connection::Shapes;
 use super::dump::Dumped;
 use super::progress::shown;
@@ -22,7 +22,7 @@ const REQUEST_BYTES: usize = 32;
 /// What a server holds under a key.
 #[derive(Clone, Debug)]
 pub struct Value {
-    /// It holds nothing if the key does not exist.
+    /// The key's record, which is empty if the key does not exist.
     pub record: Record,
     pub unsupported: Option<Unsupported>,
     /// Whether the expiry time was computed from a remaining time.
@@ -118,7 +118,7 @@ impl Cluster {
         spools: bool,
         visit: &mut dyn FnMut(Value) -> Result<(), String>,
     ) -> Result<(), String> {
-        let mut patience = Patience::new(self.timeout);
+        let mut patience = RetryBudget::new(self.timeout);
         for mut keys in pipelines(keys) {
             while let Err(error) = self.read_pipeline(database, &mut keys, spools, visit)? {
                 patience.wait(&format!("cannot read the key {} from {}", shown(&keys[0]), self.fail_over(&error)))?;

@@ -9,7 +9,7 @@ pub mod history;
 pub mod identity;
 mod topology;
 
-use super::cluster::Patience;
+use super::cluster::RetryBudget;
 use super::connection::{Connection, Endpoint, Shapes, encode, is_permanent};
 use super::progress::shown;
 use super::side::{Cursor, Side, Value, pipelines, runs};
@@ -203,7 +203,7 @@ impl Source {
 
     /// Repeats `attempt` with a current topology until it succeeds or fails permanently.
     fn retry<T>(&mut self, mut attempt: impl FnMut(&mut Source) -> io::Result<T>) -> Result<T, String> {
-        let mut patience = Patience::new(self.timeout);
+        let mut patience = RetryBudget::new(self.timeout);
         loop {
             let is_current = self.reported.1.is_some_and(|at| at.elapsed() < TOPOLOGY_AGE_MAX);
             match if is_current { Ok(()) } else { self.discover() }.and_then(|()| attempt(self)) {

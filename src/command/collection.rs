@@ -31,33 +31,33 @@ use bytes::Bytes;
 /// One request, as an evaluator sees it.
 #[derive(Clone, Copy, Debug)]
 pub struct Call<'a> {
-    /// The request's words, the command's name first.
+    /// The request's arguments, starting with the command's name.
     pub arguments: &'a [Bytes],
     /// The coordinator's clock, in Unix milliseconds.
     pub now_ms: u64,
-    /// Whether the client speaks RESP3, where that changes more than [`Reply`] does by itself.
+    /// Whether the client uses RESP3. Only replies whose structure depends on the protocol need this.
     pub resp3: bool,
-    /// Chance, for SPOP and its like: another number for each request.
+    /// A random seed for SPOP and related commands. Each request gets a different one.
     pub seed: u64,
-    /// Where it claims memory for results that can be much larger than its words and keys.
+    /// The memory allowance for results that can be much larger than the request's arguments and keys.
     pub allowance: &'a Allowance,
 }
 
-/// What became of a request.
+/// The result of evaluating a request.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Effect {
-    /// What the client is told once all writes are done.
+    /// The reply to send once all writes have finished.
     pub reply: Reply,
-    /// What changes: the key's place among those given, and how.
+    /// The writes, each with the index of its key in the request.
     pub writes: Vec<(usize, Write)>,
 }
 
-/// Evaluates a request. `keys` holds what each key of the request holds, in the order the request names them (a destination, too).
-/// It is called again with newer ones when somebody else wrote meanwhile.
+/// Evaluates a request. `keys` has the contents of the request's keys in argument order, including any destination. The
+/// function is called again with newer contents if another client wrote to a key in the meantime.
 pub type Evaluate = fn(&Call<'_>, keys: &[Held]) -> Result<Effect, Reply>;
 
-/// The keys that a request needs beyond those that it names, given what those hold. They are read and added to `keys` in this order, then it
-/// is called again, until it names no more. Only SORT has such keys: those of its patterns.
+/// Returns the extra keys that a request needs, given the contents of the keys read so far. The caller reads them,
+/// appends them to `keys`, and repeats until no more are returned. Only SORT uses this, for its patterns.
 pub type FurtherKeys = fn(&Call<'_>, keys: &[Held]) -> Result<Vec<Bytes>, Reply>;
 
 impl Effect {
@@ -68,8 +68,4 @@ impl Effect {
 }
 
 #[cfg(test)]
-mod beside_redis;
-#[cfg(test)]
-mod beside_whole;
-#[cfg(test)]
-mod trial;
+mod tests;

@@ -60,7 +60,7 @@ pub fn select(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     ))
 }
 
-/// `ASKING`: slots do not move between nodes by hand, so it changes nothing.
+/// `ASKING`: has no effect, because slots are never migrated manually.
 pub fn asking(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     done(Reply::Ok)
 }
@@ -95,7 +95,7 @@ pub fn auth(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let users = &context.server.users;
     done(match log_in(context.session, &arguments[1..], users) {
         Ok(()) => Reply::Ok,
-        Err(refusal) => told(context, &arguments[0], refusal),
+        Err(refusal) => refusal_reply(context, &arguments[0], refusal),
     })
 }
 
@@ -105,7 +105,7 @@ pub fn hello(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let mode = if context.session.port_kind == PortKind::ClusterView { "cluster" } else { "standalone" };
     done(match greet(context.session, &arguments[1..], users) {
         Ok(()) => properties(context.session, mode, Some("master")),
-        Err(refusal) => told(context, &arguments[0], refusal),
+        Err(refusal) => refusal_reply(context, &arguments[0], refusal),
     })
 }
 
@@ -141,7 +141,7 @@ impl From<Reply> for Refusal {
 }
 
 /// The reply to a refusal. A wrong password is also recorded in ACL LOG.
-fn told(context: &CommandContext, command: &Bytes, refusal: Refusal) -> Reply {
+fn refusal_reply(context: &CommandContext, command: &Bytes, refusal: Refusal) -> Reply {
     let name = match refusal {
         Refusal::Other(reply) => return reply,
         Refusal::Password(name) => name,
@@ -177,7 +177,7 @@ fn log_in(session: &mut Session, arguments: &[Bytes], users: &Users) -> Result<(
     }
 }
 
-/// What HELLO asks for.
+/// The parsed options of HELLO.
 #[derive(Default)]
 struct Handshake<'a> {
     login: Option<&'a [Bytes]>,
@@ -227,7 +227,7 @@ fn greet(session: &mut Session, arguments: &[Bytes], users: &Users) -> Result<()
         session.client.facts.lock().name = Bytes::copy_from_slice(name);
     }
     if let Some(protocol) = protocol {
-        session.speak(protocol);
+        session.switch_protocol(protocol);
     }
     Ok(())
 }

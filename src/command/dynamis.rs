@@ -26,7 +26,7 @@ pub mod ring;
 pub mod snapshot;
 
 use crate::command::CommandContext;
-use crate::command::arguments::target::{Target, got_one, or_reply, string, told};
+use crate::command::arguments::target::{Target, got_one, or_reply, reply_or_error, string};
 use crate::command::arguments::{Lifetime, syntax_error};
 use crate::command::failure;
 use crate::command::step::{Outcomes, Step, Then};
@@ -60,7 +60,7 @@ fn get_or_local(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Ste
                 Err(refused) => return refused.into(),
             };
             let held = coordinator.local(&key).map_err(failure::reply_to_read);
-            told(held.and_then(|held| match &options.field {
+            reply_or_error(held.and_then(|held| match &options.field {
                 Some(name) => field::context_and_values(&held, name, coordinator.now_ms()),
                 None => Ok(context_and_values(&held, coordinator.now_ms())),
             }))
@@ -148,7 +148,7 @@ fn write(target: Target, put: Put) -> Step {
 }
 
 fn got_siblings(outcomes: Outcomes, now_ms: u64) -> Reply {
-    told(got_one(outcomes).and_then(|object| {
+    reply_or_error(got_one(outcomes).and_then(|object| {
         string(&object, now_ms)?;
         Ok(context_and_values(&object, now_ms))
     }))
@@ -166,7 +166,7 @@ fn context_and_values(object: &Object, now_ms: u64) -> Reply {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::arguments::target::trial::{
+    use crate::command::arguments::target::test_support::{
         NOW_MS, after_get, arguments, asks, dot, feed, object, one, replies, target,
     };
     use crate::domain::causality::Context;
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn get_shows_every_live_sibling_and_the_context_of_all() {
+    fn get_returns_every_live_sibling_and_their_combined_context() {
         let siblings =
             object(&[(1, Some("a"), None), (2, None, None), (3, Some("old"), Some(NOW_MS)), (4, Some("b"), None)]);
         let values = Reply::Array(vec![Reply::text("a"), Reply::text("b")]);

@@ -29,6 +29,9 @@ const NOTHING_CHANGED: &str = "nothing was changed";
 /// The error that a node returns until it has found its cluster.
 pub const LOOKING: &str = "LOADING Dynamis is looking for its cluster; nothing was changed; try again";
 
+/// The error for a slow script that a stopping node has interrupted.
+pub const STOPPING: &str = "ERR the node is stopping; nothing was changed; use another node";
+
 /// Redis's error for a command on a key of the wrong type.
 pub const WRONG_TYPE: &str = "WRONGTYPE Operation against a key holding the wrong kind of value";
 
@@ -93,7 +96,7 @@ pub fn of_half_done(known: &str, line: &str) -> Reply {
     Reply::Error(format!("NOQUORUM {known}: {line}"))
 }
 
-/// Whether an error line says that nothing was changed, for a reason that passes without an operator.
+/// Whether an error line reports a failure that changed nothing and should clear up without an operator.
 pub fn is_temporary(line: &str) -> bool {
     (line.starts_with("NOREPLICAS ") && !line.contains(DATA_LOST)) || line.starts_with("BUSY ")
 }

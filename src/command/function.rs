@@ -21,6 +21,8 @@ use crate::runtime::env::spawn;
 use crate::session::PortKind;
 use crate::util::glob;
 use bytes::Bytes;
+use std::cell::RefCell;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::time::timeout;
@@ -270,7 +272,7 @@ fn library_of(interpreter: &mut Interpreter, source: &Bytes) -> Result<Library, 
     if name.len() > NAME_BYTES_MAX {
         return Err(format!("ERR a library's name may have at most {NAME_BYTES_MAX} bytes"));
     }
-    match interpreter.declarations(&script, &mut Loading(Instant::now()))?.ok_or(TIMED_OUT)? {
+    match interpreter.declarations(&script, Rc::new(RefCell::new(Loading(Instant::now()))))?.ok_or(TIMED_OUT)? {
         functions if functions.is_empty() => Err("ERR No functions registered".to_owned()),
         functions => Ok(Library { name, script, functions }),
     }

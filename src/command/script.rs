@@ -5,16 +5,23 @@
 //!   keeps its earlier writes if it raises an error. If it is killed or exceeds a limit, it changes nothing.
 //! - A script that one node has cached runs at every node that can reach it.
 //! - A function runs like a script. Its source comes from the `catalog` of libraries.
-//! - Consecutive scripts of a pipeline may [share a transaction](run_together).
+//! - Consecutive scripts of a pipeline may [share a transaction](run_together), and so may those of
+//!   [different clients](run_combined).
 //!
-//! `run` supervises a script, which runs on one of the `threads` and reaches the store through `calls`.
+//! `run` supervises a script, which runs `inline` or on one of the `threads`, and reaches the store through `calls`.
 
 pub mod catalog;
+mod invocation;
+mod queue;
 pub mod cache;
 pub mod threads;
+mod inline;
 mod heap;
+pub mod tally;
 pub mod calls;
+mod job;
 mod run;
+mod combine;
 
 use super::arguments::{is, syntax_error};
 use super::observe::executed::Executed;
@@ -26,11 +33,12 @@ use crate::dynamo::message::script::ScriptRequest;
 use crate::lua::script::{Flags, Script};
 use crate::resp::reply::Reply;
 use crate::resp::request::Request;
-use crate::runtime::env::spawn;
+use crate::runtime::env::Uncancellable;
 use crate::session::{PortKind, Session};
 use crate::util::codec::integer::parse_integer;
 use bytes::Bytes;
-use run::{FIRST_KEY, Invocation};
+use invocation::{FIRST_KEY, Invocation};
+use run::Supervisor;
 use std::sync::Arc;
 
 /// `EVAL script numkeys [key …] [arg …]`, `EVALSHA sha1 numkeys …`, `FCALL function numkeys …` and their `_RO` forms.
@@ -41,12 +49,44 @@ pub fn eval(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
         let executed = Executed { entry, arguments, database: session.database, took_us: 0, waits: Default::default() };
         monitor::show_always(server, &session.client.address, [executed].into_iter());
     }
-    let invocation = invocation(server, session, entry, arguments);
-    Step::Wait(Box::pin(async move {
-        // As in Redis, a script that has started goes on when its client disconnects.
-        let running = spawn(async move { Ok(invocation.await?.run().await) });
-        running.await.map_or_else(|_| failure::out_of_step(), |reply| reply.unwrap_or_else(Reply::Error))
-    }))
+    let (port_kind, request) = (session.port_kind, Arc::<[Bytes]>::from(arguments));
+    let (server, session) = (server.clone(), session.for_script());
+    let running = async move { run(&server, &session, port_kind, entry, request).await };
+    // As in Redis, a running script continues if its client disconnects.
+    Step::Wait(Box::pin(Uncancellable::new(running)))
+}
+
+/// Runs an admitted script and returns its reply.
+pub async fn run(
+    server: &Arc<Server>,
+    session: &Session,
+    port_kind: PortKind,
+    entry: &Entry,
+    request: Arc<[Bytes]>,
+) -> Reply {
+    match invocation(server, port_kind, entry, request).await {
+        Ok(invocation) => Supervisor { server, session, invocations: &[invocation] }.run().await,
+        Err(line) => Reply::Error(line),
+    }
+}
+
+/// Runs an admitted script on a single node, in one transaction with those that other clients have just sent. Returns
+/// `None` if it has had no effect and has to run by itself.
+pub async fn run_combined(
+    server: &Arc<Server>,
+    session: &Session,
+    entry: &Entry,
+    arguments: &[Bytes],
+) -> Option<Reply> {
+    match invocation(server, session.port_kind, entry, arguments.into()).await {
+        Ok(invocation) => combine::submit(server, session, &invocation)?.await.ok(),
+        Err(line) => Some(Reply::Error(line)),
+    }
+}
+
+/// Whether a request is valid and its script is known. The script is then in this node's cache.
+pub async fn is_runnable(server: &Arc<Server>, session: &Session, entry: &Entry, arguments: &[Bytes]) -> bool {
+    invocation(server, session.port_kind, entry, arguments.into()).await.is_ok()
 }
 
 /// Runs some admitted scripts in one transaction, so that they share its locks and its commit. Returns the replies of the
@@ -55,65 +95,60 @@ pub async fn run_together(server: &Arc<Server>, session: &Session, requests: &[R
     let mut invocations = Vec::with_capacity(requests.len());
     for Request { arguments } in requests {
         let Found::Command(entry) = table::find(arguments) else { break };
-        let Ok(invocation) = invocation(server, session, entry, arguments).await else { break };
+        let Ok(invocation) = invocation(server, session.port_kind, entry, arguments[..].into()).await else { break };
         invocations.push(invocation);
     }
-    run::together(&invocations).await
+    if invocations.is_empty() {
+        return Vec::new();
+    }
+    Supervisor { server, session, invocations: &invocations }.run_together().await
 }
 
-/// Checks a request, and finds its script. An error is an error line.
-fn invocation(
+/// Validates a request and finds its script. A failure returns the text of the error reply.
+async fn invocation(
     server: &Arc<Server>,
-    session: &Session,
+    port_kind: PortKind,
     entry: &Entry,
-    arguments: &[Bytes],
-) -> impl Future<Output = Result<Invocation, String>> + use<> {
+    request: Arc<[Bytes]>,
+) -> Result<Invocation, String> {
     let (is_by_digest, is_function) = (entry.name.starts_with("evalsha"), entry.name.starts_with("fcall"));
-    let (is_read_only, is_cluster_view) =
-        (entry.command.is(flag::READONLY), session.port_kind == PortKind::ClusterView);
-    let (server, session, request) = (server.clone(), session.for_script(), Arc::<[Bytes]>::from(arguments));
-    async move {
-        let source = &request[1];
-        let function = match is_function {
-            true => Some(server.functions().function(source).cloned().ok_or("ERR Function not found")?),
-            false => None,
-        };
-        let keys = match parse_integer(&request[2]) {
-            None if is_function => Err("ERR Bad number of keys provided"),
-            None => Err("ERR value is not an integer or out of range"),
-            Some(..0) => Err("ERR Number of keys can't be negative"),
-            Some(count) if count as usize > request.len() - FIRST_KEY => {
-                Err("ERR Number of keys can't be greater than number of args")
-            }
-            Some(count) => Ok(count as usize),
-        }?;
-        let script = match &function {
-            Some(function) => function.script.clone(),
-            None if is_by_digest => cache::find(&server.scripts, &server.coordinator, source)
-                .await
-                .ok_or("NOSCRIPT No matching script. Please use EVAL.")?,
-            None => compiled(&server, source).await?,
-        };
-        let function = function.map(|function| function.declaration);
-        let flags = function.as_ref().map_or(script.flags, |function| {
-            Some(Flags {
-                no_writes: function.has("no-writes"),
-                no_cluster: function.has("no-cluster"),
-                ..Flags::default()
-            })
-        });
-        match flags {
-            Some(flags) if is_read_only && !flags.no_writes => {
-                return Err("ERR Can not execute a script with write flag using *_ro command.".to_owned());
-            }
-            Some(flags) if flags.no_cluster && is_cluster_view => {
-                return Err("ERR Can not run script on cluster, 'no-cluster' flag is set.".to_owned());
-            }
-            _ => {}
+    let (is_read_only, is_cluster_view) = (entry.command.is(flag::READONLY), port_kind == PortKind::ClusterView);
+    let source = &request[1];
+    let function = match is_function {
+        true => Some(server.functions().function(source).cloned().ok_or("ERR Function not found")?),
+        false => None,
+    };
+    let keys = match parse_integer(&request[2]) {
+        None if is_function => Err("ERR Bad number of keys provided"),
+        None => Err("ERR value is not an integer or out of range"),
+        Some(..0) => Err("ERR Number of keys can't be negative"),
+        Some(count) if count as usize > request.len() - FIRST_KEY => {
+            Err("ERR Number of keys can't be greater than number of args")
         }
-        let is_read_only = is_read_only || flags.is_some_and(|flags| flags.no_writes);
-        Ok(Invocation { server, session, script, function, request, keys, is_read_only })
+        Some(count) => Ok(count as usize),
+    }?;
+    let script = match &function {
+        Some(function) => function.script.clone(),
+        None if is_by_digest => cache::find(&server.scripts, &server.coordinator, source)
+            .await
+            .ok_or("NOSCRIPT No matching script. Please use EVAL.")?,
+        None => Box::pin(compiled(server, source)).await?,
+    };
+    let function = function.map(|function| function.declaration);
+    let flags = function.as_ref().map_or(script.flags, |function| {
+        Some(Flags { no_writes: function.has("no-writes"), no_cluster: function.has("no-cluster"), ..Flags::default() })
+    });
+    match flags {
+        Some(flags) if is_read_only && !flags.no_writes => {
+            return Err("ERR Can not execute a script with write flag using *_ro command.".to_owned());
+        }
+        Some(flags) if flags.no_cluster && is_cluster_view => {
+            return Err("ERR Can not run script on cluster, 'no-cluster' flag is set.".to_owned());
+        }
+        _ => {}
     }
+    let is_read_only = is_read_only || flags.is_some_and(|flags| flags.no_writes);
+    Ok(Invocation { script, function, request, keys, is_read_only })
 }
 
 /// The cached script with this source. A new one is checked for syntax errors first.
@@ -124,8 +159,14 @@ async fn compiled(server: &Arc<Server>, source: &Bytes) -> Result<Arc<Script>, S
     }
     // The source is a slice of the connection's read buffer.
     let script = Arc::new(Script { body: Bytes::copy_from_slice(source), ..script });
-    let checked = script.clone();
-    server.scripts.threads.run(move |interpreter| interpreter.compile(&checked)).await??;
+    let limit = server.coordinator.memory.request_bytes_max() as usize;
+    let is_valid = source.len() <= inline::INPUT_BYTES_MAX
+        && inline::run(limit, |interpreter| interpreter.compile(&script)) == Some(Ok(()));
+    if !is_valid {
+        // A script thread has a higher memory limit, so only its error is final.
+        let checked = script.clone();
+        server.scripts.threads.run(move |interpreter| interpreter.compile(&checked)).await??;
+    }
     server.scripts.cache.insert(script.sha, script.clone());
     Ok(script)
 }

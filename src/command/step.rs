@@ -40,6 +40,16 @@ impl Step {
         }
     }
 
+    /// Declares that the step's continuation always replies, so that later writes of its key need not wait for it.
+    pub fn into_last(self) -> Step {
+        let Step::Ask(operations, Then::With(then)) = self else { return self };
+        let reply = move |outcomes: Outcomes, now_ms: u64| match then(outcomes, now_ms) {
+            Step::Reply(reply) => reply,
+            _ => unreachable!("the last step of a command replies"),
+        };
+        Step::Ask(operations, Then::Answer(Box::new(reply)))
+    }
+
     /// Whether the command has to wait for memory and start again.
     pub fn is_deferred(&self) -> bool {
         matches!(self, Step::Reply(Reply::Error(line)) if line == Refused::Deferred.line())

@@ -141,13 +141,13 @@ pub fn find(arguments: &[Bytes]) -> Found {
 
 impl Entry {
     /// Whether it reports or resets the statistics on commands and their latency.
-    pub fn tells_of_commands(&self) -> bool {
+    pub fn reads_command_statistics(&self) -> bool {
         matches!(&self.name[..], "info" | "config|resetstat" | "dyn.slowlog")
             || self.name.starts_with("slowlog|")
             || self.name.starts_with("latency|")
     }
 
-    /// Whether it is a container.
+    /// Whether the command has subcommands.
     pub fn has_subcommands(&self) -> bool {
         self.subcommands.0 < self.subcommands.1
     }

@@ -15,7 +15,7 @@ impl Config {
             if self.databases[..at].iter().any(|other| other.index == index) {
                 return Err(ConfigError::Database(format!("{index} appears twice; keep one")));
             }
-            let settings = database.laid_over(self);
+            let settings = database.overlaid_on(self);
             check_quorums(&settings).map_err(|why| ConfigError::Database(format!("{index}: {why}")))?;
         }
         Ok(())
@@ -156,8 +156,8 @@ mod tests {
             (&[("aclfile", "a"), ("user", "b on")], "user and aclfile (a) must not both"),
         ];
         for (pairs, sentence) in cases {
-            let said = error_for(pairs);
-            assert!(said.starts_with(sentence), "{said}");
+            let error_text = error_for(pairs);
+            assert!(error_text.starts_with(sentence), "{error_text}");
         }
         assert_eq!(Config::default().check(), Ok(()));
     }

@@ -122,7 +122,7 @@ pub(super) fn add_override(overrides: &mut Vec<(String, String)>, name: &str, va
 /// Where Redis has kept its data, relative to `dir`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RedisFiles {
-    /// Whether it would load the append-only file instead of the dump.
+    /// Whether Redis would load the append-only file instead of the dump.
     pub is_append_only: bool,
     /// The dump.
     pub dump: String,
@@ -164,7 +164,7 @@ pub struct FromRedis {
     pub files: Option<RedisFiles>,
     /// The refused directives, each with its place and its remedy.
     pub problems: Vec<String>,
-    /// The line from which each setting has its value.
+    /// The line that supplied each setting's value.
     pub(super) places: BTreeMap<String, String>,
     /// Where `cluster-enabled yes` was given.
     clustered: Option<String>,

@@ -33,7 +33,7 @@ pub enum ConfigError {
         name: String,
         /// The text, shortened.
         text: String,
-        /// What is wrong with it.
+        /// What is wrong with the value.
         why: Refusal,
     },
     /// The setting can only be given at start.
@@ -82,7 +82,7 @@ pub enum ConfigError {
     InFile {
         /// The file.
         path: PathBuf,
-        /// What is wrong in it.
+        /// What is wrong in the file.
         why: Box<ConfigError>,
     },
     /// The file cannot be read.

@@ -71,9 +71,9 @@ pub enum Item {
     Flag {
         /// The flag's name, without dashes.
         name: &'static str,
-        /// Its words, joined as in the configuration file.
+        /// The flag's words, joined as in the configuration file.
         value: String,
-        /// The indexes of the arguments that it consists of.
+        /// The indexes of the arguments that the flag consists of.
         span: std::ops::Range<usize>,
     },
 }
@@ -246,10 +246,10 @@ fn flag(setting: &'static Setting) -> Arg {
         .long_help(format!("{}\n[default: {default}{unit}] [range: {}]", setting.meaning, setting.range))
 }
 
-/// The text of `--version`. The format version rises with each release that stores something the one before cannot
-/// read.
+/// The text of `--version`. The format version rises with each release that stores data that the previous release
+/// cannot read.
 fn version() -> &'static str {
-    concat!(env!("CARGO_PKG_VERSION"), " (commit ", env!("DYNAMIS_COMMIT"), ", format version 3)")
+    concat!(env!("CARGO_PKG_VERSION"), " (commit ", env!("DYNAMIS_COMMIT"), ", format version 4)")
 }
 
 #[cfg(test)]
@@ -334,6 +334,6 @@ mod tests {
         }
         assert!(!long.contains("--appendonly"));
         assert_eq!(read("--version"), Ok(Flags::Print(format!("dynamis-server {}\n", version()))));
-        assert!(version().ends_with(", format version 3)") && version().contains(env!("DYNAMIS_COMMIT")));
+        assert!(version().ends_with(", format version 4)") && version().contains(env!("DYNAMIS_COMMIT")));
     }
 }

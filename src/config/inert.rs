@@ -31,15 +31,15 @@ pub enum Kind {
 /// A setting without effect.
 #[derive(Clone, Copy, Debug)]
 pub struct Inert {
-    /// Its name in redis.conf.
+    /// The setting's name in redis.conf.
     pub name: &'static str,
-    /// Its other name, if it has one.
+    /// The setting's other name, if it has one.
     pub alias: Option<&'static str>,
     /// Redis 7.0's default.
     pub default: &'static str,
-    /// What values it takes.
+    /// The values that the setting accepts.
     pub kind: Kind,
-    /// Whether Redis reads it only at startup.
+    /// Whether Redis reads the setting only at startup.
     pub at_start: bool,
 }
 
@@ -80,7 +80,7 @@ impl Inert {
         self
     }
 
-    /// Whether `name` is its name or alias, ignoring case.
+    /// Whether `name` is the setting's name or alias, ignoring case.
     pub fn is_called(&self, name: &str) -> bool {
         self.name.eq_ignore_ascii_case(name) || self.alias.is_some_and(|alias| alias.eq_ignore_ascii_case(name))
     }

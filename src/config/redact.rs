@@ -23,9 +23,9 @@ pub fn redacted(text: &str) -> String {
             _ => !text[*end..].starts_with("-file"),
         })
     });
-    // Two more characters are a typing error (`requirepasss`) rather than a secret.
+    // Up to two extra characters are treated as a typo (`requirepasss`) rather than a secret.
     let secret_start = secret_starts.filter(|start| text.len() - start > 2).min().unwrap_or(text.len());
-    // A password may contain any character, so everything up to the last `@` goes.
+    // A password may contain any character, so everything up to the last `@` is removed.
     let credentials_end = text.rfind('@').filter(|at| text[..*at].contains(':'));
     let (prefix, start) = credentials_end.map_or(("", 0), |at| (HIDDEN, at));
     match text.get(start..secret_start) {

@@ -18,11 +18,11 @@ pub const MAY_BE_BARE: [&str; 2] = ["save", "latency-tracking-info-percentiles"]
 /// One line of a file, or one flag.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Directive {
-    /// Where it was given, for messages.
+    /// Where the directive was given, for messages.
     pub place: String,
-    /// Its name in lower case.
+    /// The directive's name in lower case.
     pub name: String,
-    /// Its arguments, joined by spaces.
+    /// The directive's arguments, joined by spaces.
     pub value: String,
 }
 
@@ -38,7 +38,7 @@ pub trait Files {
 /// The directives of a file and of those that it includes.
 #[derive(Debug, Default)]
 pub struct Parsed {
-    /// In order, without `include`.
+    /// The directives in order, except for `include`.
     pub directives: Vec<Directive>,
     /// The lines that could not be read.
     pub problems: Vec<String>,

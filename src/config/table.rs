@@ -18,18 +18,18 @@ use std::path::PathBuf;
 /// What changes a setting once the node has started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ChangedBy {
-    /// `CONFIG SET`, while the node runs; and a restart.
+    /// `CONFIG SET` or a restart changes the setting.
     ConfigSet,
-    /// A restart alone.
+    /// Only a restart changes the setting.
     Restart,
-    /// `DYN.DATABASE`, for the whole cluster: the configuration only says what a cluster is founded with.
+    /// `DYN.DATABASE` changes the setting for the whole cluster. The configured value applies only to a new cluster.
     DynDatabase,
-    /// `DYN.SPLIT`, for the whole cluster: the configuration only says what a cluster is founded with.
+    /// `DYN.SPLIT` changes the setting for the whole cluster. The configured value applies only to a new cluster.
     DynSplit,
 }
 
 impl ChangedBy {
-    /// The sentence of the manual.
+    /// The sentence that explains this in the generated manual.
     pub fn sentence(self) -> &'static str {
         match self {
             ChangedBy::ConfigSet => "CONFIG SET changes it while the node runs.",
@@ -40,28 +40,28 @@ impl ChangedBy {
     }
 }
 
-/// One setting's facts.
+/// The definition of one setting.
 #[derive(Debug)]
 pub struct Setting {
     /// Key, flag and `CONFIG GET` name, in kebab-case.
     pub name: &'static str,
-    /// The part of the manual it stands in.
+    /// The section of the manual that lists the setting.
     pub group: &'static str,
-    /// What its number counts; empty where it counts nothing.
+    /// The unit of the setting's value, or an empty string if it has none.
     pub unit: &'static str,
-    /// The default, as a text that it parses.
+    /// The default value, as unparsed text.
     pub default: &'static str,
-    /// What values it takes.
+    /// The values that the setting accepts.
     pub range: Range,
-    /// What it means, and what follows from raising and lowering it.
+    /// The setting's description, including the effects of raising and lowering it.
     pub meaning: &'static str,
-    /// What changes it once the node has started.
+    /// What changes the setting once the node has started.
     pub changed_by: ChangedBy,
-    /// Whether its value must not be printed.
+    /// Whether the setting's value must not be printed.
     pub secret: bool,
     /// Shows the value, as `CONFIG GET` does.
     pub(super) get: fn(&Config, &Range) -> String,
-    /// Parses, checks the range, stores.
+    /// Parses a value, checks its range and stores it.
     pub(super) set: fn(&mut Config, &str, &Range) -> Result<(), Refusal>,
 }
 
@@ -71,13 +71,14 @@ macro_rules! settings {
         $field:ident($name:literal): $kind:ty = $default:literal, $unit:literal, $range:expr, $changed:ident,
             $meaning:literal;
     )* })*) => {
-        /// All settings, typed. Each field's range is its row's; [`Config::check`] holds them against each other.
+        /// All settings as typed values. Each is within its row's range, and [`Config::check`] finds conflicts between
+        /// them.
         #[derive(Clone, PartialEq, Eq)]
         pub struct Config {
             $($(#[doc = $meaning] pub $field: $kind,)*)*
             /// The `[[database]]` tables, in the file's order.
             pub databases: Vec<DatabaseSettings>,
-            /// What was set of [`super::inert`], by name, where that is not the default.
+            /// The [inert](super::inert) settings that differ from their defaults, by name.
             pub inert: BTreeMap<&'static str, String>,
         }
 
@@ -100,7 +101,7 @@ macro_rules! settings {
         },)*)*];
 
         impl Default for Config {
-            /// What the table's default texts say.
+            /// Parses the defaults in the table.
             fn default() -> Config {
                 Config {
                     $($($field: Value::parse($default, &$range).expect("the table's defaults are in range"),)*)*
@@ -116,7 +117,7 @@ macro_rules! settings {
     (@changed by_split) => { ChangedBy::DynSplit };
 }
 
-/// The largest number Redis takes for its own counts of seconds and clients.
+/// The maximum that Redis accepts for numbers of seconds and clients.
 const INT_MAX: u64 = i32::MAX as u64;
 
 settings! {
@@ -321,8 +322,7 @@ settings! {
             "The password of tls-client-key-file, if the key is encrypted (PKCS#8).";
         tls_ca_cert_file("tls-ca-cert-file"): String = "", "", Range::Text(4096), mutable,
             "The certificates of the certificate authorities (CAs) that sign client and node certificates, in PEM \
-             format. It is required unless tls-auth-clients is no. A self-signed certificate cannot serve as its own \
-             CA.";
+             format. It is required unless tls-auth-clients is no. A self-signed certificate may serve as its own CA.";
         tls_ca_cert_dir("tls-ca-cert-dir"): String = "", "", Range::Text(4096), mutable,
             "A directory of files with CA certificates. It may be combined with tls-ca-cert-file.";
         tls_auth_clients("tls-auth-clients"): TlsAuthClients = "yes", "", Range::OneOf(TlsAuthClients::WORDS), mutable,

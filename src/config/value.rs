@@ -73,9 +73,9 @@ words! {
     }
     /// Which keyspace events a node publishes on its cluster view.
     ClusterViewEvents {
-        /// Those of the whole cluster.
+        /// Events for all keys in the cluster.
         All = "all",
-        /// Those of the slots that it is the master of.
+        /// Only events for keys in this node's own slots.
         Own = "own",
     }
     /// When the write-ahead log is fsynced. The values mean the same as in Redis.
@@ -89,17 +89,17 @@ words! {
     }
     /// Which keys are evicted. The keywords and their order match Redis.
     EvictionPolicy {
-        /// Those with an expiry time, the least recently used first.
+        /// Keys with an expiry time, the least recently used first.
         VolatileLru = "volatile-lru",
-        /// Those with an expiry time, the least frequently used first.
+        /// Keys with an expiry time, the least frequently used first.
         VolatileLfu = "volatile-lfu",
-        /// Those with an expiry time, in any order.
+        /// Keys with an expiry time, in any order.
         VolatileRandom = "volatile-random",
-        /// Those that expire first.
+        /// The keys that expire first.
         VolatileTtl = "volatile-ttl",
-        /// The least recently used.
+        /// The least recently used keys.
         AllKeysLru = "allkeys-lru",
-        /// The least frequently used.
+        /// The least frequently used keys.
         AllKeysLfu = "allkeys-lfu",
         /// Any keys.
         AllKeysRandom = "allkeys-random",
@@ -167,7 +167,7 @@ words! {
     }
     /// What merging does with concurrent values.
     Conflict {
-        /// Keeps them all until a write that has seen them.
+        /// Keeps all values until a write that has seen them replaces them.
         Siblings = "siblings",
         /// Keeps the newest.
         Newest = "newest",
@@ -175,7 +175,7 @@ words! {
 }
 
 impl EvictionPolicy {
-    /// Whether it evicts only keys with an expiry time.
+    /// Whether the policy evicts only keys with an expiry time.
     pub fn is_volatile(self) -> bool {
         matches!(self, Self::VolatileLru | Self::VolatileLfu | Self::VolatileRandom | Self::VolatileTtl)
     }

@@ -3,6 +3,9 @@
 //! A job must not be lost because its worker's node fails between the commit and the reply. That node therefore logs
 //! the elements before the commit, and puts them back unless it has written them to the socket.
 //!
+//! If another node executes the pop, that node logs the elements. It keeps them until the client's node has logged them
+//! too, and puts them back if that is not confirmed within a few seconds.
+//!
 //! # Contract
 //! - Elements are put back if the client has gone, if the commit is in doubt, or if the node restarts. In the last two
 //!   cases a client may already have received them, so they can be delivered twice.
@@ -18,9 +21,12 @@ pub mod state;
 use super::Coordinator;
 use super::request::acks::AckLog;
 use crate::domain::collection::Write;
+use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
+use crate::dynamo::message::data_plane::{DATA, RequestKind};
 use crate::dynamo::message::operation::{Edit, Failure, Operation, Outcome, Work};
 use crate::dynamo::message::transaction::{decode, encode};
+use crate::peer::link::Link;
 use crate::runtime::env::{random_u64, spawn};
 use crate::storage::commit::batch::Batch;
 use crate::storage::engine::Keyspace;
@@ -39,12 +45,22 @@ const PREFIX: &[u8] = b"delivery/";
 /// The pause after a failure to put elements back.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The wait for a confirmation has this many steps, so that a pause of this process cannot use all of it.
+const HANDOVER_STEPS: u32 = 10;
+
+/// An entry that moves from the journal of a pop's executor to that of the client's node.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Handover {
+    name: Bytes,
+    popped: Popped,
+}
+
 /// The elements that a pop has removed.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Popped {
-    /// Their key.
+    /// The key from which the elements were popped.
     pub key: StorageKey,
-    /// The write that puts them back.
+    /// The write that puts the elements back.
     pub undo: Write,
 }
 
@@ -62,6 +78,25 @@ pub struct Delivery {
 }
 
 impl Delivery {
+    /// Offers the entry to the client's node, and keeps it until that node confirms. A stopping node waits for that.
+    pub fn hand_over(self) -> Option<Handover> {
+        let handover = Handover { name: self.name.clone(), popped: self.popped.clone()? };
+        let (confirm, mut confirmed) = oneshot::channel();
+        self.coordinator.deliveries.offered.lock().insert(self.name.clone(), confirm);
+        let epoch = self.coordinator.replica.in_flight.enter();
+        spawn(async move {
+            let (_epoch, step) = (epoch, self.coordinator.lock_wait_max() / HANDOVER_STEPS);
+            for _ in 0..HANDOVER_STEPS {
+                if is_broken(Mutation::HandsOverUnconfirmed) || timeout(step, &mut confirmed).await.is_ok() {
+                    return self.settle();
+                }
+            }
+            self.coordinator.deliveries.offered.lock().remove(&self.name);
+            drop(self);
+        });
+        Some(handover)
+    }
+
     /// Deletes the entry, because the client has the elements or the pop has certainly changed nothing.
     pub fn settle(mut self) {
         self.popped = None;
@@ -96,6 +131,21 @@ impl Coordinator {
             let _ = timeout(self.request_timeout(), logged).await;
         }
         Delivery { coordinator: self.clone(), name, popped: Some(popped) }
+    }
+
+    /// Logs a pop that another node has executed, and then tells that node to delete its own entry.
+    pub async fn take_over_delivery(self: &Arc<Self>, executor: &Link, handover: Handover) -> Delivery {
+        let delivery = self.begin_delivery(handover.popped).await;
+        executor.tell([&[DATA, RequestKind::DeliveryLogged as u8][..], &handover.name[..]].concat());
+        delivery
+    }
+
+    /// Ends a [handover](Delivery::hand_over), because the client's node has logged the entry.
+    pub(super) fn confirm_handover(&self, name: &[u8]) {
+        if let Some(confirm) = self.deliveries.offered.lock().remove(name) {
+            // This fails only if the wait has just ended.
+            let _ = confirm.send(());
+        }
     }
 
     fn forget_delivery(&self, name: Bytes) {

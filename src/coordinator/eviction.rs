@@ -35,14 +35,14 @@ const PAGE_RECORDS: usize = 8192;
 const BATCH_KEYS: usize = 256;
 
 /// Called for each evicted key.
-pub type Tell<'a> = &'a (dyn Fn(&StorageKey) + Sync);
+pub type OnEvicted<'a> = &'a (dyn Fn(&StorageKey) + Sync);
 
 /// One round of eviction.
 struct Round<'a> {
     coordinator: &'a Arc<Coordinator>,
     settings: &'a (dyn Fn() -> Arc<Config> + Sync),
     policy: EvictionPolicy,
-    tell: Tell<'a>,
+    on_evicted: OnEvicted<'a>,
     acks: AckLog,
     /// The number and the size of the keys that stay.
     kept: (u64, u64),
@@ -50,7 +50,7 @@ struct Round<'a> {
 
 impl Coordinator {
     /// Runs forever, and evicts keys whenever the settings require it.
-    pub async fn evict(self: &Arc<Self>, settings: &(dyn Fn() -> Arc<Config> + Sync), tell: Tell<'_>) {
+    pub async fn evict(self: &Arc<Self>, settings: &(dyn Fn() -> Arc<Config> + Sync), on_evicted: OnEvicted<'_>) {
         let (mut rounds, mut applied, store) = (Rounds::default(), None, self.replica.store());
         loop {
             self.eviction.write_rate.store(0, Relaxed);
@@ -76,7 +76,8 @@ impl Coordinator {
                     sleep(CHECK_INTERVAL).await;
                 }
             };
-            let round = Round { coordinator: self, settings, policy, tell, acks: AckLog::default(), kept: (0, 0) };
+            let round =
+                Round { coordinator: self, settings, policy, on_evicted, acks: AckLog::default(), kept: (0, 0) };
             tokio::select! {
                 biased;
                 () = round.run(&mut rounds, start_bytes, limit) => {}
@@ -161,7 +162,7 @@ impl Round<'_> {
     async fn evict(&mut self, mut candidates: Vec<(Candidate, Usage)>, cutoff: Option<Rank>) -> u64 {
         let (coordinator, policy) = (self.coordinator, self.policy);
         let is_chosen = |usage: &Usage| usage.rank(policy).is_some_and(|rank| Some(rank) <= cutoff);
-        // A score can only raise a rank, so the keys that stay anyway need none.
+        // A score can only raise a key's rank, so keys that are already above the cutoff need no score.
         let at_risk = candidates.iter_mut().filter(|(_, usage)| is_chosen(usage)).collect();
         self.add_scores(at_risk).await;
         let operation = |key, kind| Operation { key, kind, r: None, w: None, local: Default::default() };
@@ -202,7 +203,7 @@ impl Round<'_> {
                 if matches!(&outcome, Outcome::Written(_))
                     || matches!(&outcome, Outcome::Edited(edited) if edited.result == EditResult::Changed)
                 {
-                    (self.tell)(key);
+                    (self.on_evicted)(key);
                     evicted += 1;
                 }
             }

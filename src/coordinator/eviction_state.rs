@@ -1,4 +1,4 @@
-//! What eviction shares with client connections: its counter, the access table, and the delay of writes.
+//! The state that eviction shares with client connections: its counter, the access table, and the delay of writes.
 
 use crate::dynamo::eviction::accesses::Accesses;
 use parking_lot::Mutex;
@@ -19,7 +19,7 @@ pub struct Eviction {
     pub accesses: Accesses,
     /// The bytes per second that clients may write; 0 stands for no limit.
     pub(super) write_rate: AtomicU64,
-    /// The time at which the writes so far will have been paid for at that rate.
+    /// The time by which the writes so far would have finished at `write_rate`.
     paid_at: Mutex<Option<Instant>>,
 }
 

@@ -29,11 +29,11 @@ const RUNS: usize = 16;
 const ASKED: usize = 1_000;
 
 /// Called for each key that has expired.
-pub type Tell = Box<dyn Fn(&StorageKey) + Send + Sync>;
+pub type OnExpired = Box<dyn Fn(&StorageKey) + Send + Sync>;
 
 impl Coordinator {
-    /// Searches for expired keys forever, and calls `tell` to publish each one.
-    pub async fn tell_expired(self: Arc<Self>, tell: Arc<Tell>) {
+    /// Searches for expired keys forever, and calls `on_expired` to publish each one.
+    pub async fn publish_expired(self: Arc<Self>, on_expired: Arc<OnExpired>) {
         let mut watching: Option<ExpiryEvents> = None;
         loop {
             sleep(PAUSE).await;
@@ -42,11 +42,11 @@ impl Coordinator {
                 continue;
             }
             let events = watching.get_or_insert_with(|| ExpiryEvents::new(self.replica.expired.from_ms()));
-            self.look(events, self.now_ms(), &tell).await;
+            self.look(events, self.now_ms(), &on_expired).await;
         }
     }
 
-    async fn look(self: &Arc<Self>, events: &mut ExpiryEvents, now_ms: u64, tell: &Tell) {
+    async fn look(self: &Arc<Self>, events: &mut ExpiryEvents, now_ms: u64, on_expired: &OnExpired) {
         for runs in self.replica.slots_with_expired(now_ms).chunks(RUNS) {
             let (replica, runs, began) = (self.replica.clone(), runs.to_vec(), Instant::now());
             let looked = self.local_scans.run(move || replica.look_for_expired(&runs, now_ms)).await;
@@ -71,9 +71,9 @@ impl Coordinator {
             for (expiry, has_expired) in due.iter().zip(self.have_expired(due).await) {
                 match has_expired {
                     Some(true) => {
-                        tell(&expiry.key);
+                        on_expired(&expiry.key);
                         self.report(Some(std::slice::from_ref(&expiry.key)), 0);
-                        events.told(expiry);
+                        events.mark_announced(expiry);
                     }
                     Some(false) => {}
                     None => events.notice(expiry.clone()),

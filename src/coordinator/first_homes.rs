@@ -3,9 +3,11 @@
 //!
 //! # Contract
 //! - [`FirstHomes::assign`] waits for at most half of the batch's remaining time.
-//! - A batch holds a [`Turn`] from storing its writes here until they have their outcomes. It holds none while it reads,
+//! - A batch holds a [`TakeoverGuard`] from storing its writes here until they have their outcomes. It holds none while it reads,
 //!   waits for a lock or waits for a forwarded operation, because another node may be waiting to take over. It
 //!   [resumes](FirstHomes::resume) before it writes.
+
+mod executor;
 
 use super::request::route::{homes, other_homes, policy};
 use crate::domain::causality::{NodeId, NodeTag};
@@ -18,7 +20,8 @@ use crate::dynamo::transaction::homes::Homes;
 use crate::membership::Membership;
 use crate::membership::view::View;
 use crate::replica::Replica;
-use crate::runtime::env::spawn;
+use crate::runtime::env::{random_u64, spawn};
+use crate::util::codec::body::Body;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 use std::pin::pin;
@@ -26,7 +29,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::sync::Notify;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep_until, timeout};
 
 /// How long the link keeps a probe. A peer counts as silent much earlier, unless `first-home-timeout-ms` is very high.
 const PROBE_TIME_MAX: Duration = Duration::from_secs(60);
@@ -62,18 +65,18 @@ pub struct Assignment {
     /// The first home of each key that the batch writes. All operations on that key run there, which keeps them in order.
     keys: foldhash::HashMap<(Token, u8), NodeTag>,
     /// Present if some of the writes run here.
-    pub turn: Option<Turn>,
+    pub turn: Option<TakeoverGuard>,
     me: Option<NodeTag>,
 }
 
 /// Keeps other nodes from taking over while writes run here.
-pub struct Turn {
+pub struct TakeoverGuard {
     first_homes: Arc<FirstHomes>,
     /// The generation of the leases under which this node is the first home.
     pub generation: Generation,
 }
 
-impl Drop for Turn {
+impl Drop for TakeoverGuard {
     fn drop(&mut self) {
         self.first_homes.state.lock().leases.leave(self.generation);
     }
@@ -176,9 +179,9 @@ impl FirstHomes {
             }
         }
         if is_complete && writes_here {
-            assignment.turn = Some(Turn { first_homes: self.clone(), generation: state.leases.enter() });
+            assignment.turn = Some(TakeoverGuard { first_homes: self.clone(), generation: state.leases.enter() });
         }
-        let (probes, takeovers) = (state.leases.take_probes(), state.leases.take_takeovers());
+        let (probes, takeovers) = (state.leases.take_probes(now - self.origin), state.leases.take_takeovers());
         drop(state);
         self.send(probes);
         for node in takeovers.into_iter().filter_map(|tag| view.index_of_tag(tag)).map(|at| &view.nodes[at]) {
@@ -196,10 +199,10 @@ impl FirstHomes {
         is_complete.then_some(assignment)
     }
 
-    /// Takes a turn again after a wait. Returns `None` if the keys have to be assigned again.
-    pub(super) fn resume(self: &Arc<Self>, generation: Generation) -> Option<Turn> {
-        let generation = self.state.lock().leases.reenter(generation)?;
-        Some(Turn { first_homes: self.clone(), generation })
+    /// Takes a guard again after a wait. Returns `None` if the keys have to be assigned again.
+    pub(super) fn resume(self: &Arc<Self>, generation: Generation) -> Option<TakeoverGuard> {
+        let generation = self.state.lock().leases.reenter(generation, self.origin.elapsed())?;
+        Some(TakeoverGuard { first_homes: self.clone(), generation })
     }
 
     /// Whether a node may be running the plain writes of the keys that have these home nodes, in either ring.
@@ -220,6 +223,49 @@ impl FirstHomes {
         self.state.lock().abstains = abstains;
     }
 
+    /// Whether this node has given up its role as first home because it is slow.
+    pub fn has_stepped_back(&self) -> bool {
+        self.state.lock().leases.has_stepped_back()
+    }
+
+    /// Renews the leases in the background. It never returns.
+    pub(super) async fn keep_renewing(self: &Arc<Self>) {
+        let mut lag = Duration::ZERO;
+        loop {
+            let changed = self.changed.notified();
+            let Some(interval) = self.renew(lag) else {
+                changed.await;
+                continue;
+            };
+            // Without jitter, the probes could keep missing a peer's periodic pauses.
+            let due = Instant::now() + interval * (75 + (random_u64() % 50) as u32) / 100;
+            sleep_until(due).await;
+            lag = due.elapsed();
+        }
+    }
+
+    fn renew(self: &Arc<Self>, lag: Duration) -> Option<Duration> {
+        let (view, had_stepped_back) = (self.membership.view(), self.has_stepped_back());
+        let others = (view.me + 1..view.nodes.len()).chain(0..view.me);
+        let peers: Vec<Home> = others.map(|at| home(&view, at as u16, &[])).collect();
+        let interval = self.with_leases(|leases, now| {
+            let interval = leases.renew(&peers, lag, now);
+            view.nodes
+                .iter()
+                .for_each(|node| node.health.set_slow(interval.is_some() && leases.is_slow(node.tag, now)));
+            interval
+        });
+        match (had_stepped_back, self.has_stepped_back()) {
+            (false, true) => tracing::warn!(
+                "this node responds much more slowly than its peers, so they now coordinate the writes to its keys; it \
+                 still stores its copies; check its load and network"
+            ),
+            (true, false) => tracing::info!("this node coordinates the writes to its keys again"),
+            _ => {}
+        }
+        interval
+    }
+
     /// Answers a peer's probe.
     pub(super) fn probed(self: &Arc<Self>, from: NodeId, probe: &Probe) -> ProbeReply {
         let view = self.membership.view();
@@ -231,8 +277,9 @@ impl FirstHomes {
     fn with_leases<T>(self: &Arc<Self>, step: impl FnOnce(&mut Leases, Duration) -> T) -> T {
         let mut state = self.state.lock();
         self.observe(&mut state);
-        let result = step(&mut state.leases, self.origin.elapsed());
-        let probes = state.leases.take_probes();
+        let now = self.origin.elapsed();
+        let result = step(&mut state.leases, now);
+        let probes = state.leases.take_probes(now);
         drop(state);
         self.send(probes);
         result
@@ -258,24 +305,30 @@ impl FirstHomes {
             let first_homes = self.clone();
             spawn(async move {
                 let reply = first_homes.ask(to, probe).await;
-                first_homes.state.lock().leases.answered(to, reply, first_homes.origin.elapsed());
+                first_homes.with_leases(|leases, now| leases.answered(to, reply, now));
                 first_homes.changed.notify_waiters();
             });
         }
+    }
+
+    fn set_round_trip(&self, to: NodeTag, round_trip: Duration) {
+        self.state.lock().leases.set_round_trip(to, round_trip, self.origin.elapsed());
     }
 
     async fn ask(&self, to: NodeTag, probe: Probe) -> Option<ProbeReply> {
         let view = self.membership.view();
         let node = &view.nodes[view.index_of_tag(to)?];
         let link = node.link.as_ref()?;
-
-        let round_trip = link.round_trip();
-        self.state.lock().leases.set_round_trip(to, round_trip, self.origin.elapsed());
-        let mut call = pin!(link.ask(probe.body(), PROBE_TIME_MAX));
+        let sent_at = Instant::now();
+        let mut call = pin!(link.ask(Body::from(probe.body()).unordered(), PROBE_TIME_MAX));
+        self.set_round_trip(to, link.round_trip());
         loop {
             let since = Instant::now();
             if let Ok(response) = timeout(TICK, &mut call).await {
-                return ProbeReply::read(&response.ok()?);
+                let response = response.ok()?;
+                link.record_round_trip(sent_at.elapsed());
+                self.set_round_trip(to, link.round_trip());
+                return ProbeReply::read(&response);
             }
             // A much longer tick means that this node was not running, which says nothing about the peer.
             if self.state.lock().leases.waited(to, since.elapsed().min(2 * TICK)) {

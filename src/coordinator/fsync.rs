@@ -8,6 +8,7 @@ use super::Coordinator;
 use super::request::acks::AckLog;
 use crate::dynamo::message::data_plane::{DATA, RequestKind};
 use bytes::Bytes;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
@@ -18,8 +19,9 @@ const ABSENT_MS: u64 = 2000;
 impl Coordinator {
     /// Waits up to `patience` until `wanted` copies of each of the connection's writes exist, and has them fsynced.
     /// Returns the number of fsynced copies; `all` if the connection has never written.
-    pub async fn fsync_writes(&self, acks: &AckLog, wanted: usize, patience: Duration, all: usize) -> usize {
+    pub async fn fsync_writes(self: &Arc<Self>, acks: &AckLog, wanted: usize, patience: Duration, all: usize) -> usize {
         let Some(since_ms) = acks.begin_fsync() else { return all };
+        let patience = self.confirm_receipts(acks, wanted.saturating_sub(1), Some(patience)).await.unwrap_or_default();
         let copies = acks.wait_unsynced(wanted.saturating_sub(1), patience, all.saturating_sub(1)).await + 1;
         let (view, mut responses) = (self.view(), Vec::new());
         let present =

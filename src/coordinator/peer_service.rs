@@ -1,12 +1,13 @@
 //! The service that handles requests from other nodes, at the receiving end of the peer links.
 
+mod drafts;
 mod stale_copy;
 
 use super::Coordinator;
 use super::request::route;
 use crate::domain::causality::NodeId;
 use crate::domain::fault_injection::{Mutation, is_broken};
-use crate::domain::key::StorageKey;
+use crate::domain::key::{StorageKey, Token};
 use crate::domain::ring_config::Phase;
 use crate::dynamo::message::control::{Control, Refusal};
 use crate::dynamo::message::data::{self, read_requests};
@@ -28,6 +29,9 @@ use crate::repair::pieces;
 use crate::repair::{rebuild, reconcile};
 use crate::replica::serve::Terms;
 use crate::runtime::env::{boxed, spawn, spawn_blocking};
+use crate::runtime::memory_budget::BUDGETED_BYTES_MIN;
+use crate::runtime::memory_budget::policy::Lane;
+use crate::runtime::offload::SLOW_COPY_BYTES;
 use crate::storage::commit::paged::deltas::IndexState;
 use crate::util::codec::Damaged;
 use bytes::Bytes;
@@ -58,7 +62,13 @@ impl Service for PeerService {
             [DATA, kind, rest @ ..] if *kind == RequestKind::Transaction as u8 => {
                 transaction::decode(rest)
                     .into_iter()
-                    .for_each(|told| coordinator.serve_transaction(told, Box::new(drop)));
+                    .for_each(|notice| coordinator.serve_transaction(notice, Box::new(drop)));
+            }
+            [DATA, kind, name @ ..] if *kind == RequestKind::DeliveryLogged as u8 => coordinator.confirm_handover(name),
+            [DATA, kind, rest @ ..] if *kind == RequestKind::Detour as u8 => {
+                if let Some((key, executor)) = transaction::decode(rest) {
+                    coordinator.routing.add_detour(Token(key), executor);
+                }
             }
             [DATA, kind, rest @ ..] if *kind == RequestKind::Interest as u8 => {
                 transaction::decode(rest).into_iter().for_each(|report| coordinator.take_report(from, &report));
@@ -93,12 +103,16 @@ fn not_yet(body: &Bytes, answer: Responder) {
     let (Some(&DATA), Some(question)) = (body.first(), body.get(1)) else { return };
     let rest = body.slice(2..);
     match RequestKind::from_byte(*question) {
-        Some(RequestKind::Replicate | RequestKind::Put | RequestKind::PutLocked) => {
+        Some(RequestKind::Replicate | RequestKind::Put | RequestKind::PutLocked | RequestKind::ReadOnly) => {
             if let Ok(requests) = read_requests(&rest) {
                 let mut reply = Vec::new();
                 requests.iter().for_each(|_| data::Response::Refused(data::Refusal::Rebuilding).encode(&mut reply));
                 answer.send(reply);
             }
+        }
+        Some(RequestKind::Draft) => {
+            let count = read_requests(&rest).map_or(0, |requests| drafts::keys(&requests).count());
+            answer.send(data::responses_body(&vec![data::Response::Refused(data::Refusal::Rebuilding); count]));
         }
         Some(RequestKind::Forward | RequestKind::ForwardLocked) => {
             if let Ok(operations) = forward::read_request(&rest) {
@@ -106,6 +120,7 @@ fn not_yet(body: &Bytes, answer: Responder) {
                 answer.send(forward::answer_body(&refused));
             }
         }
+        Some(RequestKind::Execute) => answer.send(Vec::new()),
         // There is nothing to count, list, compare or copy yet.
         Some(RequestKind::Probe | RequestKind::Transaction | RequestKind::Script | RequestKind::Interest) => {
             answer.send(Vec::new())
@@ -139,23 +154,43 @@ fn control(coordinator: &Coordinator, from: NodeId, body: &[u8], answer: crate::
 
 /// Serves a coordinator's frame once no transaction holds a key that it reads. Every read quorum overlaps the majority
 /// that a transaction has locked, so this also stops a first home that was down when the locks were taken.
-fn replicate_when_unlocked(coordinator: Arc<Coordinator>, requests: Vec<data::Request>, mut answer: Responder) {
+fn replicate_when_unlocked(
+    coordinator: Arc<Coordinator>,
+    requests: Vec<data::Request>,
+    only_reads: bool,
+    mut answer: Responder,
+) {
     let waits = |request: &&data::Request| {
         matches!(request, data::Request::Read { .. } | data::Request::Compare { .. })
             && !is_broken(Mutation::PlainReadIgnoresLock)
             && !is_broken(Mutation::PlainWriteIgnoresLock)
     };
     let keys = || requests.iter().filter(waits).map(data::Request::key);
-    if let Some(_pass) = coordinator.locks.try_pass(keys().map(StorageKey::token)) {
+    if let Some(_pass) = coordinator.try_pass(keys().map(StorageKey::token), || only_reads) {
         return replicate(&coordinator, requests, true, answer);
     }
     let (epoch, keys) = (coordinator.replica.in_flight.enter(), keys().cloned().collect());
     spawn(async move {
         let _epoch = epoch;
-        match answer.with_progress(coordinator.wait_for_pass(keys)).await {
+        let admitted = async {
+            if only_reads { coordinator.wait_to_read(keys).await } else { coordinator.wait_for_pass(keys).await }
+        };
+        match answer.with_progress(admitted).await {
             Ok(_pass) => replicate(&coordinator, requests, true, answer),
+            // Only the locked keys fail. The frame may also carry writes of other keys.
             Err(_) => {
-                answer.send(data::responses_body(&vec![data::Response::Refused(data::Refusal::Locked); requests.len()]))
+                let (mut passes, mut locked, mut unlocked) = (Vec::new(), Vec::new(), Vec::new());
+                for (at, request) in requests.into_iter().enumerate() {
+                    let key = waits(&&request).then(|| request.key().token());
+                    match coordinator.try_pass(key.into_iter(), || only_reads) {
+                        Some(pass) => {
+                            passes.push(pass);
+                            unlocked.push(request);
+                        }
+                        None => locked.push(at),
+                    }
+                }
+                replicate_except(&coordinator, unlocked, locked, true, answer);
             }
         }
     });
@@ -178,14 +213,31 @@ async fn run_forwarded(
     answer.send(forward::answer_body(&outcomes));
 }
 
-fn replicate(coordinator: &Arc<Coordinator>, requests: Vec<data::Request>, are_puts: bool, mut answer: Responder) {
+fn replicate(coordinator: &Arc<Coordinator>, requests: Vec<data::Request>, are_puts: bool, answer: Responder) {
+    replicate_except(coordinator, requests, Vec::new(), are_puts, answer);
+}
+
+/// Serves a frame from which the requests at the `locked` positions have been removed, and refuses those.
+fn replicate_except(
+    coordinator: &Arc<Coordinator>,
+    requests: Vec<data::Request>,
+    locked: Vec<usize>,
+    are_puts: bool,
+    mut answer: Responder,
+) {
     let replica = &coordinator.replica;
     let reading = replica.fetch_ahead(requests.iter().map(data::Request::key));
     let is_slow = requests.iter().any(|request| replica.is_slow(request));
     let refuses_large = are_puts && answer.is_caller_current();
-    if !is_slow && reading.is_none() && indexed_keys(&requests).all(|key| replica.index_state(key) != IndexState::Cold)
+    let is_offloaded = is_slow
+        || requests
+            .iter()
+            .any(|request| matches!(request, data::Request::Write { object, .. } if object.len() >= SLOW_COPY_BYTES));
+    if !is_offloaded
+        && reading.is_none()
+        && indexed_keys(&requests).all(|key| replica.index_state(key) != IndexState::Cold)
     {
-        return serve(coordinator, requests, are_puts, refuses_large, move |body| answer.send(body));
+        return serve(coordinator, requests, locked, are_puts, refuses_large, move |body| answer.send(body));
     }
     let (epoch, coordinator) = (replica.in_flight.enter(), coordinator.clone());
     spawn(async move {
@@ -198,9 +250,10 @@ fn replicate(coordinator: &Arc<Coordinator>, requests: Vec<data::Request>, are_p
                 coordinator.replica.load_index(key).await;
             }
             let (respond, responded) = tokio::sync::oneshot::channel();
-            let serving =
-                move || serve(&coordinator, requests, are_puts, refuses_large, move |body| drop(respond.send(body)));
-            if is_slow {
+            let serving = move || {
+                serve(&coordinator, requests, locked, are_puts, refuses_large, move |body| drop(respond.send(body)))
+            };
+            if is_offloaded {
                 drop(spawn_blocking(serving).await)
             } else {
                 serving()
@@ -228,6 +281,7 @@ fn indexed_keys(requests: &[data::Request]) -> impl Iterator<Item = &StorageKey>
 fn serve(
     coordinator: &Arc<Coordinator>,
     requests: Vec<data::Request>,
+    locked: Vec<usize>,
     are_puts: bool,
     refuses_large: bool,
     respond: impl FnOnce(Vec<u8>) + Send + 'static,
@@ -238,24 +292,33 @@ fn serve(
     let copies = view.phase == Phase::Transfer && !coordinator.membership.is_complete(&view);
     let copies = copies && !is_broken(Mutation::ReadWhileCopying);
     let is_copying = |key: &StorageKey| route::is_other_home(&view, key);
+    let expanded: usize = requests.iter().filter_map(data::Request::expanded_bytes).sum();
+    let memory =
+        (expanded >= BUDGETED_BYTES_MIN).then(|| coordinator.memory.holder(Lane::Replica).try_take(expanded as u64));
     let terms = Terms {
+        takes_patches: !matches!(memory, Some(None)),
         policies: &view.policies,
         takes_hints: view.is_in_ring(view.me),
         is_copying: copies.then_some(&is_copying),
         read_bytes_max: coordinator.memory.request_bytes_max(),
         refuses_large,
     };
+    let respond = move |mut answers: Vec<data::Response>| {
+        locked.into_iter().for_each(|at| answers.insert(at, data::Response::Refused(data::Refusal::Locked)));
+        respond(data::responses_body(&answers));
+    };
     let served = coordinator.clone();
     let runtime = tokio::runtime::Handle::current();
     coordinator.replica.serve(requests, are_puts, terms, move |mut answers, old| {
+        drop(memory);
         if old.is_empty() {
-            return respond(data::responses_body(&answers));
+            return respond(answers);
         }
         let epoch = served.replica.in_flight.enter();
         runtime.spawn(boxed(async move {
             let _epoch = epoch;
             stale_copy::check_stale_copies(served, &mut answers, old).await;
-            respond(data::responses_body(&answers));
+            respond(answers);
         }));
     });
 }
@@ -267,6 +330,7 @@ fn data(coordinator: Arc<Coordinator>, from: NodeId, body: Bytes, answer: Respon
         question,
         Some(
             RequestKind::Put
+                | RequestKind::Draft
                 | RequestKind::PutLocked
                 | RequestKind::Forward
                 | RequestKind::ForwardLocked
@@ -276,9 +340,9 @@ fn data(coordinator: Arc<Coordinator>, from: NodeId, body: Bytes, answer: Respon
         coordinator.write_gate.note_writer(from.tag());
     }
     let read = match question {
-        Some(RequestKind::Put) => {
-            read_requests(&rest).map(|requests| replicate_when_unlocked(coordinator, requests, answer))
-        }
+        Some(RequestKind::Draft) => read_requests(&rest).map(|requests| drafts::serve(coordinator, requests, answer)),
+        Some(kind @ (RequestKind::Put | RequestKind::ReadOnly)) => read_requests(&rest)
+            .map(|requests| replicate_when_unlocked(coordinator, requests, kind == RequestKind::ReadOnly, answer)),
         Some(kind @ (RequestKind::Replicate | RequestKind::PutLocked)) => read_requests(&rest)
             .map(|requests| replicate(&coordinator, requests, kind == RequestKind::PutLocked, answer)),
         Some(kind @ (RequestKind::Forward | RequestKind::ForwardLocked)) => {
@@ -303,7 +367,8 @@ fn data(coordinator: Arc<Coordinator>, from: NodeId, body: Bytes, answer: Respon
         Some(RequestKind::Keys) => KeysRequest::read(&rest).map(|request| {
             spawn(async move {
                 // The caller stops waiting after the timeout, so a scan that has not started by then is dropped.
-                let page = tokio::time::timeout(coordinator.request_timeout(), coordinator.keys_own(request)).await;
+                let page =
+                    tokio::time::timeout(coordinator.request_timeout(), coordinator.list_own_keys(request)).await;
                 answer.send(page.ok().flatten().map(KeysPage::into_body).unwrap_or_default());
             });
         }),
@@ -317,7 +382,7 @@ fn data(coordinator: Arc<Coordinator>, from: NodeId, body: Bytes, answer: Respon
                     answer.is_caller_current(),
                 )
                 .await;
-                // Nothing is no page: whoever asked turns to another home at once.
+                // An empty body is not a valid page, so the caller immediately tries another home node.
                 answer.send_copies(page.unwrap_or_default()).await;
             });
         }),
@@ -393,7 +458,8 @@ fn data(coordinator: Arc<Coordinator>, from: NodeId, body: Bytes, answer: Respon
             let request = transaction::decode(&rest).ok_or(Damaged::Malformed("request for the status"));
             request.map(|request| drop(spawn(async move { answer.send(coordinator.serve_status(request)) })))
         }
-        None => Err(Damaged::Malformed("question")),
+        Some(RequestKind::Execute) => return coordinator.serve_forwarded_transaction(rest, answer),
+        Some(RequestKind::DeliveryLogged | RequestKind::Detour) | None => Err(Damaged::Malformed("question")),
     };
     if let Err(damage) = read {
         tracing::warn!(%from, %damage, "ignored an unreadable frame from a peer; check whether that node runs another release");

@@ -3,11 +3,12 @@
 //! `run` takes a batch through its rounds. A batch in flight (`in_flight_batch`) holds an [`op`] with a quorum machine
 //! for each operation. `dispatch` starts each operation as [`plan`] decides, `fast_path` serves those that need no
 //! quorum, and [`combine`] merges the writes of several connections to one key. `hedge_timer` and `overdue` handle the
-//! operations that take too long.
+//! operations that take too long. Most writes run in one round trip, through [`drafting`].
 
 pub mod acks;
 pub(super) mod catch_up;
 pub mod combine;
+pub mod drafting;
 mod fast_path;
 pub mod fast_path_switch;
 pub mod plan;
@@ -28,5 +29,6 @@ pub(super) mod large_write_limiter;
 pub mod oversized;
 pub mod chunked_write;
 pub mod waits;
+mod heavy;
 mod snapshot;
 mod previous_release;

@@ -84,7 +84,7 @@ impl Scan {
         Scan { snapshot, ..self }
     }
 
-    /// Where it continues; `None` when it is over.
+    /// The position from which the scan continues, or `None` once it has finished.
     pub fn position(&self) -> Option<&Position> {
         self.at.as_ref()
     }
@@ -190,6 +190,7 @@ impl Scan {
                     | Outcome::Counted(_)
                     | Outcome::Edited(_)
                     | Outcome::Listed(_)
+                    | Outcome::Sequence(_)
                     | Outcome::Packed(_)
                     | Outcome::Raced => {
                         return Err(Failure::ForwardLost);
@@ -251,14 +252,17 @@ impl Coordinator {
         timeout: Duration,
     ) -> Option<KeysPage> {
         let Some(link) = &view.nodes[usize::from(node)].link else {
-            return tokio::time::timeout(timeout, self.keys_own(request)).await.ok().flatten();
+            return tokio::time::timeout(timeout, self.list_own_keys(request)).await.ok().flatten();
         };
         let answer = link.ask(request.into_body(), timeout).await.ok()?;
         KeysPage::read(&answer).ok().flatten()
     }
 
     /// Lists a page of this node's keys. Returns `None` if it cannot list them.
-    pub(super) async fn keys_own(self: &Arc<Self>, request: KeysRequest) -> Option<KeysPage> {
+    pub(super) async fn list_own_keys(self: &Arc<Self>, request: KeysRequest) -> Option<KeysPage> {
+        if !self.await_proposals().await {
+            return None;
+        }
         let replica = self.replica.clone();
         match self.local_scans.run(move || replica.keys(&request)).await? {
             Ok(page) => page,

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep};
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 impl Coordinator {
-    /// Waits for at most about `limit`. The error is a clause that says what it was still waiting for.
+    /// Waits for at most about `limit`. The error describes what was still missing, and can follow the word "because".
     pub async fn wait_until_stable(&self, limit: Duration) -> Result<(), String> {
         let (deadline, mut goals) = (Instant::now() + limit, BTreeMap::new());
         loop {
@@ -41,7 +41,7 @@ impl Coordinator {
         }
         let behind = members().find(|node| self.stability.watermark_of(node.tag) < goals[&node.tag]);
         match (behind, members().find(|node| node.link.is_some() && !node.is_reachable())) {
-            // A round means that a node has restarted or was removed, and its writes may not have been compared yet.
+            // After a node has restarted or was removed, anti-entropy must first finish comparing all copies.
             (None, _) if !self.stability.status().in_round => Ok(()),
             (_, Some(node)) => {
                 Err(format!("the node at {} is down; restart it, or remove it from the cluster", node.address()))

@@ -5,11 +5,12 @@
 //!
 //! - A single node takes its own [locks], and applies the workspace in one atomic batch. It releases the locks as soon
 //!   as the batch is submitted, so transactions on one key share commits. The store keeps their order.
-//! - A cluster follows the protocol in [`crate::dynamo::transaction`]. The [executor] and its `group` drive it for the
-//!   client's node, and [participant], `copies`, `drafts`, `applying` and `recovery` for the home nodes.
+//! - A cluster follows the protocol in [`crate::dynamo::transaction`]. The node that [routing] chooses keeps its
+//!   groups in the [executor], and drives them in `scheduling`, `group`, `voting` and `distribution`. Each home node keeps
+//!   its locks and votes in the [participant], and handles requests in `serving` and the modules that it calls.
 //!
 //! # Contract
-//! - No other command reads or changes a locked key. Scans, flushes and background work take no locks.
+//! - No other command changes a locked key, or reads part of a commit. Scans, flushes and background work take no locks.
 //! - A transaction that is dropped discards its workspace.
 //! - A transaction is isolated or refused, apart from the downgrades that [`mode`](mod@mode) lists. Each of those is counted.
 
@@ -18,15 +19,25 @@ pub mod locks;
 pub mod footprint;
 pub(super) mod calls;
 mod copies;
+mod large_commits;
 mod applying;
 mod drafts;
 pub mod participant;
+mod notes;
+mod entries;
+mod granting;
+mod accepting;
 mod serving;
 mod abstention;
 mod admission;
+mod voting;
+mod distribution;
+mod barriers;
 mod recovery;
 mod group;
 pub mod executor;
+mod scheduling;
+pub mod routing;
 pub mod open;
 
 use super::Asker;
@@ -63,17 +74,17 @@ const MANY_REPEATS: usize = 1024;
 
 /// The keys and options with which a transaction begins.
 pub struct TransactionOptions {
-    /// Its declared keys.
+    /// The keys that the commands declare.
     pub keys: Vec<StorageKey>,
-    /// The kind of commands that it runs.
+    /// The kind of commands that the transaction runs.
     pub kind: TransactionKind,
-    /// The R and W of its connection; `None` stands for the database's.
+    /// The connection's R and W. With `None`, the database's value applies.
     pub quorums: (Option<u8>, Option<u8>),
-    /// Whether it may write, and so needs W home nodes if that is more than a majority.
+    /// Whether the transaction may write, and so needs W home nodes if that is more than a majority.
     pub writes: bool,
-    /// With which others it may share a group.
+    /// Which other transactions may join the same group.
     pub sharing: Sharing,
-    /// Its client's memory account.
+    /// The client's memory account.
     pub holder: Arc<Holder>,
 }
 
@@ -85,7 +96,7 @@ pub struct Transaction {
 }
 
 impl Transaction {
-    /// Whether it is a member of a group, so that its writes are not visible before its [`Commit`] is done.
+    /// Whether the transaction is in a group, in which case its writes are not visible before its [`Commit`] is done.
     pub fn is_in_group(&self) -> bool {
         !self.open.is_alone()
     }
@@ -98,24 +109,24 @@ impl Transaction {
         }
     }
 
-    /// Discards it once its running operations have ended, so that its locks are not in the way of another attempt.
+    /// Discards the transaction once its running operations have ended, so that its locks do not block another attempt.
     pub async fn discard(self) {
         drop(self.open.state.lock().await);
     }
 
-    /// Commits its writes so far and continues in place, for a command that uses the store directly.
+    /// Commits the writes so far and continues in place, for a command that uses the store directly.
     pub async fn continue_in_place(&self) -> Result<(), Failure> {
         let replicas = self.open.continue_in_place(&self.coordinator, &mut *self.open.state.lock().await).await?;
         replicas.into_iter().for_each(|count| self.acks.note_ended(count));
         Ok(())
     }
 
-    /// Commits it unless it has failed, and releases its locks.
+    /// Commits the transaction unless it has failed, and releases its locks.
     pub async fn commit(self) -> Commit {
         let (coordinator, acks, mut state) =
             (self.coordinator.clone(), self.acks.clone(), self.open.state.lock().await);
         offload::begin_if(state.is_large()).await;
-        self.open.validate(&mut state).await;
+        self.open.validate(&coordinator, &mut state).await;
         self.open.footprint.update(|usage| usage.is_committing = true);
         self.open.charge_memory().await;
         let memory = self.open.footprint.close();
@@ -125,15 +136,22 @@ impl Transaction {
         }
         let commit = match self.open.failure().cloned() {
             Some(failure) => Box::pin(async { Err(failure) }),
-            None => state.commit(&coordinator),
+            None => {
+                let acks = acks.clone();
+                state.commit(&coordinator, move |receipt| acks.note_receipt(receipt))
+            }
         };
         let is_visible = matches!(std::mem::replace(&mut *state, State::Ended), State::Alone(_));
         let mut messages = std::mem::take(&mut *self.open.messages.lock());
-        let mut publish = move |coordinator: &Coordinator| {
+        let mut publish = move |coordinator: &Coordinator, acks: &AckLog| {
+            // The reply of an `EXEC` waits for the receivers of its `PUBLISH`, so that has to be sent from here.
+            if !messages.is_empty() && messages.iter().all(|(_, report)| report.is_closed()) {
+                acks.relay(&mut messages);
+            }
             messages.drain(..).for_each(|(published, report)| drop(report.send(coordinator.publish(&published))));
         };
         if is_visible && self.open.failure().is_none() {
-            publish(&coordinator);
+            publish(&coordinator, &acks);
         }
         let mut writes = TransactionWrites::take(&coordinator, &self.open, &acks).filter(|_| !is_visible);
         let commit: Commit = Box::pin(async move {
@@ -143,7 +161,7 @@ impl Transaction {
             })?;
             drop(writes);
             coordinator.stats.transactions.add(1);
-            publish(&coordinator);
+            publish(&coordinator, &acks);
             Ok(replicas.inspect(|count| acks.note_ended(*count)))
         });
         // The connection's next transaction must not start before this one has released its memory.
@@ -154,7 +172,7 @@ impl Transaction {
 impl Drop for Transaction {
     fn drop(&mut self) {
         self.acks.set_transaction(None);
-        // It may have written in place.
+        // The transaction may have written in place.
         drop(TransactionWrites::take(&self.coordinator, &self.open, &self.acks));
         // A script's thread may outlive the transaction, and must not keep its locks.
         self.open.fail(Failure::Aborted);
@@ -191,20 +209,24 @@ impl Coordinator {
         }
         let borrows = (kind.has_script() && named > MANY_KEYS) || named - options.keys.len() >= MANY_REPEATS;
         let state = match self.lock_alone(&options).await? {
-            Some(alone) => Some(State::Alone(alone)),
+            Some(alone) => Some((State::Alone(alone), Mode::Isolated)),
             None => Box::pin(self.join_cluster_group(options)).await?,
         };
-        let Some(mut state) = state else { return Ok(None) };
+        let Some((mut state, mode)) = state else { return Ok(None) };
         if borrows && let State::Member(turn, _) = &mut state {
             // Most of the memory is left for the drafts.
-            Box::pin(turn.group().borrow_copies(footprint.limit() / 8)).await;
+            Box::pin(turn.group().borrow_copies(self, footprint.limit() / 8)).await;
         }
         let open = Arc::new(Open::new(kind, self.now_ms(), state, footprint, named));
         acks.set_transaction(Some(open.clone()));
-        Ok(Some(Transaction { coordinator: self.clone(), acks: acks.clone(), open }))
+        let transaction = Transaction { coordinator: self.clone(), acks: acks.clone(), open };
+        if mode == Mode::InPlace {
+            Box::pin(transaction.continue_in_place()).await?;
+        }
+        Ok(Some(transaction))
     }
 
-    /// The time by which keys expire for a connection. As in Redis, it stands still during a transaction.
+    /// The clock reading that a connection's expiry checks use. As in Redis, it is frozen during a transaction.
     #[inline]
     pub fn now_ms_for(&self, acks: &AckLog) -> u64 {
         acks.transaction().map_or_else(|| self.now_ms(), |open| open.now_ms)
@@ -215,7 +237,7 @@ impl Coordinator {
         self.glance().nodes.len() == 1
     }
 
-    /// Returns `None` in a cluster.
+    /// Locks the keys on a single node. Returns `None` in a cluster.
     async fn lock_alone(&self, options: &TransactionOptions) -> Result<Option<Alone>, Failure> {
         if !self.is_single_node() {
             return Ok(None);
@@ -224,7 +246,7 @@ impl Coordinator {
             .locks
             .acquire(Owner::Transaction, options.keys.iter().map(StorageKey::token).collect(), self.lock_wait_max())
             .await?;
-        // In this order: a ring change waits only for the epochs that were entered before it.
+        // The order matters: a ring change waits only for the epochs that were entered before it.
         let epoch = self.replica.in_flight.enter();
         let workspace = Some((Workspace::new(&self.replica), epoch));
         Ok(self.is_single_node().then(|| Alone { declared, others: Default::default(), workspace, commit_guard: None }))
@@ -233,29 +255,33 @@ impl Coordinator {
     async fn join_cluster_group(
         self: &Arc<Self>,
         TransactionOptions { keys, kind, quorums, writes, mut sharing, .. }: TransactionOptions,
-    ) -> Result<Option<State>, Failure> {
+    ) -> Result<Option<(State, Mode)>, Failure> {
         if offload::is_large(keys.len(), 0) {
             sharing = Sharing::Never;
         }
         let view = self.view();
-        let policy = |database: u8| with_quorums(view.policies[usize::from(database)], quorums);
+        let policy = |database: u8| self.session_policy(database, quorums);
         let (mut no_majority, mut databases) = (None, SmallVec::<[u8; 2]>::new());
+        let mut can_lock = true;
         for key in &keys {
             let homes = homes_of(&view, key);
             let is_reachable = |node: u16| view.nodes[usize::from(node)].is_reachable();
             let needed = majority(homes.read.len()).max(if writes { policy(key.database()).w.into() } else { 0 });
             if !homes.has_majority(is_reachable) || homes.count(is_reachable) < needed {
+                can_lock &= homes.has_majority(is_reachable);
                 no_majority = Some(too_few(homes.count(is_reachable), needed));
             }
             if !homes.read.contains(&(view.me as u16)) {
                 // Each of its steps takes a round trip, for which the rest of its group would wait.
-                sharing = sharing.min(Sharing::SameKeys);
+                // A script can speculate after such a step only if no other transaction has run in its group.
+                let has_script = kind == TransactionKind::CommandsWithScript;
+                sharing = sharing.min(if has_script { Sharing::Never } else { Sharing::SameKeys });
             }
             if !databases.contains(&key.database()) {
                 databases.push(key.database());
             }
         }
-        let choose = |no_majority: Option<Failure>, has_lost_data: bool| {
+        let choose = |no_majority: Option<Failure>, can_lock: bool, has_lost_data: bool| {
             let mut policies = databases.iter().map(|database| policy(*database));
             let facts = Facts {
                 quorums_overlap: policies.clone().all(|policy| policy.quorums_overlap()),
@@ -265,14 +291,15 @@ impl Coordinator {
                     && (is_broken(Mutation::RunsWithoutMajority)
                         || databases.iter().all(|database| self.is_best_effort(*database, policy(*database)))),
                 no_majority,
+                can_lock,
             };
             mode(kind, facts)
         };
-        let chosen = match choose(no_majority, false) {
-            Mode::Isolated => match self.take_turn(keys, sharing).await {
-                Ok(turn) => return Ok(Some(State::Member(turn, Vec::new()))),
+        let chosen = match choose(no_majority, can_lock, false) {
+            chosen @ (Mode::Isolated | Mode::InPlace) => match self.take_turn(keys, sharing).await {
+                Ok(turn) => return Ok(Some((State::Member(turn, Vec::new()), chosen))),
                 Err(NotLocked::TooFew(failure @ Failure::NoReplicas { .. }, has_lost_data)) => {
-                    choose(Some(failure), has_lost_data)
+                    choose(Some(failure), false, has_lost_data)
                 }
                 Err(refusal) => Mode::Refused(refusal.failure()),
             },
@@ -322,10 +349,6 @@ impl Coordinator {
     pub(super) fn open_transaction(&self, acks: Option<&AckLog>) -> Option<Arc<Open>> {
         acks?.transaction()
     }
-}
-
-fn with_quorums(policy: Policy, (r, w): (Option<u8>, Option<u8>)) -> Policy {
-    Policy { r: r.unwrap_or(policy.r).min(policy.n), w: w.unwrap_or(policy.w).min(policy.n), ..policy }
 }
 
 /// Whether plain commands may succeed under this policy while most home nodes of their key are unreachable.

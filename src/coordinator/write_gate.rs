@@ -19,7 +19,7 @@ use tokio::time::{Instant, timeout_at};
 /// The gate through which all writes of this node's clients pass.
 #[derive(Default)]
 pub struct WriteGate {
-    /// It may still be set after a pause has expired.
+    /// Set during a pause, and possibly for a while after the pause has expired.
     is_closed: AtomicBool,
     state: Mutex<State>,
     opened: Notify,

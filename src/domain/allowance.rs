@@ -21,7 +21,7 @@ pub const UNCOUNTED_BYTES: usize = 1024;
 /// Why a command does not get memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refused {
-    /// It needs more than one request may use, or other requests hold the memory and it cannot wait.
+    /// The command needs more than one request may use, or other requests hold the memory and it cannot wait.
     NoMemory,
     /// The command must restart after its connection has waited for the memory.
     Deferred,
@@ -56,12 +56,13 @@ pub struct Allowance {
 }
 
 impl Allowance {
-    /// For a step that follows a read and has changed nothing: the scheduler can restart its command.
+    /// Creates an allowance for a step that follows a read and has changed nothing, so the scheduler can restart its
+    /// command.
     pub fn deferring(account: Arc<dyn Account>) -> Allowance {
         Allowance { account: Some(account), may_defer: true }
     }
 
-    /// For code that cannot be restarted: it gets the memory now or fails.
+    /// Creates an allowance for code that cannot be restarted. Its claims succeed or fail immediately.
     pub fn immediate(account: Arc<dyn Account>) -> Allowance {
         Allowance { account: Some(account), may_defer: false }
     }

@@ -33,14 +33,14 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// The kind of that number.
+    /// Returns the kind that has this number.
     pub fn of(number: u8) -> Option<Kind> {
         [Kind::Hash, Kind::Set, Kind::SortedSet, Kind::List, Kind::Stream]
             .into_iter()
             .find(|kind| *kind as u8 == number)
     }
 
-    /// What TYPE calls it.
+    /// The name that `TYPE` returns.
     pub fn name(self) -> &'static str {
         match self {
             Kind::Hash => "hash",
@@ -51,7 +51,7 @@ impl Kind {
         }
     }
 
-    /// Whether its members are ordered by name.
+    /// Whether the collection's members are ordered by name.
     pub fn is_ordered(self) -> bool {
         matches!(self, Kind::List | Kind::Stream)
     }
@@ -69,9 +69,9 @@ pub struct Member {
 /// A collection as a reader sees it. It has at least one member, because a key without members does not exist.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Collection {
-    /// Its type.
+    /// The collection's type.
     pub kind: Kind,
-    /// Its members, each name once.
+    /// The members, which have distinct names.
     pub members: Vec<Member>,
 }
 
@@ -86,7 +86,7 @@ pub trait Ordered {
     /// The value of the member with this name.
     fn value(&self, name: &[u8]) -> Option<Bytes>;
 
-    /// The members with these ranks, as far as they exist.
+    /// The members in this range of ranks. Ranks beyond the end are ignored.
     fn members_at(&self, ranks: Range<usize>) -> Box<dyn Iterator<Item = Member> + '_>;
 
     /// The member with this rank.
@@ -141,9 +141,9 @@ pub enum Change {
     PushTail(Bytes),
     /// List: a new element between two neighbours.
     Insert {
-        /// The position before it; `None`: it becomes the first.
+        /// The position of the preceding element, or `None` to insert at the head.
         after: Option<Bytes>,
-        /// The position after it; `None`: it becomes the last.
+        /// The position of the following element, or `None` to insert at the tail.
         before: Option<Bytes>,
         /// The element.
         value: Bytes,
@@ -166,7 +166,7 @@ pub enum Write {
 /// follows the key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AccessPattern {
-    /// All.
+    /// All members.
     #[default]
     All,
     /// The members that the arguments name, from the third on.
@@ -180,9 +180,9 @@ pub enum AccessPattern {
     /// List, sorted set: the members between two inclusive ranks, where negative ranks count from the end. The ranks
     /// start at the third argument, and the command is evaluated as if there were no other members.
     Ranks {
-        /// The first.
+        /// The first rank.
         start: i64,
-        /// The last.
+        /// The last rank.
         end: i64,
         /// Whether ranks are counted in reverse order.
         is_reverse: bool,
@@ -191,9 +191,9 @@ pub enum AccessPattern {
     },
     /// List: the elements outside the index range in the third and fourth arguments, as if there were no others.
     Outside {
-        /// The first that is not needed.
+        /// The first index of the excluded range.
         start: i64,
-        /// The last that is not needed.
+        /// The last index of the excluded range.
         end: i64,
     },
     /// Sorted set: this many members with the lowest scores.
@@ -246,14 +246,16 @@ pub enum AccessPattern {
     Repeated(usize),
     /// Only the version that WATCH records.
     Version,
-    /// Only an object with all siblings of the member that the third argument names.
+    /// All siblings of one member, whose name is the third argument.
     Siblings,
-    /// All, unless the collection moves in [pieces](super::object::indexed::pieces). The reply is then empty.
+    /// All members, unless the collection is transferred in [pieces](super::object::indexed::pieces). The reply is then
+    /// empty.
     AllIfSmall,
-    /// Sorted set: those that its words name, any other one, and those whose scores lie in the ranges that follow from these.
+    /// Sorted set: the members that the arguments name, one arbitrary member, and the members in the score ranges that
+    /// the function computes from them.
     #[serde(skip)]
     Ranges(FindRanges),
-    /// Stream: those that it looks up itself, through [`Evaluator::evaluate_stream`].
+    /// Stream: the command looks up its own members, through [`Evaluator::evaluate_stream`].
     #[serde(skip)]
     Ordered,
 }
@@ -285,7 +287,7 @@ impl Eq for FindRanges {}
 impl AccessPattern {
     /// Serializes the first five patterns as they are and any other as `All`. The receiver derives the pattern again from
     /// the request's arguments.
-    fn told<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+    fn serialize_for_peer<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match self {
             AccessPattern::All
             | AccessPattern::Named
@@ -312,7 +314,7 @@ pub enum Query {
 /// it in one step.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Request {
-    /// What it asks for.
+    /// What the request asks for.
     #[serde(skip)]
     pub query: Query,
     /// The arguments, starting with the command's name. They are slices of a read buffer, so copy any that you keep.
@@ -321,14 +323,14 @@ pub struct Request {
     pub resp3: bool,
     /// The seed for commands that choose random members.
     pub seed: u64,
-    /// Whether it is accepted even if the disk is full.
+    /// Whether the request is accepted even if the disk is full.
     pub frees_space: bool,
-    /// The members that it needs. A node that receives the request recomputes this with [`Evaluator::needs`].
-    #[serde(serialize_with = "AccessPattern::told")]
+    /// The members that the request needs. A node that receives the request recomputes this with [`Evaluator::needs`].
+    #[serde(serialize_with = "AccessPattern::serialize_for_peer")]
     pub needs: AccessPattern,
-    /// Whether it only adds members, so that it may run without knowing what the key holds.
+    /// Whether the request only adds members, so that it may run without knowing what the key holds.
     pub merges: bool,
-    /// Where it claims memory. The node that evaluates it sets this.
+    /// The allowance from which the request claims memory. The node that evaluates the request sets this.
     #[serde(skip)]
     pub allowance: Allowance,
 }
@@ -354,7 +356,7 @@ impl Request {
         Request { query: Query::Excerpt, ..Request::new(arguments, needs) }
     }
 
-    /// The names of the members that it needs; `None` if it does not select members by name.
+    /// The names of the members that the request needs; `None` if it does not select members by name.
     pub fn names(&self) -> Option<impl ExactSizeIterator<Item = &Bytes> + Clone> {
         let (skipped, step) = match self.needs {
             AccessPattern::Named => (0, 1),
@@ -379,7 +381,7 @@ pub struct Selection {
 /// The members that a [`Selection`] leaves out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rest {
-    /// The number of them that count for the reply: all for a length, or the preceding ones for a rank.
+    /// The number of omitted members that count for the reply: all for a length, or the preceding ones for a rank.
     Count(usize),
     /// The cursor of the next [page](AccessPattern::Page), or 0 after the last page.
     Cursor(u64),
@@ -405,7 +407,7 @@ impl From<Held> for Selection {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Evaluation {
     /// The reply for the client.
-    pub told: EncodedReply,
+    pub reply: EncodedReply,
     /// The writes to apply, in order.
     pub writes: Vec<Write>,
 }
@@ -425,7 +427,7 @@ pub trait Elements {
     fn positions(&self, ranks: Range<usize>, value: &[u8]) -> Option<Vec<usize>>;
 }
 
-/// Who knows the commands.
+/// The callbacks through which the lower layers evaluate commands.
 #[derive(Clone, Copy, Debug)]
 pub struct Evaluator {
     /// Evaluates a request on the contents of its key, at a time in Unix milliseconds.
@@ -433,15 +435,15 @@ pub struct Evaluator {
     /// Evaluates a request whose access pattern is [`AccessPattern::Ordered`] on the index of a stream.
     pub evaluate_stream: fn(&Request, &dyn Ordered, u64) -> Evaluation,
     /// Builds a reply directly from the pages of a list, if the command supports that.
-    pub tell: fn(&Request, &dyn Elements) -> Option<Bytes>,
-    /// What a request with these words has to see.
+    pub reply_in_place: fn(&Request, &dyn Elements) -> Option<Bytes>,
+    /// Returns the access pattern of a request with these arguments.
     pub needs: fn(&[Bytes]) -> AccessPattern,
     /// Evaluates a command that changes a key as a whole.
     pub update: update::Evaluate,
 }
 
 impl Write {
-    /// Approximately how many bytes it may add.
+    /// Approximately how many bytes the write may add.
     pub fn bytes(&self) -> usize {
         let member = |member: &Member| member.name.len() + member.value.len();
         match self {
@@ -464,7 +466,7 @@ impl Write {
         }
     }
 
-    /// Whether it only removes.
+    /// Whether the write only removes.
     pub fn frees_space(&self) -> bool {
         match self {
             Write::Change(_, changes) => changes.iter().all(|change| matches!(change, Change::Remove(_))),

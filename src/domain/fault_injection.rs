@@ -110,9 +110,11 @@ pub enum Mutation {
     ExpiryAlwaysLazy,
     /// `CONFLICT newest` applies to siblings of one member.
     NewestMemberAlone,
+    /// A background renewal extends a lease without the peer's response.
+    LeaseRenewedWithoutReply,
     /// A transaction locks each key at any one home node.
     LocksAtOneHome,
-    /// A transaction does not lock its keys at more than a majority.
+    /// A transaction takes any majority of locks, even one without the first home.
     LocksSkipSlowHomes,
     /// A plain write does not wait for a transaction.
     PlainWriteIgnoresLock,
@@ -148,10 +150,40 @@ pub enum Mutation {
     LocksInOneRing,
     /// Ring changes and garbage collection do not wait for locks.
     LockWithoutEpoch,
+    /// A transaction is acknowledged before a majority has voted for it.
+    RepliesBeforeDecision,
+    /// A transaction is acknowledged before the home nodes of all its keys have voted.
+    RepliesBeforeWitnesses,
+    /// A read does not wait for a transaction that has voted.
+    VoteWithoutFence,
+    /// A home node lets the next group in before it has applied the previous one.
+    UnlocksAtVote,
+    /// Scans and key counts do not wait for open votes.
+    ScansIgnoreVotes,
+    /// A flush does not wait for open votes.
+    FlushIgnoresVotes,
     /// A node that has lost its store takes part in transactions at once.
     VotesAfterLoss,
+    /// A forwarded transaction runs again if its response is lost.
+    RepeatsLostForward,
+    /// An executor forgets popped elements before the client's node has logged them.
+    HandsOverUnconfirmed,
     /// `SET` replaces only the versions that its first home holds.
     OverwritesUnread,
+    /// A `SET` whose read has timed out counts a home node that holds a version which it does not replace.
+    LateHomeUnchecked,
+    /// A replica accepts a draft that was computed from a different copy.
+    DraftBaseUnchecked,
+    /// A replica accepts a draft although a transaction holds the key.
+    DraftIgnoresLock,
+    /// A transaction gets its lock at the first home while the key has an open draft.
+    LockIgnoresDraft,
+    /// The first home writes a key directly while it has an open draft.
+    WriteIgnoresDraft,
+    /// The commands of a draft run again although a silent replica may have stored it.
+    DraftInDoubtRetried,
+    /// The first home keeps its actor after it has discarded a draft that a replica may have stored.
+    AbandonedDraftKeepsActor,
     /// Fallback nodes alone can make a key look absent.
     FallbacksReportAbsent,
     /// Every transaction that has no majority runs as plain commands.
@@ -160,7 +192,7 @@ pub enum Mutation {
 
 impl Mutation {
     /// Every mutation.
-    pub const ALL: [Mutation; 73] = [
+    pub const ALL: [Mutation; 89] = [
         Mutation::MergeDropsSibling,
         Mutation::PutIsMerge,
         Mutation::ActorSurvivesCrash,
@@ -211,6 +243,7 @@ impl Mutation {
         Mutation::ExpiryOutlivesKey,
         Mutation::ExpiryAlwaysLazy,
         Mutation::NewestMemberAlone,
+        Mutation::LeaseRenewedWithoutReply,
         Mutation::LocksAtOneHome,
         Mutation::LocksSkipSlowHomes,
         Mutation::PlainWriteIgnoresLock,
@@ -230,8 +263,23 @@ impl Mutation {
         Mutation::UnlocksWithoutCatchUp,
         Mutation::LocksInOneRing,
         Mutation::LockWithoutEpoch,
+        Mutation::RepliesBeforeDecision,
+        Mutation::RepliesBeforeWitnesses,
+        Mutation::VoteWithoutFence,
+        Mutation::UnlocksAtVote,
+        Mutation::ScansIgnoreVotes,
+        Mutation::FlushIgnoresVotes,
         Mutation::VotesAfterLoss,
+        Mutation::RepeatsLostForward,
+        Mutation::HandsOverUnconfirmed,
         Mutation::OverwritesUnread,
+        Mutation::LateHomeUnchecked,
+        Mutation::DraftBaseUnchecked,
+        Mutation::DraftIgnoresLock,
+        Mutation::LockIgnoresDraft,
+        Mutation::WriteIgnoresDraft,
+        Mutation::DraftInDoubtRetried,
+        Mutation::AbandonedDraftKeepsActor,
         Mutation::FallbacksReportAbsent,
         Mutation::RunsWithoutMajority,
     ];

@@ -56,7 +56,7 @@ fn hash_tag(key: &[u8]) -> &[u8] {
 }
 
 /// The position of a key on the ring: its slot in the high 14 bits, then 50 bits of a hash of the key.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize)]
 pub struct Token(pub u64);
 
 impl Token {
@@ -196,7 +196,7 @@ impl StorageKey {
         })
     }
 
-    /// Whether it can be stored: the user's key is not too long.
+    /// Whether the user key is short enough to be stored.
     pub fn is_storable(&self) -> bool {
         // Checking the high byte is enough, because no stored key is that long.
         self.0[9] != TOO_LONG.to_be_bytes()[0]

@@ -31,6 +31,7 @@ pub mod delta;
 pub mod digest;
 pub mod edit;
 pub mod encode;
+mod expiry_rewrite;
 pub mod flush;
 pub mod indexed;
 pub mod lifetime;
@@ -41,6 +42,7 @@ mod put;
 mod restamp;
 pub mod gc;
 pub mod packed;
+pub mod patch;
 pub mod record;
 pub mod request;
 pub mod summary;
@@ -49,7 +51,7 @@ pub mod value;
 #[cfg(test)]
 pub(crate) mod model;
 #[cfg(test)]
-pub(crate) mod trial;
+pub(crate) mod test_support;
 
 use crate::domain::causality::{Actor, Context, Dot, Hlc, NodeTag};
 use crate::domain::collection::Kind;
@@ -87,7 +89,7 @@ impl<V> Default for Object<V> {
 /// One value of a key, or the tombstone a delete left.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Sibling<V = Bytes> {
-    /// The write that made it.
+    /// The write that made the sibling.
     pub dot: Dot,
     /// The node that created the dot. This is the actor's node, except for writes with an `ID`.
     pub writer: NodeTag,

@@ -10,9 +10,9 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Conflict {
-    /// Keep them all until a write that has seen them replaces them (§4.4).
+    /// Keeps all siblings until a write that has seen them replaces them (§4.4).
     Siblings,
-    /// Keep the one with the greatest (HLC, actor): §6's timestamp reconciliation.
+    /// Keeps only the sibling with the greatest (HLC, actor). This is the timestamp reconciliation of §6.
     Newest,
 }
 

@@ -56,7 +56,7 @@ pub struct RingPosition {
     pub node: NodeId,
     /// The node's failure domain, or empty if it has none.
     pub zone: String,
-    /// Its share of the partitions, relative to the others'.
+    /// The node's share of the partitions, relative to the others'.
     pub weight: u32,
 }
 
@@ -82,7 +82,7 @@ pub struct Configuration {
     pub phase: Phase,
     /// The list that reads use: the old one in [`Phase::Transfer`], and the new one from [`Phase::Switched`] on.
     pub ring: MemberList,
-    /// The other list, which writes go to as well; `None` in [`Phase::Stable`].
+    /// The second member list that receives writes during a change; `None` in [`Phase::Stable`].
     pub other: Option<MemberList>,
     /// The nodes that were declared dead or removed after leaving. They can never rejoin.
     pub removed: BTreeSet<NodeId>,
@@ -224,7 +224,7 @@ impl MemberList {
         }
     }
 
-    /// The id of a new position: the node's own, unless a position had it before.
+    /// Chooses the id of a new position. It is the node's id, unless an earlier position used that.
     fn free_id(&self, node: NodeId) -> NodeId {
         let is_taken = |id: &NodeId| self.positions.iter().any(|position| position.id == *id);
         let mut id = node;

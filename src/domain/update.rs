@@ -21,6 +21,8 @@ pub struct Request {
     pub resp3: bool,
     /// Whether the command needs the bytes of a string.
     pub needs_value: bool,
+    /// Whether its reply may contain the whole string.
+    pub returns_value: bool,
     /// Whether a node with a full disk accepts the command.
     pub frees_space: bool,
     /// The longest value that the command may build: `proto-max-bulk-len` of the client's node.
@@ -33,9 +35,9 @@ pub struct Request {
 /// A key as a command sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeyState {
-    /// Its value.
+    /// The key's value.
     pub content: Content,
-    /// When it expires, in Unix milliseconds.
+    /// When the key expires, in Unix milliseconds.
     pub expiry: Option<u64>,
 }
 

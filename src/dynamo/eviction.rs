@@ -23,18 +23,18 @@ const SLOWDOWN_PERCENTS: [u64; 2] = [10, 35];
 /// The write rates at the two [`SLOWDOWN_PERCENTS`], in bytes per second.
 const SLOWDOWN_RATES: [f64; 2] = [128e6, 128e3];
 
-/// What eviction knows of a live key.
+/// The properties of a live key that eviction uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Usage {
-    /// The timestamp of its last write.
+    /// The timestamp of the key's last write.
     pub written: u64,
     /// The [score](accesses) of its accesses through all nodes, or 0 if none is known.
     pub score: u64,
-    /// When it expires, in Unix milliseconds.
+    /// When the key expires, in Unix milliseconds.
     pub expiry: Option<u64>,
-    /// A hash of its version.
+    /// A hash of the key's version.
     pub hash: u64,
-    /// Its size before compression.
+    /// The key's size before compression.
     pub bytes: u64,
 }
 
@@ -59,7 +59,7 @@ impl Usage {
 /// The state that a node keeps between eviction rounds.
 #[derive(Debug, Default)]
 pub struct Rounds {
-    /// The mean size of the keys that the last round has left. A sample can miss a few huge ones.
+    /// The mean size of the keys that survived the last round. A sample can miss a few huge keys.
     bytes_per_key: u64,
     /// The usage after the last round, if that found nothing to evict.
     fruitless_bytes: u64,

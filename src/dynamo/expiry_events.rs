@@ -37,13 +37,13 @@ pub struct ExpiryEvents {
     /// Expiries before this time are not published.
     from_ms: u64,
     noticed: BTreeMap<(u64, StorageKey), bool>,
-    told: BTreeSet<(u64, StorageKey)>,
+    announced: BTreeSet<(u64, StorageKey)>,
 }
 
 impl ExpiryEvents {
     /// Starts watching for expiries at `now_ms`.
     pub fn new(now_ms: u64) -> ExpiryEvents {
-        ExpiryEvents { from_ms: now_ms, noticed: BTreeMap::new(), told: BTreeSet::new() }
+        ExpiryEvents { from_ms: now_ms, noticed: BTreeMap::new(), announced: BTreeSet::new() }
     }
 
     /// Records that all expiries up to `at_ms` have been noticed, and drops those more than [`KEPT_MS`] older. Returns
@@ -54,8 +54,8 @@ impl ExpiryEvents {
         while self.noticed.first_key_value().is_some_and(|((at_ms, _), _)| !is_kept(*at_ms)) {
             self.noticed.pop_first();
         }
-        while self.told.first().is_some_and(|(at_ms, _)| !is_kept(*at_ms)) {
-            self.told.pop_first();
+        while self.announced.first().is_some_and(|(at_ms, _)| !is_kept(*at_ms)) {
+            self.announced.pop_first();
         }
         self.from_ms
     }
@@ -63,7 +63,7 @@ impl ExpiryEvents {
     /// Records that a local copy has expired. Repeated calls are harmless.
     pub fn notice(&mut self, Expiry { key, at_ms, is_replaced }: Expiry) {
         let place = (at_ms, key);
-        if at_ms >= self.from_ms && !self.told.contains(&place) && self.noticed.len() < NOTICED_MAX {
+        if at_ms >= self.from_ms && !self.announced.contains(&place) && self.noticed.len() < NOTICED_MAX {
             *self.noticed.entry(place).or_default() |= is_replaced;
         }
     }
@@ -83,9 +83,9 @@ impl ExpiryEvents {
     }
 
     /// Records that an expiry was published. A due expiry that is not recorded here can be noticed again.
-    pub fn told(&mut self, expiry: &Expiry) {
-        if self.told.len() < NOTICED_MAX {
-            self.told.insert((expiry.at_ms, expiry.key.clone()));
+    pub fn mark_announced(&mut self, expiry: &Expiry) {
+        if self.announced.len() < NOTICED_MAX {
+            self.announced.insert((expiry.at_ms, expiry.key.clone()));
         }
     }
 }
@@ -102,7 +102,7 @@ mod tests {
     /// Publishes all due expiries and returns their number.
     fn publish(home: &mut ExpiryEvents, is_first: bool) -> usize {
         let due = home.due(|_| is_first);
-        due.iter().for_each(|expiry| home.told(expiry));
+        due.iter().for_each(|expiry| home.mark_announced(expiry));
         due.len()
     }
 
@@ -163,14 +163,14 @@ mod tests {
         fn each_expiry_is_published_by_one_home_node(events in prop::collection::vec(event(), 1..80), may_die: bool) {
             let mut homes: Vec<ExpiryEvents> = (0..3).map(|_| ExpiryEvents::new(0)).collect();
             let (mut alive, mut expired) = ([true; 3], Vec::new());
-            let mut told: BTreeMap<(u64, StorageKey), usize> = BTreeMap::new();
+            let mut announced: BTreeMap<(u64, StorageKey), usize> = BTreeMap::new();
             let mut poll = |homes: &mut [ExpiryEvents], at: usize, alive: [bool; 3], expired: &[Expiry], now_ms: u64| {
                 // A node finds the expired keys again on every poll.
                 expired.iter().for_each(|expiry| homes[at].notice(expiry.clone()));
                 let first = alive.iter().position(|is_alive| *is_alive);
                 for expiry in homes[at].due(|_| first == Some(at)) {
-                    homes[at].told(&expiry);
-                    *told.entry((expiry.at_ms, expiry.key)).or_default() += 1;
+                    homes[at].mark_announced(&expiry);
+                    *announced.entry((expiry.at_ms, expiry.key)).or_default() += 1;
                 }
                 homes[at].looked(now_ms);
             };
@@ -188,7 +188,7 @@ mod tests {
             }
             let deaths = alive.iter().filter(|is_alive| !**is_alive).count();
             for expiry in expired {
-                let times = told.get(&(expiry.at_ms, expiry.key)).copied().unwrap_or(0);
+                let times = announced.get(&(expiry.at_ms, expiry.key)).copied().unwrap_or(0);
                 prop_assert!((1..=1 + deaths).contains(&times), "published {times} times after {deaths} deaths");
             }
         }

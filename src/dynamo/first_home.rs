@@ -9,20 +9,40 @@
 //! - Two nodes never run writes of one key at the same time, as long as they answer each other's probes in time.
 //! - A node that is unreachable, or silent for the timeout, is skipped. Writes then continue without mutual exclusion,
 //!   and merge like any concurrent writes.
-//! - Leases are requested on demand and renewed while they are in use, so an idle cluster sends no probes.
+//! - Leases are requested on demand and renewed for a minute after their last use. An idle cluster then sends no probes.
+//! - The probes also find slow nodes (`slow_peers`), which then report themselves as unavailable (`step_back`).
 //! - Each node measures only durations on its own clock. The timeout grows with a link's round trip, and a probe carries
 //!   the duration of its lease, so a node never skips a peer that still relies on one.
 
+mod executor;
+mod slow_peers;
+mod step_back;
+
 use crate::domain::causality::NodeTag;
-use crate::dynamo::message::probe::{Probe, ProbeReply, Status};
+use crate::domain::fault_injection::{Mutation, is_broken};
+use crate::dynamo::message::probe::{Feedback, Probe, ProbeReply, Role, Status};
+use slow_peers::SlowPeers;
 use std::collections::BTreeMap;
 use std::time::Duration;
+use step_back::{Poll, StepBack};
 
 /// How often a driver reports the time that a probe has waited, and how soon a refused probe is repeated.
 pub const TICK: Duration = Duration::from_millis(5);
 
 /// A node that has not answered for this long is named in probes to other nodes.
 const SUSPECT_AFTER: Duration = Duration::from_millis(15);
+
+/// How long a lease is renewed after its last use.
+const RENEW_FOR: Duration = Duration::from_secs(60);
+
+/// Detecting slow nodes needs frequent probes, even if the leases are long.
+const RENEWAL_INTERVAL_MAX: Duration = Duration::from_millis(50);
+
+/// How long after a request the probes say that the leases are in use, which makes their receivers send probes too.
+const IN_USE_FOR: Duration = Duration::from_secs(1);
+
+/// A node that renews any lease also probes this many peers, so that it has response times to compare.
+const REFERENCE_PEERS: usize = 4;
 
 /// A home node of a key, as the membership sees it.
 #[derive(Clone, Copy, Debug)]
@@ -48,20 +68,30 @@ pub enum Choice {
     Wait,
 }
 
-/// Identifies the knowledge under which a write started. It rises whenever this node may have lost keys to another.
+/// Identifies the lease state under which a write started. It increases whenever another node may have become the first
+/// home of some of this node's keys.
 pub type Generation = u64;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Standing {
     Skipped,
     Unknown,
-    Known { is_available: bool, is_granted: bool },
+    /// The peer is available and its lease still holds, but it may have stopped, so nothing is forwarded to it.
+    Overdue,
+    Known {
+        is_available: bool,
+        is_granted: bool,
+    },
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Lease {
-    /// Never later than the timeout after the probe was sent, which is the earliest time that the peer skips this node.
+    requested_at: Duration,
+    /// When the lease expires. This is at most one timeout after the probe was sent, because the peer may skip this
+    /// node from then on.
     until: Duration,
+    /// When the peer becomes [overdue](Standing::Overdue).
+    overdue_at: Duration,
     is_granted: bool,
 }
 
@@ -70,6 +100,8 @@ struct Peer {
     status: Option<Status>,
     /// Valid only for the current statuses of both nodes; cleared when either changes.
     lease: Option<Lease>,
+    renew_until: Duration,
+    feedback: Feedback,
     /// When the outstanding probe was sent, this node's serial at that time, and the duration of the requested lease.
     /// There is at most one.
     probe: Option<(Duration, u64, Duration)>,
@@ -83,10 +115,10 @@ struct Peer {
     /// How long the outstanding probe has waited since this node last granted the peer a lease.
     waited: Duration,
     is_silent: bool,
-    /// A write could not wait for the peer's lease. The peer is skipped until it grants one or asks for one, so that
-    /// a lasting disagreement delays only that write.
+    /// Set when a write ran out of time while it waited for this peer's lease. Later writes skip the peer instead of
+    /// waiting too, until it grants or requests a lease.
     is_overruled: bool,
-    /// Whether this node has run a write without the peer's lease since it last granted it one.
+    /// Set when this node writes without the peer's lease, and cleared when it accepts the peer's next probe.
     was_skipped: bool,
     /// The peer gets no lease while writes of an earlier generation are running.
     needs_generation: Generation,
@@ -106,6 +138,11 @@ pub struct Leases {
     running: BTreeMap<Generation, usize>,
     to_probe: Vec<(NodeTag, Duration)>,
     taken_over: Vec<NodeTag>,
+    in_use_until: Duration,
+    /// The latest `renew_until` of any peer.
+    renew_until: Duration,
+    slow_peers: SlowPeers,
+    step_back: StepBack,
 }
 
 impl Leases {
@@ -120,6 +157,10 @@ impl Leases {
             running: BTreeMap::new(),
             to_probe: Vec::new(),
             taken_over: Vec::new(),
+            in_use_until: Duration::ZERO,
+            renew_until: Duration::ZERO,
+            slow_peers: SlowPeers::default(),
+            step_back: StepBack::default(),
         }
     }
 
@@ -136,10 +177,12 @@ impl Leases {
     /// Forgets the nodes that are no longer members.
     pub fn retain(&mut self, is_member: impl Fn(NodeTag) -> bool) {
         self.peers.retain(|tag, _| is_member(*tag));
+        self.slow_peers.retain(is_member);
     }
 
     /// Updates this node's status. Call it before [`Leases::choose`] and [`Leases::probed`].
-    pub fn observe(&mut self, ring: u64, is_available: bool) {
+    pub fn observe(&mut self, ring: u64, is_able: bool) {
+        let is_available = is_able && !self.has_stepped_back();
         if (self.status.ring, self.status.is_available) == (ring, is_available) {
             return;
         }
@@ -162,9 +205,9 @@ impl Leases {
                     place.get_or_insert(Choice::At(home.tag));
                     lacks_lease |= !is_granted;
                 }
-                Standing::Unknown => {
+                standing @ (Standing::Unknown | Standing::Overdue) => {
                     first.get_or_insert(Choice::Wait);
-                    lacks_lease = true;
+                    lacks_lease |= standing.lacks_lease();
                 }
             }
         }
@@ -178,7 +221,7 @@ impl Leases {
         let me = self.me;
         for home in homes.iter().chain(other_homes).filter(|home| home.tag != me) {
             match choice {
-                Choice::Wait if cannot_wait && self.standing(home, now).lacks_lease() => {
+                Choice::Wait if cannot_wait && self.standing(home, now).may_block() => {
                     let peer = self.peer(home.tag, now);
                     (peer.is_overruled, peer.connects_by) = (true, now);
                 }
@@ -209,14 +252,70 @@ impl Leases {
     pub fn may_be_first(&mut self, tag: NodeTag, homes: &[Home], now: Duration) -> bool {
         let mut standby = None;
         for home in homes {
+            let role = if home.tag == self.me { self.step_back.role() } else { self.peer(home.tag, now).feedback.role };
             match self.standing(home, now) {
+                Standing::Known { .. } if role.is_changing && home.tag == tag => return true,
+                Standing::Known { .. } if role.is_changing => {}
                 Standing::Known { is_available: true, .. } => return home.tag == tag,
                 Standing::Known { .. } => standby = standby.or(Some(home.tag)),
-                Standing::Unknown if home.tag == tag => return true,
-                Standing::Unknown | Standing::Skipped => {}
+                Standing::Unknown | Standing::Overdue if home.tag == tag => return true,
+                Standing::Unknown | Standing::Overdue | Standing::Skipped => {}
             }
         }
         standby == Some(tag)
+    }
+
+    /// Whether this node has given up its role as first home because it is slow.
+    pub fn has_stepped_back(&self) -> bool {
+        self.step_back.role().has_stepped_back
+    }
+
+    /// Whether a peer is being probed, and responds much more slowly than the others.
+    pub fn is_slow(&self, tag: NodeTag, now: Duration) -> bool {
+        self.slow_peers.contains(tag) && self.peers.get(&tag).is_some_and(|peer| peer.is_probed(now))
+    }
+
+    /// Renews the leases that were used recently, and reconsiders this node's role. `peers` are all other nodes, starting
+    /// with those that follow this one. `lag` is how late this call is. Returns the time until the next call, or `None` if
+    /// there is nothing to do before another probe ends.
+    pub fn renew(&mut self, peers: &[Home], lag: Duration, now: Duration) -> Option<Duration> {
+        let role = self.step_back.role();
+        if now >= self.renew_until && !role.is_changing {
+            return None;
+        }
+        let poll = self.poll(peers, now);
+        let asks_all = poll.finds_slow() || role != Role::default();
+        for (at, home) in peers.iter().filter(|home| home.is_reachable).enumerate() {
+            let peer = self.peer(home.tag, now);
+            if let Some(lease) = peer.lease.as_mut().filter(|_| is_broken(Mutation::LeaseRenewedWithoutReply)) {
+                lease.until = now + RENEW_FOR;
+            }
+            if asks_all || at < REFERENCE_PEERS || now < peer.renew_until {
+                self.probe_after(home.tag, Duration::ZERO, now);
+            }
+        }
+        self.slow_peers.tick(lag, now);
+        self.step_back.tick(poll, now);
+        Some(RENEWAL_INTERVAL_MAX.min(self.timeout / 4))
+    }
+
+    fn poll(&self, peers: &[Home], now: Duration) -> Poll {
+        let mut poll = Poll { nodes: peers.len() + 1, ..Poll::default() };
+        for peer in peers.iter().filter(|home| home.is_reachable).filter_map(|home| self.peers.get(&home.tag)) {
+            poll.lease = poll.lease.max(peer.promised).max(peer.timeout(self.timeout));
+            // A node that has stepped back keeps its role through an idle period.
+            if peer.is_probed(now) || self.has_stepped_back() {
+                let serves =
+                    peer.status.is_some_and(|status| status.is_available) && peer.feedback.role == Role::default();
+                poll.responding += 1;
+                poll.complaining += usize::from(peer.feedback.is_slow);
+                poll.serving += usize::from(serves);
+                poll.confirmed += usize::from(
+                    serves && peer.lease.is_some_and(|lease| lease.requested_at > self.step_back.phase_start),
+                );
+            }
+        }
+        poll
     }
 
     /// The nodes whose keys this node has taken over since the last call.
@@ -231,7 +330,13 @@ impl Leases {
     }
 
     /// Enters a generation again after a wait. Returns `None` if another node may have become the first home meanwhile.
-    pub fn reenter(&mut self, generation: Generation) -> Option<Generation> {
+    pub fn reenter(&mut self, generation: Generation, now: Duration) -> Option<Generation> {
+        // If this node was paused, an expired lease is the only sign that a peer may have taken over.
+        for peer in self.peers.values_mut().filter(|peer| !peer.is_silent) {
+            if peer.lease.take_if(|lease| lease.is_granted && now >= lease.until).is_some() {
+                self.generation += 1;
+            }
+        }
         (generation == self.generation).then(|| self.enter())
     }
 
@@ -244,9 +349,10 @@ impl Leases {
     }
 
     /// The probes to send now. Each must end with a call of [`Leases::answered`].
-    pub fn take_probes(&mut self) -> Vec<(NodeTag, Probe)> {
+    pub fn take_probes(&mut self, now: Duration) -> Vec<(NodeTag, Probe)> {
+        let is_in_use = now < self.in_use_until;
         let nodes = std::mem::take(&mut self.to_probe).into_iter();
-        let probe = |lease_ms| Probe { status: self.status, suspects: self.suspects().collect(), lease_ms };
+        let probe = |lease_ms| Probe { status: self.status, suspects: self.suspects().collect(), lease_ms, is_in_use };
         nodes.map(|(to, lease)| (to, probe(lease.as_micros().div_ceil(1000) as u64))).collect()
     }
 
@@ -256,11 +362,19 @@ impl Leases {
         let me = self.me;
         probe.suspects.iter().filter(|tag| **tag != me).for_each(|tag| self.probe_after(*tag, SUSPECT_AFTER, now));
         let is_silent = self.peer(from, now).is_silent;
-        if is_silent {
+        if is_silent || (probe.is_in_use && is_reachable && now >= self.renew_until) {
             self.probe_after(from, TICK, now);
         }
+        if probe.is_in_use && is_reachable {
+            self.keep_renewing(from, now);
+        }
+        let feedback = Feedback {
+            role: self.step_back.role(),
+            is_slow: self.slow_peers.contains(from),
+            was_skipped: self.peer(from, now).was_skipped,
+        };
         if !is_current || is_silent || !is_reachable || probe.status.ring != self.status.ring {
-            return ProbeReply { status: self.status, is_granted: false };
+            return ProbeReply { status: self.status, is_granted: false, feedback };
         }
         if std::mem::take(&mut self.peer(from, now).was_skipped) {
             self.start_generation(from, now);
@@ -270,7 +384,7 @@ impl Leases {
         (peer.waited, peer.is_overruled) = (Duration::ZERO, false);
         peer.promised = Duration::from_millis(probe.lease_ms);
         let is_granted = oldest.is_none_or(|oldest| oldest >= peer.needs_generation);
-        ProbeReply { status: self.status, is_granted }
+        ProbeReply { status: self.status, is_granted, feedback }
     }
 
     /// Adds to the time that a probe has waited. The driver reports only time during which this node was running, so
@@ -288,17 +402,38 @@ impl Leases {
         let peer = self.peer(from, now);
         let Some((sent_at, serial, timeout)) = peer.probe.take() else { return };
         (peer.probed_at, peer.waited, peer.connects_by) = (Some(now), Duration::ZERO, now);
-        let Some(ProbeReply { status, is_granted }) = reply else {
+        let Some(ProbeReply { status, is_granted, feedback }) = reply else {
             (peer.is_silent, peer.lease) = (true, None);
             return;
         };
+        peer.feedback = feedback;
+        let was_interrupted =
+            peer.lease.take_if(|lease| lease.is_granted && (feedback.was_skipped || !is_granted)).is_some();
         if is_current && serial == own.serial && status.ring == own.ring && now < sent_at + timeout {
-            // The second bound limits how long requests are still forwarded to a node that has stopped.
-            peer.lease = Some(Lease { until: (sent_at + timeout).min(now + timeout / 2), is_granted });
+            peer.lease = Some(Lease {
+                requested_at: sent_at,
+                until: sent_at + timeout,
+                overdue_at: now + timeout / 2,
+                is_granted,
+            });
             peer.is_silent = false;
             peer.is_overruled &= !is_granted;
             peer.is_taken_over &= !is_granted;
         }
+        self.generation += u64::from(was_interrupted);
+        self.slow_peers.record(from, now.saturating_sub(sent_at));
+        if now >= sent_at + timeout {
+            // The peer is back, but is skipped until it responds in time.
+            self.probe_after(from, Duration::ZERO, now);
+        }
+    }
+
+    fn keep_renewing(&mut self, tag: NodeTag, now: Duration) -> &mut Peer {
+        let until = now + RENEW_FOR;
+        self.renew_until = until;
+        let peer = self.peer(tag, now);
+        peer.renew_until = until;
+        peer
     }
 
     fn standing(&mut self, home: &Home, now: Duration) -> Standing {
@@ -306,8 +441,10 @@ impl Leases {
             let known = Standing::Known { is_available: self.status.is_available, is_granted: true };
             return if home.is_reachable { known } else { Standing::Skipped };
         }
-        let renew_after = self.timeout / 4;
-        let peer = self.peer(home.tag, now);
+        // A request renews a lease only if the background renewal is late.
+        let renew_after = self.timeout / 3;
+        self.in_use_until = now + IN_USE_FOR;
+        let peer = self.keep_renewing(home.tag, now);
         if !home.is_reachable {
             return if home.is_connecting && now < peer.connects_by { Standing::Unknown } else { Standing::Skipped };
         }
@@ -315,6 +452,9 @@ impl Leases {
         let status = peer.status.filter(|status| !(status.is_available && home.is_leaving));
         let standing = match status.zip(peer.lease.filter(|lease| now < lease.until)) {
             _ if peer.is_silent || peer.is_overruled => Standing::Skipped,
+            Some((status, lease)) if status.is_available && lease.is_granted && now >= lease.overdue_at => {
+                Standing::Overdue
+            }
             Some((Status { is_available, .. }, Lease { is_granted, .. })) => {
                 Standing::Known { is_available, is_granted }
             }
@@ -366,6 +506,10 @@ impl Leases {
 }
 
 impl Peer {
+    fn is_probed(&self, now: Duration) -> bool {
+        self.probed_at.is_some_and(|at| now < at + IN_USE_FOR)
+    }
+
     /// A lease has to outlast the round trips of its own probe and of the next one, with some margin.
     fn timeout(&self, configured: Duration) -> Duration {
         configured + 3 * self.round_trip
@@ -373,6 +517,10 @@ impl Peer {
 }
 
 impl Standing {
+    fn may_block(self) -> bool {
+        self.lacks_lease() || self == Standing::Overdue
+    }
+
     fn lacks_lease(self) -> bool {
         matches!(self, Standing::Unknown | Standing::Known { is_granted: false, .. })
     }

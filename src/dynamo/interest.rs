@@ -46,7 +46,7 @@ impl Changes {
 /// This node's interests, and its subscriptions at the other nodes.
 #[derive(Default)]
 pub struct Subscriber {
-    /// In the order of their versions.
+    /// The topics, ordered by version.
     topics: IndexMap<Topic, Held, foldhash::fast::RandomState>,
     /// Increases with each new topic.
     version: u64,
@@ -108,12 +108,12 @@ impl Subscriber {
         self.topics.contains_key(&topic)
     }
 
-    /// Whether it has no topics.
+    /// Whether this node has no topics.
     pub fn is_empty(&self) -> bool {
         self.topics.is_empty()
     }
 
-    /// The version up to which every change is either reported or assumed.
+    /// The topic version up to which every change is either reported or conservatively assumed to have happened.
     pub fn settled(&self) -> u64 {
         let live = self.sources.iter().flat_map(BTreeMap::values).filter(|source| !source.is_lost);
         live.map(|source| source.confirmed).min().unwrap_or(self.version)
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_are_assumed_until_a_forgotten_subscription_is_restored() {
+    fn a_subscriber_assumes_that_keys_changed_while_its_subscription_was_lost() {
         let (mut subscriber, mut source) = subscribed();
         (0..=TICKS_MAX).for_each(|_| source.tick());
         assert!(!subscriber.tick(|_| true));

@@ -6,6 +6,8 @@
 //! A *wide* request would block the table for too long if it joined the queue of each key. It is compared with the
 //! other requests instead, which gives the same order.
 //!
+//! In a cluster, reads join no queue. They wait only for the requests that are *fenced*.
+//!
 //! Keys are identified by their token, so keys with the same name in different databases share a lock.
 
 use crate::domain::key::Token;
@@ -13,7 +15,7 @@ use foldhash::HashMap;
 use smallvec::SmallVec;
 use std::sync::Arc;
 
-/// The number of keys from which a request is wide.
+/// The minimum number of keys in a wide request.
 const WIDE_KEYS_MIN: usize = if cfg!(test) { 3 } else { 4096 };
 
 /// The keys of a request, sorted and without duplicates.
@@ -29,7 +31,7 @@ impl From<Vec<Token>> for Keys {
 }
 
 impl Keys {
-    /// Whether the key is one of them.
+    /// Whether the set contains a key.
     pub fn contains(&self, key: &Token) -> bool {
         self.0.binary_search(key).is_ok()
     }
@@ -39,12 +41,12 @@ impl Keys {
         self.0.iter()
     }
 
-    /// Whether a request for them is wide.
+    /// Whether a request for these keys is wide.
     pub fn is_wide(&self) -> bool {
         self.0.len() >= WIDE_KEYS_MIN
     }
 
-    /// Whether they have a key in common with the others.
+    /// Whether two sets have a key in common.
     pub fn overlaps(&self, other: &Keys) -> bool {
         let (few, many) = if self.0.len() < other.0.len() { (self, other) } else { (other, self) };
         let (Some(first), Some(last)) = (many.0.first(), many.0.last()) else { return false };
@@ -56,7 +58,7 @@ impl Keys {
 /// Identifies a request.
 pub type Ticket = u64;
 
-/// What a request is for.
+/// The kind of work that has requested a lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Owner {
     /// A transaction.
@@ -68,17 +70,17 @@ pub enum Owner {
 /// A request that is in the table until it is [released](LockTable::release).
 #[derive(Debug)]
 pub struct Request {
-    /// Its name.
+    /// The request's position in the order of arrival.
     pub ticket: Ticket,
-    /// What it is for.
+    /// The kind of work that has made the request.
     pub owner: Owner,
-    /// Its keys.
+    /// The requested keys.
     pub keys: Keys,
 }
 
 #[derive(Debug, Default)]
 struct Queue {
-    /// Never empty.
+    /// The requests for the key, oldest first. It is never empty.
     tickets: SmallVec<[Ticket; 2]>,
     /// How many of them belong to transactions.
     transactions: usize,
@@ -89,27 +91,20 @@ struct Queue {
 pub struct LockTable {
     queues: HashMap<Token, Queue>,
     wide: Vec<Request>,
-    /// For each request, the later ones that wait for it outside the queues, because one of the two is wide.
+    /// For each request, the later requests that wait for it outside the queues. That happens if the later one is a
+    /// read, or if either is wide.
     followers: HashMap<Ticket, Vec<Ticket>>,
     /// For each request that is not granted, the number of queues and requests that it waits for; never zero.
     waiting: HashMap<Ticket, usize>,
+    /// For each fenced request, the Unix time in milliseconds from which reads wait for it.
+    fences: HashMap<Ticket, u64>,
     last_ticket: Ticket,
 }
 
 impl LockTable {
     /// Adds a request for all these keys.
     pub fn request(&mut self, owner: Owner, keys: Keys) -> Request {
-        self.last_ticket += 1;
-        let ticket = self.last_ticket;
-        for earlier in self.conflicts_outside_queues(&keys) {
-            let followers = self.followers.entry(earlier).or_default();
-            if followers.len() == followers.capacity() {
-                // Requests that have given up must not pile up behind a lock that is held for long.
-                followers.retain(|follower| self.waiting.contains_key(follower));
-            }
-            followers.push(ticket);
-            *self.waiting.entry(ticket).or_default() += 1;
-        }
+        let ticket = self.ticket_behind(self.conflicts_outside_queues(&keys));
         if keys.is_wide() {
             self.wide.push(Request { ticket, owner, keys: keys.clone() });
             return Request { ticket, owner, keys };
@@ -123,6 +118,43 @@ impl LockTable {
             queue.transactions += usize::from(owner == Owner::Transaction);
         }
         Request { ticket, owner, keys }
+    }
+
+    /// Issues a ticket that waits until these requests are released.
+    fn ticket_behind(&mut self, earlier: Vec<Ticket>) -> Ticket {
+        self.last_ticket += 1;
+        let ticket = self.last_ticket;
+        for earlier in earlier {
+            let followers = self.followers.entry(earlier).or_default();
+            if followers.len() == followers.capacity() {
+                // Requests that have given up must not pile up behind a lock that is held for long.
+                followers.retain(|follower| self.waiting.contains_key(follower));
+            }
+            followers.push(ticket);
+            *self.waiting.entry(ticket).or_default() += 1;
+        }
+        ticket
+    }
+
+    /// Makes reads wait for a request from the given time on, even if it is not granted yet.
+    pub fn fence(&mut self, request: &Request, from_ms: u64) {
+        let fence = self.fences.entry(request.ticket).or_insert(from_ms);
+        *fence = from_ms.min(*fence);
+    }
+
+    /// The requests for which a read of this key has to wait.
+    pub fn fences(&self, key: Token, now_ms: u64) -> impl Iterator<Item = Ticket> {
+        let queued = self.queues.get(&key).into_iter().flat_map(|queue| queue.tickets.iter().copied());
+        let wide = self.wide.iter().filter(move |wide| wide.keys.contains(&key)).map(|wide| wide.ticket);
+        queued.chain(wide).filter(move |ticket| self.fences.get(ticket).is_some_and(|from_ms| *from_ms <= now_ms))
+    }
+
+    /// Adds a request that holds no key, and is granted once the current fences of these keys are gone.
+    pub fn request_read(&mut self, keys: &[Token], now_ms: u64) -> Request {
+        let mut fences: Vec<Ticket> = keys.iter().flat_map(|key| self.fences(*key, now_ms)).collect();
+        fences.sort_unstable();
+        fences.dedup();
+        Request { ticket: self.ticket_behind(fences), owner: Owner::Plain, keys: Vec::new().into() }
     }
 
     fn conflicts_outside_queues(&self, keys: &Keys) -> Vec<Ticket> {
@@ -152,6 +184,7 @@ impl LockTable {
     /// Removes a request, whether or not it was granted. Returns the requests that are granted as a result.
     pub fn release(&mut self, Request { ticket, owner, keys }: Request) -> Vec<Ticket> {
         self.waiting.remove(&ticket);
+        self.fences.remove(&ticket);
         self.wide.retain(|wide| wide.ticket != ticket);
         let mut unblocked = self.followers.remove(&ticket).unwrap_or_default();
         for &key in keys.iter().take_while(|_| !keys.is_wide()) {

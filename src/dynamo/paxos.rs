@@ -52,7 +52,7 @@ impl<V> Choice<V> {
         Choice { value, highest: None }
     }
 
-    /// Takes what an acceptor has reported with its promise.
+    /// Records the value that an acceptor has reported with its promise.
     pub fn promised(&mut self, accepted: Option<(Ballot, V)>) {
         if let Some((ballot, value)) = accepted.filter(|(ballot, _)| Some(*ballot) > self.highest) {
             (self.highest, self.value) = (Some(ballot), value);

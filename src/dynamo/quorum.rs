@@ -15,6 +15,7 @@
 //! # Non-goals
 //! The machines do not send, wait or read a clock. A deadline is an event like any other.
 
+pub mod draft;
 pub mod get;
 pub mod latency;
 pub mod put;
@@ -39,7 +40,7 @@ pub struct Candidate {
 pub enum Ring {
     /// The ring that serves reads.
     Read,
-    /// The other one, while the ring changes.
+    /// The ring that takes only writes during a ring change.
     Other,
 }
 
@@ -75,9 +76,9 @@ pub enum Verdict {
 /// Too few candidates are reachable for a quorum. Nothing was sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TooFew {
-    /// How many could count.
+    /// The number of candidates that could count towards the quorum.
     pub reachable: u8,
-    /// How many are needed.
+    /// The number of replicas required.
     pub needed: u8,
 }
 

@@ -6,7 +6,7 @@
 //! Lua 5.1 does not collect garbage when an allocation fails, so
 //! a script can reach the memory limit when about half of its memory is garbage.
 
-use super::host::Host;
+use super::host::SharedHost;
 use super::library::Declaration;
 use super::sandbox::EntryPoints;
 use super::script::Script;
@@ -16,7 +16,6 @@ use crate::resp::reply::Reply;
 use bytes::Bytes;
 use foldhash::HashMap;
 use mlua::{Error, Function, IntoLuaMulti, Lua, LuaString, MultiValue, RegistryKey, Table, Value};
-use std::cell::RefCell;
 use std::rc::Rc;
 
 /// The maximum number of compiled scripts that are cached.
@@ -33,7 +32,7 @@ const STACK_INPUTS_MAX: usize = 1000;
 pub enum Ended {
     /// The script returned or raised an error. Its writes are kept in both cases.
     Replied(Reply),
-    /// [`Host::is_stopped`] returned true.
+    /// The host has stopped the script, or an inline run could not continue.
     Stopped,
     /// The script exceeded a limit, which this error line names. Its writes must be discarded.
     Aborted(String),
@@ -62,7 +61,17 @@ impl Interpreter {
     /// Creates an interpreter whose Lua heap is limited to `memory_bytes_max`. The same limit applies separately to the
     /// arguments of one command, to the output of one library call and to the reply.
     pub fn new(memory_bytes_max: usize) -> Result<Interpreter, String> {
-        let (state, json_settings) = (Rc::new(State::new(memory_bytes_max)), json::SharedSettings::default());
+        Interpreter::with_state(State::new(memory_bytes_max, false))
+    }
+
+    /// Creates an interpreter for a thread that serves clients. It stops a script before a library call that could
+    /// block the thread for long.
+    pub fn inline(memory_bytes_max: usize) -> Result<Interpreter, String> {
+        Interpreter::with_state(State::new(memory_bytes_max, true))
+    }
+
+    fn with_state(state: State) -> Result<Interpreter, String> {
+        let (state, json_settings) = (Rc::new(state), json::SharedSettings::default());
         let (lua, entry_points) = sandbox::create(&state, &json_settings)
             .map_err(|error| format!("ERR could not create a Lua interpreter: {error}"))?;
         Ok(Interpreter {
@@ -107,7 +116,7 @@ impl Interpreter {
         keys: &[Bytes],
         arguments: &[Bytes],
         resp3_client: bool,
-        host: &mut dyn Host,
+        host: SharedHost,
     ) -> Ended {
         let loaded = self.load(script);
         self.run_loaded(loaded, (script, None), [keys, arguments], resp3_client, host)
@@ -119,17 +128,17 @@ impl Interpreter {
         (library, name): (&Script, &str),
         inputs: [&[Bytes]; 2],
         resp3_client: bool,
-        host: &mut dyn Host,
+        host: SharedHost,
     ) -> Ended {
         let loaded = match self.cache.contains_key(&library.sha) {
             true => Ok(Ok(())),
-            false => self.load_library(library, host).map(|loaded| loaded.map(drop)),
+            false => self.load_library(library, host.clone()).map(|loaded| loaded.map(drop)),
         };
         self.run_loaded(loaded, (library, Some(name)), inputs, resp3_client, host)
     }
 
     /// Loads a library and returns its functions, or `None` if the host has stopped it. An error is an error line.
-    pub fn declarations(&mut self, library: &Script, host: &mut dyn Host) -> Result<Option<Vec<Declaration>>, String> {
+    pub fn declarations(&mut self, library: &Script, host: SharedHost) -> Result<Option<Vec<Declaration>>, String> {
         let declared = self.load_library(library, host).and_then(|loaded| match loaded {
             Ok(declarations) => read_declarations(&self.state, &declarations).map(Ok),
             Err(line) => Ok(Err(line)),
@@ -147,7 +156,7 @@ impl Interpreter {
         code: (&Script, Option<&str>),
         inputs: [&[Bytes]; 2],
         resp3_client: bool,
-        host: &mut dyn Host,
+        host: SharedHost,
     ) -> Ended {
         let reply = match loaded {
             Ok(Ok(())) => self.execute(code, inputs, resp3_client, host),
@@ -192,7 +201,7 @@ impl Interpreter {
 
     /// Runs a library, puts its callbacks into the cache and returns its declarations. The inner error is an error
     /// line.
-    fn load_library(&mut self, library: &Script, host: &mut dyn Host) -> mlua::Result<Result<Table, String>> {
+    fn load_library(&mut self, library: &Script, host: SharedHost) -> mlua::Result<Result<Table, String>> {
         let used_before = self.make_room()?;
         let chunk = match loader::compile(&self.lua, library.code(), "@user_function")? {
             Ok(chunk) => chunk,
@@ -230,24 +239,11 @@ impl Interpreter {
     }
 
     /// Calls an entry point with the host connected. Fails if the run has been halted.
-    fn enter(&self, entry: &Function, inputs: impl IntoLuaMulti, host: &mut dyn Host) -> mlua::Result<(bool, Value)> {
-        let host = RefCell::new(host);
-        let used_before = self.lua.used_memory();
-        let limit_heap = || {
-            let growth = host.borrow_mut().limit_heap(self.lua.used_memory().saturating_sub(used_before));
-            self.lua.set_memory_limit(used_before.saturating_add(growth).min(self.state.memory_bytes_max)).map(drop)
-        };
-        let (is_ok, value) = self.lua.scope(|scope| {
-            self.state.begin(scope.create_function(|_, ()| {
-                self.state.serve(*host.borrow_mut());
-                limit_heap()
-            })?);
-            limit_heap()?;
-            let outcome = entry.call::<(bool, Value)>(inputs);
-            self.state.end();
-            self.lua.set_memory_limit(self.state.memory_bytes_max)?;
-            outcome
-        })?;
+    fn enter(&self, entry: &Function, inputs: impl IntoLuaMulti, host: SharedHost) -> mlua::Result<(bool, Value)> {
+        self.state.begin(&self.lua, host)?;
+        let outcome = entry.call::<(bool, Value)>(inputs);
+        self.state.end(&self.lua)?;
+        let (is_ok, value) = outcome?;
         if let Some(halt) = self.state.halt.get().or_else(|| if is_ok { None } else { failure::limit(&value) }) {
             return Err(self.state.halt(halt));
         }
@@ -259,7 +255,7 @@ impl Interpreter {
         (script, name): (&Script, Option<&str>),
         [keys, arguments]: [&[Bytes]; 2],
         resp3_client: bool,
-        host: &mut dyn Host,
+        host: SharedHost,
     ) -> mlua::Result<Reply> {
         let compiled = &self.cache[&script.sha];
         let inputs = (&compiled.function, name, compiled.mentions_unpack, self.inputs(keys, arguments)?);

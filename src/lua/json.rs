@@ -20,7 +20,7 @@ const FUNCTIONS: [(&str, Function); 10] = [
     ("encode", |call, settings| one(encode::encode(call, only_argument(call)?, settings)?)),
     ("decode", |call, settings| {
         only_argument(call)?;
-        one(decode::decode(call.lua, &call.text(1)?.as_bytes(), settings)?)
+        one(decode::decode(call.lua, call.state, &call.text(1)?.as_bytes(), settings)?)
     }),
     ("new", |call, _| one(Value::Table(library(call.lua, call.state, &SharedSettings::default())?))),
     ("encode_sparse_array", settings::encode_sparse_array),

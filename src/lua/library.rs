@@ -12,12 +12,12 @@ pub struct Declaration {
     pub name: String,
     /// The text for `FUNCTION LIST`.
     pub description: Option<Vec<u8>>,
-    /// The names of its flags, in lower case.
+    /// The names of the function's flags, in lower case.
     pub flags: Vec<String>,
 }
 
 impl Declaration {
-    /// Whether it has this flag.
+    /// Whether the function has this flag.
     pub fn has(&self, flag: &str) -> bool {
         self.flags.iter().any(|declared| declared == flag)
     }
@@ -26,11 +26,11 @@ impl Declaration {
 /// A library that has been run once to find its functions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Library {
-    /// The name from its first line.
+    /// The name from the library's first line.
     pub name: String,
-    /// Its source.
+    /// The library's source.
     pub script: Script,
-    /// Its functions, in the order in which they were registered.
+    /// The library's functions, in the order in which they were registered.
     pub functions: Vec<Declaration>,
 }
 

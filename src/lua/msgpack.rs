@@ -126,7 +126,7 @@ fn unpack(call: &Call, limit: i64, offset: i64) -> Result<MultiValue> {
         return Err(Error::RuntimeError(format!("Start offset {offset} greater than input length {length}.")));
     };
     let wants_all = limit == 0 && offset == 0;
-    let (mut unpacker, mut values) = (Unpacker { lua: call.lua, rest }, MultiValue::new());
+    let (mut unpacker, mut values) = (Unpacker { lua: call.lua, state: call.state, rest }, MultiValue::new());
     while !unpacker.rest.is_empty() && (wants_all || values.len() < limit as usize) {
         if values.len() + 1 == VALUES_MAX {
             let advice = "too many return values at once; use unpack_one or unpack_limit instead.";
@@ -143,6 +143,7 @@ fn unpack(call: &Call, limit: i64, offset: i64) -> Result<MultiValue> {
 
 struct Unpacker<'a> {
     lua: &'a Lua,
+    state: &'a State,
     rest: &'a [u8],
 }
 
@@ -168,6 +169,7 @@ impl<'a> Unpacker<'a> {
         if matches!(marker, 0xa0..=0xbf | 0xd9..=0xdb) {
             return string(self.lua, self.take(length as usize)?);
         }
+        self.state.check_stack()?;
         if depth == UNPACK_DEPTH_MAX {
             return Err(Error::runtime("Too many nested data structures in input."));
         }

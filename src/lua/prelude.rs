@@ -6,10 +6,11 @@
 /// The prelude's name in error positions.
 pub const NAME: &str = "sandbox";
 
-/// The prelude's source. It takes the libraries and helpers that are written in Rust, and returns the scripts'
-/// environment and the entry points `run` and `load_library`.
+/// The prelude's source. It takes the libraries and helpers that are written in Rust, and whether scripts run inline.
+/// It returns the scripts' environment and the entry points `run` and `load_library`.
 pub const SOURCE: &str = r##"
-local globals, helpers = ...
+local globals, helpers, is_inline = ...
+local admit_loop, admit_match = helpers.admit_loop, helpers.admit_match
 local examine, locate, poll = helpers.examine, helpers.locate, helpers.poll
 local check_range, loadstring = helpers.check_range, helpers.loadstring
 
@@ -57,6 +58,8 @@ end
 
 function table.insert(...)
   if contents[(...)] then error(READ_ONLY, 0) end
+  local _, position, value = ...
+  if is_inline and (value ~= nil or select("#", ...) == 3) then admit_loop(position) end
   return insert(...)
 end
 
@@ -142,23 +145,37 @@ end
 
 function string.find(text, pattern, start, is_plain)
   if not is_plain and type(pattern) == "string" and #pattern > QUANTIFIERS_MAX then check_pattern(pattern) end
+  if is_inline then admit_match(text, pattern) end
   return find(text, pattern, start, is_plain)
 end
 
 function string.match(text, pattern, start)
   if type(pattern) == "string" and #pattern > QUANTIFIERS_MAX then check_pattern(pattern) end
+  if is_inline then admit_match(text, pattern) end
   return match(text, pattern, start)
 end
 
 function string.gmatch(text, pattern)
   if type(pattern) == "string" and #pattern > QUANTIFIERS_MAX then check_pattern(pattern) end
+  if is_inline then admit_match(text, pattern) end
   return gmatch(text, pattern)
 end
 string.gfind = string.gmatch
 
 function string.gsub(text, pattern, replacement, count)
   if type(pattern) == "string" and #pattern > QUANTIFIERS_MAX then check_pattern(pattern) end
+  if is_inline then admit_match(text, pattern) end
   return gsub(text, pattern, replacement, count)
+end
+
+-- Repeating an empty string takes time but no memory.
+if is_inline then
+  local rep = string.rep
+  function string.rep(...)
+    local _, count = ...
+    admit_loop(count)
+    return rep(...)
+  end
 end
 
 -- The whole chunk is read before it is parsed, because the reader could restart the collector.
@@ -231,6 +248,7 @@ local function on_error(problem)
 end
 
 local function split_inputs(first, ...)
+  if first == 1 then return {(...)}, {select(2, ...)} end
   if type(first) == "table" then return first, ... end
   return {unpack({...}, 1, first)}, {select(first + 1, ...)}
 end

@@ -9,6 +9,8 @@ use crate::resp::encode::double;
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 use mlua::{Error, Lua, MultiValue, Result, Table, Value};
+use smallvec::SmallVec;
+use std::borrow::Cow;
 use std::rc::Rc;
 
 const CONSTANTS: [(&str, i64); 11] = [
@@ -27,6 +29,10 @@ const CONSTANTS: [(&str, i64); 11] = [
 
 /// Longer messages of `redis.log` are truncated.
 const LOG_BYTES_MAX: usize = 16 << 10;
+
+/// The size of the allocation that the first arguments of a command share. It is small, because a draft that keeps one
+/// of them keeps all of it without being charged for that.
+const SHARED_BYTES_MAX: usize = 128;
 
 const WRONG_ARGUMENTS: &[u8] = b"ERR wrong number or type of arguments";
 
@@ -68,26 +74,35 @@ fn fail(line: &str) -> Error {
 type Arguments = std::result::Result<Vec<Bytes>, &'static str>;
 
 fn arguments(call: &Call) -> Result<Arguments> {
-    collect(call, call.arguments.len(), &|at| Ok(call.value(at).clone()))
+    collect(call, call.arguments.len(), &|at| Ok(Cow::Borrowed(call.value(at))))
 }
 
-fn collect(call: &Call, count: usize, value_at: &dyn Fn(usize) -> Result<Value>) -> Result<Arguments> {
+fn collect<'a>(call: &Call, count: usize, value_at: &dyn Fn(usize) -> Result<Cow<'a, Value>>) -> Result<Arguments> {
     if count == 0 {
         return Ok(Err("ERR Please specify at least one argument for this redis lib call"));
     }
-    let (mut arguments, mut bytes) = (Vec::with_capacity(count), 0);
-    for at in 1..=count {
-        let value = &value_at(at)?;
-        let argument = match (value, number::of(value)) {
-            (Value::String(text), _) => Bytes::copy_from_slice(&text.as_bytes()),
-            (_, Some(number)) => Bytes::from(double(number)),
-            _ => return Ok(Err("ERR Lua redis lib command arguments must be strings or integers")),
-        };
+    let (mut shared, mut lengths) = (Vec::<u8>::with_capacity(SHARED_BYTES_MAX), SmallVec::<[usize; 16]>::new());
+    let (mut others, mut bytes) = (Vec::<Bytes>::new(), 0_usize);
+    let mut add = |argument: &[u8]| {
         bytes += argument.len();
-        call.state.check_size(bytes)?;
-        arguments.push(argument);
+        if bytes <= SHARED_BYTES_MAX {
+            shared.extend_from_slice(argument);
+            lengths.push(argument.len());
+        } else {
+            others.push(Bytes::copy_from_slice(argument));
+        }
+        call.state.check_size(bytes)
+    };
+    for at in 1..=count {
+        let value = value_at(at)?;
+        match (&*value, number::of(&value)) {
+            (Value::String(text), _) => add(&text.as_bytes()[..])?,
+            (_, Some(number)) => add(double(number).as_bytes())?,
+            _ => return Ok(Err("ERR Lua redis lib command arguments must be strings or integers")),
+        }
     }
-    Ok(Ok(arguments))
+    let mut shared = Bytes::from(shared);
+    Ok(Ok(lengths.into_iter().map(|length| shared.split_to(length)).chain(others).collect()))
 }
 
 /// `redis.call` and `redis.pcall` for very many arguments. Takes a table of them, their count, and whether to raise
@@ -96,12 +111,12 @@ pub fn long_command(call: &Call) -> Result<MultiValue> {
     let [Value::Table(list), Value::Integer(count), Value::Boolean(raises)] = &call.arguments[..] else {
         return Err(call.bad_argument(1, "a table, a count and a boolean expected"));
     };
-    command(call, collect(call, *count as usize, &|at| list.raw_get(at))?, *raises)
+    command(call, collect(call, *count as usize, &|at| list.raw_get(at).map(Cow::Owned))?, *raises)
 }
 
 fn command(call: &Call, arguments: Arguments, raises: bool) -> Result<MultiValue> {
     match arguments {
-        Ok(arguments) => match call.state.call(arguments)? {
+        Ok(arguments) => match call.state.call(call.lua, arguments)? {
             Reply::Error(line) if raises => Err(raise(&line, true)),
             Reply::Encoded(bytes) if raises && bytes.starts_with(b"-") => {
                 Err(raise(&String::from_utf8_lossy(&bytes[1..]), true))
@@ -114,7 +129,7 @@ fn command(call: &Call, arguments: Arguments, raises: bool) -> Result<MultiValue
 }
 
 fn acl_check_cmd(call: &Call) -> Result<MultiValue> {
-    match call.state.may_run(arguments(call)?.map_err(fail)?)? {
+    match call.state.may_run(call.lua, &arguments(call)?.map_err(fail)?)? {
         Reply::Error(line) => Err(fail(&line)),
         reply => one(Value::Boolean(reply == Reply::Boolean(true))),
     }
@@ -156,7 +171,12 @@ fn log(call: &Call) -> Result<MultiValue> {
     }
     // Line endings are replaced, so that a script cannot forge other lines of the log.
     let text = String::from_utf8_lossy(parts.trim_ascii_end()).replace(char::is_control, " ");
-    match number::truncate(level) {
+    let level = number::truncate(level);
+    if level >= 2 || tracing::enabled!(tracing::Level::DEBUG) {
+        // The line would appear twice if the run were rolled back.
+        call.state.stop_if_inline()?;
+    }
+    match level {
         0 => tracing::trace!("script: {text}"),
         1 => tracing::debug!("script: {text}"),
         2 => tracing::info!("script: {text}"),

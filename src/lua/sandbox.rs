@@ -2,12 +2,12 @@
 
 use super::native::{self, Call, VALUES_MAX, set};
 use super::state::State;
-use super::{bit, failure, json, loader, msgpack, prelude, random, redis, structs};
+use super::{bit, cost, failure, json, loader, msgpack, prelude, random, redis, structs};
 use mlua::{Error, Function, HookTriggers, Lua, LuaOptions, MultiValue, Result, StdLib, Table, Value, VmState};
 use std::rc::Rc;
 
-/// The number of Lua instructions between two polls of the host: some tens of microseconds.
-const POLL_INSTRUCTIONS: u32 = 5000;
+/// The number of Lua instructions between two polls of the host: about ten microseconds.
+const POLL_INSTRUCTIONS: u32 = 1000;
 
 /// The prelude's functions. Each returns whether it succeeded, and its result or error.
 pub struct EntryPoints {
@@ -37,7 +37,9 @@ pub fn create(state: &Rc<State>, json_settings: &json::SharedSettings) -> Result
         &[
             ("examine", failure::examine),
             ("locate", failure::locate),
-            ("poll", |call| call.state.poll().map(|()| MultiValue::new())),
+            ("poll", |call| call.state.poll(call.lua).map(|()| MultiValue::new())),
+            ("admit_match", cost::admit_match),
+            ("admit_loop", cost::admit_loop),
             ("long_command", redis::long_command),
             ("check_range", check_range),
             ("loadstring", loader::loadstring),
@@ -47,13 +49,13 @@ pub fn create(state: &Rc<State>, json_settings: &json::SharedSettings) -> Result
     )?;
     let prelude = loader::compile(&lua, prelude::SOURCE.as_bytes(), &format!("={}", prelude::NAME))?;
     let (environment, run, load_library): (Table, Function, Function) =
-        prelude.map_err(Error::RuntimeError)?.call((globals, helpers))?;
+        prelude.map_err(Error::RuntimeError)?.call((globals, helpers, state.is_inline))?;
     // New chunks and coroutines inherit this table.
     lua.set_globals(environment)?;
 
     let polled = Rc::clone(state);
     let triggers = HookTriggers::new().every_nth_instruction(POLL_INSTRUCTIONS);
-    lua.set_global_hook(triggers, move |_, _| polled.poll().map(|()| VmState::Continue))?;
+    lua.set_global_hook(triggers, move |lua, _| polled.poll(lua).map(|()| VmState::Continue))?;
     // mlua takes 0 to mean no limit.
     lua.set_memory_limit(state.memory_bytes_max.max(1))?;
     Ok((lua, EntryPoints { run, load_library }))

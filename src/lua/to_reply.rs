@@ -93,6 +93,7 @@ impl Converter<'_> {
     }
 
     fn collection(&mut self, table: &Table, depth: usize) -> Result<Reply> {
+        self.state.check_stack()?;
         if let Value::Table(map) = get(table, "map")? {
             let mut pairs = Vec::new();
             for_each(&map, &mut |key, value| {

@@ -40,7 +40,7 @@ impl Driver {
         }
         let (cluster_port, announced) = (self.me.cluster_port, self.me.announced.clone());
         if let Err(refusal) =
-            self.announce(AnnouncedAddress { host, cluster_port, announced, is_found_out: true }).await
+            self.announce(AnnouncedAddress { host, cluster_port, announced, is_provisional: true }).await
         {
             self.mention(&refusal);
         }
@@ -48,7 +48,7 @@ impl Driver {
 
     /// Saves the new address locally, then sends it to the other nodes.
     pub(super) async fn announce(&mut self, mut announced_address: AnnouncedAddress) -> Result<(), Refusal> {
-        let (was_wanted, is_wanted) = (self.own_address().is_wanted(), announced_address.is_found_out);
+        let (was_wanted, is_wanted) = (self.own_address().is_wanted(), announced_address.is_provisional);
         self.own_address().want(is_wanted);
         announced_address.host = self.own_address().found().unwrap_or(announced_address.host);
         let announced = self.announce_there(announced_address).await;
@@ -59,10 +59,10 @@ impl Driver {
     }
 
     async fn announce_there(&mut self, announced_address: AnnouncedAddress) -> Result<(), Refusal> {
-        let is_found_out = announced_address.is_found_out;
+        let is_provisional = announced_address.is_provisional;
         let me = announced_address.put_into(self.me.clone());
         let mut state = self.state.clone().ok_or(Refusal::NoClusterYet)?;
-        if !is_found_out {
+        if !is_provisional {
             state.check_address(&me)?;
         }
         let admitted = state.admit(&me, true)?;

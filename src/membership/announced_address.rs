@@ -13,7 +13,7 @@ pub struct AnnouncedAddress {
     /// The port and host name that cluster clients are given.
     pub announced: Announced,
     /// Whether `host` is provisional, and is replaced once the node's connections reveal a better address.
-    pub is_found_out: bool,
+    pub is_provisional: bool,
 }
 
 impl AnnouncedAddress {
@@ -26,7 +26,7 @@ impl AnnouncedAddress {
                 port: config.announced_view_port(),
                 hostname: config.cluster_announce_hostname.clone(),
             },
-            is_found_out: config.is_everywhere(),
+            is_provisional: config.is_everywhere(),
         }
     }
 

@@ -53,11 +53,11 @@ pub(super) async fn compare(member: Peer, ours: Summary, membership: Weak<Member
 }
 
 /// Reads another node's clock. A missing response is ignored.
-pub(super) async fn look_at_clock(member: Peer, clock: Arc<NodeClock>) {
+pub(super) async fn sample_peer_clock(member: Peer, clock: Arc<NodeClock>) {
     let asked = Instant::now();
     if let Ok(Control::ClockShows(wall_ms)) = ask(&member.link, Control::Clock, TIMEOUT).await {
         let took_ms = u64::try_from(asked.elapsed().as_millis()).unwrap_or(u64::MAX);
-        clock.told(member.id, wall_ms, took_ms);
+        clock.record_peer_clock(member.id, wall_ms, took_ms);
         member.link.record_round_trip(asked.elapsed());
     }
 }

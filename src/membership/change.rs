@@ -95,7 +95,7 @@ impl Driver {
         if self.state.as_ref().is_some_and(|state| state.members.contains_key(&from)) {
             let known = self.changes.reports.insert(from, report.clone());
             if known.is_none_or(|known| known != report) {
-                self.look_at_change();
+                self.refresh_change_status();
             }
         }
     }
@@ -129,17 +129,17 @@ impl Driver {
         let is_known = self.changes.reports.get(&self.me.id) == Some(&report);
         if !is_known {
             self.changes.reports.insert(self.me.id, report.clone());
-            self.look_at_change();
+            self.refresh_change_status();
         }
-        let told = self.changes.told.as_ref();
-        let is_fresh = told.is_some_and(|(told, at)| *told == report && at.elapsed() < REPORT_EVERY);
+        let last_sent = self.changes.last_sent.as_ref();
+        let is_fresh = last_sent.is_some_and(|(last_sent, at)| *last_sent == report && at.elapsed() < REPORT_EVERY);
         // Reports continue after a change, because a restarted node must learn that every node knows the ring.
         let is_quiet = configuration.version == 0
             && is_known
             && self.is_at_rest()
-            && told.is_some_and(|(told, _)| *told == report);
+            && last_sent.is_some_and(|(last_sent, _)| *last_sent == report);
         if !is_fresh && !is_quiet {
-            self.changes.told = Some((report.clone(), Instant::now()));
+            self.changes.last_sent = Some((report.clone(), Instant::now()));
             let body = Control::Progress(report).encode();
             self.peers.iter().for_each(|peer| peer.link.tell(body.clone()));
         }
@@ -181,7 +181,7 @@ impl Driver {
     }
 
     /// Recomputes and publishes the status of the ring change.
-    pub(super) fn look_at_change(&mut self) {
+    pub(super) fn refresh_change_status(&mut self) {
         let (Some(membership), Some(state), Some(due)) = (self.membership.upgrade(), &self.state, self.due()) else {
             return;
         };

@@ -30,7 +30,7 @@ pub(super) struct Changes {
     /// The latest report of each node, including this one.
     pub(super) reports: BTreeMap<NodeId, ChangeReport>,
     /// The last report sent to the other nodes, and when it was sent.
-    pub(super) told: Option<(ChangeReport, Instant)>,
+    pub(super) last_sent: Option<(ChangeReport, Instant)>,
     /// When the next step became due.
     pub(super) due_since: Option<Instant>,
     /// Whether a vote on this node's proposal is in progress.

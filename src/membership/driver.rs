@@ -44,7 +44,7 @@ pub(super) struct Driver {
     pub(super) settings: Settings,
     pub(super) hooks: Hooks,
     pub(super) membership: Weak<Membership>,
-    /// `None`: in no cluster yet.
+    /// The cluster state, or `None` until this node is in a cluster.
     pub(super) state: Option<ClusterState>,
     /// The previous state, encoded. Other nodes usually have it when they learn of a change.
     before: Vec<u8>,
@@ -127,7 +127,7 @@ async fn start(
     };
     let returning = saved.is_some();
     if let Some(bytes) = saved {
-        driver.take_up(&bytes).await?;
+        driver.restore_saved_state(&bytes).await?;
     }
     let seeds = SeedClient {
         peers: driver.settings.peers.clone(),
@@ -154,7 +154,7 @@ impl Driver {
     }
 
     /// Restores the state that an earlier incarnation saved, and records this incarnation in it.
-    async fn take_up(&mut self, bytes: &[u8]) -> Result<(), StartError> {
+    async fn restore_saved_state(&mut self, bytes: &[u8]) -> Result<(), StartError> {
         let mut state = ClusterState::decode(bytes)?;
         let Some(line) = state.members.get(&self.me.id) else { return Err(StartError::NotAMember(self.me.id)) };
         if self.own_address().is_wanted() {
@@ -254,7 +254,7 @@ impl Driver {
     fn compare_with(&self, partners: Vec<Peer>) {
         let Some(ours) = self.state.as_ref().map(ClusterState::summary) else { return };
         for peer in partners {
-            spawn(broadcast::look_at_clock(peer.clone(), self.hooks.clock.clone()));
+            spawn(broadcast::sample_peer_clock(peer.clone(), self.hooks.clock.clone()));
             spawn(broadcast::compare(peer, ours, self.membership.clone()));
         }
     }
@@ -507,7 +507,7 @@ impl Driver {
         self.state = Some(state);
         let effects = self.detector.set_members(present);
         self.effect(effects);
-        self.look_at_change();
+        self.refresh_change_status();
         Ok(())
     }
 

@@ -33,14 +33,15 @@ pub struct Health {
     swim_up: AtomicBool,
     /// The failure detector reports the node as down, but this node is checking that with pings.
     disputed: AtomicBool,
-    /// The node is disputed, but responds.
+    /// The failure detector reports the node as down, but it responds to this node.
     vouched: AtomicBool,
     /// Whether the node has responded in the current interval, and in the previous one.
     heard: [AtomicBool; 2],
     suspected: AtomicBool,
     silent: AtomicBool,
+    slow: AtomicBool,
     stays_suspected: AtomicBool,
-    /// The incarnation (start number) in which it said that it is about to stop; 0: none.
+    /// The incarnation (start number) in which the node announced its shutdown, or 0 if it has not.
     left_incarnation: AtomicU64,
     /// When the link came up last, in Unix milliseconds.
     link_since_ms: AtomicU64,
@@ -48,7 +49,7 @@ pub struct Health {
     link_lost_ms: AtomicU64,
     late_in_a_row: AtomicU32,
     pinging: AtomicBool,
-    /// How often the member was found unreachable: by the failure detector, and for not answering in time.
+    /// How many times the failure detector (`downs`) or late responses marked the node as unreachable.
     downs: AtomicU64,
     lates: AtomicU64,
     answers: AtomicU32,
@@ -69,6 +70,7 @@ impl Default for Health {
             heard: Default::default(),
             suspected: AtomicBool::new(false),
             silent: AtomicBool::new(false),
+            slow: AtomicBool::new(false),
             stays_suspected: AtomicBool::new(false),
             left_incarnation: AtomicU64::new(0),
             link_since_ms: AtomicU64::new(0),
@@ -117,7 +119,7 @@ impl Health {
         self.left_incarnation.load(Ordering::Relaxed) >= incarnation.max(1)
     }
 
-    /// The member says that it is about to stop.
+    /// Records the node's announcement that it is about to stop.
     pub fn leaves(&self, incarnation: u64) {
         self.left_incarnation.fetch_max(incarnation, Ordering::Relaxed);
     }
@@ -143,7 +145,7 @@ impl Health {
         self.link_up.load(Ordering::Relaxed)
     }
 
-    /// Whether it is unreachable for not answering in time.
+    /// Whether the node is unreachable for not answering in time.
     pub fn is_late(&self) -> bool {
         self.late_in_a_row.load(Ordering::Relaxed) >= LATE_MAX
     }
@@ -202,6 +204,16 @@ impl Health {
         self.typical_us.load(Ordering::Relaxed)
     }
 
+    /// Whether the node has been much slower than the other peers for seconds, if only in some of its responses.
+    pub fn is_slow(&self) -> bool {
+        self.slow.load(Ordering::Relaxed)
+    }
+
+    /// Sets the result of [`Health::is_slow`].
+    pub fn set_slow(&self, is_slow: bool) {
+        self.slow.store(is_slow, Ordering::Relaxed);
+    }
+
     /// The tail latency of reads, if it is known.
     pub fn tail(&self) -> Option<Duration> {
         let us = self.tail_us.load(Ordering::Relaxed);
@@ -213,7 +225,7 @@ impl Health {
         (self.downs.load(Ordering::Relaxed), self.lates.load(Ordering::Relaxed))
     }
 
-    /// The link came up or went down at this Unix millisecond. A new connection starts with a clean slate.
+    /// Records that the link came up or went down at this Unix millisecond. A new connection starts with a clean slate.
     pub fn link(&self, up: bool, now_ms: u64) {
         self.late_in_a_row.store(0, Ordering::Relaxed);
         if up {
@@ -353,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn three_late_answers_in_a_row_make_it_unreachable_and_one_answer_reachable() {
+    fn three_late_responses_make_a_node_unreachable_until_it_responds_again() {
         let health = Health::default();
         health.link(true, 0);
         for _ in 0..5 {

@@ -101,7 +101,7 @@ impl SeedClient {
             let Some(view) = self.membership.upgrade().map(|membership| membership.view()) else { return };
             let is_lost = |node: &Node| !node.is_dead && node.link.as_ref().is_some_and(|link| !link.is_up());
             for seed in self.seeds.iter().filter(|_| view.nodes.iter().any(is_lost)) {
-                // Gossip already brings all that a connected seed knows.
+                // Gossip already delivers everything that a connected seed knows.
                 if let Ok(hello) = identify(&self.peers, seed).await
                     && view.index_of(&hello.node_id).is_none_or(|at| is_lost(&view.nodes[at]))
                 {
@@ -135,13 +135,13 @@ impl SeedClient {
     }
 
     /// This node's join request, with its current address.
-    fn me_now(&self) -> JoinRequest {
+    fn own_join_request(&self) -> JoinRequest {
         let Some(membership) = self.membership.upgrade() else { return self.me.clone() };
         let view = membership.view();
         let own = view.own();
         let host = self.peers.own_address.found().unwrap_or_else(|| own.host.clone());
         let (cluster_port, announced) = (own.cluster_port, own.announced.clone());
-        AnnouncedAddress { host, cluster_port, announced, is_found_out: false }.put_into(self.me.clone())
+        AnnouncedAddress { host, cluster_port, announced, is_provisional: false }.put_into(self.me.clone())
     }
 
     /// Asks one seed. Returns its response and a description for the log.
@@ -155,7 +155,7 @@ impl SeedClient {
             // Connecting reveals this node's own address. A failure is reported by the request below.
             drop(identify(&self.peers, seed).await);
         }
-        let joiner = JoinRequest { cluster_id, ..self.me_now() };
+        let joiner = JoinRequest { cluster_id, ..self.own_join_request() };
         if self.instead_of.is_none() {
             let (answer, sentence) = self.put(seed, Control::Join(joiner.clone())).await;
             if answer != SeedResponse::Refused(Refusal::HoldsData) {

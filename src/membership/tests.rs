@@ -266,7 +266,7 @@ async fn a_new_address_reaches_all_nodes_and_an_address_in_use_is_refused() {
         let view = test_nodes[at].membership.view();
         let node = &view.nodes[1];
         let (host, announced) = (node.host.clone(), node.announced.clone());
-        AnnouncedAddress { host, cluster_port: node.cluster_port, announced, is_found_out: false }
+        AnnouncedAddress { host, cluster_port: node.cluster_port, announced, is_provisional: false }
     };
     let first = shown(1);
     let announced = Announced { port: 8002, hostname: "two.example".to_owned() };
@@ -294,7 +294,7 @@ async fn a_node_that_announced_a_wrong_address_can_correct_it() {
         host: "127.0.0.1".to_owned(),
         cluster_port: test_nodes[1].port,
         announced: Announced::default(),
-        is_found_out: false,
+        is_provisional: false,
     };
     let (nobody, port) = listen().await;
     drop(nobody);

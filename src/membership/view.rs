@@ -32,7 +32,7 @@ pub struct View {
     pub other: Option<Placement>,
     /// The phase of the ring change.
     pub phase: Phase,
-    /// The version of the configuration; 0 until the members change for the first time while there is data.
+    /// The version of the ring configuration. It is 0 until the first membership change in a cluster with data.
     pub version: u64,
     /// The configuration from which the rings are computed.
     pub configuration: Arc<Configuration>,
@@ -66,30 +66,30 @@ pub struct Placement {
 
 /// One member.
 pub struct Node {
-    /// Its permanent id.
+    /// The node's permanent id.
     pub id: NodeId,
-    /// Its incarnation: its start number.
+    /// The node's incarnation, which increases with each start.
     pub incarnation: u64,
-    /// The first 64 bits of its id.
+    /// The first 64 bits of the node's id.
     pub tag: NodeTag,
-    /// The host name or address under which others reach it.
+    /// The host name or address under which others reach the node.
     pub host: String,
-    /// Its port for clients.
+    /// The node's port for clients.
     pub port: u16,
-    /// Its port for nodes.
+    /// The node's cluster bus port.
     pub cluster_port: u16,
     /// The address that is announced to cluster clients.
     pub announced: Announced,
-    /// Its zone; empty: none.
+    /// The node's zone, or empty if it has none.
     pub zone: String,
-    /// Its share of the partitions, relative to the others'.
+    /// The node's share of the partitions, relative to the others'.
     pub weight: u32,
-    /// Whether it was declared dead, and only its place in the ring is left. It counts as unreachable, even if a
+    /// Whether the node was declared dead, and only its place in the ring is left. It counts as unreachable, even if a
     /// process responds at its address.
     pub is_dead: bool,
-    /// The link to it; `None` if it is this node.
+    /// The link to the node, or `None` for the local node.
     pub link: Option<Arc<Link>>,
-    /// Whether it can be reached.
+    /// Whether the node can be reached.
     pub health: Arc<Health>,
 }
 
@@ -99,27 +99,27 @@ impl Node {
         self.link.is_none() || self.health.is_reachable()
     }
 
-    /// Whether it responds to [heartbeats](super::contact), or is this node.
+    /// Whether the node responds to [heartbeats](super::contact), or is the local node.
     pub fn responds(&self) -> bool {
         self.link.is_none() || self.health.responds()
     }
 
-    /// Whether it has said that it is about to stop.
+    /// Whether the node has said that it is about to stop.
     pub fn is_leaving(&self) -> bool {
         self.health.has_left(self.incarnation)
     }
 
-    /// Whether cluster clients are to be sent to it.
+    /// Whether cluster clients are to be sent to the node.
     pub fn is_in_service(&self) -> bool {
         self.is_reachable() && !self.health.is_suspected() && !self.is_leaving()
     }
 
-    /// The port where cluster clients find it.
+    /// The port where cluster clients find the node.
     pub fn announced_port(&self) -> u16 {
         if self.announced.port == 0 { self.port } else { self.announced.port }
     }
 
-    /// Its node port: host:cluster_port.
+    /// The node's bus address, as `host:cluster_port`.
     pub fn address(&self) -> String {
         address(&self.host, self.cluster_port)
     }
@@ -165,8 +165,8 @@ impl View {
         }
     }
 
-    /// The view of node `me` on `state`; none when `me` is not present in it. `rings` are those of `state`; `way` gives the
-    /// link and health of each other member.
+    /// Builds the view of node `me` from `state` and its `rings`. Returns `None` if `me` is not a member. `way` returns
+    /// the link and health of each other node.
     pub(super) fn of(
         state: &ClusterState,
         me: NodeId,
@@ -247,7 +247,7 @@ impl View {
     }
 }
 
-/// Every preference list names all members of the ring.
+/// Whether a node is in a ring. Checking one preference list is enough, because each contains all of the ring's nodes.
 fn is_in(ring: &Ring, node: usize) -> bool {
     ring.preference(Partition(0)).iter().any(|member| usize::from(*member) == node)
 }
@@ -323,7 +323,7 @@ fn node(member: &Member, is_dead: bool, way: Option<(Arc<Link>, Arc<Health>)>) -
 
 #[cfg(test)]
 impl View {
-    /// Five members, N=3, seen from the first; no links, so that all can be reached.
+    /// The first node's view of five nodes with N=3. It has no links, so all nodes count as reachable.
     pub(crate) fn five() -> View {
         let ids: Vec<NodeId> = (1..=5).map(|n| NodeId([n; 20])).collect();
         let position =

@@ -68,8 +68,8 @@ pub(super) async fn start_membership(
 ) -> Result<Arc<Membership>, StartError> {
     let partitions = Partitions::new(config.partitions.into())
         .ok_or_else(|| StartError::Setting(format!("partitions must be a power of two, not {}", config.partitions)))?;
-    let AnnouncedAddress { host, cluster_port, announced, is_found_out } = AnnouncedAddress::of(config);
-    peers.own_address.want(is_found_out);
+    let AnnouncedAddress { host, cluster_port, announced, is_provisional } = AnnouncedAddress::of(config);
+    peers.own_address.want(is_provisional);
     let settings = MembershipSettings {
         me: JoinRequest {
             cluster_name: config.cluster_name.clone(),

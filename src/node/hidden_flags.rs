@@ -55,7 +55,7 @@ mod tests {
     }
 
     #[test]
-    fn secrets_leave_the_command_line_and_come_back() {
+    fn secret_flags_round_trip_through_the_environment() {
         let given = words(&["server", "a.toml", "--requirepass", "a b=", "--port", "1", "--cluster-secret=x"]);
         let (shown, hidden) = take_out(&given).unwrap();
         assert_eq!(shown, words(&["server", "a.toml", "--port", "1"]));

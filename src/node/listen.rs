@@ -34,7 +34,7 @@ pub enum ListenError {
         /// The operating system's error.
         why: io::Error,
     },
-    /// Anything else.
+    /// Listening failed for another reason.
     #[error("cannot listen on {address}: {why}")]
     Refused {
         /// Address and port.

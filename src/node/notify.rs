@@ -20,7 +20,7 @@ pub const SERVING: &str = "READY=1\nSTATUS=serving clients";
 pub const STOPPING: &str = "STOPPING=1\nSTATUS=stopping";
 
 /// Sends a status to the service manager, if there is one.
-pub fn tell(state: &str) {
+pub fn report(state: &str) {
     let Some(socket) = std::env::var_os("NOTIFY_SOCKET") else { return };
     if let Err(why) = send(socket.as_bytes(), state) {
         tracing::warn!("could not report this node's status to systemd: {why}");

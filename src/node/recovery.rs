@@ -105,7 +105,7 @@ pub(super) fn fsync(setting: AppendFsync) -> Fsync {
 /// Starts the clock at the previous incarnation's lease, so that no timestamp is issued twice. Also returns the time
 /// from which actor epochs are valid. An unclean shutdown or a truncated log invalidates all earlier actors, because
 /// this node may have lost some of its own writes.
-pub(super) fn wind_clock(config: &Config, opened: &Opened) -> Result<(NodeClock, Hlc), StartError> {
+pub(super) fn restore_clock(config: &Config, opened: &Opened) -> Result<(NodeClock, Hlc), StartError> {
     let clock = NodeClock::new(opened.lease, opened.lease, config.max_clock_drift_ms);
     let lease = clock.next_lease();
     opened.data_dir.write_lease(lease)?;
@@ -126,6 +126,15 @@ pub(super) fn wind_clock(config: &Config, opened: &Opened) -> Result<(NodeClock,
         false => valid_from,
     };
     Ok((clock, valid_from))
+}
+
+/// Saves the bound on valid actors if it has risen since the start.
+pub(super) fn save_retired_actors(replica: &Replica, data_dir: &DataDir) -> Result<(), FileError> {
+    let valid_from = replica.actors_retired_before();
+    if valid_from > actor_epochs_valid_from(data_dir)? {
+        data_dir.write_checksummed(ACTOR_EPOCHS_FILE, &valid_from.0.to_le_bytes())?;
+    }
+    Ok(())
 }
 
 /// Reads the saved bound, so that the actors that a crash invalidated stay invalid across later clean restarts.

@@ -6,7 +6,7 @@ use super::listen::{ListenError, listen};
 use super::logging::LogHandle;
 use super::notify;
 use super::protection::{self, Protection, is_exposed};
-use super::recovery::{engine, fsync, open_storage, take_gc_watermark, take_sums, wind_clock};
+use super::recovery::{engine, fsync, open_storage, restore_clock, take_gc_watermark, take_sums};
 use super::{Node, note_removal};
 use crate::command::admin::shared_settings;
 use crate::command::cluster::tls_ports;
@@ -16,7 +16,7 @@ use crate::command::run::{batch, collection};
 use crate::command::{self, Apply, Server, acl};
 use crate::config::Config;
 use crate::coordinator::Coordinator;
-use crate::coordinator::expiry_events::Tell;
+use crate::coordinator::expiry_events::OnExpired;
 use crate::coordinator::peer_service::PeerService;
 use crate::domain::collection::Evaluator;
 use crate::dynamo::handoff::hint_limits::HintLimits;
@@ -36,8 +36,9 @@ use crate::server::unix_socket::UnixSocket;
 use crate::server::{ClientServer, Entrance, admin, sentinel};
 use crate::session::PortKind;
 use crate::session::user::Rules;
+use crate::storage::checkpoint::Checkpoint;
 use crate::storage::data_dir::DataDir;
-use crate::storage::open::EngineChoice;
+use crate::storage::open::{EngineChoice, Opened};
 use crate::util::simulated::is_simulated;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -87,124 +88,66 @@ impl Node {
             port => listen(&config.admin_bind, port, config.tcp_backlog).await?,
         };
         let sentinel_addresses = sentinel_addresses(&config).await?;
+
         let (checkpoint, is_volatile) = (engine.checkpoint(), matches!(engine, EngineChoice::Memory));
         let opened = open_storage(engine, &config).await?;
-        let (data_dir, store) = (opened.data_dir.clone(), opened.store.clone());
+        let data_dir = opened.data_dir.clone();
         let is_exposed = is_exposed(entrances.iter().flat_map(|entrance| &entrance.listeners).chain(&nodes));
         let config = protection::effective_config(config, given, &data_dir, is_exposed)?;
-        let (clock, actor_epochs_valid_from) = wind_clock(&config, &opened)?;
-        let tag = opened.node_id.tag();
-        let replica = Arc::new(Replica::new(store, tag, clock, actor_epochs_valid_from, config.max_siblings));
-        replica.throttle.set(config.background_latency_target_ms, config.background_bytes_per_s_max);
-        // This must precede serving peers, because a replica that lost data may serve no reads until it is rebuilt.
-        replica.resume_rebuild(&opened)?;
-        if opened.lost {
-            replica.gc_watermark_unknown();
-        }
-        replica.report_log_damage()?;
-        replica.watch_reopening();
-        take_gc_watermark(&replica, &data_dir)?;
-        take_sums(&replica, &opened, &checkpoint).await?;
+        let replica = open_replica(&config, &opened, &checkpoint).await?;
         let newcomer = data_dir.read_checksummed(CLUSTER_FILE)?.is_none();
         let sizes = Sizes::of(&config);
         let memory = Memory::with_request_limit(sizes.large_value_bytes, sizes.request_bytes());
         let peers = peer_settings(&config, &opened, memory.clone(), tls.clone());
         let peer_service = Arc::new(PeerService::default());
-        let (stamping, place, steered, counting) =
-            (replica.clone(), data_dir.clone(), replica.clone(), replica.clone());
-        let mut tasks = vec![
-            for_ever("renewing the clock lease", move || renew_lease(stamping.clone(), place.clone())),
-            for_ever("controlling background work", move || steer_throttle(steered.clone())),
-            for_ever("counting records", move || backfill::run(counting.clone())),
-        ];
-        let writing = replica.clone();
-        tasks.push(for_ever("writing back collections", move || writing.clone().write_back()));
-        if !is_simulated() {
-            tasks.push(spawn(replica.store().run_inline()));
-        }
-        // The simulated disk has no files that could rot.
-        let has_files = !is_simulated();
-        if has_files {
-            let damaged = replica.clone();
-            tasks.push(for_ever("repairing damaged data", move || damage::run(damaged.clone())));
-        }
+        let mut tasks = replica_tasks(&replica, &data_dir);
+
         for socket in nodes {
             tasks.push(spawn(listener::serve(socket, peers.clone(), peer_service.clone())));
         }
-        let stability = StabilityDriver::new(tag, peers.clone(), replica.clone());
+        let stability = StabilityDriver::new(opened.node_id.tag(), peers.clone(), replica.clone());
         let protection = Protection::new(peers.clone(), data_dir.clone(), is_exposed);
         let membership = start_membership(&config, given, &opened, &replica, peers).await?;
         let config = with_place(config, given, membership.view().own());
         let registers = shared_registers(&membership, &data_dir)?;
-        let (timeout_ms, shared) = (config.request_timeout_ms, registers.clone());
-        let coordinator =
-            Coordinator::new(membership.clone(), replica.clone(), stability.clone(), memory, timeout_ms, shared);
+        let coordinator = Coordinator::new(
+            membership.clone(),
+            replica.clone(),
+            stability.clone(),
+            memory,
+            config.request_timeout_ms,
+            registers,
+        );
         coordinator.set_hedge_percentile(config.hedge_percentile);
         coordinator.first_homes.set_timeout_ms(config.first_home_timeout_ms);
         // This must happen before peers are served, and before garbage collection or a ring change can proceed.
         coordinator.restore_groups().map_err(|error| StartError::of_store(&opened, error))?;
         let watcher = coordinator.clone();
-        tasks.push(for_ever("watching requests", move || {
+        tasks.push(spawn_supervised("watching requests", move || {
             let watcher = watcher.clone();
             async move { watcher.watch().await }
         }));
         replica.set_hint_limits(hint_limits(&config));
         peer_service.open(coordinator.clone());
-        let (driver, members, place, lost) = (stability.clone(), membership.clone(), data_dir.clone(), opened.lost);
-        tasks.push(for_ever("causal stability", move || {
-            stability::run(driver.clone(), members.clone(), place.clone(), lost)
-        }));
-        // This starts before clients are served, because a new node takes part in the ring change that adds it.
-        let (driver, members, copies) = (stability.clone(), membership.clone(), replica.clone());
-        tasks.push(for_ever("changing the ring", move || {
-            transfer::run(members.clone(), driver.clone(), copies.clone())
-        }));
-        let shared = registers.clone();
-        tasks.push(for_ever("comparing shared registers", move || shared.clone().run()));
-        rebuild::report::follow(&registers, replica.clone());
-        let rebuilder = Rebuilder { membership: membership.clone(), replica: replica.clone(), registers, is_volatile };
-        let rebuilding = rebuilder.clone();
-        tasks.push(for_ever("rebuilding", move || rebuilding.clone().run()));
-        rebuilder.decided_if_alone().await;
-        if !membership.is_formed() {
-            // A node that restarts while leaving serves no clients, but must still deliver its hints.
-            let (members, copies) = (membership.clone(), replica.clone());
-            tasks.push(for_ever("handing off hints before serving", move || {
-                hand_back_unserved(members.clone(), copies.clone())
-            }));
-            tracing::info!(seeds = ?config.seeds, "looking for the cluster; clients are not served until it is found");
-        }
+        tasks.extend(cluster_tasks(&coordinator, &stability, &opened, &config, is_volatile).await);
+
         let exchange_interval = Arc::new(exchange::Interval::new(config.exchange_interval_ms));
         let (id, port, cluster_port) = (opened.node_id, config.main_port(), config.cluster_port());
         let apply = apply_settings(coordinator.clone(), exchange_interval.clone(), protection, log);
         let configured = config.clone();
-        let server = Server::new(coordinator.clone(), config, file, tls.clone(), apply, batch::run_for_script);
+        let server = Server::new(coordinator.clone(), config, file, tls.clone(), apply, batch::SCRIPT_COMMANDS);
         shared_settings::take(&server, &configured);
-        coordinator.replica().set_evaluator(Evaluator {
-            update: crate::command::run::update::evaluate,
-            evaluate: collection::evaluate_request,
-            evaluate_stream: collection::evaluate_stream,
-            tell: collection::tell,
-            needs: collection::needs,
-        });
-        coordinator.set_subscribers(Box::new(LocalSubscribers::new(&server)));
-        let scripts = Arc::downgrade(&server);
-        coordinator.set_scripts(Box::new(move |request| {
-            scripts.upgrade().map_or_else(Vec::new, |server| server.scripts.serve(request))
-        }));
-        let reporting = Arc::downgrade(&server);
-        coordinator.set_status(Box::new(move |request| {
-            reporting.upgrade().map_or_else(Vec::new, |server| status::serve(&server, request))
-        }));
+        register_callbacks(&server);
         acl::follow(&server);
         let watched = server.clone();
-        tasks.push(for_ever("watching the TLS files", move || {
+        tasks.push(spawn_supervised("watching the TLS files", move || {
             let watched = watched.clone();
             tls.clone().watch(move || watched.config.load_full())
         }));
         for socket in admin {
             tasks.push(spawn(admin::serve(socket, server.clone())));
         }
+
         // A node that restarted while it was waiting to join also counts as new.
         let newcomer = newcomer || !membership.is_formed();
         let found = find_cluster(&server, &users, newcomer.then_some(&*stability), &data_dir);
@@ -215,41 +158,163 @@ impl Node {
         let client_server = open_to_clients(found, entrances, &server, gone).await?;
         shared_settings::found(&server, &configured, given).await;
         tracing::info!(%id, port, cluster_port, "ready");
-        if has_files {
-            let (scrubbed, place, configured) = (replica.clone(), data_dir.clone(), server.clone());
-            tasks.push(for_ever("scrubbing", move || {
-                let configured = configured.clone();
-                scrub::run(scrubbed.clone(), place.clone(), move || configured.config.load().scrub_interval_ms)
-            }));
-            let evicting = server.clone();
-            tasks.push(for_ever("evicting", move || evict(evicting.clone())));
-        }
-        let following = stability.clone();
-        tasks.extend(repairs(&membership, &replica, &data_dir, stability, exchange_interval));
-        let watched = server.clone();
-        tasks.push(for_ever("watching the log", move || latency::watch_log(watched.clone())));
-        let (followed, place) = (server.clone(), data_dir.clone());
-        tasks.push(for_ever("following the cluster", move || {
-            follow_cluster(followed.clone(), users.clone(), following.clone(), place.clone())
-        }));
-        let (coordinating, publishing) = (coordinator.clone(), server.clone());
-        let tell: Arc<Tell> = Arc::new(Box::new(move |key| keyspace_events::tell_expired(&publishing, key)));
-        tasks.push(for_ever("publishing expiry events", move || coordinating.clone().tell_expired(tell.clone())));
-        let watched = server.clone();
-        tasks.push(for_ever("watching rates", move || watched.clone().watch_rates()));
-        let watched = server.clone();
-        tasks.push(for_ever("watching alerts", move || status::watch_alerts(watched.clone())));
-        // Heartbeats only steer clients, and the simulated ones choose their nodes themselves.
+
         if !is_simulated() {
-            let watched = membership.clone();
-            tasks.push(for_ever("sending heartbeats", move || watched.clone().watch_contact()));
+            tasks.extend(disk_tasks(&server, &data_dir));
         }
+        tasks.extend(repairs(&membership, &replica, &data_dir, stability.clone(), exchange_interval));
+        tasks.extend(serving_tasks(&server, users, stability, &data_dir));
         let serving = server.clone();
         let sentinel = sentinel_addresses.map(|addresses| {
-            for_ever("the Sentinel port", move || sentinel::serve(addresses.clone(), serving.clone()))
+            spawn_supervised("the Sentinel port", move || sentinel::serve(addresses.clone(), serving.clone()))
         });
         Ok(Node { data_dir, replica, membership, coordinator, server, client_server, sentinel, tasks })
     }
+}
+
+/// Creates the replica, and restores the state that the previous incarnation saved.
+async fn open_replica(config: &Config, opened: &Opened, checkpoint: &Checkpoint) -> Result<Arc<Replica>, StartError> {
+    let (clock, actor_epochs_valid_from) = restore_clock(config, opened)?;
+    let (store, tag) = (opened.store.clone(), opened.node_id.tag());
+    let replica = Arc::new(Replica::new(store, tag, clock, actor_epochs_valid_from, config.max_siblings));
+    replica.throttle.set(config.background_latency_target_ms, config.background_bytes_per_s_max);
+    // This must precede serving peers, because a replica that lost data may serve no reads until it is rebuilt.
+    replica.resume_rebuild(opened)?;
+    if opened.lost {
+        replica.gc_watermark_unknown();
+    }
+    replica.report_log_damage()?;
+    replica.watch_reopening();
+    take_gc_watermark(&replica, &opened.data_dir)?;
+    take_sums(&replica, opened, checkpoint).await?;
+    Ok(replica)
+}
+
+/// Spawns the tasks that need only this node's replica.
+fn replica_tasks(replica: &Arc<Replica>, data_dir: &Arc<DataDir>) -> Vec<JoinHandle<()>> {
+    let (stamping, place, steered, counting) = (replica.clone(), data_dir.clone(), replica.clone(), replica.clone());
+    let mut tasks = vec![
+        spawn_supervised("renewing the clock lease", move || renew_lease(stamping.clone(), place.clone())),
+        spawn_supervised("controlling background work", move || steer_throttle(steered.clone())),
+        spawn_supervised("counting records", move || backfill::run(counting.clone())),
+    ];
+    let writing = replica.clone();
+    tasks.push(spawn_supervised("writing back collections", move || writing.clone().write_back()));
+    if !is_simulated() {
+        tasks.push(spawn(replica.store().run_inline()));
+    }
+    // The simulated disk has no files that could become corrupted.
+    if !is_simulated() {
+        let damaged = replica.clone();
+        tasks.push(spawn_supervised("repairing damaged data", move || damage::run(damaged.clone())));
+    }
+    tasks
+}
+
+/// Spawns the tasks that take part in the cluster before this node serves clients.
+async fn cluster_tasks(
+    coordinator: &Coordinator,
+    stability: &Arc<StabilityDriver>,
+    opened: &Opened,
+    config: &Config,
+    is_volatile: bool,
+) -> Vec<JoinHandle<()>> {
+    let (membership, replica) = (coordinator.membership(), coordinator.replica());
+    let (registers, data_dir) = (coordinator.registers.clone(), &opened.data_dir);
+    let mut tasks = Vec::new();
+    let (driver, members, place, lost) = (stability.clone(), membership.clone(), data_dir.clone(), opened.lost);
+    tasks.push(spawn_supervised("causal stability", move || {
+        stability::run(driver.clone(), members.clone(), place.clone(), lost)
+    }));
+    // This starts before clients are served, because a new node takes part in the ring change that adds it.
+    let (driver, members, copies) = (stability.clone(), membership.clone(), replica.clone());
+    tasks.push(spawn_supervised("changing the ring", move || {
+        transfer::run(members.clone(), driver.clone(), copies.clone())
+    }));
+    let shared = registers.clone();
+    tasks.push(spawn_supervised("comparing shared registers", move || shared.clone().run()));
+    rebuild::report::follow(&registers, replica.clone());
+    let rebuilder = Rebuilder { membership: membership.clone(), replica: replica.clone(), registers, is_volatile };
+    let rebuilding = rebuilder.clone();
+    tasks.push(spawn_supervised("rebuilding", move || rebuilding.clone().run()));
+    rebuilder.decided_if_alone().await;
+    if !membership.is_formed() {
+        // A node that restarts while leaving serves no clients, but must still deliver its hints.
+        let (members, copies) = (membership.clone(), replica.clone());
+        tasks.push(spawn_supervised("handing off hints before serving", move || {
+            hand_back_unserved(members.clone(), copies.clone())
+        }));
+        tracing::info!(seeds = ?config.seeds, "looking for the cluster; clients are not served until it is found");
+    }
+    tasks
+}
+
+/// Gives the lower layers their callbacks into the command layer, which they cannot import.
+fn register_callbacks(server: &Arc<Server>) {
+    let coordinator = &server.coordinator;
+    coordinator.replica().set_evaluator(Evaluator {
+        update: crate::command::run::update::evaluate,
+        evaluate: collection::evaluate_request,
+        evaluate_stream: collection::evaluate_stream,
+        reply_in_place: collection::reply_in_place,
+        needs: collection::needs,
+    });
+    coordinator.routing.set_handler(batch::proxy::handler(server));
+    coordinator.set_subscribers(Box::new(LocalSubscribers::new(server)));
+    let scripts = Arc::downgrade(server);
+    coordinator.set_scripts(Box::new(move |request| {
+        scripts.upgrade().map_or_else(Vec::new, |server| server.scripts.serve(request))
+    }));
+    let reporting = Arc::downgrade(server);
+    coordinator.set_status(Box::new(move |request| {
+        reporting.upgrade().map_or_else(Vec::new, |server| status::serve(&server, request))
+    }));
+}
+
+/// Spawns the scrub and eviction, which need real files.
+fn disk_tasks(server: &Arc<Server>, data_dir: &Arc<DataDir>) -> Vec<JoinHandle<()>> {
+    let replica = server.coordinator.replica();
+    let mut tasks = Vec::new();
+    let (scrubbed, place, configured) = (replica.clone(), data_dir.clone(), server.clone());
+    tasks.push(spawn_supervised("scrubbing", move || {
+        let configured = configured.clone();
+        scrub::run(scrubbed.clone(), place.clone(), move || configured.config.load().scrub_interval_ms)
+    }));
+    let evicting = server.clone();
+    tasks.push(spawn_supervised("evicting", move || evict(evicting.clone())));
+    tasks
+}
+
+/// Spawns the tasks that watch the node and its cluster while it serves clients.
+fn serving_tasks(
+    server: &Arc<Server>,
+    users: Arc<[(String, Rules)]>,
+    stability: Arc<StabilityDriver>,
+    data_dir: &Arc<DataDir>,
+) -> Vec<JoinHandle<()>> {
+    let (coordinator, membership) = (&server.coordinator, server.coordinator.membership());
+    let mut tasks = Vec::new();
+    let watched = server.clone();
+    tasks.push(spawn_supervised("watching the log", move || latency::watch_log(watched.clone())));
+    let (followed, place) = (server.clone(), data_dir.clone());
+    tasks.push(spawn_supervised("following the cluster", move || {
+        follow_cluster(followed.clone(), users.clone(), stability.clone(), place.clone())
+    }));
+    let (coordinating, publishing) = (coordinator.clone(), server.clone());
+    let on_expired: Arc<OnExpired> = Arc::new(Box::new(move |key| keyspace_events::publish_expired(&publishing, key)));
+    tasks.push(spawn_supervised("publishing expiry events", move || {
+        coordinating.clone().publish_expired(on_expired.clone())
+    }));
+    let watched = server.clone();
+    tasks.push(spawn_supervised("watching rates", move || watched.clone().watch_rates()));
+    let watched = server.clone();
+    tasks.push(spawn_supervised("watching alerts", move || status::watch_alerts(watched.clone())));
+    // Heartbeats only steer clients, and the simulated ones choose their nodes themselves.
+    if !is_simulated() {
+        let watched = membership.clone();
+        tasks.push(spawn_supervised("sending heartbeats", move || watched.clone().watch_contact()));
+    }
+    tasks
 }
 
 /// Takes the zone and weight from this node's entry in the ring, unless they were set explicitly.
@@ -264,7 +329,7 @@ fn with_place(mut config: Config, given: &BTreeSet<String>, own: &view::Node) ->
 }
 
 /// Spawns a task that runs for the node's lifetime, and is restarted if it panics.
-fn for_ever<F>(what: &'static str, work: impl Fn() -> F + Send + Sync + 'static) -> JoinHandle<()>
+fn spawn_supervised<F>(what: &'static str, work: impl Fn() -> F + Send + Sync + 'static) -> JoinHandle<()>
 where
     F: Future<Output = ()> + Send + 'static,
 {
@@ -283,10 +348,10 @@ fn repairs(
     let (purged, noted) = (replica.clone(), data_dir.clone());
     let ((members, copies), (others, hints), (all, compared)) = (both(), both(), both());
     [
-        for_ever("purging flushed data", move || flush_purge::run(purged.clone(), noted.clone())),
-        for_ever("handoff", move || handoff::run(others.clone(), hints.clone())),
-        for_ever("reaping", move || reap::run(members.clone(), copies.clone())),
-        for_ever("comparing", move || {
+        spawn_supervised("purging flushed data", move || flush_purge::run(purged.clone(), noted.clone())),
+        spawn_supervised("handoff", move || handoff::run(others.clone(), hints.clone())),
+        spawn_supervised("reaping", move || reap::run(members.clone(), copies.clone())),
+        spawn_supervised("comparing", move || {
             exchange::run(all.clone(), stability.clone(), compared.clone(), exchange_interval.clone())
         }),
     ]
@@ -364,18 +429,18 @@ async fn open_to_clients(
         found?;
         server.found_cluster();
         let client_server = ClientServer::open(entrances, server.clone());
-        notify::tell(notify::SERVING);
+        notify::report(notify::SERVING);
         return Ok(client_server);
     }
     let client_server = ClientServer::open(entrances, server.clone());
-    notify::tell(notify::SEEKING);
+    notify::report(notify::SEEKING);
     tokio::select! {
         found = found => found?,
         () = server.shutdown.asked() => return Err(StartError::ToldToStop),
         () = gone => return Err(StartError::ToldToStop),
     }
     server.found_cluster();
-    notify::tell(notify::SERVING);
+    notify::report(notify::SERVING);
     Ok(client_server)
 }
 
@@ -451,7 +516,10 @@ async fn renew_lease(replica: Arc<Replica>, data_dir: Arc<DataDir>) {
 }
 
 async fn evict(server: Arc<Server>) {
-    server.coordinator.evict(&|| server.config.load_full(), &|key| keyspace_events::tell_evicted(&server, key)).await;
+    server
+        .coordinator
+        .evict(&|| server.config.load_full(), &|key| keyspace_events::publish_evicted(&server, key))
+        .await;
 }
 
 /// Runs the control loops for the repair throttle and for pauses. It never returns.

@@ -31,7 +31,7 @@ use std::time::{Duration, Instant};
 
 use tokio::runtime::{Builder, Handle, Runtime, RuntimeMetrics, worker_index};
 
-use crate::runtime::env::yield_to_ready;
+use crate::runtime::env::{TASKS_PER_POLL, yield_to_ready};
 
 /// A thread that makes no progress for this long counts as blocked. Ordinary requests take less time.
 const BLOCKED_AFTER: Duration = Duration::from_millis(10);
@@ -50,9 +50,6 @@ const STANDBY_MAX: Duration = Duration::from_secs(1);
 
 /// The delay between attempts to enter standby.
 const RETRY_INTERVAL: Duration = Duration::from_millis(1);
-
-/// The number of tasks after which a worker polls its sockets and runs its deferred tasks.
-const TASKS_PER_POLL: u32 = 61;
 
 /// A worker that woke up this recently cannot have deferred any task.
 const JUST_WOKEN: Duration = Duration::from_micros(20);

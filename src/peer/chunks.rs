@@ -9,12 +9,15 @@
 //! # Contract
 //! - [`Chunker`] does no I/O. [`FrameReader`](super::frame::FrameReader) reassembles exactly the body that was split.
 //! - A connection splits one frame at a time. Other frames may be sent between its chunks.
+//! - A [`Window`] limits the unacknowledged chunks, because chunks that queue in the network delay every later frame.
 
 use super::frame::{Kind, head_of_parts};
 use crate::util::codec::body::Body;
 use crate::util::simulated::is_simulated;
 use bytes::{Bytes, BytesMut};
 use std::collections::VecDeque;
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// The maximum size of a chunk. Other frames wait for at most one chunk.
 #[inline]
@@ -22,13 +25,76 @@ pub fn chunk_bytes() -> usize {
     if is_simulated() { 32 } else { 256 * 1024 }
 }
 
-/// The maximum number of unacknowledged chunks. Chunks in the kernel's buffers also delay every later frame.
-pub const CHUNKS_UNACKED_MAX: usize = 4;
+/// The smallest window, in chunks. It also limits each frame until the receiver has found memory for it.
+pub const WINDOW_MIN: usize = 4;
+
+/// The largest window, in chunks. It fills a link of 1 Gbit/s with a round trip of 250 ms.
+const WINDOW_MAX: usize = 128;
+
+/// A send window of twice the measured bandwidth-delay product. It doubles in each round trip until chunks begin to queue.
+#[derive(Default)]
+pub struct Window {
+    unacked: VecDeque<SentChunk>,
+    /// The number of acknowledgements so far.
+    acks: usize,
+    /// The number of unacknowledged chunks that belong to the frame being sent.
+    unacked_in_frame: usize,
+    /// Whether a chunk of the frame being sent has been acknowledged.
+    is_admitted: bool,
+    round_trip_min: Option<Duration>,
+    size: usize,
+}
+
+struct SentChunk {
+    frame: u64,
+    at: Instant,
+    acks_before: usize,
+}
+
+impl Window {
+    /// Whether another chunk may be sent.
+    pub fn is_open(&self) -> bool {
+        let has_room = self.unacked.len() < self.size.clamp(WINDOW_MIN, WINDOW_MAX);
+        self.unacked_in_frame == 0 || (has_room && (self.is_admitted || self.unacked_in_frame < WINDOW_MIN))
+    }
+
+    /// Records that a chunk of a frame is sent.
+    pub fn sent(&mut self, frame: u64, is_last: bool, now: Instant) {
+        if is_last {
+            (self.unacked_in_frame, self.is_admitted) = (0, false);
+            return;
+        }
+        if self.unacked.is_empty() && !self.is_admitted {
+            // The network may have changed while the connection was idle.
+            *self = Window::default();
+        }
+        self.unacked.push_back(SentChunk { frame, at: now, acks_before: self.acks });
+        self.unacked_in_frame += 1;
+    }
+
+    /// Records the acknowledgement of a frame's oldest unacknowledged chunk.
+    pub fn acked(&mut self, frame: u64, now: Instant) {
+        // This skips earlier frames, because release 0bff53c1 omits some acknowledgements when it is short of memory.
+        let Some(chunk) = std::iter::from_fn(|| self.unacked.pop_front()).find(|chunk| chunk.frame == frame) else {
+            *self = Window::default();
+            return;
+        };
+        if self.unacked.len() < self.unacked_in_frame {
+            (self.unacked_in_frame, self.is_admitted) = (self.unacked.len(), true);
+        }
+        self.acks += 1;
+        let round_trip = (now - chunk.at).max(Duration::from_micros(1));
+        let delay = self.round_trip_min.map_or(round_trip, |least| least.min(round_trip));
+        let chunks_per_second = (self.acks - chunk.acks_before) as f64 / round_trip.as_secs_f64();
+        self.size = (2.0 * chunks_per_second * delay.as_secs_f64()).round() as usize;
+        self.round_trip_min = Some(delay);
+    }
+}
 
 /// Splits an outgoing frame into chunks.
 pub struct Chunker {
     kind: Kind,
-    id: u64,
+    pub(super) id: u64,
     parts: VecDeque<Bytes>,
     bytes_left: usize,
     /// Whether later frames that are ordered have to wait for this one.
@@ -69,6 +135,41 @@ mod tests {
 
     fn limit() -> usize {
         4 * chunk_bytes()
+    }
+
+    /// Sends 1,000 chunks over a link, and returns how many are unacknowledged at the end.
+    fn settled_window(round_trip_ms: u64, ms_per_chunk: u64) -> usize {
+        let (mut window, mut now, mut acks) = (Window::default(), Instant::now(), VecDeque::new());
+        let mut busy_until = now;
+        for _ in 0..1_000 {
+            while !window.is_open() {
+                now = acks.pop_front().unwrap();
+                window.acked(1, now);
+            }
+            window.sent(1, false, now);
+            busy_until = busy_until.max(now) + Duration::from_millis(ms_per_chunk);
+            acks.push_back(busy_until + Duration::from_millis(round_trip_ms));
+        }
+        acks.len()
+    }
+
+    #[test]
+    fn window_settles_at_twice_the_bandwidth_delay_product() {
+        assert_eq!(settled_window(1, 10), WINDOW_MIN);
+        assert_eq!(settled_window(90, 10), 20);
+        assert_eq!(settled_window(150, 0), WINDOW_MAX);
+    }
+
+    #[test]
+    fn each_frame_waits_for_its_first_acknowledgement() {
+        let (mut window, now) = (Window::default(), Instant::now());
+        window.sent(1, false, now);
+        window.sent(1, true, now);
+        window.size = WINDOW_MAX;
+        (0..WINDOW_MIN).for_each(|_| window.sent(2, false, now));
+        assert!(!window.is_open());
+        window.acked(2, now);
+        assert!(window.is_open(), "the first frame's missing acknowledgement does not count");
     }
 
     proptest! {

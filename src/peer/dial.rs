@@ -252,8 +252,8 @@ impl Handshaker {
     /// Sends our refusal to the peer. A failure to send it is ignored, because the connection is closing anyway.
     async fn refuse(&mut self, error: HandshakeError) -> DialError {
         if let HandshakeError::Ours(refusal) = &error {
-            let told = self.send(&refuse(refusal)).await;
-            tracing::trace!(?told, "refused a handshake");
+            let sent = self.send(&refuse(refusal)).await;
+            tracing::trace!(?sent, "refused a handshake");
         }
         DialError::HandshakeError(error)
     }

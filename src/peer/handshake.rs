@@ -44,19 +44,19 @@ type Seal = [u8; 32];
 /// A node's description of itself. The version must always stay the first field, so that every release can read it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
-    /// The protocol it speaks.
+    /// The protocol the node speaks.
     pub version: u16,
-    /// Its cluster.
+    /// The node's cluster.
     pub cluster_name: String,
-    /// Its id.
+    /// The node's id.
     pub node_id: NodeId,
-    /// Its incarnation.
+    /// The node's incarnation.
     pub start_number: u64,
     /// The host under which it can be reached.
     pub host: String,
     /// The port, at that host, of its listener.
     pub cluster_port: u16,
-    /// Random, never used twice.
+    /// A random nonce, which is never reused.
     pub nonce: [u8; 16],
     /// The node's protocol level, which is sent after the other fields.
     #[serde(skip)]
@@ -93,7 +93,7 @@ pub enum Refusal {
          port"
     )]
     Unreadable,
-    /// Without a secret, nodes of other machines are not let in.
+    /// Nodes on other machines are refused unless the cluster has a secret.
     #[error(
         "the refusing node is in protected mode, and accepts nodes on other machines only if it has a \
          `cluster-secret`; set the same `cluster-secret` on all nodes or, on a trusted network, set `protected-mode \
@@ -130,7 +130,7 @@ pub enum HandshakeError {
     /// The other side refused us.
     #[error("refused by the other node: {0}")]
     Theirs(Refusal),
-    /// We refuse the other side; it should be told with [`refuse`].
+    /// This node refuses the peer, and should notify it with [`refuse`].
     #[error("the other node is refused: {0}")]
     Ours(Refusal),
 }

@@ -61,7 +61,7 @@ pub enum CallError {
     /// The link broke after the call may have been sent.
     #[error("the link broke before the response arrived; the peer may have acted on the call")]
     Lost,
-    /// The answer did not come in time; should it still come, it is ignored.
+    /// The response did not arrive in time. It is ignored if it arrives later.
     #[error("no response in time; the peer may have acted on the call, or still may")]
     Late,
 }
@@ -77,7 +77,7 @@ struct Pending {
     deadline: Instant,
     /// How far each report of progress moves the deadline ahead.
     timeout: Duration,
-    /// The outbox batch its frame is in.
+    /// The outbox batch that contains the call's frame.
     batch: u64,
     done: Done,
 }
@@ -91,7 +91,7 @@ struct State {
     pending: BTreeMap<u64, Pending>,
     /// The sweep is running and need not be woken.
     sweeping: bool,
-    /// Since when calls have gone out without a byte coming back.
+    /// When the first call was sent since any data last arrived from the peer.
     unheard_since: Option<Instant>,
     /// Whether the first attempt to connect has succeeded or failed.
     has_dialed: bool,
@@ -201,12 +201,12 @@ impl Link {
         receiver.await.unwrap_or(Err(CallError::Lost))
     }
 
-    /// Since when calls have been sent without a byte coming back.
+    /// When the first call was sent since any data last arrived from the peer.
     pub fn unheard_since(&self) -> Option<Instant> {
         self.state.lock().unheard_since
     }
 
-    /// Whether the connection stands, as far as is known.
+    /// Whether the connection appears to be open.
     pub fn is_up(&self) -> bool {
         self.state.lock().outbox.is_some()
     }
@@ -277,7 +277,7 @@ impl Link {
         }
     }
 
-    /// Tries to connect now instead of at the end of the pause. For when the peer has just dialed us.
+    /// Skips the rest of the backoff. Call this when the peer has just connected to this node.
     pub fn retry_now(&self) {
         if !self.is_up() {
             self.retry.notify_one();

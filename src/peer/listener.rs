@@ -3,8 +3,8 @@
 //! # Invariants
 //! - Nothing reaches the [`Service`] before the handshake.
 //! - One connection's unanswered calls (each counted as its length plus a small overhead) and unsent responses take at
-//!   most `Limits::load_bytes_max` plus one read. Beyond `Limits::queue_bytes_max` of unsent bytes, responses are
-//!   dropped and the caller's request times out.
+//!   most `Limits::load_bytes_max` plus one read. Beyond `Limits::queue_bytes_max` of unsent bytes plus one frame of
+//!   the maximum size, responses are dropped and the caller's request times out.
 //! - A connection is closed if a large frame stalls partway for `Limits::silence`.
 //! - When a node connects with a new incarnation, the connections of its other incarnations are closed.
 
@@ -183,8 +183,8 @@ impl ListenerState {
                 drop(permit);
                 self.serve_one(number, line).await;
             }
-            // The old node cannot name the release to install. It keeps retrying and is not authenticated, so warn only
-            // once.
+            // The outdated node cannot tell its operator which release to install, so this node does. That node keeps
+            // retrying and is not authenticated, so warn only once.
             Err(DialError::HandshakeError(HandshakeError::Ours(refusal @ Refusal::OldRelease(_)))) => {
                 self.old_release_warning.call_once(|| tracing::warn!("refused a connection: {refusal}"));
             }
@@ -195,7 +195,8 @@ impl ListenerState {
 
     async fn serve_one(self: Arc<ListenerState>, number: u64, line: Connection) {
         let limits = &self.settings.limits;
-        let outbox = Arc::new(Outbox::new(limits.load_bytes_max, limits.queue_bytes_max));
+        // A dropped response costs its caller a timeout, so one large response must not fill the queue.
+        let outbox = Arc::new(Outbox::new(limits.load_bytes_max, limits.queue_bytes_max + limits.frame_bytes_max));
         let _registered = self.register(number, &line.hello, &outbox);
         self.service.greeted(&line.hello);
         let (read, write) = (line.reader, line.writer);
@@ -273,7 +274,7 @@ impl ListenerState {
                     self.service.call(from, frame.payload, answer);
                 }
                 Kind::Tell => self.service.tell(from, frame.payload),
-                Kind::Chunk if frame.is_ack() => outbox.ack(),
+                Kind::Chunk if frame.is_ack() => outbox.ack(frame.id),
                 Kind::Chunk => long_frames.chunk(frame.id, reader.whole_bytes()),
                 Kind::Answer | Kind::Handshake | Kind::Progress => return Err(FrameError::Kind),
             }

@@ -3,7 +3,7 @@
 //!
 //! # Contract
 //! - The [chunks](super::chunks) of a frame are acknowledged once there is memory for the frame and for the record
-//!   built from it. The first [`CHUNKS_UNACKED_MAX`](super::chunks::CHUNKS_UNACKED_MAX) chunks arrive without
+//!   built from it. The first [`WINDOW_MIN`](super::chunks::WINDOW_MIN) chunks arrive without
 //!   acknowledgement, so a frame that fits in them never waits.
 //! - A complete frame counts against the budget until its [`Share`] is dropped.
 //! - A frame that has waited for the timeout of [`Holder::reserve`] is admitted anyway. Its sender has given up by
@@ -97,6 +97,8 @@ impl LongFrames {
     pub(super) fn whole(&mut self, frame: &Frame) -> Option<Share> {
         let bytes = frame.payload.len();
         let arrived = self.receiving.take_if(|receiving| receiving.id == frame.id);
+        // A short frame can arrive in full while it waits for memory. Its chunks must still leave the sender's window.
+        arrived.iter().for_each(|arrived| arrived.acks.admit());
         if bytes < BUDGETED_BYTES_MIN {
             return None;
         }

@@ -14,7 +14,7 @@
 //!   pushed in that window needs no write of its own.
 //! - Closing is permanent: nothing more can be pushed, and no task waits for capacity.
 
-use super::chunks::{CHUNKS_UNACKED_MAX, Chunker};
+use super::chunks::{Chunker, Window};
 use super::frame::{HEAD_BYTES, Kind, head};
 use super::stats::PeerStats;
 use super::stream::Writer;
@@ -29,6 +29,7 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 /// A buffer that has grown beyond this size is freed after the write.
 const BUFFER_BYTES_KEPT: usize = 1024 * 1024;
@@ -62,7 +63,7 @@ impl OutgoingFrame {
 /// The frames of one write, in order. Headers and small bodies are copied into `flat`. Large bodies stay in
 /// `large_parts`, each with the offset in `flat` at which it belongs.
 #[derive(Default)]
-struct Batch {
+struct QueuedFrames {
     flat: BytesMut,
     large_parts: Vec<(usize, Bytes)>,
     /// Chunked frames, and the frames that must not overtake them. They are sent after the rest of the batch.
@@ -71,12 +72,11 @@ struct Batch {
 
 #[derive(Default)]
 struct State {
-    queued: Batch,
+    queued: QueuedFrames,
     queued_bytes: usize,
-    /// The number of [slow frames](Batch::slow) that are not yet completely written, and must not be overtaken.
+    /// The number of [slow frames](QueuedFrames::slow) that are not yet completely written, and must not be overtaken.
     slow: usize,
-    /// The number of chunks that were sent but not yet acknowledged.
-    chunks_unacked: usize,
+    window: Window,
     /// The number of batches that the writer has taken, which is also the number of the batch being gathered.
     batch: u64,
     writer_asleep: bool,
@@ -107,7 +107,7 @@ pub struct Outbox {
     state: Mutex<State>,
     gathering: AtomicBool,
     load: AtomicUsize,
-    /// The unwritten bytes of the [slow frames](Batch::slow).
+    /// The unwritten bytes of the [slow frames](QueuedFrames::slow).
     slow_load: AtomicUsize,
     /// Whether a large call is currently exempt from the load.
     has_exempt_call: AtomicBool,
@@ -197,10 +197,10 @@ impl Outbox {
         let _ = self.push(OutgoingFrame::new(Kind::Chunk, id, Body::default().unordered()));
     }
 
-    /// Records that the peer has acknowledged a chunk.
-    pub fn ack(&self) {
+    /// Records that the peer has acknowledged a chunk of the frame with this id.
+    pub fn ack(&self, id: u64) {
         let mut state = self.state.lock();
-        state.chunks_unacked = state.chunks_unacked.saturating_sub(1);
+        state.window.acked(id, Instant::now());
         if std::mem::take(&mut state.writer_asleep) {
             self.writer.notify_one();
         }
@@ -252,7 +252,7 @@ impl Outbox {
         self.load.load(Ordering::Relaxed).max(slow) <= self.load_max
     }
 
-    /// Waits until it [has room](Outbox::has_room), or closes.
+    /// Waits until the outbox [has room](Outbox::has_room), or closes.
     pub async fn room(&self, what: Size) {
         if !self.has_room(what) {
             self.wait_for(|outbox| outbox.has_room(what)).await;
@@ -279,7 +279,7 @@ impl Outbox {
     pub fn close(&self) -> u64 {
         let mut state = self.state.lock();
         state.closed = true;
-        state.queued = Batch::default();
+        state.queued = QueuedFrames::default();
         let batch = state.batch;
         drop(state);
         self.room.notify_waiters();
@@ -289,7 +289,7 @@ impl Outbox {
 
     /// Writes batches to `stream` until a write fails or the outbox closes. At most one chunk follows each batch.
     pub async fn write_out(&self, mut stream: Writer, stats: &PeerStats) -> io::Result<()> {
-        let (mut batch, mut slow) = (Batch::default(), VecDeque::new());
+        let (mut batch, mut slow) = (QueuedFrames::default(), VecDeque::new());
         while let Some(may_send_chunk) = self.take(&mut batch, !slow.is_empty()).await {
             slow.append(&mut batch.slow);
             self.write_batch(&mut batch, &mut stream, stats).await?;
@@ -302,7 +302,7 @@ impl Outbox {
         Ok(())
     }
 
-    async fn write_batch(&self, batch: &mut Batch, stream: &mut Writer, stats: &PeerStats) -> io::Result<()> {
+    async fn write_batch(&self, batch: &mut QueuedFrames, stream: &mut Writer, stats: &PeerStats) -> io::Result<()> {
         let mut written = 0;
         for (offset, body) in batch.large_parts.drain(..) {
             stream.write_all(&batch.flat[written..offset]).await?;
@@ -328,7 +328,7 @@ impl Outbox {
     async fn write_chunk(&self, frame: &mut Chunker, stream: &mut Writer, stats: &PeerStats) -> io::Result<bool> {
         let (before, chunk, is_last) = frame.next_chunk();
         // Count the chunk first, because its acknowledgement may arrive before the write returns.
-        self.state.lock().chunks_unacked += usize::from(!is_last);
+        self.state.lock().window.sent(frame.id, is_last, Instant::now());
         stream.write_all(&before).await?;
         stream.write_all(&chunk).await?;
         PeerStats::add(&stats.bytes_out, before.len() + chunk.len());
@@ -339,14 +339,14 @@ impl Outbox {
 
     /// Waits until a frame is queued or a chunk may be sent, and swaps the queued frames into the empty `batch`.
     /// Returns whether a chunk may be sent, or `None` if the outbox is closed.
-    async fn take(&self, batch: &mut Batch, has_chunks: bool) -> Option<bool> {
+    async fn take(&self, batch: &mut QueuedFrames, has_chunks: bool) -> Option<bool> {
         loop {
             {
                 let mut state = self.state.lock();
                 if state.closed {
                     return None;
                 }
-                let may_send_chunk = state.chunks_unacked < CHUNKS_UNACKED_MAX;
+                let may_send_chunk = state.window.is_open();
                 if may_send_chunk && has_chunks || !state.queued.flat.is_empty() || !state.queued.slow.is_empty() {
                     self.gathering.store(false, Ordering::Relaxed);
                     std::mem::swap(&mut state.queued, batch);

@@ -43,7 +43,7 @@ pub struct Limits {
     pub handshake_bytes_max: usize,
     /// `Link::writable` waits above this many unsent bytes.
     pub queue_bytes: usize,
-    /// Above this many unsent bytes nothing more is queued at all; at least `queue_bytes`.
+    /// The hard limit on unsent bytes, above which new frames are refused. It must be at least `queue_bytes`.
     pub queue_bytes_max: usize,
     /// An inbound link is not read while its unanswered calls and unsent responses exceed this size.
     pub load_bytes_max: usize,
@@ -53,7 +53,7 @@ pub struct Limits {
     pub handshake: Duration,
     /// The initial and maximum delay between connection attempts. The delay doubles after each attempt.
     pub pause: (Duration, Duration),
-    /// A link that stayed up this long is dialed again at once when it drops.
+    /// If a link was up for at least this long, it reconnects without a delay.
     pub steady: Duration,
     /// How often pending calls are checked for timeouts.
     pub sweep: Duration,

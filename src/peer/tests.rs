@@ -48,7 +48,7 @@ fn limited(identity: Identity, limits: Limits) -> Arc<PeerSettings> {
 #[derive(Default)]
 struct Echo {
     kept: Mutex<Vec<Responder>>,
-    told: Mutex<Vec<(NodeId, Bytes)>>,
+    notifications: Mutex<Vec<(NodeId, Bytes)>>,
     greeted: Mutex<Vec<Hello>>,
 }
 
@@ -63,7 +63,7 @@ impl Service for Echo {
     }
 
     fn tell(&self, from: NodeId, body: Bytes) {
-        self.told.lock().push((from, body));
+        self.notifications.lock().push((from, body));
     }
 
     fn greeted(&self, hello: &Hello) {
@@ -126,12 +126,12 @@ async fn until(what: impl Fn() -> bool) {
 }
 
 #[tokio::test]
-async fn a_call_is_answered_and_a_tell_arrives() {
+async fn calls_get_responses_and_one_way_messages_arrive() {
     let (test_node, link, _changes) = pair(settings(identity(1))).await;
     assert_eq!(link.ask(b"hello".to_vec(), SOON).await, Ok(Bytes::from_static(b"hello")));
     link.tell(b"news".to_vec());
-    until(|| !test_node.echo.told.lock().is_empty()).await;
-    assert_eq!(*test_node.echo.told.lock(), vec![(NodeId([1; 20]), Bytes::from_static(b"news"))]);
+    until(|| !test_node.echo.notifications.lock().is_empty()).await;
+    assert_eq!(*test_node.echo.notifications.lock(), vec![(NodeId([1; 20]), Bytes::from_static(b"news"))]);
     assert_eq!(test_node.echo.greeted.lock()[0].node_id, NodeId([1; 20]));
     assert_eq!(link.hello().unwrap().node_id, NodeId([2; 20]));
 }
@@ -178,8 +178,23 @@ async fn only_unordered_bodies_overtake_a_long_body() {
 }
 
 #[tokio::test]
+async fn response_above_the_queue_limit_does_not_drop_the_next_one() {
+    let limits = Limits { queue_bytes_max: 1 << 20, ..Limits::default() };
+    let node = TestNode::open("127.0.0.1:0", limited(identity(2), limits)).await;
+    let (link, mut changes) = link_to(&node.address, &settings(identity(1)), 2);
+    change(&mut changes).await;
+    let respond = async {
+        until(|| node.echo.kept.lock().len() == 2).await;
+        node.echo.kept.lock().drain(..).for_each(|responder| responder.send(vec![0_u8; 2 << 20]));
+    };
+    let (first, second, ()) = tokio::join!(link.ask(vec![b'?'], SOON), link.ask(vec![b'?'], SOON), respond);
+    assert_eq!((first.err(), second.err()), (None, None));
+}
+
+#[tokio::test]
 async fn large_responses_are_sent_in_turn_without_dropping_others() {
-    let limits = Limits { load_bytes_max: 1 << 20, queue_bytes_max: 2 << 20, ..Limits::default() };
+    let limits =
+        Limits { load_bytes_max: 1 << 20, queue_bytes_max: 2 << 20, frame_bytes_max: 11 << 20, ..Limits::default() };
     let node = TestNode::open("127.0.0.1:0", limited(identity(2), limits)).await;
     let (link, mut changes) = link_to(&node.address, &settings(identity(1)), 2);
     change(&mut changes).await;
@@ -326,11 +341,11 @@ async fn peer_that_never_reads_causes_backpressure_with_a_bounded_queue() {
     assert_eq!(change(&mut changes).await, (NodeId([2; 20]), true));
     let stream = accepted.await.unwrap();
     // The kernel buffers a few megabytes before the queue starts to fill.
-    for told in 0.. {
+    for notifications in 0.. {
         if timeout(Duration::from_millis(300), link.writable(Size::Short)).await.is_err() {
             break;
         }
-        assert!(told < 10_000, "the sender never met backpressure");
+        assert!(notifications < 10_000, "the sender never met backpressure");
         link.tell(vec![0; 100_000]);
         tokio::task::yield_now().await;
     }
@@ -414,7 +429,7 @@ async fn a_corrupt_frame_closes_the_link_on_either_side() {
         0
     );
     assert_eq!(PeerStats::read(&test_node.settings.stats.frames_corrupt), 1);
-    assert!(test_node.echo.told.lock().is_empty());
+    assert!(test_node.echo.notifications.lock().is_empty());
 
     let (address, accepted) = bare_peer(3).await;
     let ours = settings(identity(1));
@@ -435,7 +450,7 @@ async fn large_frames_and_messages_are_rejected_before_the_handshake() {
         stream.write_all(&bytes).await.unwrap();
         assert_eq!(timeout(SOON, stream.read(&mut [0; 8])).await.unwrap().unwrap_or(0), 0);
     }
-    assert!(test_node.echo.told.lock().is_empty());
+    assert!(test_node.echo.notifications.lock().is_empty());
 }
 
 #[tokio::test]

@@ -12,6 +12,7 @@
 //! - It uses at most half of one connection's time, and less while clients are waiting ([`compare`]). After each step
 //!   it charges the node's budget with the bytes that the step moved, or with the equivalent of its time. A node that
 //!   fails is skipped for a while.
+//! - Over a long link, a comparison walks several groups of partitions at once to hide the round trips.
 //! - A node repairs a difference only when neither node is in a repair with a third
 //!   ([`RepairLock`](crate::replica::repair_lock::RepairLock)), so that two nodes do not both send a third the same
 //!   data.

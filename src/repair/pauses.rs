@@ -2,7 +2,7 @@
 //!
 //! # Contract
 //! - Work that reclaims disk space resumes once the disk is [nearly
-//!   full](crate::storage::commit::store::Store::is_short_of_room), even if an operator paused it, and the node logs
+//!   full](crate::storage::commit::store::Store::is_low_on_space), even if an operator paused it, and the node logs
 //!   this.
 //! - A reopened storage engine receives the current settings within a second.
 
@@ -24,7 +24,7 @@ pub async fn run(replica: &Replica) {
 pub fn apply(replica: &Replica) {
     let throttle = &replica.throttle;
     let frees_space = |task: &Task| matches!(task.pausing(), Pausing::WhileRoom(_));
-    if replica.store().is_short_of_room() {
+    if replica.store().is_low_on_space() {
         for task in Task::ALL.into_iter().filter(frees_space).filter(|task| throttle.is_paused(*task)) {
             throttle.pause(task, None);
             tracing::warn!(

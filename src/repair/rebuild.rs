@@ -170,8 +170,8 @@ impl Rebuilder {
         }
     }
 
-    /// Returns once this node is in its cluster, or has left the ring. A node that has left is a home node of nothing, so its
-    /// rebuild ends at once; but it hands nothing over until then.
+    /// Returns once this node is in its cluster, or has left the ring. A node that has left owns no partitions, so its
+    /// rebuild ends at once, but it cannot start its handover before that.
     async fn knows_its_place(&self) {
         let has_left = |view: &View| view.epoch > 0 && !view.is_in_ring(view.me);
         let left = async {
@@ -197,7 +197,8 @@ impl Rebuilder {
         }
     }
 
-    /// Rebuilds what can be rebuilt now. An error is the last reason why something else could not be.
+    /// Rebuilds every partition that can be rebuilt now. If any remain, the error gives the reason for the last
+    /// failure.
     async fn pass(&self, report: &mut Report<'_>, progress: &mut Progress) -> Result<(), NotRebuilt> {
         let incomplete = Arc::new(self.replica.begin_rebuild_pass());
         let view = self.membership.view();

@@ -31,7 +31,7 @@ const TICK: Duration = Duration::from_secs(1);
 /// How many times a step is tried before it is skipped.
 const TRIES: u32 = 3;
 
-/// How far the scrub has come. The order of the fields and variants is a stored format.
+/// The scrub's progress. The order of the fields and variants is a stored format.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Progress {
     /// When the latest pass began, in milliseconds since the Unix epoch.

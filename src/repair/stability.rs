@@ -195,8 +195,8 @@ async fn fsync(replica: &Arc<Replica>) -> bool {
 }
 
 async fn commit_nothing(replica: &Arc<Replica>, sync: bool) -> Option<crate::storage::commit::store::Committed> {
-    let (told, hear) = oneshot::channel();
-    replica.submit(Batch::new(), sync, move |result| drop(told.send(result)));
+    let (sender, hear) = oneshot::channel();
+    replica.submit(Batch::new(), sync, move |result| drop(sender.send(result)));
     hear.await.ok()?.ok()
 }
 
@@ -216,7 +216,7 @@ pub async fn run(stability: Arc<StabilityDriver>, membership: Arc<Membership>, d
         earlier: replica.in_flight.advance(),
         syncs: JoinSet::new(),
         syncing: BTreeSet::new(),
-        told: None,
+        last_sent: None,
         raised: Instant::now(),
         written: Instant::now(),
     };
@@ -237,7 +237,7 @@ struct Driver {
     syncs: JoinSet<(u64, NodeTag, bool)>,
     syncing: BTreeSet<(u64, NodeTag)>,
     /// The last report, and when it was sent.
-    told: Option<(Report, Instant)>,
+    last_sent: Option<(Report, Instant)>,
     /// When the watermark was last raised.
     raised: Instant,
     /// When a cluster watermark was last saved.
@@ -359,11 +359,11 @@ impl Driver {
 
     /// Sends the report to all nodes when it changes, and otherwise once a second.
     fn tell(&mut self, view: &View, report: Report) {
-        let fresh = self.told.is_some_and(|(told, at)| told == report && at.elapsed() < CYCLE);
+        let fresh = self.last_sent.is_some_and(|(last_sent, at)| last_sent == report && at.elapsed() < CYCLE);
         if fresh {
             return;
         }
-        self.told = Some((report, Instant::now()));
+        self.last_sent = Some((report, Instant::now()));
         let body = Control::Report(report).encode();
         view.nodes.iter().filter_map(|node| node.link.as_ref()).for_each(|link| link.tell(body.clone()));
     }

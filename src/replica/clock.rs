@@ -64,8 +64,8 @@ impl NodeClock {
     }
 
     /// Records a reading of another node's wall clock, whose round trip took `took_ms`.
-    pub fn told(&self, member: NodeId, their_wall_ms: u64, took_ms: u64) {
-        self.time.told(member, their_wall_ms, took_ms);
+    pub fn record_peer_clock(&self, member: NodeId, their_wall_ms: u64, took_ms: u64) {
+        self.time.record_peer_clock(member, their_wall_ms, took_ms);
         if Hlc::from_ms(self.now_ms()) >= self.timestamps.lock().lease() {
             // The lease was based on the local clock, which has turned out to be slow.
             self.want_lease();
@@ -201,8 +201,8 @@ mod tests {
         let clock = NodeClock::new(Hlc(0), Hlc::from_ms(now_ms + LEASE_AHEAD_MS), 500);
         clock.leased().await;
         clock.time.follow([1, 2].map(|n| NodeId([n; 20])));
-        clock.told(NodeId([1; 20]), now_ms + hour_ms, 0);
-        clock.told(NodeId([2; 20]), now_ms + hour_ms, 0);
+        clock.record_peer_clock(NodeId([1; 20]), now_ms + hour_ms, 0);
+        clock.record_peer_clock(NodeId([2; 20]), now_ms + hour_ms, 0);
         assert_eq!(clock.timestamp(clock.now_ms(), Hlc(0)), Err(LeaseSpent));
         let renewing = async {
             clock.lease_wanted().await;
@@ -243,7 +243,7 @@ mod tests {
         let clock = NodeClock::new(Hlc(0), Hlc::from_ms(now_ms + hour_ms), 500);
         let members = [1, 2].map(|n| NodeId([n; 20]));
         clock.time.follow(members);
-        members.iter().for_each(|member| clock.time.told(*member, now_ms, 0));
+        members.iter().for_each(|member| clock.time.record_peer_clock(*member, now_ms, 0));
         let lease = clock.next_lease();
         assert!(lease < Hlc::from_ms(now_ms + hour_ms), "the next incarnation starts at the shorter lease");
         assert_eq!(clock.timestamp(now_ms, lease), Err(LeaseSpent), "the shorter lease applies at once");

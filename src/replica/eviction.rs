@@ -1,4 +1,4 @@
-//! Lists this node's live keys with what [eviction](crate::dynamo::eviction) needs to know of them.
+//! Lists this node's live keys with the properties that [eviction](crate::dynamo::eviction) uses.
 
 use super::Replica;
 use crate::domain::causality::Context;
@@ -23,9 +23,10 @@ const ENTRY_BYTES: usize = 16;
 pub struct Candidate {
     /// The key.
     pub key: StorageKey,
-    /// `None` for a large collection, whose index has to be [loaded](Replica::usage_of_large) first.
+    /// The key's usage, or `None` for a large collection, whose index has to be [loaded](Replica::usage_of_large)
+    /// first.
     pub usage: Option<Usage>,
-    /// If it is one plain string, the context of a delete that removes exactly this version.
+    /// If the key holds one plain string, the context for a delete that removes exactly this version.
     pub context: Option<Context>,
 }
 

@@ -30,6 +30,7 @@ use crate::domain::object::record::Record;
 use crate::dynamo::message::control::Reached;
 use crate::runtime::env::spawn_blocking;
 use crate::storage::commit::batch::Batch;
+use crate::storage::commit::paged::deltas::Skip;
 use crate::storage::engine::Keyspace;
 use crate::storage::error::StorageError;
 use crate::util::codec::{Damaged, Reader, put_u8, put_u64};
@@ -171,21 +172,24 @@ impl Replica {
             .try_for_each(|key| self.drop_flushed_in(batch, &key))?;
         let Some(from) = purge.from.clone() else { return Ok(None) };
         let (mut found, mut last, mut looked, mut bytes) = (Vec::new(), None, 0, 0);
-        self.store.scan(Keyspace::Objects, &from, None, &mut |key, value| {
+        self.store.scan_objects(&from, None, Skip::Indexed, &mut |key, value| {
             if looked >= PAGE_KEYS || bytes >= PAGE_BYTES {
                 return ControlFlow::Break(());
             }
-            (looked, bytes) = (looked + 1, bytes + key.len() + value.len());
+            (looked, bytes) =
+                (looked + 1, bytes + key.len() + value.map_or_else(|| self.store.paged_bytes(key), <[u8]>::len));
             // Appending a zero byte gives the smallest key after this one.
             last = Some(Bytes::from([key, &[0]].concat()));
             let key = StorageKey::from_bytes(Bytes::copy_from_slice(key));
             let key = key.filter(|key| purge.databases >> key.database() & 1 == 1);
-            let record = key.as_ref().and_then(|_| Record::decode(&Bytes::copy_from_slice(value)).ok());
-            if let Some((key, mut record)) = key.zip(record)
-                && self.flushes.drop_flushed(key.database(), &mut record.object)
-            {
-                found.push(key);
-            }
+            // A large collection is checked through its index afterwards.
+            let has_flushed = |key: &StorageKey| {
+                value.is_none_or(|value| {
+                    Record::decode(&Bytes::copy_from_slice(value))
+                        .is_ok_and(|mut record| self.flushes.drop_flushed(key.database(), &mut record.object))
+                })
+            };
+            found.extend(key.filter(has_flushed));
             ControlFlow::Continue(())
         })?;
         found.iter().try_for_each(|key| self.drop_flushed_in(batch, key))?;
@@ -227,6 +231,9 @@ impl Replica {
         if self.has_index(key) && self.store.read_indexed(key.as_bytes(), is_spared)? == Some(true) {
             return Ok(());
         }
+        if self.has_index(key) && self.drop_flushed_indexed(batch, key)? {
+            return Ok(());
+        }
         self.store.update(batch, key.as_bytes(), |old| {
             let Some(Ok(record)) = old.as_ref().map(Record::decode) else { return ((), None) };
             let mut object = record.object.clone();
@@ -236,6 +243,20 @@ impl Replica {
             self.note_change(key, &record.object, &object);
             ((), Some(keyed(key, &Record { actor_epoch: record.actor_epoch, object })))
         })
+    }
+
+    /// Purges a large collection without assembling it. Returns false if only some of its members were flushed.
+    fn drop_flushed_indexed(&self, batch: &mut Batch, key: &StorageKey) -> Result<bool, StorageError> {
+        let snapshot = self.store.read_indexed(key.as_bytes(), Indexed::snapshot)?;
+        // If a writer's newest member was flushed, so were all of that writer's older members.
+        let sampled = snapshot.and_then(|snapshot| Some((snapshot.sample()?, snapshot.summary(key).digest)));
+        let Some((sample, digest)) = sampled else { return Ok(false) };
+        let remains = |indexed: &Indexed| {
+            let mut object = Object { siblings: sample.siblings, ..indexed.past() };
+            self.flushes.drop_flushed(key.database(), &mut object);
+            (indexed.summary(key).digest == digest && !object.has_members()).then_some(object)
+        };
+        Ok(self.clear_indexed(batch, key, remains)?.is_some())
     }
 
     /// Encodes which flush vectors have been purged: a version byte, then each database's vector digest (u64). Blocks

@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-/// A further loan ends the one that has been idle longest.
+/// The maximum number of loans. At the limit, a new loan ends the one that has been idle longest.
 const LOANS_MAX: usize = 64;
 /// A loan ends when it has not been read for this long. A throttled borrower may wait a minute between two pieces.
 const IDLE_MAX: Duration = Duration::from_secs(120);

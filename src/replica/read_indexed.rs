@@ -7,6 +7,8 @@
 //! - A quorum read does not require the R home nodes to send their copies. Each only reports whether it has seen more
 //!   than the requester ([`Replica::compare`]).
 
+mod heavy;
+
 use super::Replica;
 use crate::domain::collection::{AccessPattern, EncodedReply, Evaluator, Kind, Request};
 use crate::domain::key::StorageKey;
@@ -120,13 +122,13 @@ pub(super) fn answer(
         AccessPattern::Version => Some(Ok(indexed.watch_version(key).encoded())),
         AccessPattern::AllIfSmall => (indexed.bytes() > whole_bytes_max()).then(|| Ok(Default::default())),
         AccessPattern::Siblings => {
-            let mut told = Vec::new();
-            indexed.part_with(BTreeSet::from([&request.arguments.get(2)?[..]]))?.encode(&mut told);
-            Some(Ok(told.into()))
+            let mut reply = Vec::new();
+            indexed.part_with(BTreeSet::from([&request.arguments.get(2)?[..]]))?.encode(&mut reply);
+            Some(Ok(reply.into()))
         }
         _ => {
-            let told = (indexed.kind() == Kind::List).then(|| (evaluator.tell)(request, indexed)).flatten();
-            told.map(Ok).or_else(|| Some(indexed.evaluate(request, evaluator, now_ms)?.told))
+            let reply = (indexed.kind() == Kind::List).then(|| (evaluator.reply_in_place)(request, indexed)).flatten();
+            reply.map(Ok).or_else(|| Some(indexed.evaluate(request, evaluator, now_ms)?.reply))
         }
     }
 }

@@ -9,7 +9,7 @@
 
 pub(super) mod damaged;
 
-use super::{Refusal, Replica, Trouble, refusal};
+use super::{CopyReadError, Refusal, Replica, refusal};
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
 use crate::domain::object::digest::Digest;
@@ -73,25 +73,25 @@ impl Replica {
         self.glance(key).map_err(|trouble| self.refused(key, trouble))
     }
 
-    pub(super) fn glance(&self, key: &StorageKey) -> Result<Copied, Trouble> {
+    pub(super) fn glance(&self, key: &StorageKey) -> Result<Copied, CopyReadError> {
         if let Some(record) = self.store.indexed_record(key.as_bytes())
             && let Ok(mut object) = record.object.with(|value| value.shared().ok_or(()))
         {
             self.flushes.drop_flushed(key.database(), &mut object);
             return Ok(Copied::Whole(object));
         }
-        let Some(bytes) = self.store.get(key.as_bytes()).map_err(Trouble::Store)? else {
+        let Some(bytes) = self.store.get(key.as_bytes()).map_err(CopyReadError::Store)? else {
             return Ok(Copied::Whole(Object::default()));
         };
         if is_whole(&bytes) {
-            let mut object = Record::decode_whole(&bytes).map_err(Trouble::Record)?;
+            let mut object = Record::decode_whole(&bytes).map_err(CopyReadError::Record)?;
             self.flushes.drop_flushed(key.database(), &mut object);
             return Ok(Copied::Whole(object));
         }
         if self.damaged_values.has(key) {
-            return Err(Trouble::Record(NOT_THERE));
+            return Err(CopyReadError::Record(NOT_THERE));
         }
-        let mut object = Record::decode(&bytes).map_err(Trouble::Record)?.object;
+        let mut object = Record::decode(&bytes).map_err(CopyReadError::Record)?.object;
         self.flushes.drop_flushed(key.database(), &mut object);
         Ok(Copied::Held(Box::new(object)))
     }
@@ -101,13 +101,13 @@ impl Replica {
         self.completed(key, copy).map_err(|trouble| self.refused(key, trouble))
     }
 
-    pub(super) fn completed(&self, key: &StorageKey, mut copy: Copied) -> Result<Object, Trouble> {
+    pub(super) fn completed(&self, key: &StorageKey, mut copy: Copied) -> Result<Object, CopyReadError> {
         for _ in 0..TRIES {
             let held = match copy {
                 Copied::Whole(object) => return Ok(object),
                 Copied::Held(held) => held,
             };
-            if let Some(object) = self.read_blob((*held).clone()).map_err(Trouble::Store)? {
+            if let Some(object) = self.read_blob((*held).clone()).map_err(CopyReadError::Store)? {
                 return Ok(object);
             }
             // A blob is deleted soon after its record is replaced, so reread the record.
@@ -117,11 +117,11 @@ impl Replica {
             }
         }
         self.damaged_values.add(key);
-        Err(Trouble::Record(NOT_THERE))
+        Err(CopyReadError::Record(NOT_THERE))
     }
 
     /// Loads an object's values from the blob files. Returns `None` if one is missing.
-    fn read_blob(&self, held: Object<Held>) -> Result<Option<Object>, StorageError> {
+    pub(super) fn read_blob(&self, held: Object<Held>) -> Result<Option<Object>, StorageError> {
         let whole = held.with(|value| match value {
             Held::Here(value) => Ok(value),
             Held::BlobRef(apart) => self.store.value(&apart).map_err(Some)?.ok_or(None),
@@ -137,10 +137,10 @@ impl Replica {
         Some(bytes.into())
     }
 
-    pub(super) fn refused(&self, key: &StorageKey, trouble: Trouble) -> Refusal {
+    pub(super) fn refused(&self, key: &StorageKey, trouble: CopyReadError) -> Refusal {
         match trouble {
-            Trouble::Store(error) => refusal("could not read a record", &error),
-            Trouble::Record(damage) => self.note_damage(key, &damage),
+            CopyReadError::Store(error) => refusal("could not read a record", &error),
+            CopyReadError::Record(damage) => self.note_damage(key, &damage),
         }
     }
 }

@@ -9,6 +9,7 @@ use super::{Replica, refusal};
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
 use crate::domain::object::digest::Digest;
+use crate::domain::object::patch::{expanded_bytes, is_patch};
 use crate::domain::object::record::{inline_collection_bytes_max, is_slow_collection};
 use crate::domain::policy::Policy;
 use crate::dynamo::message::data::{
@@ -19,50 +20,59 @@ use crate::storage::commit::paged::deltas::IndexState;
 use std::cell::LazyCell;
 use std::sync::Arc;
 
-/// A write that was not made because its copy may be older than something forgotten here ([`Refusal::Old`]).
+/// A write that was refused because it may predate data that this node has garbage-collected ([`Refusal::Old`]).
 #[derive(Clone, Debug, PartialEq)]
 pub struct OldCopy {
-    /// Which of the frame's requests it is.
+    /// The write's position in the frame.
     pub at: usize,
     /// The key.
     pub key: StorageKey,
     /// The copy.
     pub object: Object,
-    /// Whether it is to be fsynced before it is acknowledged.
+    /// Whether the write is to be fsynced before it is acknowledged.
     pub sync: bool,
-    /// Whether its coordinator has written it just now: then it is not acknowledged unless what was written is taken in.
+    /// Whether this is a new write, which is acknowledged only if its new version is stored.
     pub is_put: bool,
 }
 
-/// By what a frame is served.
+/// The conditions under which a frame is served.
 #[derive(Clone, Copy)]
 pub struct Terms<'a> {
     /// The policy of each database.
     pub policies: &'a [Policy; 16],
-    /// Whether this node takes in copies for others: it is in a ring.
+    /// Whether this node may act as a fallback node, which requires it to be in a ring.
     pub takes_hints: bool,
-    /// Whether it still copies what it is to hold of a key, and must not be read; `None`: it copies nothing.
+    /// Whether a key is still being transferred to this node, and so must not be read; `None` outside a transfer.
     pub is_copying: Option<&'a dyn Fn(&StorageKey) -> bool>,
     /// The memory that the copies read for one frame may take. Further reads of the frame are refused.
     pub read_bytes_max: u64,
     /// Whether a collection that exceeds that limit on its own gets [`Refusal::Large`].
     pub refuses_large: bool,
+    /// Whether there is memory for the objects that the frame's patches yield.
+    pub takes_patches: bool,
 }
 
 impl<'a> Terms<'a> {
-    /// Those of a node whose place is not about to change.
+    /// The terms of a node in a stable ring, without memory limits.
     pub fn of(policies: &'a [Policy; 16]) -> Terms<'a> {
-        Terms { policies, takes_hints: true, is_copying: None, read_bytes_max: u64::MAX, refuses_large: false }
+        Terms {
+            policies,
+            takes_hints: true,
+            is_copying: None,
+            read_bytes_max: u64::MAX,
+            refuses_large: false,
+            takes_patches: true,
+        }
     }
 }
 
 impl Replica {
-    /// Serves the requests of one frame and gives the answers to `reply` once its writes are committed, with the copies
-    /// among them that are still to be judged; on the caller's thread when there is nothing to wait for, else on the
-    /// store's. `are_puts`: its writes were made just now, by the coordinator that sends them.
+    /// Serves one frame. Once its writes are committed, `reply` receives the responses and the old copies that still
+    /// need checking. It runs on the store's thread, or on the caller's if nothing was written. `are_puts` means that
+    /// the sender has just made these writes.
     pub fn serve(
         self: &Arc<Self>,
-        requests: Vec<Request>,
+        mut requests: Vec<Request>,
         are_puts: bool,
         terms: Terms<'_>,
         reply: impl FnOnce(Vec<Response>, Vec<OldCopy>) + Send + 'static,
@@ -73,7 +83,17 @@ impl Replica {
         let mut old = Vec::new();
         let now_ms = LazyCell::new(|| self.clock.now_ms());
         let mut read_bytes = 0;
-        for request in &requests {
+        for request in &mut requests {
+            if let Request::Write { key, object, .. } = request
+                && is_patch(object)
+            {
+                let Some(whole) = terms.takes_patches.then(|| self.expand(key, object)).flatten() else {
+                    answers.push(Response::Refused(Refusal::Lacks));
+                    continue;
+                };
+                *object = whole;
+            }
+            let request = &*request;
             sync |= matches!(
                 request,
                 Request::Write { sync: true, .. }
@@ -123,7 +143,9 @@ impl Replica {
     pub fn is_slow(&self, request: &Request) -> bool {
         match request {
             Request::Write { key, object, .. } => {
-                is_slow_collection(object) || self.paged_bytes(key) > inline_collection_bytes_max()
+                is_slow_collection(object)
+                    || expanded_bytes(object).is_some_and(|bytes| crate::runtime::offload::is_large(0, bytes))
+                    || self.paged_bytes(key) > inline_collection_bytes_max()
             }
             Request::Read { key, known } => {
                 self.paged_bytes(key) > inline_collection_bytes_max() && !self.refuses_paged_copy(key, *known)
@@ -142,7 +164,7 @@ impl Replica {
             {
                 Response::Refused(Refusal::Rebuilding)
             }
-            // What it took for others would go with it.
+            // This node is leaving the cluster, so its hints would be lost.
             Request::Write { home: Some(_), .. }
             | Request::WriteMetadata { home: Some(_), .. }
             | Request::WriteChanges { home: Some(_), .. }
@@ -163,7 +185,7 @@ impl Replica {
                 Response::Refused(Refusal::Large)
             }
             Request::Read { key, known } | Request::ReadSmall { key, known } => {
-                self.peek_as_home(key).map_or_else(Response::Refused, |copy| self.tell(key, copy, *known))
+                self.peek_as_home(key).map_or_else(Response::Refused, |copy| self.read_response(key, copy, *known))
             }
             Request::Compare { key, known } => self.compare(key, known),
             Request::WriteChanges { key, changes, home, gc_watermark, .. } => {
@@ -177,7 +199,7 @@ impl Replica {
                 let conflict = policies[usize::from(key.database())].conflict;
                 match self.merge_metadata(batch, key, (**head).clone(), (*gc_watermark, are_puts), conflict, *home) {
                     Ok(()) => Response::Applied { durable: false },
-                    // Who has sent it sends the whole: that is judged then.
+                    // The sender then sends the whole object, which can be checked.
                     Err(Refusal::Old) => Response::Refused(Refusal::Lacks),
                     Err(Refusal::Behind) => Response::Behind(self.collectable_up_to()),
                     Err(refusal) => Response::Refused(refusal),
@@ -209,7 +231,7 @@ impl Replica {
             && matches!(self.index_state(key), IndexState::Cold | IndexState::Warm(SEND_ONCE_BYTES_MIN..))
     }
 
-    /// Whether the asker has the same, as far as that shows without decoding.
+    /// Whether the requester has the same copy, if that can be determined without decoding.
     fn is_same_packed(&self, key: &StorageKey, known: Digest) -> bool {
         known != ONE_OF_SEVERAL
             && self
@@ -217,15 +239,15 @@ impl Replica {
                 .is_some_and(|(_, own)| looks_for(known, own).unwrap_or(own == known))
     }
 
-    /// Whether an index that is at hand shows that the asker has the same.
+    /// Whether a loaded index shows that the requester has the same copy.
     fn is_same_by_index(&self, key: &StorageKey, known: Digest) -> bool {
         let is_warm = self.has_index(key) && self.index_state(key) != IndexState::Cold;
         let own = is_warm.then(|| self.summary_indexed(key, self.clock.now_ms())).flatten();
         own.is_some_and(|own| looks_for(known, own.digest).unwrap_or(own.digest == known))
     }
 
-    /// What to answer whoever has what bears the digest `known`.
-    fn tell(&self, key: &StorageKey, copy: Copied, known: Digest) -> Response {
+    /// The response to a requester whose copy has the digest `known`.
+    fn read_response(&self, key: &StorageKey, copy: Copied, known: Digest) -> Response {
         if known == ONE_OF_SEVERAL && copy.bytes() >= SEND_ONCE_BYTES_MIN {
             return Response::Refused(Refusal::Long);
         }

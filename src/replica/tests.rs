@@ -245,10 +245,10 @@ fn serve(replica: &Arc<Replica>, requests: Vec<Request>) -> Vec<Response> {
 fn serve_by(replica: &Arc<Replica>, requests: Vec<Request>, terms: Terms<'_>) -> Vec<Response> {
     let count = requests.len();
     let heard = Arc::new(Mutex::new(None));
-    let told = heard.clone();
+    let recorded = heard.clone();
     replica.serve(requests, false, terms, move |answers, old| {
         assert!(old.is_empty());
-        *told.lock().unwrap() = Some(responses_body(&answers));
+        *recorded.lock().unwrap() = Some(responses_body(&answers));
     });
     let reply = heard.lock().unwrap().take().unwrap();
     read_responses(&Bytes::from(reply), count).unwrap()

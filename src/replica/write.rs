@@ -2,6 +2,7 @@
 //! [`merge`] for copies that arrive from other replicas.
 
 pub mod apply;
+pub mod draft;
 pub mod increment;
 pub mod edit;
 pub mod indexed;
@@ -46,6 +47,8 @@ pub struct Stored {
     pub head: Option<Bytes>,
     /// The deltas of a large collection, for replicas that have the state before them.
     pub changes: Option<Bytes>,
+    /// The record that an edit has replaced, if it is worth sending a [patch](Replica::patch) against it.
+    pub base: Option<Bytes>,
     /// The highest timestamp of its siblings, if `object` is absent.
     pub newest: Hlc,
     /// The approximate size of the whole object.
@@ -82,7 +85,7 @@ pub struct Expiry<'a> {
     pub seen: &'a Metadata,
     /// The home nodes' merged copies, if they were read because values were missing here.
     pub reading: Option<&'a Object>,
-    /// Absolute Unix milliseconds; `None`: the key no longer expires.
+    /// The new expiry in Unix milliseconds, or `None` to remove the expiry.
     pub at: Option<u64>,
 }
 
@@ -95,7 +98,7 @@ pub enum NotStored {
     Lacks,
     /// There was nothing to change.
     Unchanged(Box<Edited>),
-    /// The reason; nothing was applied.
+    /// The write failed for this reason; nothing was applied.
     Failed(Failure),
 }
 

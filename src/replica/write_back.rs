@@ -41,14 +41,14 @@ impl Replica {
 
     /// Writes back one batch, and returns whether there is more to write.
     async fn write_back_some(self: &Arc<Self>, key: Bytes) -> bool {
-        let (replica, (told, hear)) = (self.clone(), oneshot::channel());
+        let (replica, (sender, hear)) = (self.clone(), oneshot::channel());
         let writing = spawn_blocking(move || {
             let mut batch = Batch::new();
             // The next read of the key will hit the same error and report it.
             let goes_on = replica.store.write_back(&mut batch, &key).unwrap_or_default();
             match batch.is_empty() {
-                true => _ = told.send(goes_on),
-                false => replica.submit(batch, false, move |result| _ = told.send(goes_on && result.is_ok())),
+                true => _ = sender.send(goes_on),
+                false => replica.submit(batch, false, move |result| _ = sender.send(goes_on && result.is_ok())),
             }
         });
         writing.await.is_ok() && hear.await.unwrap_or_default()

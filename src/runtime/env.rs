@@ -19,7 +19,7 @@ use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::{Pin, pin};
 use std::sync::LazyLock;
-use std::task::Poll;
+use std::task::{Context, Poll, Waker};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::task::JoinHandle;
 
@@ -83,6 +83,62 @@ pub async fn yield_to_ready() {
         }
     })
     .await;
+}
+
+/// Returns the result of a future if that takes no waiting, and cancels it otherwise.
+#[inline]
+pub fn poll_once<T>(work: impl Future<Output = T>) -> Option<T> {
+    match pin!(work).poll(&mut Context::from_waker(Waker::noop())) {
+        Poll::Ready(result) => Some(result),
+        Poll::Pending => None,
+    }
+}
+
+/// A future that runs in its caller's task, and moves to a task of its own if it is dropped after it has started.
+pub struct Uncancellable<T: Send + 'static> {
+    work: Option<Pin<Box<dyn Future<Output = T> + Send>>>,
+    has_started: bool,
+}
+
+impl<T: Send + 'static> Uncancellable<T> {
+    /// Wraps a future.
+    pub fn new(work: impl Future<Output = T> + Send + 'static) -> Self {
+        Uncancellable { work: Some(Box::pin(work)), has_started: false }
+    }
+}
+
+impl<T: Send + 'static> Future for Uncancellable<T> {
+    type Output = T;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<T> {
+        // A future that panics is not put back.
+        let mut work = self.work.take().expect("a future is not polled after it has ended");
+        let polled = work.as_mut().poll(context);
+        self.has_started = true;
+        self.work = polled.is_pending().then_some(work);
+        polled
+    }
+}
+
+impl<T: Send + 'static> Drop for Uncancellable<T> {
+    fn drop(&mut self) {
+        if let Some(work) = self.work.take()
+            && self.has_started
+            && let Ok(runtime) = tokio::runtime::Handle::try_current()
+        {
+            runtime.spawn(work);
+        }
+    }
+}
+
+/// The number of tasks after which a worker polls its sockets and runs its deferred tasks. This is Tokio's default.
+pub const TASKS_PER_POLL: u32 = 61;
+
+/// Yields until the worker has polled its sockets, so that the requests that have arrived meanwhile run too.
+pub async fn yield_to_io() {
+    for _ in 0..TASKS_PER_POLL {
+        yield_to_ready().await;
+    }
 }
 
 /// A future panicked. The panic has been logged.

@@ -12,6 +12,22 @@
 //!   wherever that happens.
 //! - Nothing that outlives a request may keep a share or a reservation. Its holder may have the overdraft, in which
 //!   case all other holders wait until it releases the memory.
+//!
+//! # What counts toward `request_bytes_max`
+//! - The request counts as twice its size, plus 256 bytes for each argument after the first 4,096. If it does not fit,
+//!   the node skips it and replies `OOM`.
+//! - A command that `MULTI` queues counts as its size plus 512 bytes. If it does not fit, `EXEC` fails with
+//!   `EXECABORT`.
+//! - Data that a command reads counts as its size plus 224 bytes per member. The command waits for memory and is
+//!   retried. A key that is named twice counts twice, except in `SUNION`, `SINTER`, `SDIFF` and their variants.
+//! - Data that a command builds is reserved before it is allocated. The command waits and is retried, but a write to a
+//!   collection fails with `OOM` at once.
+//! - Unsent replies count as their size plus 32 bytes per element. A pipeline sends them and continues, whereas
+//!   read-only commands in an `EXEC` fail with `OOM`.
+//!
+//! The first 2 MiB of small values in a batch are not counted, so ordinary requests never take the budget's lock. A
+//! pipeline of only `GET` counts no small values. One client has at most 1,024 reads in flight, or 64 reads of whole
+//! collections, and a replica stops reading copies for a frame at its own `request_bytes_max`.
 
 pub mod policy;
 pub mod allowed;
@@ -232,7 +248,7 @@ impl Holder {
         self.lane
     }
 
-    /// Whether it ever held anything.
+    /// Whether the holder ever held anything.
     pub fn is_used(&self) -> bool {
         self.is_used.load(Ordering::Relaxed)
     }

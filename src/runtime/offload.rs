@@ -16,6 +16,9 @@ const LARGE_ITEMS: usize = 4096;
 /// The encoded size of data that takes about as long.
 const LARGE_BYTES: usize = 512 << 10;
 
+/// The size of a plain value that takes about as long to copy into fresh memory and to checksum.
+pub const SLOW_COPY_BYTES: usize = 4 << 20;
+
 thread_local! {
     /// Whether the [`scope`] that this thread is polling is offloaded; `None` outside a scope.
     static IS_OFFLOADED: Cell<Option<bool>> = const { Cell::new(None) };

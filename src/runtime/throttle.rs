@@ -44,7 +44,7 @@ pub struct RepairThrottle {
     turn: tokio::sync::Mutex<()>,
     waiting: AtomicU64,
     bytes: AtomicU64,
-    /// By task, in the order of [`Task::ALL`].
+    /// The controls of each task, in the order of [`Task::ALL`].
     tasks: [Steering; Task::ALL.len()],
     /// The bytes that each task has used since it last queued.
     unpaid: [AtomicU64; Task::ALL.len()],
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn takers_wait_for_their_bytes_in_the_order_they_asked() {
+    async fn callers_get_their_bytes_in_arrival_order() {
         let throttle = throttle();
         let begun = Instant::now();
         let order = Mutex::new(Vec::new());
@@ -247,7 +247,7 @@ mod tests {
         let throttle = throttle();
         throttle.observe(Duration::from_millis(80));
         let seconds = tokio::time::timeout(Duration::from_millis(100), throttle.run()).await;
-        assert!(seconds.is_err(), "it runs for ever");
+        assert!(seconds.is_err(), "it never finishes");
         let stats = throttle.stats();
         assert_eq!((stats.bytes_per_s, stats.p99_us / 20_000), (16_000, 4));
     }

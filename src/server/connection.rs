@@ -27,11 +27,12 @@ use crate::resp::request::Request;
 use crate::resp::request_parser::{Limits, RequestParser};
 use crate::runtime::env::Instant;
 use crate::runtime::env::net::{self, TcpStream, is_gone};
+use crate::runtime::env::yield_to_io;
 use crate::runtime::memory_budget::{BUDGETED_BYTES_MIN, Holder, NoSpace, Share};
 use crate::runtime::tls::stream::Stream;
 use crate::session::Session;
 use crate::session::transaction::Transaction;
-use bytes::BytesMut;
+use bytes::{BufMut, BytesMut};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -51,6 +52,9 @@ const ARGUMENT_BYTES: usize = 128;
 
 /// The number of arguments in a request for which no overhead is charged.
 const UNCOUNTED_ARGUMENTS: usize = 4096;
+
+/// A large request is read in steps of this size, between which other clients are served.
+const READ_BYTES_MAX: usize = 1 << 20;
 
 /// How long a waiting command may continue once the node is stopping.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(1);
@@ -255,7 +259,7 @@ impl Connection {
             let holder = self.session.read_budget.holder.clone();
             let presence = Watched::new(&mut self.writer, &self.stop, Some(holder));
             let (count, scope) = (self.requests.len(), self.session.scope());
-            // A batch cannot be cancelled, so it runs to its end after the client has been sent away.
+            // A batch cannot be cancelled, so it runs to its end after the client has been disconnected.
             let dismiss = async {
                 self.dismissal.quorum_lost(scope).await;
                 presence.hang_up().await;
@@ -292,7 +296,7 @@ impl Connection {
             drop(ran.claim);
             self.batch_limit.replied(count - self.requests.len(), bytes);
             self.release_memory();
-            if self.dismissal.waits_in_vain(&self.session) {
+            if self.dismissal.is_wait_futile(&self.session) {
                 return Err(Ended::CutOff);
             }
             was_blocked = ran.is_blocked;
@@ -438,11 +442,12 @@ impl Connection {
             return Err(Ended::Stopping);
         }
         let client = &self.session.client;
+        let mut input = (&mut self.input).limit(READ_BYTES_MAX);
         let read = tokio::select! {
             biased;
             // Reads take priority, so that a flood of pushed messages cannot keep a client from leaving. Those messages
             // are also written after each batch.
-            read = self.writer.stream.read_buf(&mut self.input) => read?,
+            read = self.writer.stream.read_buf(&mut input) => read?,
             () = self.progress.stalled(), if self.incoming.is_some() => return Err(Ended::InTheWay),
             () = client.called() => return match () {
                 () if client.is_killed() => Err(Ended::Asked),
@@ -454,6 +459,9 @@ impl Connection {
         };
         if read == 0 {
             return Err(Ended::Closed);
+        }
+        if read == READ_BYTES_MAX {
+            yield_to_io().await;
         }
         // Do not run requests that were sent after the client was killed.
         if self.session.client.is_killed() {
@@ -470,7 +478,7 @@ impl Connection {
 
 /// Serves a running batch: it detects a disconnect (without reading) or a shutdown, and writes early replies.
 struct Watched<'a> {
-    /// The write side, and why the connection has to end, if it has to.
+    /// The write half, and the reason for closing the connection, if any.
     writer: Mutex<(&'a mut ReplyWriter, Option<Ended>)>,
     /// Cloned only when a command waits, because all connections contend for the channel's receiver count.
     stop: &'a watch::Receiver<bool>,
@@ -490,7 +498,7 @@ impl<'a> Watched<'a> {
         writer.close().await;
     }
 
-    /// Why the connection has to end, if it has to.
+    /// The reason to close the connection, if there is one.
     fn ended(self) -> Option<Ended> {
         self.writer.into_inner().1
     }

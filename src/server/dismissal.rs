@@ -48,8 +48,8 @@ impl Dismissal {
         std::future::pending().await
     }
 
-    /// Whether the requests are bound to fail, or to publish a message that the other nodes would miss. Running them would
-    /// only keep the client here until they time out.
+    /// Whether to close the connection instead of running these requests. While the node is cut off, they would either
+    /// time out or publish a message that the other nodes miss.
     pub(super) fn refuses(&self, session: &Session, requests: &[Request]) -> bool {
         let commands = requests.iter().filter_map(|request| match table::find(&request.arguments) {
             Found::Command(entry) => Some(entry),
@@ -64,7 +64,7 @@ impl Dismissal {
     }
 
     /// Whether the client is waiting for elements or messages that cannot arrive.
-    pub(super) fn waits_in_vain(&self, session: &Session) -> bool {
+    pub(super) fn is_wait_futile(&self, session: &Session) -> bool {
         (session.waiter.is_some() || session.is_subscribed()) && self.lacks_quorum(session.scope())
     }
 

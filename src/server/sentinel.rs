@@ -43,7 +43,7 @@ pub async fn serve(addresses: Vec<SocketAddr>, server: Arc<Server>) {
 struct Port {
     server: Arc<Server>,
     users: Arc<Users>,
-    /// It is empty while the port has to be closed.
+    /// The roster, which is empty while the port has to be closed.
     roster: watch::Receiver<Arc<Roster>>,
 }
 

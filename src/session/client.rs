@@ -83,7 +83,7 @@ pub struct Client {
     pub address: String,
     /// The local address, as `host:port`.
     pub local_address: String,
-    /// Its file descriptor.
+    /// The connection's file descriptor.
     pub descriptor: i32,
     /// When the client connected.
     pub since: Instant,
@@ -95,15 +95,15 @@ pub struct Client {
     pub database: AtomicU8,
     /// The RESP version, 2 or 3.
     pub protocol: AtomicU8,
-    /// The number of its last command in the command table, or [`NO_COMMAND`].
+    /// The number of the client's last command in the command table, or [`NO_COMMAND`].
     pub last_command: AtomicU16,
-    /// Milliseconds after `since` at which it last sent something.
+    /// Milliseconds after `since` at which the client last sent something.
     pub last_heard_ms: AtomicU64,
     /// Bytes received and not yet answered.
     pub unread_bytes: AtomicUsize,
-    /// The free capacity of its read buffer.
+    /// The free capacity of the client's read buffer.
     pub unread_room_bytes: AtomicUsize,
-    /// The capacity of its reply buffer.
+    /// The capacity of the client's reply buffer.
     pub reply_room_bytes: AtomicUsize,
     /// `CLIENT NO-EVICT on`.
     pub no_evict: AtomicBool,
@@ -111,26 +111,27 @@ pub struct Client {
     pub no_touch: AtomicBool,
     /// The pushed messages that are waiting to be written.
     pub push_queue: PushQueue,
-    /// How many subscriptions of each kind it has.
+    /// How many subscriptions of each kind the client has.
     pub subscriptions: [AtomicU32; KINDS.len()],
-    /// Whether it is connected to the cluster view.
+    /// Whether the client is connected to the cluster view.
     pub uses_cluster_view: AtomicBool,
-    /// Whether it is in `MONITOR` mode.
+    /// Whether the client is in `MONITOR` mode.
     pub is_monitor: AtomicBool,
-    /// The client that receives its invalidation messages: 0 for itself, and -1 while `CLIENT TRACKING` is off.
+    /// The client that receives this client's invalidation messages: 0 for itself, and -1 while `CLIENT TRACKING` is
+    /// off.
     pub redirect: AtomicI64,
-    /// Whether a message was lost because that client had gone.
+    /// Whether a message was lost because the redirect target had disconnected.
     pub is_redirect_broken: AtomicBool,
-    /// Whether it tracks keys in `BCAST` mode.
+    /// Whether the client tracks keys in `BCAST` mode.
     pub is_broadcast: AtomicBool,
-    /// Whether it has sent `QUIT`, and so receives no more messages.
+    /// Whether the client has sent `QUIT`, and so receives no more messages.
     pub has_quit: AtomicBool,
     signals: AtomicU8,
-    /// How many commands its transaction holds, or [`NO_TRANSACTION`].
+    /// How many commands the client's transaction holds, or [`NO_TRANSACTION`].
     pub queued: AtomicI32,
     /// The approximate memory use of the queued commands.
     pub queued_bytes: AtomicUsize,
-    /// Whether its current command is waiting for keys, for replicas or for the end of a pause.
+    /// Whether the client's current command is waiting for keys, for replicas or for the end of a pause.
     pub blocked: AtomicBool,
     waiting: Mutex<Waiting>,
     unblocked: Notify,
@@ -186,7 +187,7 @@ impl Client {
         }
     }
 
-    /// Asks its task to close the connection.
+    /// Asks the client's task to close the connection.
     pub fn kill(&self) {
         if self.signals.fetch_or(KILL_REQUESTED, Ordering::AcqRel) & SPARED == 0 {
             self.signals.fetch_or(KILLED, Ordering::Release);
@@ -275,12 +276,12 @@ impl Client {
         if self.protocol.load(Ordering::Relaxed) == 3 { Protocol::Resp3 } else { Protocol::Resp2 }
     }
 
-    /// Whether it has a subscription of any kind.
+    /// Whether the client has a subscription of any kind.
     pub fn is_subscribed(&self) -> bool {
         self.subscriptions.iter().any(|count| count.load(Ordering::Relaxed) > 0)
     }
 
-    /// The total capacity of its buffers.
+    /// The total capacity of the client's buffers.
     pub fn buffer_bytes(&self) -> usize {
         let buffers = [&self.unread_bytes, &self.unread_room_bytes, &self.reply_room_bytes];
         buffers.into_iter().map(|bytes| bytes.load(Ordering::Relaxed)).sum()
@@ -299,7 +300,7 @@ impl Client {
         Unblockable(self)
     }
 
-    /// Waits until `CLIENT UNBLOCK` is sent for it.
+    /// Waits until `CLIENT UNBLOCK` is sent for the client.
     pub async fn unblocked(self: &Arc<Client>) -> Unblock {
         self.clone().unblockable().ended().await
     }
@@ -320,12 +321,12 @@ impl Client {
         self.last_heard_ms.store(now.duration_since(self.since).as_millis() as u64, Ordering::Relaxed);
     }
 
-    /// Whole seconds since it connected.
+    /// Whole seconds since the client connected.
     pub fn age_s(&self) -> u64 {
         self.since.elapsed().as_secs()
     }
 
-    /// Whole seconds since it last sent something.
+    /// Whole seconds since the client last sent something.
     pub fn idle_s(&self) -> u64 {
         (self.since.elapsed().as_millis() as u64).saturating_sub(self.last_heard_ms.load(Ordering::Relaxed)) / 1000
     }
@@ -351,7 +352,7 @@ impl Drop for Blocked<'_> {
 pub struct Unblockable(Arc<Client>);
 
 impl Unblockable {
-    /// Waits until it is released. Only the connection's task may wait here.
+    /// Waits until the client is released. Only the connection's task may wait here.
     pub async fn ended(&self) -> Unblock {
         loop {
             if let Waiting::Ended(how) = *self.0.waiting.lock() {

@@ -161,7 +161,7 @@ mod tests {
         let weight = push_queue.take(after_the_first, 100, &mut out);
         assert_eq!((out.short(), weight), (Some(&b"a"[..]), 1 + ITEM_WEIGHT_BYTES));
         assert_eq!(push_queue.take(after_the_first, 100, &mut out), 0);
-        assert_eq!(push_queue.load(), (1, 2 * (1 + ITEM_WEIGHT_BYTES)), "what is being written still counts");
+        assert_eq!(push_queue.load(), (1, 2 * (1 + ITEM_WEIGHT_BYTES)), "items in flight still count");
         push_queue.written(weight);
         assert_eq!(push_queue.load(), (1, 1 + ITEM_WEIGHT_BYTES));
         push_queue.push(item(b'c', 1), &HARD);
@@ -177,7 +177,7 @@ mod tests {
         push_queue.push(item(b'a', 900), &HARD);
         let mut out = Body::default();
         push_queue.take(u64::MAX, 1000, &mut out);
-        assert_eq!(push_queue.push(item(b'b', 10), &HARD), Pushed::TooMuch, "what is being written counts");
+        assert_eq!(push_queue.push(item(b'b', 10), &HARD), Pushed::TooMuch, "items in flight count towards the limit");
         assert_eq!(push_queue.push(item(b'b', 10), &HARD), Pushed::Closed);
         assert_eq!(push_queue.take(u64::MAX, 1000, &mut out), 0);
         let unbounded = OutputLimit { hard_bytes: 0, ..HARD };

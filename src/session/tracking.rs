@@ -105,7 +105,7 @@ pub struct Tracking {
     tracker: Arc<Tracker>,
     /// `None` in the copy for a script, which leaves tracking on when it is dropped.
     client: Option<Arc<Client>>,
-    /// Identifies it in the table. Unlike the client's id, it changes when tracking is turned off and on.
+    /// Identifies this state in the table. Unlike the client's id, it changes when tracking is turned off and on.
     id: u64,
     options: Options,
     /// Whether `CLIENT CACHING` applies to the current command.
@@ -129,12 +129,12 @@ impl Tracking {
         Tracking { tracker: self.tracker.clone(), client: None, options: self.options.clone(), ..*self }
     }
 
-    /// Its options.
+    /// The tracking options.
     pub fn options(&self) -> &Options {
         &self.options
     }
 
-    /// Replaces its options. Returns the [writer](crate::coordinator::request::acks::AckLog::writer) for its
+    /// Replaces the tracking options. Returns the [writer](crate::coordinator::request::acks::AckLog::writer) for its
     /// connection.
     pub fn set_options(&mut self, options: Options) -> u64 {
         let (Some(client), coordinator) = (&self.client, &self.tracker.coordinator) else { return 0 };

@@ -101,17 +101,17 @@ impl Transaction {
 }
 
 /// A watched key.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
 pub struct Watched {
     /// The key, with the database that it was in.
     pub key: StorageKey,
-    /// The index under which it was watched.
+    /// The index under which the key was watched.
     pub index: u8,
     /// The stored database that the index referred to.
     pub place: Place,
-    /// R for reading it again (`DYN.QUORUM`); `None` selects the database's.
+    /// The read quorum for checking the key again (`DYN.QUORUM`); `None` selects the database's.
     pub r: Option<u8>,
-    /// Its version when it was first watched.
+    /// The key's version when it was first watched.
     pub version: WatchVersion,
 }
 
@@ -196,6 +196,16 @@ impl WatchList {
     /// About how much memory the watched keys take, in bytes.
     pub fn bytes(&self) -> usize {
         self.0.lock().keys.iter().map(|watched| watched.version.bytes() + watched.key.as_bytes().len()).sum()
+    }
+
+    /// A copy of the watched keys and their versions.
+    pub fn to_vec(&self) -> Vec<Watched> {
+        self.0.lock().keys.clone()
+    }
+
+    /// Watches exactly these keys.
+    pub fn replace(&self, keys: Vec<Watched>) {
+        *self.0.lock() = Watches { keys, failed: false };
     }
 
     /// Stops watching all keys, and returns them.

@@ -25,7 +25,7 @@ const COMMANDS_MAX: usize = 1024;
 pub type PasswordHash = [u8; 32];
 
 /// A set of commands, by their numbers in the command table.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Commands {
     bits: [u64; COMMANDS_MAX / 64],
     /// Whether the set started from `+@all`, and so includes the commands of later releases.
@@ -52,7 +52,7 @@ impl Commands {
 }
 
 /// The permissions for the keys that match a pattern.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct KeyPattern {
     /// A glob pattern, as in `KEYS`.
     pub pattern: String,
@@ -72,7 +72,7 @@ pub struct KeyAccess {
 }
 
 /// One set of permissions. A single selector must allow a command together with all its keys and channels.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Selector {
     /// The allowed commands.
     pub commands: Commands,
@@ -178,7 +178,7 @@ impl Rules {
     }
 
     /// Whether a client may log in with this password. The comparison takes constant time.
-    pub fn lets_in(&self, password: &[u8]) -> bool {
+    pub fn accepts_password(&self, password: &[u8]) -> bool {
         let given = hash(password);
         let is_match = self.passwords.iter().fold(false, |is_match, hash| is_match | bool::from(hash.ct_eq(&given)));
         self.enabled && (self.any_password || is_match)
@@ -199,7 +199,7 @@ pub fn hash(password: &[u8]) -> PasswordHash {
 /// An ACL user, shared by the connections that are logged in as it.
 #[derive(Debug)]
 pub struct User {
-    /// Its name.
+    /// The user's name.
     pub name: String,
     rules: ArcSwap<Rules>,
     unlimited: AtomicBool,
@@ -241,7 +241,7 @@ impl User {
         self.unlimited.store(unlimited, Ordering::Release);
     }
 
-    /// Whether it may run every command with every key and channel.
+    /// Whether the user may run every command with every key and channel.
     #[inline]
     pub fn is_unlimited(&self) -> bool {
         self.unlimited.load(Ordering::Relaxed)
@@ -281,10 +281,15 @@ mod tests {
     #[test]
     fn disabled_user_cannot_log_in() {
         let mut rules = Rules { passwords: vec![hash(b"a"), hash(b"b")], ..Rules::new() };
-        assert!(!rules.lets_in(b"a"));
+        assert!(!rules.accepts_password(b"a"));
         rules.enabled = true;
-        assert!(rules.lets_in(b"a") && rules.lets_in(b"b") && !rules.lets_in(b"c") && !rules.lets_in(b""));
+        assert!(
+            rules.accepts_password(b"a")
+                && rules.accepts_password(b"b")
+                && !rules.accepts_password(b"c")
+                && !rules.accepts_password(b"")
+        );
         rules.any_password = true;
-        assert!(rules.lets_in(b"c") && rules.needs_no_password());
+        assert!(rules.accepts_password(b"c") && rules.needs_no_password());
     }
 }

@@ -59,7 +59,7 @@ struct State {
 /// A key stays awaited until the next sweep, so a worker that blocks again does not register it again.
 struct Awaited {
     lines: Lines<Arc<Signal>>,
-    /// Holds the interest in the key.
+    /// The task that keeps this node's interest in the key registered.
     listener: JoinHandle<()>,
 }
 
@@ -90,13 +90,13 @@ pub struct Waiter {
     ticket: u64,
     signal: Arc<Signal>,
     deadline: Option<Instant>,
-    /// When its attempts began to fail, and when the next one is due.
+    /// When the command's attempts began to fail, and when the next one is due.
     failing: Option<(Instant, Instant)>,
     /// Set from the first attempt that found nothing.
     blocked: Option<Unblockable>,
     /// Set when the command must reply without another attempt.
     pub ended: Option<Unblock>,
-    /// The elements that its current attempt has removed.
+    /// The elements that the command's current attempt has removed.
     pub popped: Arc<Mutex<Option<Popped>>>,
     /// For `XREAD`, the last ID of each stream at the first attempt, which is what `$` keeps meaning.
     pub last_ids: Arc<OnceLock<Vec<Bytes>>>,
@@ -263,7 +263,7 @@ impl Waiter {
         self.ended = tokio::select! {
             biased;
             how = blocked.ended() => Some(how),
-            // Before the signal, so that constant changes cannot postpone the timeout.
+            // Check the timer before the signal, so that constant changes cannot postpone the timeout.
             () = sleep_until(alarm.unwrap_or_else(Instant::now)), if alarm.is_some() => {
                 (alarm == self.deadline).then_some(Unblock::TimedOut)
             }

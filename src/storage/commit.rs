@@ -4,8 +4,18 @@
 //! whether the commit thread or the `inline_committer` takes the queued batches, and `group_commit` passes them to the
 //! engine as one write. Until then, readers find the changes in `pending_writes` and `pending_meta`. The `io_worker`
 //! performs the slow disk operations.
+//!
+//! # Waits
+//! - A submitter waits for as long as the disk takes. If the committer dies, running and queued batches fail and later
+//!   ones are refused, so a failed store blocks no writer. If the inline committer dies, the commit thread takes over
+//!   and refuses writes.
+//! - A panic in the I/O worker ends its task but not its thread, and one during an fsync counts as a failed fsync. A
+//!   caller that requests an fsync sets its own deadline.
+//! - Startup waits 100 ms for the count of hints, which then continues in the background.
+//! - Reopening waits 5 s for the readers of the old store. It then leaves that store open, and is retried.
 
 pub mod settings;
+mod key_mutex;
 mod pending_writes;
 mod pending_meta;
 mod parts;
@@ -13,6 +23,7 @@ mod queue;
 mod outcomes;
 mod stall;
 pub mod paged;
+mod reservations;
 mod shared;
 mod hint_count;
 mod io_worker;

@@ -184,8 +184,8 @@ impl DataDir {
     /// Persists a lease before it is used. Blocks for two fsyncs. After an error, either lease may be on disk.
     pub fn write_lease(&self, lease: Hlc) -> Result<(), FileError> {
         let mut slots = self.lease.lock();
-        // Both slots get it. If one is damaged later, an older lease in the other would let the clock repeat
-        // timestamps.
+        // Write the lease to both slots. If one is damaged later, an older lease in the other would let the clock
+        // repeat timestamps.
         for _ in 0..2 {
             slots.write(lease.0.to_be_bytes())?;
             slots.sync()?;
@@ -236,7 +236,7 @@ impl DataDir {
         checksummed_file::write(&self.dir, PROTECTED, &[])
     }
 
-    /// Reads a checksummed file of another module; none when it was never written.
+    /// Reads a checksummed file of another module. Returns `None` if it was never written.
     pub fn read_checksummed(&self, name: &str) -> Result<Option<Vec<u8>>, FileError> {
         check_name(name)?;
         checksummed_file::read(&self.dir, name)
@@ -272,7 +272,7 @@ impl DataDir {
         Ok(moved)
     }
 
-    /// Free bytes on the directory's file system; none if the system does not say.
+    /// The free bytes on the directory's file system, or `None` if they are unknown.
     pub fn free_bytes(&self) -> Option<u64> {
         checksummed_file::free_bytes_of(&self.dir)()
     }

@@ -17,7 +17,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
-use crate::domain::object::value::BlobRef;
+use crate::domain::object::value::{BlobRef, BlobValue};
 
 use super::damage::{LogDamage, ReportLoss, TableCheck};
 use super::error::StorageError;
@@ -89,7 +89,7 @@ impl Write {
         self.keyed.key()
     }
 
-    /// The new value; none removes the key.
+    /// The new value, or `None` to remove the key.
     pub fn value(&self) -> Option<&[u8]> {
         self.keyed.value()
     }
@@ -136,7 +136,7 @@ pub trait ObjectSnapshot: Send + Sync {
     fn scan(&self, from: &[u8], to: Option<&[u8]>, visit: &mut Visit<'_>) -> Result<(), StorageError>;
 
     /// Reads a blob that one of its records refers to. Returns `None` if the blob is damaged.
-    fn value(&self, _blob: &BlobRef) -> Result<Option<Bytes>, StorageError> {
+    fn value(&self, _value: &BlobValue) -> Result<Option<Bytes>, StorageError> {
         Ok(None)
     }
 }
@@ -192,7 +192,7 @@ pub trait Engine: Send + Sync + 'static {
         Background::default()
     }
 
-    /// Makes everything committed so far durable. Commits go on meanwhile, as far as the engine can.
+    /// Makes everything committed so far durable. Commits continue in the meantime if the engine supports that.
     fn sync(&self) -> Result<(), StorageError>;
 
     /// Makes earlier commits durable after a failed commit or fsync. The data of a failed fsync may never reach the
@@ -221,8 +221,17 @@ pub trait Engine: Send + Sync + 'static {
 
     /// Reads a blob that a [`Record`](crate::domain::object::record::Record) refers to. Returns `None` if it is
     /// damaged, or deleted because the record was replaced.
-    fn value(&self, _apart: &BlobRef) -> Result<Option<Bytes>, StorageError> {
+    fn value(&self, _value: &BlobValue) -> Result<Option<Bytes>, StorageError> {
         Ok(None)
+    }
+
+    /// Announces that a key's next string probably differs little from its current one, so that the engine can write only
+    /// the difference. This affects nothing but performance.
+    fn expect_edit(&self, _key: &[u8]) {}
+
+    /// Whether an edit of this key has been [announced](Engine::expect_edit) recently.
+    fn expects_edit(&self, _key: &[u8]) -> bool {
+        false
     }
 
     /// Announces that a record with blobs will be replaced or removed. Without this call, they stay until the next
@@ -275,7 +284,7 @@ pub trait Engine: Send + Sync + 'static {
 
     /// Whether a value that is stored apart from its record is intact on the disk, whatever the caches hold.
     fn is_value_intact(&self, apart: &BlobRef) -> Result<bool, StorageError> {
-        Ok(self.value(apart)?.is_some())
+        Ok(self.value(&BlobValue::from(*apart))?.is_some())
     }
 
     /// Returns the approximate size of the stored data. May wait for a running commit.

@@ -64,7 +64,7 @@ pub enum StorageError {
     /// The key is empty or longer than an engine holds.
     #[error("a storage key must have between 1 and 65535 bytes, not {bytes}; nothing was changed")]
     KeyLength {
-        /// Its length.
+        /// The key's length.
         bytes: usize,
     },
     /// The store was stopped.
@@ -107,7 +107,7 @@ pub enum OpenError {
     NewerFormat {
         /// The file.
         path: PathBuf,
-        /// The format it claims.
+        /// The format version in the file's header.
         found: u16,
     },
     /// The operating system refused an operation. This says nothing about the state of the data.

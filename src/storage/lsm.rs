@@ -7,6 +7,9 @@
 //! Large values are written once, to [blob files](blobs). The log, memtables and SSTables hold only the rest of each
 //! [record](crate::domain::object::record), so reading or writing a record without its values does not pay for them.
 //!
+//! Callers always commit whole records. If little has changed, the engine writes only a diff, both to the
+//! [log](wal_record) and to the [blob files](blob_edits).
+//!
 //! # Why fjall's journal and memtables are not used
 //! fjall holds a keyspace's lock while it fsyncs its manifest (10 to 40 ms), unlinks tables or frees a full memtable,
 //! and it holds the journal's lock while it fsyncs the journal. Every commit would wait for those operations. Here,
@@ -34,6 +37,8 @@ mod fjall_files;
 mod fjall_reset;
 mod table_errors;
 mod blobs;
+mod blob_edits;
+mod edited_keys;
 mod memtable;
 mod fsync_failure;
 mod state;
@@ -64,7 +69,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use crate::domain::object::value::BlobRef;
+use crate::domain::object::value::{BlobRef, BlobValue};
 
 use super::damage::{HINTS_LOST_KEY, LogDamage, ReportLoss, TableCheck};
 use super::damage_log;
@@ -74,6 +79,7 @@ use super::data_dir::directories;
 use super::engine::{Background, Engine, Keyspace, ObjectSnapshot, Pending, Visit, Write, check_key};
 use super::error::{OpenError, StorageError};
 use super::key_value::KeyValue;
+use blob_edits::BlobEdits;
 use blobs::Blobs;
 use disk_tables::{DiskTables, FLUSHED_KEY, OBJECTS_FOLDER};
 use readers::Readers;
@@ -100,6 +106,7 @@ pub struct DiskEngine {
     _readers: Readers,
     state: Arc<EngineState>,
     log: Mutex<Wal>,
+    blob_edits: BlobEdits,
     /// Whether commits of an earlier incarnation were missing at open.
     lacks_commits: bool,
     log_damage: LogDamage,
@@ -138,8 +145,10 @@ impl DiskEngine {
         let mut reading = Reading { state: &state, last: flushed, bytes: 0, unsynced: Vec::new() };
         let sound = RefCell::new(HashSet::new());
         let has_values = |write: &Write| state.blobs.has_all_of(write, &mut sound.borrow_mut());
-        let found =
-            wal_replay::replay(&log_folder, flushed, &has_values, &mut salvager, &mut |found| reading.take(found))?;
+        let base = |key: &[u8]| state.memtable.logged(key);
+        let found = wal_replay::replay(&log_folder, flushed, &has_values, &base, &mut salvager, &mut |found| {
+            reading.take(found)
+        })?;
         let log = Wal::open(&log_folder, found.next_number, found.next_sequence, reading.unsynced).at(&log_folder)?;
         tracing::info!(
             tables_ms,
@@ -149,6 +158,7 @@ impl DiskEngine {
         state.values.tidy().at(&log_folder)?;
         state.preallocated.continue_after(log.number());
         state.begin_segment(log.number());
+        state.memtable.end_replay();
         let lacks_commits = state.doubt.found(log.next_sequence() - 1)? || salvager.has_cut_log;
         state.is_replayed.store(true, Ordering::Relaxed);
         let state = Arc::new(state);
@@ -157,6 +167,7 @@ impl DiskEngine {
             _readers: Readers::start(state.clone()).at(folder)?,
             state,
             log: Mutex::new(log),
+            blob_edits: BlobEdits::default(),
             lacks_commits,
             log_damage: salvager.damage,
             is_log_damaged: AtomicBool::new(salvager.has_found_damage),
@@ -177,10 +188,13 @@ impl DiskEngine {
         if self.state.is_full(log.bytes()) {
             self.rotate(log)?;
         }
+        let shrunk = self.blob_edits.shrink(&self.state, writes).map_err(|error| self.state.fail(&error))?;
+        let (writes, edited_bytes) = shrunk.as_ref().map_or((writes, 0), |(writes, bytes)| (writes, *bytes));
         let apart = self.state.blobs.put_blob(writes).map_err(|error| self.state.fail(&error))?;
         let (writes, blob_bytes) = apart.as_ref().map_or((writes, 0), |(writes, bytes)| (writes, *bytes));
-        let bytes = log.append(writes, &self.state.values).map_err(|error| self.state.fail(&error))?;
-        log.count_blobs(blob_bytes);
+        let base = |write: &Write| self.state.diff_base(write);
+        let bytes = log.append(writes, &self.state.values, &base).map_err(|error| self.state.fail(&error))?;
+        log.count_blobs(blob_bytes + edited_bytes);
         self.state.note_log_bytes(bytes);
         if sync {
             self.force(&log.unsynced())?;
@@ -324,6 +338,9 @@ impl Engine for DiskEngine {
     }
 
     fn write_blobs_ahead(&self, record: &KeyValue, sync: bool) {
+        if self.blob_edits.prepare(&self.state, record) {
+            return;
+        }
         let is_written = self.state.blobs.prepare(record, sync);
         let written = is_written.and_then(|done| if done { Ok(()) } else { self.state.values.write(record, sync) });
         if let Err(error) = written {
@@ -412,15 +429,27 @@ impl Engine for DiskEngine {
         Ok(())
     }
 
-    fn value(&self, apart: &BlobRef) -> Result<Option<Bytes>, StorageError> {
+    fn value(&self, apart: &BlobValue) -> Result<Option<Bytes>, StorageError> {
         self.state.blobs.read(apart).map_err(|error| StorageError::Read { why: error.to_string() })
     }
 
+    fn expect_edit(&self, key: &[u8]) {
+        self.state.edited.insert(key);
+    }
+
+    fn expects_edit(&self, key: &[u8]) -> bool {
+        self.state.edited.contains(key)
+    }
+
     fn replaced(&self, key: &[u8], old: &Bytes, new: Option<&Bytes>) {
-        self.state.blobs.replaced(key, old, new, self.state.newest_segment());
+        // The commit of an edit decides which blobs stay, and the memtable then reports the others.
+        if !new.is_some_and(|new| blob_edits::is_edit(&self.state, key, new)) {
+            self.state.blobs.replaced(key, old, new, self.state.newest_segment());
+        }
     }
 
     fn tidy(&self) -> Result<(), StorageError> {
+        self.blob_edits.forget_unwanted();
         let mut rounds = 0..TIDY_ROUNDS;
         while rounds.next().is_some() && self.state.tidy_blobs() {}
         self.tidy_after(RECLAIM_AFTER)
@@ -488,7 +517,11 @@ impl Engine for DiskEngine {
     }
 
     fn is_value_intact(&self, apart: &BlobRef) -> Result<bool, StorageError> {
-        self.state.blobs.is_intact(apart).map_err(read_failed)
+        let is_intact = self.state.blobs.is_intact(apart).map_err(read_failed)?;
+        if !is_intact {
+            self.state.blobs.forget_cached();
+        }
+        Ok(is_intact)
     }
 
     fn snapshot(&self) -> Result<Box<dyn ObjectSnapshot>, StorageError> {

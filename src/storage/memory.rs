@@ -45,7 +45,7 @@ struct State {
 }
 
 impl MemoryEngine {
-    /// An engine that keeps nothing but the data: it cannot [`crash`](MemoryEngine::crash).
+    /// Creates an engine that does not track unsynced commits, and so cannot simulate a [`crash`](MemoryEngine::crash).
     pub fn new() -> MemoryEngine {
         MemoryEngine::default()
     }
@@ -82,7 +82,7 @@ impl State {
     fn apply(&mut self, write: &Write) -> Write {
         let space = &mut self.spaces[write.space.index()];
         let old = match write.value() {
-            // Copies, so that a small value does not keep a whole network buffer.
+            // Copy the value, so that it does not keep a whole network buffer alive.
             Some(value) => {
                 self.bytes += write.keyed.bytes() as u64;
                 space.insert(Bytes::copy_from_slice(write.key()), Bytes::copy_from_slice(value))

@@ -32,7 +32,7 @@ use super::reopen::Reopenable;
 pub enum EngineChoice {
     /// On disk.
     Disk(DiskSettings),
-    /// In memory: every start is fresh, no stop is clean.
+    /// The in-memory engine. It always starts empty, and never records a clean stop.
     Memory,
     /// An engine that outlives the store and is treated as a disk. Used in simulation.
     Given(Arc<dyn Engine>),
@@ -102,8 +102,8 @@ pub fn open(settings: Settings) -> Result<Opened, OpenError> {
             let folder = data_dir.engine_folder();
             let disk = disk.staggered(data_dir.node_id().0[0]);
             let engine = open_disk(&folder, &disk, data_dir.commit_id_found())?;
-            // Without a commit id the engine works around no damage, so the check after reopening notices what is
-            // missing.
+            // Without a commit id, the engine does not work around damage, so the check after reopening detects any
+            // missing data.
             let again = move || open_disk(&folder, &disk, None).map_err(|error| error.to_string());
             (Arc::new(Reopenable::new(engine, Box::new(again))), true)
         }

@@ -16,7 +16,7 @@ use std::time::Duration;
 use arc_swap::ArcSwapOption;
 use bytes::Bytes;
 
-use crate::domain::object::value::BlobRef;
+use crate::domain::object::value::{BlobRef, BlobValue};
 use crate::runtime::env::Instant;
 
 use super::damage::{LogDamage, ReportLoss, TableCheck};
@@ -148,8 +148,18 @@ impl Engine for Reopenable {
         self.with(|engine| engine.scan_logged(visit))
     }
 
-    fn value(&self, apart: &BlobRef) -> Result<Option<Bytes>, StorageError> {
+    fn value(&self, apart: &BlobValue) -> Result<Option<Bytes>, StorageError> {
         self.with(|engine| engine.value(apart))
+    }
+
+    fn expect_edit(&self, key: &[u8]) {
+        if let Some(engine) = &*self.current.load() {
+            engine.expect_edit(key);
+        }
+    }
+
+    fn expects_edit(&self, key: &[u8]) -> bool {
+        self.with(|engine| Ok(engine.expects_edit(key))).unwrap_or_default()
     }
 
     fn replaced(&self, key: &[u8], old: &Bytes, new: Option<&Bytes>) {
@@ -222,7 +232,7 @@ impl Engine for Reopenable {
 
     fn reopen(&self, admit: &mut Admit<'_>) -> Result<(), StorageError> {
         match self.secure() {
-            // If an earlier reopen failed, the engine was already secured before it was closed.
+            // `Closed` means that an earlier attempt called `secure` and closed the engine, but could not reopen it.
             Ok(()) | Err(StorageError::Closed) => self.close()?,
             Err(error) => return Err(error),
         }

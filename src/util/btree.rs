@@ -13,24 +13,32 @@
 //! - Only the root can be empty, and all leaves are at the same depth.
 //! - Each branch stores the number of entries under each child.
 //! - If a node has no page, or has a [patch], its ancestors have no page.
+//! - Leaves that share a page all have patches, so the next write-back replaces the page for all of them.
 
 mod entry;
 mod bulk_load;
 mod encoded_leaf;
 mod eviction;
 mod filter;
+mod format;
+mod leaf;
+mod loading;
 mod node;
 mod page;
 mod pager;
 mod patch;
+mod patching;
+mod search;
+mod update;
 
 pub use bulk_load::BulkLoader;
-pub use entry::{Entry, Key};
+pub use entry::{Entry, Key, Transform};
 pub use page::{Unwritten, entries_in};
 pub use pager::{Pages, Size};
 
 use crate::util::codec::{Damaged, Reader, put_u64};
-use node::{Bounds, Child, Node};
+use leaf::{Bounds, Leaf};
+use node::{Child, Node};
 use pager::{Pager, Promised};
 use std::borrow::Cow;
 use std::ops::Range;
@@ -67,7 +75,7 @@ impl<T: Entry> RankedMap<T> {
         let mut leaf = None;
         (ranks.start..ranks.end.min(self.len())).map_while(move |rank| {
             let (own, first) = match leaf {
-                Some((own, first)) if rank - first < node::Leaf::len(own) => (own, first),
+                Some((own, first)) if rank - first < Leaf::len(own) => (own, first),
                 _ => *leaf.insert(self.root.leaf_at(rank, &self.pager)?),
             };
             Some(own.at(rank - first))
@@ -81,7 +89,7 @@ impl<T: Entry> RankedMap<T> {
 
     /// [Visits](RankedMap::visit) the entries from rank `from` on, until `see` returns false.
     pub fn visit_while(&self, from: usize, mut see: impl FnMut(u64, &T) -> bool) -> Option<()> {
-        // The steps double, so at most as many entries are read in vain as were wanted.
+        // The step size doubles, so no more entries are read unnecessarily than the caller has used.
         let (mut rank, mut continues) = (from, true);
         while continues && rank < self.len() {
             let end = rank + (rank - from).max(2);
@@ -96,9 +104,9 @@ impl<T: Entry> RankedMap<T> {
         self.visit(0..self.len(), |_, entry| see(entry))
     }
 
-    /// Applies `change` to each entry that satisfies `is_due`. It must not change the entry's name or size.
-    pub fn change_each(&mut self, is_due: impl Fn(&T) -> bool, mut change: impl FnMut(&mut T)) -> Option<()> {
-        self.root.change_each(&mut self.pager, &is_due, &mut change)
+    /// [Visits](RankedMap::visit) and then transforms every entry. Evicted leaves stay evicted.
+    pub fn transform(&mut self, transform: Arc<dyn Transform<T>>, mut visit: impl FnMut(&T)) -> Option<()> {
+        self.root.transform(&transform, &mut self.pager, &mut visit)
     }
 
     /// Iterates over the entries at or after `key`, which need not exist.
@@ -214,6 +222,8 @@ impl<T: Entry> RankedMap<T> {
         put_u64(out, self.len() as u64);
         put_u64(out, self.root.page.unwrap_or_default());
         self.pager.dirty = Size::default();
+        self.pager.freed.sort_unstable();
+        self.pager.freed.dedup();
         std::mem::take(&mut self.pager.freed)
     }
 
@@ -238,10 +248,13 @@ impl<T: Entry> RankedMap<T> {
         Ok(map)
     }
 
-    /// Appends all the map's page numbers, including those waiting to be freed. Reads no leaf unless it is the root.
+    /// Adds all the map's page numbers, including those waiting to be freed. Reads no leaf unless it is the root.
     pub fn list_pages(&self, pages: &mut Vec<u64>) -> Option<()> {
         pages.extend(&self.pager.freed);
-        self.root.list_pages(&self.pager, pages)
+        self.root.list_pages(&self.pager, pages)?;
+        pages.sort_unstable();
+        pages.dedup();
+        Some(())
     }
 
     /// Evicts about `bytes` of leaves whose page numbers are below `written`. Returns the amount freed.

@@ -21,6 +21,7 @@ pub mod body;
 pub mod small_bytes;
 pub mod integer;
 pub mod patch;
+pub mod diff;
 
 use bytes::Bytes;
 
@@ -99,7 +100,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Takes `N` bytes by value: ids, digests.
+    /// Takes `N` bytes by value, such as an ID or a digest.
     #[inline]
     pub fn array<const N: usize>(&mut self) -> Result<[u8; N], Damaged> {
         let (head, tail) = self.rest.split_first_chunk().ok_or_else(|| self.too_short(N))?;

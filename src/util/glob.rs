@@ -7,7 +7,7 @@
 //!   (`KEYS` and `SCAN` handle a lone `*` themselves). An unclosed class extends to the end of the pattern. In a range,
 //!   bytes of 128 and above sort before 0, like signed characters in C.
 
-/// Whether the whole text matches. `fold`: letters match without regard to case.
+/// Whether the whole text matches. If `fold` is set, matching ignores case.
 pub fn matches(pattern: &[u8], text: &[u8], fold: bool) -> bool {
     if text.is_empty() {
         return pattern.is_empty();
@@ -37,7 +37,7 @@ pub fn matches(pattern: &[u8], text: &[u8], fold: bool) -> bool {
     pattern[at..].iter().all(|byte| *byte == b'*')
 }
 
-/// How many bytes of the pattern the byte matched; `None`: it does not match.
+/// Returns how many pattern bytes were consumed to match one byte of text, or `None` on a mismatch.
 fn one(pattern: &[u8], byte: u8, fold: bool) -> Option<usize> {
     let same = |a: u8, b: u8| a == b || (fold && a.eq_ignore_ascii_case(&b));
     match *pattern.first()? {
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn many_stars_do_not_explode() {
+    fn many_stars_do_not_cause_exponential_backtracking() {
         assert!(!matches(
             format!("{}c", "a*".repeat(40)).as_bytes(),
             format!("{}b", "a".repeat(5000)).as_bytes(),

@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_as_redis_splits_them() {
+    fn lines_are_split_as_in_redis() {
         let cases: [(&[u8], &[&[u8]]); 13] = [
             (b"", &[]),
             (b" \t \x0b\x0c\r ", &[]),

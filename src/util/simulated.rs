@@ -4,9 +4,16 @@
 //! tests and the simulation share one build of the library. Without the feature, [`is_simulated`] is the constant
 //! `false`, and the compiler removes the code that depends on it.
 
+use std::cell::Cell;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 static IS_SIMULATED: AtomicBool = AtomicBool::new(false);
+
+thread_local! {
+/// Whether this thread's simulation sends small values in one frame, as a server does. By default it splits them into
+/// chunks, whose flow control adds round trips.
+pub static HAS_REAL_FRAMES: Cell<bool> = const { Cell::new(false) };
+}
 
 /// Makes every node of this process a simulated one. Call it before the first node starts.
 pub fn simulate() {

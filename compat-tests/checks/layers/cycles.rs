@@ -7,9 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{modules, sources, without_comments};
 
-/// The only exceptions. The files of these modules may import their parent, whose `Coordinator` holds their timers and
+/// The only exception. The files of this module may import their parent, whose `Coordinator` holds their timers and
 /// queues. Their other imports are checked.
-const EXEMPT: [&str; 2] = ["coordinator::request", "coordinator::transaction"];
+const EXEMPT: [&str; 1] = ["coordinator::request"];
 
 /// The path of a module or an item, starting from the crate root.
 type Path = Vec<String>;
@@ -233,7 +233,7 @@ fn no_files_import_each_other_in_a_cycle() {
 }
 
 #[test]
-fn a_cycle_is_found_through_re_exports_and_not_where_there_is_none() {
+fn cycles_are_found_through_re_exports_without_false_positives() {
     let prepared = |code: &str| flatten_inline_modules(&without_tests(&without_comments(code)).0);
     let files =
         |rows: &[(&str, &str)]| -> Files { rows.iter().map(|(module, code)| (path(module), prepared(code))).collect() };

@@ -9,10 +9,10 @@
 
 /// The outcome of a write, as its client saw it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Told {
-    /// It was acknowledged.
+pub enum WriteOutcome {
+    /// The write was acknowledged.
     Acknowledged,
-    /// It may have taken effect: an error that says so, or a broken connection.
+    /// The write may have taken effect: its error says so, or the connection broke.
     Unknown,
     /// The node reported that nothing was changed.
     Refused,
@@ -24,22 +24,24 @@ pub struct History {
     /// Whether each write names the context of the last acknowledged one.
     pub chain: bool,
     /// Each write's value (`None` for a delete) and outcome.
-    pub writes: Vec<(Option<String>, Told)>,
+    pub writes: Vec<(Option<String>, WriteOutcome)>,
 }
 
 impl History {
     /// Describes the violation, if any, in a copy that holds these values.
     pub fn complaint(&self, held: &[String]) -> Option<String> {
-        let last = self.writes.iter().rposition(|(_, told)| *told == Told::Acknowledged);
+        let last = self.writes.iter().rposition(|(_, outcome)| *outcome == WriteOutcome::Acknowledged);
         let (mut newest, mut late) = (None, false);
         for value in held {
             let Some(at) = self.writes.iter().position(|(written, _)| written.as_ref() == Some(value)) else {
                 return Some(format!("{value} was written by nobody"));
             };
             match self.writes[at].1 {
-                Told::Unknown if !self.chain => late = true,
-                Told::Refused => return Some(format!("{value} is held, and nothing was changed by it, said the node")),
-                Told::Acknowledged if self.chain && Some(at) < last => {
+                WriteOutcome::Unknown if !self.chain => late = true,
+                WriteOutcome::Refused => {
+                    return Some(format!("{value} is held, and nothing was changed by it, said the node"));
+                }
+                WriteOutcome::Acknowledged if self.chain && Some(at) < last => {
                     return Some(format!("{value} is back, or stayed, though an acknowledged write had seen it"));
                 }
                 _ => newest = newest.max(Some(at)),
@@ -53,19 +55,19 @@ impl History {
         }
         let last = last?;
         let after = &self.writes[last + 1..];
-        let gone = self.writes[last].0.is_none() || after.contains(&(None, Told::Unknown));
+        let gone = self.writes[last].0.is_none() || after.contains(&(None, WriteOutcome::Unknown));
         let kept = gone || late || newest >= Some(last);
         (!kept).then(|| format!("{:?} was acknowledged last and is lost; held: {held:?}", self.writes[last].0))
     }
 }
 
 mod tests {
-    use super::Told::{Acknowledged, Refused, Unknown};
+    use super::WriteOutcome::{Acknowledged, Refused, Unknown};
     use super::*;
 
-    fn complains(chain: bool, writes: &[(&str, Told)], held: &[&str]) -> bool {
+    fn finds_violation(chain: bool, writes: &[(&str, WriteOutcome)], held: &[&str]) -> bool {
         let value = |value: &str| (!value.is_empty()).then(|| value.to_owned());
-        let writes = writes.iter().map(|(written, told)| (value(written), *told)).collect();
+        let writes = writes.iter().map(|(written, outcome)| (value(written), *outcome)).collect();
         let held: Vec<String> = held.iter().map(|value| value.to_string()).collect();
         History { chain, writes }.complaint(&held).is_some()
     }
@@ -73,27 +75,33 @@ mod tests {
     #[test]
     fn an_acknowledged_write_must_be_present() {
         let writes = [("a", Acknowledged), ("b", Acknowledged), ("c", Unknown), ("d", Refused)];
-        assert!(!complains(true, &writes, &["b"]));
-        assert!(!complains(true, &writes, &["b", "c"]));
-        assert!(!complains(true, &writes, &["c"]));
-        assert!(complains(true, &writes, &[]));
-        assert!(complains(true, &writes, &["a"]) && complains(true, &writes, &["a", "b"]), "a was overwritten");
-        assert!(!complains(false, &writes, &["a", "b"]), "a plain SET elsewhere need not have seen it");
-        assert!(complains(false, &writes, &["a"]));
+        assert!(!finds_violation(true, &writes, &["b"]));
+        assert!(!finds_violation(true, &writes, &["b", "c"]));
+        assert!(!finds_violation(true, &writes, &["c"]));
+        assert!(finds_violation(true, &writes, &[]));
+        assert!(
+            finds_violation(true, &writes, &["a"]) && finds_violation(true, &writes, &["a", "b"]),
+            "a was overwritten"
+        );
+        assert!(!finds_violation(false, &writes, &["a", "b"]), "a plain SET elsewhere need not have seen it");
+        assert!(finds_violation(false, &writes, &["a"]));
         let late = [("a", Acknowledged), ("b", Unknown), ("c", Acknowledged)];
-        assert!(!complains(false, &late, &["b"]) && complains(true, &late, &["b"]), "only a chain's is never too late");
-        assert!(complains(true, &writes, &["b", "d"]), "refused");
-        assert!(complains(true, &writes, &["b", "x"]), "nobody's");
-        assert!(complains(true, &writes, &["c", "c"]), "twice");
+        assert!(
+            !finds_violation(false, &late, &["b"]) && finds_violation(true, &late, &["b"]),
+            "a late write is an error only in a chain"
+        );
+        assert!(finds_violation(true, &writes, &["b", "d"]), "refused");
+        assert!(finds_violation(true, &writes, &["b", "x"]), "no client wrote x");
+        assert!(finds_violation(true, &writes, &["c", "c"]), "twice");
     }
 
     #[test]
     fn a_deleted_value_must_stay_deleted() {
         let writes = [("a", Unknown), ("b", Acknowledged), ("", Acknowledged)];
-        assert!(!complains(true, &writes, &[]));
-        assert!(!complains(true, &writes, &["a"]), "the delete has not seen it");
-        assert!(complains(true, &writes, &["b"]));
-        assert!(!complains(true, &[("b", Acknowledged), ("", Unknown)], &[]), "it may have been deleted");
-        assert!(!complains(true, &[], &[]));
+        assert!(!finds_violation(true, &writes, &[]));
+        assert!(!finds_violation(true, &writes, &["a"]), "the delete has not seen it");
+        assert!(finds_violation(true, &writes, &["b"]));
+        assert!(!finds_violation(true, &[("b", Acknowledged), ("", Unknown)], &[]), "it may have been deleted");
+        assert!(!finds_violation(true, &[], &[]));
     }
 }

@@ -1,6 +1,6 @@
 //! Clients that write through any node that responds, and track which values every key may hold.
 
-use super::history::{History, Told};
+use super::history::{History, WriteOutcome};
 use crate::harness::cluster::Cluster;
 use crate::harness::random::Random;
 use crate::harness::resp::{Connection, Value};
@@ -43,7 +43,7 @@ pub struct Load {
 }
 
 impl Load {
-    /// Starts writing. The same seed makes the same writers; `name` is the beginning of their keys.
+    /// Starts writing. The same seed produces the same writers, and `name` is the prefix of their keys.
     pub fn start(cluster: &Cluster, seed: u64, name: &str) -> Load {
         let shared = Arc::new(Shared::default());
         let nodes: Vec<SocketAddr> = cluster.nodes.iter().map(|node| node.address).collect();
@@ -101,19 +101,19 @@ impl Writer {
             let value = (!deletes).then(|| format!("{key}={}", history.writes.len()));
             let context = self.contexts.get(&key);
             let reply = connection.try_ask(&words(chain, &key, value.as_deref(), context.map(String::as_str)));
-            let told = match &reply {
-                Ok(Value::Error(text)) if text.starts_with("NOQUORUM") => Told::Unknown,
-                Ok(Value::Error(_)) => Told::Refused,
-                Ok(_) => Told::Acknowledged,
-                Err(_) => Told::Unknown,
+            let outcome = match &reply {
+                Ok(Value::Error(text)) if text.starts_with("NOQUORUM") => WriteOutcome::Unknown,
+                Ok(Value::Error(_)) => WriteOutcome::Refused,
+                Ok(_) => WriteOutcome::Acknowledged,
+                Err(_) => WriteOutcome::Unknown,
             };
-            history.writes.push((value, told));
-            match (told, reply) {
-                (Told::Acknowledged, Ok(Value::Bulk(context))) => {
+            history.writes.push((value, outcome));
+            match (outcome, reply) {
+                (WriteOutcome::Acknowledged, Ok(Value::Bulk(context))) => {
                     self.contexts.insert(key, String::from_utf8_lossy(&context).into_owned());
                     self.keep(connection, shared);
                 }
-                (Told::Acknowledged, _) => self.keep(connection, shared),
+                (WriteOutcome::Acknowledged, _) => self.keep(connection, shared),
                 // Switches to another node, as a real client would.
                 _ => self.at = self.random.below(self.nodes.len()),
             }

@@ -6,17 +6,17 @@ use crate::harness::random::Random;
 /// A fault of one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// kill -9; it ends with a restart.
+    /// The node gets SIGKILL, and is restarted when the fault ends.
     Killed(usize),
-    /// SIGSTOP; it ends with SIGCONT.
+    /// The node gets SIGSTOP, and SIGCONT when the fault ends.
     Frozen(usize),
-    /// Cut from all others, both ways.
+    /// The node is cut off from all others, in both directions.
     Cut(usize),
-    /// Its outgoing traffic to other nodes is dropped, but it still receives theirs.
+    /// The node's outgoing traffic to other nodes is dropped, but it still receives theirs.
     Mute(usize),
-    /// Its incoming traffic from other nodes is dropped, but they still receive its own.
+    /// The node's incoming traffic from other nodes is dropped, but they still receive its own.
     Deaf(usize),
-    /// Its outgoing packets, including those to clients, are delayed and partly lost.
+    /// The node's outgoing packets, including those to clients, are delayed and partly lost.
     Rough(usize),
 }
 
@@ -36,7 +36,7 @@ impl Fault {
         faults
     }
 
-    /// Two at a time, on different nodes.
+    /// Two simultaneous faults on different nodes.
     pub fn pair(random: &mut Random, nodes: usize) -> [Fault; 2] {
         let one = random.below(nodes);
         let other = (one + 1 + random.below(nodes - 1)) % nodes;
@@ -61,7 +61,7 @@ impl Fault {
             Fault::Cut(node) => network.cut(&[node], &others),
             Fault::Mute(node) => others.iter().for_each(|other| network.cut_one_way(node, *other)),
             Fault::Deaf(node) => others.iter().for_each(|other| network.cut_one_way(*other, node)),
-            Fault::Rough(node) => network.roughen(node),
+            Fault::Rough(node) => network.make_lossy(node),
         }
     }
 

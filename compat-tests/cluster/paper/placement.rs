@@ -43,7 +43,7 @@ fn the_ring_is_even_and_the_same_everywhere() {
 }
 
 /// §4.2: "the number of virtual nodes that a node is responsible for can be decided based on its capacity": a node of
-/// weight 2 is home to twice as much.
+/// weight 2 stores twice as many partitions.
 #[test]
 fn a_stronger_node_takes_more() {
     let mut cluster = Cluster::prepared(NODES, &[("storage-engine", "memory"), ("n", "2")], None);
@@ -52,9 +52,9 @@ fn a_stronger_node_takes_more() {
     let strong = cluster.nodes[1].address.to_string();
     let shares = shares(&cluster, 3);
     for (address, share) in &shares {
-        // 512 places over six units of weight.
+        // There are 512 replicas, and the weights add up to six.
         let fair = if *address == strong { 2.0 * 512.0 / 6.0 } else { 512.0 / 6.0 };
-        assert!((*share as f64 - fair).abs() <= 2.0, "{address} is home of {share}, fair were {fair}: {shares:?}");
+        assert!((*share as f64 - fair).abs() <= 2.0, "{address} has {share} replicas instead of {fair}: {shares:?}");
     }
 }
 

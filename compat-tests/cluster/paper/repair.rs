@@ -11,7 +11,7 @@ fn key(at: usize) -> String {
     format!("handed:{at}")
 }
 
-/// The nodes that hold a key themselves.
+/// The nodes that store a copy of a key.
 fn holders(cluster: &Cluster, key: &str) -> Vec<usize> {
     let running = (0..cluster.nodes.len()).filter(|at| cluster.nodes[*at].runs());
     running.filter(|at| !local(cluster, *at, key).is_empty()).collect()

@@ -18,7 +18,7 @@ fn item(name: &str) -> String {
 /// items. If the other side concurrently adds the same item again, it stays.
 #[test]
 fn deleted_items_do_not_resurface() {
-    let Some(cluster) = Cluster::start_apart(3, &[("r", "1"), ("w", "1")]) else { return };
+    let Some(cluster) = Cluster::start_in_namespaces(3, &[("r", "1"), ("w", "1")]) else { return };
     let network = cluster.network.as_ref().expect("it was started with one");
     for name in ["milk", "bread"] {
         cluster.connect(0).done(&format!("DYN.SET {} 1 W 3", item(name)));
@@ -37,7 +37,7 @@ fn deleted_items_do_not_resurface() {
             let cart = ITEMS.map(|name| !local(&cluster, at, &item(name)).is_empty());
             cart == [false, true, true, true]
         });
-        assert_eq!(local(&cluster, at, &item("bread")), ["2"], "node {at}: only what was put in anew");
+        assert_eq!(local(&cluster, at, &item("bread")), ["2"], "node {at} must have only the newly added items");
     }
     // The item stays deleted through later reads and exchanges.
     let compared = info::total(&cluster, "exchanges") + 6;
@@ -69,7 +69,9 @@ fn nearly_all_reads_see_one_version() {
             scope.spawn(move || shop(cluster, shopper))
         });
         let shoppers: Vec<_> = shoppers.collect();
-        for (versions, reads) in shoppers.into_iter().flat_map(|shopper| shopper.join().expect("a shopper ends well")) {
+        for (versions, reads) in
+            shoppers.into_iter().flat_map(|shopper| shopper.join().expect("a shopper does not panic"))
+        {
             *seen.entry(versions).or_default() += reads;
         }
     });

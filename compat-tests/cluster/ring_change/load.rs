@@ -21,7 +21,7 @@ use std::time::Duration;
 
 /// The number of clients.
 const WORKERS: usize = 4;
-/// Keys that each of them writes over and over.
+/// The number of keys that each client writes repeatedly.
 const KEYS: usize = 60;
 /// How long a client waits for a reply before it goes elsewhere.
 const PATIENCE: Duration = Duration::from_secs(5);
@@ -35,12 +35,12 @@ struct Shared {
     nodes: Mutex<Vec<SocketAddr>>,
     stop: AtomicBool,
     writes: AtomicU64,
-    told: Mutex<Told>,
+    observed: Mutex<Observations>,
 }
 
 /// What the clients have observed.
 #[derive(Debug, Default)]
-pub struct Told {
+pub struct Observations {
     /// Error replies, each with its node and command.
     pub errors: Vec<String>,
     /// Reads that did not show what had been acknowledged before.
@@ -79,10 +79,10 @@ impl Load {
     }
 
     /// Stops the clients, and returns what they have observed.
-    pub fn stop(self) -> Told {
+    pub fn stop(self) -> Observations {
         self.shared.stop.store(true, Ordering::Relaxed);
         self.workers.into_iter().for_each(|worker| worker.join().expect("a worker does not panic"));
-        std::mem::take(&mut self.shared.told.lock().expect("no worker panicked"))
+        std::mem::take(&mut self.shared.observed.lock().expect("no worker panicked"))
     }
 }
 
@@ -126,7 +126,7 @@ impl Worker {
                 self.reads = None;
             }
         }
-        self.shared.told.lock().expect("no worker panicked").acknowledged.append(&mut self.acknowledged);
+        self.shared.observed.lock().expect("no worker panicked").acknowledged.append(&mut self.acknowledged);
     }
 
     fn write(&mut self, key: &str) {
@@ -141,7 +141,7 @@ impl Worker {
             }
             // The write was forwarded to a node that was killed.
             Ok(Value::Error(error)) if error.contains(FORWARD_LOST) => drop(self.unsure.insert(number)),
-            Ok(reply) => self.complain(format!("{node}: SET {key}: {reply}")),
+            Ok(reply) => self.record_error(format!("{node}: SET {key}: {reply}")),
             // The connection broke, so the outcome is unknown.
             Err(_) => drop(self.unsure.insert(number)),
         }
@@ -155,17 +155,17 @@ impl Worker {
                 let shown = if let Value::Bulk(_) = &reply { reply.text().parse().ok() } else { None };
                 if shown.is_none_or(|shown: u64| shown < last && !self.unsure.contains(&shown)) {
                     let hidden = format!("{node}: GET {key}: {reply} where {last} was acknowledged");
-                    self.shared.told.lock().expect("no worker panicked").hidden.push(hidden);
+                    self.shared.observed.lock().expect("no worker panicked").hidden.push(hidden);
                 }
                 self.reads = Some((node, connection));
             }
-            Ok(reply) => self.complain(format!("{node}: GET {key}: {reply}")),
+            Ok(reply) => self.record_error(format!("{node}: GET {key}: {reply}")),
             Err(_) => {}
         }
     }
 
-    fn complain(&self, error: String) {
-        self.shared.told.lock().expect("no worker panicked").errors.push(error);
+    fn record_error(&self, error: String) {
+        self.shared.observed.lock().expect("no worker panicked").errors.push(error);
     }
 
     fn open(&mut self) -> Option<(SocketAddr, Connection)> {

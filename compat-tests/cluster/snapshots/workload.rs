@@ -79,7 +79,7 @@ impl Drop for Stop<'_> {
 pub struct Workload {
     /// The number of acknowledged steps of each writer.
     steps: [AtomicUsize; WRITERS.len()],
-    /// The first writer's steps before the latest action began.
+    /// The number of steps that the first writer had completed when the latest action began.
     counted_before: usize,
 }
 
@@ -114,7 +114,7 @@ impl Workload {
         })
     }
 
-    /// Asserts that a node has a state which the cluster had during the latest action.
+    /// Asserts that a node has a state that the cluster had during the latest action.
     pub fn check(&self, copy: &mut Connection) {
         let [accounts, mut counts, equal] = ["account", "count", "equal"]
             .map(|group| numbers(copy, &format!("MGET {}", join(0..KEYS, |key| format!("{group}:{key}")))));

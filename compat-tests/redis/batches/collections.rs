@@ -1,6 +1,6 @@
 //! The request templates for the hash, set, sorted set and list commands.
 
-use super::commands::{Row, Told, row};
+use super::commands::{Comparison, Row, row};
 
 /// The request templates.
 pub const ROWS: &[Row] = &[
@@ -10,36 +10,36 @@ pub const ROWS: &[Row] = &[
     row("hsetnx", &["HSETNX $hash $value $value"]),
     row("hget", &["HGET $hash $value"]),
     row("hmget", &["HMGET $hash $values"]),
-    row("hgetall", &["HGETALL $hash"]).told(Told::AnyOrder),
-    row("hkeys", &["HKEYS $hash"]).told(Told::AnyOrder),
-    row("hvals", &["HVALS $hash"]).told(Told::AnyOrder),
+    row("hgetall", &["HGETALL $hash"]).comparison(Comparison::AnyOrder),
+    row("hkeys", &["HKEYS $hash"]).comparison(Comparison::AnyOrder),
+    row("hvals", &["HVALS $hash"]).comparison(Comparison::AnyOrder),
     row("hlen", &["HLEN $hash"]),
     row("hexists", &["HEXISTS $hash $value"]),
     row("hstrlen", &["HSTRLEN $hash $value"]),
     row("hdel", &["HDEL $hash $values"]),
     row("hincrby", &["HINCRBY $hash $value $number"]),
     row("hincrbyfloat", &["HINCRBYFLOAT $hash $value 0.5"]),
-    row("hrandfield", &["HRANDFIELD $hash", "HRANDFIELD $hash $index"]).told(Told::Type),
-    row("hscan", &["HSCAN $hash 0 COUNT 100", "HSCAN $hash 0 COUNT 100 MATCH $pattern"]).told(Told::Scan),
+    row("hrandfield", &["HRANDFIELD $hash", "HRANDFIELD $hash $index"]).comparison(Comparison::Type),
+    row("hscan", &["HSCAN $hash 0 COUNT 100", "HSCAN $hash 0 COUNT 100 MATCH $pattern"]).comparison(Comparison::Scan),
     // Sets.
     row("sadd", &["SADD $set $values", "SADD $set $values"]),
     row("srem", &["SREM $set $values"]),
-    row("smembers", &["SMEMBERS $set"]).told(Told::AnyOrder),
+    row("smembers", &["SMEMBERS $set"]).comparison(Comparison::AnyOrder),
     row("scard", &["SCARD $set"]),
     row("sismember", &["SISMEMBER $set $value"]),
     row("smismember", &["SMISMEMBER $set $values"]),
     row("smove", &["SMOVE $set $set $value"]),
     // A smaller count would pop unpredictable members.
-    row("spop", &["SPOP $set 100", "SPOP $set 0"]).told(Told::AnyOrder),
-    row("srandmember", &["SRANDMEMBER $set", "SRANDMEMBER $set $index"]).told(Told::Type),
-    row("sinter", &["SINTER $set $set"]).told(Told::AnyOrder),
-    row("sunion", &["SUNION $set $set"]).told(Told::AnyOrder),
-    row("sdiff", &["SDIFF $set $set"]).told(Told::AnyOrder),
+    row("spop", &["SPOP $set 100", "SPOP $set 0"]).comparison(Comparison::AnyOrder),
+    row("srandmember", &["SRANDMEMBER $set", "SRANDMEMBER $set $index"]).comparison(Comparison::Type),
+    row("sinter", &["SINTER $set $set"]).comparison(Comparison::AnyOrder),
+    row("sunion", &["SUNION $set $set"]).comparison(Comparison::AnyOrder),
+    row("sdiff", &["SDIFF $set $set"]).comparison(Comparison::AnyOrder),
     row("sinterstore", &["SINTERSTORE $set $set $set"]),
     row("sunionstore", &["SUNIONSTORE $set $set $set"]),
     row("sdiffstore", &["SDIFFSTORE $set $set $set"]),
     row("sintercard", &["SINTERCARD 2 $set $set", "SINTERCARD 2 $set $set LIMIT 1"]),
-    row("sscan", &["SSCAN $set 0 COUNT 100"]).told(Told::Scan),
+    row("sscan", &["SSCAN $set 0 COUNT 100"]).comparison(Comparison::Scan),
     // Sorted sets.
     row(
         "zadd",
@@ -77,7 +77,7 @@ pub const ROWS: &[Row] = &[
     row("zpopmin", &["ZPOPMIN $scored", "ZPOPMIN $scored 2"]),
     row("zpopmax", &["ZPOPMAX $scored", "ZPOPMAX $scored 2"]),
     row("zmpop", &["ZMPOP 2 $scored $scored MIN COUNT 2"]),
-    row("zrandmember", &["ZRANDMEMBER $scored", "ZRANDMEMBER $scored $index"]).told(Told::Type),
+    row("zrandmember", &["ZRANDMEMBER $scored", "ZRANDMEMBER $scored $index"]).comparison(Comparison::Type),
     row("zunion", &["ZUNION 2 $scored $set WITHSCORES", "ZUNION 2 $scored $scored WEIGHTS 2 -1"]),
     row("zinter", &["ZINTER 2 $scored $scored AGGREGATE MAX WITHSCORES"]),
     row("zdiff", &["ZDIFF 2 $scored $scored"]),
@@ -85,7 +85,7 @@ pub const ROWS: &[Row] = &[
     row("zinterstore", &["ZINTERSTORE $scored 2 $scored $scored WEIGHTS 1 2"]),
     row("zdiffstore", &["ZDIFFSTORE $scored 2 $scored $scored"]),
     row("zintercard", &["ZINTERCARD 2 $scored $scored LIMIT 2"]),
-    row("zscan", &["ZSCAN $scored 0 COUNT 100"]).told(Told::Scan),
+    row("zscan", &["ZSCAN $scored 0 COUNT 100"]).comparison(Comparison::Scan),
     // Lists.
     row("lpush", &["LPUSH $list $values", "LPUSH $list $values"]),
     row("rpush", &["RPUSH $list $values", "RPUSH $list $values"]),
@@ -111,13 +111,14 @@ pub const ROWS: &[Row] = &[
     row("geopos", &["GEOPOS places $values"]),
     row("geohash", &["GEOHASH places $values"]),
     row("geodist", &["GEODIST places $value $value KM"]),
-    row("geosearch", &["GEOSEARCH places FROMLONLAT 1 1 BYRADIUS 500 km ASC WITHHASH"]).told(Told::AnyOrder),
+    row("geosearch", &["GEOSEARCH places FROMLONLAT 1 1 BYRADIUS 500 km ASC WITHHASH"])
+        .comparison(Comparison::AnyOrder),
     row("geosearchstore", &["GEOSEARCHSTORE $scored places FROMLONLAT 1 1 BYBOX 500 500 km"]),
     row("georadius", &["GEORADIUS places 1 1 500 km", "GEORADIUS places 1 1 500 km STORE $scored"])
-        .told(Told::AnyOrder),
-    row("georadius_ro", &["GEORADIUS_RO places 1 1 500 km"]).told(Told::AnyOrder),
-    row("georadiusbymember", &["GEORADIUSBYMEMBER places $value 500 km"]).told(Told::AnyOrder),
-    row("georadiusbymember_ro", &["GEORADIUSBYMEMBER_RO places $value 500 km"]).told(Told::AnyOrder),
+        .comparison(Comparison::AnyOrder),
+    row("georadius_ro", &["GEORADIUS_RO places 1 1 500 km"]).comparison(Comparison::AnyOrder),
+    row("georadiusbymember", &["GEORADIUSBYMEMBER places $value 500 km"]).comparison(Comparison::AnyOrder),
+    row("georadiusbymember_ro", &["GEORADIUSBYMEMBER_RO places $value 500 km"]).comparison(Comparison::AnyOrder),
     // HyperLogLog.
     row("pfadd", &["PFADD estimate $values", "PFADD other $values"]),
     row("pfcount", &["PFCOUNT estimate", "PFCOUNT estimate other"]),

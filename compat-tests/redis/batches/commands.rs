@@ -6,8 +6,8 @@ use super::{collections, streams};
 
 /// The part of a reply that is deterministic, and is therefore compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Told {
-    /// All.
+pub enum Comparison {
+    /// The whole reply.
     Exactly,
     /// The items of an array, in any order.
     AnyOrder,
@@ -26,25 +26,25 @@ pub enum Told {
 /// A command and its request templates.
 #[derive(Clone, Copy, Debug)]
 pub struct Row {
-    /// Its whole name, as in `COMMAND LIST`.
+    /// The command's whole name, as in `COMMAND LIST`.
     pub name: &'static str,
     /// The request templates.
     pub forms: &'static [&'static str],
-    /// The part of its reply that is compared.
-    pub told: Told,
-    /// It reports one node's own data, which is unpredictable in a cluster.
+    /// The part of the command's reply that is compared.
+    pub comparison: Comparison,
+    /// The command reports one node's own data, which is unpredictable in a cluster.
     pub one_node: bool,
-    /// Why it is not compared with Redis, if it is not.
+    /// Why the command is not compared with Redis, if it is not.
     pub not_redis: Option<&'static str>,
 }
 
 pub(super) const fn row(name: &'static str, forms: &'static [&'static str]) -> Row {
-    Row { name, forms, told: Told::Exactly, one_node: false, not_redis: None }
+    Row { name, forms, comparison: Comparison::Exactly, one_node: false, not_redis: None }
 }
 
 impl Row {
-    pub(super) const fn told(mut self, told: Told) -> Row {
-        self.told = told;
+    pub(super) const fn comparison(mut self, comparison: Comparison) -> Row {
+        self.comparison = comparison;
         self
     }
 
@@ -58,7 +58,7 @@ impl Row {
         self
     }
 
-    /// Whether it uses keys. Such commands are sent most often.
+    /// Whether the command uses keys. Such commands are sent most often.
     pub fn has_keys(&self) -> bool {
         let is_key = |word: &str| {
             matches!(
@@ -157,31 +157,31 @@ const ROWS: &[Row] = &[
     row("hmset", &["HMSET $key $field $value $field $value"]),
     row("hget", &["HGET $key $field"]),
     row("hmget", &["HMGET $key $field $field"]),
-    row("hgetall", &["HGETALL $key"]).told(Told::Type),
-    row("hkeys", &["HKEYS $key"]).told(Told::AnyOrder),
-    row("hvals", &["HVALS $key"]).told(Told::AnyOrder),
+    row("hgetall", &["HGETALL $key"]).comparison(Comparison::Type),
+    row("hkeys", &["HKEYS $key"]).comparison(Comparison::AnyOrder),
+    row("hvals", &["HVALS $key"]).comparison(Comparison::AnyOrder),
     row("hlen", &["HLEN $key"]),
     row("hexists", &["HEXISTS $key $field"]),
     row("hdel", &["HDEL $key $field", "HDEL $key $field $field"]),
     row("hstrlen", &["HSTRLEN $key $field"]),
     row("hincrby", &["HINCRBY $key $field $number"]),
     row("hincrbyfloat", &["HINCRBYFLOAT $key $field 0.5", "HINCRBYFLOAT $key $field $number"]),
-    row("hrandfield", &["HRANDFIELD $key", "HRANDFIELD $key -2"]).told(Told::Type),
-    row("hscan", &["HSCAN $key 0 MATCH $pattern"]).told(Told::Type),
+    row("hrandfield", &["HRANDFIELD $key", "HRANDFIELD $key -2"]).comparison(Comparison::Type),
+    row("hscan", &["HSCAN $key 0 MATCH $pattern"]).comparison(Comparison::Type),
     // Sets.
     row("sadd", &["SADD $key $field", "SADD $key $field $field $value"]),
     row("srem", &["SREM $key $field", "SREM $key $field $value"]),
-    row("smembers", &["SMEMBERS $key"]).told(Told::AnyOrder),
+    row("smembers", &["SMEMBERS $key"]).comparison(Comparison::AnyOrder),
     row("sismember", &["SISMEMBER $key $field"]),
     row("smismember", &["SMISMEMBER $key $field $field"]),
     row("scard", &["SCARD $key"]),
-    row("spop", &["SPOP $key 9"]).told(Told::AnyOrder),
-    row("srandmember", &["SRANDMEMBER $key", "SRANDMEMBER $key -2"]).told(Told::Type),
+    row("spop", &["SPOP $key 9"]).comparison(Comparison::AnyOrder),
+    row("srandmember", &["SRANDMEMBER $key", "SRANDMEMBER $key -2"]).comparison(Comparison::Type),
     row("smove", &["SMOVE $key $key $field"]),
-    row("sscan", &["SSCAN $key 0"]).told(Told::Type),
-    row("sinter", &["SINTER $keys"]).told(Told::AnyOrder),
-    row("sunion", &["SUNION $keys"]).told(Told::AnyOrder),
-    row("sdiff", &["SDIFF $keys"]).told(Told::AnyOrder),
+    row("sscan", &["SSCAN $key 0"]).comparison(Comparison::Type),
+    row("sinter", &["SINTER $keys"]).comparison(Comparison::AnyOrder),
+    row("sunion", &["SUNION $keys"]).comparison(Comparison::AnyOrder),
+    row("sdiff", &["SDIFF $keys"]).comparison(Comparison::AnyOrder),
     row("sinterstore", &["SINTERSTORE $key $keys"]),
     row("sunionstore", &["SUNIONSTORE $key $keys"]),
     row("sdiffstore", &["SDIFFSTORE $key $keys"]),
@@ -213,8 +213,8 @@ const ROWS: &[Row] = &[
     row("zpopmin", &["ZPOPMIN $key", "ZPOPMIN $key 2"]),
     row("zpopmax", &["ZPOPMAX $key"]),
     row("zmpop", &["ZMPOP 2 $key $key MIN"]),
-    row("zrandmember", &["ZRANDMEMBER $key", "ZRANDMEMBER $key -2"]).told(Told::Type),
-    row("zscan", &["ZSCAN $key 0"]).told(Told::Type),
+    row("zrandmember", &["ZRANDMEMBER $key", "ZRANDMEMBER $key -2"]).comparison(Comparison::Type),
+    row("zscan", &["ZSCAN $key 0"]).comparison(Comparison::Type),
     row("zunion", &["ZUNION 2 $key $key WITHSCORES"]),
     row("zinter", &["ZINTER 2 $key $key WEIGHTS 2 3"]),
     row("zdiff", &["ZDIFF 2 $key $key"]),
@@ -248,7 +248,7 @@ const ROWS: &[Row] = &[
     row("lpos", &["LPOS $key $value", "LPOS $key $value COUNT 0"]),
     row("lmove", &["LMOVE $key $key LEFT RIGHT", "LMOVE $key $key RIGHT RIGHT"]),
     row("rpoplpush", &["RPOPLPUSH $key $key"]),
-    // Sorting, places, sketches.
+    // Sorting, geo commands and HyperLogLog.
     row("sort", &["SORT $key", "SORT $key ALPHA DESC", "SORT $key BY a* GET # ALPHA", "SORT $key ALPHA STORE $key"]),
     row("sort_ro", &["SORT_RO $key ALPHA LIMIT 0 2"]),
     row("geoadd", &["GEOADD $key 13.36 38.11 $field", "GEOADD $key 15.08 37.50 $field 2.35 48.85 $field"]),
@@ -289,13 +289,13 @@ const ROWS: &[Row] = &[
     ),
     row("object|encoding", &["OBJECT ENCODING $key"]).not_redis("Redis remembers what made the value"),
     row("object|refcount", &["OBJECT REFCOUNT $key"]).not_redis("Redis remembers what made the value"),
-    row("object|idletime", &["OBJECT IDLETIME $key"]).told(Told::Type),
+    row("object|idletime", &["OBJECT IDLETIME $key"]).comparison(Comparison::Type),
     row("object|freq", &["OBJECT FREQ $key"]),
     row("object|help", &["OBJECT HELP"]).not_redis("the text differs"),
-    row("ttl", &["TTL $key"]).told(Told::Seconds),
-    row("pttl", &["PTTL $key"]).told(Told::Milliseconds),
-    row("expiretime", &["EXPIRETIME $key"]).told(Told::Seconds),
-    row("pexpiretime", &["PEXPIRETIME $key"]).told(Told::Milliseconds),
+    row("ttl", &["TTL $key"]).comparison(Comparison::Seconds),
+    row("pttl", &["PTTL $key"]).comparison(Comparison::Milliseconds),
+    row("expiretime", &["EXPIRETIME $key"]).comparison(Comparison::Seconds),
+    row("pexpiretime", &["PEXPIRETIME $key"]).comparison(Comparison::Milliseconds),
     row(
         "expire",
         &[
@@ -311,20 +311,22 @@ const ROWS: &[Row] = &[
     row("expireat", &["EXPIREAT $key $unix", "EXPIREAT $key $unix NX", "EXPIREAT $key 1"]),
     row("pexpireat", &["PEXPIREAT $key $unixms", "PEXPIREAT $key $unixms GT"]),
     row("persist", &["PERSIST $key"]),
-    row("waitaof", &["WAITAOF 0 0 0"]).told(Told::Type).not_redis("Redis 7.0 lacks it"),
-    row("wait", &["WAIT 0 0"]).told(Told::Type),
+    row("waitaof", &["WAITAOF 0 0 0"]).comparison(Comparison::Type).not_redis("Redis 7.0 lacks it"),
+    row("wait", &["WAIT 0 0"]).comparison(Comparison::Type),
     // All keys.
     row("scan", &["SCAN 0 COUNT 1000", "SCAN 0 COUNT 1000 MATCH $pattern", "SCAN 0 COUNT 1000 TYPE string"])
-        .told(Told::Scan),
-    row("keys", &["KEYS *", "KEYS $pattern"]).told(Told::AnyOrder),
-    row("randomkey", &["RANDOMKEY"]).told(Told::Type),
+        .comparison(Comparison::Scan),
+    row("keys", &["KEYS *", "KEYS $pattern"]).comparison(Comparison::AnyOrder),
+    row("randomkey", &["RANDOMKEY"]).comparison(Comparison::Type),
     row("dbsize", &["DBSIZE"]).not_redis("it counts what has expired until it finds that out"),
     row("flushdb", &["FLUSHDB", "FLUSHDB SYNC", "FLUSHDB ASYNC"]),
     row("flushall", &["FLUSHALL"]),
     row("swapdb", &["SWAPDB $db $db"]),
-    // What only Dynamis has.
-    row("dyn.get", &["DYN.GET $key", "DYN.GET $key R 1", "DYN.GET $key R 9"]).told(Told::Values).not_redis(OURS),
-    row("dyn.get", &["DYN.GET $key LOCAL"]).of_one_node().told(Told::Values).not_redis(OURS),
+    // The commands that only Dynamis has.
+    row("dyn.get", &["DYN.GET $key", "DYN.GET $key R 1", "DYN.GET $key R 9"])
+        .comparison(Comparison::Values)
+        .not_redis(OURS),
+    row("dyn.get", &["DYN.GET $key LOCAL"]).of_one_node().comparison(Comparison::Values).not_redis(OURS),
     row(
         "dyn.set",
         &[
@@ -335,35 +337,35 @@ const ROWS: &[Row] = &[
             "DYN.SET $key $value CONTEXT !",
         ],
     )
-    .told(Told::Type)
+    .comparison(Comparison::Type)
     .not_redis(OURS),
-    row("dyn.del", &["DYN.DEL $key"]).told(Told::Type).not_redis(OURS),
-    row("dyn.explain", &["DYN.EXPLAIN $key"]).told(Told::Type).not_redis(OURS),
-    row("dyn.dump", &["DYN.DUMP $key"]).told(Told::Type).not_redis(OURS),
+    row("dyn.del", &["DYN.DEL $key"]).comparison(Comparison::Type).not_redis(OURS),
+    row("dyn.explain", &["DYN.EXPLAIN $key"]).comparison(Comparison::Type).not_redis(OURS),
+    row("dyn.dump", &["DYN.DUMP $key"]).comparison(Comparison::Type).not_redis(OURS),
     row("dyn.restore", &["DYN.RESTORE $key name value"]).not_redis(OURS),
     row("dyn.restoring", &["DYN.RESTORING"]).not_redis(OURS),
-    row("dyn.scan", &["DYN.SCAN 0", "DYN.SCAN x"]).told(Told::Type).not_redis(OURS),
+    row("dyn.scan", &["DYN.SCAN 0", "DYN.SCAN x"]).comparison(Comparison::Type).not_redis(OURS),
     row("dyn.backedup", &["DYN.BACKEDUP x"]).not_redis(OURS),
     row("dyn.restoredfrom", &["DYN.RESTOREDFROM x"]).not_redis(OURS),
     row("dyn.background|client", &["DYN.BACKGROUND CLIENT"]).not_redis(OURS),
     row("dyn.quorum", &["DYN.QUORUM", "DYN.QUORUM R 2 W 2", "DYN.QUORUM R 3", "DYN.QUORUM W 3"]).not_redis(OURS),
     row("dyn.database", &["DYN.DATABASE $db", "DYN.DATABASE $db R 2 W 2"]).not_redis(OURS),
     row("dyn.ring", &["DYN.RING"]).not_redis(OURS),
-    row("dyn.plan", &["DYN.PLAN JOIN", "DYN.PLAN SPLIT", "DYN.PLAN x"]).told(Told::Type).not_redis(OURS),
+    row("dyn.plan", &["DYN.PLAN JOIN", "DYN.PLAN SPLIT", "DYN.PLAN x"]).comparison(Comparison::Type).not_redis(OURS),
     row("dyn.leave", &["DYN.LEAVE none"]).not_redis(OURS),
     row("dyn.replace", &["DYN.REPLACE none"]).not_redis(OURS),
     row("dyn.split", &["DYN.SPLIT x"]).not_redis(OURS),
     row("dyn.cancel", &["DYN.CANCEL x"]).not_redis(OURS),
     row("dyn.acceptloss", &["DYN.ACCEPTLOSS"]).not_redis(OURS),
-    row("dyn.background", &["DYN.BACKGROUND"]).told(Told::Type).not_redis(OURS),
+    row("dyn.background", &["DYN.BACKGROUND"]).comparison(Comparison::Type).not_redis(OURS),
     row("dyn.background|help", &["DYN.BACKGROUND HELP"]).not_redis(OURS),
     row("dyn.background|pause", &["DYN.BACKGROUND PAUSE x"]).not_redis(OURS),
     row("dyn.background|rate", &["DYN.BACKGROUND RATE x 1mb"]).not_redis(OURS),
     row("dyn.background|resume", &["DYN.BACKGROUND RESUME x"]).not_redis(OURS),
-    row("dyn.slowlog", &["DYN.SLOWLOG"]).told(Told::Type).not_redis(OURS),
-    row("dyn.members", &["DYN.MEMBERS"]).told(Told::Type).not_redis(OURS),
-    row("dyn.status", &["DYN.STATUS"]).told(Told::Type).not_redis(OURS),
-    row("dyn.traffic", &["DYN.TRAFFIC", "DYN.TRAFFIC x"]).told(Told::Type).not_redis(OURS),
+    row("dyn.slowlog", &["DYN.SLOWLOG"]).comparison(Comparison::Type).not_redis(OURS),
+    row("dyn.members", &["DYN.MEMBERS"]).comparison(Comparison::Type).not_redis(OURS),
+    row("dyn.status", &["DYN.STATUS"]).comparison(Comparison::Type).not_redis(OURS),
+    row("dyn.traffic", &["DYN.TRAFFIC", "DYN.TRAFFIC x"]).comparison(Comparison::Type).not_redis(OURS),
     // The connection.
     row("ping", &["PING", "PING $value"]),
     row("echo", &["ECHO $value"]),
@@ -374,9 +376,9 @@ const ROWS: &[Row] = &[
     row("client|getname", &["CLIENT GETNAME"]),
     row("client|getredir", &["CLIENT GETREDIR"]),
     row("client|help", &["CLIENT HELP"]).not_redis("the text differs"),
-    row("client|id", &["CLIENT ID"]).told(Told::Type),
-    row("client|info", &["CLIENT INFO"]).told(Told::Type),
-    row("client|list", &["CLIENT LIST"]).told(Told::Type),
+    row("client|id", &["CLIENT ID"]).comparison(Comparison::Type),
+    row("client|info", &["CLIENT INFO"]).comparison(Comparison::Type),
+    row("client|list", &["CLIENT LIST"]).comparison(Comparison::Type),
     row("client|no-evict", &["CLIENT NO-EVICT ON"]),
     row("client|no-touch", &["CLIENT NO-TOUCH ON"]).not_redis("7.0 has it not"),
     row("client|setinfo", &["CLIENT SETINFO LIB-NAME this"]).not_redis("7.0 has it not"),
@@ -397,23 +399,23 @@ const ROWS: &[Row] = &[
     row("pubsub|shardchannels", &["PUBSUB SHARDCHANNELS"]),
     row("pubsub|shardnumsub", &["PUBSUB SHARDNUMSUB channel"]),
     // The server.
-    row("command", &["COMMAND"]).told(Told::Type),
-    row("command|count", &["COMMAND COUNT"]).told(Told::Type),
-    row("command|docs", &["COMMAND DOCS get"]).told(Told::Type),
+    row("command", &["COMMAND"]).comparison(Comparison::Type),
+    row("command|count", &["COMMAND COUNT"]).comparison(Comparison::Type),
+    row("command|docs", &["COMMAND DOCS get"]).comparison(Comparison::Type),
     row("command|getkeys", &["COMMAND GETKEYS MSET $pairs"]),
     row("command|getkeysandflags", &["COMMAND GETKEYSANDFLAGS MSET $pairs"]).not_redis("flags are sets in one order"),
     row("command|help", &["COMMAND HELP"]).not_redis("the text differs"),
     row("command|info", &["COMMAND INFO get"]).not_redis("it lists categories in its own order"),
-    row("command|list", &["COMMAND LIST"]).told(Told::Type),
+    row("command|list", &["COMMAND LIST"]).comparison(Comparison::Type),
     row("config|get", &["CONFIG GET slowlog-max-len"]),
     row("config|help", &["CONFIG HELP"]).not_redis("the text differs"),
     row("config|resetstat", &["CONFIG RESETSTAT"]),
     row("config|set", &["CONFIG SET slowlog-max-len $offset"]),
-    row("info", &["INFO"]).told(Told::Type),
-    row("time", &["TIME"]).told(Told::Type),
-    row("role", &["ROLE"]).told(Told::Type),
-    row("lastsave", &["LASTSAVE"]).told(Told::Type),
-    row("lolwut", &["LOLWUT"]).told(Told::Type),
+    row("info", &["INFO"]).comparison(Comparison::Type),
+    row("time", &["TIME"]).comparison(Comparison::Type),
+    row("role", &["ROLE"]).comparison(Comparison::Type),
+    row("lastsave", &["LASTSAVE"]).comparison(Comparison::Type),
+    row("lolwut", &["LOLWUT"]).comparison(Comparison::Type),
     row("module|list", &["MODULE LIST"]),
     row("module|help", &["MODULE HELP"]).not_redis("the text differs"),
     row("eval", &["EVAL return{redis.pcall('APPEND',KEYS[1],ARGV[1]),redis.pcall('GET',KEYS[2])} 2 $key $key $value"]),
@@ -437,21 +439,21 @@ const ROWS: &[Row] = &[
     row("function|flush", &["FUNCTION FLUSH"]),
     row("function|help", &["FUNCTION HELP"]).not_redis("the text differs"),
     row("debug", &["DEBUG SLEEP 0"]),
-    row("memory|usage", &["MEMORY USAGE $key"]).told(Told::Type),
-    row("memory|doctor", &["MEMORY DOCTOR"]).told(Told::Type),
+    row("memory|usage", &["MEMORY USAGE $key"]).comparison(Comparison::Type),
+    row("memory|doctor", &["MEMORY DOCTOR"]).comparison(Comparison::Type),
     row("memory|help", &["MEMORY HELP"]).not_redis("the text differs"),
-    row("memory|malloc-stats", &["MEMORY MALLOC-STATS"]).told(Told::Type),
+    row("memory|malloc-stats", &["MEMORY MALLOC-STATS"]).comparison(Comparison::Type),
     row("memory|purge", &["MEMORY PURGE"]),
-    row("memory|stats", &["MEMORY STATS"]).told(Told::Type),
-    row("acl|cat", &["ACL CAT hash", "ACL CAT none"]).told(Told::Type),
+    row("memory|stats", &["MEMORY STATS"]).comparison(Comparison::Type),
+    row("acl|cat", &["ACL CAT hash", "ACL CAT none"]).comparison(Comparison::Type),
     row("acl|deluser", &["ACL DELUSER somebody", "ACL DELUSER default"]),
     row("acl|dryrun", &["ACL DRYRUN default GET a", "ACL DRYRUN nobody GET a", "ACL DRYRUN default GET"]),
-    row("acl|genpass", &["ACL GENPASS", "ACL GENPASS 5000"]).told(Told::Type),
+    row("acl|genpass", &["ACL GENPASS", "ACL GENPASS 5000"]).comparison(Comparison::Type),
     row("acl|getuser", &["ACL GETUSER default", "ACL GETUSER somebody"]),
     row("acl|help", &["ACL HELP"]).not_redis("the text differs"),
     row("acl|list", &["ACL LIST"]),
     row("acl|load", &["ACL LOAD"]),
-    row("acl|log", &["ACL LOG", "ACL LOG RESET"]).told(Told::Type),
+    row("acl|log", &["ACL LOG", "ACL LOG RESET"]).comparison(Comparison::Type),
     row("acl|save", &["ACL SAVE"]),
     row(
         "acl|setuser",
@@ -459,28 +461,28 @@ const ROWS: &[Row] = &[
     ),
     row("acl|users", &["ACL USERS"]),
     row("acl|whoami", &["ACL WHOAMI"]),
-    row("slowlog|get", &["SLOWLOG GET"]).told(Told::Type),
+    row("slowlog|get", &["SLOWLOG GET"]).comparison(Comparison::Type),
     row("slowlog|help", &["SLOWLOG HELP"]).not_redis("the text differs"),
-    row("slowlog|len", &["SLOWLOG LEN"]).told(Told::Type),
+    row("slowlog|len", &["SLOWLOG LEN"]).comparison(Comparison::Type),
     row("slowlog|reset", &["SLOWLOG RESET"]),
-    row("latency|doctor", &["LATENCY DOCTOR"]).told(Told::Type),
-    row("latency|graph", &["LATENCY GRAPH none"]).told(Told::Type),
+    row("latency|doctor", &["LATENCY DOCTOR"]).comparison(Comparison::Type),
+    row("latency|graph", &["LATENCY GRAPH none"]).comparison(Comparison::Type),
     row("latency|help", &["LATENCY HELP"]).not_redis("the text differs"),
-    row("latency|histogram", &["LATENCY HISTOGRAM get"]).told(Told::Type),
+    row("latency|histogram", &["LATENCY HISTOGRAM get"]).comparison(Comparison::Type),
     row("latency|history", &["LATENCY HISTORY none"]),
-    row("latency|latest", &["LATENCY LATEST"]).told(Told::Type),
+    row("latency|latest", &["LATENCY LATEST"]).comparison(Comparison::Type),
     row("latency|reset", &["LATENCY RESET none"]),
     row("cluster|countkeysinslot", &["CLUSTER COUNTKEYSINSLOT $slot"]).of_one_node().not_redis(CLUSTER),
     row("cluster|getkeysinslot", &["CLUSTER GETKEYSINSLOT $slot 10"]).of_one_node().not_redis(CLUSTER),
     row("cluster|help", &["CLUSTER HELP"]).not_redis(CLUSTER),
-    row("cluster|info", &["CLUSTER INFO"]).told(Told::Type).not_redis(CLUSTER),
+    row("cluster|info", &["CLUSTER INFO"]).comparison(Comparison::Type).not_redis(CLUSTER),
     row("cluster|keyslot", &["CLUSTER KEYSLOT $key"]).not_redis(CLUSTER),
-    row("cluster|links", &["CLUSTER LINKS"]).told(Told::Type).not_redis(CLUSTER),
+    row("cluster|links", &["CLUSTER LINKS"]).comparison(Comparison::Type).not_redis(CLUSTER),
     row("cluster|myid", &["CLUSTER MYID"]).not_redis(CLUSTER),
     row("cluster|myshardid", &["CLUSTER MYSHARDID"]).not_redis(CLUSTER),
-    row("cluster|nodes", &["CLUSTER NODES"]).told(Told::Type).not_redis(CLUSTER),
-    row("cluster|shards", &["CLUSTER SHARDS"]).told(Told::Type).not_redis(CLUSTER),
-    row("cluster|slots", &["CLUSTER SLOTS"]).told(Told::Type).not_redis(CLUSTER),
+    row("cluster|nodes", &["CLUSTER NODES"]).comparison(Comparison::Type).not_redis(CLUSTER),
+    row("cluster|shards", &["CLUSTER SHARDS"]).comparison(Comparison::Type).not_redis(CLUSTER),
+    row("cluster|slots", &["CLUSTER SLOTS"]).comparison(Comparison::Type).not_redis(CLUSTER),
     // All of these are refused: slots follow from the member list.
     row("cluster|addslots", &["CLUSTER ADDSLOTS 1"]).not_redis(CLUSTER),
     row("cluster|addslotsrange", &["CLUSTER ADDSLOTSRANGE 1 2"]).not_redis(CLUSTER),
@@ -504,7 +506,7 @@ const ENDS: &str = "it ends the transaction, the connection or the node that the
 const MESSAGES: &str = "it is answered with messages, not with one reply; pubsub.rs is about them";
 const ALL_CLIENTS: &str = "it is about other connections, those of this test among them";
 
-/// What is not sent, and why.
+/// The commands that are never sent, each with the reason.
 pub const LEFT_OUT: &[(&str, &str)] = &[
     ("multi", "it is one of the ways that are compared"),
     ("exec", "it is one of the ways that are compared"),

@@ -39,9 +39,9 @@ const WITH_KEYS_OF_TEN: usize = 9;
 /// A command that is sent.
 #[derive(Clone)]
 pub struct Request {
-    /// Its row in the table.
+    /// The command's row in the table.
     pub row: &'static Row,
-    /// Its arguments.
+    /// The request's arguments.
     pub words: Vec<Vec<u8>>,
 }
 

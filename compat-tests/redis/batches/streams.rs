@@ -1,6 +1,6 @@
 //! The request templates for the stream commands. They avoid automatic IDs and idle times, which depend on the clock.
 
-use super::commands::{Row, Told, row};
+use super::commands::{Comparison, Row, row};
 
 const NEWER: &str = "Redis 7.0 creates a consumer only when it receives an entry";
 
@@ -25,9 +25,9 @@ pub const ROWS: &[Row] = &[
     row("xgroup|delconsumer", &["XGROUP DELCONSUMER $key g c"]),
     row("xgroup|destroy", &["XGROUP DESTROY $key g"]),
     row("xgroup|setid", &["XGROUP SETID $key g 0"]),
-    row("xgroup|help", &["XGROUP HELP"]).told(Told::Type),
-    row("xinfo|consumers", &["XINFO CONSUMERS $key g"]).told(Told::Type),
+    row("xgroup|help", &["XGROUP HELP"]).comparison(Comparison::Type),
+    row("xinfo|consumers", &["XINFO CONSUMERS $key g"]).comparison(Comparison::Type),
     row("xinfo|groups", &["XINFO GROUPS $key"]),
     row("xinfo|stream", &["XINFO STREAM $key"]).not_redis("there is no radix tree"),
-    row("xinfo|help", &["XINFO HELP"]).told(Told::Type),
+    row("xinfo|help", &["XINFO HELP"]).comparison(Comparison::Type),
 ];

@@ -1,6 +1,6 @@
 //! The ways to send a sequence of commands, and the state that results from each.
 
-use super::commands::Told;
+use super::commands::Comparison;
 use super::forms::{DATABASES, KEYS, KEYS_OF_ONE_TYPE, Request};
 use crate::harness::resp::{Connection, Value, request};
 use std::net::SocketAddr;
@@ -17,11 +17,11 @@ static RUNS: AtomicU64 = AtomicU64::new(0);
 pub enum Way {
     /// Each request waits for the previous reply.
     OneByOne,
-    /// All in one write.
+    /// All requests are sent in one write.
     OneWrite,
-    /// All in one write, between MULTI and EXEC.
+    /// All requests are sent in one write, between MULTI and EXEC.
     Multi,
-    /// All in one write, the middle third of them between MULTI and EXEC.
+    /// All requests are sent in one write, with the middle third between MULTI and EXEC.
     PartlyMulti,
 }
 
@@ -36,15 +36,15 @@ pub struct Result {
 /// A server the sequences are sent to.
 #[derive(Clone, Copy, Debug)]
 pub struct Server {
-    /// Where it is.
+    /// The server's address.
     pub address: SocketAddr,
-    /// Whether it is a real Redis.
+    /// Whether the server is a real Redis.
     pub is_redis: bool,
 }
 
 impl Server {
     fn connect(self, protocol: u8) -> Connection {
-        let mut connection = Connection::open(self.address).expect("the server takes connections");
+        let mut connection = Connection::open(self.address).expect("the server accepts connections");
         connection.done(&format!("HELLO {protocol}"));
         connection
     }
@@ -78,7 +78,7 @@ impl Server {
                     }
                     false => match connection.ask(&["DYN.GET", key]) {
                         Value::Array(items) => items[1].clone(),
-                        // It holds a collection by now.
+                        // The key now holds a collection.
                         other => other,
                     },
                 });
@@ -147,12 +147,12 @@ pub fn send(connection: &mut Connection, way: Way, requests: &[Vec<u8>]) -> Vec<
 /// How the second result differs from the first, if it does.
 pub fn difference(sequence: &[Request], first: &Result, second: &Result) -> Option<String> {
     for ((request, one), other) in sequence.iter().zip(&first.replies).zip(&second.replies) {
-        if !same(request.row.told, one, other) {
+        if !same(request.row.comparison, one, other) {
             return Some(format!("{} answers {other} and not {one}", request.text()));
         }
     }
     let left = first.left.iter().zip(&second.left);
-    let differs = |(one, other): &(&Value, &Value)| !same(Told::Milliseconds, one, other);
+    let differs = |(one, other): &(&Value, &Value)| !same(Comparison::Milliseconds, one, other);
     let differing = left.enumerate().find(|(_, pair)| differs(pair));
     differing.map(|(at, (one, other))| {
         let each = first.left.len() / DATABASES.len();
@@ -160,15 +160,15 @@ pub fn difference(sequence: &[Request], first: &Result, second: &Result) -> Opti
     })
 }
 
-fn same(told: Told, one: &Value, other: &Value) -> bool {
+fn same(comparison: Comparison, one: &Value, other: &Value) -> bool {
     if one.is_error() || other.is_error() {
         return one == other;
     }
-    match (told, one, other) {
-        (Told::Seconds, Value::Integer(one), Value::Integer(other)) => near(*one, *other, 1),
-        (Told::Milliseconds, Value::Integer(one), Value::Integer(other)) => near(*one, *other, 1000),
-        (Told::AnyOrder, Value::Array(one), Value::Array(other)) => sorted(one) == sorted(other),
-        (Told::AnyOrder, Value::Map(one), Value::Map(other)) => {
+    match (comparison, one, other) {
+        (Comparison::Seconds, Value::Integer(one), Value::Integer(other)) => near(*one, *other, 1),
+        (Comparison::Milliseconds, Value::Integer(one), Value::Integer(other)) => near(*one, *other, 1000),
+        (Comparison::AnyOrder, Value::Array(one), Value::Array(other)) => sorted(one) == sorted(other),
+        (Comparison::AnyOrder, Value::Map(one), Value::Map(other)) => {
             let pairs = |map: &[(Value, Value)]| {
                 sorted(
                     &map.iter()
@@ -178,9 +178,11 @@ fn same(told: Told, one: &Value, other: &Value) -> bool {
             };
             pairs(one) == pairs(other)
         }
-        (Told::Scan, Value::Array(one), Value::Array(other)) => sorted(one[1].items()) == sorted(other[1].items()),
-        (Told::Values, Value::Array(one), Value::Array(other)) => one[1] == other[1],
-        (Told::Type, one, other) => std::mem::discriminant(one) == std::mem::discriminant(other),
+        (Comparison::Scan, Value::Array(one), Value::Array(other)) => {
+            sorted(one[1].items()) == sorted(other[1].items())
+        }
+        (Comparison::Values, Value::Array(one), Value::Array(other)) => one[1] == other[1],
+        (Comparison::Type, one, other) => std::mem::discriminant(one) == std::mem::discriminant(other),
         (_, one, other) => one == other,
     }
 }

@@ -19,7 +19,7 @@ struct Load {
 
 /// The client's final report.
 #[derive(Debug)]
-struct Told {
+struct Report {
     operations: usize,
     failures: usize,
     gap_ms: usize,
@@ -52,7 +52,7 @@ impl Load {
         Load { child, output }
     }
 
-    fn stop(mut self) -> Told {
+    fn stop(mut self) -> Report {
         self.child.stdin.take().expect("it was piped").write_all(b"stop\n").expect("it still reads");
         let mut text = String::new();
         self.output.read_to_string(&mut text).expect("its output is text");
@@ -63,17 +63,19 @@ impl Load {
             line.trim().parse().expect("a number")
         };
         let (operations, failures, gap_ms) = (number("operations"), number("failures"), number("gap_ms"));
-        Told { operations, failures, gap_ms, text }
+        Report { operations, failures, gap_ms, text }
     }
 }
 
 /// Runs a library against `nodes` nodes while `happens` affects node 1, and for a while after the others have dropped
 /// that node.
-fn during(library: &str, nodes: usize, settings: &[(&str, &str)], happens: impl FnOnce(&mut Cluster)) -> Told {
+fn during(library: &str, nodes: usize, settings: &[(&str, &str)], happens: impl FnOnce(&mut Cluster)) -> Report {
     let mut cluster = Cluster::start(nodes, settings);
     let load = Load::start(library, &cluster);
     happens(&mut cluster);
-    wait::until("nobody lists it", 10, || (0..nodes).filter(|at| *at != 1).all(|at| !is_listed(&cluster, at, 1)));
+    wait::until("no other node lists it", 10, || {
+        (0..nodes).filter(|at| *at != 1).all(|at| !is_listed(&cluster, at, 1))
+    });
     let since = Instant::now();
     wait::until("the client has worked on", 60, || since.elapsed() > AFTERWARDS);
     load.stop()
@@ -81,22 +83,24 @@ fn during(library: &str, nodes: usize, settings: &[(&str, &str)], happens: impl 
 
 /// During a graceful stop, no library that follows MOVED loses a command.
 #[test]
-fn a_graceful_stop_fails_nothing() {
+fn a_graceful_stop_causes_no_failed_command() {
     for library in ["redis-py", "redis-py-7", "ioredis", "ioredis-5", "node-redis", "node-redis-5", "redis"] {
-        let told = during(library, 4, &[("shutdown-drain-ms", "1500")], |cluster| cluster.nodes[1].tell_to_stop());
-        println!("{library}, graceful stop: {told:?}");
+        let reported = during(library, 4, &[("shutdown-drain-ms", "1500")], |cluster| cluster.nodes[1].request_stop());
+        println!("{library}, graceful stop: {reported:?}");
         // node-redis throws away what it has queued for a node the moment the node is no longer listed.
-        let own =
-            told.text.lines().filter(|line| library.starts_with("node-redis") && line.ends_with("Disconnects client"));
-        assert_eq!(told.failures, own.count(), "{library}: {}", told.text);
-        assert!(told.operations > 100, "{library}: {}", told.text);
+        let own = reported
+            .text
+            .lines()
+            .filter(|line| library.starts_with("node-redis") && line.ends_with("Disconnects client"));
+        assert_eq!(reported.failures, own.count(), "{library}: {}", reported.text);
+        assert!(reported.operations > 100, "{library}: {}", reported.text);
     }
 }
 
 /// One of three or four nodes is killed. These libraries find the next owner within their own retries.
 #[test]
-fn a_killed_node_costs_most_libraries_nothing() {
-    // While the dead node is still listed fred tries to reach it, and everything waits.
+fn most_libraries_see_no_error_when_a_node_is_killed() {
+    // While the dead node is still listed, fred keeps trying to reach it, and all commands wait.
     for (library, nodes, gap_ms_max) in [
         ("redis-py", 4, 3000),
         ("ioredis", 4, 3000),
@@ -107,10 +111,10 @@ fn a_killed_node_costs_most_libraries_nothing() {
         ("fred", 3, 10_000),
         ("redis", 3, 3000),
     ] {
-        let told = during(library, nodes, &[], |cluster| cluster.nodes[1].kill9());
-        println!("{library}, kill -9: {told:?}");
-        assert_eq!(told.failures, 0, "{library}: {}", told.text);
-        assert!(told.operations > 100 && told.gap_ms < gap_ms_max, "{library}: {}", told.text);
+        let reported = during(library, nodes, &[], |cluster| cluster.nodes[1].kill9());
+        println!("{library}, kill -9: {reported:?}");
+        assert_eq!(reported.failures, 0, "{library}: {}", reported.text);
+        assert!(reported.operations > 100 && reported.gap_ms < gap_ms_max, "{library}: {}", reported.text);
     }
 }
 
@@ -122,7 +126,7 @@ fn node_redis_heals_after_a_kill() {
     cluster.nodes[1].kill9();
     let since = Instant::now();
     wait::until("the client has had its time", 60, || since.elapsed() > Duration::from_secs(15));
-    let told = load.stop();
-    println!("node-redis, kill -9: {told:?}");
-    assert!(told.operations > 100 && told.gap_ms < 12_000, "{}", told.text);
+    let reported = load.stop();
+    println!("node-redis, kill -9: {reported:?}");
+    assert!(reported.operations > 100 && reported.gap_ms < 12_000, "{}", reported.text);
 }

@@ -21,7 +21,7 @@ fn without_one() -> Cluster {
     let mut writer = cluster.connect(0);
     (0..KEYS).for_each(|at| drop(writer.done(&format!("SET key:{at} v"))));
     cluster.nodes[AWAY].kill9();
-    wait::until("nobody lists it", 10, || [0, 2].iter().all(|at| !is_listed(&cluster, *at, AWAY)));
+    wait::until("no other node lists it", 10, || [0, 2].iter().all(|at| !is_listed(&cluster, *at, AWAY)));
     cluster
 }
 
@@ -48,7 +48,7 @@ fn clients_of_the_interim_master_are_redirected_to_the_returned_node() {
     for key in (0..KEYS).map(|at| format!("key:{at}")) {
         let slot = slot_of(&key);
         let (node, master) = (stood_in(&without, slot), owners(&with, slot)[0]);
-        let connection = old.get_mut(&node).expect("the node away led nothing");
+        let connection = old.get_mut(&node).expect("the stopped node was not the master of any slot");
         let moved = format!("-MOVED {slot} {}", cluster.nodes[AWAY].view);
         let get = format!("GET {key}");
         if master != AWAY {
@@ -56,7 +56,7 @@ fn clients_of_the_interim_master_are_redirected_to_the_returned_node() {
             continue;
         }
         assert_eq!(connection.run(&get).to_string(), moved);
-        assert_eq!(connection.run(&format!("SET {key} v")).to_string(), moved, "also at a second time");
+        assert_eq!(connection.run(&format!("SET {key} v")).to_string(), moved, "a second request is redirected too");
         if !seen.insert(node) {
             continue;
         }
@@ -70,9 +70,9 @@ fn clients_of_the_interim_master_are_redirected_to_the_returned_node() {
         assert_eq!(connection.run(&get).to_string(), moved);
         assert!(connection.run("EXEC").to_string().starts_with("-EXECABORT"));
     }
-    assert_eq!(seen.len(), 2, "both had stood in");
+    assert_eq!(seen.len(), 2, "both other nodes had taken over slots");
     cluster.nodes[AWAY].kill9();
-    wait::until("nobody lists it", 10, || [0, 2].iter().all(|at| !is_listed(&cluster, *at, AWAY)));
+    wait::until("no other node lists it", 10, || [0, 2].iter().all(|at| !is_listed(&cluster, *at, AWAY)));
     for key in (0..KEYS).map(|at| format!("key:{at}")) {
         let connection = old.get_mut(&stood_in(&without, slot_of(&key))).expect("one of the two");
         assert_eq!(connection.run(&format!("GET {key}")).to_string(), "\"v\"", "it stands in again");
@@ -85,10 +85,10 @@ fn a_scan_over_the_masters_misses_nothing_when_a_node_comes_back() {
     let mut cluster = without_one();
     let mut scans: Vec<(Connection, String)> =
         [0, 2].map(|at| (cluster.nodes[at].connect_view(), "0".to_owned())).into();
-    let mut told = BTreeSet::new();
+    let mut reported = BTreeSet::new();
     let mut step = |connection: &mut Connection, cursor: &mut String| {
         let reply = connection.done(&format!("SCAN {cursor} COUNT 20"));
-        told.extend(reply.items()[1].items().iter().map(|key| key.text()));
+        reported.extend(reply.items()[1].items().iter().map(|key| key.text()));
         *cursor = reply.items()[0].text();
         cursor != "0"
     };
@@ -97,11 +97,11 @@ fn a_scan_over_the_masters_misses_nothing_when_a_node_comes_back() {
     }
     bring_back(&mut cluster);
     let exact: i64 = (0..3).map(|at| cluster.nodes[at].connect_view().done("DBSIZE").integer()).sum();
-    assert_eq!(exact, KEYS as i64, "what is added up is exact again");
+    assert_eq!(exact, KEYS as i64, "the total is exact again");
     for (connection, cursor) in &mut scans {
         while step(connection, cursor) {}
     }
-    assert_eq!(told.len(), KEYS);
+    assert_eq!(reported.len(), KEYS);
 }
 
 /// redis-py's cluster client stays open while a node fails and returns. Its totals over the masters must be complete.
@@ -114,16 +114,16 @@ fn a_cluster_client_discovers_a_returned_node() {
     let mut child = piped.spawn().expect("compat-tests/run installs what this needs");
     let mut output = BufReader::new(child.stdout.take().expect("it was piped"));
     let mut input = child.stdin.take().expect("it was piped");
-    let mut said = |wanted: &str| {
+    let mut printed = |wanted: &str| {
         let mut line = String::new();
         output.read_line(&mut line).expect("its output is text");
         assert_eq!(line.trim(), wanted);
     };
-    said("written");
+    printed("written");
     cluster.nodes[AWAY].kill9();
-    wait::until("nobody lists it", 10, || [0, 2].iter().all(|at| !is_listed(&cluster, *at, AWAY)));
+    wait::until("no other node lists it", 10, || [0, 2].iter().all(|at| !is_listed(&cluster, *at, AWAY)));
     input.write_all(b"it is gone\n").expect("it still reads");
-    said("written without it");
+    printed("written without it");
     bring_back(&mut cluster);
     input.write_all(b"it is back\n").expect("it still reads");
     drop(input);

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 /// How long until none of these nodes lists node `dead`.
 fn until_dropped(cluster: &Cluster, dead: usize, since: Instant) -> Duration {
     let others: Vec<usize> = (0..cluster.nodes.len()).filter(|at| *at != dead).collect();
-    wait::until("nobody lists it", 10, || others.iter().all(|at| !is_listed(cluster, *at, dead)));
+    wait::until("no other node lists it", 10, || others.iter().all(|at| !is_listed(cluster, *at, dead)));
     since.elapsed()
 }
 
@@ -27,7 +27,7 @@ fn a_killed_node_is_dropped_within_a_second() {
     println!("killed: dropped from all listings after {} ms", took.as_millis());
     assert!(took < Duration::from_secs(1), "{took:?}");
     let slots = [0, 1].map(|at| cluster.nodes[at].connect_view().done("CLUSTER SLOTS"));
-    assert_eq!(slots[0], slots[1], "those who are left agree");
+    assert_eq!(slots[0], slots[1], "the remaining nodes agree");
     cluster.nodes[2].restart();
     wait::until("everybody lists it again", 20, || (0..3).all(|at| is_listed(&cluster, at, 2)));
 }
@@ -86,18 +86,18 @@ fn a_node_that_stops_sends_its_clients_elsewhere_first() {
         wait::until("the client has written", 10, || {
             cluster.connect(0).run(&format!("GET {key}")).to_string() != "nil"
         });
-        cluster.nodes[1].tell_to_stop();
-        wait::until("nobody lists it", 5, || [0, 2, 3].iter().all(|at| !is_listed(&cluster, *at, 1)));
+        cluster.nodes[1].request_stop();
+        wait::until("no other node lists it", 5, || [0, 2, 3].iter().all(|at| !is_listed(&cluster, *at, 1)));
         let moved = idle.run(&format!("GET {key}"));
         assert!(moved.error().starts_with(&format!("MOVED {slot} ")), "{moved}");
         assert!(!moved.error().ends_with(&start.to_string()), "{moved}");
         let own = idle.done("CLUSTER SLOTS");
         assert!(super::listing(&cluster, &own).iter().all(|range| !range.nodes.contains(&1)), "the new map is live");
-        assert!(!plain.run(&format!("GET {key}")).is_error(), "port serves as ever");
+        assert!(!plain.run(&format!("GET {key}")).is_error(), "the main port still serves requests");
         drop(idle);
         wait::until("the node has ended", 20, || Connection::open(start).is_err());
         stop.store(true, Ordering::Relaxed);
-        client.join().expect("the client ends well")
+        client.join().expect("the client finishes successfully")
     });
     println!("graceful stop: {ran} commands ran, {} failed", wrong.len());
     assert!(wrong.is_empty() && ran > 10, "{ran} ran, {wrong:?}");

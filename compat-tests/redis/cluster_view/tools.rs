@@ -12,12 +12,12 @@ use std::collections::BTreeSet;
 fn redis_cli_sees_a_cluster() {
     let mut cluster = Cluster::start(4, &[]);
     let (key, slot, owners) = key_with(&cluster, |owners| owners[0] == 1);
-    let stranger = (0..4).find(|node| !owners.contains(node)).expect("one of four is no home");
+    let stranger = (0..4).find(|node| !owners.contains(node)).expect("one of the four nodes is not a home node");
     let from = cluster.nodes[stranger].view;
     assert_eq!(redis_cli(from, &["-c", "SET", &key, "v"]).expect_well("redis-cli -c"), "OK\n");
     assert_eq!(redis_cli(from, &["-c", "GET", &key]).expect_well("redis-cli -c"), "v\n");
-    let told = redis_cli(from, &["GET", &key]).expect_well("redis-cli");
-    assert!(told.contains(&format!("MOVED {slot} {}", cluster.nodes[1].view)), "{told}");
+    let reported = redis_cli(from, &["GET", &key]).expect_well("redis-cli");
+    assert!(reported.contains(&format!("MOVED {slot} {}", cluster.nodes[1].view)), "{reported}");
     (0..40).for_each(|at| drop(cluster.connect(0).done(&format!("SET many:{at} v"))));
     let view = cluster.nodes[0].view.to_string();
     let tool = |what: &str| redis_cli(from, &["--cluster", what, &view]).expect_well(what);
@@ -53,8 +53,8 @@ fn redis_cli_sets_its_timeout() {
     }
     cluster.start_all();
     let view = cluster.nodes[0].view;
-    let said = redis_cli(view, &["--cluster", "set-timeout", &view.to_string(), "5000"]).expect_well("set-timeout");
-    assert!(said.contains("New node timeout set. 2 OK, 0 ERR."), "{said}");
+    let printed = redis_cli(view, &["--cluster", "set-timeout", &view.to_string(), "5000"]).expect_well("set-timeout");
+    assert!(printed.contains("New node timeout set. 2 OK, 0 ERR."), "{printed}");
     for at in 0..2 {
         let timeout = cluster.connect(at).run("CONFIG GET cluster-node-timeout").to_string();
         assert_eq!(timeout, "[\"cluster-node-timeout\", \"5000\"]");
@@ -101,9 +101,9 @@ fn redis_benchmark_works_in_cluster_mode() {
     let mut cluster = Cluster::start(3, &[]);
     let run = |cluster: &Cluster, address| {
         let words = ["--cluster", "-t", "set,get,mset", "-n", "2000", "-c", "12", "-r", "500"];
-        let said = redis_benchmark(address, &words).expect_well("redis-benchmark --cluster");
-        assert!(["SET", "GET", "MSET"].iter().all(|test| said.contains(test)), "{said}");
-        assert!(!said.contains("Error"), "{said}");
+        let printed = redis_benchmark(address, &words).expect_well("redis-benchmark --cluster");
+        assert!(["SET", "GET", "MSET"].iter().all(|test| printed.contains(test)), "{printed}");
+        assert!(!printed.contains("Error"), "{printed}");
         assert!(cluster.connect(0).done("DBSIZE").integer() > 100);
     };
     run(&cluster, cluster.nodes[0].view);

@@ -81,7 +81,7 @@ pub const BITS: &[Row] = &[
     ("DEL k", ":1"),
 ];
 
-/// BITOP. The keys have one hash tag, so that a cluster would take them, too.
+/// BITOP. The keys have one hash tag, so that a cluster would accept them, too.
 pub const BITOP: &[Row] = &[
     ("DEL {t}d {t}none", "*"),
     ("SET {t}a \"\\xff\\x0f\\xaa\"", "+OK"),

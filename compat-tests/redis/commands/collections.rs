@@ -218,7 +218,7 @@ pub const SETS: &[Row] = &[
     ("DEL r t u", ":3"),
 ];
 
-/// Commands of one type on a key of another: which of two errors comes first.
+/// Commands on a key of the wrong type, including which error takes precedence when two apply.
 pub const WRONG_TYPES: &[Row] = &[
     ("SET q text", "+OK"),
     ("HSET h a 1", ":1"),

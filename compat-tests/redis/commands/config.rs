@@ -162,7 +162,7 @@ fn unsupported_values_are_refused() {
     }
 }
 
-/// Every name that Redis 7.0's CONFIG GET lists can be read here: those of `config-names.txt`.
+/// Every setting that Redis 7.0's CONFIG GET lists (`config-names.txt`) can be read.
 #[test]
 fn every_redis_setting_can_be_read() {
     let subject = super::Subject::start();

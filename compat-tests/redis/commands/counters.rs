@@ -117,7 +117,7 @@ pub const COUNTERS_ERRORS: &[Row] = &[
     ("INCRBYFLOAT n", "-ERR wrong number of arguments for 'incrbyfloat' command"),
 ];
 
-/// Sums with fractions.
+/// Floating-point increments.
 pub const FLOATS: &[Row] = &[
     ("DEL f", "*"),
     ("INCRBYFLOAT f 1", "\"1\""),

@@ -8,7 +8,7 @@ use super::Subject;
 use crate::harness::resp::{Connection, Value};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What Redis says.
+/// Redis's own descriptions of the commands.
 const DESCRIBED: &str = include_str!("described.txt");
 
 /// The groups of the documentation that the file covers.
@@ -31,8 +31,8 @@ const DIFFERENT: &[(&str, &str, &str)] = &[
     ("brpoplpush", "flags", "scripts may call it, as in Redis 7.2"),
     ("bzpopmax", "flags", "scripts may call it, as in Redis 7.2"),
     ("bzpopmin", "flags", "scripts may call it, as in Redis 7.2"),
-    ("client|kill", "arguments", "MAXAGE is there, and the words of SKIPME and TYPE are told one by one"),
-    ("client|list", "arguments", "TYPE is told as for KILL"),
+    ("client|kill", "arguments", "MAXAGE is there, and the words of SKIPME and TYPE are listed separately"),
+    ("client|list", "arguments", "TYPE is described as for KILL"),
     ("debug", "doc_flags", "Redis marks its own system commands"),
     ("replconf", "doc_flags", "Redis marks its own system commands"),
     ("cluster|forget", "arguments", "FORCE, where half of the voters are gone for good"),
@@ -176,7 +176,8 @@ fn keys(specification: &Value) -> String {
     format!("{} {} {}{note}", sorted(specification.field("flags")), part("begin_search"), part("find_keys"))
 }
 
-/// `name:type`, `#n` for a key of the nth specification, `=TOKEN`, flags in parentheses, `[…]` around what is inside.
+/// Formats each argument as `name:type`, with `#n` for a key of the nth key specification, `=TOKEN` for its token,
+/// flags in parentheses, and nested arguments in `[…]`.
 fn arguments(list: &Value) -> String {
     let one = |argument: &Value| {
         let mut text = format!("{}:{}", argument.field("name").text(), argument.field("type").text());

@@ -2,7 +2,7 @@
 
 use crate::harness::table::Row;
 
-/// The commands of the documentation.
+/// The commands that the documentation lists.
 pub const PROMISED: &str = "ping echo hello auth select quit reset command client config info time dbsize flushdb flushall get set setnx \
     incr decr incrby decrby incrbyfloat \
     setex psetex getset getdel getex mget mset del unlink exists touch strlen type ttl pttl expiretime pexpiretime expire \
@@ -13,7 +13,7 @@ pub const PROMISED: &str = "ping echo hello auth select quit reset command clien
     multi exec discard watch unwatch \
     dyn.members dyn.leave dyn.replace dyn.split dyn.cancel dyn.plan dyn.background dyn.slowlog dyn.acceptloss dyn.status dyn.traffic";
 
-/// On one node; the default policy is N=3, R=2, W=2.
+/// These rows run on one node, with the default policy of N=3, R=2, W=2.
 pub const ROWS: &[Row] = &[
     ("DEL d", "*"),
     ("DYN.GET never-written", "[nil, []]"),

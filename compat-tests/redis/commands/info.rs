@@ -90,14 +90,14 @@ fn field(text: &str, name: &str) -> String {
 
 fn number(connection: &mut Connection, name: &str) -> f64 {
     let text = text(connection, "INFO everything");
-    field(&text, name).parse().unwrap_or_else(|_| panic!("{name} is no number:\n{text}"))
+    field(&text, name).parse().unwrap_or_else(|_| panic!("{name} is not a number:\n{text}"))
 }
 
 fn titles(text: &str) -> Vec<&str> {
     text.lines().filter_map(|line| line.strip_prefix("# ")).collect()
 }
 
-/// Every section and field of Redis is there, in its section, sections in Redis's order.
+/// INFO has all of Redis's sections in the same order, and each of Redis's fields is in its usual section.
 #[test]
 fn every_field_of_redis_is_there() {
     let subject = Subject::start();
@@ -117,7 +117,7 @@ fn every_field_of_redis_is_there() {
 /// `default` omits the long sections, and `all` includes them. Several sections may be named, in any case, and each
 /// appears once.
 #[test]
-fn sections_are_chosen() {
+fn arguments_select_the_sections() {
     let subject = Subject::start();
     let mut connection = subject.connect(2);
     connection.done("PING");
@@ -218,7 +218,7 @@ fn keyspace_hits_and_misses_match_redis() {
     }
 }
 
-/// The rate of commands is that of the last seconds: it rises with work and falls to nearly nothing after it.
+/// The command rate covers the last few seconds, so it rises under load and falls to almost zero afterwards.
 #[test]
 fn rates_cover_the_last_few_seconds() {
     let cluster = Cluster::single(&[("storage-engine", "memory")]);

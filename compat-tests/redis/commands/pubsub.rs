@@ -4,7 +4,7 @@
 use super::Subject;
 use crate::harness::resp::Connection;
 
-/// A request and its replies, in the text form of RESP2. RESP3's differ in that [`pushed`] ones are pushes.
+/// A request and its replies, in the text form of RESP2. In RESP3, the [`pushed`] replies have the push type instead.
 type Exchange = (&'static str, &'static [&'static str]);
 
 /// The exchanges that apply to both protocols.

@@ -14,7 +14,7 @@ const LIMIT: usize = 8 * MIB;
 /// How much a node's peak memory may grow in a test: its caches and write buffers fill, too.
 const GROWTH_MAX: usize = 160 * MIB;
 
-/// Just too small to be a large value, which has a share of the budget by itself.
+/// Just below the size at which a value gets its own share of the memory budget.
 const SMALL_BYTES: usize = 60_000;
 
 /// Nodes that size their budgets for a container of 64 MiB; `None` where the test may not mount a cgroup file.
@@ -38,7 +38,7 @@ fn peak_bytes(cluster: &Cluster) -> usize {
     cluster.nodes.iter().map(|node| of(node.pid())).max().unwrap_or_default()
 }
 
-/// The words of `line`, then those of `repeated` many times.
+/// The arguments of `line`, followed by many repetitions of those of `repeated`.
 fn repeating(line: &str, repeated: &str, times: usize) -> Vec<String> {
     let repeated = std::iter::repeat_n(repeated.split(' '), times).flatten();
     line.split(' ').chain(repeated).map(str::to_owned).collect()

@@ -33,9 +33,9 @@ fn hello_switches_the_protocol() {
     assert!(matches!(connection.done("HELLO"), Value::Array(_)), "RESET goes back to RESP2");
 }
 
-/// With a password set, nothing but AUTH, HELLO, QUIT and RESET is answered before it is given.
+/// If a password is set, only AUTH, HELLO, QUIT and RESET are accepted before the client logs in.
 #[test]
-fn a_password_is_asked_for() {
+fn commands_require_the_configured_password() {
     let cluster = Cluster::prepared(1, &[("requirepass", "s3cret")], None);
     let mut cluster = cluster;
     cluster.nodes[0].start();
@@ -129,7 +129,7 @@ fn quit_closes() {
 
 /// Each port reports its own number, as a Redis server on that port would.
 #[test]
-fn info_names_the_port_that_is_asked() {
+fn info_reports_the_port_that_the_client_connected_to() {
     let cluster = Cluster::single(&[]);
     let node = &cluster.nodes[0];
     for (mut connection, port) in [(node.connect(), node.address.port()), (node.connect_view(), node.view.port())] {
@@ -138,7 +138,7 @@ fn info_names_the_port_that_is_asked() {
     }
 }
 
-/// INFO has the fields tools read, by sections, in Redis's form.
+/// INFO has the fields that tools read, in Redis's sections and format.
 #[test]
 fn info_has_what_tools_read() {
     let cluster = Cluster::single(&[]);
@@ -257,7 +257,7 @@ fn clients_are_listed_and_killed() {
     assert_eq!(one.run("CLIENT SETINFO FOO bar").to_string(), "-ERR Unrecognized option 'FOO'");
     other.done("SELECT 3");
     let id = other.run("CLIENT ID").integer();
-    // The connection that saw the cluster ready may not be gone yet.
+    // The connection that checked the cluster's readiness may still be open.
     let list = wait::found("only these two are listed", 10, || {
         let list = one.done("CLIENT LIST").text();
         (list.lines().count() == 2).then_some(list)
@@ -282,12 +282,12 @@ fn clients_are_listed_and_killed() {
     let mut fourth = cluster.connect(0);
     fourth.done("PING");
     assert_eq!(one.run("CLIENT KILL TYPE normal").integer(), 1, "the caller is spared");
-    assert_eq!(one.run("CLIENT KILL TYPE normal SKIPME no").integer(), 1, "unless it says not to");
+    assert_eq!(one.run("CLIENT KILL TYPE normal SKIPME no").integer(), 1, "SKIPME no also kills the caller");
 }
 
-/// CLIENT REPLY OFF silences, SKIP silences one reply, ON answers again.
+/// CLIENT REPLY OFF suppresses all replies, SKIP suppresses one, and ON enables them again.
 #[test]
-fn client_reply_silences() {
+fn client_reply_suppresses_replies() {
     let cluster = Cluster::single(&[]);
     let mut connection = cluster.connect(0);
     for line in ["CLIENT REPLY OFF", "SET k v", "CLIENT REPLY ON"] {
@@ -301,7 +301,7 @@ fn client_reply_silences() {
     assert_eq!(connection.receive().unwrap().to_string(), "+PONG");
     for silenced in ["CLIENT REPLY OFF", "CLIENT REPLY SKIP"] {
         connection.send(&crate::harness::table::words(silenced)).unwrap();
-        assert_eq!(connection.run("RESET").to_string(), "+RESET", "it takes {silenced} back, and is heard itself");
+        assert_eq!(connection.run("RESET").to_string(), "+RESET", "RESET undoes {silenced} and gets a reply");
     }
 }
 
@@ -374,7 +374,7 @@ fn every_slot_has_one_master(cluster: &Cluster, slots: &Value) {
     }
 }
 
-/// WAIT returns how many replicas acknowledged this connection's last write, beside the coordinator itself.
+/// WAIT returns how many replicas acknowledged this connection's last write, not counting the coordinator.
 #[test]
 fn wait_counts_replicas() {
     let mut cluster = Cluster::start(3, &[]);

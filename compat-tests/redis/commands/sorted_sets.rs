@@ -213,7 +213,7 @@ pub const SCORES_RESP2: &[Row] = &[
     ("DEL z", ":1"),
 ];
 
-/// Scores in RESP3: doubles, and members in pairs with them.
+/// Scores in RESP3, which returns them as doubles and pairs them with their members.
 pub const SCORES_RESP3: &[Row] = &[
     ("ZADD z 1 a 2.5 b -inf c 1e20 d", ":4"),
     ("ZSCORE z a", ",1"),

@@ -3,7 +3,7 @@
 
 use crate::harness::table::Row;
 
-/// Within a database.
+/// Renaming keys within a database.
 pub const RENAME: &[Row] = &[
     ("DEL {t}a {t}b {t}c", "*"),
     ("RENAME {t}a {t}b", "-ERR no such key"),

@@ -59,7 +59,7 @@ fn every_sentinel_announces_each_failure_and_return() {
             "stop" => {
                 let mut client = cluster.connect(master);
                 client.done("CONFIG SET shutdown-drain-ms 60000");
-                cluster.nodes[master].tell_to_stop();
+                cluster.nodes[master].request_stop();
                 expect_switch(&cluster, &mut own, "+sdown", master);
                 let slow = "for n = 1, 30 do redis.call('SET', 'key' .. n, n) end return 1";
                 assert_eq!(client.ask(&["EVAL", slow, "0"]).integer(), 1, "the node still serves");

@@ -19,12 +19,12 @@ const RECONNECT_AFTER: Duration = Duration::from_millis(20);
 struct Shared {
     stop: AtomicBool,
     count: AtomicUsize,
-    results: Mutex<Told>,
+    results: Mutex<Observations>,
 }
 
 /// The results that the writers received.
 #[derive(Default)]
-pub struct Told {
+pub struct Observations {
     /// Keys whose write was acknowledged; the value is the key.
     pub acknowledged: Vec<String>,
     /// Each writer's own key, with the last number acknowledged there.
@@ -63,7 +63,7 @@ impl Load {
     }
 
     /// Stops the writers and returns their results.
-    pub fn stop(self) -> Told {
+    pub fn stop(self) -> Observations {
         self.shared.stop.store(true, Ordering::Relaxed);
         self.writers.into_iter().for_each(|writer| writer.join().expect("a writer does not panic"));
         std::mem::take(&mut self.shared.results.lock().expect("no writer panicked"))
@@ -116,7 +116,7 @@ fn write_once(
     refused.map_or(Ok(()), |reply| Err(reply.to_string()))
 }
 
-impl Told {
+impl Observations {
     /// The errors that clients of these nodes saw.
     pub fn errors_of(&self, nodes: &[usize]) -> Vec<&str> {
         self.errors.iter().filter(|(node, _)| nodes.contains(node)).map(|(_, error)| error.as_str()).collect()

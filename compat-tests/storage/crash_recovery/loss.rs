@@ -28,7 +28,7 @@ fn is_lost(reply: &Value) -> bool {
     reply.is_error() && reply.error().starts_with("NOREPLICAS ") && reply.error().contains("DYN.ACCEPTLOSS")
 }
 
-/// How many keys have their value. Every other key must be answered with an error.
+/// Counts the keys that return their value. Every other key must return an error.
 fn readable(connection: &mut Connection) -> usize {
     let replies: Vec<Value> = (0..KEYS).map(|at| connection.run(&format!("GET key:{at}"))).collect();
     assert!(replies.iter().all(|reply| reply.is_error() || reply.to_string() == "\"value\""), "{replies:?}");

@@ -94,7 +94,7 @@ fn invalid_configuration_files_are_refused() {
 
 /// Covers both the client port and the cluster bus port.
 #[test]
-fn ports_in_use() {
+fn ports_in_use_are_refused() {
     let home = tempfile::tempdir().unwrap();
     for flag in ["--port", "--cluster-port"] {
         let port = free_port();
@@ -105,9 +105,9 @@ fn ports_in_use() {
     }
 }
 
-/// A directory that another node uses; that node is not disturbed.
+/// The node that already uses the directory must not be affected.
 #[test]
-fn a_directory_in_use() {
+fn a_directory_in_use_is_refused() {
     let cluster = Cluster::single(&[]);
     let dir = cluster.nodes[0].dir.to_string_lossy().into_owned();
     assert_mentions(&refusal(&cluster.nodes[0].dir, &[]), &[&dir, "in use by another running node"]);
@@ -136,7 +136,7 @@ fn a_data_path_that_is_not_a_directory_is_refused() {
 
 /// A directory that a later version of the program wrote.
 #[test]
-fn a_directory_of_a_newer_format() {
+fn a_directory_of_a_newer_format_is_refused() {
     let mut cluster = Cluster::single(&[]);
     cluster.nodes[0].sigterm();
     let identity = cluster.nodes[0].dir.join("identity");

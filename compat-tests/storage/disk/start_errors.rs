@@ -68,8 +68,7 @@ fn new_directories_are_fsynced_into_their_parents_before_the_first_write() {
     assert_eq!(made.into_iter().filter(|dir| !is_synced(dir)).collect::<Vec<_>>(), Vec::<&Path>::new());
 }
 
-/// Only a cluster member ever sets its store aside. Its peers stay down, so that it cannot get back from them what it
-/// lost.
+/// Only a cluster member ever sets its store aside. Its peers stay down, so that it cannot recover lost data from them.
 fn member_keeps_its_data(stop: impl Fn(&mut Node)) {
     let Some(interceptor) = Interceptor::new() else { return };
     let saved = tempfile::tempdir().unwrap();
@@ -278,7 +277,7 @@ fn wait_until_serving_or_ended(node: &mut Node) -> Option<ExitStatus> {
     has_ended.then(|| node.wait_until_ended())
 }
 
-/// A part of what an operator must be told to do about an error.
+/// A phrase that the advice for this error must contain.
 fn remedy(errno: Errno) -> &'static str {
     match errno {
         Errno::NOSPC => "free some space",

@@ -14,9 +14,9 @@ pub type Digest = [u8; 16];
 /// A key, which sorts in storage order.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Key {
-    /// Its place in the ring.
+    /// The key's place in the ring.
     pub token: u64,
-    /// Its name.
+    /// The key's name.
     pub name: Bytes,
 }
 

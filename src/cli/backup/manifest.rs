@@ -25,11 +25,11 @@ const FORMAT_WITH_CHUNKS: u32 = 2;
 pub struct Manifest {
     pub format: u32,
     pub id: String,
-    /// The full backup on which it builds, which may be itself.
+    /// The full backup on which this backup builds, which may be itself.
     pub base: String,
-    /// The number of increments since then.
+    /// The number of increments since the full backup.
     pub increments: u32,
-    /// The IDs of the interrupted runs whose segments it has taken over.
+    /// The IDs of the interrupted runs whose segments this backup has taken over.
     #[serde(default)]
     pub interrupted: BTreeSet<String>,
     pub cluster_name: String,
@@ -37,12 +37,12 @@ pub struct Manifest {
     /// Whether the repository had admitted the cluster. Release 0bff53c1 did not check that.
     #[serde(default)]
     pub is_cluster_checked: bool,
-    /// In Unix milliseconds.
+    /// The start time, in Unix milliseconds.
     pub started_ms: u64,
     pub finished_ms: u64,
-    /// Why it falls short of what a backup promises.
+    /// The reasons why the backup does not meet the usual guarantees.
     pub degraded: Option<String>,
-    /// Whether all its keys are from one snapshot of the cluster.
+    /// Whether all keys of the backup are from one snapshot of the cluster.
     #[serde(default)]
     pub point_in_time: bool,
     pub settings: Settings,
@@ -67,9 +67,9 @@ pub struct Part {
     pub range: u8,
     /// The number of live keys read so far.
     pub keys: u64,
-    /// The database's generation when it was read.
+    /// The database's generation when the part was read.
     pub generation: Option<String>,
-    /// The token, in hexadecimal, from which it still has to be read.
+    /// The token, in hexadecimal, from which the part still has to be read.
     pub unread: Option<String>,
     /// The segments of the oldest run come first.
     pub segments: Vec<Segment>,
@@ -78,7 +78,7 @@ pub struct Part {
 /// An RDB file and its index.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Segment {
-    /// The backup that has written it.
+    /// The backup that has written the segment.
     pub backup: String,
     pub data_hash: String,
     pub data_bytes: u64,
@@ -190,7 +190,7 @@ impl Manifest {
         self.segments().filter(|segment| self.owns(&segment.backup))
     }
 
-    /// Whether one of its segments is marked as damaged.
+    /// Whether one of this backup's segments is marked as damaged.
     pub fn is_marked(&self, marks: &BTreeMap<String, Stored>) -> bool {
         self.segments().any(|segment| marks.contains_key(&segment.damage_mark()))
     }

@@ -17,7 +17,7 @@ pub struct Merge<'a> {
     repository: &'a Repository,
     reads_data: bool,
     damage: Option<&'a Damage>,
-    /// The newest comes first.
+    /// The runs, newest first.
     runs: Vec<Run<'a>>,
 }
 

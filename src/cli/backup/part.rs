@@ -10,7 +10,7 @@ use super::manifest::{Part, Segment};
 use super::merge::Merge;
 use super::repository::Repository;
 use super::segment::{Entry, SegmentWriter};
-use crate::cli::cluster::{Cluster, Patience};
+use crate::cli::cluster::{Cluster, RetryBudget};
 use crate::cli::connection::Shapes;
 use crate::cli::dump::Dumped;
 use crate::cli::progress::{Progress, shown};
@@ -131,7 +131,7 @@ impl Run<'_> {
     /// Runs all queued steps.
     fn drain(&mut self) -> Result<(), String> {
         let (mut steps, _) = std::mem::take(&mut self.steps);
-        let mut patience = Patience::new(self.cluster.timeout);
+        let mut patience = RetryBudget::new(self.cluster.timeout);
         self.cluster.poll()?;
         loop {
             let before = steps.len();

@@ -80,7 +80,8 @@ fn takes_increment(previous: &Manifest) -> bool {
     previous.increments < INCREMENTS_MAX && has_few_runs(previous) && 2 * bytes(later) < bytes(base)
 }
 
-/// Removes the segments that `backup verify` has marked, and those whose damage shows without reading their data.
+/// Removes the segments that `backup verify` has marked, and those whose damage is detectable without reading their
+/// data.
 fn drop_damaged(repository: &Repository, manifest: &mut Manifest) -> Result<(), String> {
     let (data, marks) = (repository.list(DATA)?, repository.list(DAMAGED)?);
     let indexes = Damage::find(repository, manifest.segments().map(Segment::index))?;

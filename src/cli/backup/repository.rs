@@ -140,7 +140,7 @@ impl Repository {
         Ok(self.try_get(file)?)
     }
 
-    /// Reads and checks a file, with an error that tells damage from an outage.
+    /// Reads and checks a file, with an error that distinguishes damage from an outage.
     pub fn try_get(&self, Needed { name, hash: expected, bytes: size }: &Needed<'_>) -> Result<Bytes, ReadError> {
         let bytes = self.read(name, *size)?;
         let problem = match bytes.len() as u64 {

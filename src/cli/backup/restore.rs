@@ -1,6 +1,6 @@
 //! `restore`: loads a backup into a running cluster. The policies come first and the users last.
 //!
-//! It checks all files before it writes anything, and then loads whatever the damaged ones leave of the backup.
+//! It checks all files before it writes anything, and then loads everything that the damage has not affected.
 
 use super::damage::Damage;
 use super::lineage::Lineage;
@@ -79,7 +79,7 @@ pub fn run(options: &ArgMatches) -> Result<Summary, String> {
     Ok(summary)
 }
 
-/// Adds to the summary whether the backup was degraded, and what its damaged files have cost.
+/// Adds to the summary whether the backup was degraded, and which data was lost to damaged files.
 fn report_shortfalls(summary: &mut Summary, manifest: &Manifest, damage: &Damage, missing: u64) {
     let mut losses = Vec::new();
     for part in &manifest.parts {

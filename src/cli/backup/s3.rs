@@ -25,13 +25,13 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The longest pause between two attempts.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(3);
 
-/// S3 has no standard error for a full bucket. These are the words of Ceph, MinIO and Garage.
+/// S3 has no standard error for a full bucket. These are the error texts of Ceph, MinIO and Garage.
 const FULL: [&str; 3] = ["QuotaExceeded", "507 Insufficient Storage", "quota is reached"];
 
 /// A prefix in a bucket.
 pub struct S3 {
     bucket: AmazonS3,
-    /// Empty, or ending with a slash.
+    /// The prefix, which is empty or ends with a slash.
     prefix: String,
     runtime: Runtime,
 }

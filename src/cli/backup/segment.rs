@@ -157,9 +157,9 @@ impl Read for Data<'_> {
 /// One key of a segment.
 pub struct Entry {
     pub key: Key,
-    /// `None` if it was deleted.
+    /// `None` if the key was deleted.
     pub digest: Option<Digest>,
-    /// `None` if it was deleted, or if only the index is read.
+    /// `None` if the key was deleted, or if only the index is read.
     pub record: Option<Record>,
 }
 

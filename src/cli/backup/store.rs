@@ -9,7 +9,7 @@ use std::io;
 #[derive(Clone, Copy, Debug)]
 pub struct Stored {
     pub bytes: u64,
-    /// In Unix milliseconds.
+    /// The modification time, in Unix milliseconds.
     pub modified_ms: u64,
 }
 
@@ -20,7 +20,8 @@ pub struct Stored {
 pub trait Store: Send + Sync {
     /// Locks the repository until the returned file is closed. Returns `None` if the storage has no file locks.
     ///
-    /// It fails with `WouldBlock` if another run holds the lock, and with `StorageFull` only if none does.
+    /// It fails with `WouldBlock` if another run holds the lock. A `StorageFull` error implies that no other run holds
+    /// it.
     fn lock(&self) -> io::Result<Option<File>> {
         Ok(None)
     }

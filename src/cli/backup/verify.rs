@@ -92,7 +92,7 @@ impl Verifier<'_> {
         };
         let mut problems = Vec::new();
         if decode().is_err() {
-            // Reading again tells damage from an outage of the storage.
+            // A second read distinguishes damage from an outage of the storage.
             problems.extend(Damage::find(self.repository, segment.files())?.0.into_values());
             if problems.is_empty() {
                 problems.extend(decode().err());

@@ -120,7 +120,7 @@ impl Replayed {
             while let Some(keys) = node.page(database, &mut cursor)? {
                 node.read_each_spooled(index, &keys, &mut |Value { record, unsupported, .. }| {
                     let noted = lacking.remove(&(database, record.key.clone()));
-                    // A key that the node could not take exists only if it has been written again since.
+                    // A key that the node could not store exists only if it has been written again since.
                     let unsupported =
                         unsupported.or(noted.filter(|noted| matches!(noted, Unsupported::FieldExpiry(_))));
                     visit(Item::Key { database, record, unsupported })

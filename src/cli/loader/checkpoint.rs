@@ -39,7 +39,7 @@ impl Checkpoint {
         if matches!(file.try_lock(), Err(fs::TryLockError::WouldBlock)) {
             return Err(format!("another process is running the same load; it has locked {}", path.display()));
         }
-        // A crash may have cut the last line.
+        // A crash may have truncated the last line.
         let complete = text.as_deref().and_then(|text| Some(&text[..=text.rfind('\n')?])).unwrap_or_default();
         file.set_len(complete.len() as u64).map_err(failed)?;
         let mut checkpoint = Checkpoint {

@@ -29,11 +29,11 @@ pub enum Outcome {
     Exists,
     /// Nothing was changed, and a retry may succeed.
     Unchanged(String),
-    /// It may have taken effect, or may still do so.
+    /// The write may have taken effect, or may still do so.
     InDoubt,
-    /// The cluster will not take this key.
+    /// The cluster rejects this key.
     Refused(String),
-    /// The cluster will not take any key.
+    /// The cluster rejects all keys.
     Fatal(String),
 }
 

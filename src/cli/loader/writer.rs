@@ -4,7 +4,7 @@
 //! copy, and then hold every element twice. The caller may repeat such a write once `DYN.STABLE` has succeeded.
 
 use super::steps::{self, Outcome};
-use crate::cli::cluster::{Cluster, Patience};
+use crate::cli::cluster::{Cluster, RetryBudget};
 use crate::command::rdb::record::Record;
 
 /// The number of retries after an `OOM` error. A request that still fails is probably too large.
@@ -29,7 +29,7 @@ pub fn write_batch(
     replaces: bool,
 ) -> Result<Vec<Outcome>, String> {
     let (mut outcomes, mut left) = (vec![Outcome::InDoubt; records.len()], Vec::from_iter(0..records.len()));
-    let (mut patience, mut retries) = (Patience::new(cluster.timeout), 0);
+    let (mut patience, mut retries) = (RetryBudget::new(cluster.timeout), 0);
     while !left.is_empty() {
         cluster.rotate();
         cluster.wait_for_majority(database)?;
@@ -82,7 +82,7 @@ pub fn write_each(
 }
 
 fn write_step(cluster: &mut Cluster, database: u8, request: &[&[u8]]) -> Result<Outcome, String> {
-    let (mut patience, mut retries) = (Patience::new(cluster.timeout), 0);
+    let (mut patience, mut retries) = (RetryBudget::new(cluster.timeout), 0);
     cluster.pace.take(request.iter().map(|argument| argument.len()).sum());
     loop {
         cluster.wait_for_majority(database)?;

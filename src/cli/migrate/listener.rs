@@ -4,7 +4,7 @@
 
 use super::changes::Changes;
 use super::link::{Link, Offsets};
-use crate::cli::cluster::Patience;
+use crate::cli::cluster::RetryBudget;
 use crate::cli::connection::{Connection, Endpoint, Shapes, is_permanent};
 use crate::cli::progress::notice;
 use crate::cli::selection::Selection;
@@ -94,7 +94,7 @@ fn number(word: Option<&Bytes>) -> Option<u64> {
 
 impl Listener {
     fn run(&mut self, offsets: &Offsets) -> Result<(), String> {
-        let mut patience = Patience::new(self.shared.timeout);
+        let mut patience = RetryBudget::new(self.shared.timeout);
         loop {
             let Err(error) = self.follow(offsets);
             if offsets.is_connected.swap(false, SeqCst) {

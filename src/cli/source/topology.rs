@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 /// The primaries of a source.
 #[derive(Default)]
 pub struct Topology {
-    /// Their addresses, sorted.
+    /// The primaries' addresses, sorted.
     pub primaries: Vec<String>,
     ranges: Vec<(RangeInclusive<u16>, String)>,
 }

@@ -91,7 +91,7 @@ pub fn refused_patterns(rules: &Rules, entry: &Entry, arguments: &[Bytes]) -> Op
 
 #[cfg(test)]
 mod tests {
-    use super::super::rules::{Manner, Unknown, change};
+    use super::super::rules::{ParseOptions, Unknown, change};
     use super::*;
     use crate::command::table::{Found, find};
 
@@ -101,7 +101,7 @@ mod tests {
     }
 
     fn read(rules: &str, command: &str) -> (Rules, &'static Entry, Vec<Bytes>) {
-        let manner = Manner { all_channels: false, unknown: Unknown::Refused };
+        let manner = ParseOptions { all_channels: false, unknown: Unknown::Refused };
         let rules = change(&manner.user(), &rules.split(' ').collect::<Vec<_>>(), manner).unwrap();
         let arguments: Vec<Bytes> = command.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect();
         let Found::Command(entry) = find(&arguments) else { panic!("unknown command: {command}") };

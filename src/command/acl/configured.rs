@@ -5,7 +5,7 @@
 //! configuration with that record. A user that was not edited keeps any rules set by `ACL SETUSER` since then.
 
 use super::file;
-use super::rules::{self, Manner, Unknown};
+use super::rules::{self, ParseOptions, Unknown};
 use super::users::{self, PREFIX};
 use crate::command::Server;
 use crate::config::Config;
@@ -109,7 +109,7 @@ fn update(
 async fn last_read(config: &Config) -> Option<Vec<(String, Rules)>> {
     let dir = config.dir.clone();
     let saved = spawn_blocking(move || checksummed_file::read(&dir, LAST_READ_FILE)).await.ok()?;
-    let manner = Manner { all_channels: false, unknown: Unknown::Kept };
+    let manner = ParseOptions { all_channels: false, unknown: Unknown::Kept };
     let parse = |bytes: Vec<u8>| file::parse(&bytes, LAST_READ_FILE, manner);
     let parsed = saved.map_err(|error| error.to_string()).and_then(|saved| saved.map(parse).transpose());
     parsed.unwrap_or_else(|error| {

@@ -3,7 +3,7 @@
 //! Contract: a file is loaded completely or not at all, and the error names every invalid line without revealing its
 //! passwords. Saving is atomic: the file is either replaced completely or left unchanged.
 
-use super::rules::{self, Manner};
+use super::rules::{self, ParseOptions};
 use crate::session::user::Rules;
 use crate::util::config_lines;
 use std::fs;
@@ -25,7 +25,7 @@ pub fn lines(users: &[(String, Rules)]) -> String {
 }
 
 /// Reads and parses an ACL file.
-pub fn read(path: &Path, manner: Manner) -> Result<Vec<(String, Rules)>, String> {
+pub fn read(path: &Path, manner: ParseOptions) -> Result<Vec<(String, Rules)>, String> {
     let unreadable = |why: io::Error| format!("Error loading ACLs, opening file '{}': {why}", path.display());
     let mut text = Vec::new();
     let length = fs::File::open(path).map_err(unreadable)?.take(FILE_BYTES_MAX + 1).read_to_end(&mut text);
@@ -36,7 +36,11 @@ pub fn read(path: &Path, manner: Manner) -> Result<Vec<(String, Rules)>, String>
 }
 
 /// Parses the text of an ACL file. `source` names its origin in error messages.
-pub fn parse(text: &(impl AsRef<[u8]> + ?Sized), source: &str, manner: Manner) -> Result<Vec<(String, Rules)>, String> {
+pub fn parse(
+    text: &(impl AsRef<[u8]> + ?Sized),
+    source: &str,
+    manner: ParseOptions,
+) -> Result<Vec<(String, Rules)>, String> {
     let (mut users, mut errors): (Vec<(String, Rules)>, Vec<String>) = Default::default();
     for (number, line) in config_lines::split(text.as_ref()) {
         let not_text = "the line is not UTF-8; change it, or give its password as a hash, as ACL LIST does";
@@ -89,7 +93,7 @@ mod tests {
     use super::super::rules::Unknown;
     use super::*;
 
-    const MANNER: Manner = Manner { all_channels: false, unknown: Unknown::Refused };
+    const MANNER: ParseOptions = ParseOptions { all_channels: false, unknown: Unknown::Refused };
 
     #[test]
     fn file_round_trips() {

@@ -60,14 +60,14 @@ pub enum Unknown {
 
 /// Options for parsing rules.
 #[derive(Clone, Copy, Debug)]
-pub struct Manner {
+pub struct ParseOptions {
     /// Whether new users and selectors may use all channels (`acl-pubsub-default`).
     pub all_channels: bool,
     /// How to treat unknown commands.
     pub unknown: Unknown,
 }
 
-impl Manner {
+impl ParseOptions {
     /// A new selector.
     fn selector(self) -> Selector {
         let channels = if self.all_channels { None } else { Some(Vec::new()) };
@@ -81,13 +81,13 @@ impl Manner {
 }
 
 /// Applies all of the given rules to a user, or none. Errors use Redis's wording.
-pub fn change<W: AsRef<[u8]>>(before: &Rules, words: &[W], manner: Manner) -> Result<Rules, String> {
+pub fn change<W: AsRef<[u8]>>(before: &Rules, words: &[W], manner: ParseOptions) -> Result<Rules, String> {
     apply_all(before, words, manner, |_, word| format!("'{}'", redacted(word)))
 }
 
 /// Reads a user's rules from a configuration, whose errors are logged. An invalid rule may be part of a password that
 /// contains a space or lacks its `>`, so the error gives its position, and quotes it only if it names a command.
-pub fn read_configured(words: &[&str], manner: Manner) -> Result<Rules, String> {
+pub fn read_configured(words: &[&str], manner: ParseOptions) -> Result<Rules, String> {
     apply_all(&manner.user(), words, manner, |position, word| match word.first() {
         Some(b'+' | b'-') => format!("'{}'", redacted(word)),
         _ => format!("number {position}"),
@@ -98,7 +98,7 @@ pub fn read_configured(words: &[&str], manner: Manner) -> Result<Rules, String> 
 fn apply_all<W: AsRef<[u8]>>(
     before: &Rules,
     words: &[W],
-    manner: Manner,
+    manner: ParseOptions,
     name: fn(usize, &[u8]) -> String,
 ) -> Result<Rules, String> {
     let mut rules = before.clone();
@@ -110,7 +110,7 @@ fn apply_all<W: AsRef<[u8]>>(
 }
 
 /// Parses the output of [`describe`].
-pub fn read(text: &str, manner: Manner) -> Result<Rules, String> {
+pub fn read(text: &str, manner: ParseOptions) -> Result<Rules, String> {
     // Start without any permissions, so that the defaults for new users grant nothing that the text omits.
     let words: Vec<&str> = text.split_ascii_whitespace().collect();
     change(&Rules::new(), &words, manner)
@@ -152,7 +152,7 @@ fn joined<W: AsRef<[u8]>>(words: &[W]) -> Result<Vec<Vec<u8>>, String> {
     }
 }
 
-fn apply(rules: &mut Rules, word: &[u8], manner: Manner) -> Result<(), RuleError> {
+fn apply(rules: &mut Rules, word: &[u8], manner: ParseOptions) -> Result<(), RuleError> {
     match word {
         [] => return Ok(()),
         [b'>', password @ ..] => {
@@ -218,7 +218,7 @@ fn parse_hash(text: &[u8]) -> Result<PasswordHash, RuleError> {
     bytes.and_then(|bytes| bytes.try_into().ok()).ok_or(RuleError::BadHash)
 }
 
-fn apply_to_selector(selector: &mut Selector, word: &str, manner: Manner) -> Result<(), RuleError> {
+fn apply_to_selector(selector: &mut Selector, word: &str, manner: ParseOptions) -> Result<(), RuleError> {
     match &*word.to_ascii_lowercase() {
         "allkeys" | "~*" => selector.keys = None,
         "resetkeys" => selector.keys = Some(Vec::new()),
@@ -407,7 +407,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    const MANNER: Manner = Manner { all_channels: false, unknown: Unknown::Refused };
+    const MANNER: ParseOptions = ParseOptions { all_channels: false, unknown: Unknown::Refused };
 
     fn changed(text: &str) -> Result<Rules, String> {
         change(&MANNER.user(), &text.split(' ').collect::<Vec<_>>(), MANNER)
@@ -464,7 +464,7 @@ mod tests {
 
     #[test]
     fn rules_that_a_later_release_wrote_are_kept() {
-        let manner = Manner { unknown: Unknown::Kept, ..MANNER };
+        let manner = ParseOptions { unknown: Unknown::Kept, ..MANNER };
         let text = "on nopass ~* resetchannels -@all +get +nosuch -@nosuch";
         assert_eq!(describe(&read(text, manner).unwrap()), text);
     }

@@ -8,7 +8,7 @@
 //!   user may no longer access.
 
 use super::log::{AclLog, Refused};
-use super::rules::{self, Manner, Unknown};
+use super::rules::{self, ParseOptions, Unknown};
 use crate::config::{AclPubsubDefault, Config};
 use crate::dynamo::gossip::registers::Registers;
 use crate::session::client::Client;
@@ -32,9 +32,9 @@ pub struct Users {
 }
 
 /// The options for parsing rules that a client sends.
-pub fn manner(config: &Config) -> Manner {
+pub fn manner(config: &Config) -> ParseOptions {
     let all_channels = config.acl_pubsub_default == AclPubsubDefault::Allchannels;
-    Manner { all_channels, unknown: Unknown::Refused }
+    ParseOptions { all_channels, unknown: Unknown::Refused }
 }
 
 /// The default user's rules, derived from `requirepass` alone.
@@ -54,7 +54,7 @@ pub fn rules_of(registers: &Registers, config: &Config, name: &str) -> Option<Ru
 
 /// Parses the rules in a register. If they are invalid, the user gets no permissions.
 fn read(name: &str, text: &str) -> Rules {
-    let manner = Manner { all_channels: false, unknown: Unknown::Kept };
+    let manner = ParseOptions { all_channels: false, unknown: Unknown::Kept };
     rules::read(text, manner).unwrap_or_else(|error| {
         tracing::error!(
             "could not parse the rules of user {name}, so the user has no permissions on this node: {error}"
@@ -89,9 +89,10 @@ impl Users {
     /// Authenticates a user. The check takes as long for an unknown name as for a known one.
     pub fn log_in(&self, name: &[u8], password: &[u8]) -> Option<Arc<User>> {
         let user = std::str::from_utf8(name).ok().and_then(|name| self.get(name));
-        let lets_in =
-            user.as_ref().map_or_else(|| Rules::new().lets_in(password), |user| user.rules().lets_in(password));
-        user.filter(|_| lets_in)
+        let accepts_password = user
+            .as_ref()
+            .map_or_else(|| Rules::new().accepts_password(password), |user| user.rules().accepts_password(password));
+        user.filter(|_| accepts_password)
     }
 
     /// Whether this user still exists.

@@ -3,7 +3,7 @@
 //! Contract: all information comes from [`crate::command::table`], the same table that the dispatcher uses. Replies
 //! have Redis 7's format: ten elements for each command, and maps for its documentation.
 
-use crate::command::arguments::target::told;
+use crate::command::arguments::target::reply_or_error;
 use crate::command::arguments::{is, syntax_error};
 use crate::command::step::Step;
 use crate::command::table::argument::Argument;
@@ -35,7 +35,7 @@ pub fn info(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
         meter.add(reply.bytes())?;
         Ok(reply)
     });
-    done(told(named.collect::<Result<_, Reply>>().map(Reply::Array)))
+    done(reply_or_error(named.collect::<Result<_, Reply>>().map(Reply::Array)))
 }
 
 /// `COMMAND DOCS [name …]`
@@ -50,7 +50,7 @@ pub fn docs(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
         [] => table().commands().map(pair).collect(),
         names => names.iter().filter_map(|name| table().whole_name(name)).map(pair).collect(),
     };
-    done(told(pairs.map(Reply::Map)))
+    done(reply_or_error(pairs.map(Reply::Map)))
 }
 
 /// `COMMAND LIST [FILTERBY MODULE name|ACLCAT category|PATTERN pattern]`
@@ -183,7 +183,7 @@ fn entry(entry: &'static Entry) -> Reply {
     ])
 }
 
-/// Where the keys are, in the form that proxies and cluster clients read.
+/// Describes the positions of the keys, in the format that proxies and cluster clients read.
 fn key_specification(keys: &Keys) -> Reply {
     let number = |name, value: i32| pair(name, Reply::Integer(value.into()));
     let of_type = |kind: &str, spec| Reply::Map(vec![pair("type", Reply::text(kind)), pair("spec", Reply::Map(spec))]);
@@ -250,7 +250,7 @@ fn argument(argument: &Argument) -> Reply {
         pair("type", Reply::text(argument.kind.name())),
         pair("display_text", Reply::text(argument.name)),
     ];
-    // SORT's patterns stand for keys.
+    // The patterns of SORT refer to keys.
     if argument.kind == crate::command::table::argument::Kind::Key || argument.specification > 0 {
         map.push(pair("key_spec_index", Reply::Integer(argument.specification.into())));
     }

@@ -53,6 +53,10 @@ pub fn debug(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
             context.server.scripts.may_debug.store(parse_integer(switch).is_some_and(|number| number != 0), Relaxed);
             done(Reply::Ok)
         }
+        [name, switch] if is(name, "SET-TRANSACTION-ROUTING") => {
+            context.server.coordinator.routing.set_enabled(parse_integer(switch).is_some_and(|number| number != 0));
+            done(Reply::Ok)
+        }
         [name, kind] if is(name, "PROTOCOL") => done(example(kind, context.session.protocol)),
         [name, line] if is(name, "ERROR") => done(Reply::Error(text(line).into_owned())),
         [name, line] if is(name, "LOG") => {
@@ -189,6 +193,8 @@ fn help() -> Step {
             "    With 0, expired keys stay on this node's disk until it is set to 1 again.",
             "SET-DISABLE-DENY-SCRIPTS <0|1>",
             "    With 1, scripts may call DEBUG.",
+            "SET-TRANSACTION-ROUTING <0|1>",
+            "    With 0, this node executes all transactions of its clients itself.",
             "SLEEP <seconds>",
             "    Block this connection for the given number of seconds. Decimals allowed.",
         ],

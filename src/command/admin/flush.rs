@@ -53,7 +53,7 @@ fn waits_for_reclaim(arguments: &[Bytes]) -> Result<bool, Reply> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::arguments::target::trial::arguments;
+    use crate::command::arguments::target::test_support::arguments;
 
     #[test]
     fn only_sync_waits_and_anything_else_is_a_syntax_error() {

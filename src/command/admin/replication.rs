@@ -1,4 +1,4 @@
-//! `REPLCONF`, `SYNC` and `PSYNC`, as far as `redis-cli --rdb` needs them.
+//! `REPLCONF`, `SYNC` and `PSYNC`. Only the parts that `redis-cli --rdb` needs are supported.
 //!
 //! A Redis replica is refused. If it received a snapshot, it would discard its own data, and then report a healthy link
 //! while it went stale.
@@ -11,7 +11,7 @@ use crate::resp::reply::Reply;
 use crate::session::user::KeyAccess;
 use bytes::Bytes;
 
-/// After `ERR`, a replica would reconnect hundreds of times a second.
+/// The error for a replica. With the prefix `ERR`, the replica would reconnect hundreds of times a second.
 const NO_REPLICAS: &str =
     "NOMASTERLINK Dynamis cannot be the primary of a Redis replica; to copy its data, use redis-cli --rdb";
 
@@ -20,8 +20,8 @@ pub fn replconf(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let export = &mut context.session.export;
     for pair in arguments[1..].chunks(2) {
         match pair {
-            [name, value] if is(name, "capa") => export.takes_mark |= is(value, "eof"),
-            [name, value] if is(name, "rdb-only") => export.is_only_file = value == "1",
+            [name, value] if is(name, "capa") => export.accepts_eof_marker |= is(value, "eof"),
+            [name, value] if is(name, "rdb-only") => export.is_rdb_only = value == "1",
             [name, _] if is(name, "rdb-filter-only") => export.omits_keys = true,
             [_, _] => {}
             _ => return done(syntax_error()),
@@ -35,11 +35,11 @@ pub fn psync(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     done(Reply::error(NO_REPLICAS))
 }
 
-/// `SYNC`: has the connection send an RDB file in place of a reply, and close.
+/// `SYNC`: makes the connection send an RDB file instead of a reply, and then close.
 pub fn sync(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     let (slots, session) = (cover(context), &mut *context.session);
     let reads = KeyAccess { reads: true, writes: false };
-    if !session.export.is_only_file || !session.export.takes_mark {
+    if !session.export.is_rdb_only || !session.export.accepts_eof_marker {
         return done(Reply::error(NO_REPLICAS));
     } else if !session.user.rules().selectors.iter().any(|selector| selector.allows_all_keys(reads)) {
         return done(Reply::error("NOPERM an export needs permission to read all keys"));

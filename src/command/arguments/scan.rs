@@ -72,7 +72,7 @@ pub fn read_cursor(argument: &[u8]) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::arguments::target::trial::arguments;
+    use crate::command::arguments::target::test_support::arguments;
 
     #[test]
     fn cursors_are_parsed_as_in_redis() {

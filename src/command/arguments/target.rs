@@ -86,7 +86,7 @@ impl Target {
             kind,
             r: self.r,
             w: self.w,
-            local: LocalOptions { allows_fallbacks: self.allows_fallbacks, joint: None },
+            local: LocalOptions { allows_fallbacks: self.allows_fallbacks, ..LocalOptions::default() },
         }
     }
 
@@ -117,7 +117,7 @@ impl Target {
 
     /// Writes the key, and returns `reply` on success.
     pub fn change(self, kind: OperationKind, reply: Reply) -> Step {
-        let then = move |outcomes: Outcomes, _| told(written_one(outcomes).map(|_| reply));
+        let then = move |outcomes: Outcomes, _| reply_or_error(written_one(outcomes).map(|_| reply));
         Step::Ask(smallvec![self.operation(kind)], Then::Answer(Box::new(then)))
     }
 }
@@ -139,7 +139,7 @@ pub fn or_reply(step: Result<Step, Reply>) -> Step {
 }
 
 /// Returns the reply in either the `Ok` or the `Err` variant.
-pub fn told(reply: Result<Reply, Reply>) -> Reply {
+pub fn reply_or_error(reply: Result<Reply, Reply>) -> Reply {
     reply.unwrap_or_else(|error| error)
 }
 
@@ -204,7 +204,7 @@ pub fn acknowledged(outcomes: Outcomes) -> Result<usize, Reply> {
 
 /// Test helpers that supply outcomes to a command and check its next step.
 #[cfg(test)]
-pub mod trial {
+pub mod test_support {
     use super::{
         Bytes, Object, Operation, OperationKind, Outcome, Outcomes, Put, Reply, Step, StorageKey, Target, Then,
         smallvec,
@@ -309,7 +309,7 @@ pub mod trial {
     pub fn edits(step: Step) -> (super::Work, Reply) {
         let (operation, then) = asks(step);
         let OperationKind::Edit(edit) = operation.kind else { panic!("{operation:?}") };
-        (edit.work, replies(then.run(smallvec![Outcome::told(Vec::new())], NOW_MS)))
+        (edit.work, replies(then.run(smallvec![Outcome::from_replies(Vec::new())], NOW_MS)))
     }
 
     /// Expects a step that replies.

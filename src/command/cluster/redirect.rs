@@ -5,7 +5,7 @@
 //!   if this node does not serve its slot, or has returned the slot while the client was connected
 //!   ([`super::returned_slots`]). All other requests may run on this node, except commands that would leave database 0
 //!   ([`leaves_the_database`]).
-//! - [`in_cluster_words`] changes only the error prefix, and only if nothing was changed. The new prefix is
+//! - [`translate_error`] changes only the error prefix, and only if nothing was changed. The new prefix is
 //!   `CLUSTERDOWN`, which cluster client libraries retry. An uncertain outcome stays `NOQUORUM`. Errors nested in the
 //!   reply to `EXEC` are also left alone, because other commands of the transaction may have been applied.
 
@@ -62,7 +62,7 @@ fn refusal_of(
     if slots.any(|other| other != slot) {
         return Some(Reply::error("CROSSSLOT Keys in request don't hash to the same slot"));
     }
-    // A node that is cut off has given up slots although their masters have not come back.
+    // A node that is cut off also gives up its borrowed slots, but that does not mean that their masters are back.
     let is_returned = cluster_map.returned_slots().is_since(slot, session.since) && !cluster_map.is_cut_off();
     let is_elsewhere = !cluster_map.is_own(slot) || is_returned;
     is_elsewhere.then(|| cluster_map.moved(slot, session.is_tls))
@@ -81,7 +81,7 @@ pub fn leaves_the_database(arguments: &[Bytes]) -> Option<Reply> {
 }
 
 /// Translates a reply's error prefix for cluster clients.
-pub fn in_cluster_words(reply: Reply) -> Reply {
+pub fn translate_error(reply: Reply) -> Reply {
     match reply {
         Reply::Error(line) => Reply::Error(match line.strip_prefix(TOO_FEW.0) {
             Some(rest) => format!("{}{rest}", TOO_FEW.1),
@@ -94,7 +94,7 @@ pub fn in_cluster_words(reply: Reply) -> Reply {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::arguments::target::trial::arguments;
+    use crate::command::arguments::target::test_support::arguments;
     use crate::command::failure;
     use crate::dynamo::message::operation::Failure;
 
@@ -107,19 +107,18 @@ mod tests {
 
     #[test]
     fn only_failures_that_changed_nothing_become_clusterdown() {
-        let error_for = |failure| line(in_cluster_words(failure::reply(failure)));
+        let error_for = |failure| line(translate_error(failure::reply(failure)));
         let too_few = error_for(Failure::NoReplicas { reachable: 1, needed: 2 });
         assert!(too_few.starts_with("CLUSTERDOWN Not enough good replicas to write. 1 of 2"), "{too_few}");
         assert!(too_few.contains("nothing was changed"), "{too_few}");
         for failure in [Failure::WriteUnsure { acknowledged: 1, needed: 2 }, Failure::ForwardLost] {
             assert!(error_for(failure).starts_with("NOQUORUM "));
         }
-        let partly =
-            line(in_cluster_words(failure::of_another_key(1, "NOREPLICAS Not enough good replicas to write.")));
+        let partly = line(translate_error(failure::of_another_key(1, "NOREPLICAS Not enough good replicas to write.")));
         assert!(partly.starts_with("NOQUORUM "), "{partly}");
         let inside = Reply::Array(vec![Reply::Ok, Reply::error("NOREPLICAS x")]);
-        assert_eq!(in_cluster_words(inside.clone()), inside, "the other commands of an EXEC were applied");
-        assert_eq!(in_cluster_words(Reply::Ok), Reply::Ok);
+        assert_eq!(translate_error(inside.clone()), inside, "the other commands of an EXEC were applied");
+        assert_eq!(translate_error(Reply::Ok), Reply::Ok);
     }
 
     #[test]

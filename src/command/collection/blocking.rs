@@ -13,9 +13,9 @@ use std::time::Duration;
 pub struct Block {
     /// `None` means forever.
     pub timeout: Option<Duration>,
-    /// The clients with which it competes.
+    /// The queue of blocked clients that the request joins.
     pub line: Line,
-    /// How many of its keys it waits on, from the first.
+    /// The number of leading keys on which the request waits.
     pub keys: usize,
 }
 
@@ -24,7 +24,7 @@ pub type FindBlock = fn(&[Bytes]) -> Option<Block>;
 
 /// A blocking pop from the first non-empty key.
 pub struct BlockingPop<'a> {
-    /// Its keys, end and count.
+    /// The keys, the end to pop from, and the count.
     pub pop: Pop<'a>,
     /// Whether it pops from a sorted set.
     pub is_sorted: bool,

@@ -77,7 +77,7 @@ pub fn geopos(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     each(call, keys, |found| found.map_or(Reply::NullArray, |member| point_reply(call.resp3, place(member))))
 }
 
-/// `GEOHASH key [member …]`: the geohash of each, or nil.
+/// `GEOHASH key [member …]`: returns the geohash of each member, or nil.
 pub fn geohash(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     each(call, keys, |found| found.map_or(Reply::Null, |member| Reply::text(place(member).geohash())))
 }

@@ -140,7 +140,7 @@ pub fn hscan(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
 
 #[cfg(test)]
 mod tests {
-    use crate::command::collection::trial::check;
+    use crate::command::collection::tests::support::check;
 
     #[test]
     fn only_named_fields_change() {

@@ -13,7 +13,7 @@ use crate::domain::collection::{Held, Write};
 use crate::resp::reply::Reply;
 use sketch::{Registers, Sketch};
 
-/// What a key holds; `None`: nothing.
+/// Decodes a key's sketch. Returns `None` if the key does not exist.
 fn held(held: &Held) -> Result<Option<Sketch>, Reply> {
     match held {
         Held::Nothing => Ok(None),
@@ -35,7 +35,7 @@ pub fn pfadd(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     if is_new || added > 0 { written(&sketch, Reply::Integer(1)) } else { Effect::reply(Reply::Integer(0)) }
 }
 
-/// `PFCOUNT key [key …]`: about how many different elements were added to all of them together.
+/// `PFCOUNT key [key …]`: estimates the number of distinct elements in the union of the keys.
 pub fn pfcount(_call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     let mut all = Registers::default();
     for sketch in keys.iter().map(held) {

@@ -151,7 +151,7 @@ pub fn lset(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
 
 #[cfg(test)]
 mod tests {
-    use crate::command::collection::trial::check;
+    use crate::command::collection::tests::support::check;
 
     #[test]
     fn elements_are_changed_by_position() {

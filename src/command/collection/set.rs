@@ -85,7 +85,7 @@ pub fn sscan(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
 
 #[cfg(test)]
 mod tests {
-    use crate::command::collection::trial::check;
+    use crate::command::collection::tests::support::check;
 
     #[test]
     fn existing_members_are_not_rewritten() {

@@ -256,7 +256,7 @@ pub fn sort_ro(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
 
 #[cfg(test)]
 mod tests {
-    use crate::command::collection::trial::check;
+    use crate::command::collection::tests::support::check;
 
     #[test]
     fn by_and_get_patterns_read_other_keys() {

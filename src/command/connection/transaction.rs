@@ -98,7 +98,7 @@ pub fn watch(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     }
 }
 
-/// `EXEC`: [`GO`], or why the queue is not run.
+/// `EXEC`: returns [`GO`], or a reply that explains why the queued commands do not run.
 pub fn exec(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     let is_cluster_view = context.session.port_kind == PortKind::ClusterView;
     let refuse = |queue: &[Request]| {
@@ -221,7 +221,7 @@ fn read(key: &StorageKey, outcome: Outcome, now_ms: u64) -> Result<WatchVersion,
     let Outcome::Edited(edited) = outcome else {
         return got(outcome).map(|object| WatchVersion::of(key, &object, now_ms, Hlc(0)));
     };
-    let version = edited.result.replies().first().and_then(|told| WatchVersion::decode(told.as_ref().ok()?));
+    let version = edited.result.replies().first().and_then(|encoded| WatchVersion::decode(encoded.as_ref().ok()?));
     version.ok_or_else(failure::out_of_step)
 }
 
@@ -232,7 +232,7 @@ fn verdict(watched: Vec<Watched>, outcomes: Vec<Outcome>, now_ms: u64) -> Reply 
         match read(&key, outcome, now_ms) {
             Ok(now) if version.is_touched_by(&now) => verdict = Reply::NullArray,
             Ok(_) => {}
-            // One changed key already decides that nothing runs.
+            // A single changed key is enough to abort the transaction.
             Err(_) if verdict == Reply::NullArray => {}
             Err(Reply::Error(line)) => {
                 verdict = Reply::error(format!(

@@ -33,9 +33,13 @@ pub fn wait(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     Step::Wait(Box::pin(async move {
         let _waiting = server.stats.wait();
         let _blocked = client.block();
+        let waiting = async {
+            let timeout = server.coordinator.confirm_receipts(&acks, replicas, timeout).await;
+            acks.wait(replicas, timeout, others).await
+        };
         let unblocked = tokio::select! {
             biased;
-            acknowledged = acks.wait(replicas, timeout, others) => return known(acknowledged),
+            acknowledged = waiting => return known(acknowledged),
             how = client.unblocked() => how,
         };
         match unblocked {

@@ -5,7 +5,7 @@
 //! because they would report a key as absent whose home nodes are down. After [`DYN.SNAPSHOT`](super::snapshot), they
 //! read that snapshot.
 
-use crate::command::arguments::target::{Target, got_one, or_reply, told};
+use crate::command::arguments::target::{Target, got_one, or_reply, reply_or_error};
 use crate::command::arguments::{integer, is, syntax_error};
 use crate::command::generic::scan::cover;
 use crate::command::rdb::large_record;
@@ -33,7 +33,7 @@ const LAST_BACKUP: &str = "last-backup";
 /// The shared register with the ID of the cluster whose backup was last restored into this one.
 const RESTORED_FROM: &str = "restored-from";
 
-/// One `DYN.SCAN` that finds no key ends after this many steps.
+/// The maximum number of steps for a `DYN.SCAN` call that finds no key.
 const STEPS_MAX: usize = 16;
 
 /// The longest wait of `DYN.STABLE`.
@@ -150,7 +150,7 @@ fn dump_whole(target: Target, read: OperationKind) -> Step {
     };
     Step::Ask(
         [target.operation(read)].into(),
-        Then::With(Box::new(move |outcomes, now_ms| done(told(reply(outcomes, now_ms))))),
+        Then::With(Box::new(move |outcomes, now_ms| done(reply_or_error(reply(outcomes, now_ms))))),
     )
 }
 

@@ -236,7 +236,7 @@ fn dot_name(dot: &Dot) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::arguments::target::trial::{NOW_MS, object};
+    use crate::command::arguments::target::test_support::{NOW_MS, object};
 
     fn entry<'a>(map: &'a Reply, name: &str) -> Option<&'a Reply> {
         match map {

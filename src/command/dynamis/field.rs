@@ -11,7 +11,7 @@
 
 use super::options::{WriteOptions, wrote};
 use crate::command::arguments::double::double;
-use crate::command::arguments::target::{Target, got_one, told};
+use crate::command::arguments::target::{Target, got_one, reply_or_error};
 use crate::command::arguments::{Lifetime, is, syntax_error};
 use crate::command::failure;
 use crate::command::run::collection::excerpt;
@@ -51,7 +51,7 @@ pub fn get(coordinator: &Coordinator, target: Target, name: Bytes) -> Step {
     let may_be_large = coordinator.asks(target.key());
     let kind = if may_be_large { excerpt::ask(AccessPattern::Siblings, [name.clone()]) } else { OperationKind::Get };
     let answer = move |outcomes: Outcomes, now_ms| {
-        told(object(outcomes).and_then(|object| context_and_values(&object, &name, now_ms)))
+        reply_or_error(object(outcomes).and_then(|object| context_and_values(&object, &name, now_ms)))
     };
     Step::Ask(smallvec![target.operation(kind)], Then::Answer(Box::new(answer)))
 }

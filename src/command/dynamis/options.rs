@@ -1,6 +1,6 @@
 //! The options of `DYN.GET`, `DYN.SET` and `DYN.DEL`, and the replies to the two write commands.
 
-use crate::command::arguments::target::{told, written_one};
+use crate::command::arguments::target::{reply_or_error, written_one};
 use crate::command::arguments::{Lifetime, is, quorum, syntax_error};
 use crate::command::step::Outcomes;
 use crate::domain::causality::Context;
@@ -85,5 +85,5 @@ fn request_id(word: &Bytes) -> Result<Bytes, Reply> {
 
 /// Replies with the context token of a completed write.
 pub(super) fn wrote(outcomes: Outcomes, _now_ms: u64) -> Reply {
-    told(written_one(outcomes).map(|context| Reply::text(token::encode(&context))))
+    reply_or_error(written_one(outcomes).map(|context| Reply::text(token::encode(&context))))
 }

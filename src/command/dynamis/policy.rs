@@ -201,7 +201,7 @@ fn one_of<T, const N: usize>(argument: &[u8], choices: [(&str, T); N]) -> Result
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::arguments::target::trial::arguments;
+    use crate::command::arguments::target::test_support::arguments;
 
     #[test]
     fn a_connection_sets_and_resets_its_quorums() {

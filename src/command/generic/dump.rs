@@ -5,8 +5,7 @@
 //!   it.
 //! - `RESTORE` accepts strings, hashes, sets, sorted sets, lists and streams from Redis 5 to 8 and from Valkey. For any other
 //!   type, the error names the type.
-//! - Without `REPLACE`, `RESTORE` first checks that the key does not exist, like `SETNX`. With `REPLACE`, it writes
-//!   like `SET`.
+//! - Without `REPLACE`, `RESTORE` is a transaction, like `SETNX`. With `REPLACE`, it writes like `SET`.
 //! - `IDLETIME` and `FREQ` are parsed but ignored, so a restored key counts as just used.
 //! - Replies, errors and the order of error checks match Redis 7.0.
 
@@ -143,7 +142,7 @@ fn restore_at(target: Target, arguments: &[Bytes], now_ms: u64, limit: u64) -> R
         }));
     }
     match Restored::open(arguments, options.absolute, now_ms, limit, &target.allowance) {
-        // Only a command that has read something can wait for memory and start again.
+        // A command can wait for memory and restart only after it has read something.
         Err(reply) if reply == Refused::Deferred.into() => Ok(target.probe(|_, _| Err(Refused::Deferred.into()))),
         restored => replace(target, restored?, now_ms),
     }

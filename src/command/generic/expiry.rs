@@ -35,7 +35,7 @@ fn seconds(ms: u64) -> u64 {
 }
 
 fn show(context: &mut CommandContext, arguments: &[Bytes], number: fn(u64, u64) -> u64) -> Step {
-    or_reply(Target::named(context, &arguments[1]).map(|target| show_at(target, number)))
+    or_reply(Target::named(context, &arguments[1]).map(|target| show_at(target, number).into_last()))
 }
 
 fn show_at(target: Target, number: fn(u64, u64) -> u64) -> Step {
@@ -52,7 +52,7 @@ fn show_at(target: Target, number: fn(u64, u64) -> u64) -> Step {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::arguments::target::trial::{NOW_MS, after_get, object, one, replies, target};
+    use crate::command::arguments::target::test_support::{NOW_MS, after_get, object, one, replies, target};
     use crate::domain::object::Object;
 
     fn expiring(left_ms: u64) -> Object {

@@ -3,7 +3,7 @@
 //! They read only one member of a large collection, so their cost does not depend on its size.
 
 use crate::command::CommandContext;
-use crate::command::arguments::target::{looked, told};
+use crate::command::arguments::target::{looked, reply_or_error};
 use crate::command::failure;
 use crate::command::step::{Operations, Outcomes, Step, Then};
 use crate::domain::collection::Kind;
@@ -38,7 +38,7 @@ pub fn type_of(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
 }
 
 fn name_type(outcomes: Outcomes, now_ms: u64) -> Reply {
-    told(looked_one(outcomes).map(|head| Reply::Simple(type_name(&head, now_ms))))
+    reply_or_error(single_metadata(outcomes).map(|head| Reply::Simple(type_name(&head, now_ms))))
 }
 
 /// The name that TYPE returns for an object.
@@ -46,13 +46,13 @@ pub fn type_name<V: Value>(object: &Object<V>, now_ms: u64) -> &'static str {
     object.shown(now_ms).map_or("none", |shown| shown.kind().map_or("string", Kind::name))
 }
 
-fn looked_one(mut outcomes: Outcomes) -> Result<Metadata, Reply> {
+fn single_metadata(mut outcomes: Outcomes) -> Result<Metadata, Reply> {
     outcomes.pop().map_or_else(|| Err(failure::out_of_step()), looked)
 }
 
 fn count_live(outcomes: Outcomes, now_ms: u64) -> Reply {
     let objects: Result<Vec<Metadata>, Reply> = outcomes.into_iter().map(looked).collect();
-    told(objects.map(|objects| {
+    reply_or_error(objects.map(|objects| {
         let live = objects.iter().filter(|object| object.shown(now_ms).is_some()).count();
         Reply::Integer(live as i64)
     }))
@@ -61,7 +61,7 @@ fn count_live(outcomes: Outcomes, now_ms: u64) -> Reply {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::arguments::target::trial::{NOW_MS, one};
+    use crate::command::arguments::target::test_support::{NOW_MS, one};
     use crate::dynamo::message::operation::Outcome;
 
     fn seen(object: Object) -> Outcome {

@@ -7,7 +7,7 @@
 //! - A missing key returns nil before any other check.
 
 use crate::command::arguments::parse_integer;
-use crate::command::arguments::target::{Target, or_reply, told};
+use crate::command::arguments::target::{Target, or_reply, reply_or_error};
 use crate::command::failure;
 use crate::command::run::collection::excerpt::{self, Excerpt};
 use crate::command::step::{Outcomes, Step, Then};
@@ -27,7 +27,7 @@ const SAMPLES: usize = 1024;
 /// The longest string for which Redis uses the `embstr` encoding, in bytes.
 const EMBEDDED_BYTES_MAX: usize = 44;
 
-/// What a short element adds to a listpack, in addition to its own bytes.
+/// The overhead of a short element in a listpack, in bytes.
 const LISTPACK_ENTRY_BYTES: usize = 2;
 
 /// Redis shares one object among all keys for each integer below this.
@@ -39,17 +39,17 @@ const SHARED_REFERENCES: i64 = i32::MAX as i64;
 const NOT_LFU: &str = "ERR An LFU maxmemory policy is not selected, access frequency not tracked. Please note that when \
                        switching between policies at runtime LRU and LFU data will take some time to adjust.";
 
-/// `OBJECT ENCODING key`: `int`, `embstr` or `raw`; of collections what the settings say.
+/// `OBJECT ENCODING key`: `int`, `embstr` or `raw` for a string. A collection's encoding depends on the settings.
 pub fn encoding(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let config = context.server.config.load_full();
-    tell(context, arguments, move |Excerpt { held, omitted }| {
+    inspect_with(context, arguments, move |Excerpt { held, omitted }| {
         Reply::Bulk(Bytes::from_static(encoding_of(held, *omitted, &config).as_bytes()))
     })
 }
 
 /// `OBJECT REFCOUNT key`
 pub fn refcount(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    tell(context, arguments, |excerpt| {
+    inspect_with(context, arguments, |excerpt| {
         let number = if let Held::String(value) = &excerpt.held { parse_integer(value) } else { None };
         let is_shared = number.is_some_and(|number| (0..SHARED_NUMBERS).contains(&number));
         Reply::Integer(if is_shared { SHARED_REFERENCES } else { 1 })
@@ -68,7 +68,7 @@ pub fn freq(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let counter = |score, now_ms| Reply::Integer(logarithmic_counter(weight(score, now_ms)).into());
     match Measure::of(context.server.config.load().maxmemory_policy) {
         measure @ Some(Measure::Frequency) => report_score(context, &arguments[2], measure, counter),
-        _ => tell(context, arguments, |_| Reply::error(NOT_LFU)),
+        _ => inspect_with(context, arguments, |_| Reply::error(NOT_LFU)),
     }
 }
 
@@ -81,7 +81,8 @@ fn logarithmic_counter(accesses: f64) -> u8 {
     }
 }
 
-/// Builds a reply from a key's access score and the current time. Without a measure, only the last write counts.
+/// Builds a reply from a key's access score and the current time. If the eviction policy does not track accesses, only
+/// the last write counts.
 fn report_score(
     context: &mut CommandContext,
     key: &Bytes,
@@ -128,20 +129,22 @@ const HELP: [&str; 15] = [
     "    Prints this help.",
 ];
 
-fn tell(
+fn inspect_with(
     context: &mut CommandContext,
     arguments: &[Bytes],
     what: impl FnOnce(&Excerpt) -> Reply + Send + 'static,
 ) -> Step {
     let target = Target::named(context, &arguments[2]);
-    or_reply(target.map(|target| tell_by(excerpt::sample(&context.server.coordinator, target, SAMPLES), what)))
+    or_reply(
+        target.map(|target| inspect_with_read(excerpt::sample(&context.server.coordinator, target, SAMPLES), what)),
+    )
 }
 
-fn tell_by(read: Operation, what: impl FnOnce(&Excerpt) -> Reply + Send + 'static) -> Step {
+fn inspect_with_read(read: Operation, what: impl FnOnce(&Excerpt) -> Reply + Send + 'static) -> Step {
     let then = move |mut outcomes: Outcomes, now_ms| {
         let excerpt =
             outcomes.pop().map_or_else(|| Err(failure::out_of_step()), |outcome| Excerpt::of(outcome, now_ms));
-        told(excerpt.map(|excerpt| if excerpt.held == Held::Nothing { Reply::Null } else { what(&excerpt) }))
+        reply_or_error(excerpt.map(|excerpt| if excerpt.held == Held::Nothing { Reply::Null } else { what(&excerpt) }))
     };
     Step::Ask(smallvec![read], Then::Answer(Box::new(then)))
 }
@@ -206,7 +209,7 @@ pub fn encoding_of_string(value: &[u8]) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::arguments::target::trial::{after_get, replies, target};
+    use crate::command::arguments::target::test_support::{after_get, replies, target};
     use crate::domain::object::Object;
     use crate::dynamo::message::operation::OperationKind;
 
@@ -227,7 +230,7 @@ mod tests {
 
     #[test]
     fn a_missing_key_is_nil_before_anything_else() {
-        let step = tell_by(target().operation(OperationKind::Get), |_| Reply::error("not reached"));
+        let step = inspect_with_read(target().operation(OperationKind::Get), |_| Reply::error("not reached"));
         assert_eq!(replies(after_get(step, Object::default())), Reply::Null);
     }
 }

@@ -90,7 +90,7 @@ impl CopyOptions {
 struct Transfer {
     /// Whether the old key is deleted.
     moves: bool,
-    /// Whether a value under the new key is replaced; otherwise the answer is 0.
+    /// Whether an existing destination is overwritten. If it is not, the command returns 0.
     replaces: bool,
     answers: Answers,
 }
@@ -130,7 +130,7 @@ impl Transfer {
         })
     }
 
-    /// Reads both keys, and decides.
+    /// Reads both keys, and decides whether the transfer can proceed.
     fn begin(self, from: Target, to: Target) -> Step {
         let reads =
             smallvec![from.clone().operation(OperationKind::Get), to.clone().operation(OperationKind::GetString)];
@@ -142,7 +142,8 @@ impl Transfer {
                 if !self.replaces && new.shown(now_ms).is_some() {
                     return Err(Reply::Integer(0));
                 }
-                let way = Way { from, to, moves: self.moves, replaces: self.replaces, done: self.answers.done };
+                let way =
+                    ActiveTransfer { from, to, moves: self.moves, replaces: self.replaces, done: self.answers.done };
                 let removal = way.removal(old, now_ms);
                 Ok(way.carry(carried, removal))
             }))
@@ -153,7 +154,7 @@ impl Transfer {
 
 /// The value that is copied.
 enum Carried {
-    /// Values, each with its expiry: the oldest, and the others in the order of their dots.
+    /// The string siblings, each with its expiry: the oldest one, and then the others ordered by dot.
     Strings { oldest: (Bytes, Option<u64>), others: Vec<(Bytes, Option<u64>)> },
     /// A collection, and its expiry.
     Collection(Collection, Option<u64>),
@@ -172,7 +173,7 @@ impl Carried {
 }
 
 /// A transfer under way.
-struct Way {
+struct ActiveTransfer {
     from: Target,
     to: Target,
     moves: bool,
@@ -180,7 +181,7 @@ struct Way {
     done: Reply,
 }
 
-impl Way {
+impl ActiveTransfer {
     /// The operation that deletes the old key unless it has changed since the read; `None` if the key is only copied.
     fn removal(&self, old: Object, now_ms: u64) -> Option<OperationKind> {
         self.moves.then(|| {
@@ -196,7 +197,7 @@ impl Way {
     fn carry(self, carried: Carried, removal: Option<OperationKind>) -> Step {
         let (oldest, others) = match carried {
             Carried::Strings { oldest, others } => (oldest, others),
-            Carried::Collection(collection, expiry) => return self.carry_whole(collection, expiry, removal),
+            Carried::Collection(collection, expiry) => return self.write_collection(collection, expiry, removal),
         };
         let (value, expiry) = oldest;
         let first = self.to.clone().operation(put(Some(value), expiry, Basis::Local));
@@ -204,25 +205,25 @@ impl Way {
         let others: Operations = others.into_iter().map(beside).collect();
         let then = move |mut outcomes: Outcomes, _| match outcomes.pop() {
             Some(Outcome::Written(_)) if others.is_empty() => self.clear(removal),
-            Some(Outcome::Written(_)) => self.carry_others(others, removal),
-            Some(Outcome::Failed(failure)) => Step::Reply(self.not_carried(failure::reply(failure))),
+            Some(Outcome::Written(_)) => self.write_other_siblings(others, removal),
+            Some(Outcome::Failed(failure)) => Step::Reply(self.failed_write_reply(failure::reply(failure))),
             _ => Step::Reply(failure::out_of_step()),
         };
         Step::Ask(smallvec![first], Then::With(Box::new(then)))
     }
 
     /// Replaces the new key's value with a collection.
-    fn carry_whole(self, collection: Collection, expiry: Option<u64>, removal: Option<OperationKind>) -> Step {
+    fn write_collection(self, collection: Collection, expiry: Option<u64>, removal: Option<OperationKind>) -> Step {
         let whole = self.to.clone().operation(put_held(Held::Collection(collection), expiry, !self.replaces));
         let then = move |mut outcomes: Outcomes, _| match outcomes.pop() {
             Some(Outcome::Edited(_)) => self.clear(removal),
-            Some(Outcome::Failed(failure)) => Step::Reply(self.not_carried(failure::reply(failure))),
+            Some(Outcome::Failed(failure)) => Step::Reply(self.failed_write_reply(failure::reply(failure))),
             _ => Step::Reply(failure::out_of_step()),
         };
         Step::Ask(smallvec![whole], Then::With(Box::new(then)))
     }
 
-    fn carry_others(self, others: Operations, removal: Option<OperationKind>) -> Step {
+    fn write_other_siblings(self, others: Operations, removal: Option<OperationKind>) -> Step {
         let then = move |outcomes: Outcomes, _| match acknowledged(outcomes) {
             Ok(_) => self.clear(removal),
             Err(reply) => Step::Reply(half_done(
@@ -234,7 +235,7 @@ impl Way {
     }
 
     /// The reply if the first write to the new key has failed.
-    fn not_carried(&self, reply: Reply) -> Reply {
+    fn failed_write_reply(&self, reply: Reply) -> Reply {
         match &reply {
             Reply::Error(line) if failure::is_in_doubt(line) => {
                 half_done("the new key may have been written, and the old key is unchanged", reply)

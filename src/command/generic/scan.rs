@@ -78,7 +78,7 @@ pub fn scan(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     };
     let types = ["string", "hash", "set", "zset", "list", "stream"];
     if options.kind.as_ref().is_some_and(|kind| !types.iter().any(|name| is(kind, name))) {
-        return done(told(0, Vec::new()));
+        return done(scan_reply(0, Vec::new()));
     }
     let of_type = options.kind.clone().map(|kind| OfType {
         coordinator: context.server.coordinator.clone(),
@@ -92,7 +92,7 @@ pub fn scan(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
         Scan::new(&context.server.coordinator, session.stored(), session.r, cover_of_scan(context), from.start());
     let is_upgrading = context.server.coordinator.membership().has_outdated_node();
     Step::Wait(Box::pin(async move {
-        let (cursor, keys) = match go_on(walk, from, &options).await {
+        let (cursor, keys) = match scan_until_full(walk, from, &options).await {
             Ok(found) => found,
             Err(failed) => return failure::reply_to_read(failed),
         };
@@ -101,7 +101,7 @@ pub fn scan(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
             None => Ok(keys),
         };
         let cursor = if is_upgrading { Cursor::read(cursor).long() } else { cursor };
-        answer(keys, |keys| told(cursor, keys))
+        answer(keys, |keys| scan_reply(cursor, keys))
     }))
 }
 
@@ -147,7 +147,7 @@ impl OfType {
 }
 
 /// Scans from a cursor until there is enough for a reply. Returns the next cursor and the keys.
-async fn go_on(mut walk: Scan, from: Cursor, options: &Options) -> Result<(u64, Vec<Reply>), Failure> {
+async fn scan_until_full(mut walk: Scan, from: Cursor, options: &Options) -> Result<(u64, Vec<Reply>), Failure> {
     let looked_max = options.count.saturating_mul(10).max(LOOKED_MIN);
     let (mut keys, mut live, mut looked, mut bytes, mut step) = (Vec::new(), 0, 0, 0, 0);
     loop {
@@ -167,20 +167,20 @@ async fn go_on(mut walk: Scan, from: Cursor, options: &Options) -> Result<(u64, 
             (Err(failed), None) => return Err(failed),
         }
         let enough = live >= options.count || looked >= looked_max || bytes >= REPLY_BYTES || step >= STEPS_MAX;
-        // Keys that no cursor can separate are returned together.
+        // Keys that map to the same cursor are returned together.
         if let Some(next) = next(&walk).filter(|_| enough || walk.is_over()) {
             return Ok(ended_at(next, keys));
         }
     }
 }
 
-/// The cursor and keys of a reply that ends at `next`. It omits the keys that the next call will return.
+/// Returns the cursor and the keys for one reply. Keys at or after `next` are left for the next call.
 fn ended_at(next: Next, keys: Vec<(u64, Bytes)>) -> (u64, Vec<Reply>) {
     let is_now = |token: u64| next.token.is_none_or(|until| token < until);
     (next.number, keys.into_iter().filter(|(token, _)| is_now(*token)).map(|(_, key)| Reply::Bulk(key)).collect())
 }
 
-fn told(cursor: u64, keys: Vec<Reply>) -> Reply {
+fn scan_reply(cursor: u64, keys: Vec<Reply>) -> Reply {
     Reply::Array(vec![Reply::text(cursor.to_string()), Reply::Array(keys)])
 }
 
@@ -233,9 +233,9 @@ mod tests {
     #[test]
     fn keys_after_the_cursor_are_left_for_the_next_call() {
         let keys = || [3, 5, 5, 8].map(|token| (token, Bytes::from(token.to_string()))).to_vec();
-        let told = |token| ended_at(Next { number: 9, token }, keys()).1;
-        assert_eq!(told(Some(5)), [Reply::text("3")]);
-        assert_eq!(told(Some(9)).len(), 4);
-        assert_eq!(told(None).len(), 4);
+        let scan_reply = |token| ended_at(Next { number: 9, token }, keys()).1;
+        assert_eq!(scan_reply(Some(5)), [Reply::text("3")]);
+        assert_eq!(scan_reply(Some(9)).len(), 4);
+        assert_eq!(scan_reply(None).len(), 4);
     }
 }

@@ -19,7 +19,7 @@ pub struct Alerts(BTreeMap<&'static str, Growth>);
 struct Growth {
     /// The counter's value in the last sample. Counters start at zero.
     last: f64,
-    /// When it grew, and by how much. It has at most one entry for each sample in the window.
+    /// When the counter grew, and by how much. There is at most one entry for each sample in the window.
     steps: VecDeque<(u64, f64)>,
 }
 

@@ -215,7 +215,7 @@ pub fn pause(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
         };
         match task.pausing() {
             Pausing::Never(why) => refuse(why),
-            Pausing::WhileRoom(_) if replica.store().is_short_of_room() => {
+            Pausing::WhileRoom(_) if replica.store().is_low_on_space() => {
                 refuse("it reclaims disk space, and the disk is nearly full")
             }
             Pausing::WhileRoom(what) | Pausing::Free(what) => {

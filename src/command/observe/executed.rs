@@ -10,13 +10,13 @@ const WAITING_COMMANDS: [&str; 2] = ["wait", "waitaof"];
 /// A command that ran.
 #[derive(Clone, Copy, Debug)]
 pub struct Executed<'a> {
-    /// Its row in the table.
+    /// The command's row in the command table.
     pub entry: &'static Entry,
     /// The command name and its arguments.
     pub arguments: &'a [Bytes],
     /// The connection's database after the command, which is what Redis reports.
     pub database: u8,
-    /// How long it took, see [`crate::command::run::timings`].
+    /// The command's duration; see [`crate::command::run::timings`].
     pub took_us: u64,
     /// The time that it spent waiting, by cause.
     pub waits: Waits,

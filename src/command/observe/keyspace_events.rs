@@ -52,12 +52,12 @@ fn publish(coordinator: &Coordinator, acks: Option<&AckLog>, wanted: KeyspaceEve
 }
 
 /// Publishes that a key has expired.
-pub fn tell_expired(server: &Server, key: &StorageKey) {
+pub fn publish_expired(server: &Server, key: &StorageKey) {
     publish(&server.coordinator, None, server.keyspace_events.get(), &Event::expired(key));
 }
 
 /// Publishes that a key was evicted.
-pub fn tell_evicted(server: &Server, key: &StorageKey) {
+pub fn publish_evicted(server: &Server, key: &StorageKey) {
     publish(
         &server.coordinator,
         None,
@@ -76,7 +76,7 @@ pub struct Watching {
 }
 
 impl Watching {
-    /// Watches a batch, if anything is to be published.
+    /// Starts tracing a batch. Returns `None` if no events are enabled.
     pub fn begin(switch: &Switch) -> Option<Watching> {
         let wanted = switch.get();
         wanted.is_on().then(|| Watching { wanted, traces: BTreeMap::new(), waiting: BTreeMap::new() })

@@ -8,7 +8,7 @@
 //!   same figure is reported for the allocator, because there is no separate accounting.
 
 use super::process;
-use crate::command::arguments::target::{Target, got, told};
+use crate::command::arguments::target::{Target, got, reply_or_error};
 use crate::command::arguments::{integer, is, syntax_error};
 use crate::command::failure;
 use crate::command::run::collection::excerpt::{self, Excerpt};
@@ -129,7 +129,9 @@ pub fn usage(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
             let then = move |mut outcomes: Outcomes, now_ms| {
                 let bytes =
                     outcomes.pop().map_or_else(|| Err(failure::out_of_step()), |outcome| bytes(outcome, now_ms));
-                told(bytes.map(|bytes| bytes.map_or(Reply::Null, |bytes| Reply::Integer((key_bytes + bytes) as i64))))
+                reply_or_error(
+                    bytes.map(|bytes| bytes.map_or(Reply::Null, |bytes| Reply::Integer((key_bytes + bytes) as i64))),
+                )
             };
             Step::Ask(smallvec![read], Then::Answer(Box::new(then)))
         }

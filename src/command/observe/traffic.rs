@@ -19,7 +19,7 @@ pub const HISTORY_S: u64 = 15 * 60;
 /// One node's history.
 #[derive(Debug, Default)]
 pub struct Traffic {
-    /// Oldest first, and at most [`HISTORY_S`] in total.
+    /// The intervals, oldest first. Together they span at most [`HISTORY_S`].
     intervals: VecDeque<Interval>,
     /// The counters at the end of the last interval.
     commands: u64,
@@ -65,7 +65,7 @@ pub struct Total {
     pub nodes: u64,
     /// The number of commands.
     pub commands: u64,
-    /// Their latencies.
+    /// The latencies of those commands.
     pub latencies: Merged,
 }
 

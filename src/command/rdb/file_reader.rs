@@ -32,7 +32,7 @@ const CHUNK_BYTES: usize = 32 << 10;
 /// A collection is not spooled beyond this size, which is more than any node stores.
 const SPOOLED_BYTES_MAX: usize = 1 << 30;
 
-/// A value, the rest of its members, and what is missing from it.
+/// A decoded value, its spooled members, and the part that Dynamis cannot store.
 type Decoded = (Held, Spool, Option<Unsupported>);
 
 /// Why a file cannot be read.
@@ -50,12 +50,12 @@ pub struct Unreadable {
 pub enum Unsupported {
     /// The value belongs to a module.
     Module,
-    /// It is an array of Redis 8.8.
+    /// The value has the array type of Redis 8.8.
     Array,
-    /// It is too large to decode.
+    /// The value is too large to decode.
     Oversized,
-    /// It is a hash with these expiry times of its fields, in Unix milliseconds. A hash that was read in chunks has no
-    /// times here, and has already lost its expired fields.
+    /// The value is a hash whose fields expire at these times, in Unix milliseconds. A hash that was read in chunks has
+    /// no times here, and has already lost its expired fields.
     FieldExpiry(Vec<Option<u64>>),
 }
 

@@ -1,4 +1,4 @@
-//! Writes the frame of an RDB file around its [records](super::record).
+//! Writes the parts of an RDB file that surround its [records](super::record).
 
 use super::libraries::LIBRARY;
 use super::payload::CRC;

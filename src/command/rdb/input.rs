@@ -9,7 +9,7 @@ use bytes::Bytes;
 use crc::{Digest, Table};
 use std::io::{self, BufRead, ErrorKind};
 
-/// A larger item is read but not kept. The largest string has 512 MiB.
+/// An item above this size is read and discarded. The largest valid string is 512 MiB.
 const KEPT_BYTES_MAX: usize = 600 << 20;
 
 /// An error for bytes that break the format.

@@ -118,11 +118,11 @@ impl Output {
     }
 }
 
-/// What has to be known about some members before the first of them is written.
+/// The totals that must be computed before the first of a sequence of members is written.
 #[derive(Default)]
 struct Survey {
     count: usize,
-    /// The nodes that they take if they are stream entries. A node never spans two parts.
+    /// The number of stream nodes needed if the members are stream entries. A node never spans two parts.
     nodes: usize,
     digests: u128,
     older: Vec<Older>,

@@ -106,7 +106,7 @@ pub fn pack_collection(collection: &Collection) -> Vec<u8> {
     sealed(out)
 }
 
-/// The type with which a value is written.
+/// The RDB type number for a value.
 pub(super) fn type_of(held: &Held) -> u8 {
     if let Held::Collection(collection) = held { type_of_kind(collection.kind) } else { TYPE_STRING }
 }

@@ -29,15 +29,16 @@ use crate::domain::collection::{Change, Collection, Kind, Member};
 use bytes::Bytes;
 use std::collections::{BTreeMap, HashMap};
 
-/// The type of Redis 5 and 6.
+/// The RDB stream type of Redis 5 and 6.
 pub const TYPE_FIRST: u8 = 15;
-/// The type that is written, because Redis 7.0 can read it.
+/// The RDB stream type that Dynamis writes, because Redis 7.0 can read it.
 pub const TYPE_WITH_COUNTERS: u8 = 19;
-/// The type of Redis 7.2.
+/// The RDB stream type of Redis 7.2.
 pub const TYPE_WITH_ACTIVE_TIME: u8 = 21;
-/// The type of Redis 8.6, which ends with a record of idempotent producers. That record is not read.
+/// The RDB stream type of Redis 8.6, which ends with a record of idempotent producers. That record is not read.
 pub const TYPE_WITH_PRODUCERS: u8 = 26;
-/// The type of Redis 8.8, in which each group ends with the IDs of the pending entries that no consumer owns.
+/// The RDB stream type of Redis 8.8, in which each group ends with the IDs of the pending entries that no consumer
+/// owns.
 pub const TYPE_WITH_RELEASED: u8 = 27;
 
 const DELETED: i64 = 1;

@@ -10,7 +10,8 @@
 //! # Transactions
 //! Between `MULTI` and `EXEC`, requests are queued in the session. An `EXEC` that may proceed inserts them into the
 //! batch directly after itself, as its *children*. They start like any other request, and share rounds with each other.
-//! Their replies form the array that `EXEC` returns. They run in [isolation].
+//! Their replies form the array that `EXEC` returns. They run in [isolation]. In a cluster, transactions are
+//! [forwarded](forwarding) to their executors.
 //!
 //! `CLIENT PAUSE` blocks the requests of a batch but never a child, so an `EXEC` waits either as a whole or not at all.
 //! All children use the database mapping that applied when `EXEC` checked its watched keys. A concurrent `SWAPDB` does
@@ -22,7 +23,12 @@ mod blocking;
 mod boundaries;
 mod permission;
 mod count;
+mod forwarding;
+mod direct;
 mod isolation;
+mod message;
+pub mod proxy;
+mod segment;
 mod lookups;
 mod fast_path;
 mod early_replies;
@@ -35,17 +41,17 @@ use super::scheduler::{self, Begun, Ended, Host};
 use super::timings::Timings;
 use crate::command::cluster::redirect;
 use crate::command::connection::transaction::{GO, QUEUED};
-use crate::command::failure::LOOKING;
+use crate::command::failure::{LOOKING, out_of_step};
 use crate::command::observe::keyspace_events::Watching;
 use crate::command::observe::observers;
 use crate::command::step::{Outcomes, Step, Waiting};
 use crate::command::table::execution::MultiKey;
 use crate::command::table::{self, Entry, Found, flag};
-use crate::command::{CommandContext, Server};
+use crate::command::{CommandContext, ScriptCommands, Server};
 use crate::coordinator::deliveries::Delivery;
 use crate::coordinator::request::waits::Times;
 use crate::domain::allowance::{Claim, Refused};
-use crate::dynamo::message::operation::{Operation, Outcome};
+use crate::dynamo::message::operation::{Failure, Operation, Outcome};
 use crate::resp::reply::Reply;
 use crate::resp::request::Request;
 use crate::runtime::offload;
@@ -57,6 +63,7 @@ use bytes::Bytes;
 use early_replies::EarlyReplies;
 use isolation::Isolation;
 use lookups::Lookups;
+use message::Shape;
 pub use pending_reply::ClientReply;
 use pending_reply::{PendingReply, answers};
 pub use presence::Presence;
@@ -66,23 +73,23 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-/// What became of a batch.
+/// The result of a batch.
 #[derive(Debug)]
 pub struct Batched {
-    /// The answers, in order.
+    /// The replies, in order.
     pub answers: Vec<ClientReply>,
-    /// Whether the client is still there. When it is not, the answers are those that came before the command it waited in.
+    /// Whether the client is still connected. If not, the replies end before the command that was waiting.
     pub is_here: bool,
-    /// The memory of the answers, to be kept until they are written.
+    /// The memory claim for the replies, which must be held until they are written.
     pub claim: Claim,
     /// Whether the first remaining request is a [blocking] command that waits for the session's waiter.
     pub is_blocked: bool,
-    /// The popped elements in the last answer, to be settled once it is written.
+    /// The elements popped for the last reply. The delivery must be settled once that reply is written.
     pub delivery: Option<Delivery>,
 }
 
-/// Runs the requests of one read buffer, and leaves in `requests` those that a CLIENT PAUSE or large replies hold up, from the first such one
-/// on: [`released`] tells when they may run.
+/// Runs the requests of one read buffer. If `CLIENT PAUSE` or large replies delay a request, it stays in `requests`
+/// together with all later ones, and [`released`] waits until it may run.
 pub async fn run<P: Presence + Sync>(
     server: &Arc<Server>,
     session: &mut Session,
@@ -94,11 +101,12 @@ pub async fn run<P: Presence + Sync>(
     if session.tracking.is_none()
         && let Some(repeated) = fast_path::only(server, session, requests)
     {
-        let answers = fast_path::run(server, session, requests, repeated, timings.started()).await;
-        // Large values may have left others out: those come next.
+        let mut claim = Claim::default();
+        let answers = fast_path::run(server, session, requests, repeated, timings.started(), &mut claim).await;
+        // Requests that were deferred for lack of memory run in the next batch.
         requests.drain(..answers.len());
         if !answers.is_empty() {
-            return Batched { answers, is_here: true, claim: Claim::default(), is_blocked: false, delivery: None };
+            return Batched { answers, is_here: true, claim, is_blocked: false, delivery: None };
         }
     }
     offload::scope(std::pin::pin!(run_in_rounds(server, session, requests, presence, timings))).await
@@ -116,7 +124,7 @@ async fn run_in_rounds<P: Presence + Sync>(
         Box::pin(tracking::begin_batch(session, requests)).await;
     }
     let now_ms = server.coordinator.now_ms_for(&session.acks);
-    let mut batch = Batch::new(server, session, std::mem::take(requests), presence, now_ms, timings);
+    let mut batch = RequestBatch::new(server, session, std::mem::take(requests), presence, now_ms, timings);
     let ended = scheduler::run(&mut batch).await;
     batch.settle().await;
     tracking::end_batch(batch.session);
@@ -125,8 +133,8 @@ async fn run_in_rounds<P: Presence + Sync>(
         let rest = watching.rest();
         watching.publish(&server.coordinator, &batch.session.acks, &rest);
     }
-    let Batch { mut pending, requests: mut done, order, mut asked, attempt, .. } = batch;
-    // A request that is held is no child of an EXEC, so its slot is its place among the requests.
+    let RequestBatch { mut pending, requests: mut done, order, mut asked, attempt, .. } = batch;
+    // A delayed request is never a child of an EXEC, so its slot equals its index among the requests.
     let held = match (&attempt, ended) {
         (Attempt::Blocked(position), _) => Some(*position),
         (_, Ended::Held(number)) => Some(order[number]),
@@ -137,7 +145,7 @@ async fn run_in_rounds<P: Presence + Sync>(
         pending.drain(held..asked);
         asked = held;
     }
-    // The requests are slices of the read buffer: let go, so that it can be used again.
+    // The requests are slices of the read buffer, which cannot be reused until they are dropped.
     done.clear();
     if requests.is_empty() {
         *requests = done;
@@ -150,8 +158,11 @@ async fn run_in_rounds<P: Presence + Sync>(
     Batched { answers: answers(pending, asked), is_here: ended != Ended::Gone, claim, is_blocked, delivery }
 }
 
+/// The functions with which scripts run commands.
+pub const SCRIPT_COMMANDS: ScriptCommands = ScriptCommands { run: run_for_script, run_directly: direct::run };
+
 /// Runs one command of a script. Returns `None` if the client was killed meanwhile.
-pub fn run_for_script<'a>(
+fn run_for_script<'a>(
     server: &'a Arc<Server>,
     session: &'a mut Session,
     request: Request,
@@ -161,7 +172,7 @@ pub fn run_for_script<'a>(
     })
 }
 
-/// Waits until a request that was held up may run; false: the client is gone.
+/// Waits until a delayed request may run. Returns false if the client has disconnected.
 pub async fn released<P: Presence>(server: &Arc<Server>, session: &Session, request: &Request, presence: &P) -> bool {
     let writes = may_write(session, request);
     if !server.pause.holds(writes) {
@@ -177,7 +188,7 @@ pub async fn released<P: Presence>(server: &Arc<Server>, session: &Session, requ
     }
 }
 
-/// Whether a request, or an EXEC with its whole transaction, may change something, or be told to other nodes.
+/// Whether a request, or an EXEC with its whole transaction, may write or publish.
 pub fn may_write(session: &Session, request: &Request) -> bool {
     let Found::Command(entry) = table::find(&request.arguments) else { return false };
     let changes = |entry: &Entry| entry.command.is(flag::WRITE) || entry.command.publishes();
@@ -186,43 +197,52 @@ pub fn may_write(session: &Session, request: &Request) -> bool {
     changes(entry) || (entry.command.runs_queue() && queued.into_iter().any(|request| writes(&request.arguments)))
 }
 
-/// Whether a step may write. One of a command that only reads does so where it is judged together with a write before it.
+/// Whether a step may write. A read-only command counts as a write if it is evaluated together with an earlier one.
 fn writes(step: &Step) -> bool {
     matches!(step, Step::Ask(operations, _) if operations.iter().any(|operation| !operation.kind.is_read()))
 }
 
-struct Batch<'a, P> {
+struct RequestBatch<'a, P> {
     server: &'a Arc<Server>,
     session: &'a mut Session,
-    /// As many as slots, in the same places.
+    /// The requests, at the same positions as their pending replies.
     requests: Vec<Request>,
     presence: &'a P,
-    /// The wall clock in Unix milliseconds: read at the start and whenever something was waited for.
+    /// The wall clock in Unix milliseconds, read at the start and after each wait.
     now_ms: u64,
     timings: Timings,
     pending: Vec<PendingReply>,
-    /// How many slots are those of requests of this batch; the others are children of EXECs.
+    /// The number of requests that the client has sent. The children of its `EXEC`s follow them.
     asked: usize,
     early_replies: EarlyReplies,
     reply_memory: ReplyMemory,
-    /// Whether reads without memory may wait for the writes of their round: once for each answer, so that the batch ends.
+    /// Whether reads that lack memory may be retried after the writes of their round. This is allowed once per reply,
+    /// so that the batch terminates.
     may_postpone: bool,
     /// The positions of the requests in the order in which they run, which has the children of an `EXEC` directly after it.
     order: Vec<usize>,
     isolation: Isolation,
     attempt: Attempt,
-    /// The replies of the next commands, which are scripts that have [already run](boundaries).
-    script_replies: VecDeque<Reply>,
+    /// The replies of the next commands, which have [already run](boundaries).
+    ready_replies: VecDeque<Reply>,
+    /// The elements that the current attempt has popped at another node.
+    delivery: Option<Delivery>,
+    /// The shape of the segment, if this batch is the [proxy] of another.
+    proxied: Option<Shape>,
+    /// The first position at which a mixed segment may start. It moves past a segment that had to be split.
+    mixes_from: usize,
+    /// The first position at which forwarded scripts may share a transaction.
+    shares_scripts_from: usize,
     /// Whether the command that is being started has been started before.
     is_retry: bool,
     lookups: Lookups,
-    /// Whose keyspace events are to be published.
+    /// The commands whose keyspace events have to be published.
     watching: Option<Watching>,
     /// How long the batch had run when its commands were last counted, in microseconds.
     accounted_us: u64,
 }
 
-impl<'a, P> Batch<'a, P> {
+impl<'a, P> RequestBatch<'a, P> {
     fn new(
         server: &'a Arc<Server>,
         session: &'a mut Session,
@@ -230,7 +250,7 @@ impl<'a, P> Batch<'a, P> {
         presence: &'a P,
         now_ms: u64,
         timings: Timings,
-    ) -> Batch<'a, P> {
+    ) -> RequestBatch<'a, P> {
         let mut pending = Vec::with_capacity(requests.len());
 
         let cluster_map = (session.port_kind == PortKind::ClusterView).then(|| server.cluster_map());
@@ -240,7 +260,7 @@ impl<'a, P> Batch<'a, P> {
             };
             pending.push(PendingReply::of(request, session.protocol, refuse));
         }
-        Batch {
+        RequestBatch {
             server,
             session,
             requests,
@@ -255,7 +275,11 @@ impl<'a, P> Batch<'a, P> {
             pending,
             isolation: Isolation::default(),
             attempt: Attempt::None,
-            script_replies: VecDeque::new(),
+            ready_replies: VecDeque::new(),
+            delivery: None,
+            proxied: None,
+            mixes_from: 0,
+            shares_scripts_from: 0,
             is_retry: false,
 
             lookups: Lookups::default(),
@@ -271,10 +295,10 @@ impl<'a, P> Batch<'a, P> {
         }
     }
 
-    /// Puts what is answered and not counted yet into the statistics, the slow log and before whoever watches.
+    /// Reports the commands that have finished since the last call to the statistics, the slow log and `MONITOR`.
     fn account(&mut self) {
         if self.session.port_kind == PortKind::ClusterView {
-            self.pending[..self.asked].iter_mut().for_each(PendingReply::tell_in_cluster_words);
+            self.pending[..self.asked].iter_mut().for_each(PendingReply::translate_for_cluster_view);
         }
         let took_us = self.timings.read();
         let server = self.server;
@@ -288,7 +312,7 @@ impl<'a, P> Batch<'a, P> {
         self.accounted_us = took_us;
     }
 
-    /// As [`Batch::account`], in the middle of the batch: for a command that tells of it.
+    /// Calls [`RequestBatch::account`] in the middle of the batch, before a command that reads the statistics.
     fn account_early(&mut self) {
         if self.pending.iter().any(PendingReply::is_due) {
             self.account();
@@ -296,17 +320,16 @@ impl<'a, P> Batch<'a, P> {
         }
     }
 
-    /// Runs a unit's handler, or queues or refuses it.
+    /// Runs a command's handler, or queues or refuses it.
     fn dispatch(&mut self, number: usize) -> Step {
         let position = self.order[number];
+        if !self.ready_replies.is_empty() {
+            return Step::Reply(self.replay(position));
+        }
         let arguments = &self.requests[position].arguments[..];
         let pending_reply = &mut self.pending[position];
         if pending_reply.queued {
             return Step::Reply(QUEUED);
-        }
-        if let Some(reply) = self.script_replies.pop_front() {
-            self.reply_memory.was_waited_for = true;
-            return Step::Reply(reply);
         }
         let is_queueing = self.session.transaction.is_some() && !pending_reply.child;
         let admitted =
@@ -324,8 +347,8 @@ impl<'a, P> Batch<'a, P> {
                 Ok(handler) => handler,
                 Err(refusal) => {
                     pending_reply.rejected = true;
-                    let spoils = is_queueing || pending_reply.runs_queue();
-                    return Step::Reply(if spoils { self.mark_aborted(position, refusal) } else { refusal });
+                    let aborts = is_queueing || pending_reply.runs_queue();
+                    return Step::Reply(if aborts { self.mark_aborted(position, refusal) } else { refusal });
                 }
             };
         if is_queueing && !pending_reply.is(flag::AT_ONCE) {
@@ -357,7 +380,24 @@ impl<'a, P> Batch<'a, P> {
         }
     }
 
-    /// Puts a request into the transaction. A client that queues more than it may send at once is shown out.
+    /// Returns the reply of a command that has already run, and repeats its effect on the session.
+    fn replay(&mut self, position: usize) -> Reply {
+        let pending_reply = &mut self.pending[position];
+        if pending_reply.runs_queue() {
+            self.session.watches.take();
+        } else if let Some(transaction) = &mut self.session.transaction {
+            pending_reply.queued = true;
+            transaction.push(std::mem::take(&mut self.requests[position]));
+            return QUEUED;
+        } else if pending_reply.opens_queue() {
+            self.session.begin_transaction();
+            return Reply::Ok;
+        }
+        self.reply_memory.was_waited_for = true;
+        self.ready_replies.pop_front().unwrap_or_else(out_of_step)
+    }
+
+    /// Queues a request after `MULTI`. A client whose queue exceeds `client-query-buffer-limit` is disconnected.
     fn queue(&mut self, pending_reply: usize) -> Reply {
         let limit = self.server.config.load().client_query_buffer_limit;
         self.pending[pending_reply].queued = true;
@@ -381,7 +421,7 @@ impl<'a, P> Batch<'a, P> {
         Reply::error("ERR queued commands exceed client-query-buffer-limit")
     }
 
-    /// A request was refused while others were queued, or an EXEC at any time: what it answers.
+    /// Aborts the transaction because its `EXEC` or a queued request was refused, and returns the error.
     fn mark_aborted(&mut self, pending_reply: usize, refusal: Reply) -> Reply {
         if let (true, Reply::Error(why)) = (self.pending[pending_reply].runs_queue(), &refusal) {
             self.session.end_transaction();
@@ -393,7 +433,7 @@ impl<'a, P> Batch<'a, P> {
         refusal
     }
 
-    /// Puts what the transaction has queued into the batch, right behind its EXEC.
+    /// Inserts the queued commands into the batch, directly after their `EXEC`.
     fn unfold(&mut self, number: usize) {
         let queue = self.session.end_transaction().map_or_else(Vec::new, Transaction::into_requests);
         self.session.changed = None;
@@ -402,28 +442,29 @@ impl<'a, P> Batch<'a, P> {
         let count = queue.len();
         self.isolation.in_place_from = self.isolation.first_in_place(&queue).map(|at| number + 1 + at);
         for request in &queue {
-            // Where it is run was judged when it was queued.
+            // Its slot was checked when it was queued.
             let child = PendingReply { child: true, ..PendingReply::of(request, self.session.protocol, |_| None) };
             self.pending.push(child);
         }
         self.requests.extend(queue);
-        self.isolation.end = number + 1 + count;
+        self.isolation.end = self.isolation.end.max(number + 1) + count;
         self.order.splice(number + 1..number + 1, first..first + count);
     }
 
-    /// Whether a unit can be held up by a pause. What is refused anyway is refused at once, and what has begun goes on.
+    /// Whether a pause can delay a command. An invalid one is refused at once, and a running transaction continues.
     fn can_be_held(&self, next: usize) -> bool {
         let pending_reply = self.order[next];
         let arguments = self.requests[pending_reply].arguments.len();
         let runs = self.pending[pending_reply].found.is_some_and(|entry| entry.command.takes(arguments));
         let is_inside = self.pending[pending_reply].child
             || self.session.is_script
-            || !self.script_replies.is_empty()
+            || self.proxied.is_some()
+            || !self.ready_replies.is_empty()
             || (self.isolation.is_open() && next < self.isolation.end);
         !is_inside && runs && self.session.is_logged_in()
     }
 
-    /// Tells others what this connection is about to do.
+    /// Updates the command and database that `CLIENT LIST` shows.
     fn show(&self, entry: Option<&'static Entry>) {
         let client = &self.session.client;
         if let Some(entry) = entry {
@@ -433,7 +474,7 @@ impl<'a, P> Batch<'a, P> {
     }
 }
 
-impl<P: Presence + Sync> Host for Batch<'_, P> {
+impl<P: Presence + Sync> Host for RequestBatch<'_, P> {
     fn is_boundary(&self, next: usize) -> bool {
         self.has_boundary_before(next)
     }
@@ -461,11 +502,12 @@ impl<P: Presence + Sync> Host for Batch<'_, P> {
             return Begun { reads_only: reads_only && !writes(&step), step };
         }
 
-        if self.reads_server_state(number) && self.pending[position].found.is_some_and(Entry::tells_of_commands) {
+        if self.reads_server_state(number) && self.pending[position].found.is_some_and(Entry::reads_command_statistics)
+        {
             self.account_early();
         }
         let child = self.pending[position].child;
-        if !child {
+        if !child && self.proxied.is_none() {
             tracking::begin_command(self.session, self.pending[position].found);
             self.session.databases = self.server.coordinator.databases();
         }
@@ -483,7 +525,7 @@ impl<P: Presence + Sync> Host for Batch<'_, P> {
         Begun { step, reads_only }
     }
 
-    /// An EXEC is run to its end.
+    /// An EXEC always runs to completion.
     fn is_closing(&self, next: usize) -> bool {
         self.session.closing && !self.pending[self.order[next]].child
     }
@@ -513,6 +555,14 @@ impl<P: Presence + Sync> Host for Batch<'_, P> {
 
     fn can_join_round(&self) -> bool {
         self.server.coordinator.is_single_node()
+    }
+
+    fn can_sequence(&self, operations: &[Operation]) -> bool {
+        let coordinator = &self.server.coordinator;
+        !coordinator.is_single_node()
+            && self.session.acks.transaction().is_none()
+            && self.session.tracking.is_none()
+            && coordinator.can_draft(operations)
     }
 
     fn is_joint(&self, number: usize) -> bool {
@@ -547,6 +597,13 @@ impl<P: Presence + Sync> Host for Batch<'_, P> {
             let claim = self.reply_memory.count(&self.session.read_budget, entry, pending_reply.child, &mut reply);
             pending_reply.claim.join(claim);
         }
+        // A plain pipeline can send its replies in parts, so a segment is split if they do not fit into memory together.
+        if self.proxied == Some(Shape::Mixed)
+            && (self.reply_memory.is_full() || matches!(&reply, Reply::Error(line) if line.starts_with("OOM ")))
+            && let Some(open) = self.session.acks.transaction()
+        {
+            open.fail(Failure::Aborted);
+        }
         pending_reply.reply = Some(reply);
     }
 
@@ -556,14 +613,14 @@ impl<P: Presence + Sync> Host for Batch<'_, P> {
         }
 
         let has_room = !self.session.read_budget.is_over() || {
-            let may_send = if self.isolation.is_open() { 0 } else { self.asked };
+            let may_send = if self.isolation.is_open() || self.proxied.is_some() { 0 } else { self.asked };
             if may_send > 0 {
                 self.settle().await;
             }
             self.early_replies.send(&mut self.pending[..may_send], self.session, self.presence).await
         };
         let Session { acks, read_budget, .. } = &*self.session;
-        // Writes release their memory when they are done, so what was left out gets another try after them.
+        // Writes release their memory when they finish, so the deferred operations are retried after them.
         let is_postponed =
             !has_room && self.may_postpone && operations.iter().any(|operation| !operation.kind.is_read());
         if is_postponed {

@@ -11,7 +11,7 @@
 //! - A command with several keys reads only an [excerpt] of a large collection, if that is sufficient.
 
 use crate::command::CommandContext;
-use crate::command::arguments::target::{Target, got, or_reply, told};
+use crate::command::arguments::target::{Target, got, or_reply, reply_or_error};
 use crate::command::collection::held::members;
 use crate::command::collection::listed::listed;
 use crate::command::collection::{Call, Effect, Evaluate, FurtherKeys};
@@ -32,13 +32,13 @@ use crate::dynamo::message::operation::{Edit, Operation, OperationKind, Outcome,
 use crate::resp::encode::Protocol;
 use crate::resp::reply::Reply;
 use crate::runtime::env::random_u64;
+use crate::runtime::offload;
 use bytes::Bytes;
 use changing::Changing;
 use excerpt::Excerpt;
 use joining::Join;
 use many::{Many, answer};
 use smallvec::{SmallVec, smallvec};
-use std::collections::HashSet;
 use std::sync::Arc;
 
 pub mod blocking_pops;
@@ -59,7 +59,7 @@ pub fn run(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
 pub fn evaluate_request(request: &Request, selection: &Selection, now_ms: u64) -> Evaluation {
     let effect = match request.query {
         Query::Command => evaluate_command(request, selection, now_ms),
-        Query::Excerpt => Effect::reply(Reply::Encoded(Excerpt::told(selection))),
+        Query::Excerpt => Effect::reply(Reply::Encoded(Excerpt::encoded(selection))),
     };
     encode(request, effect)
 }
@@ -73,16 +73,16 @@ pub fn evaluate_stream(request: &Request, members: &dyn Ordered, now_ms: u64) ->
 fn encode(request: &Request, effect: Result<Effect, Reply>) -> Evaluation {
     let (reply, writes) = match effect {
         Ok(effect) => (effect.reply, effect.writes),
-        Err(Reply::Error(line)) => return Evaluation { told: Err(line), writes: Vec::new() },
+        Err(Reply::Error(line)) => return Evaluation { reply: Err(line), writes: Vec::new() },
         Err(reply) => (reply, Vec::new()),
     };
     // A reply shares a value that it repeats, but encoding copies every occurrence.
     match request.allowance.claim(reply.bytes()) {
         Ok(claim) => Evaluation {
-            told: Ok(claim.cover(reply.encoded(protocol(request)))),
+            reply: Ok(claim.cover(reply.encoded(protocol(request)))),
             writes: writes.into_iter().map(|(_, write)| write).collect(),
         },
-        Err(refused) => Evaluation { told: Err(refused.line().to_owned()), writes: Vec::new() },
+        Err(refused) => Evaluation { reply: Err(refused.line().to_owned()), writes: Vec::new() },
     }
 }
 
@@ -91,7 +91,7 @@ fn evaluate_command(request: &Request, selection: &Selection, now_ms: u64) -> Re
     let Request { resp3, seed, allowance, .. } = request;
     let arguments = selection.arguments.as_ref().unwrap_or(&request.arguments);
     let Some((entry, evaluate)) = evaluated(arguments) else {
-        // A node of a later release may have sent it.
+        // The request may come from a node that runs a later release.
         let evaluator = stream::evaluator(arguments).ok_or_else(|| {
             Reply::error("ERR the node that stores this key does not support this command; nothing was changed")
         })?;
@@ -121,7 +121,7 @@ fn protocol(request: &Request) -> Protocol {
 }
 
 /// Builds a reply directly from the elements of a large list, if the command supports that.
-pub fn tell(request: &Request, elements: &dyn Elements) -> Option<Bytes> {
+pub fn reply_in_place(request: &Request, elements: &dyn Elements) -> Option<Bytes> {
     let (entry, _) = evaluated(&request.arguments)?;
     entry.command.in_place?(request, elements, protocol(request))
 }
@@ -220,7 +220,8 @@ fn begin(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Repl
                     })))
                 }
                 None if command.multi_key == MultiKey::PopsFirst => Ok(popping::begin(many)),
-                // A join takes several rounds, so it needs locks. A key may have become paged since they were left out.
+                // A join takes several rounds, so it needs locks. A key may have become paged since the batch decided
+                // to skip locking.
                 None if command.combines_collections()
                     && many.targets.len() > 1
                     && context.server.coordinator.is_single_node()
@@ -245,15 +246,20 @@ fn without_repeats<'a>(
     arguments: &'a [Bytes],
     places: &'a [usize],
 ) -> impl Iterator<Item = &'a usize> + use<'a> {
-    // Destinations and the first key of a difference have a role of their own.
+    // Destinations and the first key of a difference are special, so they are never dropped as duplicates.
     let first_source = match (command.group, command.multi_key) {
         (Group::Set, MultiKey::Union | MultiKey::Intersection) => command.without_members.end,
         (Group::Set, MultiKey::Difference) => command.without_members.end + 1,
         _ => places.len(),
     };
     let (own, sources) = places.split_at(first_source.min(places.len()));
-    let mut seen = HashSet::new();
-    own.iter().chain(sources.iter().filter(move |place| seen.insert(&arguments[**place])))
+    let mut seen = foldhash::HashSet::<&Bytes>::default();
+    let is_new = move |place: &&usize| match sources {
+        // The usual one or two sources need no allocation.
+        [first] | [first, _] => first == *place || arguments[*first] != arguments[**place],
+        _ => seen.insert(&arguments[**place]),
+    };
+    own.iter().chain(sources.iter().filter(is_new))
 }
 
 /// Whether this is the key that the running EXEC has changed most recently.
@@ -298,7 +304,8 @@ impl Others {
                 read_into(&mut held, outcomes, coordinator.now_ms(), &mut meter)?;
             }
         }
-        let effect = (many.evaluate)(&call(coordinator.now_ms()), &held)?;
+        let effect =
+            offload::run_if(offload::is_large(held.len(), 0), || (many.evaluate)(&call(coordinator.now_ms()), &held))?;
         let mut step = Changing::begin(&many.targets, effect);
         loop {
             step = match step {
@@ -339,8 +346,10 @@ impl Many {
         let operations = self.targets.iter().map(|target| target.clone().operation(kind())).collect();
         let then = move |outcomes: Outcomes, now_ms| match &outcomes[..] {
             [Outcome::Edited(_)] => answer(outcomes, now_ms),
-            [Outcome::Listed(listing)] => told(listed(self.command, &self.request.arguments, Listing::clone(listing))),
-            _ => told(self.evaluate(outcomes, now_ms).map(|effect| effect.reply)),
+            [Outcome::Listed(listing)] => {
+                reply_or_error(listed(self.command, &self.request.arguments, Listing::clone(listing)))
+            }
+            _ => reply_or_error(self.evaluate(outcomes, now_ms).map(|effect| effect.reply)),
         };
         Step::Ask(operations, Then::Answer(Box::new(then)))
     }
@@ -352,7 +361,9 @@ fn read_all(many: Many, writes: bool, now_ms: u64) -> Result<Step, Reply> {
         return many.evaluate(Outcomes::new(), now_ms).map(|effect| Step::Reply(effect.reply));
     }
     if !writes {
-        let answer = move |outcomes: Outcomes, now_ms| told(many.evaluate(outcomes, now_ms).map(|effect| effect.reply));
+        let answer = move |outcomes: Outcomes, now_ms| {
+            reply_or_error(many.evaluate(outcomes, now_ms).map(|effect| effect.reply))
+        };
         return Ok(Step::Ask(reads, Then::Answer(Box::new(answer))));
     }
     let then = move |outcomes: Outcomes, now_ms| {

@@ -29,6 +29,8 @@
 //!   returns the value after its own increment, and a pipeline of them costs as much as one.
 //! - Commands that are evaluated on a node that stores their only key ([`OperationKind::Edit`]) are combined in the
 //!   same way. Each sees the result of the earlier ones.
+//! - In a cluster, single-step commands on one key do not wait for each other at all. They become one
+//!   [sequence](sequences), which the first home runs in order. If it declines, they restart under the rules above.
 //!
 //! # Ordering across keys
 //! - A [signal](Host::is_signal) takes effect only after the earlier writes of other kinds, so a worker never sees a job
@@ -53,15 +55,17 @@
 //! - At a [boundary](Host::is_boundary) of a transaction, all earlier commands get their replies first.
 //! - When a command replies immediately or after a wait, the host may insert more commands directly after it (`EXEC`).
 
+mod sequences;
+mod task;
+
 use crate::command::step::{Operations, Outcomes, Step, Then, Waiting};
-use crate::domain::key::Token;
 use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome, Work};
 use crate::resp::reply::Reply;
 use foldhash::{HashMap, HashMapExt, HashSet};
-use smallvec::SmallVec;
+use sequences::Sequences;
 use std::collections::hash_map::Entry;
 use std::num::NonZeroU32;
-use std::ops::Range;
+use task::{Access, Declared, Place, Share, Task};
 
 /// The maximum number of attempts for one command.
 pub const ATTEMPTS_MAX: u16 = 1000;
@@ -74,14 +78,14 @@ const WINDOW_MAX: usize = 2048;
 /// The number of rounds that one window should take.
 const ROUNDS_PER_WINDOW: usize = 16;
 
-/// What a command that raced [`ATTEMPTS_MAX`] times answers.
+/// The error for a command that has lost a race [`ATTEMPTS_MAX`] times.
 pub const RACED_OUT: &str = "ERR key changed too often while this command ran; nothing was changed";
 
 /// A command that has started.
 pub struct Begun {
-    /// What it does first.
+    /// The command's first step.
     pub step: Step,
-    /// Whether it never writes.
+    /// Whether the command is read-only.
     pub reads_only: bool,
 }
 
@@ -105,13 +109,16 @@ pub trait Host {
     fn is_signal(&self, number: usize) -> bool;
     /// Whether a round with a joint operation takes effect at one moment, as it does on a single node.
     fn can_join_round(&self) -> bool;
+    /// Whether these operations may be steps of an [`OperationKind::Sequence`].
+    fn can_sequence(&self, operations: &[Operation]) -> bool;
     /// Whether the operations of this command have to be joint, because no transaction protects them.
     fn is_joint(&self, number: usize) -> bool;
 
     /// Whether a transaction ends or starts before this command, which may be one past the last.
     fn is_boundary(&self, next: usize) -> bool;
 
-    /// Ends or starts that transaction. Afterwards there is no boundary before the command, unless it may not begin.
+    /// Ends or starts the transaction at a boundary. Afterwards there is no boundary before the command, unless it may
+    /// not begin.
     fn cross_boundary(&mut self, next: usize) -> impl Future<Output = ()> + Send;
 
     /// Receives a command's reply. It is called once for each command that has started.
@@ -140,56 +147,6 @@ enum Barrier {
 
 /// The [`Step::Start`] commands whose replies are pending.
 type Started = Vec<(usize, Waiting)>;
-
-/// Identifies a key by its token and stored database. A collision only makes two keys wait for each other.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-struct Place(Token, u8);
-
-impl Place {
-    fn of(operation: &Operation) -> Place {
-        Place(operation.key.token(), operation.key.database())
-    }
-}
-
-/// The keys of a command's first step.
-type Declared = SmallVec<[Place; 1]>;
-
-/// A command that is not done.
-struct Task {
-    number: usize,
-    operations: Operations,
-    /// The keys that it holds until it replies. This is empty for a single-step command, which holds the keys of its
-    /// operations.
-    declared: Declared,
-    then: Then,
-    access: Access,
-    reads_only: bool,
-    is_signal: bool,
-    attempts: u16,
-}
-
-/// Whether a step can share a round with other steps on the same keys.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Access {
-    /// The command only reads, or is certain to reply after this step, so later commands may share its round.
-    SurelyDone,
-    /// It is an increment, which may share its round with other increments.
-    Adds,
-    /// It is a single-key edit, which may share its round with other edits.
-    Edits,
-    /// It is an update, which may share its round with other updates.
-    Updates,
-    /// No other step on its keys may share its round.
-    Alone,
-}
-
-/// Where a task's outcomes are among those of its round.
-enum Share {
-    /// The outcomes of this range of operations.
-    Own(Range<usize>),
-    /// Some amounts, or requests, of an operation that several tasks share.
-    Amounts { operation: usize, amounts: Range<usize> },
-}
 
 /// How the rounds of a batch ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -308,6 +265,8 @@ fn take<H: Host>(
                 access,
                 reads_only: begun.reads_only,
                 is_signal: !begun.reads_only && host.is_signal(number),
+                is_sequenced: false,
+                pinned: None,
                 attempts,
             });
         }
@@ -328,27 +287,49 @@ fn writes_blindly(operation: &Operation) -> bool {
 
 /// Runs rounds until no task is left. Returns their number, or `None` if the client has gone.
 async fn finish<H: Host + Send>(host: &mut H, mut tasks: Vec<Task>, started: &mut Started) -> Option<usize> {
-    let mut rounds = 0;
+    let (mut rounds, mut was_declined) = (0, false);
     while !tasks.is_empty() {
         rounds += 1;
-        let (mut going, staying) = part(tasks, || host.can_join_round());
+        // After a sequence is declined, one round runs without sequences. That round waits for the transaction or
+        // repairs the replica that blocked the sequence.
+        let (mut going, staying) = part(tasks, host, !std::mem::take(&mut was_declined));
         let (operations, shares) = gather(&mut going);
         let asked = operations.len();
         let mut outcomes = host.run(operations).await;
         debug_assert_eq!(outcomes.len(), asked, "one outcome for each operation");
         let now_ms = host.now_ms();
         tasks = Vec::with_capacity(staying.len());
-        for (task, share) in going.into_iter().zip(shares) {
-            let outcomes: Outcomes = match share {
+        for (mut task, share) in going.into_iter().zip(shares) {
+            let mut outcomes: Outcomes = match share {
+                Share::Step { operation, step, part } => {
+                    let outcome = match outcomes.get_mut(operation) {
+                        Some(Outcome::Sequence(steps)) => steps.get_mut(step),
+                        failed => failed,
+                    };
+                    was_declined |= matches!(outcome, Some(Outcome::Raced));
+                    outcome.map(|outcome| outcome.take_part(part)).into_iter().collect()
+                }
                 Share::Own(own) => outcomes.get_mut(own).into_iter().flatten().map(take_outcome).collect(),
                 Share::Amounts { operation, amounts } => {
                     outcomes.get_mut(operation).map(|outcome| outcome.take_part(amounts)).into_iter().collect()
                 }
             };
+            let pinned = match (task.pinned.take(), &mut outcomes[..]) {
+                (Some(pinned), [outcome]) => {
+                    outcome.clone_from(&pinned);
+                    Some(pinned)
+                }
+                (None, [read @ Outcome::Got(_)]) if task.is_sequenced => Some(Box::new(read.clone())),
+                _ => None,
+            };
+            let queued = tasks.len();
             if let Some((number, barrier)) = advance(host, &mut tasks, task, outcomes, now_ms)
                 && !pass(host, number, barrier, started).await
             {
                 return None;
+            }
+            if let Some(restarted) = tasks.get_mut(queued) {
+                restarted.pinned = pinned;
             }
         }
         tasks.extend(staying);
@@ -365,6 +346,13 @@ fn gather(going: &mut [Task]) -> (Vec<Operation>, Vec<Share>) {
     let mut adding: HashMap<Place, usize> = HashMap::new();
     let tasks = going.len();
     for task in going {
+        if task.is_sequenced
+            && let Some(step) = task.operations.pop()
+        {
+            let at = *adding.entry(Place::of(&step)).or_insert(operations.len());
+            shares.push(sequences::append(&mut operations, at, step));
+            continue;
+        }
         if !matches!(task.access, Access::Adds | Access::Edits | Access::Updates) {
             shares.push(Share::Own(operations.len()..operations.len() + task.operations.len()));
             operations.extend(task.operations.drain(..));
@@ -433,14 +421,20 @@ fn without_deferred(mut outcomes: Outcomes) -> Outcomes {
 }
 
 /// Separates the tasks of the next round from those that wait for an earlier one.
-fn part(tasks: Vec<Task>, can_join: impl Fn() -> bool) -> (Vec<Task>, Vec<Task>) {
+fn part<H: Host>(mut tasks: Vec<Task>, host: &H, may_sequence: bool) -> (Vec<Task>, Vec<Task>) {
     let first_data = tasks.iter().position(|task| !task.reads_only && !task.is_signal).unwrap_or(tasks.len());
     let has_late_signal = tasks[first_data..].iter().any(|task| task.is_signal);
-    let is_joined = has_late_signal && can_join();
+    let is_joined = has_late_signal && host.can_join_round();
     let (mut going, staying) = if (is_joined || !has_late_signal) && go_together(&tasks) {
         (tasks, Vec::new())
     } else {
-        let mut waits = waiting(&tasks, is_joined).into_iter();
+        let mut sequences = (may_sequence && host.can_sequence(&[])).then(Sequences::default);
+        let mut waits = waiting(&tasks, host, is_joined, sequences.as_mut()).into_iter();
+        let sequenced: Vec<bool> =
+            sequences.map_or_else(Vec::new, |sequences| tasks.iter().map(|task| sequences.includes(task)).collect());
+        for ((task, is_sequenced), is_waiting) in tasks.iter_mut().zip(sequenced).zip(waits.as_slice()) {
+            task.is_sequenced = is_sequenced && !is_waiting;
+        }
         tasks.into_iter().partition(|_| waits.next() == Some(false))
     };
     if is_joined && let Some(first) = going.iter_mut().find_map(|task| task.operations.first_mut()) {
@@ -462,14 +456,29 @@ fn go_together(tasks: &[Task]) -> bool {
 }
 
 /// Which tasks wait for an earlier one. If the round `is_joined`, a signal may share it with the writes that it follows.
-fn waiting(tasks: &[Task], is_joined: bool) -> Vec<bool> {
+fn waiting<'a, H: Host>(
+    tasks: &'a [Task],
+    host: &H,
+    is_joined: bool,
+    mut sequences: Option<&mut Sequences<'a>>,
+) -> Vec<bool> {
+    let mut data_keys = HashSet::<Place>::default();
     let (mut signal_keys, mut is_data_pending) = (HashSet::<Place>::default(), false);
     let mut locks: HashMap<Place, LockMode> = HashMap::with_capacity(tasks.len());
     let mut waits = Vec::with_capacity(tasks.len());
     for task in tasks {
         let held =
             |operation: &Operation| locks.get(&Place::of(operation)).is_some_and(|hold| hold.keeps(task, operation));
-        let is_waiting = task.operations.iter().any(held) || (task.is_signal && is_data_pending);
+        let mut is_waiting = task.operations.iter().any(held) || (task.is_signal && is_data_pending);
+        if let Some(sequences) = &mut sequences {
+            let own = task.operations.first().map(Place::of);
+            // A sequence orders a signal only after the data in its own key.
+            let follows_other_keys = task.is_signal && data_keys.iter().any(|place| Some(*place) != own);
+            is_waiting = sequences.add(task, is_waiting, !follows_other_keys && host.can_sequence(&task.operations));
+            if !task.is_signal && !task.reads_only {
+                data_keys.extend(task.operations.iter().map(Place::of).filter(|place| !signal_keys.contains(place)));
+            }
+        }
         let mut places = task.operations.iter().map(Place::of);
         if task.is_signal {
             signal_keys.extend(places);

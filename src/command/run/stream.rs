@@ -7,7 +7,7 @@
 //! - `XREAD` and `XREADGROUP` become one request for each stream. With `BLOCK`, the batch repeats them.
 
 use super::collection::{evaluate_request, request};
-use crate::command::arguments::target::{got, or_reply, told};
+use crate::command::arguments::target::{got, or_reply, reply_or_error};
 use crate::command::collection::stream::read::Read;
 use crate::command::step::{Operations, Outcomes, Step, Then};
 use crate::command::table::{Entry, Found, find, flag};
@@ -42,12 +42,13 @@ fn begin(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Repl
     }
     let key = &arguments[entry.command.key_places(arguments).next().ok_or_else(failure::out_of_step)?];
     if entry.command.is(flag::WRITE) {
-        let answer = |mut outcomes: Outcomes, _: u64| told(written(outcomes.pop()).map(Reply::Encoded));
+        let answer = |mut outcomes: Outcomes, _: u64| reply_or_error(written(outcomes.pop()).map(Reply::Encoded));
         return Ok(Step::Ask(smallvec![write(context, entry, key, arguments)?], Then::Plain(answer)));
     }
     let (operation, request) = read(context, entry, key, arguments)?;
-    let answer =
-        move |mut outcomes: Outcomes, now_ms| told(was_read(&request, outcomes.pop(), now_ms).map(Reply::Encoded));
+    let answer = move |mut outcomes: Outcomes, now_ms| {
+        reply_or_error(was_read(&request, outcomes.pop(), now_ms).map(Reply::Encoded))
+    };
     Ok(Step::Ask(smallvec![operation], Then::Answer(Box::new(answer))))
 }
 
@@ -93,7 +94,7 @@ fn was_read(request: &Request, outcome: Option<Outcome>, now_ms: u64) -> Result<
     match outcome {
         None | Some(Outcome::Edited(_)) => written(outcome),
         Some(outcome) => {
-            evaluate_request(request, &got(outcome)?.held(now_ms).into(), now_ms).told.map_err(Reply::Error)
+            evaluate_request(request, &got(outcome)?.held(now_ms).into(), now_ms).reply.map_err(Reply::Error)
         }
     }
 }
@@ -120,14 +121,15 @@ fn read_streams(context: &CommandContext, entry: &Entry, parsed: &Read<'_>) -> R
             return read_or_block(context, (entry, parsed), waiter);
         }
         let (reads, replies) = read_each(context, (entry, parsed), &[])?;
-        let answer = move |outcomes, now_ms| told(replies(outcomes, now_ms).map(|all| combine(keys, all, protocol)));
+        let answer =
+            move |outcomes, now_ms| reply_or_error(replies(outcomes, now_ms).map(|all| combine(keys, all, protocol)));
         return Ok(Step::Ask(reads, Then::Answer(Box::new(answer))));
     }
     let writes = keys.iter().enumerate().map(|(index, key)| write(context, entry, key, &parsed.for_stream(index, &[])));
     let writes = writes.collect::<Result<Operations, Reply>>()?;
     let answer = move |outcomes: Outcomes, _: u64| {
         let replies = outcomes.into_iter().map(Some).map(written).collect::<Result<Vec<Bytes>, Reply>>();
-        told(replies.map(|all| combine(keys, all, protocol)))
+        reply_or_error(replies.map(|all| combine(keys, all, protocol)))
     };
     let deliver = Step::Ask(writes, Then::Answer(Box::new(answer)));
     if parsed.keys.len() == 1 {
@@ -178,7 +180,7 @@ fn read_or_block(
         last_ids.get_or_init(|| ids);
         Ok(combine(keys, replies, protocol))
     };
-    Ok(Step::Ask(operations, Then::Answer(Box::new(move |outcomes, now_ms| told(answer(outcomes, now_ms))))))
+    Ok(Step::Ask(operations, Then::Answer(Box::new(move |outcomes, now_ms| reply_or_error(answer(outcomes, now_ms))))))
 }
 
 /// Builds the reply of `XREAD` or `XREADGROUP` from the replies for its streams.

@@ -2,9 +2,10 @@
 //!
 //! The result of a command is one byte of [`Facts`], followed by its encoded reply.
 
-use crate::command::arguments::target::{acknowledged, or_reply, told};
+use crate::command::arguments::target::{acknowledged, or_reply, reply_or_error};
 use crate::command::step::{Operations, Outcomes, Step, Then};
 use crate::command::table::{Command, Found, Group, find, flag};
+use crate::command::update::strings::SetOptions;
 use crate::command::{CommandContext, failure, storable};
 use crate::domain::update::{KeyState, Request, Update};
 use crate::dynamo::message::operation::{Edit, Outcome, Work};
@@ -17,6 +18,20 @@ use smallvec::smallvec;
 
 /// Enough capacity for the facts and a number.
 const RESULT_BYTES: usize = 32;
+
+/// Precomputed results for each encoding of [`Facts`], so that the most common replies need no allocation.
+static OK: [[u8; 6]; 256] = with_all_facts(*b"?+OK\r\n");
+static NULL: [[u8; 6]; 256] = with_all_facts(*b"?$-1\r\n");
+static INTEGERS: [[[u8; 5]; 256]; 2] = [with_all_facts(*b"?:0\r\n"), with_all_facts(*b"?:1\r\n")];
+
+const fn with_all_facts<const BYTES: usize>(result: [u8; BYTES]) -> [[u8; BYTES]; 256] {
+    let (mut all, mut facts) = ([result; 256], 0);
+    while facts < all.len() {
+        all[facts][0] = facts as u8;
+        facts += 1;
+    }
+    all
+}
 
 /// What a command has found and done, for keyspace events and statistics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,18 +91,45 @@ pub fn evaluate(request: &Request, state: &KeyState, now_ms: u64) -> Result<(Byt
         Err(Reply::Error(line)) => return Err(line),
         updated => updated.unwrap_or_else(|reply| (reply, Update::Keep)),
     };
+    let facts = Facts::encode(state, &update);
+    let common = match reply {
+        Reply::Ok => Some(&OK[usize::from(facts)][..]),
+        Reply::Null if !request.resp3 => Some(&NULL[usize::from(facts)][..]),
+        Reply::Integer(number @ (0 | 1)) => Some(&INTEGERS[number as usize][usize::from(facts)][..]),
+        _ => None,
+    };
+    if let Some(result) = common {
+        return Ok((Bytes::from_static(result), update));
+    }
     let claim = request.allowance.claim(reply.bytes()).map_err(|refused| refused.line())?;
     let mut result = Body::from(Vec::with_capacity(RESULT_BYTES));
-    result.end().push(Facts::encode(state, &update));
+    result.end().push(facts);
     reply.encode(if request.resp3 { Protocol::Resp3 } else { Protocol::Resp2 }, &mut result);
     Ok((claim.cover(result.into_bytes()), update))
 }
 
-fn request(context: &CommandContext, command: &Command, arguments: Vec<Bytes>) -> Request {
-    let ignores_value = command.group == Group::Generic || matches!(command.name, "set" | "setnx");
+/// Whether a request is an update of one key that never needs the key's value, and so never waits for memory.
+pub fn is_small(command: &Command, arguments: &[Bytes]) -> bool {
+    let is_update = || command.name != "set" || SetOptions::read(&arguments[3..]).is_ok_and(|set| set.depends_on_key());
+    command.update.is_some()
+        && command.takes(arguments.len())
+        && ignores_value(command)
+        && is_update()
+        && !command.has_several_keys(arguments)
+        && !returns_value(command, arguments)
+}
+
+fn ignores_value(command: &Command) -> bool {
+    command.group == Group::Generic || matches!(command.name, "set" | "setnx")
+}
+
+/// Builds the request in which an update is sent to its key's first home.
+pub fn request(context: &CommandContext, command: &Command, arguments: Vec<Bytes>) -> Request {
+    let returns_value = returns_value(command, &arguments);
     Request {
         resp3: context.session.protocol == Protocol::Resp3,
-        needs_value: !ignores_value || returns_value(command, &arguments),
+        needs_value: !ignores_value(command) || returns_value,
+        returns_value,
         frees_space: !command.is(flag::DENYOOM) && command.name != "persist",
         value_bytes_max: context.server.config.load().proto_max_bulk_len,
         allowance: Default::default(),
@@ -138,7 +180,7 @@ fn delete_all(context: &CommandContext, command: &Command, arguments: &[Bytes]) 
     };
     let count = |mut outcomes: Outcomes, _| {
         outcomes.retain(|outcome| Facts::of(outcome).is_none_or(|facts| facts.has_deleted));
-        told(acknowledged(outcomes).map(|deleted| Reply::Integer(deleted as i64)))
+        reply_or_error(acknowledged(outcomes).map(|deleted| Reply::Integer(deleted as i64)))
     };
     Ok(Step::Ask(keys.map(deletion).collect::<Result<Operations, Reply>>()?, Then::Plain(count)))
 }

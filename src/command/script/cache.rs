@@ -1,9 +1,10 @@
-//! What the scripts of one node share: the cache of their sources, their threads, the decoded function
+//! The state that the scripts of one node share: the cache of their sources, their threads, the decoded function
 //! libraries, and the list of scripts that run long.
 //!
 //! The cache is not stored. Like Redis, a node forgets it when it restarts, and clients reload a script on `NOSCRIPT`.
 
 use super::catalog::Catalog;
+use super::queue::Queue;
 use super::threads::Threads;
 use crate::coordinator::Coordinator;
 use crate::dynamo::gossip::registers::Registers;
@@ -49,6 +50,8 @@ pub struct Scripts {
     /// The sources, by their digests.
     pub cache: Cache<[u8; 40], Arc<Script>, BySize>,
     pub(in crate::command) threads: Arc<Threads>,
+    /// The scripts waiting to share a transaction. This is `Some` while a task is about to run them.
+    pub(super) queue: Mutex<Option<Queue>>,
     /// The scripts that `SCRIPT KILL` stops, oldest first.
     pub(super) killable: Mutex<Vec<Weak<LongRun>>>,
     /// The libraries, and the registers from which they were decoded.
@@ -74,6 +77,7 @@ impl Scripts {
         Scripts {
             cache,
             threads: Threads::new(memory_bytes_max),
+            queue: Mutex::default(),
             killable: Mutex::default(),
             catalog: Mutex::default(),
             may_debug: AtomicBool::new(false),
@@ -90,7 +94,7 @@ impl Scripts {
         cached.1.clone()
     }
 
-    /// The scripts and functions that have run long, oldest first.
+    /// The long-running scripts and functions, oldest first.
     pub fn long_runs(&self) -> Vec<Arc<LongRun>> {
         self.killable.lock().iter().filter_map(Weak::upgrade).collect()
     }

@@ -1,38 +1,120 @@
 //! `redis.call`: checks a script's command, and runs it like a client's in the script's transaction.
 
 use super::heap::Heap;
-use crate::command::Server;
+use super::inline::{Budget, GROWTH_BYTES_MAX};
+use super::tally::Tally;
 use crate::command::acl::check::{Denied, check};
 use crate::command::table::{self, Entry, Found, flag, sort};
+use crate::command::{CommandContext, DirectCall, Server};
+use crate::coordinator::request::acks::AckLog;
+use crate::coordinator::request::read_budget::ReadBudget;
 use crate::coordinator::transaction::open::Open;
 use crate::dynamo::message::operation::Failure;
 use crate::lua::host::Host;
 use crate::resp::encode::Protocol;
 use crate::resp::reply::Reply;
 use crate::resp::request::Request;
-use crate::session::Session;
+use crate::runtime::env::Instant;
+use crate::session::{Scope, Session};
 use crate::util::glob;
 use bytes::Bytes;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
 use tokio::runtime::Handle;
 
-/// The server's side of one run of a script. It lives on the script's thread.
-pub struct Calls {
-    pub(super) server: Arc<Server>,
-    /// The script's own session, so that its `SELECT` does not affect the caller.
+/// Where scripts run.
+pub(super) enum Place {
+    /// On the thread that serves their client.
+    Inline(Budget),
+    /// On a script thread, which blocks on the runtime when a command has to wait.
+    Thread(Handle, Heap),
+}
+
+/// Why an inline run cannot continue.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Stop {
+    MustWait,
+    TooExpensive,
+}
+
+/// The server's side of the scripts of one job.
+pub(super) struct Calls {
+    server: Arc<Server>,
+    /// The scripts' own session, so that their `SELECT` does not affect the caller.
     pub(super) session: Session,
-    pub(super) transaction: Arc<Open>,
-    pub(super) runtime: Handle,
-    pub(super) heap: Arc<Heap>,
+    transaction: Arc<Open>,
+    place: Place,
+    stop: Option<Stop>,
+    tally: Tally,
     /// The size of a reply that the interpreter is about to copy into its heap.
-    pub(super) incoming_bytes: usize,
-    pub(super) is_read_only: bool,
-    /// Whether earlier scripts have run in the same transaction.
-    pub(super) follows_others: bool,
+    incoming_bytes: usize,
+    is_read_only: bool,
+    /// Whether earlier requests of the pipeline may have run in the same transaction.
+    follows_others: bool,
 }
 
 impl Calls {
+    pub(super) fn new(
+        server: &Arc<Server>,
+        caller: &Session,
+        open: &Arc<Open>,
+        place: Place,
+        follows_others: bool,
+    ) -> Calls {
+        let mut session = caller.for_script();
+        session.read_budget = ReadBudget::new(caller.read_budget.holder.clone());
+        if let Place::Thread(..) = place {
+            // The thread may outlive the transaction, and its commands must then fail.
+            session.acks = Arc::new(AckLog::within(open.clone()));
+        }
+        Calls {
+            server: server.clone(),
+            session,
+            transaction: open.clone(),
+            place,
+            stop: None,
+            tally: Tally::default(),
+            incoming_bytes: 0,
+            is_read_only: false,
+            follows_others,
+        }
+    }
+
+    /// Resets the session for the job's next script.
+    pub(super) fn begin_script(&mut self, scope: Scope, is_read_only: bool, follows_others: bool) {
+        self.session.swap_scope(scope);
+        self.is_read_only = is_read_only;
+        self.follows_others |= follows_others;
+        if let Place::Inline(budget) = &mut self.place {
+            *budget = Budget::default();
+        }
+    }
+
+    /// Whether the interpreter should be discarded, so that its memory is freed.
+    pub(super) fn had_large_heap(&self) -> bool {
+        matches!(&self.place, Place::Thread(_, heap) if heap.was_large())
+    }
+
+    /// Whether this is an inline run in which no command had to wait.
+    pub(super) fn is_inline_without_wait(&self) -> bool {
+        matches!(self.place, Place::Inline(_)) && self.stop != Some(Stop::MustWait)
+    }
+
+    /// Adds the commands that have run directly to the statistics.
+    pub(super) fn count_commands(&mut self, took: Duration) {
+        let tracks_latency = self.server.config.load().latency_tracking;
+        std::mem::take(&mut self.tally).count(&self.server.stats, tracks_latency, took.as_micros() as u64);
+    }
+
+    fn spend(&mut self, is_call: bool) {
+        if let Place::Inline(budget) = &mut self.place
+            && !budget.spend(is_call)
+        {
+            self.stop.get_or_insert(Stop::TooExpensive);
+        }
+    }
+
     fn admit(&self, arguments: &[Bytes]) -> Result<&'static Entry, &'static str> {
         let Found::Command(entry) = table::find(arguments) else {
             return Err("ERR Unknown Redis command called from script");
@@ -51,17 +133,40 @@ impl Calls {
         Ok(entry)
     }
 
+    /// Runs a command if it can finish without waiting.
+    fn run_directly(&mut self, entry: &'static Entry, arguments: &[Bytes]) -> Option<Reply> {
+        let Calls { server, session, transaction, tally, place, .. } = self;
+        let on_thread =
+            if let Place::Thread(runtime, _) = &*place { Some((runtime.enter(), Instant::now())) } else { None };
+        let call = DirectCall { entry, arguments, transaction, tally, is_inline: on_thread.is_none() };
+        let mut context = CommandContext { session, server, now_ms: call.transaction.now_ms, may_wait: false };
+        let reply = (context.server.script_commands.run_directly)(&mut context, call);
+        if let Some(took) = on_thread.map(|(_, started)| started.elapsed()) {
+            self.count_commands(took);
+        }
+        reply.map(|reply| self.received(reply))
+    }
+
+    /// Runs a command on the general path, or stops an inline run.
     fn run(&mut self, arguments: Vec<Bytes>) -> Reply {
-        let running =
-            (self.server.run_command)(&self.server, &mut self.session, Request { arguments: arguments.into() });
-        let reply = match self.runtime.block_on(running) {
-            Some(reply @ Reply::Listed(_)) => Reply::Encoded(reply.encoded(self.session.protocol)),
-            Some(reply) => reply,
-            None => {
-                self.transaction.fail(Failure::ScriptStopped);
-                Reply::Null
-            }
+        let Place::Thread(runtime, _) = &self.place else {
+            self.stop = Some(Stop::MustWait);
+            return Reply::Null;
         };
+        // An attempt to run it directly may have used the budget.
+        self.session.read_budget.renew();
+        let request = Request { arguments: arguments.into() };
+        let reply = runtime.block_on((self.server.script_commands.run)(&self.server, &mut self.session, request));
+        if reply.is_none() {
+            self.transaction.fail(Failure::ScriptStopped);
+        }
+        self.received(reply.unwrap_or(Reply::Null))
+    }
+
+    fn received(&mut self, mut reply: Reply) -> Reply {
+        if let Reply::Listed(_) = reply {
+            reply = Reply::Encoded(reply.encoded(self.session.protocol));
+        }
         // From here on, the reply counts against the memory limit of the interpreter.
         self.session.read_budget.renew();
         self.incoming_bytes += reply.bytes();
@@ -79,9 +184,10 @@ impl Calls {
         }
     }
 
-    /// Corrects the reply of `KEYS`, which has scanned the store, by the keys that the transaction has written.
+    /// Adjusts the reply of `KEYS`, which scans only the store, to reflect the transaction's writes.
     fn with_written_keys(&mut self, pattern: &[u8], mut keys: Vec<Reply>) -> Reply {
-        let written = self.runtime.block_on(self.transaction.written_keys());
+        let Place::Thread(runtime, _) = &self.place else { return Reply::Null };
+        let written = runtime.block_on(self.transaction.written_keys());
         let matching = written.iter().filter(|key| glob::matches(pattern, key.user_key(), false));
         let names: Vec<Bytes> = matching
             .filter(|key| key.database() == self.session.stored())
@@ -105,7 +211,7 @@ impl Host for Calls {
             Err(line) => return Reply::error(line),
         };
         if self.follows_others && entry.command.reads_store() {
-            // It would miss the writes of the earlier scripts.
+            // The command would miss the writes of the earlier scripts.
             self.transaction.fail(Failure::Aborted);
             return Reply::Null;
         }
@@ -113,6 +219,10 @@ impl Host for Calls {
         self.session.changed = None;
         if matches!(entry.command.name, "sort" | "sort_ro") {
             self.sort_deterministically(&mut arguments);
+        }
+        self.spend(true);
+        if let Some(reply) = self.run_directly(entry, &arguments) {
+            return reply;
         }
         let pattern = (entry.name == "keys").then(|| arguments[1].clone());
         match (self.run(arguments), pattern) {
@@ -131,12 +241,24 @@ impl Host for Calls {
         }
     }
 
+    fn tick(&mut self) {
+        self.spend(false);
+    }
+
     fn limit_heap(&mut self, grown_bytes: usize) -> usize {
-        self.heap.charge(&self.transaction, &self.runtime, grown_bytes + std::mem::take(&mut self.incoming_bytes))
+        let bytes = grown_bytes + std::mem::take(&mut self.incoming_bytes);
+        if let Place::Thread(runtime, heap) = &mut self.place {
+            return heap.charge(&self.transaction, runtime, bytes);
+        }
+        // Stopping early is cheaper than a failed allocation, after which the interpreter has to be replaced.
+        if bytes > GROWTH_BYTES_MAX / 2 || self.transaction.footprint.owed_bytes() > 0 {
+            self.stop.get_or_insert(Stop::TooExpensive);
+        }
+        GROWTH_BYTES_MAX
     }
 
     fn is_stopped(&self) -> bool {
-        self.transaction.failure().is_some()
+        self.stop.is_some() || self.transaction.must_stop()
     }
 }
 

@@ -34,22 +34,22 @@ pub struct Function {
 /// The libraries in one version of the registers.
 #[derive(Default)]
 pub struct Catalog {
-    /// By name.
+    /// The libraries, by name.
     pub libraries: BTreeMap<String, Library>,
-    /// By name in lower case.
+    /// The functions, by lowercase name.
     functions: HashMap<Vec<u8>, Function>,
 }
 
-/// What happens to a stored library that has the name of a new one.
+/// How to handle a new library whose name is already in use.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Policy {
-    /// The new one is refused.
+    /// The new library is refused.
     Append,
-    /// The new one is refused unless it is the same. Cluster clients send each change to every node.
+    /// The new library is refused unless it is identical. Cluster clients send each change to every node.
     AppendOrRepeat,
-    /// It is replaced.
+    /// The new library replaces the existing one.
     Replace,
-    /// It is deleted, and so are all others.
+    /// All existing libraries are deleted first.
     Flush,
 }
 
@@ -59,7 +59,7 @@ pub enum Conflict {
     Library(String),
     /// Another library has a function of this name.
     Function(String),
-    /// They would exceed [`BYTES_MAX`].
+    /// The libraries would exceed [`BYTES_MAX`].
     TooLarge,
 }
 
@@ -81,7 +81,7 @@ impl Catalog {
         catalog
     }
 
-    /// The function with this name, in any case.
+    /// Looks up a function by name, ignoring case.
     pub fn function(&self, name: &[u8]) -> Option<&Function> {
         self.functions.get(&name.to_ascii_lowercase())
     }

@@ -4,8 +4,6 @@
 //! its host, and may grow only moderately until the next poll. A script that needs more starts again with a reservation.
 
 use crate::coordinator::transaction::open::Open;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering::Relaxed;
 use tokio::runtime::Handle;
 
 /// The factor by which a heap may grow between two polls. A table that doubles briefly needs three times its size.
@@ -14,9 +12,9 @@ const GROWTH_MAX: usize = 3;
 /// How a run gets memory for its heap.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Growth {
-    /// In moderate steps. The run fails if it needs a larger one.
+    /// The heap grows in moderate steps. The run fails if it needs a larger step.
     Gradual,
-    /// It reserves this many bytes before it starts, and may then grow to the limit in one step.
+    /// The run reserves this many bytes before it starts. The heap may then grow to the limit in one step.
     Reserved(usize),
 }
 
@@ -24,31 +22,29 @@ pub enum Growth {
 pub struct Heap {
     growth: Growth,
     /// Whether the heap has been large enough to be charged.
-    was_large: AtomicBool,
+    was_large: bool,
 }
 
 impl Heap {
     /// The heap of scripts that have not started.
     pub fn new(growth: Growth) -> Heap {
-        Heap { growth, was_large: AtomicBool::new(false) }
+        Heap { growth, was_large: false }
     }
 
     /// Whether the interpreter should be discarded afterwards, so that its memory is freed.
     pub fn was_large(&self) -> bool {
-        self.was_large.load(Relaxed)
+        self.was_large
     }
 
     /// Blocks until `bytes` are charged or the transaction has failed. Returns the size to which the heap may grow.
-    pub fn charge(&self, transaction: &Open, runtime: &Handle, bytes: usize) -> usize {
+    pub fn charge(&mut self, transaction: &Open, runtime: &Handle, bytes: usize) -> usize {
         let footprint = &transaction.footprint;
         let (charged, allowed) = match self.growth {
             Growth::Gradual => (bytes, GROWTH_MAX * bytes + footprint.uncharged_bytes()),
             Growth::Reserved(reserved) => (bytes.max(reserved), usize::MAX),
         };
         let usage = footprint.update(|usage| (usage.heap, usage.spare) = (bytes, charged - bytes));
-        if charged >= footprint.uncharged_bytes() {
-            self.was_large.store(true, Relaxed);
-        }
+        self.was_large |= charged >= footprint.uncharged_bytes();
         if footprint.owed_bytes() > 0 {
             runtime.block_on(transaction.charge_memory());
         }

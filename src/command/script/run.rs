@@ -7,29 +7,27 @@
 //! In a cluster, the first attempt is [optimistic](TransactionKind::OptimisticScripts), and so are a few more if the
 //! script finds many keys. Such an attempt may see an impossible state and loop forever, so its reads are confirmed
 //! when it stops finding keys, and whenever their number has multiplied. The remaining attempts lock each key before
-//! they use it.
+//! they use it. A script within an `EXEC` makes the same attempts from a savepoint of that transaction.
+//!
+//! Each attempt starts [inline], and moves to a script thread if necessary.
 
 use super::cache::LongRun;
-use super::calls::Calls;
+use super::calls::{Calls, Place};
 use super::heap::{Growth, Heap};
+use super::inline::{self, Budget};
+use super::invocation::{FIRST_KEY, Invocation};
+use super::job::{self, Unfinished};
 use crate::command::{SCRIPT_BYTES_MAX, Server, failure};
-use crate::coordinator::request::acks::AckLog;
-use crate::coordinator::request::read_budget::ReadBudget;
 use crate::coordinator::transaction::mode::TransactionKind;
 use crate::coordinator::transaction::open::{MANY_KEYS, Open};
 use crate::coordinator::transaction::{Transaction, TransactionOptions};
 use crate::domain::key::StorageKey;
 use crate::dynamo::message::operation::Failure;
 use crate::dynamo::transaction::queue::Sharing;
-use crate::lua::interpreter::{Ended, Interpreter};
-use crate::lua::library::Declaration;
-use crate::lua::script::Script;
-use crate::resp::encode::Protocol;
 use crate::resp::reply::Reply;
+use crate::runtime::env::poll_once;
 use crate::runtime::offload;
 use crate::session::Session;
-use bytes::Bytes;
-use std::iter::once;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -41,13 +39,14 @@ use tokio::time::{Instant, timeout};
 /// After this time, a script counts as long-running. It is also how often such a script is checked.
 const LONG: Duration = Duration::from_millis(50);
 
-/// How often an optimistic script with many undeclared keys may fail before it locks them one by one.
+/// How many times an optimistic script with many undeclared keys may fail before it locks them one by one.
 const OPTIMISTIC_FAILURES_MAX: usize = 4;
 
 /// The reads of an optimistic script are confirmed when it has found no new key for this long, plus a quarter of its age.
 const QUIET: Duration = Duration::from_millis(100);
 
-/// They are also confirmed whenever the number of the script's keys has grown by this factor, and by [`BATCH_KEYS_MIN`].
+/// A script's reads are also confirmed whenever its number of keys has grown by this factor, and by at least
+/// [`BATCH_KEYS_MIN`].
 const BATCH_GROWTH: usize = 4;
 
 /// The fewest keys for which a script that is still finding keys is interrupted.
@@ -59,62 +58,44 @@ const SHARED_KEYS_MAX: usize = 2048;
 /// How long a script may take to stop. One that is inside a library function cannot, and its thread is abandoned.
 const STOP_MAX: Duration = Duration::from_secs(1);
 
-/// Scripts that share a transaction start no further one after this time, which is well below [`LONG`].
-const SHARED_TIME_MAX: Duration = Duration::from_millis(10);
-
-/// They also start no further one once their replies have this many bytes.
-const SHARED_REPLY_BYTES_MAX: usize = 1 << 20;
-
-/// The position of the first key in a request. The other keys and the arguments follow it.
-pub const FIRST_KEY: usize = 3;
-
-/// One `EVAL` or `FCALL`.
-pub struct Invocation {
-    pub server: Arc<Server>,
-    /// The caller's session, as a script starts with it.
-    pub session: Session,
-    /// The script, or the function's library.
-    pub script: Arc<Script>,
-    pub function: Option<Arc<Declaration>>,
-    /// The whole request, whose keys start at [`FIRST_KEY`].
-    pub request: Arc<[Bytes]>,
-    /// The number of keys.
-    pub keys: usize,
-    pub is_read_only: bool,
+/// One or more scripts of a connection, which run in the same transaction.
+#[derive(Clone, Copy)]
+pub struct Supervisor<'a> {
+    pub server: &'a Arc<Server>,
+    /// The caller's session.
+    pub session: &'a Session,
+    /// The scripts to run. There is always at least one.
+    pub invocations: &'a [Invocation],
 }
+
+/// The conditions of one attempt.
+#[derive(Clone, Copy)]
+struct Attempt {
+    /// Whether other transactions or commands are waiting, so that the attempt has to end within [`LONG`].
+    must_be_short: bool,
+    /// Whether earlier requests of the pipeline may have run in the same transaction.
+    follows_others: bool,
+    growth: Growth,
+    /// The number of undeclared keys that the transaction had locked before this attempt.
+    locked_undeclared: usize,
+}
+
+/// An attempt that other commands wait for.
+const SHORT: Attempt =
+    Attempt { must_be_short: true, follows_others: false, growth: Growth::Gradual, locked_undeclared: 0 };
 
 /// Why a run has no reply to commit.
 enum Interrupted {
-    /// Its transaction has failed.
+    /// The script's transaction has failed.
     Failed(Failure),
-    /// It is holding up its group.
+    /// The script is delaying the other transactions in its group.
     TooLong,
     /// Lua was refused memory; this is the error line.
     OutOfMemory(String),
-    /// It has exceeded another limit of the interpreter; this is the error line.
+    /// The script has exceeded another limit of the interpreter; this is the error line.
     Aborted(String),
-    /// It was killed or has run out of time; this is the error line.
+    /// The script was killed or has run out of time; this is the error line.
     Stopped(String),
-}
-
-/// Makes one attempt to run scripts in the same transaction, and returns the replies of those that may have had an effect.
-pub async fn together(invocations: &[Invocation]) -> Vec<Reply> {
-    let Some(first) = invocations.first() else { return Vec::new() };
-    let keys: Vec<StorageKey> = invocations.iter().flat_map(Invocation::declared_keys).collect();
-    let sharing = sharing_for(&keys);
-    let Ok((transaction, open)) = first.begin(keys, TransactionKind::OptimisticScripts, sharing).await else {
-        return Vec::new();
-    };
-    let Ok(replies) = first.run_once(&invocations[1..], open, true, Growth::Gradual).await else {
-        first.server.coordinator.stats.transactions_aborted.fetch_add(1, Relaxed);
-        transaction.discard().await;
-        return Vec::new();
-    };
-    match transaction.commit().await.await {
-        Ok(_) => replies,
-        Err(Failure::Busy | Failure::Aborted) => Vec::new(),
-        Err(failed) => replies.iter().map(|_| failure::reply(failed.clone())).collect(),
-    }
 }
 
 /// A script without declared keys may lock any key, so others do not join its group.
@@ -127,17 +108,45 @@ fn next_batch(locked: usize) -> usize {
     ((BATCH_GROWTH - 1) * locked).max(BATCH_KEYS_MIN)
 }
 
-impl Invocation {
-    /// Runs the script to its reply.
+impl Supervisor<'_> {
+    /// Makes one attempt to run all the scripts, and returns the replies of those that may have had an effect.
+    pub async fn run_together(self) -> Vec<Reply> {
+        let keys = self.declared_keys();
+        let sharing = sharing_for(&keys);
+        let Ok((transaction, open)) = self.begin(keys, TransactionKind::OptimisticScripts, sharing).await else {
+            return Vec::new();
+        };
+        let Ok(replies) = self.run_once(&open, SHORT).await else {
+            self.server.coordinator.stats.transactions_aborted.fetch_add(1, Relaxed);
+            transaction.discard().await;
+            return Vec::new();
+        };
+        match transaction.commit().await.await {
+            Ok(_) => replies,
+            Err(Failure::Busy | Failure::Aborted) => Vec::new(),
+            Err(failed) => replies.iter().map(|_| failure::reply(failed.clone())).collect(),
+        }
+    }
+
+    /// Like [`Supervisor::run_together`], but gives up rather than wait for a lock or a thread. Also returns the result
+    /// of the commit.
+    pub async fn run_without_waiting(self) -> Option<(Vec<Reply>, Option<usize>)> {
+        let (transaction, open) =
+            poll_once(self.begin(self.declared_keys(), TransactionKind::Script, Sharing::Never))?.ok()?;
+        let replies = self.run_inline(&open, SHORT).await?;
+        Some(match transaction.commit().await.await {
+            Ok(replicas) => (replies, replicas),
+            Err(failed) => (vec![failure::reply(failed); replies.len()], None),
+        })
+    }
+
+    /// Runs a single script and returns its reply.
     pub async fn run(self) -> Reply {
         let client = &self.session.client;
         let shown = (client.last_command.load(Relaxed), client.database.load(Relaxed));
         let reply = match self.session.acks.transaction() {
-            // The reply of its `EXEC` says why it has failed.
-            Some(open) => self
-                .run_once(&[], open, false, Growth::Reserved(0))
-                .await
-                .map_err(|_| failure::reply(Failure::ScriptStopped)),
+            // The reply to the enclosing `EXEC` reports the cause of the failure.
+            Some(open) => Box::pin(self.run_within(&open)).await.map_err(|_| failure::reply(Failure::ScriptStopped)),
             None => self.run_as_transaction().await,
         };
         client.last_command.store(shown.0, Relaxed);
@@ -145,8 +154,30 @@ impl Invocation {
         reply.map_or_else(|error| error, |mut replies| replies.pop().unwrap_or_else(failure::out_of_step))
     }
 
-    fn declared_keys(&self) -> impl Iterator<Item = StorageKey> {
-        self.request[FIRST_KEY..][..self.keys].iter().map(|key| StorageKey::any(self.session.stored(), key))
+    /// Runs the script in the transaction of an `EXEC` or of a pipeline.
+    async fn run_within(&self, open: &Arc<Open>) -> Result<Vec<Reply>, Interrupted> {
+        if open.kind == TransactionKind::OptimisticScripts {
+            // If this fails, the commands of the pipeline run separately.
+            return self.run_once(open, Attempt { follows_others: true, ..SHORT }).await;
+        }
+        let attempt = Attempt { must_be_short: false, growth: Growth::Reserved(0), ..SHORT };
+        let mut failures = 0;
+        while failures < OPTIMISTIC_FAILURES_MAX
+            && let Some(savepoint) = open.begin_speculation().await
+        {
+            let known = open.discovered_count();
+            let ran = self.run_once(open, Attempt { locked_undeclared: known, ..attempt }).await;
+            if !open.end_speculation(&self.server.coordinator, savepoint).await {
+                return ran;
+            }
+            failures += usize::from(open.discovered_count() - known < next_batch(open.declared_count + known));
+        }
+        self.run_once(open, attempt).await
+    }
+
+    fn declared_keys(&self) -> Vec<StorageKey> {
+        let names = self.invocations.iter().flat_map(|invocation| &invocation.request[FIRST_KEY..][..invocation.keys]);
+        names.map(|key| StorageKey::any(self.session.stored(), key)).collect()
     }
 
     async fn begin(
@@ -155,7 +186,7 @@ impl Invocation {
         kind: TransactionKind,
         sharing: Sharing,
     ) -> Result<(Transaction, Arc<Open>), Reply> {
-        let Session { acks, r, w, .. } = &self.session;
+        let Session { acks, r, w, .. } = self.session;
         let options = TransactionOptions {
             keys,
             kind,
@@ -170,7 +201,7 @@ impl Invocation {
 
     async fn run_as_transaction(&self) -> Result<Vec<Reply>, Reply> {
         let coordinator = &self.server.coordinator;
-        let mut keys: Vec<StorageKey> = self.declared_keys().collect();
+        let mut keys = self.declared_keys();
         let mut sharing = sharing_for(&keys);
         let mut kind =
             if coordinator.is_single_node() { TransactionKind::Script } else { TransactionKind::OptimisticScripts };
@@ -179,8 +210,8 @@ impl Invocation {
         loop {
             let (transaction, open) = self.begin(keys.clone(), kind, sharing).await?;
             let (is_optimistic, started) = (kind == TransactionKind::OptimisticScripts, Instant::now());
-            let must_be_short = transaction.shares_group().await;
-            let ran = self.run_once(&[], open.clone(), must_be_short, growth).await;
+            let must_be_short = !coordinator.is_single_node() && transaction.shares_group().await;
+            let ran = self.run_once(&open, Attempt { must_be_short, growth, ..SHORT }).await;
             offload::begin_if(offload::is_large(open.discovered_count(), 0)).await;
             coordinator.stats.transactions_aborted.fetch_add(u64::from(ran.is_err()), Relaxed);
             let failed = match ran {
@@ -201,11 +232,15 @@ impl Invocation {
                     None
                 }
                 Err(Interrupted::Stopped(line)) => return Err(Reply::Error(line)),
-                Err(Interrupted::OutOfMemory(line) | Interrupted::Aborted(line)) => match open.confirm_reads().await {
-                    true => return Err(Reply::Error(line)),
-                    false => Some(Failure::Aborted),
-                },
-                Err(Interrupted::Failed(failed @ Failure::TransactionTooLarge)) if open.confirm_reads().await => {
+                Err(Interrupted::OutOfMemory(line) | Interrupted::Aborted(line)) => {
+                    match open.confirm_reads(&self.server.coordinator).await {
+                        true => return Err(Reply::Error(line)),
+                        false => Some(Failure::Aborted),
+                    }
+                }
+                Err(Interrupted::Failed(failed @ Failure::TransactionTooLarge))
+                    if open.confirm_reads(&self.server.coordinator).await =>
+                {
                     return Err(failure::reply(failed));
                 }
                 Err(Interrupted::Failed(failed)) => Some(failed),
@@ -216,9 +251,10 @@ impl Invocation {
                 None => deadline += started.elapsed(),
                 Some(_) if is_optimistic => {
                     deadline += started.elapsed();
-                    // An attempt that has multiplied the known keys has made progress, and the memory limit bounds those.
+                    // An attempt that has multiplied the number of known keys counts as progress. The memory limit
+                    // bounds that number.
                     failures += usize::from(open.discovered_count() < next_batch(open.declared_count));
-                    if keys.len() - self.keys <= MANY_KEYS || failures == OPTIMISTIC_FAILURES_MAX {
+                    if keys.len() - self.invocations[0].keys <= MANY_KEYS || failures == OPTIMISTIC_FAILURES_MAX {
                         kind = TransactionKind::Script;
                     }
                 }
@@ -228,87 +264,55 @@ impl Invocation {
         }
     }
 
-    /// The work that a script thread does for it.
-    fn job(
-        &self,
-        open: &Arc<Open>,
-        heap: &Arc<Heap>,
-        follows_others: bool,
-    ) -> impl FnOnce(&mut Interpreter) -> Ended + Send + use<> {
-        let (script, function, request, keys) =
-            (self.script.clone(), self.function.clone(), self.request.clone(), self.keys);
-        let mut session = self.session.for_script();
-        (session.acks, session.read_budget) =
-            (Arc::new(AckLog::within(open.clone())), ReadBudget::new(self.session.read_budget.holder.clone()));
-        let is_resp3 = session.protocol == Protocol::Resp3;
-        let mut calls = Calls {
-            server: self.server.clone(),
-            session,
-            transaction: open.clone(),
-            runtime: Handle::current(),
-            heap: heap.clone(),
-            incoming_bytes: 0,
-            is_read_only: self.is_read_only,
-            follows_others,
+    /// Runs the first script, and as many of the others as the limits allow. If this returns an error, the transaction
+    /// has failed or its speculation has.
+    async fn run_once(&self, open: &Arc<Open>, attempt: Attempt) -> Result<Vec<Reply>, Interrupted> {
+        let ran = match self.run_inline(open, attempt).await {
+            Some(replies) => Ok(replies),
+            None => Box::pin(self.run_on_thread(open, attempt)).await,
         };
-        move |interpreter| {
-            let (keys, arguments) = request[FIRST_KEY..].split_at(keys);
-            match &function {
-                Some(function) => interpreter.call((&script, &function.name), [keys, arguments], is_resp3, &mut calls),
-                None => interpreter.run(&script, keys, arguments, is_resp3, &mut calls),
-            }
+        if open.is_speculating() && (open.must_stop() || !Box::pin(open.confirm_reads(&self.server.coordinator)).await)
+        {
+            return Err(Interrupted::Failed(Failure::Aborted));
         }
+        ran.inspect_err(|_| open.fail(Failure::ScriptStopped))
     }
 
-    /// Runs the script, and as many of the following ones as the limits allow, in a transaction. The transaction has
-    /// failed if this returns an error.
-    async fn run_once(
-        &self,
-        following: &[Invocation],
-        open: Arc<Open>,
-        must_be_short: bool,
-        growth: Growth,
-    ) -> Result<Vec<Reply>, Interrupted> {
-        let (server, transaction, heap) = (&self.server, open.clone(), Arc::new(Heap::new(growth)));
-        let jobs: Vec<_> = once(self.job(&open, &heap, false))
-            .chain(following.iter().map(|other| other.job(&open, &heap, true)))
-            .collect();
-        let job = move |interpreter: &mut Interpreter| {
-            let (started, mut bytes, mut replies) = (Instant::now(), 0, Vec::with_capacity(jobs.len()));
-            for job in jobs {
-                let ended = job(interpreter);
-                if heap.was_large() {
-                    interpreter.retire();
-                }
-                let reply = match ended {
-                    Ended::Replied(reply) => reply,
-                    Ended::Aborted(line) if interpreter.has_run_out_of_memory() => {
-                        return Err(Interrupted::OutOfMemory(line));
-                    }
-                    Ended::Aborted(line) => return Err(Interrupted::Aborted(line)),
-                    Ended::Stopped => break,
-                };
-                bytes += reply.bytes();
-                replies.push(reply);
-                let can_continue = transaction.failure().is_none() && interpreter.is_usable();
-                if !can_continue || bytes >= SHARED_REPLY_BYTES_MAX || started.elapsed() >= SHARED_TIME_MAX {
-                    break;
-                }
-            }
-            Ok(replies)
-        };
-        let mut running = pin!(server.scripts.threads.run(job));
+    /// Returns `None` if the scripts have had no effect, and need a thread.
+    async fn run_inline(&self, open: &Arc<Open>, attempt: Attempt) -> Option<Vec<Reply>> {
+        let savepoint = self.invocations.iter().all(Invocation::may_run_inline).then(|| open.savepoint())??;
+        let ran = inline::run(open.footprint.limit(), |interpreter| {
+            let place = Place::Inline(Budget::default());
+            let calls = Calls::new(self.server, self.session, open, place, attempt.follows_others);
+            job::run(interpreter, calls, self.invocations).ok()
+        });
+        if let Some(Some(replies)) = ran {
+            return Some(replies);
+        }
+        Box::pin(open.roll_back(savepoint)).await;
+        None
+    }
+
+    async fn run_on_thread(&self, open: &Arc<Open>, attempt: Attempt) -> Result<Vec<Reply>, Interrupted> {
+        let (server, invocations) = (self.server, self.invocations.to_vec());
+        let place = Place::Thread(Handle::current(), Heap::new(attempt.growth));
+        let calls = Calls::new(server, self.session, open, place, attempt.follows_others);
+        let mut running =
+            pin!(server.scripts.threads.run(move |interpreter| job::run(interpreter, calls, &invocations)));
         let (mut long_run, mut elapsed) = (None::<Arc<LongRun>>, Duration::ZERO);
-        let (mut discovered, mut discovered_at, mut confirmed) = (0, Duration::ZERO, 0);
+        let (mut discovered, mut discovered_at) = (0, Duration::ZERO);
+        let mut confirmed = attempt.locked_undeclared;
         let interrupted = loop {
             if let Ok(ran) = timeout(LONG, &mut running).await {
                 open.footprint.update(|usage| (usage.heap, usage.spare) = (0, 0));
-                return match open.failure() {
-                    Some(failed) => Err(Interrupted::Failed(failed.clone())),
-                    None => {
-                        ran.map_err(Interrupted::Stopped).flatten().inspect_err(|_| open.fail(Failure::ScriptStopped))
-                    }
-                };
+                if let Some(failed) = open.failure() {
+                    return Err(Interrupted::Failed(failed.clone()));
+                }
+                return ran.map_err(Interrupted::Stopped)?.map_err(|unfinished| match unfinished {
+                    Unfinished::Stopped => Interrupted::Failed(Failure::Aborted),
+                    Unfinished::OutOfMemory(line) => Interrupted::OutOfMemory(line),
+                    Unfinished::Aborted(line) => Interrupted::Aborted(line),
+                });
             }
             elapsed += LONG;
             if open.discovered_count() > discovered {
@@ -316,21 +320,19 @@ impl Invocation {
             }
             let is_due = elapsed >= discovered_at * 5 / 4 + QUIET
                 || discovered - confirmed >= next_batch(open.declared_count + confirmed);
-            if is_due && discovered > confirmed && open.kind == TransactionKind::OptimisticScripts {
-                open.confirm_reads().await;
+            if is_due && discovered > confirmed && open.is_optimistic() {
+                open.confirm_reads(&self.server.coordinator).await;
                 confirmed = discovered;
             }
             let limit_ms = server.config.load().script_timeout_ms;
             if let Some(failed) = open.failure() {
                 break Interrupted::Failed(failed.clone());
-            } else if must_be_short {
+            } else if attempt.must_be_short {
                 break Interrupted::TooLong;
             } else if long_run.get_or_insert_with(|| self.make_killable()).is_killed.load(Relaxed) {
                 break Interrupted::Stopped("ERR Script killed by user with SCRIPT KILL...".to_owned());
             } else if server.is_stopping() && elapsed >= server.shutdown_grace() {
-                break Interrupted::Stopped(
-                    "ERR the node is stopping; nothing was changed; use another node".to_owned(),
-                );
+                break Interrupted::Stopped(failure::STOPPING.to_owned());
             } else if elapsed >= Duration::from_millis(limit_ms) {
                 break Interrupted::Stopped(format!(
                     "ERR the script ran for {limit_ms} ms and was stopped; nothing was changed; check it for an endless loop, \
@@ -340,14 +342,15 @@ impl Invocation {
         };
         open.fail(Failure::ScriptStopped);
         if timeout(STOP_MAX, running).await.is_err() && !matches!(interrupted, Interrupted::TooLong) {
-            let sha = String::from_utf8_lossy(&self.script.sha);
+            let sha = String::from_utf8_lossy(&self.invocations[0].script.sha);
             tracing::warn!(%sha, "a script did not stop, and uses a thread until it does; check its string patterns");
         }
         Err(interrupted)
     }
 
     fn make_killable(&self) -> Arc<LongRun> {
-        let function = self.function.clone().map(|function| (function, self.request.clone()));
+        let Invocation { function, request, .. } = &self.invocations[0];
+        let function = function.clone().map(|function| (function, request.clone()));
         let run = Arc::new(LongRun { is_killed: AtomicBool::new(false), started: Instant::now() - LONG, function });
         let mut killable = self.server.scripts.killable.lock();
         killable.retain(|other| other.strong_count() > 0);

@@ -1,6 +1,6 @@
-//! The threads on which scripts run, each with an interpreter of its own.
+//! The threads for scripts that cannot run [inline](super::inline). Each has an interpreter of its own.
 //!
-//! A script cannot run on a task: it blocks when it needs the network, and Lua 5.1 cannot yield across `pcall`.
+//! A script that waits has to block its thread, because Lua 5.1 cannot yield across `pcall`.
 //!
 //! # Contract
 //! - The pool grows whenever a job has waited for [`PATIENCE`], so a slow script does not hold up others.
@@ -17,7 +17,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 
-/// The most threads.
+/// The maximum number of threads.
 pub const THREADS_MAX: usize = 64;
 
 /// How long a job waits for a thread before another one is started.
@@ -43,7 +43,7 @@ pub struct Threads {
 
 #[derive(Default)]
 struct State {
-    /// With their numbers, which rise. Each belongs to a connection that waits for it, which bounds the queue.
+    /// The queued jobs, with increasing sequence numbers. A connection waits for each job, which bounds the queue.
     jobs: VecDeque<(u64, Job)>,
     last_number: u64,
     threads: usize,
@@ -57,7 +57,8 @@ impl Threads {
         Arc::new(Threads { state: Mutex::default(), has_jobs: Condvar::new(), memory_bytes_max })
     }
 
-    /// Runs a job on a thread. An error is an error line, and means that the job has not run or has panicked.
+    /// Runs a job on a thread. A failure returns the text of the error reply, and means that the job has not run or has
+    /// panicked.
     pub async fn run<T: Send + 'static>(
         self: &Arc<Self>,
         job: impl FnOnce(&mut Interpreter) -> T + Send + 'static,

@@ -13,7 +13,8 @@ use crate::membership::NotDone;
 /// The ports of one node. A port that is turned off is 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ports {
-    /// The incarnation that published them. A later one may still be loading, or may no longer be a Sentinel.
+    /// The incarnation that published the ports. A later incarnation may still be loading, or may no longer be a
+    /// Sentinel.
     pub incarnation: u64,
     /// `sentinel-port`.
     pub sentinel: u16,

@@ -29,7 +29,7 @@ pub struct Topology<'a> {
     pub view: &'a View,
     /// All Sentinels.
     pub roster: &'a Roster,
-    /// The client's node.
+    /// The node that is assigned to the client.
     pub master: &'a Sentinel,
     /// The client's connection.
     pub route: Route,

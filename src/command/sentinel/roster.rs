@@ -19,11 +19,11 @@ const PROBATION: Duration = Duration::from_secs(2);
 /// Whether clients may be sent to a node. The later variants are preferred.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Status {
-    /// It is unreachable, loading, stopping or cut off.
+    /// The node is unreachable, loading, stopping or cut off.
     Down,
-    /// It has been in service for less than [`PROBATION`].
+    /// The node has been in service for less than [`PROBATION`].
     Returning,
-    /// It is in service.
+    /// The node is in service.
     Up,
 }
 

@@ -67,12 +67,12 @@ fn counted(mut outcomes: Outcomes, _now_ms: u64) -> Reply {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::arguments::target::trial::dot;
+    use crate::command::arguments::target::test_support::dot;
     use crate::domain::causality::Context;
     use crate::domain::object::counter::Entry;
     use crate::dynamo::message::operation::Counted;
 
-    fn told(number: Option<i64>) -> Reply {
+    fn reply_for(number: Option<i64>) -> Reply {
         let entry = Entry { sibling: dot(1, 1), actor: dot(1, 1).actor, hlc: dot(1, 2).hlc };
         let numbers = smallvec![number];
         counted(smallvec![Outcome::Counted(Box::new(Counted { numbers, context: Context::new(), entry }))], 0)
@@ -80,8 +80,8 @@ mod tests {
 
     #[test]
     fn an_increment_returns_the_new_value_or_its_error() {
-        assert_eq!(told(Some(-7)), Reply::Integer(-7));
-        assert_eq!(told(None), Reply::error("ERR increment or decrement would overflow"));
+        assert_eq!(reply_for(Some(-7)), Reply::Integer(-7));
+        assert_eq!(reply_for(None), Reply::error("ERR increment or decrement would overflow"));
         let failed = |failure| counted(smallvec![Outcome::Failed(failure)], 0);
         assert_eq!(failed(Failure::NotInteger), Reply::error("ERR value is not an integer or out of range"));
         assert_eq!(failed(Failure::Overflow), Reply::error("ERR increment or decrement would overflow"));

@@ -130,7 +130,7 @@ fn shown(found: &Match, with_length: bool) -> Reply {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::arguments::target::trial::{NOW_MS, arguments, feed, one, replies, target_named};
+    use crate::command::arguments::target::test_support::{NOW_MS, arguments, feed, one, replies, target_named};
     use crate::domain::object::Object;
     use crate::dynamo::message::operation::Outcome;
 

@@ -102,7 +102,7 @@ fn parts(mantissa: u64, power: i32) -> (String, u64) {
     let places = power.unsigned_abs();
     let whole = if places < 64 { mantissa >> places } else { 0 };
     if places > 127 {
-        // Less than half of the last digit.
+        // The value is less than half a unit in the last decimal place.
         return (whole.to_string(), 0);
     }
     let rest = u128::from(mantissa) & ((1 << places) - 1);

@@ -3,7 +3,9 @@
 //!
 //! Options, their order, errors and nil replies match Redis 7.
 
-use crate::command::arguments::target::{Target, acknowledged, got, got_one, or_reply, put, string, told, written_one};
+use crate::command::arguments::target::{
+    Target, acknowledged, got, got_one, or_reply, put, reply_or_error, string, written_one,
+};
 use crate::command::arguments::{Form, wrong_number_of_arguments};
 use crate::command::run::update;
 use crate::command::step::{Operations, Outcomes, Step, Then};
@@ -19,15 +21,17 @@ use std::collections::HashMap;
 /// `GET key`: the value, or nil.
 pub fn get(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     ask(context.operation(&arguments[1], OperationKind::GetString), |outcomes, now_ms| {
-        told(got_one(outcomes).map(|object| value_or_null(&object, now_ms)))
+        reply_or_error(got_one(outcomes).map(|object| value_or_null(&object, now_ms)))
     })
 }
 
 /// `STRLEN key`: the value's length in bytes; 0 if the key is missing.
 pub fn strlen(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     ask(context.operation(&arguments[1], OperationKind::GetString), |outcomes, now_ms| {
-        told(got_one(outcomes).map(|object| {
-            told(string(&object, now_ms).map(|value| Reply::Integer(value.map_or(0, |value| value.len()) as i64)))
+        reply_or_error(got_one(outcomes).map(|object| {
+            reply_or_error(
+                string(&object, now_ms).map(|value| Reply::Integer(value.map_or(0, |value| value.len()) as i64)),
+            )
         }))
     })
 }
@@ -46,7 +50,7 @@ pub fn mget(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
 fn mget_answer(outcomes: Outcomes, now_ms: u64) -> Reply {
     let values: Result<Vec<Reply>, Reply> =
         outcomes.into_iter().map(|outcome| got(outcome).map(|object| string_or_null(&object, now_ms))).collect();
-    told(values.map(Reply::Array))
+    reply_or_error(values.map(Reply::Array))
 }
 
 /// `SET key value [NX|XX] [GET] [EX s|PX ms|EXAT s|PXAT ms|KEEPTTL]`.
@@ -118,7 +122,7 @@ fn msetnx_at(pairs: Vec<(Target, Bytes)>) -> Step {
                     pairs.into_iter().map(|(target, value)| target.operation(put(Some(value), None, Basis::Local)));
                 Step::Ask(
                     puts.collect(),
-                    Then::Plain(|outcomes, _| told(acknowledged(outcomes).map(|_| Reply::Integer(1)))),
+                    Then::Plain(|outcomes, _| reply_or_error(acknowledged(outcomes).map(|_| Reply::Integer(1)))),
                 )
             }
         }))
@@ -127,7 +131,7 @@ fn msetnx_at(pairs: Vec<(Target, Bytes)>) -> Step {
 }
 
 fn mset_answer(outcomes: Outcomes, _now_ms: u64) -> Reply {
-    told(acknowledged(outcomes).map(|_| Reply::Ok))
+    reply_or_error(acknowledged(outcomes).map(|_| Reply::Ok))
 }
 
 /// Removes repeated keys. Each key keeps its first position and its last value.
@@ -156,7 +160,7 @@ fn ask(operation: Result<Operation, Reply>, then: fn(Outcomes, u64) -> Reply) ->
 
 /// The reply of GET for an object.
 pub fn value_or_null(object: &Object, now_ms: u64) -> Reply {
-    told(string(object, now_ms).map(|value| value.map_or(Reply::Null, Reply::Bulk)))
+    reply_or_error(string(object, now_ms).map(|value| value.map_or(Reply::Null, Reply::Bulk)))
 }
 
 /// Like [`value_or_null`], but returns nil for a value of another type.
@@ -171,7 +175,7 @@ fn write(target: Target, value: Bytes, expiry: Option<u64>) -> Step {
 
 /// Answers OK to a write that was acknowledged.
 fn ok(outcomes: Outcomes, _now_ms: u64) -> Reply {
-    told(written_one(outcomes).map(|_| Reply::Ok))
+    reply_or_error(written_one(outcomes).map(|_| Reply::Ok))
 }
 
 fn set_until(target: Target, arguments: &[Bytes], form: Form, command: &str, now_ms: u64) -> Result<Step, Reply> {

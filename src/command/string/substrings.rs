@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 /// `GETRANGE key start end`: the bytes between two indexes, both included; negative ones count from the end.
 pub fn getrange(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    or_reply(Target::named(context, &arguments[1]).and_then(|target| getrange_at(target, arguments)))
+    or_reply(Target::named(context, &arguments[1]).and_then(|target| getrange_at(target, arguments))).into_last()
 }
 
 /// `SUBSTR key start end`: the old name of [`getrange`].
@@ -17,7 +17,7 @@ pub fn substr(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     getrange(context, arguments)
 }
 
-/// The longest value a command may make, in bytes: `proto-max-bulk-len`.
+/// The maximum size of a value that a command may create, in bytes (`proto-max-bulk-len`).
 pub fn value_bytes_max(context: &CommandContext) -> u64 {
     context.server.config.load().proto_max_bulk_len
 }

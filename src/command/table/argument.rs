@@ -43,17 +43,17 @@ impl Kind {
 /// One argument.
 #[derive(Clone, Copy, Debug)]
 pub struct Argument {
-    /// Its name.
+    /// The argument's name.
     pub name: &'static str,
-    /// Its kind.
+    /// The argument's kind.
     pub kind: Kind,
     /// The keyword that precedes it.
     pub token: Option<&'static str>,
-    /// Whether it may be left out.
+    /// Whether the argument may be omitted.
     pub optional: bool,
-    /// Whether it may be repeated.
+    /// Whether the argument may be repeated.
     pub multiple: bool,
-    /// Whether its keyword is repeated with it.
+    /// Whether the keyword is repeated with each value.
     pub multiple_token: bool,
     /// For a key, the index of the key specification that describes it.
     pub specification: u8,
@@ -75,38 +75,38 @@ impl Argument {
         }
     }
 
-    /// It may be left out.
+    /// Marks the argument as optional.
     pub const fn optional(mut self) -> Argument {
         self.optional = true;
         self
     }
 
-    /// It may be repeated.
+    /// Marks the argument as repeatable.
     pub const fn multiple(mut self) -> Argument {
         self.multiple = true;
         self
     }
 
-    /// It may be repeated, each time with its keyword.
+    /// Marks the argument as repeatable, each time with its keyword.
     pub const fn multiple_with_token(mut self) -> Argument {
         self.multiple = true;
         self.multiple_token = true;
         self
     }
 
-    /// It is a key of the command's second key specification.
+    /// Assigns this key to the command's second key specification.
     pub const fn of_second_keys(mut self) -> Argument {
         self.specification = 1;
         self
     }
 
-    /// It is a key of the command's third key specification.
+    /// Assigns this key to the command's third key specification.
     pub const fn of_third_keys(mut self) -> Argument {
         self.specification = 2;
         self
     }
 
-    /// A keyword precedes it.
+    /// Sets the keyword that precedes the argument.
     pub const fn after(mut self, token: &'static str) -> Argument {
         self.token = Some(token);
         self
@@ -148,12 +148,12 @@ pub const fn token(name: &'static str, token: &'static str) -> Argument {
     Argument::of(name, Kind::PureToken).after(token)
 }
 
-/// One of these.
+/// A choice among the given arguments.
 pub const fn one_of(name: &'static str, inside: &'static [Argument]) -> Argument {
     Argument { inside, ..Argument::of(name, Kind::OneOf) }
 }
 
-/// All of these.
+/// A sequence of all the given arguments.
 pub const fn block(name: &'static str, inside: &'static [Argument]) -> Argument {
     Argument { inside, ..Argument::of(name, Kind::Block) }
 }

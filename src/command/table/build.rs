@@ -74,134 +74,135 @@ const fn blank(name: &'static str, arity: i8, flags: u16, group: Group) -> Comma
 }
 
 impl Command {
-    /// Makes it a collection command with this evaluator.
+    /// Defines a collection command with this evaluator.
     pub const fn evaluates(mut self, evaluate: Evaluate) -> Command {
         self.evaluate = Some(evaluate);
         self
     }
 
-    /// Makes it an update with this evaluator.
+    /// Defines an update command with this evaluator.
     pub const fn updates(mut self, update: Updater) -> Command {
         self.update = Some(update);
         self
     }
 
-    /// Makes it a stream command with this evaluator, which also reports its keyspace events.
+    /// Defines a stream command with this evaluator, which also reports its keyspace events.
     pub const fn evaluates_stream(mut self, evaluate: EvaluateStream) -> Command {
         self.evaluate_stream = Some(evaluate);
         self.needs(needs::ordered)
     }
 
-    /// Its evaluator needs only these members of a large collection.
+    /// Sets which members of a large collection the evaluator needs.
     pub const fn needs(mut self, needs: FindAccessPattern) -> Command {
         self.needs = needs;
         self
     }
 
-    /// Its reply is a count, to which the members that the evaluator did not receive are added.
+    /// Marks the reply as a count that must include the members that the evaluator did not receive.
     pub const fn counts_omitted(mut self) -> Command {
         self.counts_omitted = true;
         self
     }
 
-    /// Its evaluator also needs keys that no argument names.
+    /// Declares that the evaluator also needs keys that no argument names.
     pub const fn reads_further_keys(mut self, find: FurtherKeys) -> Command {
         self.further_keys = Some(find);
         self
     }
 
-    /// It combines several keys in this way.
+    /// Sets how the command combines several keys.
     pub const fn multi_key(mut self, multi_key: MultiKey) -> Command {
         self.multi_key = multi_key;
         self
     }
 
-    /// Its first key is a destination that it overwrites, and the others are sources.
+    /// Declares that the first key is a destination to overwrite, and that the others are sources.
     pub const fn stores_in_first_key(mut self) -> Command {
         self.without_members = 0..1;
         self.lookups = lookups::all_but_first;
         self
     }
 
-    /// Its first key is the source, and an option may name a destination that it overwrites.
+    /// Declares that the first key is the source, and that an option may name a destination to overwrite.
     pub const fn stores_in_last_key(mut self) -> Command {
         self.without_members = 1..usize::MAX;
         self.lookups = lookups::first;
         self
     }
 
-    /// Its evaluator works on strings, so it never needs the members of a collection.
+    /// Declares that the evaluator works on strings, so it never needs the members of a collection.
     pub const fn reads_strings(mut self) -> Command {
         self.without_members = 0..usize::MAX;
         self
     }
 
-    /// Its reply can be streamed from a large collection. [`Shape::Scores`] applies only with `WITHSCORES`.
+    /// Lets the reply be streamed from a large collection. [`Shape::Scores`] applies only with `WITHSCORES`.
     pub const fn streams(mut self, shape: Shape) -> Command {
         self.streams = Some(shape);
         self
     }
 
-    /// Its reply can be built directly from the pages of a large list.
+    /// Lets the reply be built directly from the pages of a large list.
     pub const fn answers_in_place(mut self, answer: InPlace) -> Command {
         self.in_place = Some(answer);
         self
     }
 
-    /// A batch that repeats it takes this fast path. Collection writes with one key take [`FastPath::Edit`] by default.
+    /// Sets the fast path for a batch that repeats the command. Collection writes with one key take [`FastPath::Edit`]
+    /// by default.
     pub const fn fast_path(mut self, fast_path: FastPath) -> Command {
         self.fast_path = Some(fast_path);
         self
     }
 
-    /// If it finds nothing, it waits and runs again.
+    /// Makes the command block and retry if it finds nothing.
     pub const fn blocks(mut self, find: FindBlock) -> Command {
         self.blocks = Some(find);
         self
     }
 
-    /// It reads these keys for the client.
+    /// Sets which keys the command reads for the client.
     pub const fn looks_up(mut self, lookups: FindLookups) -> Command {
         self.lookups = lookups;
         self
     }
 
-    /// It publishes this event for each key that it changes.
+    /// Sets the event to publish for each key that the command changes.
     pub const fn emits(self, class: u8, name: &'static str) -> Command {
         self.emits_as(Emits::Fixed(Event::change(class, name)))
     }
 
-    /// It publishes this event for each key from which it removes members.
+    /// Sets the event to publish for each key from which the command removes members.
     pub const fn emits_removal(self, class: u8, name: &'static str) -> Command {
         self.emits_as(Emits::Fixed(Event::removal(class, name)))
     }
 
-    /// It publishes events that are not the same for every request or key.
+    /// Sets events that depend on the request or the key.
     pub const fn emits_as(mut self, emits: Emits) -> Command {
         self.emits = emits;
         self
     }
 
-    /// It publishes its event for an existing key even if nothing changed.
+    /// Makes the command publish its event for an existing key even if nothing changed.
     pub const fn even_if_unchanged(mut self) -> Command {
         self.emits_if_unchanged = true;
         self
     }
 
-    /// Sets the version that introduced it, and its one-sentence summary.
+    /// Sets the version that introduced the command, and its one-sentence summary.
     pub const fn help(mut self, since: &'static str, summary: &'static str) -> Command {
         self.since = since;
         self.summary = summary;
         self
     }
 
-    /// Sets its time complexity, which is O(1) by default.
+    /// Sets the command's time complexity, which is O(1) by default.
     pub const fn costs(mut self, complexity: &'static str) -> Command {
         self.complexity = complexity;
         self
     }
 
-    /// It takes one key, as its first argument.
+    /// Declares a single key, which is the first argument.
     pub const fn one_key(self, access: &'static [&'static str]) -> Command {
         self.keys(1, 1, access)
     }
@@ -221,7 +222,7 @@ impl Command {
         self.keys_found(Keys { first: place, find: Find::Counted, access, note: None })
     }
 
-    /// Its keys follow `STREAMS`, which proxies look for from position `first` on.
+    /// Declares that the keys follow `STREAMS`, which proxies look for from position `first` on.
     pub const fn stream_keys(self, first: i32, access: &'static [&'static str]) -> Command {
         self.keys_found(Keys { first, find: Find::Streams, access, note: None })
     }
@@ -237,7 +238,8 @@ impl Command {
         self.keys_found(Keys { first, find: Find::Behind(keyword, options), access, note: None })
     }
 
-    /// It may use keys that it derives itself, and that are not among its arguments; `note` says why.
+    /// Declares that the command may use keys that it derives itself, and that are not among its arguments; `note` says
+    /// why.
     pub const fn hidden_keys(self, access: &'static [&'static str], note: &'static str) -> Command {
         self.keys_found(Keys { first: 0, find: Find::Hidden(None), access, note: Some(note) })
     }
@@ -270,13 +272,13 @@ impl Command {
         self
     }
 
-    /// Redis has deprecated it since this version, and recommends `instead`.
+    /// Marks the command as deprecated since this Redis version, in favour of `instead`.
     pub const fn deprecated(mut self, since: &'static str, instead: &'static str) -> Command {
         self.deprecated = Some((since, instead));
         self
     }
 
-    /// Its access categories, instead of the group's.
+    /// Sets the command's ACL categories, overriding those of its group.
     pub const fn categories(mut self, categories: &'static [&'static str]) -> Command {
         self.categories = categories;
         self
@@ -288,13 +290,13 @@ impl Command {
         self
     }
 
-    /// Sets its arguments for `COMMAND DOCS`.
+    /// Sets the command's arguments for `COMMAND DOCS`.
     pub const fn takes_arguments(mut self, arguments: &'static [Argument]) -> Command {
         self.arguments = arguments;
         self
     }
 
-    /// It can also be a container.
+    /// Adds subcommands to the command.
     pub const fn with_subcommands(mut self, subcommands: &'static [Command]) -> Command {
         self.subcommands = subcommands;
         self

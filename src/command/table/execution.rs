@@ -46,4 +46,8 @@ pub enum FastPath {
     },
     /// Runs the command's evaluator on a node that stores its only key.
     Edit,
+    /// Runs an update that does not need the value of its only key, such as `SET NX` or `EXPIRE`, on a single node.
+    Update,
+    /// Runs a lone script on a single node.
+    Script,
 }

@@ -37,7 +37,7 @@ pub enum Group {
     Pubsub,
     /// Lua scripts and functions.
     Scripting,
-    /// Siblings, contexts and quorums: what only Dynamis has.
+    /// The Dynamis-specific commands for siblings, contexts and quorums.
     Dynamis,
 }
 

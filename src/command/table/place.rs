@@ -44,8 +44,8 @@ pub struct Options(pub &'static [(&'static str, usize)]);
 const READ_OPTIONS: Options = Options(&[("BLOCK", 1), ("COUNT", 1), ("GROUP", 2)]);
 
 impl Options {
-    /// The places of the options from `first` on that are followed by all their arguments. An argument is never taken for an option,
-    /// whatever it spells.
+    /// The positions of the options from `first` on that are followed by all their arguments. An option's argument is
+    /// never treated as an option, even if it looks like one.
     pub fn places(self, arguments: &[Bytes], first: usize) -> impl Iterator<Item = usize> {
         let mut next = first;
         std::iter::from_fn(move || {

@@ -23,21 +23,21 @@ use std::ops::Range;
 /// A command, or a subcommand of one.
 #[derive(Debug)]
 pub struct Command {
-    /// Its name, or its subcommand's name.
+    /// The name of the command or subcommand.
     pub name: &'static str,
-    /// The number of arguments, including its names. A negative number is a minimum.
+    /// The number of arguments, including the command and subcommand names. A negative number is a minimum.
     pub arity: i8,
     /// Bits of [`flag`].
     pub flags: u16,
     /// Its key specifications.
     pub keys: [Option<Keys>; 3],
-    /// Its categories beyond those that follow from the flags.
+    /// The ACL categories in addition to those that the flags imply.
     pub categories: &'static [&'static str],
     /// Hints for proxies and clients.
     pub tips: &'static [&'static str],
     /// One sentence of help.
     pub summary: &'static str,
-    /// The first version that had it.
+    /// The version that introduced the command.
     pub since: &'static str,
     /// The Redis version that deprecated it, and its replacement.
     pub deprecated: Option<(&'static str, &'static str)>,
@@ -61,19 +61,19 @@ pub struct Command {
     pub counts_omitted: bool,
     /// Finds the keys that the evaluator needs but that no argument names.
     pub further_keys: Option<FurtherKeys>,
-    /// How it combines several keys.
+    /// How the command combines several keys.
     pub multi_key: MultiKey,
-    /// The positions, among its keys, of those whose members it does not need: destinations and strings.
+    /// The positions of the keys whose members the command does not need: destinations and strings.
     pub without_members: Range<usize>,
     /// The shape of its reply when that is streamed from a large collection.
     pub streams: Option<Shape>,
     /// Builds its reply from the elements of a large list without copying them first.
     pub in_place: Option<InPlace>,
-    /// How a batch that repeats it runs on the fast path.
+    /// How a batch that repeats the command runs on the fast path.
     pub fast_path: Option<FastPath>,
-    /// How it waits if it finds nothing.
+    /// How the command waits if it finds nothing.
     pub blocks: Option<FindBlock>,
-    /// The keys that it reads for the client.
+    /// The keys that the command reads for the client.
     pub lookups: FindLookups,
     /// Its keyspace events.
     pub emits: Emits,
@@ -93,7 +93,7 @@ impl Command {
         if arity >= 0 { arguments as i64 == arity } else { arguments as i64 >= -arity }
     }
 
-    /// Whether it runs what a transaction has queued.
+    /// Whether the command is `EXEC`, which runs the queued commands.
     pub fn runs_queue(&self) -> bool {
         self.is(flag::AT_ONCE) && self.name == "exec"
     }
@@ -109,11 +109,15 @@ impl Command {
             return None;
         }
         let writes = self.is(flag::WRITE);
-        let moves = matches!(self.multi_key, MultiKey::MovesElement | MultiKey::MovesMember)
-            || matches!(self.name, "rename" | "renamenx" | "move" | "msetnx");
+        // These read and write in separate steps, so they need locks even on a single node.
+        let has_steps = matches!(self.multi_key, MultiKey::MovesElement | MultiKey::MovesMember)
+            || matches!(self.name, "rename" | "renamenx" | "move" | "msetnx")
+            || (self.name == "restore" && !has_option(arguments, 4, "REPLACE"));
         if self.needs_majority() && !is_single_node() {
             Some(TransactionKind::StrictCommands)
-        } else if moves || (writes && self.blocks.is_some()) || (self.creates_if_absent(arguments) && !is_single_node())
+        } else if has_steps
+            || (writes && self.blocks.is_some())
+            || (self.creates_if_absent(arguments) && !is_single_node())
         {
             Some(TransactionKind::Commands)
         } else if self.multi_key == MultiKey::OneRound && (!writes || is_single_node()) {
@@ -157,12 +161,12 @@ impl Command {
         }
     }
 
-    /// Whether workers wait for it, so that it must not overtake the earlier writes of its pipeline.
+    /// Whether workers wait for this command's write, which therefore must not overtake earlier writes in its pipeline.
     pub fn is_signal(&self) -> bool {
         matches!(self.name, "lpush" | "rpush" | "lpushx" | "rpushx" | "zadd" | "xadd")
     }
 
-    /// Whether a cluster refuses it rather than run it without isolation.
+    /// Whether a cluster refuses the command rather than run it without isolation.
     pub fn needs_majority(&self) -> bool {
         (self.is(flag::WRITE) && self.blocks.is_some()) || self.writes_stream()
     }
@@ -172,7 +176,7 @@ impl Command {
         self.group == Group::Stream && self.is(flag::WRITE)
     }
 
-    /// Whether it writes only if its key or field is absent. Locks are built on that.
+    /// Whether the command writes only if its key or field is absent. Applications build locks on such commands.
     fn creates_if_absent(&self, arguments: &[Bytes]) -> bool {
         match self.name {
             "set" => arguments.iter().skip(3).any(|option| option.eq_ignore_ascii_case(b"nx")),

@@ -1,5 +1,5 @@
 use super::*;
-use crate::command::arguments::target::trial::{NOW_MS, arguments};
+use crate::command::arguments::target::test_support::{NOW_MS, arguments};
 use crate::command::run::update::evaluate;
 use crate::command::table::{Found, find};
 use crate::domain::allowance::Refused;

@@ -40,7 +40,7 @@ impl DatabaseSettings {
     }
 
     /// The settings with this table's overrides applied.
-    pub fn laid_over(&self, config: &Config) -> Config {
+    pub fn overlaid_on(&self, config: &Config) -> Config {
         Config {
             n: self.n.unwrap_or(config.n),
             r: self.r.unwrap_or(config.r),

@@ -17,14 +17,14 @@ pub struct BatchWrites<'a> {
     coordinator: &'a Coordinator,
     acks: Option<&'a AckLog>,
     transaction: Option<&'a Open>,
-    /// `None` if no node was interested when the batch began.
+    /// The tracked writes, or `None` if no node was interested when the batch began.
     writes: Option<Vec<Write>>,
 }
 
 struct Write {
     position: usize,
     key: StorageKey,
-    /// Whether every read sees it once it has ended.
+    /// Whether every read will see the write once it has finished.
     is_settled: bool,
 }
 

@@ -49,8 +49,8 @@ impl Coordinator {
         }
         self.replica.stats.resurrections_refused.fetch_add(forgotten as u64, Ordering::Relaxed);
         self.replica.merge(&mut batch, &key, object, self.replica.gc_watermark().max(Hlc(1)), conflict, None)?;
-        let (told, hear) = oneshot::channel();
-        self.replica.submit(batch, sync, move |result| drop(told.send(result)));
+        let (sender, hear) = oneshot::channel();
+        self.replica.submit(batch, sync, move |result| drop(sender.send(result)));
         match hear.await {
             Ok(Ok(committed)) => Ok(committed.durable),
             _ => Err(Refusal::Storage),

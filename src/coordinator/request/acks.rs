@@ -6,6 +6,8 @@
 use super::in_flight_batch::InFlightBatch;
 use crate::coordinator::snapshot::state::Snapshot;
 use crate::coordinator::transaction::open::Open;
+use crate::dynamo::message::publish::Published;
+use crate::dynamo::transaction::receipt::Receipt;
 use crate::runtime::env::wall_ms;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
@@ -27,13 +29,26 @@ const CONFIRM_EVERY: Duration = Duration::from_millis(20);
 pub struct AckLog {
     wake: Arc<Notify>,
     log: Mutex<Log>,
-    /// The connection's open transaction. It is kept here because the log accompanies all operations of a connection.
+    /// The connection's open transaction. It is kept here because every operation of the connection is given this
+    /// struct.
     transaction: Mutex<Option<Arc<Open>>>,
     /// Lets plain commands avoid locking `transaction`.
     has_transaction: AtomicBool,
     writer: AtomicU64,
     is_background: AtomicBool,
     snapshot: Mutex<Option<Arc<Snapshot>>>,
+    /// The messages of committed transactions, if the client is connected to another node.
+    relayed: Mutex<Option<Vec<Published>>>,
+}
+
+/// The effects of a forwarded transaction that concern its client's node.
+#[derive(Debug, Default, serde::Serialize, serde::Deserialize)]
+pub struct Relayed {
+    least: Option<usize>,
+    receipts: Vec<Receipt>,
+    /// The pub/sub messages. The client's node publishes them, which keeps them in order with the connection's other
+    /// messages.
+    pub messages: Vec<Published>,
 }
 
 #[derive(Default)]
@@ -41,7 +56,9 @@ struct Log {
     /// The lowest number of acknowledgements among the writes that have finished since the last WAIT.
     least: Option<usize>,
     open: VecDeque<Arc<InFlightBatch>>,
-    /// `None` before the first write.
+    /// The transactions that were acknowledged before they were applied, by executor.
+    receipts: Vec<Receipt>,
+    /// The writes that WAITAOF has to cover, or `None` before the first write.
     unsynced: Option<Unsynced>,
 }
 
@@ -72,7 +89,7 @@ impl Log {
         }
     }
 
-    /// Folds the batches whose counts are final into the minimum.
+    /// Stops tracking the finished batches, and keeps only their lowest number of acknowledgements.
     fn prune(&mut self) {
         while let Some(in_flight) = self.open.front() {
             let (acknowledged, settled) = in_flight.acknowledged();
@@ -91,7 +108,8 @@ impl Log {
 
     /// The fewest acknowledgements among the open batches and the finished writes that `finished` selects.
     fn standing(&self, finished: Finished) -> Option<usize> {
-        self.open.iter().filter_map(|in_flight| in_flight.acknowledged().0).chain(finished(self)).min()
+        let logged = self.receipts.iter().map(Receipt::replicas_at_reply);
+        self.open.iter().filter_map(|in_flight| in_flight.acknowledged().0).chain(logged).chain(finished(self)).min()
     }
 }
 
@@ -153,6 +171,54 @@ impl AckLog {
         };
         least.into_iter().for_each(|least| self.note_ended(least));
         open.into_iter().for_each(|in_flight| self.note(in_flight));
+        group.receipts().into_iter().for_each(|receipt| self.note_receipt(receipt));
+    }
+
+    /// The receipts of the transactions whose final number of replicas is not known yet.
+    pub fn receipts(&self) -> Vec<Receipt> {
+        self.log.lock().receipts.clone()
+    }
+
+    /// Records transactions that were acknowledged before they were applied.
+    pub fn note_receipt(&self, receipt: Receipt) {
+        let mut log = self.log.lock();
+        log.begin_write();
+        match log.receipts.iter_mut().find(|known| known.executor == receipt.executor) {
+            Some(known) => known.merge(&receipt),
+            None => log.receipts.push(receipt),
+        }
+    }
+
+    /// Replaces a receipt with the final number of replicas besides the first.
+    pub(in crate::coordinator) fn settle_receipt(&self, receipt: &Receipt, replicas: usize) {
+        let mut log = self.log.lock();
+        log.receipts.retain(|known| known != receipt);
+        log.fold(Some(replicas));
+    }
+
+    /// Makes this the log of a client that is connected to another node.
+    pub fn start_relaying(&self) {
+        *self.relayed.lock() = Some(Vec::new());
+    }
+
+    /// Takes messages if they have to be published by the client's node.
+    pub(in crate::coordinator) fn relay<T>(&self, messages: &mut Vec<(Published, T)>) {
+        if let Some(relayed) = &mut *self.relayed.lock() {
+            relayed.extend(messages.drain(..).map(|(published, _)| published));
+        }
+    }
+
+    /// Empties the log. Writes that are still in flight count with the acknowledgements that they have.
+    pub fn take_relayed(&self) -> Relayed {
+        let Log { least, open, receipts, .. } = std::mem::take(&mut *self.log.lock());
+        let least = open.iter().filter_map(|in_flight| in_flight.acknowledged().0).chain(least).min();
+        Relayed { least, receipts, messages: self.relayed.lock().as_mut().map(std::mem::take).unwrap_or_default() }
+    }
+
+    /// Records the writes that another node has executed for this connection.
+    pub fn note_relayed(&self, Relayed { least, receipts, .. }: Relayed) {
+        least.into_iter().for_each(|least| self.note_ended(least));
+        receipts.into_iter().for_each(|receipt| self.note_receipt(receipt));
     }
 
     /// Remembers a batch that wrote something.
@@ -173,7 +239,7 @@ impl AckLog {
     }
 
     /// Records finished writes, with the number of replicas other than the first that acknowledged them.
-    pub(in crate::coordinator) fn note_ended(&self, replicas: usize) {
+    pub fn note_ended(&self, replicas: usize) {
         let mut log = self.log.lock();
         log.begin_write();
         log.fold(Some(replicas));
@@ -247,6 +313,6 @@ impl AckLog {
 
 async fn confirm(away: &[Arc<InFlightBatch>]) {
     for in_flight in away {
-        in_flight.confirm_away().await;
+        in_flight.confirm_forwarded().await;
     }
 }

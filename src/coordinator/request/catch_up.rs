@@ -46,7 +46,7 @@ pub enum Lagging {
 /// An operation that waits for this node or another replica to catch up.
 #[derive(Debug)]
 pub struct Waiting {
-    /// Its place in the batch.
+    /// The operation's place in the batch.
     pub at: u32,
     /// The other node's index in the view.
     pub node: u16,
@@ -54,7 +54,7 @@ pub struct Waiting {
     pub key: StorageKey,
     /// The node that is behind.
     pub lagging: Lagging,
-    /// How often it has waited before.
+    /// How many times the operation has already waited.
     pub waited: u8,
 }
 
@@ -111,7 +111,7 @@ impl CatchUps {
 }
 
 impl Coordinator {
-    /// Brings the lagging node up to date with the other one.
+    /// Brings the lagging node up to date with the node that is ahead.
     pub(in crate::coordinator) async fn catch_up(&self, view: &View, waiting: &Waiting) -> CaughtUp {
         if let Some(delay) = RETRY_DELAYS.get(usize::from(waiting.waited)) {
             tokio::time::sleep(*delay).await;

@@ -28,6 +28,9 @@ const GATHERING_MAX: Duration = Duration::from_millis(5);
 /// The maximum number of connections in a group.
 const MEMBERS_MAX: usize = 128;
 
+/// On a single node, this many writes to a key run by themselves, because a small group costs more than it saves.
+const LOCAL_ROUNDS_MAX: usize = 3;
+
 /// Larger edits run by themselves, under their connection's memory budget.
 const EDIT_BYTES_MAX: usize = 1024;
 
@@ -41,12 +44,12 @@ pub struct BusyKeys(Mutex<HashMap<StorageKey, BusyKey>>);
 struct BusyKey {
     /// The rounds in flight, including the group. The entry is removed when this reaches zero.
     rounds: usize,
-    group: Option<Group>,
+    group: Option<CombinedWrite>,
     /// Dropped to start the group.
     start: Option<oneshot::Sender<()>>,
 }
 
-struct Group {
+struct CombinedWrite {
     operation: Operation,
     /// Each connection's part of the operation.
     members: Vec<(Range<usize>, oneshot::Sender<Ran>)>,
@@ -88,12 +91,19 @@ impl Coordinator {
     pub(super) fn is_combinable(&self, operation: &Operation) -> bool {
         let is_small = match &operation.kind {
             OperationKind::Edit(edit) => {
-                matches!(edit.work, Work::Run(_)) && edit.seen.is_none() && edit.bytes() <= EDIT_BYTES_MAX
+                let may_share = match &edit.work {
+                    Work::Update(requests) => requests.iter().all(|one| one.needs_value && !one.returns_value),
+                    work => matches!(work, Work::Run(_)),
+                };
+                may_share && edit.seen.is_none() && edit.bytes() <= EDIT_BYTES_MAX
             }
             kind => matches!(kind, OperationKind::Increment(_)),
         };
-        // On a single node, most rounds are cheaper than joining a group. Those of a paged collection are not.
-        is_small && (self.glance().nodes.len() > 1 || self.replica.has_index(&operation.key))
+        // On a single node, most rounds are cheaper than joining a group. Those of a paged collection or a long string
+        // are not.
+        let is_long =
+            || operation.kind.updates().is_some() && self.replica.store().expects_edit(operation.key.as_bytes());
+        is_small && (self.glance().nodes.len() > 1 || self.replica.has_index(&operation.key) || is_long())
     }
 
     /// Adds a [combinable](Coordinator::is_combinable) operation to its key's group. If it has to run by itself, returns
@@ -112,30 +122,39 @@ impl Coordinator {
             return Ok(Member(ran));
         }
         busy.rounds += 1;
-        if busy.rounds == 1 || busy.group.is_some() {
+        let is_quiet = busy.rounds == 1 || (busy.rounds <= LOCAL_ROUNDS_MAX && self.glance().nodes.len() == 1);
+        if is_quiet || busy.group.is_some() {
             let round = Round { keys: &self.busy_keys, key: operation.key.clone() };
             return Err((operation, round));
         }
         let ((member, ran), (start, started)) = (oneshot::channel(), oneshot::channel());
-        // A task of its own, so that the group does not depend on any one connection staying open.
-        spawn(self.clone().run_group(operation.key.clone(), started));
-        busy.group = Some(Group { members: vec![(0..operation.kind.parts(), member)], operation });
+        // Run the group in its own task, so that it does not depend on any one connection staying open.
+        spawn(self.clone().run_combined(operation.key.clone(), started));
+        busy.group = Some(CombinedWrite { members: vec![(0..operation.kind.parts(), member)], operation });
         busy.start = Some(start);
         Ok(Member(ran))
     }
 
-    async fn run_group(self: Arc<Self>, key: StorageKey, started: oneshot::Receiver<()>) {
+    async fn run_combined(self: Arc<Self>, key: StorageKey, started: oneshot::Receiver<()>) {
         let round = Round { keys: &self.busy_keys, key };
         let _ = timeout(GATHERING_MAX, started).await;
         let group = self.busy_keys.0.lock().get_mut(&round.key).and_then(|busy| busy.group.take());
-        let Some(Group { operation, members }) = group else { return };
+        let Some(CombinedWrite { operation, members }) = group else { return };
         let (acks, read_budget) = (Arc::new(AckLog::default()), self.read_budget());
         let asker = Asker { acks: Some(&acks), read_budget: Some(&read_budget), ..Asker::default() };
-        let (mut outcomes, times) = self.run_from(vec![operation], asker, Instant::now()).await;
+        let mut retry = operation.kind.updates().is_some().then(|| operation.clone());
+        let (mut outcomes, mut times) = self.run_from(vec![operation], asker, Instant::now()).await;
+        // An update of a large string may have to wait for memory, and no member can widen the group's budget.
+        while matches!(outcomes[..], [Outcome::Deferred])
+            && let Some(operation) = retry.take()
+        {
+            retry = read_budget.widen(false).await.then(|| operation.clone());
+            (outcomes, times) = self.run_from(vec![operation], asker, Instant::now()).await;
+        }
         drop(round);
         let mut outcome = outcomes.pop().unwrap_or(Outcome::Failed(Failure::ForwardLost));
         for (part, member) in members {
-            // The connection may have closed; its write stands.
+            // The connection may have closed, but what it wrote remains in effect.
             let _ = member.send((outcome.take_part(part), times, acks.clone()));
         }
     }

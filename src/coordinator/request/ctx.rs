@@ -20,7 +20,7 @@ use std::sync::atomic::Ordering;
 pub struct Ctx<'a> {
     /// The coordinator.
     pub coordinator: &'a Arc<Coordinator>,
-    /// Its view when the batch started.
+    /// The coordinator's view when the batch started.
     pub view: &'a Arc<View>,
     /// The memory budget for large values; `None` if they are not counted.
     pub read_budget: Option<&'a Arc<ReadBudget>>,
@@ -97,8 +97,8 @@ impl Ctx<'_> {
     }
 
     /// The outcome of a read that was evaluated here. If its claim for memory was deferred, so is the read.
-    fn answered(&self, told: EncodedReply) -> Outcome {
-        if told.is_err() && self.is_over() { Outcome::Deferred } else { Outcome::told(vec![told]) }
+    fn answered(&self, reply: EncodedReply) -> Outcome {
+        if reply.is_err() && self.is_over() { Outcome::Deferred } else { Outcome::from_replies(vec![reply]) }
     }
 
     /// Whether decoding this node's copy of a large collection would take more memory than a request may use.

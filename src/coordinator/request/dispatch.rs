@@ -22,6 +22,8 @@ use crate::domain::policy::Policy;
 use crate::dynamo::handoff::ALL_HOMES;
 use crate::dynamo::message::data::ONE_OF_SEVERAL;
 use crate::dynamo::message::operation::{Basis, Failure, Operation, OperationKind, Outcome};
+use crate::dynamo::message::transaction::NewState;
+use crate::dynamo::quorum::draft::{Vote, Votes};
 use crate::dynamo::quorum::{Candidates, TooFew, get, put};
 use crate::replica::write::apply::OtherCopies;
 use crate::replica::write::{NotStored, Stored};
@@ -62,20 +64,40 @@ pub struct Dispatch<'a> {
     pub sync: bool,
     /// When to hedge the reads that are still unanswered; `None` if no read can be hedged.
     pub hedge_after: Option<Duration>,
-    /// A node that is to be asked last.
+    /// A slow node, which should be contacted last.
     slow: Option<u16>,
     /// Whether a write could not get a timestamp. No later operation starts then, so that all keep their order.
     unleased: bool,
     /// Whether the current write may still be forwarded to another coordinator.
     may_leave: bool,
     /// The node to which each key's write was forwarded. Later operations on that key follow it, in order.
-    handed_on: HashMap<Token, u16>,
+    forwarded_to: HashMap<Token, u16>,
     /// Whether the current read needs the whole collection, however large it is.
     reads_whole: bool,
     /// Whether the key of the current operation has just been read by a `SET`.
     is_current: bool,
+    /// Whether the read of that `SET` reached too few home nodes.
+    is_unchecked: bool,
     /// The size of the largest object that was stored.
     pub stored_bytes_max: usize,
+    /// Whether operations may run on drafts.
+    pub may_draft: bool,
+    /// The keys whose writes have met an open draft. Later operations on them are postponed too, to keep their order.
+    blocked: foldhash::HashSet<Token>,
+}
+
+/// A draft that this node has stored, but some other home node has not.
+pub struct Unreplicated {
+    /// The key.
+    pub key: StorageKey,
+    /// The key's new state.
+    pub state: NewState,
+    /// The quorums of the write.
+    pub policy: Policy,
+    /// What the other home nodes have done with the draft.
+    pub votes: Votes,
+    /// Whether the draft is a `SET` whose base no other home node has confirmed.
+    pub is_unchecked: bool,
 }
 
 /// For each key whose `SET` is still reading, the positions of the later operations on that key. They start directly after
@@ -98,10 +120,13 @@ impl<'a> Dispatch<'a> {
             slow: None,
             unleased: false,
             may_leave: false,
-            handed_on: HashMap::new(),
+            forwarded_to: HashMap::new(),
             reads_whole: false,
             is_current: false,
+            is_unchecked: false,
             stored_bytes_max: 0,
+            may_draft: false,
+            blocked: Default::default(),
         }
     }
 
@@ -117,6 +142,9 @@ impl<'a> Dispatch<'a> {
         if self.unleased {
             return Op::unleased(operation);
         }
+        if self.blocked.contains(&operation.key.token()) {
+            return Op::postponed(operation);
+        }
         let Ctx { coordinator, view, .. } = self.ctx;
         let (replica, key, is_clients) = (&coordinator.replica, &operation.key, forwarding == Forwarding::Once);
         // This is checked only on the client's node, because this failure is never sent to another node.
@@ -125,7 +153,11 @@ impl<'a> Dispatch<'a> {
         }
         let (policy, has_failed) = (policy(view, &operation), avoid.contains(&(view.me as u16)));
         let uses_index = self.uses_index(&operation, policy.n);
+        // While a paged collection has an open draft, a quorum read would find the other replicas ahead.
+        let joins_draft =
+            || operation.kind.is_read() && replica.has_index(key) && coordinator.locks.drafts.is_open(key.token());
         let facts = KeyFacts {
+            uses_draft: self.may_draft && !has_failed && (first_home.is_some() || joins_draft()),
             first_home,
             is_current: self.is_current,
             followed: if is_clients { self.followed(&operation, avoid) } else { None },
@@ -151,7 +183,7 @@ impl<'a> Dispatch<'a> {
             match planned {
                 Plan::Forward(node) => {
                     coordinator.last_coordinators.note(key.token(), node, self.now_ms);
-                    self.handed_on.insert(key.token(), node);
+                    self.forwarded_to.insert(key.token(), node);
                 }
                 _ => coordinator.last_coordinators.forget(key.token(), self.now_ms),
             }
@@ -159,6 +191,15 @@ impl<'a> Dispatch<'a> {
         self.may_leave = is_clients && !has_failed && matches!(planned, Plan::Write(_));
         match planned {
             Plan::ReadLocal => unreachable!("a failed local read is not planned again"),
+            Plan::Draft => {
+                let op =
+                    Op::new(key.clone(), OpState::Drafting { w: if operation.kind.is_read() { 0 } else { policy.w } });
+                self.outbound.drafts.push((at, operation));
+                op
+            }
+            Plan::ReadThenWrite(_) if matches!(operation.kind, OperationKind::Sequence(_)) => {
+                Op::over(operation.key, Outcome::Raced)
+            }
             Plan::Read(readers) => self.begin_read(at, operation.key, operation.kind, policy, readers),
             Plan::Write(candidates) => self.begin_put(at, operation, OtherCopies::Unread, policy, candidates),
             Plan::WriteAlone(candidates) => self.begin_put(at, operation, OtherCopies::None, policy, candidates),
@@ -171,14 +212,15 @@ impl<'a> Dispatch<'a> {
                     let homes = homes(view, key, policy.n).filter(|home| *home != node);
                     self.hedge_after = self.hedge_after.max(self.hedge_delay(homes).map(|delay| delay * 2));
                 }
-                self.outbound.hand_on(node, at);
+                self.outbound.forward(node, at);
                 Op::new(key.clone(), OpState::away(operation, node, &self.ctx))
             }
         }
     }
 
     /// Starts one of the [`Followers`].
-    pub fn follow(&mut self, at: u32, operation: Operation) -> Op {
+    pub fn follow(&mut self, at: u32, mut operation: Operation) -> Op {
+        operation.local.is_unchecked = self.is_unchecked && operation.kind.overwrites();
         self.is_current = true;
         let op = self.begin(at, operation, Some(self.ctx.view.me as u16), Forwarding::Never, &[]);
         self.is_current = false;
@@ -196,7 +238,7 @@ impl<'a> Dispatch<'a> {
         let (is_probe, purpose) = (matches!(kind, OperationKind::Probe), Purpose::Read(kind));
         let is_metadata = matches!(purpose, Purpose::Read(OperationKind::GetMetadata));
         let compares = is_probe && self.known(&key, &purpose, policy.n).is_some();
-        // Metadata is short, so a replica sends it rather than have the read forwarded.
+        // Metadata is small, so a replica returns it directly instead of asking for the read to be forwarded.
         readers.may_forward &= !is_metadata && !compares;
         match is_metadata || (is_probe && !compares) {
             true => self.begin_get::<Length>(at, key, purpose, policy, readers),
@@ -209,8 +251,8 @@ impl<'a> Dispatch<'a> {
     /// may not have it yet. Only that node is certain to replace that write, or to add a sibling that is newer.
     fn followed(&self, operation: &Operation, avoid: &[u16]) -> Option<u16> {
         let token = operation.key.token();
-        if !self.handed_on.is_empty()
-            && let Some(node) = self.handed_on.get(&token)
+        if !self.forwarded_to.is_empty()
+            && let Some(node) = self.forwarded_to.get(&token)
         {
             return Some(*node);
         }
@@ -270,17 +312,19 @@ impl<'a> Dispatch<'a> {
     }
 
     /// Whether the started operations need neither a commit nor a message.
-    pub fn asks_nobody(&self) -> bool {
+    pub fn needs_no_io(&self) -> bool {
         self.own_puts.is_empty() && self.outbound.is_empty()
     }
 
-    /// Continues an operation whose read has finished. With `may_leave`, a `SET` that this node cannot store goes to another.
+    /// Continues an operation whose read has finished. With `may_leave`, a `SET` that this node cannot store is
+    /// forwarded to another node.
     pub fn resume(&mut self, Ready { at, operation, next }: Ready, may_leave: bool) -> Op {
         debug_assert!(at != UNPLACED);
         if self.unleased && !operation.kind.is_read() {
             return Op::unleased(operation);
         }
         let (policy, allows_fallbacks) = (policy(self.ctx.view, &operation), operation.local.allows_fallbacks);
+        self.is_unchecked = operation.local.is_unchecked;
         self.may_leave = may_leave && operation.kind.overwrites();
         match next {
             Next::ReadWhole if operation.kind.is_read() => {
@@ -299,7 +343,7 @@ impl<'a> Dispatch<'a> {
                     policy,
                     candidates,
                 );
-                // A command that has changed nothing may owe its reply to a write that is still in flight.
+                // Even if a command changed nothing, its reply may depend on a write that is still in flight.
                 if op.has_only_read()
                     && self.ctx.needs_confirming(op.key(), policy, agreed)
                     && let Ended::Outcome(outcome) = op.take()
@@ -322,7 +366,7 @@ impl<'a> Dispatch<'a> {
 
     /// Runs a forwarded read here because its coordinator is slow. Returns `None` if that would not help.
     pub fn take_over(&mut self, at: u32, op: &Op) -> Option<Op> {
-        let (operation, slow) = op.away_read()?;
+        let (operation, slow) = op.forwarded_read()?;
         if matches!(operation.kind, OperationKind::Ask(_) | OperationKind::Probe)
             || self.ctx.coordinator.replica.has_index(&operation.key)
         {
@@ -387,7 +431,7 @@ impl<'a> Dispatch<'a> {
         let known = if V::MAY_COMPARE { self.known(&key, &purpose, policy.n) } else { None };
         let own = match &known {
             Some(known) => known.digest,
-            // At R = 1, a value has to come here in any case.
+            // With R = 1, the value has to be transferred to this node anyway.
             None if may_forward && !(policy.r == 1 && purpose.returns_values()) => ONE_OF_SEVERAL,
             None => Digest::default(),
         };
@@ -457,6 +501,12 @@ impl<'a> Dispatch<'a> {
         policy: Policy,
         candidates: Candidates,
     ) -> Op {
+        let (coordinator, token) = (self.ctx.coordinator, operation.key.token());
+        let writing = coordinator.locks.drafts.try_write(token);
+        if (writing.is_none() || self.blocked.contains(&token)) && !is_broken(Mutation::WriteIgnoresDraft) {
+            self.blocked.insert(token);
+            return Op::postponed(operation);
+        }
         self.ctx.coordinator.stats.puts.add(1);
         let wanted = wanted(self.ctx.view, &operation.key, policy, operation.w);
         let me = self.ctx.view.me as u16;
@@ -499,8 +549,49 @@ impl<'a> Dispatch<'a> {
             Err(NotStored::Failed(failure)) => return Op::over(key, failure.into()),
         };
         let run = self.stored_here(at, own, machine, stored, is_home);
-        let op = Op::new(key, run);
+        let mut op = Op::new(key, run);
+        if operation.local.is_unchecked && !is_broken(Mutation::LateHomeUnchecked) {
+            op.check_homes(&sends, at, &self.ctx, &mut self.outbound);
+        }
         op.send(&sends, at, &self.ctx, &mut self.outbound);
+        op
+    }
+
+    /// Continues a stored draft as an ordinary write, which the nodes that accepted it have already acknowledged.
+    pub fn replicate(&mut self, at: u32, write: Unreplicated, gc_watermark: Hlc) -> Op {
+        let (Unreplicated { key, state, policy, votes, is_unchecked }, Ctx { coordinator, view, .. }) =
+            (write, self.ctx);
+        let (me, acknowledged) = (view.me as u16, 1 + votes.count(Vote::Accepted));
+        let spares_fallbacks = acknowledged >= policy.w && coordinator.replica.paged_bytes(&key) > hinted_bytes_max();
+        // The node that has refused may hold a version that hides this one, so no fallback node may count in its place.
+        let is_contested = is_unchecked && votes.count(Vote::Refused) > 0;
+        let wanted = put::Wanted {
+            sloppy: policy.sloppy && !spares_fallbacks && !is_contested,
+            ..wanted(view, &key, policy, None)
+        };
+        let Ok((mut machine, mut sends)) = put::Put::start(me, candidates(view, &key, policy.n, &[]), wanted) else {
+            homes(view, &key, policy.n).for_each(|node| coordinator.replica.in_flight.miss(self.ctx.tag(node)));
+            return Op::over(key, Outcome::Failed(Failure::WriteUnsure { acknowledged, needed: policy.w }));
+        };
+        machine.homes_left_out().for_each(|node| coordinator.replica.in_flight.miss(self.ctx.tag(node)));
+        for node in votes.nodes().filter(|node| votes.of(*node) == Vote::Accepted).chain([me]) {
+            machine.applied(node, false);
+        }
+        sends.retain(|send| send.to != me && matches!(votes.of(send.to), Vote::Refused | Vote::NotSent));
+        let stored = match state {
+            NewState::Object(object) => Stored { object: Some(object), gc_watermark, ..Stored::default() },
+            NewState::Changes(changes) => Stored { changes: Some(changes), gc_watermark, ..Stored::default() },
+        };
+        // Later drafts may build on this one, so it keeps its timestamps.
+        let mut op = Op::restamped_copy(key, OpState::Put { machine, stored: Some(stored), own_error: None }, 0);
+        if is_unchecked {
+            op.check_homes(&sends, at, &self.ctx, &mut self.outbound);
+        }
+        op.send(&sends, at, &self.ctx, &mut self.outbound);
+        for node in votes.nodes().filter(|node| votes.of(*node) == Vote::Unknown) {
+            op.failed(node, true, at, &self.ctx, &mut self.outbound);
+        }
+        op.decide(&self.ctx, &mut self.outbound);
         op
     }
 
@@ -520,6 +611,8 @@ impl<'a> Dispatch<'a> {
         let (acknowledged, needed) = (machine.acknowledged(), machine.needed());
         // The first attempt may have reached some replicas, and stays there.
         let unsure = |key| Op::over(key, Outcome::Failed(Failure::WriteUnsure { acknowledged, needed }));
+        let coordinator = self.ctx.coordinator;
+        let Some(_writing) = coordinator.locks.drafts.try_write(key.token()) else { return unsure(key) };
         let Ok((machine, mut sends)) = machine.again(me) else { return unsure(key) };
         let own = sends.iter().position(|send| send.to == me).map(|place| sends.remove(place));
         let home = self.kept_for(own, is_home, policy);

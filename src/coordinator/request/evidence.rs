@@ -24,6 +24,12 @@ impl Evidence {
             Outcome::Written(context) => (context.clone(), None),
             Outcome::Counted(counted) => (counted.context.clone(), Some(counted.entry)),
             Outcome::Edited(edited) => (edited.context.clone(), edited.entry),
+            Outcome::Sequence(steps) => {
+                return steps.iter().filter_map(|step| Evidence::of(None, step, now_ms)).reduce(|mut all, step| {
+                    all.context.join(&step.context);
+                    Evidence { entry: step.entry.or(all.entry), ..all }
+                });
+            }
             _ => return None,
         };
         let expiries = match operation.map(|operation| &operation.kind) {

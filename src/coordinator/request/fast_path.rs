@@ -100,7 +100,7 @@ pub async fn write(
     note_taken();
     coordinator.stats.puts.add((operations.len() - written.1.len()) as u64);
     if !batch.is_empty() {
-        let (told, hear) = oneshot::channel();
+        let (sender, hear) = oneshot::channel();
         let ctx = coordinator.clone();
         let done = move |result: Result<Committed, StorageError>| {
             if result.is_err() {
@@ -109,8 +109,8 @@ pub async fn write(
                 ctx.view().nodes.iter().for_each(|node| ctx.replica.in_flight.miss(node.tag));
             }
             drop(epoch);
-            // The connection may have closed; its writes stand.
-            let _ = told.send(result);
+            // The connection may have closed, but what it wrote remains in effect.
+            let _ = sender.send(result);
         };
         coordinator.replica.submit(batch, false, done);
         match hear.await.unwrap_or(Err(StorageError::Stopped)) {

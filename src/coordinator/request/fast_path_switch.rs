@@ -11,11 +11,11 @@ pub const fn is_open() -> bool {
 pub const fn note_taken() {}
 
 #[cfg(test)]
-pub use trial::*;
+pub use test_support::*;
 
 /// The switch that test builds use.
 #[cfg(test)]
-mod trial {
+mod test_support {
     use std::cell::Cell;
 
     thread_local! {

@@ -6,6 +6,7 @@
 //! continues immediately on that thread.
 
 mod continuing;
+mod drafts;
 mod sending;
 
 use super::ctx::Ctx;
@@ -15,13 +16,14 @@ use super::outbound::{Outbound, UNPLACED};
 use super::read_budget::{ReadBudget, time_to_move};
 use super::route::Forwarding;
 use super::waits::{Cause, WaitLog, Waits};
-use crate::coordinator::first_homes::{Assignment, Turn};
+use crate::coordinator::first_homes::{Assignment, TakeoverGuard};
 use crate::coordinator::{Asker, Coordinator};
 use crate::domain::object::record::inline_collection_bytes_max;
 use crate::dynamo::first_home::Generation;
 use crate::dynamo::message::operation::{Operation, OperationKind, Work};
 use crate::membership::view::View;
 use crate::replica::gc::in_flight::EpochGuard;
+use crate::runtime::offload::SLOW_COPY_BYTES;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -36,18 +38,20 @@ const MEMBERS_COST: u64 = 4;
 pub struct InFlightBatch {
     coordinator: Arc<Coordinator>,
     view: Arc<View>,
-    /// When its undecided operations fail. Waiting for a transaction extends it.
+    /// When the batch's undecided operations fail. Waiting for a transaction extends it.
     deadline: Mutex<Instant>,
     /// The frames that replicas have yet to answer. The links time them out unless the replicas report progress.
     unanswered: AtomicUsize,
-    /// The knowledge under which this node is the first home of some of its keys.
+    /// The lease generation under which this node is the first home of some of the batch's keys.
     generation: Option<Generation>,
     /// Whether a write that this node cannot store may still go to another one.
     may_leave: bool,
     /// See [`Asker::holds_locks`].
     holds_locks: bool,
-    /// Whether it reads a whole collection that is too large to decode on a link's task, which would make this node
-    /// look down.
+    /// Whether all the batch's operations are reads, which wait only for transactions that have voted.
+    only_reads: bool,
+    /// Whether the batch reads a whole collection or writes a value that is too large to handle on a link's task, where
+    /// other responses would wait behind it.
     reads_long: bool,
     read_budget: Option<Arc<ReadBudget>>,
     /// Alive while any response is outstanding, because each pending call holds it.
@@ -65,6 +69,7 @@ pub enum Started {
     Going(Arc<InFlightBatch>),
 }
 
+#[derive(Default)]
 struct State {
     /// One entry for each operation, followed by their continuations.
     ops: Vec<Op>,
@@ -72,7 +77,7 @@ struct State {
     undecided: usize,
     waiter: Option<oneshot::Sender<()>>,
     waited: WaitLog,
-    turn: Option<Turn>,
+    turn: Option<TakeoverGuard>,
     followers: Followers,
     /// The read repairs that the replies wait for.
     repairs: usize,
@@ -81,6 +86,11 @@ struct State {
 }
 
 impl State {
+    fn new(ops: Vec<Op>) -> State {
+        let undecided = ops.iter().filter(|op| !op.is_decided()).count();
+        State { operations: ops.len(), undecided, ops, ..State::default() }
+    }
+
     /// Ends the turn once no write is waiting for its quorum here. Returns the waiter once the batch has finished.
     fn settle(&mut self) -> Option<oneshot::Sender<()>> {
         if self.turn.is_some() && !self.ops.iter().any(Op::is_writing) {
@@ -104,7 +114,9 @@ impl InFlightBatch {
         forwarding: Forwarding,
         deadline: Instant,
         (first_homes, avoid): (Assignment, &[u16]),
+        may_draft: bool,
     ) -> Started {
+        let only_reads = operations.iter().all(|operation| operation.kind.is_read());
         // The epoch must be entered before anything is read or gets a timestamp.
         let epoch = Arc::new(coordinator.replica.in_flight.enter());
         let view = coordinator.view();
@@ -114,6 +126,7 @@ impl InFlightBatch {
             read_budget: asker.read_budget,
             takes_packed: asker.takes_packed,
         });
+        dispatch.may_draft = may_draft;
         let (count, mut longest, mut reads_long) = (operations.len(), 0, false);
         let (mut ops, mut followers) = (Vec::with_capacity(count), Followers::default());
         for (at, operation) in operations.into_iter().enumerate() {
@@ -124,6 +137,7 @@ impl InFlightBatch {
             // loaded.
             let before = coordinator.replica.paged_bytes(&operation.key);
             reads_long |= before > inline_collection_bytes_max() && matches!(operation.kind, OperationKind::Get);
+            reads_long |= operation.kind.overwrites() && operation.kind.written_bytes() >= SLOW_COPY_BYTES;
             if let OperationKind::Edit(edit) = &operation.kind
                 && matches!(edit.work, Work::Write { .. })
             {
@@ -142,11 +156,10 @@ impl InFlightBatch {
             ops.push(op);
             longest = longest.max(if before > 0 { before } else { coordinator.replica.paged_bytes(ops[at].key()) });
         }
-        if dispatch.asks_nobody() && ops.iter().all(Op::is_decided) {
+        if dispatch.needs_no_io() && ops.iter().all(Op::is_decided) {
             return Started::Over(ops.iter_mut().map(Op::take).collect());
         }
         let Dispatch { outbound, batch, own_puts, sync, hedge_after, .. } = dispatch;
-        let undecided = ops.iter().filter(|op| !op.is_decided()).count();
         // Large values take time to transfer, and a replica may have to index a collection or catch up first.
         let deadline = match asker
             .read_budget
@@ -158,17 +171,7 @@ impl InFlightBatch {
         };
         followers.retain(|_, positions| !positions.is_empty());
         let generation = first_homes.turn.as_ref().map(|turn| turn.generation);
-        let mut state = State {
-            followers,
-            repairs: 0,
-            operations: ops.len(),
-            ops,
-            undecided,
-            waiter: None,
-            waited: WaitLog::default(),
-            turn: first_homes.turn,
-            watchers: SmallVec::new(),
-        };
+        let mut state = State { followers, turn: first_homes.turn, ..State::new(ops) };
         state.settle();
         let in_flight = Arc::new(InFlightBatch {
             coordinator: coordinator.clone(),
@@ -178,6 +181,7 @@ impl InFlightBatch {
             unanswered: AtomicUsize::new(0),
             generation,
             holds_locks: asker.holds_locks,
+            only_reads,
             reads_long,
             read_budget: asker.read_budget.cloned(),
             epoch: Arc::downgrade(&epoch),
@@ -215,7 +219,9 @@ impl InFlightBatch {
 
     /// Whether a write is waiting for its quorum but for no other node, and so perhaps for this node's disk.
     pub fn is_writing(&self) -> bool {
-        self.unanswered.load(Ordering::Acquire) == 0 && self.state.lock().ops.iter().any(Op::is_writing)
+        let is_writing =
+            |op: &Op| op.is_writing() || (!op.is_decided() && matches!(op.state, OpState::Drafting { .. }));
+        self.unanswered.load(Ordering::Acquire) == 0 && self.state.lock().ops.iter().any(is_writing)
     }
 
     /// Leaves time for one more step that moves this many bytes. The previous step may have waited for a transaction.
@@ -247,7 +253,7 @@ impl InFlightBatch {
         let mut hedged = 0;
         let mut state = self.state.lock();
         // A read that was forwarded after a write of its key must see that write, so it cannot be taken over.
-        let in_order = state.ops.iter().any(Op::is_writing_away);
+        let in_order = state.ops.iter().any(Op::awaits_forwarded_write);
         if let Some(late) = state.ops.iter().find_map(Op::awaited) {
             state.waited.is_late(late);
         }
@@ -304,14 +310,14 @@ impl InFlightBatch {
 
     /// Whether the batch has forwarded writes that may have reached more replicas than their coordinator reported.
     pub fn has_forwarded_writes(&self) -> bool {
-        self.state.lock().ops.iter().any(|op| op.away_write().is_some())
+        self.state.lock().ops.iter().any(|op| op.forwarded_write().is_some())
     }
 
     /// Checks which home nodes have received the forwarded writes by now.
-    pub async fn confirm_away(&self) {
+    pub async fn confirm_forwarded(&self) {
         let writes: Vec<_> = {
             let state = self.state.lock();
-            let away = |(at, op): (usize, &Op)| op.away_write().map(|(key, evidence)| (at, key, evidence));
+            let away = |(at, op): (usize, &Op)| op.forwarded_write().map(|(key, evidence)| (at, key, evidence));
             state.ops.iter().enumerate().filter_map(away).collect()
         };
         for (at, key, evidence) in writes {
@@ -342,7 +348,7 @@ impl InFlightBatch {
                 step(op, &ctx, &mut outbound, *at);
                 op.decide(&ctx, &mut outbound);
                 state.undecided -= usize::from(!before && op.is_decided());
-                // The continuation is undecided in place of the operation that it continues.
+                // The continuation replaces the original operation in the count of undecided operations.
                 let next = state.ops.len() as u32;
                 let ready = outbound.ready.last_mut().filter(|ready| ready.at == UNPLACED);
                 let behind = outbound.behind.last_mut().filter(|behind| behind.at == UNPLACED);
@@ -363,11 +369,11 @@ impl InFlightBatch {
         let (ready, behind) = (std::mem::take(&mut outbound.ready), std::mem::take(&mut outbound.behind));
         std::mem::take(&mut outbound.catch_ups).into_iter().for_each(|waiting| self.catch_up(waiting));
         if let Some(waiter) = waiter {
-            // The connection may have closed; its writes stand.
+            // The connection may have closed, but what it wrote remains in effect.
             let _ = waiter.send(());
         }
         self.send(outbound);
-        self.go_on_when_unlocked(ready);
+        self.resume_when_unlocked(ready);
         if !behind.is_empty() {
             self.timestamp_again(behind);
         }

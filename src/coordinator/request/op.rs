@@ -12,21 +12,24 @@ use super::read_op::ReadOp;
 use super::route::policy;
 use crate::domain::key::StorageKey;
 use crate::domain::object::value::Length;
-use crate::dynamo::message::operation::{Failure, Operation, Outcome};
+use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome};
 use crate::dynamo::quorum::{Verdict, put};
 use crate::peer::link::CallError;
 use crate::replica::write::Stored;
 use crate::storage::error::StorageError;
+use smallvec::SmallVec;
 use std::sync::atomic::Ordering;
 
 /// How an operation left its batch.
 pub enum Ended {
-    /// With this outcome.
+    /// The operation finished with this outcome.
     Outcome(Outcome),
     /// The node that it was sent to did not start it. Plan it again without that node.
     Unplaced(Box<Operation>, u16),
     /// This node has to renew its clock lease first. Nothing was done.
     Unleased(Box<Operation>),
+    /// The operation could not run on a draft. Plan it again with a quorum read.
+    Declined(Box<Operation>),
     /// Nothing was done, and no node is at fault. Plan it again, or return this failure if that has gone on for too long.
     Postponed(Box<Operation>, Failure),
 }
@@ -34,23 +37,26 @@ pub enum Ended {
 /// One operation of a batch.
 pub struct Op {
     key: StorageKey,
-    /// Its progress.
+    /// The operation's progress.
     pub state: OpState,
     ended: Option<Ended>,
     decided: bool,
     /// How many more times its write may get a new timestamp.
     timestamps_left: u8,
-    /// How many more catch-ups it may wait for.
+    /// How many more catch-ups the operation may wait for.
     catch_ups_left: u8,
-    /// Whether it starts over after a catch-up, because a replica has refused to send its copy whole.
+    /// Whether the operation starts over after a catch-up, because a replica has refused to send its copy whole.
     starts_over: bool,
+    /// The nodes whose next response belongs to [`Op::check_homes`].
+    checked_homes: SmallVec<[u16; 4]>,
 }
 
 /// The progress of an operation.
+#[expect(clippy::large_enum_variant, reason = "boxing it would cost an allocation per write")]
 pub enum OpState {
     /// A write coordinated here.
     Put {
-        /// Its quorum.
+        /// The write's quorum machine.
         machine: put::Put,
         /// The copy to send. It is dropped once every replica has responded.
         stored: Option<Stored>,
@@ -63,7 +69,12 @@ pub enum OpState {
     GetMetadata(Box<ReadOp<Length>>),
     /// A read whose write is another operation of the batch.
     Continued(u32),
-    /// At another coordinator.
+    /// Waiting for the outcome of a [draft](super::drafting).
+    Drafting {
+        /// W; zero for a read.
+        w: u8,
+    },
+    /// The operation was forwarded to another coordinator, or completed by a draft.
     Forwarded {
         /// The operation, kept in case it has to be planned again.
         operation: Option<Box<Operation>>,
@@ -74,7 +85,7 @@ pub enum OpState {
         /// Lets WAIT ask the replicas whether they have the write.
         written: Option<Evidence>,
     },
-    /// Ended before it started.
+    /// The operation ended before anything was sent.
     Over,
 }
 
@@ -115,6 +126,7 @@ impl Op {
             timestamps_left: TIMESTAMPS_MAX,
             catch_ups_left: CATCH_UPS_MAX,
             starts_over: false,
+            checked_homes: SmallVec::new(),
         }
     }
 
@@ -160,12 +172,13 @@ impl Op {
         (self.ended, self.decided) = (Some(Ended::Postponed(operation, Failure::NoMemory)), true);
     }
 
-    /// Whether it has been stored here and is waiting for its write quorum.
+    /// Whether the operation has been stored here and is waiting for its write quorum.
     pub fn is_writing(&self) -> bool {
         !self.decided && matches!(self.state, OpState::Put { .. })
     }
 
-    /// Whether it is a write that has ended without changing its key, with a reply that depends on the key's state.
+    /// Whether the operation is a write that has ended without changing its key, with a reply that depends on the key's
+    /// state.
     pub fn has_only_read(&self) -> bool {
         let Some(Ended::Outcome(outcome)) = &self.ended else { return false };
         matches!(
@@ -174,7 +187,7 @@ impl Op {
         )
     }
 
-    /// Whether it has ended without an outcome, and will be planned again.
+    /// Whether the operation has ended without an outcome, and will be planned again.
     pub fn is_planned_again(&self) -> bool {
         !matches!(self.ended, None | Some(Ended::Outcome(_)))
     }
@@ -194,12 +207,12 @@ impl Op {
         }
     }
 
-    /// Its key.
+    /// The operation's key.
     pub fn key(&self) -> &StorageKey {
         &self.key
     }
 
-    /// Whether it has an outcome.
+    /// Whether the operation has an outcome.
     pub fn is_decided(&self) -> bool {
         self.decided
     }
@@ -209,12 +222,16 @@ impl Op {
         match &self.state {
             OpState::Put { machine, .. } => machine.all_answered(),
             OpState::Forwarded { written, .. } => written.is_none(),
-            OpState::Get(_) | OpState::GetMetadata(_) | OpState::Continued(_) | OpState::Over => true,
+            OpState::Get(_)
+            | OpState::GetMetadata(_)
+            | OpState::Drafting { .. }
+            | OpState::Continued(_)
+            | OpState::Over => true,
         }
     }
 
     /// The read and its coordinator, if it was forwarded and is unanswered.
-    pub fn away_read(&self) -> Option<(&Operation, u16)> {
+    pub fn forwarded_read(&self) -> Option<(&Operation, u16)> {
         match &self.state {
             OpState::Forwarded { operation: Some(operation), node, .. } if operation.kind.is_read() => {
                 Some((operation, *node))
@@ -223,18 +240,18 @@ impl Op {
         }
     }
 
-    /// Whether it is a write that another coordinator has not answered yet.
-    pub fn is_writing_away(&self) -> bool {
+    /// Whether the operation is a write that another coordinator has not answered yet.
+    pub fn awaits_forwarded_write(&self) -> bool {
         matches!(&self.state, OpState::Forwarded { operation: Some(operation), .. } if !operation.kind.is_read())
     }
 
-    /// Whether it is a write that was forwarded to its key's first home.
+    /// Whether the operation is a write that was forwarded to its key's first home.
     pub fn is_at_first_home(&self) -> bool {
         matches!(&self.state, OpState::Forwarded { operation: Some(operation), .. } if operation.kind.needs_first_home())
     }
 
     /// The key and the evidence of a write that another coordinator ran.
-    pub fn away_write(&self) -> Option<(StorageKey, Evidence)> {
+    pub fn forwarded_write(&self) -> Option<(StorageKey, Evidence)> {
         match &self.state {
             OpState::Forwarded { written: Some(evidence), .. } => Some((self.key.clone(), evidence.clone())),
             _ => None,
@@ -261,7 +278,7 @@ impl Op {
         Some(usize::from(acknowledged).saturating_sub(1))
     }
 
-    /// How it ended.
+    /// How the operation ended.
     pub fn take(&mut self) -> Ended {
         self.ended.take().unwrap_or(Ended::Outcome(Outcome::Failed(Failure::ForwardLost)))
     }
@@ -316,6 +333,25 @@ impl Op {
         self.conclude(outcome);
     }
 
+    /// Takes the outcome from a draft, or the operation itself if it was declined.
+    pub fn drafted(&mut self, result: Result<Outcome, Operation>, ctx: &Ctx<'_>) {
+        let OpState::Drafting { w } = std::mem::replace(&mut self.state, OpState::Over) else { return };
+        match result {
+            Ok(outcome) => {
+                // WAIT learns about further replicas as it does for a forwarded write. Only an expiry needs the time.
+                if w > 0
+                    && let written @ Some(_) = Evidence::of(None, &outcome, 0)
+                {
+                    self.state = OpState::Forwarded { operation: None, node: ctx.view.me as u16, w, written };
+                }
+                self.conclude(ctx.take_in_outcome(outcome, w == 0));
+            }
+            // The scheduler sends the steps separately.
+            Err(Operation { kind: OperationKind::Sequence(_), .. }) => self.conclude(Outcome::Raced),
+            Err(operation) => (self.ended, self.decided) = (Some(Ended::Declined(Box::new(operation))), true),
+        }
+    }
+
     /// Records the outcome. A read drops its copies and ignores late answers: the batch may be remembered for WAIT indefinitely, and must not hold
     /// memory for large values meanwhile.
     fn conclude(&mut self, outcome: Outcome) {
@@ -343,6 +379,8 @@ impl Op {
             OpState::Put { machine, own_error, .. } => put_failure(machine, own_error.as_deref()),
             OpState::Get(read_op) => read_op.failure(),
             OpState::GetMetadata(read_op) => read_op.failure(),
+            OpState::Drafting { w: 0 } => Failure::ReadShort { answered: 1, needed: 2 },
+            OpState::Drafting { w } => Failure::WriteUnsure { acknowledged: 0, needed: *w },
             OpState::Forwarded { .. } | OpState::Continued(_) | OpState::Over => Failure::ForwardLost,
         };
         self.conclude(Outcome::Failed(failure));

@@ -25,7 +25,7 @@ pub struct Ready {
     pub at: u32,
     /// The operation.
     pub operation: Operation,
-    /// How it continues.
+    /// How the operation continues.
     pub next: Next,
 }
 
@@ -55,7 +55,7 @@ pub struct Behind {
     pub machine: put::Put,
     /// What was sent.
     pub written: Stored,
-    /// How many more new timestamps it may get after this one.
+    /// How many more new timestamps the write may get after this one.
     pub timestamps_left: u8,
 }
 
@@ -83,6 +83,8 @@ pub struct Outbound {
     pub own_repairs: Vec<(StorageKey, Object, Hlc)>,
     /// The positions of the operations to forward, for each coordinator.
     pub away: Vec<(u16, Vec<u32>)>,
+    /// The operations to run on drafts, with their positions.
+    pub drafts: Vec<(u32, Operation)>,
     /// Operations whose quorum reads have finished.
     pub ready: Vec<Ready>,
     /// Writes that need a new timestamp.
@@ -98,6 +100,7 @@ impl Outbound {
             && self.repairs.is_empty()
             && self.own_repairs.is_empty()
             && self.away.is_empty()
+            && self.drafts.is_empty()
             && self.ready.is_empty()
             && self.behind.is_empty()
             && self.catch_ups.is_empty()
@@ -114,7 +117,7 @@ impl Outbound {
     }
 
     /// Forwards an operation to another coordinator.
-    pub fn hand_on(&mut self, node: u16, at: u32) {
+    pub fn forward(&mut self, node: u16, at: u32) {
         match self.away.iter_mut().find(|(to, _)| *to == node) {
             Some((_, ops)) => ops.push(at),
             None => self.away.push((node, vec![at])),

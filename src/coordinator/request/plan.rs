@@ -9,18 +9,21 @@
 //! | a read | here, unless too few home nodes are reachable |
 
 use super::route::{
-    Forwarding, candidates, fastest_other_home, first_reachable_home, homes, is_alone, policy, reaches,
+    Forwarding, candidates, fastest_other_home, first_responsive_home, homes, is_alone, policy, reaches,
 };
 
 use crate::dynamo::message::operation::{Operation, OperationKind};
 use crate::dynamo::quorum::{Candidates, get};
 use crate::membership::view::View;
+use crate::replica::write::draft::DRAFT_BYTES_MAX;
 
 /// What this node knows about the key of an operation.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct KeyFacts {
     /// The key's first home, if the batch needs one.
     pub first_home: Option<u16>,
+    /// Whether the operation is to run on a draft, unless it has to go to another node.
+    pub uses_draft: bool,
     /// Whether an earlier `SET` of the batch has just read the key from a quorum.
     pub is_current: bool,
     /// The node that has the connection's previous write, if others may not have it yet.
@@ -42,6 +45,8 @@ pub enum Plan {
     ReadLocal,
     /// Read from R replicas.
     Read(Readers),
+    /// Run on a [draft](super::drafting), which reads and writes in one round trip.
+    Draft,
     /// Write to W replicas.
     Write(Candidates),
     /// Change this node's copy, which is the only one.
@@ -73,12 +78,15 @@ pub fn plan(operation: &Operation, facts: KeyFacts, view: &View, forwarding: For
     if let Some(node) = first.or(facts.followed).filter(|node| *node != me) {
         return Plan::Forward(node);
     }
+    if facts.uses_draft {
+        return Plan::Draft;
+    }
     if !facts.local_read_failed && reads_locally(operation, view) {
         return Plan::ReadLocal;
     }
     let may_leave = forwarding == Forwarding::Once && first.is_none();
     let if_behind = (may_leave && facts.uses_index && policy.quorums_overlap())
-        .then(|| first_reachable_home(view, key, policy.n, avoid).filter(|first| *first != me))
+        .then(|| first_responsive_home(view, key, policy.n, avoid).filter(|first| *first != me))
         .flatten();
     if let Some(first) = if_behind
         && !(is_read && facts.is_quiet && !facts.is_unable)
@@ -117,6 +125,21 @@ pub fn plan(operation: &Operation, facts: KeyFacts, view: &View, forwarding: For
         _ if (facts.uses_index || !facts.is_unable) && changes_alone(operation, view) => Plan::WriteAlone(candidates),
         _ => Plan::ReadThenWrite(candidates),
     }
+}
+
+/// Whether an operation's kind, size and quorums allow it to run on a draft.
+pub(super) fn fits_draft(view: &View, operation: &Operation) -> bool {
+    let (policy, kind) = (policy(view, operation), &operation.kind);
+    let is_supported = || match kind {
+        OperationKind::Edit(edit) if edit.seen.is_some() => false,
+        _ => kind.is_read() || (kind.needs_first_home() && !kind.is_conditional()),
+    };
+    policy.r == 2
+        && policy.dw == 0
+        && policy.quorums_overlap()
+        && view.other.is_none()
+        && is_supported()
+        && kind.written_bytes() < DRAFT_BYTES_MAX
 }
 
 /// Whether the operation is a read that needs only this node's copy.
@@ -166,6 +189,7 @@ mod tests {
             Plan::Read(Readers { if_behind: Some(first), .. }) => format!("read or to {}", place(first)),
             Plan::Read(_) => "read".to_owned(),
             Plan::Write(_) => "write".to_owned(),
+            Plan::Draft => "draft".to_owned(),
             Plan::WriteAlone(_) => "alone".to_owned(),
             Plan::ReadThenWrite(_) => "read, write".to_owned(),
             Plan::Forward(node) => format!("to {}", place(node)),

@@ -44,7 +44,7 @@ impl Coordinator {
                 match self.replica.evaluate_updates((&operation.key, &object), requests, now_ms) {
                     Err(failure) => outcomes[at] = failure.into(),
                     Ok(Evaluated { replies, update }) => match work_for(update) {
-                        None => outcomes[at] = Outcome::told(replies),
+                        None => outcomes[at] = Outcome::from_replies(replies),
                         Some(work) => {
                             edits.push(Operation {
                                 kind: OperationKind::Edit(Box::new(Edit { work, seen, is_atomic: true })),

@@ -47,8 +47,9 @@ pub(super) fn time_to_move(bytes: u64) -> Duration {
     Duration::from_millis(bytes / BYTES_PER_MS_MIN)
 }
 
-/// What a holder may read before it has to ask for more. Under a small limit this leaves a client memory for what its commands
-/// build. A forwarded request cannot ask again, so it may read up to the limit.
+/// The bytes that a holder may read before it has to ask for more. If the limit is small, this leaves the client some
+/// memory for the results that its commands build. A forwarded request cannot ask again, so it may read up to the
+/// limit.
 fn first_bytes(holder: &Holder) -> u64 {
     match holder.lane() {
         Lane::Forwarded => holder.request_bytes_max(),
@@ -94,7 +95,7 @@ impl ReadBudget {
         self.kept_bytes.load(Relaxed)
     }
 
-    /// Keeps what was read; `None` if it is left out.
+    /// Charges a read result to the budget. Returns `None` if the read must be deferred.
     pub(in crate::coordinator) fn keep(&self, object: Object) -> Option<Object> {
         match self.share(object.decoded_bytes()) {
             None => Some(object),
@@ -162,6 +163,11 @@ impl ReadBudget {
         self.wanted_bytes.store(0, Relaxed);
     }
 
+    /// Resets the count of claims after a draft was dropped, so that its commands can claim the same memory again.
+    pub(super) fn claim_again(&self) {
+        self.claimed_bytes.store(0, Relaxed);
+    }
+
     /// Defers all reads until the budget is widened.
     pub fn close(&self) {
         self.is_last_try.store(false, Relaxed);
@@ -187,18 +193,16 @@ impl ReadBudget {
 
     /// Charges another coordinator's outcome. A read is deferred if its result would put the client over its limit.
     pub(in crate::coordinator) fn take_in_outcome(&self, mut outcome: Outcome, is_read: bool) -> Outcome {
-        let bytes = match &outcome {
-            Outcome::Got(object) => object.decoded_bytes(),
-            Outcome::Edited(edited) => edited.result.replies().iter().flatten().map(|told| told.len() as u64).sum(),
-            _ => 0,
-        };
-        let Some(mut share) = self.arrived(bytes) else { return outcome };
+        if let Outcome::Sequence(steps) = outcome {
+            return Outcome::Sequence(steps.into_iter().map(|step| self.take_in_outcome(step, false)).collect());
+        }
+        let Some(mut share) = self.arrived(outcome.bytes()) else { return outcome };
         match &mut outcome {
             _ if is_read && !self.is_within_limit(0) => return Outcome::Deferred,
             Outcome::Got(object) => *object = covered(std::mem::take(object), share),
             Outcome::Edited(edited) => {
-                for told in edited.result.replies_mut().iter_mut().flatten() {
-                    *told = share.part(told.len() as u64).cover(std::mem::take(told));
+                for reply in edited.result.replies_mut().iter_mut().flatten() {
+                    *reply = share.part(reply.len() as u64).cover(std::mem::take(reply));
                 }
             }
             _ => {}
@@ -214,7 +218,7 @@ impl ReadBudget {
         }
         let is_within_limit = self.is_within_limit(bytes);
         let share = if is_within_limit { self.holder.try_take(bytes) } else { None };
-        // For a large value the budget was asked before it was sent.
+        // A large value was already checked against the budget before it was sent.
         if !is_within_limit || (share.is_none() && bytes < BUDGETED_BYTES_MIN as u64) {
             self.wanted_bytes.fetch_max(bytes, Relaxed);
         }
@@ -271,14 +275,14 @@ impl Account for ReadBudget {
 /// Lets the commands in these operations claim memory from a read budget. A command in an edit cannot be deferred,
 /// because later ones would overtake it.
 pub(in crate::coordinator) fn set_allowances(operations: &mut [Operation], read_budget: &Arc<ReadBudget>) {
-    for operation in operations {
+    for operation in operations.iter_mut().flat_map(Operation::steps_mut) {
         let allowance =
             if matches!(operation.kind, OperationKind::Ask(_)) { Allowance::deferring } else { Allowance::immediate };
         operation.kind.requests().iter_mut().for_each(|request| request.allowance = allowance(read_budget.clone()));
         if let OperationKind::Edit(edit) = &mut operation.kind
             && let Work::Update(requests) = &mut edit.work
         {
-            // The first update defers all of them. Each later one frees the value that it replaces.
+            // Deferring the first update defers them all. Each later update frees the value that it replaces.
             for (at, request) in requests.iter_mut().enumerate() {
                 let allowance = if at == 0 { Allowance::deferring } else { Allowance::immediate };
                 request.allowance = allowance(read_budget.clone());

@@ -33,7 +33,7 @@ use std::sync::atomic::Ordering;
 
 /// A read coordinated here.
 pub struct ReadOp<V = Bytes> {
-    /// Its quorum.
+    /// The read's quorum machine.
     pub machine: get::Get<V>,
     /// The digest of this node's copy, which is sent with the requests.
     pub own: Digest,
@@ -59,11 +59,11 @@ pub struct ReadOp<V = Bytes> {
 /// What a read is for.
 #[derive(Debug)]
 pub enum Purpose {
-    /// To answer this read.
+    /// The result answers this read.
     Read(OperationKind),
-    /// To base this write on.
+    /// The result is the basis for this write.
     Write(Box<Operation>),
-    /// To spread this node's copy to a quorum, and then return this outcome.
+    /// The read replicates this node's copy to a quorum, and then returns this outcome.
     Confirm(Box<Outcome>),
 }
 
@@ -86,7 +86,7 @@ impl Purpose {
 
 /// What a read needs from each copy: the values, or only the metadata.
 pub trait ReadValue: Value + Sized {
-    /// Whether [`ReadOp::known`] or [`ReadOp::record`] is enough for it.
+    /// Whether the read can use [`ReadOp::known`] or [`ReadOp::record`] instead of a decoded copy.
     const MAY_COMPARE: bool;
     /// The digest to send, given that of this node's copy.
     fn known(own: Digest) -> Digest;
@@ -227,7 +227,7 @@ impl<V: ReadValue> ReadOp<V> {
 
     /// Another read of the key with the same quorums.
     fn again(&self, key: &StorageKey, kind: OperationKind) -> Operation {
-        let local = LocalOptions { allows_fallbacks: self.allows_fallbacks, joint: None };
+        let local = LocalOptions { allows_fallbacks: self.allows_fallbacks, ..LocalOptions::default() };
         Operation { key: key.clone(), kind, r: Some(self.policy.r), w: Some(self.policy.w), local }
     }
 
@@ -358,6 +358,11 @@ impl<V: ReadValue> ReadOp<V> {
     /// Returns the outcome once the quorum machine has a verdict, and repairs stale replicas. A read for a write starts
     /// that write instead. Do not call this again after it has returned an outcome.
     pub fn conclude(&mut self, key: &StorageKey, ctx: &Ctx<'_>, outbound: &mut Outbound) -> Option<Outcome> {
+        if let Purpose::Write(operation) = &mut self.purpose
+            && operation.kind.overwrites()
+        {
+            operation.local.is_unchecked = self.machine.home_answers() < usize::from(self.machine.needed());
+        }
         match self.machine.verdict() {
             _ if self.is_deferred => Some(Outcome::Deferred),
             Verdict::Pending => None,

@@ -12,6 +12,7 @@ use crate::dynamo::message::operation::{MAJORITY_OF_HOMES, Operation};
 use crate::dynamo::quorum::latency::rank;
 use crate::dynamo::quorum::{Candidate, Candidates, put};
 use crate::membership::view::View;
+use smallvec::SmallVec;
 
 /// The maximum number of fallback nodes for one request. More would be needed only if all of these failed during it.
 const FALLBACKS_MAX: usize = 8;
@@ -21,7 +22,7 @@ const FALLBACKS_MAX: usize = 8;
 pub enum Forwarding {
     /// It may be forwarded once, for example if this node is not a home node of the key.
     Once,
-    /// Only to the first home: it was forwarded already, or no other node could be reached.
+    /// The operation may go only to the first home, because it was already forwarded or no other node was reachable.
     Never,
 }
 
@@ -85,9 +86,17 @@ pub fn first_reachable_home(view: &View, key: &StorageKey, n: u8, avoid: &[u16])
     homes(view, key, n).find(|node| usize::from(*node) == view.me || serves(*node))
 }
 
-/// A node's usual response time in microseconds.
+/// The [`first_reachable_home`], unless that node is slow and another one is not.
+pub fn first_responsive_home(view: &View, key: &StorageKey, n: u8, avoid: &[u16]) -> Option<u16> {
+    let slow = homes(view, key, n).filter(|node| view.nodes[usize::from(*node)].health.is_slow());
+    let avoided: SmallVec<[u16; 8]> = slow.chain(avoid.iter().copied()).collect();
+    first_reachable_home(view, key, n, &avoided).or_else(|| first_reachable_home(view, key, n, avoid))
+}
+
+/// A node's usual response time in microseconds. A slow node ranks last, even if only some of its responses are slow.
 pub fn typical_us(view: &View, node: u16) -> u32 {
-    view.nodes[usize::from(node)].health.typical_us()
+    let health = &view.nodes[usize::from(node)].health;
+    if health.is_slow() { u32::MAX } else { health.typical_us() }
 }
 
 /// The fastest of the key's other home nodes that are reachable. One that is about to stop comes last, because it may cut

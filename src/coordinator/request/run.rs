@@ -27,7 +27,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How often an operation is planned again because its coordinator was unreachable or had no clock lease.
+/// How many times an operation is planned again because its coordinator was unreachable or had no clock lease.
 const PLACINGS_MAX: usize = 4;
 
 /// How long a forwarded write waits for memory at its first home.
@@ -45,6 +45,8 @@ struct Rounds {
     avoid: SmallVec<[u16; 4]>,
     /// The nodes that have refused a write. A node that has refused only a read is still the first home of its keys.
     not_writing: SmallVec<[u16; 4]>,
+    /// Whether the previous round has declined to run an operation on a draft.
+    was_declined: bool,
 }
 
 impl Coordinator {
@@ -168,7 +170,7 @@ impl Coordinator {
         }
         let holder =
             asker.read_budget.map(|read_budget| &read_budget.holder).filter(|_| large_write_limiter::is_large(written));
-        // Memory is reserved first, so that a batch never waits for it while it holds a turn.
+        // Reserve memory first, so that a batch never waits for memory while it holds a large-write permit.
         if let Some(holder) = holder
             && (written as u64 > holder.request_bytes_max() || holder.ensure(written as u64).await.is_err())
         {
@@ -176,7 +178,7 @@ impl Coordinator {
             let waits = Waits { turn_us: (ended - now).as_micros() as u64, ..Waits::default() };
             return (vec![Outcome::Failed(Failure::NoMemory); operations.len()], Times { begun: now, ended, waits });
         }
-        // The batches that hold the turns may be waiting for this transaction.
+        // The batches that hold the permits may be waiting for this transaction.
         let turn = if transaction.is_some() { None } else { self.large_writes.take(written).await };
         let mut begun = now;
         if turn.is_some() {
@@ -222,7 +224,8 @@ impl Coordinator {
         mut operations: Vec<Operation>,
         holds_locks: bool,
     ) -> Vec<Outcome> {
-        let requests = operations.iter_mut().flat_map(|operation| operation.kind.requests());
+        let requests =
+            operations.iter_mut().flat_map(Operation::steps_mut).flat_map(|operation| operation.kind.requests());
         requests.for_each(|request| self.replica.find_access_pattern(request));
         self.stats.forwarded_in.fetch_add(operations.len() as u64, Ordering::Relaxed);
         let holder = self.memory.holder(Lane::Forwarded);
@@ -267,6 +270,13 @@ impl Coordinator {
             }
             asker.holds_locks = true;
         }
+        if self.is_heavy(&operations, asker) {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            match self.run_heavy(operations, asker, (forwarding, deadline)).await {
+                Ok(ran) => return ran,
+                Err(all) => (operations, deadline) = (all, Instant::now() + remaining),
+            }
+        }
         if operations.iter().all(|operation| operation.kind.is_read())
             && operations.first().is_none_or(|first| reads_locally(first, &self.glance()))
         {
@@ -278,8 +288,13 @@ impl Coordinator {
                 return (outcomes, Waits::default());
             }
         }
-        let mut rounds =
-            Rounds { forwarding: Some(forwarding), deadline, avoid: SmallVec::new(), not_writing: SmallVec::new() };
+        let mut rounds = Rounds {
+            forwarding: Some(forwarding),
+            deadline,
+            avoid: SmallVec::new(),
+            not_writing: SmallVec::new(),
+            was_declined: false,
+        };
         match self.in_flight(operations, asker, &mut rounds).await {
             (outcomes, unplaced, waits) if unplaced.is_empty() => (outcomes, waits),
             first => Box::pin(self.plan_again(first, asker, rounds)).await,
@@ -313,6 +328,7 @@ impl Coordinator {
                 if lacks_memory {
                     tokio::time::sleep((started.elapsed() / 2).clamp(TICK, MEMORY_PAUSE_MAX)).await;
                 }
+                self.wait_for_drafts(&operations).await;
                 rounds.deadline = Instant::now() + self.time_for(large_write_limiter::written_bytes(&operations));
             }
             let (more, still, waited) = self.in_flight(operations, asker, &mut rounds).await;
@@ -335,7 +351,7 @@ impl Coordinator {
                 has_index()
             }
             OperationKind::Edit(edit) => edit.uses_index() && may_be_long(),
-            OperationKind::Ask(_) | OperationKind::Probe => may_be_long(),
+            OperationKind::Sequence(_) | OperationKind::Ask(_) | OperationKind::Probe => may_be_long(),
             OperationKind::GetString | OperationKind::Increment(_) => has_index(),
             _ => false,
         };
@@ -392,8 +408,20 @@ impl Coordinator {
                 }
             }
         };
-        let started =
-            InFlightBatch::start(self, operations, &asker, forwarding, rounds.deadline, (first_homes, &rounds.avoid));
+        // A batch without writes here needs drafts only to read a key that has an open one.
+        let may_draft = !std::mem::take(&mut rounds.was_declined)
+            && !asker.holds_locks
+            && (first_homes.turn.is_some() || !self.locks.drafts.is_empty())
+            && self.can_draft(&operations);
+        let started = InFlightBatch::start(
+            self,
+            operations,
+            &asker,
+            forwarding,
+            rounds.deadline,
+            (first_homes, &rounds.avoid),
+            may_draft,
+        );
         drop(pass);
         let (all_ended, waits) = match started {
             Started::Over(ended) => (ended, Waits::default()),
@@ -422,6 +450,12 @@ impl Coordinator {
                 Ended::Postponed(operation, failure) => {
                     unplaced.push((at, *operation));
                     Outcome::Failed(failure)
+                }
+                Ended::Declined(operation) => {
+                    rounds.was_declined = true;
+                    asker.read_budget.inspect(|read_budget| read_budget.claim_again());
+                    unplaced.push((at, *operation));
+                    Outcome::Failed(Failure::Busy)
                 }
                 Ended::Unleased(operation) => {
                     unplaced.push((at, *operation));

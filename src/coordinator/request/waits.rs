@@ -50,11 +50,11 @@ impl Waits {
 /// When a batch started and ended, and what it waited for.
 #[derive(Clone, Copy, Debug)]
 pub struct Times {
-    /// When it started, after any wait for a permit.
+    /// When the batch started, after any wait for a permit.
     pub begun: Instant,
-    /// When its last operation was decided.
+    /// When the batch's last operation was decided.
     pub ended: Instant,
-    /// What it waited for.
+    /// What the batch waited for.
     pub waits: Waits,
 }
 

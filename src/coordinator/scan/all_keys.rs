@@ -59,14 +59,14 @@ impl Coordinator {
                 let mut kept = Vec::new();
                 let mut retries = Retries::default();
                 while !scan.is_over() {
-                    let told = match scan.step(retries.keys_max()).await {
-                        Ok(told) => told,
+                    let scanned = match scan.step(retries.keys_max()).await {
+                        Ok(scanned) => scanned,
                         Err(failure) => match retries.allows_another(&failure) {
                             true => continue,
                             false => return Err(failure),
                         },
                     };
-                    let wanted = told.keys.iter().map(StorageKey::user_key).filter(|key| keep(key));
+                    let wanted = scanned.keys.iter().map(StorageKey::user_key).filter(|key| keep(key));
                     // The keys are copied, because a slice would keep its whole page alive.
                     kept.extend(wanted.map(Bytes::copy_from_slice));
                 }

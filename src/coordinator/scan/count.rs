@@ -113,6 +113,7 @@ impl Coordinator {
     pub(in crate::coordinator) async fn count_own(self: &Arc<Self>, count: Count) -> Option<Vec<u64>> {
         if self.replica.is_incomplete_in(1 << count.database, &count.slots)
             || !count.slots.iter().all(|run| self.replica.is_counted(*run))
+            || !self.await_proposals().await
         {
             return None;
         }

@@ -46,7 +46,7 @@ where
     loop {
         for question in survey.requests() {
             let left = deadline.saturating_duration_since(Instant::now());
-            // Leave time to turn to another node, if there is one.
+            // Leave time to try another node, if there is one.
             let timeout = if question.has_spare { left * 2 / 5 } else { left };
             let answer = ask(question.clone(), timeout);
             asked.spawn(boxed(async move { (question, answer.await) }));

@@ -34,7 +34,7 @@ impl Coordinator {
     pub async fn create_snapshot(self: &Arc<Self>) -> Result<Arc<Snapshot>, Obstacle> {
         let mut obstacle = Obstacle::Silent;
         for drain_ms in DRAINS_MS {
-            // A task of its own ends the pause at once even if the client disconnects.
+            // Use a separate task, so that the pause ends promptly even if the client disconnects.
             match spawn(self.clone().attempt_snapshot(Duration::from_millis(drain_ms))).await {
                 Ok(Err(failed)) if !failed.is_lasting() => obstacle = failed,
                 result => return result.unwrap_or(Err(obstacle)),

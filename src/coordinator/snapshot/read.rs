@@ -22,6 +22,7 @@ use crate::dynamo::transaction::homes::majority;
 use crate::membership::view::View;
 use crate::repair::pieces::borrow::{Failed, Loan, open_here};
 use crate::repair::pieces::merged::MergedCopies;
+use crate::runtime::offload;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,6 +35,10 @@ const READ_WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// One round fetches copies until they reach this size.
 const ROUND_BYTES: u64 = 1 << 20;
+
+/// Listing or reading this many keys is offloaded. A backup sends such batches continuously on several connections, so the
+/// serving thread would otherwise always have some of them queued.
+const OFFLOADED_KEYS_MIN: usize = 256;
 
 /// The read of one key.
 struct KeyRead {
@@ -123,6 +128,8 @@ impl Coordinator {
         for homes in ranges.iter().map(homes) {
             check_majority(homes.iter().filter(|home| pages.contains_key(home)).count(), homes)?;
         }
+        let listed: usize = pages.values().map(|listing: &NodePage| listing.page.keys.len()).sum();
+        offload::begin_if(listed >= OFFLOADED_KEYS_MIN).await;
         Ok(pages.into_values().collect())
     }
 
@@ -176,6 +183,7 @@ impl Coordinator {
         operations: Vec<Operation>,
         read_budget: &ReadBudget,
     ) -> Vec<Outcome> {
+        offload::begin_if(operations.len() >= OFFLOADED_KEYS_MIN).await;
         let agreed = self.read_agreed(snapshot, &operations).await;
         let others = operations.into_iter().zip(&agreed).filter(|(_, object)| object.is_none());
         let others: Vec<Operation> = others.map(|(operation, _)| operation).collect();
@@ -259,7 +267,7 @@ impl Coordinator {
                 Some(Outcome::Failed(Failure::DataLost { slots }))
             } else if matches!(kind, OperationKind::Ask(_)) && copies.iter().any(|(_, copy)| copy.is_large) {
                 // An empty reply tells the caller to read the key in pieces.
-                Some(Outcome::told(vec![Ok(Bytes::new())]))
+                Some(Outcome::from_replies(vec![Ok(Bytes::new())]))
             } else {
                 copies
                     .iter()

@@ -112,7 +112,7 @@ impl Coordinator {
             return Err(Obstacle::OpenCommit);
         }
         let (live, losses) = (self.replica.clone(), self.replica.store().losses());
-        if live.store().is_short_of_room() {
+        if live.store().is_low_on_space() {
             return Err(Obstacle::DiskSpace);
         }
         let captured = spawn_blocking(move || live.snapshot()).await.map_err(|_| Obstacle::Silent)?;
@@ -135,13 +135,13 @@ impl Coordinator {
         }
     }
 
-    /// Drops a snapshot when its lease expires or the disk needs it to go.
+    /// Drops a snapshot when its lease expires or disk space runs low.
     async fn watch_snapshot(self: Arc<Self>, id: SnapshotId, losses: u64) {
         while let Some(renewed_at) = self.snapshots.get(id).map(|local| local.renewed_at) {
             if renewed_at.elapsed() >= LEASE {
                 tracing::info!("released a snapshot that no backup or export is reading any more");
                 self.snapshots.release(id);
-            } else if self.replica.store().is_short_of_room() {
+            } else if self.replica.store().is_low_on_space() {
                 self.snapshots.release_all("it is short of disk space");
             } else if self.replica.store().losses() != losses {
                 self.snapshots.release_all("its disk has failed");

@@ -25,11 +25,11 @@ const ABANDONED_AFTER: Duration = Duration::from_secs(3);
 
 /// A reader's handle on a cluster snapshot. The lease is renewed while the handle exists and is used.
 pub struct Snapshot {
-    /// Its id.
+    /// The snapshot's id.
     pub id: SnapshotId,
-    /// The cluster state at its moment.
+    /// The cluster state when the snapshot was taken.
     pub layout: Layout,
-    /// The ring and the policies at its moment.
+    /// The ring and the policies when the snapshot was taken.
     pub view: Arc<View>,
     pub(super) used_at: Mutex<Instant>,
     /// The last two pages that this reader has listed, each in key order.

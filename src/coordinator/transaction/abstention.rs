@@ -23,6 +23,24 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const CLEAN_SURVEYS: usize = 2;
 
 impl Coordinator {
+    /// The horizons after which this node takes part in groups, if it has rebuilt its lost data and may do so.
+    pub(super) fn horizons(&self) -> Option<&BTreeMap<NodeTag, Hlc>> {
+        self.participant.horizons.get().filter(|_| !self.replica.is_rebuilding())
+    }
+
+    pub(super) fn abstains_from(&self, id: GroupId) -> bool {
+        self.participant.abstains.load(Relaxed) && !self.horizons().is_some_and(|horizons| id.is_after(horizons))
+    }
+
+    pub(super) fn list_groups(&self) -> Response {
+        let Ok(now) = self.replica.clock.timestamp(self.now_ms(), Hlc(0)) else { return Response::Refused };
+        // The order matters: an executor opens a group that is in doubt before it stops running it.
+        let mut groups: Vec<GroupId> = self.executor.running.lock().iter().copied().collect();
+        groups.extend(self.participant.state.lock().groups.keys());
+        groups.sort_unstable();
+        Response::Groups(now, groups)
+    }
+
     /// Waits until the groups from before this node lost its data have ended, and records that.
     pub(in crate::coordinator) async fn await_earlier_groups(self: &Arc<Self>) {
         let (mut horizons, mut clean_surveys) = (BTreeMap::new(), 0);

@@ -4,13 +4,15 @@
 //! - A plain command never overtakes a transaction that is running, or that a majority can still decide. It fails with
 //!   `BUSY` after [`Coordinator::lock_wait_max`].
 //! - If no majority is left to decide, it goes ahead, so that a network partition does not block writes.
+//! - In a cluster, a batch that only reads waits only for [fenced](crate::dynamo::transaction) locks.
 //! - On a single node, a batch with a command on several keys has those keys to itself.
 
 use super::calls::homes_of;
-use super::locks::Pass;
+use super::locks::{Lock, Pass};
 use crate::coordinator::{Asker, Coordinator};
 use crate::domain::fault_injection::{Mutation, is_broken};
-use crate::domain::key::StorageKey;
+use crate::domain::key::{StorageKey, Token};
+use crate::domain::ring_config::Phase;
 use crate::dynamo::lock_table::Owner;
 use crate::dynamo::message::operation::{Failure, Operation};
 use std::sync::atomic::Ordering::Relaxed;
@@ -22,6 +24,9 @@ const WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// How often a waiting command checks whether the transactions before it can still be decided.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// A read checks for expiry when it ends, possibly on another node's clock, so it respects a fence this much earlier.
+const FENCE_MARGIN_MS: u64 = 1000;
 
 impl Coordinator {
     /// The longest wait for a lock. Each transaction in the queue needs several round trips.
@@ -59,7 +64,28 @@ impl Coordinator {
             true => !is_broken(Mutation::PlainReadIgnoresLock),
             false => !is_broken(Mutation::PlainWriteIgnoresLock),
         };
-        self.locks.try_pass(operations.filter(waits).map(|operation| operation.key.token()))
+        let keys = operations.clone().filter(waits).map(|operation| operation.key.token());
+        self.try_pass(keys, || operations.clone().all(|operation| operation.kind.is_read()))
+    }
+
+    /// Admits a batch or a peer's frame, unless it has to wait for one of these keys.
+    #[inline]
+    pub(in crate::coordinator) fn try_pass(
+        &self,
+        keys: impl Iterator<Item = Token>,
+        only_reads: impl FnOnce() -> bool,
+    ) -> Option<Pass<'_>> {
+        if self.locks.are_in_use() && self.reads_ignore_locks() && only_reads() {
+            return (!self.locks.is_fenced(keys, self.now_ms() + FENCE_MARGIN_MS)).then(Pass::default);
+        }
+        self.locks.try_pass(keys)
+    }
+
+    /// Whether every transaction fences its keys before it changes them. The previous release does not, and neither does a
+    /// single node, whose transactions may last into its first ring change.
+    fn reads_ignore_locks(&self) -> bool {
+        let view = self.glance();
+        view.nodes.len() > 1 && view.phase == Phase::Stable && !self.membership.has_outdated_node()
     }
 
     /// Queues a batch that [`Coordinator::try_admit`] has not admitted.
@@ -72,7 +98,8 @@ impl Coordinator {
             return self.locks.acquire(Owner::Transaction, keys, self.lock_wait_max()).await.map(Pass::from);
         }
         let keys = operations.iter().map(|operation| operation.key.clone()).collect();
-        self.wait_for_pass(keys).await
+        let only_reads = operations.iter().all(|operation| operation.kind.is_read());
+        if only_reads { self.wait_to_read(keys).await } else { self.wait_for_pass(keys).await }
     }
 
     pub(in crate::coordinator) fn needs_exclusion<'a>(
@@ -85,6 +112,19 @@ impl Coordinator {
     /// Waits for the transactions that have asked for these keys so far.
     pub(in crate::coordinator) async fn wait_for_pass(&self, keys: Vec<StorageKey>) -> Result<Pass<'static>, Failure> {
         let lock = self.locks.request(Owner::Plain, keys.iter().map(StorageKey::token).collect::<Vec<_>>());
+        self.wait_for_lock(lock, keys).await
+    }
+
+    /// Waits for the transactions that may already have changed these keys.
+    pub(in crate::coordinator) async fn wait_to_read(&self, keys: Vec<StorageKey>) -> Result<Pass<'static>, Failure> {
+        if !self.reads_ignore_locks() {
+            return self.wait_for_pass(keys).await;
+        }
+        let tokens: Vec<Token> = keys.iter().map(StorageKey::token).collect();
+        self.wait_for_lock(self.locks.request_read(&tokens, self.now_ms() + FENCE_MARGIN_MS), keys).await
+    }
+
+    async fn wait_for_lock(&self, lock: Lock, keys: Vec<StorageKey>) -> Result<Pass<'static>, Failure> {
         let deadline = Instant::now() + self.lock_wait_max();
         while !self.are_undecidable(&keys) {
             if timeout(POLL_INTERVAL, lock.granted()).await.is_ok() {

@@ -20,45 +20,13 @@ use crate::runtime::memory_budget::policy::Lane;
 use crate::runtime::offload;
 use crate::storage::commit::batch::Batch;
 use bytes::Bytes;
-use parking_lot::Mutex;
-use std::sync::{Arc, Weak};
-use tokio::sync::OnceCell;
+use std::sync::Arc;
 
 /// The approximate size of a slice.
 const SLICE_BYTES: usize = 128 << 10;
 
 /// One of the replica's ways to merge a write.
 type Merge = fn(&Replica, &mut Batch, &Write, Conflict) -> Result<(), Refusal>;
-
-/// The large commits that this node is applying.
-#[derive(Default)]
-pub(super) struct Applying(Mutex<Vec<Weak<LargeCommit>>>);
-
-struct LargeCommit {
-    writes: Vec<Write>,
-    response: OnceCell<Response>,
-}
-
-impl Applying {
-    fn running(&self) -> Vec<Arc<LargeCommit>> {
-        self.0.lock().iter().filter_map(Weak::upgrade).collect()
-    }
-
-    /// The running commit that has these writes, or else a new one.
-    fn join(&self, writes: Vec<Write>) -> Arc<LargeCommit> {
-        self.running().into_iter().find(|commit| commit.writes == writes).unwrap_or_else(|| {
-            let (commit, mut all) = (Arc::new(LargeCommit { writes, response: OnceCell::new() }), self.0.lock());
-            all.retain(|other| other.strong_count() > 0);
-            all.push(Arc::downgrade(&commit));
-            commit
-        })
-    }
-
-    /// One key of each running commit.
-    pub(super) fn first_keys(&self) -> Vec<StorageKey> {
-        self.running().iter().filter_map(|commit| Some(commit.writes.first()?.key.clone())).collect()
-    }
-}
 
 impl Coordinator {
     /// Responds [`Response::Done`] once all these writes are logged here.
@@ -135,7 +103,7 @@ impl Slices<'_> {
         for (deltas, context) in slices {
             let state = NewState::Changes([encode_changes(&before, &[]), deltas].concat().into());
             self.merge(&Write { state, ..write.clone() }, Replica::merge_committed, false).await.then_some(())?;
-            // Only the context can show that a copy has an intermediate state, because the digest of that is unknown.
+            // The digest of an intermediate state is unknown, so only the context can show that a copy has that state.
             before.seen.join(&context);
             before.digest = Default::default();
         }
@@ -170,24 +138,5 @@ impl Slices<'_> {
         self.bytes = 0;
         self.has_failed |= self.coordinator.commit(std::mem::take(&mut self.batch), sync).await != Response::Done;
         !self.has_failed
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_repeated_commit_joins_the_running_one() {
-        let key = StorageKey::any(0, b"key");
-        let writes = |value: &'static str| {
-            vec![Write { key: key.clone(), state: NewState::Object(value.into()), gc_watermark: Default::default() }]
-        };
-        let applying = Applying::default();
-        let first = applying.join(writes("one"));
-        assert!(Arc::ptr_eq(&first, &applying.join(writes("one"))));
-        assert!(!Arc::ptr_eq(&first, &applying.join(writes("other"))));
-        drop(first);
-        assert!(applying.first_keys().is_empty());
     }
 }

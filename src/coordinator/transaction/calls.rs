@@ -8,10 +8,12 @@ use crate::dynamo::transaction::homes::Homes;
 use crate::membership::view::View;
 use crate::peer::frame::PROGRESS_MAX;
 use crate::peer::link::CallError;
+use crate::runtime::env::{boxed, poll_once, spawn};
 use crate::runtime::offload;
 use crate::util::codec::body::Body;
 use bytes::Bytes;
 use smallvec::SmallVec;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
@@ -31,16 +33,26 @@ pub fn homes_of(view: &View, key: &StorageKey) -> Homes {
 }
 
 /// The body of a frame with a request or response. A large one is sent in chunks, and does not delay other frames.
+/// Small ones overtake large values, but keep their order among themselves.
 pub fn frame_body(encoded: Vec<u8>) -> Body {
     if !offload::is_large(0, encoded.len()) {
-        return encoded.into();
+        return Body::from(encoded).unordered();
     }
     let mut body = Body::default();
     body.put(&encoded.into());
     body.overtakable()
 }
 
-/// A response as it arrives. The link's task does not decode it, because other responses wait behind it.
+/// Starts work that may turn out to be large. It runs on the caller's task until it has to wait, which keeps the requests
+/// of one link in order, and often saves a task.
+pub(super) fn spawn_work(work: impl Future<Output = ()> + Send + 'static) {
+    let mut work = boxed(async move { offload::scope(pin!(work)).await });
+    if poll_once(&mut work).is_none() {
+        spawn(work);
+    }
+}
+
+/// A response that may still be encoded. Decoding it on the link's task would delay the responses behind it.
 enum Arrived {
     Decoded(Response),
     Encoded(Bytes),
@@ -54,9 +66,7 @@ pub struct Calls<'a> {
     pub deadline: Instant,
     /// How long another node may be silent.
     silence_max: Duration,
-    /// The latest large request, whose encoding the other nodes can share.
-    large_request: Option<(Request, Body)>,
-    /// The nodes that have not responded yet. It bounds the channel.
+    /// The nodes that have not responded yet. The channel holds at most one response from each.
     pub pending: SmallVec<[u16; 8]>,
     sender: UnboundedSender<(u16, Arrived)>,
     receiver: UnboundedReceiver<(u16, Arrived)>,
@@ -71,7 +81,6 @@ impl<'a> Calls<'a> {
             view,
             deadline: Instant::now() + time,
             silence_max: time,
-            large_request: None,
             pending: SmallVec::new(),
             sender,
             receiver,
@@ -83,31 +92,47 @@ impl<'a> Calls<'a> {
         Calls { deadline: self.deadline + time.min(PROGRESS_MAX), ..self }
     }
 
-    fn body(&mut self, request: Request) -> Body {
-        if let Some((_, body)) = self.large_request.as_ref().filter(|(earlier, _)| *earlier == request) {
-            return body.clone();
-        }
-        let body = frame_body(request.body());
-        self.large_request = body.has_shared_pieces().then(|| (request, body.clone()));
-        body
-    }
-
     /// Sends a request to a node that has none pending.
     pub fn send(&mut self, to: u16, request: Request) {
-        let (node, sender) = (&self.view.nodes[usize::from(to)], self.sender.clone());
-        // The round may be over by then.
-        let respond = move |response| drop(sender.send((to, response)));
-        self.pending.push(to);
-        match &node.link {
-            None if usize::from(to) == self.view.me => self
-                .coordinator
-                .serve_transaction(request, Box::new(move |response| respond(Arrived::Decoded(response)))),
-            Some(link) if node.is_reachable() => {
-                let done = move |body: Result<Bytes, CallError>| respond(Arrived::Encoded(body.unwrap_or_default()));
-                link.call(self.body(request), self.silence_max, Box::new(done));
-            }
-            _ => respond(Arrived::Decoded(Response::Refused)),
+        match usize::from(to) == self.view.me {
+            true => self.send_here(request),
+            false => self.send_to_all(&[to], &request),
         }
+    }
+
+    /// Sends one request to several nodes, and encodes it only once.
+    pub fn send_to_all(&mut self, nodes: &[u16], request: &Request) {
+        let (view, mut encoded) = (self.view, None::<Body>);
+        for &to in nodes {
+            if usize::from(to) == view.me {
+                self.send_here(request.clone());
+                continue;
+            }
+            let (node, respond) = (&view.nodes[usize::from(to)], self.expect(to));
+            match node.link.as_ref().filter(|_| node.is_reachable()) {
+                Some(link) => {
+                    let body = encoded.take().unwrap_or_else(|| frame_body(request.body()));
+                    encoded = (nodes.last() != Some(&to)).then(|| body.clone());
+                    let done =
+                        move |body: Result<Bytes, CallError>| respond(Arrived::Encoded(body.unwrap_or_default()));
+                    link.call(body, self.silence_max, Box::new(done));
+                }
+                None => respond(Arrived::Decoded(Response::Refused)),
+            }
+        }
+    }
+
+    fn send_here(&mut self, request: Request) {
+        let respond = self.expect(self.view.me as u16);
+        self.coordinator.serve_transaction(request, Box::new(move |response| respond(Arrived::Decoded(response))));
+    }
+
+    /// Marks a node as pending, and returns the function that delivers its response.
+    fn expect(&mut self, from: u16) -> impl FnOnce(Arrived) + Send + use<> {
+        let sender = self.sender.clone();
+        self.pending.push(from);
+        // The round may be over by then.
+        move |response| drop(sender.send((from, response)))
     }
 
     /// The next response. Returns `None` if none is pending, or none arrives before `until`.
@@ -153,10 +178,10 @@ impl Coordinator {
     }
 
     /// Sends a request that has no response to some nodes.
-    pub(super) fn tell(self: &Arc<Self>, view: &View, nodes: impl Iterator<Item = u16>, request: &Request) {
+    pub(super) fn send_one_way(self: &Arc<Self>, view: &View, nodes: impl Iterator<Item = u16>, request: &Request) {
         for to in nodes.map(usize::from) {
             match &view.nodes[to].link {
-                Some(link) => link.tell(request.body()),
+                Some(link) => link.tell(frame_body(request.body())),
                 None if to == view.me => self.serve_transaction(request.clone(), Box::new(drop)),
                 None => {}
             }

@@ -1,11 +1,12 @@
-//! What transactions do to the copies at a home node: summarize them, lend them, and catch up with other copies.
+//! Summarizes and lends a home node's copies for transactions, and brings them up to date with other nodes.
 
 use super::calls::{Calls, homes_of};
 use crate::coordinator::Coordinator;
 use crate::coordinator::request::catch_up::{CaughtUp, Lagging, RETRY_DELAYS, Waiting};
 use crate::domain::key::StorageKey;
 use crate::domain::object::paged_bytes_min;
-use crate::domain::object::record::{Record, is_large_collection};
+use crate::domain::object::record::{Record, is_large_collection, is_whole};
+use crate::domain::object::summary::Summary;
 use crate::domain::object::value::Value;
 use crate::dynamo::message::transaction::{Copies, Request, Response, Source};
 use crate::dynamo::transaction::homes::majority;
@@ -18,8 +19,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::sync::oneshot;
 
-/// How often a catch-up waits for changes in transit or for the transfers of others.
+/// How many times a catch-up waits for changes in transit or for the transfers of others.
 const WAITS_MAX: u8 = 8;
+
+/// A lock response takes no further copies once they have this many bytes.
+const FETCHED_BYTES_MAX: usize = 256 << 10;
 
 impl Coordinator {
     /// Summarizes this node's copies.
@@ -30,10 +34,37 @@ impl Coordinator {
         }
         let mut summaries = Vec::with_capacity(keys.len());
         for key in keys {
-            self.replica.load_index(key).await;
-            summaries.push(self.replica.summary_as_home(key).ok());
+            summaries.push(match self.summarize_small(key) {
+                None => {
+                    self.replica.load_index(key).await;
+                    self.summarize(key)
+                }
+                summary => summary,
+            });
         }
         Copies { summaries, is_writable: self.replica.is_writable() }
+    }
+
+    /// Returns `None` if this node's copy is incomplete or damaged.
+    fn summarize(&self, key: &StorageKey) -> Option<Summary> {
+        let whole = || Some(Summary::with_string_expiry(&self.replica.peek_as_home(key).ok()?.into_metadata(), key));
+        self.replica.summary_indexed(key, self.now_ms()).or_else(whole)
+    }
+
+    /// Summarizes a copy with a single lookup. Returns `None` if it has pages or blobs, or cannot be used.
+    fn summarize_small(&self, key: &StorageKey) -> Option<Summary> {
+        if self.replica.has_index(key) || self.replica.is_incomplete(key) {
+            return None;
+        }
+        let Some(stored) = self.replica.store().get_without_deltas(key.as_bytes()).ok()? else {
+            return Some(Summary::default());
+        };
+        if is_large_collection(&stored) || !is_whole(&stored) {
+            return None;
+        }
+        let mut object = Record::decode_whole(&stored).ok()?;
+        self.replica.drop_flushed_siblings(key.database(), &mut object);
+        Some(Summary::with_string_expiry(&object, key))
     }
 
     /// Responds with this node's copies of the keys that are small.
@@ -42,6 +73,21 @@ impl Coordinator {
             let _ = reading.await;
         }
         Response::Objects(keys.iter().map(|key| self.small_copy(key)).collect())
+    }
+
+    /// The response to a lock request that also asks for the small copies at some positions. An absent key has no bytes.
+    pub(super) fn with_small_copies(&self, copies: Copies, keys: &[StorageKey], positions: &[u32]) -> Response {
+        if positions.is_empty() {
+            return Response::Copies(copies);
+        }
+        let mut bytes = 0;
+        let fetch = |at: &u32| match copies.summaries.get(*at as usize)?.as_ref()? {
+            summary if *summary == Summary::default() => Some(Bytes::new()),
+            _ if bytes >= FETCHED_BYTES_MAX => None,
+            _ => self.small_copy(&keys[*at as usize]).inspect(|copy| bytes += copy.len()),
+        };
+        let objects = positions.iter().map(fetch).collect();
+        Response::CopiesAndObjects(copies, objects)
     }
 
     fn small_copy(&self, key: &StorageKey) -> Option<Bytes> {
@@ -67,10 +113,10 @@ impl Coordinator {
     }
 
     async fn catch_up_with_one(&self, view: &View, Source { key, node, summary }: &Source) -> bool {
-        // A short copy is fetched sooner than a timer fires.
+        // Fetching a small copy is faster than waiting for a timer.
         let first = if self.replica.has_index(key) { 0 } else { RETRY_DELAYS.len() as u8 };
         for waited in first..WAITS_MAX {
-            if self.replica.summary_as_home(key).is_ok_and(|own| own.includes(summary)) {
+            if self.summarize(key).is_some_and(|own| own.includes(summary)) {
                 return true;
             }
             let Some(node) = view.index_of_tag(*node) else { return false };

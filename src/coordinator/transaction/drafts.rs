@@ -1,5 +1,7 @@
-//! Runs operations in a [`Workspace`], for this node's transactions or for an executor that is no home node of their keys.
+//! Runs operations in a [`Workspace`], for this node's transactions or for an executor that is not a home node of their
+//! keys.
 
+use super::participant::{Hosted, HostedDrafts};
 use crate::coordinator::Coordinator;
 use crate::coordinator::request::ctx::Ctx;
 use crate::coordinator::request::read_budget::{ReadBudget, set_allowances};
@@ -9,27 +11,13 @@ use crate::dynamo::message::forward;
 use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome};
 use crate::dynamo::message::transaction::{GroupId, Response, Step};
 use crate::replica::write::workspace::Workspace;
-use crate::runtime::memory_budget::Share;
 use crate::runtime::memory_budget::policy::Lane;
 use crate::runtime::offload;
 use std::sync::Arc;
 use tokio::sync::Mutex;
 
-/// How often the operations of one round wait for a new clock lease.
+/// How many times the operations of one round wait for a new clock lease.
 const LEASES_MAX: usize = 4;
-
-/// The drafts that this node holds for another executor. They are not logged, so a restart aborts the group.
-pub struct HostedDrafts(Mutex<Hosted>);
-
-struct Hosted {
-    /// Taken when its writes are collected.
-    workspace: Option<Workspace>,
-    next_step: u32,
-    /// The transaction of the last step.
-    member: u16,
-    /// The memory of a large workspace.
-    _memory: Option<Share>,
-}
 
 impl Coordinator {
     /// Runs operations on keys of which this node is a home node, and whose locks the caller holds.

@@ -17,10 +17,10 @@ pub const COMMIT_BYTES_MAX: usize = 480 << 20;
 /// The memory that the lock on a key takes, in addition to the key's name.
 pub const LOCK_BYTES: usize = 256;
 
-/// A commit holds its writes twice more than the workspace did: in the frame or record, and in the log's buffer.
+/// A commit holds two extra copies of its writes: one in the frame or record, and one in the log's buffer.
 const COMMIT_COPIES: usize = 2;
 
-/// Even this many transactions cannot exceed the limit of one request with the memory that is not charged.
+/// A transaction is charged once it uses the limit of one request divided by this.
 const UNCHARGED_SHARE: usize = 64;
 
 /// The most memory that is not charged, however large the node is.
@@ -29,15 +29,15 @@ const UNCHARGED_BYTES_MAX: usize = 8 << 20;
 /// The memory that a transaction uses, in bytes.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Usage {
-    /// The Lua heap of its running script.
+    /// The Lua heap of the running script.
     pub heap: usize,
     /// The part of that script's reservation that it does not use. It is charged, but does not count toward the limit.
     pub spare: usize,
-    /// Its locks and held messages.
+    /// The locks, and the messages that wait for the commit.
     pub bookkeeping: usize,
-    /// Its drafts.
+    /// The drafts of the written keys.
     pub drafts: Size,
-    /// Whether its commit has begun.
+    /// Whether the commit has begun.
     pub is_committing: bool,
 }
 
@@ -47,7 +47,7 @@ impl Usage {
         self.heap + self.bookkeeping + self.drafts.memory + commit
     }
 
-    /// Whether it stays within a limit now and during its commit, by which time the script has ended.
+    /// Whether the usage stays within a limit now and during the commit, by which time the script has ended.
     pub fn fits(self, limit: usize) -> bool {
         let at_commit = Usage { heap: 0, is_committing: true, ..self };
         self.bytes().max(at_commit.bytes()) <= limit && self.drafts.encoded <= COMMIT_BYTES_MAX

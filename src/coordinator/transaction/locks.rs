@@ -7,6 +7,8 @@
 //! - While there is no transaction, a pass costs the same however many keys the batch has.
 //! - An [exclusive](Locks::try_exclusive) pass keeps all other batches out, whatever their keys.
 
+use crate::coordinator::draft_gate::DraftGate;
+use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::Token;
 use crate::dynamo::lock_table::{Keys, LockTable, Owner, Request, Ticket};
 use crate::dynamo::message::operation::Failure;
@@ -22,7 +24,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
-/// A plain batch usually needs its pass for microseconds, so a transaction yields this often before it sleeps.
+/// A plain batch usually needs its pass for microseconds, so a transaction yields this many times before it sleeps.
 const YIELDS_MAX: usize = 64;
 
 /// The locks of one node.
@@ -32,11 +34,13 @@ pub struct Locks {
     transactions: AtomicUsize,
     /// The plain batches that found their keys unlocked, and are running.
     passed: Sections,
-    /// Whether a batch holds the exclusive pass, or is about to find out that it cannot.
+    /// Whether a batch holds the exclusive pass or is trying to take it.
     is_exclusive: AtomicBool,
     /// The requests in the table, including those of plain batches.
     requests: AtomicUsize,
     state: Mutex<State>,
+    /// The drafts of plain writes, which transactions wait for.
+    pub drafts: Arc<DraftGate>,
     /// Requests that had to wait.
     pub waits: AtomicU64,
     /// Requests that have given up waiting.
@@ -89,10 +93,10 @@ impl Locks {
         self.transactions.load(SeqCst) > 0
     }
 
-    /// A pass, unless one of the keys is locked.
+    /// Returns a pass, unless one of the keys is locked.
     #[inline]
     pub fn try_pass(&self, mut keys: impl Iterator<Item = Token>) -> Option<Pass<'_>> {
-        // In this order: a transaction that this check misses waits for the section.
+        // The order matters: a transaction that this check misses waits for the section.
         let section = self.passed.enter();
         let is_locked = self.are_in_use() && {
             let state = self.state.lock();
@@ -105,7 +109,7 @@ impl Locks {
         })
     }
 
-    /// A pass for all keys, if nothing else is using any. With one serving thread that is nearly always so, and it
+    /// Returns a pass for all keys, if nothing else is using any. With one serving thread that is nearly always so, and it
     /// makes a command on several keys atomic at no cost per key.
     pub fn try_exclusive(&self) -> Option<Pass<'_>> {
         let pass = (!self.is_exclusive.swap(true, SeqCst)).then(|| Pass {
@@ -113,7 +117,7 @@ impl Locks {
             _lock: None,
             exclusive: Some(&self.is_exclusive),
         })?;
-        // In this order: a batch or request that this check misses sees the flag.
+        // The order matters: a batch or request that this check misses sees the flag.
         (self.requests.load(SeqCst) == 0 && self.passed.grace_period().is_over()).then_some(pass)
     }
 
@@ -132,10 +136,25 @@ impl Locks {
     /// Joins the queues of these keys.
     pub fn request(self: &Arc<Self>, owner: Owner, keys: impl Into<Keys>) -> Lock {
         let keys = keys.into();
+        self.add(owner, |table| table.request(owner, keys))
+    }
+
+    /// Queues a read behind the current fences of its keys.
+    pub fn request_read(self: &Arc<Self>, keys: &[Token], now_ms: u64) -> Lock {
+        self.add(Owner::Plain, |table| table.request_read(keys, now_ms))
+    }
+
+    /// Whether a read of these keys has to wait.
+    pub fn is_fenced(&self, mut keys: impl Iterator<Item = Token>, now_ms: u64) -> bool {
+        let state = self.state.lock();
+        keys.any(|key| state.table.fences(key, now_ms).next().is_some())
+    }
+
+    fn add(self: &Arc<Self>, owner: Owner, request: impl FnOnce(&mut LockTable) -> Request) -> Lock {
         self.requests.fetch_add(1, SeqCst);
         self.transactions.fetch_add(usize::from(owner == Owner::Transaction), SeqCst);
         let mut state = self.state.lock();
-        let request = state.table.request(owner, keys);
+        let request = request(&mut state.table);
         let woken = (!state.table.is_granted(&request)).then(Arc::<Notify>::default);
         if let Some(woken) = &woken {
             self.waits.fetch_add(1, Relaxed);
@@ -151,9 +170,16 @@ impl Locks {
 }
 
 impl Lock {
-    /// Whether the key is one of its own.
+    /// Whether the lock includes this key.
     pub fn covers(&self, key: Token) -> bool {
         self.request.as_ref().is_some_and(|request| request.keys.contains(&key))
+    }
+
+    /// Makes reads of its keys wait from the given Unix time on.
+    pub fn fence(&self, from_ms: u64) {
+        if let Some(request) = &self.request {
+            self.locks.state.lock().table.fence(request, from_ms);
+        }
     }
 
     /// Whether other requests come first.
@@ -171,6 +197,14 @@ impl Lock {
         let earlier_passes = self.locks.passed.grace_period();
         for attempt in (0..).take_while(|_| !earlier_passes.is_over() || self.locks.is_exclusive.load(SeqCst)) {
             if attempt < YIELDS_MAX { yield_to_ready().await } else { sleep(Duration::from_millis(1)).await }
+        }
+        if let Some(Request { owner: Owner::Transaction, keys, .. }) = &self.request
+            && !self.locks.drafts.is_empty()
+            && !is_broken(Mutation::LockIgnoresDraft)
+        {
+            for key in keys.iter() {
+                self.locks.drafts.closed(*key).await;
+            }
         }
     }
 }
@@ -193,22 +227,29 @@ impl Drop for Lock {
 /// The locks that one group has requested.
 #[derive(Default)]
 pub struct LockSet {
+    /// The first lock, which is usually the only one, and the locks with too many keys to index.
+    unindexed: Vec<(Keys, Arc<Lock>)>,
+    /// The other locks. A script can request thousands, one key at a time.
     by_key: HashMap<Token, Arc<Lock>>,
-    /// The locks with too many keys to list in `by_key`.
-    wide: Vec<(Keys, Arc<Lock>)>,
+    is_fenced: bool,
 }
 
 impl LockSet {
     /// The lock that covers a key.
     pub fn get(&self, key: Token) -> Option<&Arc<Lock>> {
-        self.by_key.get(&key).or_else(|| self.wide.iter().find(|(keys, _)| keys.contains(&key)).map(|(_, lock)| lock))
+        self.by_key
+            .get(&key)
+            .or_else(|| self.unindexed.iter().find(|(keys, _)| keys.contains(&key)).map(|(_, lock)| lock))
     }
 
-    /// Requests the keys that it does not cover yet. Returns the locks of all the keys.
+    /// Requests the keys that the set does not cover yet. Returns the locks of all the keys.
     pub fn request(&mut self, locks: &Arc<Locks>, keys: &Keys) -> Vec<Arc<Lock>> {
-        let wide: Vec<_> = self.wide.iter().filter(|(own, _)| own.overlaps(keys)).collect();
-        let (mut all, mut new): (Vec<_>, _) = (wide.iter().map(|(_, lock)| lock.clone()).collect(), Vec::new());
-        for key in keys.iter().filter(|key| !wide.iter().any(|(own, _)| own.contains(key))) {
+        if self.unindexed.is_empty() {
+            return vec![self.add(locks, keys.clone())];
+        }
+        let held: Vec<_> = self.unindexed.iter().filter(|(own, _)| own.overlaps(keys)).collect();
+        let (mut all, mut new): (Vec<_>, _) = (held.iter().map(|(_, lock)| lock.clone()).collect(), Vec::new());
+        for key in keys.iter().filter(|key| !held.iter().any(|(own, _)| own.contains(key))) {
             match self.by_key.get(key) {
                 Some(lock) => all.push(lock.clone()),
                 None => new.push(*key),
@@ -216,15 +257,34 @@ impl LockSet {
         }
         all.dedup_by(|one, other| Arc::ptr_eq(one, other));
         if !new.is_empty() {
-            let new = Keys::from(new);
-            let lock = Arc::new(locks.request(Owner::Transaction, new.clone()));
-            match new.is_wide() {
-                true => self.wide.push((new, lock.clone())),
-                false => self.by_key.extend(new.iter().map(|key| (*key, lock.clone()))),
-            }
-            all.push(lock);
+            all.push(self.add(locks, new.into()));
         }
         all
+    }
+
+    fn add(&mut self, locks: &Arc<Locks>, keys: Keys) -> Arc<Lock> {
+        let lock = Arc::new(locks.request(Owner::Transaction, keys.clone()));
+        if self.is_fenced {
+            lock.fence(0);
+        }
+        match keys.is_wide() || self.unindexed.is_empty() {
+            true => self.unindexed.push((keys, lock.clone())),
+            false => self.by_key.extend(keys.iter().map(|key| (*key, lock.clone()))),
+        }
+        lock
+    }
+
+    /// Makes reads wait for all its locks, including those that it requests later.
+    pub fn fence(&mut self) {
+        if !std::mem::replace(&mut self.is_fenced, true) {
+            self.unindexed.iter().map(|(_, lock)| lock).chain(self.by_key.values()).for_each(|lock| lock.fence(0));
+        }
+    }
+
+    /// Whether the group has requested one of these keys.
+    pub fn overlaps(&self, keys: &Keys) -> bool {
+        self.unindexed.iter().any(|(own, _)| own.overlaps(keys))
+            || (!self.by_key.is_empty() && keys.iter().any(|key| self.by_key.contains_key(key)))
     }
 }
 

@@ -6,6 +6,9 @@
 //! | [`TransactionKind::MergingCommands`] | runs as plain commands |
 //! | [`TransactionKind::Commands`] | is refused, unless the database is best-effort |
 //! | any other | is refused |
+//!
+//! If a majority is left but W is higher, the first three keep their locks and write in place, so that fallback nodes
+//! can count toward W.
 
 use crate::dynamo::message::operation::Failure;
 use std::time::Duration;
@@ -19,7 +22,7 @@ pub enum TransactionKind {
     MergingCommands,
     /// Any other `EXEC`, or a command on which applications build locks and queues, such as `SET NX` or `LMOVE`.
     Commands,
-    /// Commands of which one must not run without isolation in a cluster: a stream write or a blocking pop.
+    /// Commands that include a stream write or a blocking pop, which must not run without isolation in a cluster.
     StrictCommands,
     /// An `EXEC` that contains a script.
     CommandsWithScript,
@@ -30,18 +33,18 @@ pub enum TransactionKind {
 }
 
 impl TransactionKind {
-    /// Whether it is refused if it does not fit into a workspace.
+    /// Whether the transaction is refused if it does not fit into a workspace.
     pub fn needs_workspace(self) -> bool {
         !matches!(self, Self::MultiKey | Self::MergingCommands | Self::Commands)
     }
 
-    /// Whether it runs a script.
+    /// Whether the transaction runs a script.
     pub fn has_script(self) -> bool {
         matches!(self, Self::CommandsWithScript | Self::Script | Self::OptimisticScripts)
     }
 
-    /// How long it waits for an undeclared key. It holds other keys meanwhile, so the wait may be a deadlock. A script
-    /// gives up early, because it can start again.
+    /// How long the transaction waits for an undeclared key. It holds other keys meanwhile, so the wait may be a
+    /// deadlock. A script gives up early, because it can start again.
     pub(super) fn patience(self) -> Duration {
         Duration::from_millis(if matches!(self, Self::Script | Self::OptimisticScripts) { 20 } else { 2000 })
     }
@@ -52,8 +55,10 @@ impl TransactionKind {
 pub struct Facts {
     /// Whether R + W > N for every key.
     pub quorums_overlap: bool,
-    /// Why the keys cannot be locked, if too few of their home nodes are available.
+    /// Why the transaction cannot commit, if too few home nodes are available for a majority or for W.
     pub no_majority: Option<Failure>,
+    /// Whether a majority is available to lock the keys, even though W is out of reach.
+    pub can_lock: bool,
     /// Whether plain commands may succeed without that majority.
     pub has_plain_quorums: bool,
     /// Whether every key is in a best-effort database.
@@ -63,25 +68,28 @@ pub struct Facts {
 /// How the commands run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Mode {
-    /// As plain commands, because their quorums promise no order.
+    /// The commands run without isolation, because their quorums guarantee no ordering.
     Plain,
-    /// With their keys locked.
+    /// The commands run with their keys locked.
     Isolated,
-    /// As plain commands for lack of a majority. The text says why that is allowed.
+    /// The commands run with their keys locked, but use the quorums of plain writes.
+    InPlace,
+    /// The commands run without isolation, because there is no majority. The text says why that is allowed.
     Downgraded(&'static str),
-    /// Not at all.
+    /// The commands are refused.
     Refused(Failure),
 }
 
 /// Chooses the mode.
 pub fn mode(kind: TransactionKind, facts: Facts) -> Mode {
+    let relaxed = |reason| if facts.can_lock { Mode::InPlace } else { Mode::Downgraded(reason) };
     match (kind, facts.no_majority) {
         (TransactionKind::MultiKey, _) if !facts.quorums_overlap => Mode::Plain,
         (_, None) => Mode::Isolated,
-        (TransactionKind::MultiKey, _) => Mode::Downgraded("it can run key by key"),
-        (TransactionKind::MergingCommands, _) if facts.has_plain_quorums => Mode::Downgraded("all its writes merge"),
+        (TransactionKind::MultiKey, _) => relaxed("it can run key by key"),
+        (TransactionKind::MergingCommands, _) if facts.has_plain_quorums => relaxed("all its writes merge"),
         (TransactionKind::Commands, _) if facts.has_plain_quorums && facts.is_best_effort => {
-            Mode::Downgraded("its database is best-effort")
+            relaxed("its database is best-effort")
         }
         (_, Some(failure)) => Mode::Refused(failure),
     }
@@ -95,7 +103,7 @@ mod tests {
     const KINDS: [TransactionKind; 6] =
         [MultiKey, MergingCommands, Commands, StrictCommands, CommandsWithScript, Script];
 
-    /// The initial of each kind's mode.
+    /// The first letter of the mode for each kind of transaction.
     fn modes(facts: Facts) -> String {
         KINDS.iter().map(|kind| format!("{:?}", mode(*kind, facts.clone())).remove(0)).collect()
     }
@@ -104,6 +112,20 @@ mod tests {
     fn transactions_are_isolated_whatever_the_quorums() {
         assert_eq!(modes(Facts { quorums_overlap: true, ..Facts::default() }), "IIIIII");
         assert_eq!(modes(Facts { is_best_effort: true, ..Facts::default() }), "PIIIII");
+    }
+
+    #[test]
+    fn nothing_is_downgraded_while_a_majority_is_left() {
+        let no_majority = Some(Failure::NoReplicas { reachable: 2, needed: 3 });
+        let facts = Facts {
+            quorums_overlap: true,
+            no_majority,
+            can_lock: true,
+            has_plain_quorums: true,
+            is_best_effort: false,
+        };
+        assert_eq!(mode(MultiKey, facts.clone()), Mode::InPlace);
+        assert_eq!(modes(facts), "IIRRRR");
     }
 
     #[test]

@@ -1,35 +1,35 @@
-//! Carries a group from its vote to its release, either for its executor or for a node that recovers it.
+//! Recovers the groups that their executors have not finished.
 //!
 //! # Contract
 //! - A node that holds a lock or a vote asks the executor about the group after [`SILENCE_MAX`], and recovers the group
 //!   unless the executor says that it is still running. A false suspicion only aborts the group.
-//! - No key is unlocked before every write is on a majority of its home nodes.
+//! - A recovery unlocks no key before every write is on a majority of its home nodes.
 //! - A failed recovery is repeated until the group has ended. A node leaves the group to another one that is already
 //!   recovering it.
 
-use super::calls::{Calls, homes_of};
+use super::calls::homes_of;
+use super::distribution::Distribution;
 use super::footprint::LOCK_BYTES;
 use super::participant::Entry;
+use super::voting::{Proposal, Reply, time_to_process};
 use crate::coordinator::Coordinator;
 use crate::domain::causality::NodeTag;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::dynamo::message::change::Ballot;
-use crate::dynamo::message::transaction::{Decision, Ending, Group, Request, Response, Write, size_of_writes};
+use crate::dynamo::message::transaction::{Decision, Ending, GroupHeader, Request, Response};
 use crate::dynamo::transaction::homes::{Homes, Nodes};
-use crate::dynamo::transaction::votes::{Poll, Tally};
+use crate::dynamo::transaction::votes::Tally;
 use crate::membership::view::View;
-use crate::peer::frame::PROGRESS_MAX;
 use crate::runtime::env::{catch_panic, random_u64, spawn};
 use crate::runtime::offload;
-use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
-/// How long a group may be silent before its executor is asked about it, and how long that has to respond.
+/// How long a group may be silent before its executor is asked about it, and how long the executor has to respond.
 const SILENCE_MAX: Duration = Duration::from_millis(400);
 
 /// How often open groups are checked. Competing recoveries also pause for up to this long.
@@ -43,14 +43,6 @@ const BALLOTS_MAX: usize = 4;
 
 /// The most extra time that the executor of a large or long-running group has to respond.
 const EXTRA_SILENCE_MAX: Duration = Duration::from_secs(3);
-
-/// How long a node that reports progress may take to log a small vote.
-const VOTE_TIME_MAX: Duration = Duration::from_secs(3);
-
-/// The time that a heavily loaded node needs for this much data.
-fn time_to_process(bytes: usize) -> Duration {
-    Duration::from_micros(bytes as u64)
-}
 
 /// An attempt to end a group has failed. If it lacked a majority, these are the nodes that were unreachable.
 #[derive(Default)]
@@ -121,13 +113,13 @@ impl Coordinator {
     }
 
     /// Calls a function on a group's entry, if the group is open.
-    fn with_entry<T>(&self, group: &Group, visit: impl FnOnce(&mut Entry) -> T) -> Option<T> {
+    fn with_entry<T>(&self, group: &GroupHeader, visit: impl FnOnce(&mut Entry) -> T) -> Option<T> {
         self.participant.state.lock().groups.get_mut(&group.id).map(visit)
     }
 
     /// Whether a node says that it is executing or recovering a group. Large work can stall a node and is costly to
     /// repeat, so the node has more time to respond if the group is old or has large collections.
-    async fn is_running_at(self: &Arc<Self>, view: &View, node: NodeTag, group: &Group) -> bool {
+    async fn is_running_at(self: &Arc<Self>, view: &View, node: NodeTag, group: &GroupHeader) -> bool {
         let Some(node) = view.index_of_tag(node) else { return false };
         let (age, keys) =
             self.with_entry(group, |entry| (entry.opened.elapsed(), entry.keys.clone())).unwrap_or_default();
@@ -143,7 +135,7 @@ impl Coordinator {
     }
 
     /// Succeeds if the group is closed, or if other work is going to end it.
-    async fn resolve(self: &Arc<Self>, group: &Group) -> Result<(), Unresolved> {
+    async fn resolve(self: &Arc<Self>, group: &GroupHeader) -> Result<(), Unresolved> {
         let (_epoch, view) = (self.replica.in_flight.enter(), self.view());
         let applying = self.participant.applying.first_keys();
         if self.with_entry(group, |entry| applying.iter().any(|key| entry.holds(key.token()))) == Some(true) {
@@ -180,7 +172,7 @@ impl Coordinator {
     }
 
     /// Decides a group's outcome, applies its writes and releases it. Returns whether it was committed.
-    pub(super) async fn recover(self: &Arc<Self>, group: &Group) -> Result<bool, Unresolved> {
+    pub(super) async fn recover(self: &Arc<Self>, group: &GroupHeader) -> Result<bool, Unresolved> {
         let view = self.view();
         let is_committed = match self.decide(&view, group).await {
             Tally::Failed(_) => {
@@ -190,9 +182,12 @@ impl Coordinator {
             Tally::Ended(is_committed) => is_committed,
             Tally::Agreed(decision) => {
                 if let Decision::Commit(writes) = &decision {
-                    self.apply(&view, group, writes, 0)
-                        .await
-                        .ok_or_else(|| Unresolved::of_keys(&view, writes.iter().map(|write| &write.key)))?;
+                    let proposal = Proposal::new(&view, writes.clone(), Reply::Never);
+                    let mut distribution = Distribution::new(self, &view, group, &proposal);
+                    distribution.send_writes();
+                    if let (_, false) = distribution.finish(0).await {
+                        return Err(Unresolved::of_keys(&view, writes.iter().map(|write| &write.key)));
+                    }
                 }
                 self.stats.transactions_recovered.fetch_add(1, Relaxed);
                 let (executor, is_committed) = (group.id.executor, decision != Decision::Abort);
@@ -202,11 +197,11 @@ impl Coordinator {
         };
         // A recovering node does not know which nodes hold the locks.
         let release = Request::Release(group.clone(), Ending::Recovered { is_committed });
-        self.tell(&view, 0..view.nodes.len() as u16, &release);
+        self.send_one_way(&view, 0..view.nodes.len() as u16, &release);
         Ok(is_committed)
     }
 
-    async fn decide(self: &Arc<Self>, view: &View, group: &Group) -> Tally {
+    async fn decide(self: &Arc<Self>, view: &View, group: &GroupHeader) -> Tally {
         let (deadline, mut tally) = (Instant::now() + self.request_timeout(), Tally::Failed(Ballot::default()));
         for _ in 0..BALLOTS_MAX {
             let Tally::Failed(highest) = tally else { break };
@@ -217,89 +212,20 @@ impl Coordinator {
             }
             let ballot = Ballot { round: highest.round + 1, by: view.own().tag };
             tally = match self.poll(view, group, ballot, None).await {
-                Tally::Agreed(decision) if !is_broken(Mutation::RecoverySkipsAccept) => {
-                    self.poll(view, group, ballot, Some(decision)).await
+                tally if is_broken(Mutation::RecoverySkipsAccept) => tally,
+                Tally::Agreed(Decision::Commit(writes)) => {
+                    self.propose(view, group, ballot, &Proposal::new(view, writes, Reply::Never)).await.0
                 }
+                Tally::Agreed(Decision::Abort) => self.poll(view, group, ballot, Some(Decision::Abort)).await,
                 tally => tally,
             };
-            // Without a higher ballot, too few acceptors are reachable.
+            // A retry helps only if a higher ballot has won. Any other failure means that too few acceptors are
+            // reachable.
             if !matches!(tally, Tally::Failed(highest) if highest > ballot) || Instant::now() >= deadline {
                 break;
             }
             sleep(TICK.mul_f64(random_u64() as f64 / u64::MAX as f64)).await;
         }
         tally
-    }
-
-    /// Runs one phase of Paxos.
-    pub(super) async fn poll(
-        self: &Arc<Self>,
-        view: &View,
-        group: &Group,
-        ballot: Ballot,
-        decision: Option<Decision>,
-    ) -> Tally {
-        let bytes = decision.as_ref().map_or(0, Decision::bytes);
-        offload::begin_if(offload::is_large(0, bytes)).await;
-        // The responses to a prepare phase may carry writes of any size.
-        let extra = if decision.is_some() { VOTE_TIME_MAX + time_to_process(bytes) } else { PROGRESS_MAX };
-        let mut poll = Poll::new(group.acceptors.len(), ballot, decision.clone().unwrap_or(Decision::Abort));
-        let (mut calls, mut tally) = (Calls::new(self, view, self.time_for(bytes)).extended(extra), None);
-        for acceptor in group.acceptors.iter() {
-            match view.index_of_tag(*acceptor).filter(|at| !view.nodes[*at].is_dead) {
-                Some(at) => calls.send(at as u16, Request::Vote(group.clone(), ballot, decision.clone())),
-                // Its votes have left the cluster with it.
-                None => tally = tally.or(poll.count(Response::Abstained)),
-            }
-        }
-        while tally.is_none()
-            && let Some((_, response)) = calls.next().await
-        {
-            if matches!(response, Response::Outbid(_)) {
-                // A higher ballot is quicker than waiting for an acceptor that may be down.
-                calls.wait_only_for_stragglers(time_to_process(bytes));
-            }
-            tally = poll.count(response);
-        }
-        tally.unwrap_or_else(|| poll.failure())
-    }
-
-    /// Sends committed writes to their home nodes, and waits for `w` of each if that is more than a majority. Returns
-    /// the nodes that have not acknowledged theirs, or `None` if a write is not on a majority.
-    pub(super) async fn apply(
-        self: &Arc<Self>,
-        view: &View,
-        group: &Group,
-        writes: &[Write],
-        w: u8,
-    ) -> Option<Vec<NodeTag>> {
-        let (mut all_homes, mut shares) = (Vec::<Homes>::new(), BTreeMap::<u16, Vec<Write>>::new());
-        for write in writes {
-            let homes = homes_of(view, &write.key);
-            homes.all().for_each(|home| shares.entry(home).or_default().push(write.clone()));
-            if !all_homes.contains(&homes) {
-                all_homes.push(homes);
-            }
-        }
-        let mut missed: Nodes = shares.keys().copied().collect();
-        let bytes = size_of_writes(writes);
-        let mut calls = Calls::new(self, view, self.time_for(bytes)).extended(PROGRESS_MAX);
-        shares.into_iter().for_each(|(home, share)| calls.send(home, Request::Apply(share, group.needs_fsync)));
-        let is_enough = |missed: &Nodes, w: u8| {
-            let has_write = |node| !missed.contains(&node);
-            all_homes.iter().all(|homes| {
-                homes.has_majority(has_write) && homes.count(has_write) >= homes.read.len().min(usize::from(w))
-            })
-        };
-        while let Some((from, response)) = calls.next().await {
-            missed.retain(|node| *node != from || response != Response::Done);
-            if is_enough(&missed, w) {
-                // A node that misses the writes has to catch up, which takes longer than applying them.
-                calls.wait_only_for_stragglers(time_to_process(bytes));
-            }
-        }
-        let tags: Vec<NodeTag> = missed.iter().map(|node| view.nodes[usize::from(*node)].tag).collect();
-        tags.iter().for_each(|node| self.replica.in_flight.miss(*node));
-        is_enough(&missed, 0).then_some(tags)
     }
 }

@@ -31,7 +31,7 @@ pub enum TokenError {
     /// The checksum does not match, so the token has been altered.
     #[error("it is damaged: its checksum does not match")]
     Damaged,
-    /// From another version of the server.
+    /// The token comes from another version of the server.
     #[error("it has version {0}, but this server reads version {VERSION}")]
     Version(u8),
 }

@@ -117,7 +117,7 @@ impl SlotSet {
         Some(set)
     }
 
-    /// The longest runs of slots for which `class` returns the same value, without those for which it returns zero.
+    /// Groups consecutive slots for which `class` returns the same mask. Slots with an empty mask are skipped.
     fn runs(&self, class: impl Fn(DatabaseMask) -> DatabaseMask) -> Vec<(Slots, DatabaseMask)> {
         let mut runs: Vec<(Slots, DatabaseMask)> = Vec::new();
         for (slot, mask) in (0..SLOTS).zip(self.masks.iter().map(|mask| class(*mask))).filter(|(_, mask)| *mask != 0) {

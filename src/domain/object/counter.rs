@@ -25,7 +25,7 @@ use crate::util::codec::integer::parse_integer;
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-/// What a counter sibling starts from.
+/// The initial value of a counter sibling.
 const BASE: &[u8] = b"0";
 
 /// Amounts to be added one after the other.
@@ -41,9 +41,9 @@ pub struct Increment<'a> {
     pub amounts: &'a [i64],
     /// The actor whose entry is changed.
     pub actor: Actor,
-    /// Which node mints the dot, should one be needed.
+    /// The node that creates the dot, if a new one is needed.
     pub writer: NodeTag,
-    /// Above [`Object::highest`].
+    /// The timestamp, which must be above [`Object::highest`].
     pub timestamp: Hlc,
     /// The time in Unix milliseconds. An expired sibling is not incremented.
     pub now_ms: u64,

@@ -16,7 +16,7 @@
 //! end   CRC32 of all preceding bytes (`codec::seal`)
 //! ```
 //!
-//! A sibling that a delta both removes and writes has been incremented.
+//! A sibling that a delta both removes and writes has been incremented. A delta may also be an [`ExpiryRewrite`].
 //!
 //! Other replicas receive only the changes ([`encode_changes`]):
 //!
@@ -25,6 +25,7 @@
 //!       until the end, for each change: the list and the piece, as above
 //! ```
 
+use super::expiry_rewrite::ExpiryRewrite;
 use super::record::Record;
 use super::summary::Summary;
 use super::value::Held;
@@ -129,7 +130,12 @@ pub fn split_changes(bytes: &Bytes, slice_bytes: usize) -> Result<(Summary, Vec<
 }
 
 impl Delta {
-    /// The approximate size of its encoding.
+    /// The rewrite that this delta stands for, if any.
+    pub(super) fn expiry_rewrite(&self) -> Option<ExpiryRewrite> {
+        ExpiryRewrite::from_marker(self.removed.first()?.dot, self.written.lifetime)
+    }
+
+    /// The approximate size of the delta's encoding.
     pub fn encoded_bytes(&self) -> usize {
         let removed = |one: &Removed| DOT_BYTES + 5 + one.name.as_ref().map_or(0, Bytes::len);
         self.written.encoded_bytes() + self.removed.iter().map(removed).sum::<usize>()
@@ -224,6 +230,16 @@ impl Block {
         Some(Block { body: body.to_vec() })
     }
 
+    /// Turns this into the empty block that follows it, and keeps the buffer.
+    pub fn advance(&mut self) {
+        codec::seal_behind(&mut self.body, 0);
+        let before = hash(&self.body);
+        self.body.clear();
+        self.body.shrink_to(super::paged_bytes_min());
+        put_u8(&mut self.body, VERSION);
+        put_u64(&mut self.body, before);
+    }
+
     /// The [`hash`] of the preceding record or block.
     pub fn before(&self) -> u64 {
         u64::from_le_bytes(std::array::from_fn(|at| self.body[1 + at]))
@@ -235,7 +251,7 @@ impl Block {
         delta.encode(&mut self.body);
     }
 
-    /// How many bytes of deltas it has.
+    /// How many bytes of deltas the block has.
     pub fn delta_bytes(&self) -> usize {
         self.body.len() - HEADER_BYTES
     }
@@ -293,6 +309,11 @@ pub fn replay(mut record: Record, blocks: &[Bytes]) -> Result<Record, Damaged> {
     events.extend(std::mem::take(&mut record.object.siblings).into_iter().map(written));
     for block in blocks {
         for delta in read_block(block)? {
+            if let Some(rewrite) = delta.expiry_rewrite() {
+                let members =
+                    events.iter_mut().filter_map(|(_, sibling)| sibling.as_mut()).filter(|one| one.name.is_some());
+                members.for_each(|member| member.expiry = rewrite.applied_to(member.expiry));
+            }
             events.extend(delta.removed.into_iter().map(|removed| (removed.dot, None)));
             events.extend(delta.written.siblings.into_iter().map(written));
             record.actor_epoch = (delta.actor_epoch != Hlc::default()).then_some(delta.actor_epoch);

@@ -45,7 +45,7 @@ impl<V> Object<V> {
 }
 
 impl<V> Sibling<V> {
-    /// A hash of its dot, expiry and increments.
+    /// A hash of the sibling's dot, expiry and increments.
     pub(super) fn digest(&self) -> u128 {
         of_sibling(self.dot, self.expiry, &self.increments)
     }

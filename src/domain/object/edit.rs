@@ -29,7 +29,7 @@ use std::collections::HashMap;
 /// The longest position of a list's element, in bytes.
 pub const POSITION_BYTES_MAX: usize = 4096;
 
-/// One step of a position: a moment, and who.
+/// The size of one step of a list position, which consists of a timestamp and a node tag.
 pub const STEP_BYTES: usize = 16;
 
 /// The origin of positions. Elements pushed at the tail are above it, and those pushed at the head are below it.
@@ -42,7 +42,7 @@ const FEW: usize = 8;
 pub struct Editor<'a, V> {
     /// The actor of the new dots.
     pub actor: Actor,
-    /// Which node mints the dots.
+    /// The node that creates the dots.
     pub writer: NodeTag,
     /// The time, in Unix milliseconds.
     pub now_ms: u64,
@@ -346,7 +346,7 @@ impl<'a> Names<'a> {
         sibling.name.as_ref().is_some_and(|name| name.kind == kind && self.last(&name.name).is_some())
     }
 
-    /// The place of a name's last change.
+    /// The index of the last change to the member with this name.
     fn last(&self, name: &Bytes) -> Option<usize> {
         match self {
             Names::Few(names) => names.iter().rfind(|(own, _)| *own == name).map(|(_, at)| *at),

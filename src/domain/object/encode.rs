@@ -20,7 +20,8 @@
 //!         list  (flag 32) increments of 32 bytes: node tag u64, epoch u64, HLC u64, sum i64
 //!         u8    (members) kind: 1 hash field, 2 set member, 3 sorted-set member, 4 list element, 5 stream record; then a piece, its name
 //!         piece (flag 1) the value; with flag 64: u64 file number, u64 offset in that file, u32 length, u32 CRC32 of
-//!               the value; with flag 128: u32 length
+//!               the value; with flag 128: u32 length; with both (an edited value in blob files): the fields of flag 64, a
+//!               list of the same fields for each diff in a blob, a piece with one more diff, and the u32 final length
 //! ```
 //! Integers, lists and pieces (length-prefixed byte strings) are encoded by [`crate::util::codec`]. The container
 //! supplies the checksum: a record's CRC on disk, and a frame's CRC on the wire.
@@ -39,7 +40,7 @@ pub(super) const VERSION_OF_MEMBERS: u8 = 2;
 pub(super) const VALUE: u8 = 1;
 pub(super) const REGISTER: u8 = 2;
 pub(super) const EXPIRES: u8 = 4;
-const WRITER: u8 = 8;
+pub(super) const WRITER: u8 = 8;
 const COUNTER: u8 = 16;
 const INCREMENTS: u8 = 32;
 

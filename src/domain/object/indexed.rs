@@ -34,12 +34,10 @@ use crate::domain::key::StorageKey;
 use crate::util::btree::{Entry, Pages, RankedMap};
 use entry::{IndexEntry, Pair};
 use expiry_bounds::ExpiryBounds;
+use rivals::Rivals;
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::sync::Arc;
-
-/// The maximum number of rivals, which are siblings that share their name with a newer sibling.
-const RIVALS_MAX: usize = 64;
 
 /// The pages of a larger collection are checked before it is assembled, so that finding damage takes little memory.
 const CHECKED_BYTES_MIN: usize = 16 << 20;
@@ -61,7 +59,7 @@ pub struct Indexed {
     /// The newest sibling of each name, by its [key](entry::key).
     members: RankedMap<IndexEntry>,
     /// Siblings that share their name with a newer one in `members`.
-    rivals: Vec<Sibling<Held>>,
+    rivals: Rivals,
     /// The members of a sorted set by their scores ([`score_order`](crate::domain::collection::score_order)), then by their names.
     scores: RankedMap<Pair>,
     /// The page store for both trees.
@@ -114,7 +112,7 @@ impl Indexed {
             expiry_bounds: ExpiryBounds::NONE,
             lowest,
             members: RankedMap::default(),
-            rivals: Vec::new(),
+            rivals: Rivals::default(),
             scores: RankedMap::default(),
             pages: None,
             tombstones: Vec::new(),
@@ -130,7 +128,7 @@ impl Indexed {
         if self.bytes > CHECKED_BYTES_MIN {
             self.members.for_each(|_| ())?;
         }
-        let mut siblings = Vec::with_capacity(self.len() + self.rivals.len() + self.tombstones.len());
+        let mut siblings = Vec::with_capacity(self.len() + self.rivals.iter().count() + self.tombstones.len());
         // Missing pages are detected at the end of this function.
         self.members.for_each(|entry| siblings.push(entry.sibling(self.kind)));
         siblings.extend(self.rivals.iter().chain(&self.tombstones).cloned());
@@ -141,7 +139,7 @@ impl Indexed {
         })
     }
 
-    /// Whether one of its pages could not be read.
+    /// Whether one of the index's pages could not be read.
     pub fn has_failed(&self) -> bool {
         (self.members.has_failed() || self.scores.has_failed()) && !is_broken(Mutation::LostPageIsEmpty)
     }
@@ -181,7 +179,7 @@ impl Indexed {
         self.lowest
     }
 
-    /// Whether it has expired.
+    /// Whether the collection has expired.
     pub fn is_over(&self, now_ms: u64) -> bool {
         self.newest.1.is_some_and(|at| at <= now_ms)
     }
@@ -236,7 +234,7 @@ impl Indexed {
         self.changes
     }
 
-    /// How many members it has.
+    /// How many members the collection has.
     pub fn len(&self) -> usize {
         self.members.len()
     }
@@ -276,7 +274,7 @@ impl Indexed {
     }
 
     fn has_rival(&self, name: &[u8]) -> bool {
-        self.rivals.iter().any(|rival| rival.is_named(self.kind, name))
+        !self.rivals.named(name).is_empty()
     }
 
     /// Whether readers see the entry's stored value unchanged, because it has no increments or rivals.
@@ -311,7 +309,7 @@ impl Indexed {
     }
 
     fn with_rivals(&self, name: &[u8], newest: Option<&IndexEntry>) -> Vec<Sibling<Held>> {
-        let rivals = self.rivals.iter().filter(|rival| rival.is_named(self.kind, name)).cloned();
+        let rivals = self.rivals.named(name).iter().cloned();
         let mut siblings: Vec<_> = rivals.chain(newest.map(|entry| entry.sibling(self.kind))).collect();
         siblings.sort_unstable_by_key(|sibling| sibling.dot);
         siblings
@@ -450,7 +448,7 @@ impl Indexed {
         self.unless_failed(removed)
     }
 
-    /// Adds a sibling. `None` if this cannot be indexed any more.
+    /// Adds a sibling. Returns `None` if the collection can no longer be indexed.
     fn put(&mut self, sibling: &Sibling<Held>) -> Option<()> {
         match name_of(sibling) {
             Some(name) => self.rescored(name, |index| index.put_unscored(sibling)),
@@ -468,12 +466,13 @@ impl Indexed {
                     other.and_then(|other| if other.dot > sibling.dot { self.put_entry(other) } else { Some(other) });
                 if let Some(older) = older {
                     self.count_in(older.dot, older.digest(), older.encoded_bytes());
-                    self.rivals.push(older.sibling(self.kind));
+                    // Copy the rival, so that it does not keep its page in memory.
+                    self.rivals.push(IndexEntry::of(&older.sibling(self.kind)).sibling(self.kind));
                 }
             }
             _ => return None,
         }
-        (self.rivals.len() <= RIVALS_MAX).then_some(())
+        Some(())
     }
 
     fn put_tombstone(&mut self, tombstone: Sibling<Held>) {
@@ -496,26 +495,24 @@ impl Indexed {
 
     /// Removes a sibling, and returns whether it was present.
     fn take_out(&mut self, one: &Removed) -> bool {
-        let take = |siblings: &mut Vec<Sibling<Held>>| {
-            siblings.iter().position(|own| own.dot == one.dot).map(|at| siblings.swap_remove(at))
-        };
         let Some(name) = &one.name else {
-            return take(&mut self.tombstones)
+            let at = self.tombstones.iter().position(|own| own.dot == one.dot);
+            return at
+                .map(|at| self.tombstones.swap_remove(at))
                 .inspect(|old| self.count_out(old.digest(), old.encoded_bytes()))
                 .is_some();
         };
         self.rescored(name, |index| {
-            if let Some(rival) = take(&mut index.rivals) {
+            if let Some(rival) = index.rivals.remove(name, one.dot) {
                 index.count_out(rival.digest(), rival.encoded_bytes());
                 return true;
             }
             if index.take_entry(name, |entry| entry.dot == one.dot).is_none() {
                 return false;
             }
-            // Its newest rival takes its place.
-            let of_name = index.rivals.iter().enumerate().filter(|(_, rival)| rival.is_named(index.kind, name));
-            if let Some(next) = of_name.max_by_key(|(_, rival)| rival.dot).map(|(at, _)| at) {
-                index.members.insert(entry::key(index.kind, name).0, IndexEntry::of(&index.rivals.swap_remove(next)));
+            // The removed sibling's newest rival takes its place.
+            if let Some(next) = index.rivals.remove_newest(name) {
+                index.members.insert(entry::key(index.kind, name).0, IndexEntry::of(&next));
             }
             true
         })
@@ -577,7 +574,9 @@ pub mod listing;
 pub mod pieces;
 pub mod builder;
 pub mod root;
+mod rivals;
 mod selection;
+mod reach;
 
 #[cfg(test)]
 mod tests;

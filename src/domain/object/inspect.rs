@@ -11,7 +11,7 @@ impl<V: Value> Sibling<V> {
         Sibling { dot, writer, value, name: None, expiry: (dot.hlc, expiry), increments: Vec::new(), counter: false }
     }
 
-    /// The highest HLC in it.
+    /// The highest HLC in the sibling.
     pub(super) fn highest(&self) -> Hlc {
         let counted = self.increments.iter().map(|(_, hlc, _)| *hlc).max().unwrap_or_default();
         self.dot.hlc.max(self.expiry.0).max(counted)
@@ -61,7 +61,7 @@ impl<V: Value> Object<V> {
         self.siblings.iter().any(|sibling| sibling.value.is_some())
     }
 
-    /// Whether its last write removed something, or set an expiry.
+    /// Whether the object's last write removed something, or set an expiry.
     pub fn has_just_freed_space(&self) -> bool {
         let removing = self.siblings.iter().filter_map(|sibling| match sibling.expiry {
             _ if sibling.value.is_none() => Some(sibling.dot.hlc),

@@ -90,7 +90,7 @@ impl Deadlines {
 }
 
 impl<V> Object<V> {
-    /// When its siblings expire.
+    /// When the object's siblings expire.
     pub fn deadlines(&self) -> Deadlines {
         let members = self.siblings.iter().filter(|sibling| sibling.name.is_some());
         Deadlines { newest: members.map(|member| member.expiry).fold(self.lifetime, Register::max) }

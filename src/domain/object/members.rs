@@ -34,7 +34,7 @@ impl<V> Sibling<V> {
 }
 
 impl<V> Object<V> {
-    /// Whether it has members, live or not.
+    /// Whether the object has members, live or not.
     pub fn has_members(&self) -> bool {
         self.siblings.iter().any(|sibling| sibling.name.is_some())
     }
@@ -162,7 +162,7 @@ fn keep_last_of_each_name<V>(siblings: &mut Vec<&Sibling<V>>) {
 }
 
 impl Object {
-    /// The memory that it takes while a command works on it.
+    /// The memory that the object uses while a command works on it.
     pub fn decoded_bytes(&self) -> u64 {
         if self.has_members() {
             return (self.encoded_bytes() + self.siblings.len() * DECODED_MEMBER_BYTES) as u64;

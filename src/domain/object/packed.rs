@@ -3,17 +3,19 @@
 //!
 //! # Contract
 //! - A packed object is one string, or a small collection of one kind whose members all have the key's expiry register.
-//!   It contains no increments, no writes under a request id, and no tombstones. Every other object has to be decoded.
+//!   It contains no increments, no writes under a request id, no members that a cluster transaction has written, and no
+//!   tombstones. Every other object has to be decoded.
 //! - Every read and write gives the same result as on the decoded [`Object`](super::Object).
 
 use super::digest::{Digest, of_members, of_sibling, of_string};
 use super::encode::{
     ENTRY_BYTES, EXPIRES, LAST, NAMED, REGISTER, SAME_REGISTER, SIBLING_BYTES_MIN, VALUE, VERSION, VERSION_OF_MEMBERS,
-    entry, member_bytes, put_dot, put_header, read_entries, read_lifetime,
+    WRITER, entry, member_bytes, put_dot, put_header, read_entries, read_lifetime,
 };
 use super::gc::{ENTRIES_SPARE, gone};
+use super::request::TRANSACTIONS;
 use super::{Register, paged_bytes_min};
-use crate::domain::causality::{Context, Dot, Hlc};
+use crate::domain::causality::{Context, Dot, Hlc, NodeTag};
 use crate::domain::collection::{Kind, Member};
 use crate::domain::key::StorageKey;
 use crate::util::codec::{Reader, put_bytes, put_u8, put_u64};
@@ -33,18 +35,20 @@ pub struct Packed<'a> {
     kind: Option<Kind>,
     register: Register,
     first: Dot,
-    /// The sum of its members' digests.
+    /// The sum of the object's members' digests.
     digests: u128,
 }
 
 /// A view of an encoded sibling.
 #[derive(Clone, Copy, Debug)]
 pub struct PackedSibling<'a> {
-    /// The write that made it.
+    /// The write that made the sibling.
     pub dot: Dot,
+    /// The node that created the dot.
+    pub writer: NodeTag,
     /// The member's name, which is empty for a string.
     pub name: &'a [u8],
-    /// Its value.
+    /// The sibling's value.
     pub value: &'a [u8],
     /// Kind, name and value, encoded.
     body: &'a [u8],
@@ -70,22 +74,22 @@ impl<'a> Iterator for Siblings<'a> {
 /// The properties of a packed object that Merkle trees, key counters and the reaper need.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Totals {
-    /// Its digest.
+    /// The object's digest.
     pub digest: Digest,
     /// When the object expires, in Unix milliseconds.
     pub expiry: Option<u64>,
     highest: Hlc,
-    /// How many more context entries it has than siblings.
+    /// How many more context entries the object has than siblings.
     spare_entries: usize,
 }
 
 impl Totals {
-    /// Whether it [may have garbage](super::Object::may_have_garbage).
+    /// Whether the object [may have garbage](super::Object::may_have_garbage).
     pub fn may_have_garbage(&self) -> bool {
         self.expiry.is_some() || self.spare_entries > ENTRIES_SPARE
     }
 
-    /// As [`Object::collectable_from`](super::Object::collectable_from).
+    /// The equivalent of [`Object::collectable_from`](super::Object::collectable_from).
     pub fn collectable_from(&self, drift_ms_max: u64) -> Hlc {
         let expiry = self.expiry.filter(|_| self.spare_entries == 0);
         expiry.map_or(self.highest, |at| self.highest.max(gone(at, drift_ms_max)))
@@ -149,30 +153,30 @@ impl<'a> Packed<'a> {
         self.first.hlc
     }
 
-    /// The highest HLC in it.
+    /// The highest HLC in the object.
     pub fn highest(&self) -> Hlc {
         self.entries.iter().map(|bytes| entry(bytes).1).fold(self.register.0, Hlc::max)
     }
 
-    /// Its context.
+    /// The object's context.
     #[inline]
     pub fn context(&self) -> Context {
         self.entries.iter().map(entry).collect()
     }
 
-    /// Whether its context covers a dot.
+    /// Whether the object's context covers a dot.
     #[inline]
     pub fn covers(&self, dot: Dot) -> bool {
         self.entries.iter().map(entry).any(|(actor, hlc)| actor == dot.actor && hlc >= dot.hlc)
     }
 
-    /// Its siblings, sorted by dot.
+    /// The object's siblings, sorted by dot.
     #[inline]
     pub fn siblings(&self) -> impl Iterator<Item = PackedSibling<'a>> + use<'a> {
         Siblings { reader: Reader::new(self.siblings), entries: self.entries, is_named: self.kind.is_some() }
     }
 
-    /// Its digest under a key.
+    /// The object's digest under a key.
     pub fn digest(&self, key: &StorageKey) -> Digest {
         match self.kind {
             Some(_) => of_members(self.digests, self.register, key),
@@ -180,15 +184,15 @@ impl<'a> Packed<'a> {
         }
     }
 
-    /// Its totals under a key.
+    /// The object's totals under a key.
     pub fn totals(&self, key: &StorageKey) -> Totals {
         let spare_entries = self.entries.len().saturating_sub(self.count);
         Totals { digest: self.digest(key), expiry: self.register.1, highest: self.highest(), spare_entries }
     }
 
-    /// Whether merging with `held` is certain to produce this object. Calls `unseen` for the dots that `held` does not
-    /// cover.
-    pub fn supersedes(&self, held: &Packed<'_>, mut unseen: impl FnMut(Dot)) -> bool {
+    /// Whether merging with `held` is certain to produce this object. Calls `unseen` with the timestamp and writer of
+    /// each sibling that `held` does not cover.
+    pub fn supersedes(&self, held: &Packed<'_>, mut unseen: impl FnMut(Hlc, NodeTag)) -> bool {
         let mut entries = self.entries.iter().map(entry);
         let is_seen = |(actor, hlc)| entries.any(|own| own.0 == actor && own.1 >= hlc);
         let shares_register = self.register == held.register;
@@ -197,7 +201,7 @@ impl<'a> Packed<'a> {
             if held.covers(sibling.dot) {
                 return shares_register && kept.any(|kept| kept.dot == sibling.dot);
             }
-            unseen(sibling.dot);
+            unseen(sibling.dot.hlc, sibling.writer);
             true
         };
         self.kind == held.kind
@@ -310,11 +314,16 @@ fn read_sibling<'a>(
     let at = reader.u32().ok().filter(|at| (at & NAMED != 0) == is_named)?;
     let (actor, last) = entry(entries.get((at & !(LAST | NAMED | SAME_REGISTER)) as usize)?);
     let hlc = if at & LAST != 0 { last } else { reader.u64().ok().map(Hlc).filter(|hlc| *hlc <= last)? };
+    let mut writer = actor.node;
     let register = match (at & SAME_REGISTER != 0, reader.u8().ok()?) {
         (true, VALUE) => None,
-        (false, flags) if flags & !(REGISTER | EXPIRES) == VALUE => {
+        (false, flags) if flags & !(REGISTER | EXPIRES | WRITER) == VALUE => {
             let set = if flags & REGISTER != 0 { Hlc(reader.u64().ok()?) } else { hlc };
-            Some((set, if flags & EXPIRES != 0 { Some(reader.u64().ok()?) } else { None }))
+            let expiry = if flags & EXPIRES != 0 { Some(reader.u64().ok()?) } else { None };
+            if flags & WRITER != 0 {
+                writer = reader.u64().ok().map(NodeTag).filter(|_| !is_named && actor.node == TRANSACTIONS)?;
+            }
+            Some((set, expiry))
         }
         _ => return None,
     };
@@ -322,5 +331,5 @@ fn read_sibling<'a>(
     let name = if is_named { reader.u8().and_then(|_| reader.bytes()).ok()? } else { &[] };
     let value = reader.bytes().ok()?;
     let body = &rest[..rest.len() - reader.remaining()];
-    Some((PackedSibling { dot: Dot { hlc, actor }, name, value, body }, register))
+    Some((PackedSibling { dot: Dot { hlc, actor }, writer, name, value, body }, register))
 }

@@ -33,8 +33,8 @@ impl<V: Value> Object<V> {
         Object { context, siblings: vec![sibling], lifetime: self.lifetime }
     }
 
-    /// Sets the expiry of all that is live at `now_ms`: each sibling's own register, and the one that members share. `timestamp` must be above
-    /// [`Object::highest`].
+    /// Sets the expiry of every sibling that is live at `now_ms`: each sibling's own register, and the one that members
+    /// share. `timestamp` must be above [`Object::highest`].
     pub fn expire(&mut self, now_ms: u64, timestamp: Hlc, at: Option<u64>) {
         debug_assert!(timestamp > self.highest());
         let deadlines = self.deadlines();

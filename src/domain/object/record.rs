@@ -12,7 +12,7 @@
 //! The storage layer may move a record's large values to blob files ([`separate`]). The rest of the record, its
 //! *metadata*, stays in one piece and holds their locations, so a reader loads the values only if it needs them.
 
-use super::encode::{VERSION_OF_MEMBERS, has_members};
+use super::encode::{VERSION, VERSION_OF_MEMBERS, has_members};
 use super::packed::Packed;
 use super::value::{BlobRef, Held, Value};
 use super::{Object, paged_bytes_min};
@@ -63,6 +63,11 @@ impl Record {
         Record::read(Reader::within(codec::unseal(bytes)?, bytes))
     }
 
+    /// Decodes a record that this process has just encoded, without verifying its checksum.
+    pub fn decode_unchecked(bytes: &Bytes) -> Result<Record, Damaged> {
+        Record::read(Reader::within(&bytes[..bytes.len().saturating_sub(SEAL_BYTES)], bytes))
+    }
+
     /// The object of a record that is [whole](is_whole).
     pub fn decode_whole(bytes: &Bytes) -> Result<Object, Damaged> {
         let record = Record::<Bytes>::read(Reader::within(codec::unseal(bytes)?, bytes))?;
@@ -71,7 +76,7 @@ impl Record {
 
     /// The total size of the values that are stored in blob files.
     pub fn blob_bytes(&self) -> usize {
-        self.object.apart().map(|apart| apart.bytes as usize).sum()
+        self.object.blob_values().map(|value| value.bytes as usize).sum()
     }
 
     /// Encodes the record with its checksum. If all values are inline, [`object_bytes`] can extract the encoded object.
@@ -155,6 +160,11 @@ pub fn is_whole(record: &[u8]) -> bool {
     record.first() != Some(&HEAD)
 }
 
+/// Whether a record has only inline strings or tombstones.
+pub fn is_string(record: &[u8]) -> bool {
+    record.first() == Some(&WHOLE) && record.get(HEADER_BYTES) == Some(&VERSION)
+}
+
 /// The encoded object within a valid record that is [whole](is_whole).
 pub fn object_bytes(record: &Bytes) -> Bytes {
     record.slice(HEADER_BYTES..record.len() - SEAL_BYTES)
@@ -192,7 +202,7 @@ pub fn separate<E>(
     let object = read.object.with(|value| match value {
         Held::Here(value) if value.len() >= bytes_min => {
             is_any = true;
-            write(&value).map(|apart| Held::BlobRef(Box::new(apart)))
+            write(&value).map(|apart| Held::BlobRef(Box::new(apart.into())))
         }
         value => Ok(value),
     })?;
@@ -241,7 +251,7 @@ mod tests {
         assert_eq!(read.object.value_bytes(), whole.object.value_bytes());
         assert!(Record::decode_whole(&head).is_err(), "the large values are not inline");
         let Ok(back) = read.object.with(|value| match value {
-            Held::BlobRef(apart) => Ok::<_, Infallible>(Held::Here(written[apart.offset as usize - 1].clone())),
+            Held::BlobRef(apart) => Ok::<_, Infallible>(Held::Here(written[apart.base.offset as usize - 1].clone())),
             here => Ok(here),
         });
         assert_eq!(Record { actor_epoch: read.actor_epoch, object: back }.encode(), encoded);

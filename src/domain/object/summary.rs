@@ -37,12 +37,23 @@ impl Summary {
         Summary { digest: object.digest(key), seen: object.seen(), newest: object.deadlines().newest() }
     }
 
+    /// Like [`Summary::of`], but `newest` also covers strings, whose expiry can change without a new dot. A string's
+    /// register counts as set no earlier than its value, so that an overwrite supersedes the previous expiry.
+    pub fn with_string_expiry<V>(object: &Object<V>, key: &StorageKey) -> Summary {
+        let summary = Summary::of(object, key);
+        if object.siblings.iter().any(|sibling| sibling.name.is_some()) {
+            return summary;
+        }
+        let registers = object.siblings.iter().map(|sibling| (sibling.expiry.0.max(sibling.dot.hlc), sibling.expiry.1));
+        Summary { newest: registers.fold(summary.newest, Register::max), ..summary }
+    }
+
     /// Whether the copy with this summary has seen everything that the other copy has.
     pub fn includes(&self, other: &Summary) -> bool {
         self.digest == other.digest || (self.seen.descends(&other.seen) && self.newest >= other.newest)
     }
 
-    /// As [`Summary::includes`], for a home node that may have collected the garbage up to `settled`.
+    /// Like [`Summary::includes`], for a home node that may have collected the garbage up to `settled`.
     pub fn includes_above(&self, other: &Summary, settled: Hlc) -> bool {
         let has_seen = |(actor, hlc): &(Actor, Hlc)| *hlc <= settled || self.seen.get(actor) >= Some(*hlc);
         self.digest == other.digest || other.seen.entries().iter().all(has_seen)

@@ -15,6 +15,7 @@ use std::fmt::Debug;
 pub(super) const KINDS: u8 = BLOB_REF | LENGTH;
 const BLOB_REF: u8 = 64;
 const LENGTH: u8 = 128;
+const EDITED_BLOB: u8 = BLOB_REF | LENGTH;
 
 const BLOB_REF_BYTES: usize = 24;
 
@@ -79,13 +80,77 @@ pub struct BlobRef {
     pub crc: u32,
 }
 
+impl BlobRef {
+    fn put(&self, out: &mut Vec<u8>) {
+        put_u64(out, self.file);
+        put_u64(out, self.offset);
+        put_u32(out, self.bytes);
+        put_u32(out, self.crc);
+    }
+
+    fn read(reader: &mut Reader<'_>) -> Result<BlobRef, Damaged> {
+        Ok(BlobRef { file: reader.u64()?, offset: reader.u64()?, bytes: reader.u32()?, crc: reader.u32()? })
+    }
+}
+
+/// A large value in this node's blob files: a whole version, and the [diffs](crate::util::codec::diff) of later edits.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BlobValue {
+    /// The last version that was written whole.
+    pub base: BlobRef,
+    /// The diffs to apply to it, in order.
+    pub diffs: Vec<BlobRef>,
+    /// A final diff that is stored in the record, or nothing.
+    pub inline: Bytes,
+    /// The length of the resulting value.
+    pub bytes: u32,
+}
+
+impl From<BlobRef> for BlobValue {
+    fn from(base: BlobRef) -> BlobValue {
+        BlobValue { base, diffs: Vec::new(), inline: Bytes::new(), bytes: base.bytes }
+    }
+}
+
+impl BlobValue {
+    /// All blobs that the value needs.
+    pub fn blobs(&self) -> impl Iterator<Item = &BlobRef> {
+        std::iter::once(&self.base).chain(&self.diffs)
+    }
+
+    /// The blob that was written last, which identifies the whole sequence.
+    pub fn last_blob(&self) -> BlobRef {
+        self.diffs.last().copied().unwrap_or(self.base)
+    }
+
+    fn is_edited(&self) -> bool {
+        !self.diffs.is_empty() || !self.inline.is_empty()
+    }
+
+    fn put(&self, out: &mut Vec<u8>) {
+        self.base.put(out);
+        if self.is_edited() {
+            put_count(out, self.diffs.len());
+            self.diffs.iter().for_each(|diff| diff.put(out));
+            put_bytes(out, &self.inline);
+            put_u32(out, self.bytes);
+        }
+    }
+
+    fn read_edited(reader: &mut Reader<'_>) -> Result<BlobValue, Damaged> {
+        let base = BlobRef::read(reader)?;
+        let diffs = (0..reader.count(BLOB_REF_BYTES)?).map(|_| BlobRef::read(reader)).collect::<Result<_, _>>()?;
+        Ok(BlobValue { base, diffs, inline: reader.shared()?, bytes: reader.u32()? })
+    }
+}
+
 /// A value as a node holds it.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Held {
     /// An inline value.
     Here(Bytes),
     /// The location of a large value. It is boxed because such values are rare.
-    BlobRef(Box<BlobRef>),
+    BlobRef(Box<BlobValue>),
 }
 
 impl From<Bytes> for Held {
@@ -96,28 +161,25 @@ impl From<Bytes> for Held {
 
 impl Value for Held {
     fn kind(&self) -> u8 {
-        if matches!(self, Held::BlobRef(_)) { BLOB_REF } else { 0 }
+        match self {
+            Held::Here(_) => 0,
+            Held::BlobRef(value) if value.is_edited() => EDITED_BLOB,
+            Held::BlobRef(_) => BLOB_REF,
+        }
     }
 
     fn put(&self, out: &mut Vec<u8>) {
         match self {
             Held::Here(value) => put_bytes(out, value),
-            Held::BlobRef(apart) => {
-                put_u64(out, apart.file);
-                put_u64(out, apart.offset);
-                put_u32(out, apart.bytes);
-                put_u32(out, apart.crc);
-            }
+            Held::BlobRef(value) => value.put(out),
         }
     }
 
     fn read(reader: &mut Reader<'_>, kind: u8) -> Result<Held, Damaged> {
         match kind {
             0 => reader.shared().map(Held::Here),
-            BLOB_REF => {
-                let (file, offset) = (reader.u64()?, reader.u64()?);
-                Ok(Held::BlobRef(Box::new(BlobRef { file, offset, bytes: reader.u32()?, crc: reader.u32()? })))
-            }
+            BLOB_REF => Ok(Held::BlobRef(Box::new(BlobRef::read(reader)?.into()))),
+            EDITED_BLOB => Ok(Held::BlobRef(Box::new(BlobValue::read_edited(reader)?))),
             _ => Err(Damaged::Malformed("length in place of a value")),
         }
     }
@@ -132,7 +194,7 @@ impl Value for Held {
     fn encoded_bytes(&self) -> usize {
         match self {
             Held::Here(value) => value.len(),
-            Held::BlobRef(_) => BLOB_REF_BYTES,
+            Held::BlobRef(value) => (1 + value.diffs.len()) * BLOB_REF_BYTES + value.inline.len(),
         }
     }
 
@@ -250,8 +312,13 @@ impl Object<Held> {
         Some(Object { context: metadata.context, siblings, lifetime: metadata.lifetime })
     }
 
-    /// The locations of the values that are stored in blob files.
+    /// All blobs that the object's values need.
     pub fn apart(&self) -> impl Iterator<Item = &BlobRef> {
+        self.blob_values().flat_map(BlobValue::blobs)
+    }
+
+    /// The values that are stored in blob files.
+    pub fn blob_values(&self) -> impl Iterator<Item = &BlobValue> {
         self.siblings.iter().filter_map(|sibling| match &sibling.value {
             Some(Held::BlobRef(apart)) => Some(&**apart),
             _ => None,

@@ -54,8 +54,8 @@ impl WatchVersion {
     }
 
     /// Decodes the output of [`WatchVersion::encoded`].
-    pub fn decode(told: &[u8]) -> Option<WatchVersion> {
-        postcard::from_bytes(told).ok()
+    pub fn decode(encoded: &[u8]) -> Option<WatchVersion> {
+        postcard::from_bytes(encoded).ok()
     }
 
     /// The version of a key without a value. Only a live value counts as a change, whatever the key's history is.
@@ -80,7 +80,7 @@ impl WatchVersion {
         self.live != later.live || later.seen.entries().iter().any(unseen)
     }
 
-    /// About how much memory it takes, in bytes.
+    /// About how much memory the version takes, in bytes.
     pub fn bytes(&self) -> usize {
         size_of::<WatchVersion>() + size_of_val(self.seen.entries())
     }

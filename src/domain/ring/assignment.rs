@@ -212,7 +212,8 @@ impl Assignment {
         !former.contains(&leaves) || former.contains(&enters)
     }
 
-    /// The nodes that could replace `leaves` in a row's prefix for free. The result may include nodes that have left.
+    /// Returns the nodes that could replace the node `leaves` in a row's prefix without moving more data. The result
+    /// may include former members.
     pub(super) fn free_entrants(&self, stage: &BalanceStage, row: usize, leaves: u32) -> &[u32] {
         let former = &self.former[row][..stage.prefix];
         if former.contains(&leaves) { former } else { &self.present }
@@ -223,7 +224,7 @@ impl Assignment {
         self.nodes.get(node as usize).is_some_and(|node| node.is_present)
     }
 
-    /// Whether a row's prefix has changed in this step: only there can a move be free.
+    /// Whether a row's prefix has changed in this step. A move can be free only in such a row.
     pub(super) fn has_changed(&self, stage: &BalanceStage, row: usize) -> bool {
         self.former[row][..stage.prefix] != self.rows[row][..stage.prefix]
     }

@@ -85,7 +85,7 @@ impl Assignment {
         }
     }
 
-    /// Makes a move, unless an earlier one of the same chain got in its way.
+    /// Applies a move, unless an earlier move of the same chain has made it invalid.
     fn make(&mut self, stage: &mut BalanceStage, scope: &mut SearchScope, step: Move) {
         let Move { row, rank, leaves, enters } = step;
         if self.row(row)[rank] != leaves || !self.may_enter(stage, row, rank, enters) {

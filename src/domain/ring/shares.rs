@@ -27,8 +27,9 @@ struct Level {
     denominator: u128,
 }
 
-/// Raises the level until the total load is `total` × Q. Initially, `full` nodes or zones hold Q each, and those that
-/// are filling have a combined weight of `weight`.
+/// Finds the water level at which the total load is `total` × Q, where Q is the number of partitions. `full` is the
+/// number of nodes or zones that start with a load of Q, and `weight` is the combined weight of those that start
+/// filling.
 fn fill_to(total: u128, mut full: u128, mut weight: u128, mut edges: Vec<Edge>) -> Level {
     edges.sort_unstable_by_key(|edge| (std::cmp::Reverse(edge.divisor), !edge.starts));
     for edge in edges {

@@ -15,7 +15,7 @@ fn id(number: u64) -> NodeId {
     NodeId(bytes)
 }
 
-/// `zone` 0 means none.
+/// Creates a member. A `zone` of 0 means that it has no zone.
 fn member(number: u64, zone: u64, weight: u32) -> RingMember {
     let zone = if zone == 0 { String::new() } else { format!("zone-{zone}") };
     RingMember { id: id(number), zone, weight, joined: number, left: None }
@@ -150,7 +150,7 @@ fn histories() -> impl Strategy<Value = Vec<(bool, u64, u32)>> {
     })
 }
 
-/// The member list after each step of a history, and who joined or left.
+/// The member list after each step of a history, and the node that joined or left.
 fn unfold(history: &[(bool, u64, u32)]) -> Vec<(Vec<RingMember>, NodeId, bool)> {
     let mut members: Vec<RingMember> = Vec::new();
     let mut steps = Vec::new();
@@ -300,7 +300,7 @@ fn member_that_left_before_joining_is_ignored() {
 }
 
 #[test]
-fn the_load_of_a_failed_node_spreads_over_all() {
+fn the_load_of_a_failed_node_spreads_over_all_other_nodes() {
     let members: Vec<RingMember> = (0..12).map(|number| member(number, 0, 1 + 2 * u32::from(number == 0))).collect();
     let ring = ring(&members, 1024);
     for n in [3, 8] {

@@ -31,7 +31,7 @@ pub enum RequestedPosition {
     Own {
         /// The node's failure domain, or empty if it has none.
         zone: String,
-        /// Its share of the partitions, relative to the others'.
+        /// The node's share of the partitions, relative to the others'.
         weight: u32,
     },
     /// A dead node's position. If another node has already taken it, a new position with this zone and weight.
@@ -40,7 +40,7 @@ pub enum RequestedPosition {
         dead: NodeId,
         /// The node's failure domain, or empty if it has none.
         zone: String,
-        /// Its share of the partitions, relative to the others'.
+        /// The node's share of the partitions, relative to the others'.
         weight: u32,
     },
     /// The node is permanently dead.

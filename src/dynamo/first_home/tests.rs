@@ -15,7 +15,7 @@ enum Message {
 struct World {
     random: StdRng,
     now: Duration,
-    /// The least delay of a message.
+    /// The minimum delay of a message.
     latency: Duration,
     nodes: Vec<Leases>,
     /// Each node's ring. Ring `r` puts node `r % 3` first.
@@ -91,7 +91,7 @@ impl World {
             }
         }
         for node in (0..3).filter(|node| Some(*node) != stopped) {
-            for (to, probe) in self.nodes[node].take_probes() {
+            for (to, probe) in self.nodes[node].take_probes(now) {
                 self.send(node, to.0 as usize, Message::Probe(probe));
             }
             for peer in (0..3).map(tag) {
@@ -153,9 +153,59 @@ fn a_paused_first_home_does_not_trust_its_old_leases() {
     let mut world = World::new(2);
     assert_eq!(world.settle(0).0, Choice::At(tag(0)));
     world.stopped = Some(0);
+    // Node 1 has probed in return, and forwards to node 0 until that response is overdue.
+    (0..150).for_each(|_| world.step());
     assert_eq!(world.settle(1).0, Choice::At(tag(1)));
     world.stopped = None;
     assert_eq!(world.choose(0, false), Choice::Wait);
+}
+
+#[test]
+fn a_write_that_was_paused_during_a_takeover_cannot_reenter() {
+    for has_new_leases in [false, true] {
+        let mut world = World::new(2);
+        assert_eq!(world.settle(0).0, Choice::At(tag(0)));
+        let generation = world.nodes[0].generation;
+        world.stopped = Some(0);
+        (0..300).for_each(|_| world.step());
+        assert_eq!(world.settle(1).0, Choice::At(tag(1)));
+        world.stopped = None;
+        if has_new_leases {
+            (0..100).for_each(|_| world.step());
+            assert_eq!(world.settle(0).0, Choice::At(tag(0)));
+        }
+        assert_eq!(world.nodes[0].reenter(generation, world.now), None);
+    }
+}
+
+#[test]
+fn renewals_stop_a_minute_after_the_last_use() {
+    let mut world = World::new(0);
+    world.settle(0);
+    for (seconds, expected) in [(59, true), (62, false)] {
+        let mut renews = [!expected; 3];
+        while world.now.as_secs() < seconds {
+            (0..50).for_each(|_| world.step());
+            renews = [0, 1, 2].map(|node| {
+                let peers = [1, 2].map(|offset| reachable_homes()[(node + offset) % 3]);
+                world.nodes[node].renew(&peers, Duration::ZERO, world.now).is_some()
+            });
+        }
+        assert_eq!(renews, [expected; 3]);
+    }
+}
+
+#[test]
+fn both_nodes_may_be_first_while_the_role_moves() {
+    let mut world = World::new(0);
+    world.settle(2);
+    (0..20).for_each(|_| world.step());
+    let leases = &mut world.nodes[2];
+    leases.peer(tag(0), world.now).feedback.role.is_changing = true;
+    assert_eq!(
+        [0, 1, 2].map(|node| leases.may_be_first(tag(node), &reachable_homes(), world.now)),
+        [true, true, false]
+    );
 }
 
 #[test]
@@ -174,7 +224,11 @@ fn a_node_that_answers_but_grants_nothing_delays_only_one_write() {
     let mut leases = Leases::new(tag(0), 1, TIMEOUT);
     leases.observe(0, true);
     let homes = [0, 1].map(|node| Home { tag: tag(node), is_reachable: true, is_connecting: false, is_leaving: false });
-    let refusal = ProbeReply { status: Status { is_available: true, ..Status::default() }, is_granted: false };
+    let refusal = ProbeReply {
+        status: Status { is_available: true, ..Status::default() },
+        is_granted: false,
+        feedback: Feedback::default(),
+    };
     for (ms, cannot_wait, expected) in
         [(0, false, Choice::Wait), (500, true, Choice::At(tag(0))), (501, false, Choice::At(tag(0)))]
     {
@@ -224,7 +278,7 @@ fn links_slower_than_the_timeout_keep_one_first_home() {
 #[test]
 fn a_peer_is_not_skipped_before_its_requested_lease_ends() {
     let mut leases = Leases::new(tag(1), 1, TIMEOUT);
-    let probe = Probe { status: Status::default(), suspects: Vec::new(), lease_ms: 900 };
+    let probe = Probe { status: Status::default(), suspects: Vec::new(), lease_ms: 900, is_in_use: false };
     assert!(leases.probed(tag(0), true, &probe, Duration::ZERO).is_granted);
     assert!(!leases.waited(tag(0), 899 * STEP));
     assert!(leases.waited(tag(0), STEP));
@@ -252,11 +306,11 @@ fn each_takeover_is_reported_once_and_cannot_be_reentered_after_it_ends() {
         assert_eq!([1, 1, 2].map(|node| world.settle(node).0), [Choice::At(tag(1)); 3]);
         assert_eq!([1, 2].map(|node| world.nodes[node].take_takeovers()), [vec![tag(0)], vec![]]);
         let generation = world.nodes[1].generation;
-        assert_eq!(world.nodes[1].reenter(generation), Some(generation));
+        assert_eq!(world.nodes[1].reenter(generation, world.now), Some(generation));
         world.nodes[1].leave(generation);
 
         world.stopped = None;
         assert_eq!(world.settle(0).0, Choice::At(tag(0)));
-        assert_eq!(world.nodes[1].reenter(generation), None);
+        assert_eq!(world.nodes[1].reenter(generation, world.now), None);
     }
 }

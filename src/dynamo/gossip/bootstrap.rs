@@ -175,8 +175,8 @@ mod tests {
                 let out = round(&mut bootstrap, &answers);
                 let admitted = answers.iter().any(|answer| matches!(answer, Admitted(_)));
                 prop_assert_eq!(matches!(out, Some(Effect::Join(_))), admitted);
-                let nobody = answers[1..].iter().all(|answer| matches!(answer, NoClusterYet | Myself));
-                prop_assert_eq!(out == Some(Effect::Found), !admitted && first && nobody);
+                let has_no_cluster = answers[1..].iter().all(|answer| matches!(answer, NoClusterYet | Myself));
+                prop_assert_eq!(out == Some(Effect::Found), !admitted && first && has_no_cluster);
                 if !matches!(out, Some(Effect::Ask { .. })) {
                     break;
                 }

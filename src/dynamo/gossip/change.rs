@@ -14,18 +14,83 @@
 //! proposal: nodes act on it after a vote ([`super::vote`]) has decided it. If the change cannot proceed yet,
 //! [`Waiting`] gives the reason.
 //!
-//! # Rules, and what would fail without them
-//! - *A requested change stays until it is fulfilled*, and all known requests go into one ring change. Otherwise the
-//!   two sides of a network partition would each complete a change of their own.
-//! - *A change can be cancelled only before the switch.* After it, readers that still use the new ring would miss
-//!   writes to the old one.
-//! - *Every node must acknowledge [`Phase::Transfer`] and [`Phase::Switched`].* A node that missed them would write
-//!   without the new ring, or read without the old one.
-//! - *Nodes are declared dead one at a time*, and the next only when all other nodes know of the previous one, because
-//!   two "dead" nodes behind a network partition are a quorum of the old ring. At least N − W + 1 home nodes of each
-//!   partition must remain.
-//! - *A node without a ring position is removed once it holds no data.* It must report this for the configuration
-//!   version that removed its position, because it may have accepted another write before it saw that version.
+//! # Rules
+//! Tests and comments cite these rules by number. Only rules 8 and 14 wait for every node, and a node *knows* a version
+//! in the sense of rule 6.
+//!
+//! ## Agreement
+//! 1. Version v + 1 is decided by single-decree Paxos. The voters are the nodes that serve reads in v, except those
+//!    declared dead. Only voters propose, and a decision needs more than half of them. A proposer that finds v + 1
+//!    already decided adopts it and proposes v + 2. *Without this rule,* two nodes start different changes, and reads
+//!    under one miss writes under the other.
+//! 2. An operator's request is saved as desired state and spreads by gossip. A voter that sees requests missing from
+//!    the configuration proposes one transfer for all of them. New requests replace the target during `transfer`, and
+//!    wait for `stable` during `switched`. On the minority side of a network partition, they wait. *Without this rule,*
+//!    each side of a network partition completes its own change.
+//! 3. Cancelling is a vote that returns from `transfer` to `stable` with the old ring. After the switch, the operator
+//!    must request the reverse change instead. *Without this rule,* nodes that already read from the new ring miss
+//!    writes to the old one.
+//!
+//! ## Requests
+//! 4. During `transfer` and `switched`, a write needs W acknowledgements from the old ring **and** W from the new one.
+//!    A node that is in both rings counts for both. Each ring has its own N, R and W, capped by its number of nodes.
+//!    *Without this rule,* a read quorum in one ring misses a write that only the other ring acknowledged.
+//! 5. A read uses one ring: the old one until the switch, and the new one afterwards. No node switches on its own, even
+//!    for a partition that is fully copied. *Without this rule,* a node switches early, the change is cancelled, and
+//!    its reads miss later writes.
+//! 6. A node reports that it knows version v only after all its requests from earlier versions have finished or been
+//!    abandoned. *Without this rule,* an earlier write completes on the old ring after the new home node has copied.
+//! 7. A home node whose copy of a partition is incomplete accepts writes for it, but serves no reads. *Without this
+//!    rule,* a read counts a node that does not have the data yet.
+//!
+//! ## Copying
+//! 8. New home nodes start to copy only when **all** nodes know the version. *Without this rule,* a node that has not
+//!    heard of the change writes only to the old ring, after the copy was made.
+//! 9. A new home node copies from N − W + 1 complete old home nodes, or from all that remain. Removed nodes do not
+//!    count. It streams from one and compares Merkle trees with the others. *Without this rule,* the only source is the
+//!    replica that missed a write.
+//! 10. A node reports that it is complete only after it has fsynced the data. *Without this rule,* it reports
+//!     completion, crashes and loses the data.
+//! 11. Completeness applies to **one** version. A new home node that learns of a later version compares its data again.
+//!     A node that already serves reads stays complete. *Without this rule,* a change is cancelled and requested again,
+//!     and the node misses the writes in between.
+//! 12. If the new R plus the old W is at most the old N, home nodes that stay also compare their data as in rule 9
+//!     before they report completion. *Without this rule,* after R is lowered, a read goes only to a replica that
+//!     missed a write.
+//! 13. A new home node adopts the highest garbage-collection watermark that its sources had before they read their
+//!     data. Once **all** complete old home nodes have responded, it drops any data that it held earlier, that is at or
+//!     below this watermark, and that none of them has. *Without this rule,* an old hinted copy revives a value whose
+//!     tombstone was collected.
+//!
+//! ## Leaving
+//! 14. The cluster moves from `switched` to `stable` only when all nodes know the version. *Without this rule,* a node
+//!     still reads from the old ring, which no longer receives writes.
+//! 15. A former home node, including one left over from a cancelled change, compares its data with **every** home node
+//!     of the ring that serves reads. It deletes its copies only when all of them have the data on disk. A fallback
+//!     node does the same if its hint names a node that is no longer a home node. *Without this rule,* a write that
+//!     exists only on former home nodes is lost, or is left with too few copies.
+//! 16. Before a node deletes a copy that it has handed over (rule 15, or a delivered hint), it confirms with more than
+//!     half of the voters that its version is the latest. One check covers a page of keys. *Without this rule,* it
+//!     hands the copy to a node that was declared dead, and deletes its own.
+//! 17. A node that is in no ring coordinates no requests and accepts no copies. It stays in the cluster until it
+//!     reports that it is empty, for the version that removed its position. A final vote then removes it, and it stops.
+//!     *Without this rule,* it accepts a write after reporting that it is empty, and leaves with that copy.
+//! 18. Only an operator declares a node dead, by forgetting or replacing it, and a vote confirms this in any phase. The
+//!     other nodes close its links, accept nothing from it and stop waiting for it. Its id is never used again.
+//!     *Without this rule,* the node survives behind a network partition and keeps using the old ring.
+//! 19. Another node can be declared dead only when all remaining nodes know of the previous one, and only if every
+//!     partition keeps at least N − W + 1 home nodes. *Without this rule,* two nodes that were declared dead form a
+//!     quorum of the old ring, and the writes that they acknowledge are lost.
+//!
+//! ## Garbage collection during a change
+//! 20. Each stability round belongs to one configuration version. Watermarks stop at the first version of a change.
+//!     They rise again only after a round in `stable`, once no node holds copies for another one. *Without this rule,*
+//!     removing a node lets the watermark pass a tombstone that one home node lacks, and the deleted value returns.
+//! 21. A joining node coordinates requests only when all nodes know the version. Its timestamps are above the highest
+//!     watermark and garbage-collection watermark that they report. *Without this rule,* its clock is behind, so its
+//!     first write is acknowledged but ignored as an old copy.
+//! 22. A node confirms durability to another node only after the requests that it was running when asked have finished.
+//!     *Without this rule,* a slow read returns a value after its delete was acknowledged and garbage-collected.
 
 use crate::domain::causality::NodeId;
 use crate::domain::key::{Partition, Partitions};
@@ -117,12 +182,12 @@ pub fn next(facts: Facts) -> Result<Configuration, Waiting> {
 }
 
 impl Facts<'_> {
-    /// The members outside `gone` that have not sent a report for the current configuration that satisfies `said`.
-    fn unconfirmed(&self, gone: &BTreeSet<NodeId>, said: impl Fn(&ChangeReport) -> bool) -> BTreeSet<NodeId> {
+    /// The members outside `gone` that have not sent a report for the current configuration that satisfies `predicate`.
+    fn unconfirmed(&self, gone: &BTreeSet<NodeId>, predicate: impl Fn(&ChangeReport) -> bool) -> BTreeSet<NodeId> {
         let digest = self.configuration.digest();
         let has_said = |id: &&NodeId| {
             let report = self.reports.get(id).filter(|report| report.digest == digest);
-            report.is_some_and(&said)
+            report.is_some_and(&predicate)
         };
         self.members.iter().filter(|id| !gone.contains(id) && !has_said(id)).copied().collect()
     }

@@ -22,7 +22,7 @@
 
 use crate::domain::causality::NodeId;
 use foca::{
-    AccumulatingRuntime, Config, Foca, Identity, OwnedNotification, PeriodicParams, PostcardCodec, State, Timer,
+    AccumulatingRuntime, Config, Foca, Identity, Member, OwnedNotification, PeriodicParams, PostcardCodec, State, Timer,
 };
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -174,8 +174,23 @@ impl Detector {
 
     /// Handles an incoming packet.
     pub fn handle_data(&mut self, packet: &[u8]) -> Vec<Effect> {
-        let result = self.foca.handle_data(packet, &mut self.runtime);
+        let identity = *self.foca.identity();
+        let mut result = self.foca.handle_data(packet, &mut self.runtime);
+        if *self.foca.identity() != identity {
+            result = result.and(self.repeat_suspicions());
+        }
         self.note(result)
+    }
+
+    /// Gossips this node's suspicions again after it has rejoined. Rejoining cancels their timers, and the suspects have
+    /// ignored this node while it was marked as down, so nothing else would end them.
+    fn repeat_suspicions(&mut self) -> Result<(), foca::Error> {
+        let suspects = self.foca.iter_members().filter(|member| member.state() == State::Suspect);
+        // Foca gossips an update only if it supersedes the known state.
+        let repeated: Vec<_> = suspects
+            .map(|member| Member::new(*member.id(), member.incarnation().saturating_add(1), State::Suspect))
+            .collect();
+        self.foca.apply_many(repeated.into_iter(), true, &mut self.runtime)
     }
 
     /// A timer is due. Unknown tokens do nothing.
@@ -276,7 +291,7 @@ fn config(settings: Settings) -> Config {
         num_indirect_probes: some(3),
         max_transmissions: NonZeroU8::MIN.saturating_add(9),
         suspect_to_down_after: settings.suspicion,
-        // A node keeps its address and only ever comes back with a greater number: nothing piles up.
+        // A restarted node reuses its address with a higher start number, so down entries do not accumulate.
         remove_down_after: None,
         max_packet_size: some(PACKET_BYTES_MAX),
         notify_down_members: true,

@@ -53,7 +53,7 @@ impl Clocks {
     }
 
     /// Records a member's offset. Nodes that are not members are ignored.
-    pub fn told(&mut self, member: NodeId, offset: i64) {
+    pub fn record_peer_clock(&mut self, member: NodeId, offset: i64) {
         if let Some(known) = self.others.get_mut(&member) {
             *known = Some(offset);
         }
@@ -87,7 +87,7 @@ mod tests {
         let mut clocks = Clocks::default();
         clocks.follow((0..others.len()).map(|at| NodeId([at as u8; 20])));
         for (at, offset) in others.iter().enumerate().filter_map(|(at, offset)| offset.map(|offset| (at, offset))) {
-            clocks.told(NodeId([at as u8; 20]), offset);
+            clocks.record_peer_clock(NodeId([at as u8; 20]), offset);
         }
         clocks
     }
@@ -104,23 +104,23 @@ mod tests {
     #[test]
     fn two_disagreeing_clocks_are_inconclusive() {
         assert_eq!(clocks(&[Some(HOUR)]).median(0), None, "two members");
-        assert_eq!(clocks(&[]).median(0), None, "one alone");
+        assert_eq!(clocks(&[]).median(0), None, "a single node has no median");
         let half = clocks(&[Some(HOUR), None]).median(0).unwrap();
         assert_eq!((half.distance(0), half.distance(HOUR)), (0, 0), "two of three: both may be right");
-        assert_eq!(clocks(&[Some(HOUR), None, None]).median(0), None, "two of four are no majority");
+        assert_eq!(clocks(&[Some(HOUR), None, None]).median(0), None, "two of four are not a majority");
     }
 
     #[test]
     fn former_members_and_unknown_nodes_are_ignored() {
         let mut clocks = clocks(&[Some(0), Some(0), Some(HOUR), Some(HOUR)]);
         clocks.follow((0..2).map(|at| NodeId([at; 20])));
-        clocks.told(NodeId([9; 20]), HOUR);
+        clocks.record_peer_clock(NodeId([9; 20]), HOUR);
         assert_eq!(clocks.known().count(), 2);
         assert_eq!(clocks.median(HOUR), Some(MedianRange { low: 0, high: 0 }));
     }
 
     #[test]
-    fn distances_have_a_sign() {
+    fn distance_is_negative_below_the_median_and_positive_above() {
         let median = MedianRange { low: 10, high: 20 };
         assert_eq!([5, 10, 15, 20, 27].map(|offset| median.distance(offset)), [-5, 0, 0, 0, 7]);
     }

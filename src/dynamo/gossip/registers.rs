@@ -32,7 +32,7 @@ struct Register {
     /// Increases with each change. The upper 48 bits are wall-clock milliseconds.
     version: u64,
     by: NodeTag,
-    /// `None`: cleared.
+    /// The register's text, or `None` if it was cleared.
     text: Option<String>,
 }
 
@@ -58,7 +58,7 @@ pub enum RegistersError {
 }
 
 impl Registers {
-    /// The text of a register that has one.
+    /// A register's text, or `None` if it is unset or cleared.
     pub fn get(&self, name: &str) -> Option<&str> {
         self.0.get(name)?.text.as_deref()
     }

@@ -115,7 +115,7 @@ pub struct Member {
     pub cluster_port: u16,
     /// The node's zone, or empty if it has none.
     pub zone: String,
-    /// Its share of the partitions, relative to the others'.
+    /// The node's share of the partitions, relative to the others'.
     pub weight: u32,
     /// The sequence number of its join among all joins and leaves, starting at 1.
     pub joined: u64,
@@ -129,9 +129,9 @@ pub struct Member {
 /// Whether a node belongs to the cluster. This is independent of whether it is reachable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum MemberState {
-    /// It belongs to the cluster.
+    /// The node belongs to the cluster.
     Up,
-    /// It was told to leave.
+    /// The node was told to leave.
     Left,
 }
 
@@ -140,7 +140,7 @@ pub enum MemberState {
 pub struct PolicyEntry {
     /// The policy.
     pub policy: Policy,
-    /// When it was set, as an HLC; each change is above the one it replaces.
+    /// The HLC at which the policy was set. It is always higher than that of the previous policy.
     pub version: u64,
     /// The node that set it.
     pub by: NodeTag,
@@ -319,7 +319,7 @@ impl ClusterState {
         voted.map_or(own, |quorums| quorums.put_into(own))
     }
 
-    /// The policy in the map; its N, R and W count only while there is no configuration.
+    /// The policy stored in the map. Its N, R and W apply only until a ring configuration exists.
     fn own_policy(&self, index: u8) -> Policy {
         self.policies.get(&index).map_or_else(Policy::default, |entry| entry.policy)
     }

@@ -43,12 +43,12 @@ pub const PROMISE_EVERY: usize = 64;
 /// The highest allowed timestamp. It leaves room to increment without overflow.
 const HLC_MAX: Hlc = Hlc(u64::MAX / 2);
 
-/// When a swap was made, and by whom.
+/// A swap's HLC, and the node that made the swap.
 type Timestamp = (Hlc, NodeTag);
 
 /// An index's stored database and swap count. If a client sees the same value twice, the index referred to one database
 /// the whole time.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Place {
     /// The stored database.
     pub stored: u8,

@@ -79,7 +79,7 @@ pub enum HintTask {
     Rescan(NodeTag),
 }
 
-/// When a task for a home was last tried.
+/// When a task was last attempted for a home node.
 #[derive(Clone, Copy, Debug, Default)]
 struct Tried {
     trim_ms: Option<u64>,

@@ -38,7 +38,7 @@ fn delivery_repeats_until_a_pass_leaves_no_hints() {
     handoff.page_ended(A, tried(false, Some("k")), 1);
     assert_eq!(handoff.next(1, all), [page(A, Some("k"))]);
     handoff.page_ended(A, tried(true, None), 2);
-    assert!(handoff.next(50, all).is_empty(), "what was left behind is tried again after a pause");
+    assert!(handoff.next(50, all).is_empty(), "the remaining hints are retried after a pause");
     assert_eq!(handoff.next(102, all), [page(A, None)]);
     handoff.page_ended(A, tried(false, None), 103);
     assert!(handoff.is_idle());

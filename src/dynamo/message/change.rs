@@ -17,11 +17,11 @@ pub struct Progress {
     pub version: u64,
     /// Whether all the node's requests that began under an earlier version have ended.
     pub knows: bool,
-    /// Whether it has copied and fsynced all its partitions in the target ring.
+    /// Whether the node has copied and fsynced all its partitions in the target ring.
     pub complete: bool,
-    /// Whether it stores only the partitions that it owns in the ring that serves reads.
+    /// Whether the node stores only the partitions that it owns in the ring that serves reads.
     pub empty: bool,
-    /// How many partitions are to be copied to it.
+    /// The number of partitions that the node has to copy.
     pub partitions: u32,
     /// How many of them have been copied.
     pub partitions_done: u32,
@@ -49,7 +49,7 @@ pub struct ChangeReport {
 /// The number of a proposal. A higher one takes precedence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Ballot {
-    /// Rises with each try.
+    /// Increases with each attempt.
     pub round: u64,
     /// The proposer.
     pub by: NodeTag,
@@ -90,7 +90,7 @@ pub struct VoteRequest {
 pub enum VoteResponse {
     /// The voter will accept no lower ballot. This includes the proposal that it has accepted before, if any.
     Promised(Option<Box<(Ballot, Proposal)>>),
-    /// It is accepted.
+    /// The voter has accepted the proposal.
     Accepted,
     /// The voter has already promised this ballot.
     Outbid(Ballot),

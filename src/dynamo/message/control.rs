@@ -142,7 +142,7 @@ pub struct Reached {
     pub seen: Vec<(u8, NodeTag, Hlc)>,
 }
 
-/// A cluster state in three numbers.
+/// A summary with which nodes compare their cluster states.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Summary {
     /// The cluster's id.
@@ -160,7 +160,7 @@ pub struct JoinRequest {
     pub cluster_name: String,
     /// The cluster its directory belongs to; `None` if it belongs to none yet.
     pub cluster_id: Option<u64>,
-    /// Its permanent id.
+    /// The node's permanent id.
     pub id: NodeId,
     /// The host name or address under which the others reach it.
     pub host: String,
@@ -168,11 +168,11 @@ pub struct JoinRequest {
     pub port: u16,
     /// The port for nodes.
     pub cluster_port: u16,
-    /// Its zone; empty: none.
+    /// The node's zone, or empty if it has none.
     pub zone: String,
-    /// Its share of the partitions, relative to the others'.
+    /// The node's share of the partitions, relative to the others'.
     pub weight: u32,
-    /// How often it has been started.
+    /// How many times the node has been started.
     pub start_number: u64,
     /// The address that is announced to cluster clients.
     pub announced: Announced,
@@ -183,49 +183,49 @@ pub struct JoinRequest {
 pub struct Announced {
     /// The port of its cluster view, or 0 to announce the client port.
     pub port: u16,
-    /// `cluster-announce-hostname`; empty: none.
+    /// `cluster-announce-hostname`, or empty if it is not set.
     pub hostname: String,
 }
 
 /// Why a join or another request was refused.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
-    /// The node asked is itself still looking for a cluster.
+    /// The responding node is itself still looking for a cluster.
     #[error("this node is in no cluster yet; nothing changed; retry later")]
     NoClusterYet,
-    /// Another `cluster-name`.
+    /// The nodes have different values of `cluster-name`.
     #[error("this cluster is named {ours:?}, not {theirs:?}; nothing changed; check cluster-name and seeds")]
     OtherName {
-        /// The name here.
+        /// The responder's cluster name.
         ours: String,
-        /// The name asked for.
+        /// The requester's cluster name.
         theirs: String,
     },
-    /// Another cluster of the same name.
+    /// The requester belongs to a different cluster with the same name.
     #[error(
         "the data directory belongs to cluster {theirs:016x}, but this is cluster {ours:016x}; two clusters do not \
          merge; nothing changed; check seeds; either cluster may hold the only copy of its data, so compare \
          DYN.MEMBERS and DBSIZE on both and keep all directories"
     )]
     OtherCluster {
-        /// The cluster here.
+        /// The responder's cluster id.
         ours: u64,
-        /// The asker's cluster.
+        /// The requester's cluster id.
         theirs: u64,
     },
-    /// Two node ids with the same first 64 bits, which name a node inside every version.
+    /// Two node ids share their first 64 bits, which identify a node in object versions.
     #[error(
         "the id of existing node {0} starts with the same 16 digits as the new node's id; nothing changed; delete the \
          new node's directory and restart it"
     )]
     TagTaken(NodeId),
-    /// Another member is known under that address.
+    /// Another member already uses that address.
     #[error(
         "{address} is the address of node {member}; nothing changed; start the node on another address, or with \
          that node's directory; if that directory is lost, start with an empty one and --replace {member}"
     )]
     AddressTaken {
-        /// host:port asked for.
+        /// The requested `host:port`.
         address: String,
         /// The node that has this address.
         member: NodeId,
@@ -236,7 +236,7 @@ pub enum Refusal {
          nothing changed; the node must request a place in the ring"
     )]
     HoldsData,
-    /// Whether the cluster holds data cannot be known now.
+    /// A node is down, so it is unknown whether the cluster holds data.
     #[error("could not check whether node {0} holds data; nothing changed; retry when it is up")]
     MemberDown(NodeId),
     /// The node was told to leave the cluster permanently.
@@ -245,7 +245,7 @@ pub enum Refusal {
          and restart"
     )]
     WasToldToLeave(NodeId),
-    /// The directory is an old copy.
+    /// The requester's data directory is an outdated copy.
     #[error(
         "this is start {asked} of the node, but the cluster has already seen start {known}, so the directory is an \
          old copy; nothing changed; start with the newest directory; if it is lost, move this one aside and start a \
@@ -257,13 +257,13 @@ pub enum Refusal {
         /// The start number that the cluster has recorded.
         known: u64,
     },
-    /// The request names another node than the one that sent it, or its values are out of range.
+    /// The request names a node other than its sender, or its values are out of range.
     #[error("the message is invalid ({0}); nothing changed")]
     Malformed(String),
     /// The new state could not be written to disk.
     #[error("the change could not be saved on this node ({0}); nothing changed here; check its disk")]
     NotSaved(String),
-    /// The node asked has too much to do, or is stopping.
+    /// The responding node is overloaded or stopping.
     #[error("this node cannot handle the message now; nothing changed; retry later")]
     Busy,
     /// Only release 36286b7 sends this: it refuses its first ring change until it has connected to these nodes.
@@ -306,8 +306,8 @@ impl Control {
     /// Encodes the message in the layout that the module describes.
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = vec![CONTROL, VERSION];
-        // Writing to a vector fails only for types whose length is unknown, which this one does not contain; a receiver
-        // refuses the bare header as damaged.
+        // Encoding into a vector fails only for types of unknown length, and this type contains none. If it did fail,
+        // the receiver would reject the empty message as damaged.
         bytes.extend(postcard::to_allocvec(self).unwrap_or_default());
         bytes
     }

@@ -53,7 +53,7 @@ const WRITE_HEAD_BYTES: usize = 26;
 /// object ([`Refusal::Long`]), so that it is transferred only once.
 pub const ONE_OF_SEVERAL: Digest = Digest(u128::MAX);
 
-/// The upper half of a digest that requests only metadata.
+/// A reserved value for the upper half of a digest. It marks a read that wants only metadata.
 const LOOKING: u64 = 0xffff_ffff_ffff_fffe;
 
 /// Marks the requester's digest to request only metadata.
@@ -93,7 +93,7 @@ pub enum Request {
         /// The digest of the requester's copy.
         known: Digest,
     },
-    /// Merge this into what you hold, if you hold the values that it names: then they need not travel.
+    /// Merges an object that is sent without its values. The replica must already have them.
     WriteMetadata {
         /// The key.
         key: StorageKey,
@@ -130,9 +130,9 @@ pub enum Request {
     Write {
         /// The key.
         key: StorageKey,
-        /// The object's bytes; decoded where it is merged.
+        /// The encoded object, or a [patch](crate::domain::object::patch) that yields it.
         object: Bytes,
-        /// Answer only when it is fsynced.
+        /// Whether the replica must fsync the write before it responds.
         sync: bool,
         /// If the receiver is a fallback node, the home node for which it keeps this copy (§4.6).
         home: Option<NodeTag>,
@@ -143,7 +143,13 @@ pub enum Request {
 }
 
 impl Request {
-    /// The key it is about.
+    /// The size of the object that the request's patch yields, if it has one.
+    pub fn expanded_bytes(&self) -> Option<usize> {
+        let Request::Write { object, .. } = self else { return None };
+        crate::domain::object::patch::expanded_bytes(object)
+    }
+
+    /// The request's key.
     pub fn key(&self) -> &StorageKey {
         match self {
             Request::Read { key, .. } | Request::ReadSmall { key, .. } | Request::Compare { key, .. } => key,
@@ -333,15 +339,15 @@ pub enum Response {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Refusal {
-    /// Its record of the key is damaged.
+    /// The replica's record of the key is damaged.
     Damaged = 0,
-    /// Its storage failed, but the write may still have been stored.
+    /// The replica's storage failed, but the write may still have been stored.
     Storage = 1,
-    /// It could not read the request.
+    /// The replica could not read the request.
     Malformed = 2,
-    /// It has lost copies on disk, and serves no reads while it rebuilds them from the other home nodes.
+    /// The replica has lost copies on disk, and serves no reads while it rebuilds them from the other home nodes.
     Rebuilding = 3,
-    /// Its storage takes no writes now, or could not be read; nothing was changed.
+    /// The replica's storage is refusing writes or could not be read; nothing was changed.
     Unwritable = 4,
     /// The copy may be older than something that was garbage-collected, and not every other home node could be asked.
     /// Nothing was stored ([`crate::dynamo::stability`]).
@@ -350,14 +356,14 @@ pub enum Refusal {
     Long = 6,
     /// The put's timestamp is already causally stable here. This is sent as [`Response::Behind`].
     Behind = 7,
-    /// It needs the whole object, because it lacks a value that the metadata refers to, or the base state of the
-    /// changes.
+    /// The replica needs the whole object, because it lacks a value that the metadata refers to, or the base state of
+    /// the changes.
     Lacks = 8,
-    /// It is ahead of the requester, which has to catch up.
+    /// The replica is ahead of the requester, which has to catch up.
     Ahead = 9,
     /// A transaction has held the key for too long.
     Locked = 10,
-    /// Its copy differs, and has to be fetched in [pieces](super::pieces).
+    /// The replica's copy differs, and has to be fetched in [pieces](super::pieces).
     Large = 11,
 }
 

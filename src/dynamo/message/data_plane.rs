@@ -31,6 +31,8 @@ pub enum RequestKind {
     Keys = 8,
     /// As [`RequestKind::Replicate`], but every write is a coordinator's put: [`super::data`].
     Put = 9,
+    /// Writes that apply only to a given base: [`crate::dynamo::quorum::draft`]. They are encoded as in [`super::data`].
+    Draft = 30,
     /// The difference between two copies of a large collection: [`super::reconcile`].
     Reconcile = 10,
     /// A step in the transfer of a large collection: [`super::pieces`].
@@ -41,6 +43,12 @@ pub enum RequestKind {
     Transaction = 12,
     /// A request about cached or running scripts: [`super::script`].
     Script = 13,
+    /// The commands of a transaction, for its executor.
+    Execute = 28,
+    /// Confirms that the client's node has logged the elements of a forwarded pop. It has no response.
+    DeliveryLogged = 40,
+    /// Announces a [detour](crate::dynamo::transaction::detours). It has no response.
+    Detour = 41,
     /// A subscription to changes, or a report of them: [`super::interest`].
     Interest = 14,
     /// Fsyncs the log at once. The response is a byte 1 if that succeeded.
@@ -51,13 +59,15 @@ pub enum RequestKind {
     ForwardLocked = 17,
     /// Like [`RequestKind::Put`], from a transaction that holds the locks of the keys.
     PutLocked = 18,
+    /// Like [`RequestKind::Put`], from a batch that only reads.
+    ReadOnly = 24,
     /// A list of key hashes. The response lists their [access scores](crate::dynamo::eviction::accesses).
     Accesses = 19,
     /// A request about a snapshot: [`super::snapshot`].
     Snapshot = 27,
 }
 
-const ALL: [RequestKind; 22] = [
+const ALL: [RequestKind; 27] = [
     RequestKind::Replicate,
     RequestKind::Forward,
     RequestKind::Count,
@@ -68,16 +78,21 @@ const ALL: [RequestKind; 22] = [
     RequestKind::Subscriptions,
     RequestKind::Keys,
     RequestKind::Put,
+    RequestKind::Draft,
     RequestKind::Reconcile,
     RequestKind::Pieces,
     RequestKind::Probe,
     RequestKind::Transaction,
     RequestKind::Script,
+    RequestKind::Execute,
+    RequestKind::DeliveryLogged,
+    RequestKind::Detour,
     RequestKind::Interest,
     RequestKind::Fsync,
     RequestKind::Status,
     RequestKind::ForwardLocked,
     RequestKind::PutLocked,
+    RequestKind::ReadOnly,
     RequestKind::Accesses,
     RequestKind::Snapshot,
 ];

@@ -32,7 +32,7 @@ pub struct ExchangeRequest {
     pub database: u8,
     /// The requester's role.
     pub asker: Asker,
-    /// What is asked.
+    /// The query.
     pub asked: Asked,
 }
 
@@ -40,16 +40,16 @@ pub struct ExchangeRequest {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Asker {
-    /// It is looking for differences, and has finished any earlier repair.
+    /// The requester is looking for differences, and has finished any earlier repair.
     Looks = 0,
-    /// It is repairing differences. Only one node may do so at a time.
+    /// The requester is repairing differences. Only one node may do so at a time.
     Repairs = 1,
-    /// It is copying in one direction for a ring change, which several nodes may do at once. Releases without ring
-    /// changes do not know this role.
+    /// The requester is copying in one direction for a ring change, which several nodes may do at once. Releases
+    /// without ring changes do not know this role.
     Copies = 2,
 }
 
-/// What is asked.
+/// A query in an anti-entropy exchange.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Asked {
     /// The sums of token ranges; at most [`SUMS_MAX`].
@@ -64,7 +64,7 @@ pub enum Asked {
 }
 
 impl ExchangeRequest {
-    /// The body.
+    /// Encodes the message as a frame body.
     pub fn into_body(self) -> Vec<u8> {
         let mut out = vec![DATA, RequestKind::Exchange as u8, self.database];
         put_u8(&mut out, self.asker as u8);
@@ -132,12 +132,12 @@ fn read_runs(reader: &mut Reader<'_>, bits: u8, most: usize) -> Result<Vec<Run>,
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Standing {
-    /// It is available.
+    /// The responder is available.
     Open = 0,
-    /// It is rebuilding lost copies, so its sums are meaningless.
+    /// The responder is rebuilding lost copies, so its sums are meaningless.
     Rebuilding = 1,
-    /// It is taking part in another repair, purging flushed data or recomputing its sums. The requester should retry
-    /// soon.
+    /// The responder is taking part in another repair, purging flushed data or recomputing its sums. The requester
+    /// should retry soon.
     Busy = 2,
 }
 
@@ -146,14 +146,14 @@ pub enum Standing {
 pub struct Sums {
     /// Whether the responder is available. If it is not, there are no sums.
     pub standing: Standing,
-    /// The databases in which it has data; bit 0 is database 0.
+    /// The databases in which the responder has data; bit 0 is database 0.
     pub databases: u16,
     /// The sums, in the order of the request.
     pub sums: Vec<Sum>,
 }
 
 impl Sums {
-    /// The body.
+    /// Encodes the message as a frame body.
     pub fn into_body(self) -> Vec<u8> {
         let mut out = Vec::with_capacity(7 + self.sums.len() * SUM_BYTES);
         put_u8(&mut out, self.standing as u8);

@@ -16,6 +16,7 @@
 //!               7 ask           piece (postcard); like get, but the response is that of an edit if that is smaller
 //!               8 probe         like get metadata, but one member may represent the whole collection
 //!               9 get string    like get, but one member may represent the whole collection
+//!              10 sequence      list of operations, none of which is a sequence
 //! responses one for each operation, in order:
 //!               0 got           object piece
 //!               1 written       object piece (its context)
@@ -26,6 +27,7 @@
 //!               5 got metadata  metadata piece
 //!               6 edited        object piece (its context), list of replies (flag, piece: a reply or an error line),
 //!                               flag, then the counter entry as in 4, if there is one
+//!               7 sequence      list of responses, none of which is a sequence
 //! ```
 //!
 //! A context is encoded as an object without siblings. An ask for an excerpt has an empty first argument, and its access
@@ -40,6 +42,7 @@ use crate::domain::collection::{Query, Request};
 use crate::domain::object::Object;
 use crate::domain::object::counter::{Amounts, Entry, Numbers};
 use crate::domain::object::value::Metadata;
+use crate::util::codec::body::Body;
 use crate::util::codec::{Damaged, Reader, put_bytes, put_count, put_flag, put_i64, put_u8, put_u64};
 use bytes::Bytes;
 use std::convert::Infallible;
@@ -50,9 +53,9 @@ const ID: u8 = 4;
 
 const AMOUNT_BYTES: usize = 8;
 const NUMBER_BYTES_MIN: usize = 1;
-const TOLD_BYTES_MIN: usize = 5;
+const REPLY_BYTES_MIN: usize = 5;
 
-/// Room for an outcome with a context of three actors.
+/// The expected size of an outcome whose context has three actors.
 const OUTCOME_BYTES: usize = 96;
 
 /// The body that forwards these operations.
@@ -62,12 +65,29 @@ pub fn request_body<'a>(operations: impl Iterator<Item = &'a Operation>) -> Vec<
     out
 }
 
+/// A [`request_body`] for a link. It shares large values instead of copying them, so they are sent in chunks, and it may
+/// overtake the large values of other clients.
+pub fn shared_request_body<'a>(operations: impl Iterator<Item = &'a Operation>) -> Body {
+    let mut body = Body::from(request_body(std::iter::empty()));
+    for operation in operations {
+        if let OperationKind::Put(put) = &operation.kind {
+            put_key_and_quorums(body.end(), operation);
+            body.end().extend([1, flags(put)]);
+            put.value.iter().for_each(|value| body.put_bytes(value));
+            put_after_value(body.end(), put);
+        } else {
+            put_operation(body.end(), operation);
+        }
+    }
+    body.unordered()
+}
+
 /// Decodes the operations in a body without its first two bytes.
 pub fn read_request(body: &Bytes) -> Result<Vec<Operation>, Damaged> {
     let mut reader = Reader::over(body);
     let mut operations = Vec::new();
     while reader.remaining() > 0 {
-        operations.push(read_operation(&mut reader)?);
+        operations.push(read_operation(&mut reader, false)?);
     }
     Ok(operations)
 }
@@ -76,7 +96,7 @@ pub fn read_request(body: &Bytes) -> Result<Vec<Operation>, Damaged> {
 pub fn answer_body(outcomes: &[Outcome]) -> Vec<u8> {
     let told_bytes = |outcome: &Outcome| match outcome {
         Outcome::Edited(edited) => {
-            edited.result.replies().iter().flatten().map(|reply| TOLD_BYTES_MIN + reply.len()).sum()
+            edited.result.replies().iter().flatten().map(|reply| REPLY_BYTES_MIN + reply.len()).sum()
         }
         _ => 0,
     };
@@ -103,6 +123,11 @@ pub fn answer_body(outcomes: &[Outcome]) -> Vec<u8> {
                 put_u8(&mut out, 6);
                 put_edited(&mut out, edited);
             }
+            Outcome::Sequence(steps) => {
+                put_u8(&mut out, 7);
+                put_count(&mut out, steps.len());
+                out.extend(answer_body(steps));
+            }
             Outcome::Raced => put_u8(&mut out, 2),
             Outcome::Failed(failure) => put_failure(&mut out, failure),
             // The sender can retry on another node.
@@ -120,17 +145,20 @@ fn put_failure(out: &mut Vec<u8>, failure: &Failure) {
 /// Reads exactly `count` outcomes.
 pub fn read_answer(body: &Bytes, count: usize) -> Result<Vec<Outcome>, Damaged> {
     let mut reader = Reader::over(body);
-    let outcomes = (0..count).map(|_| read_outcome(&mut reader)).collect::<Result<_, _>>()?;
+    let outcomes = (0..count).map(|_| read_outcome(&mut reader, false)).collect::<Result<_, _>>()?;
     reader.finish()?;
     Ok(outcomes)
 }
 
-fn read_outcome(reader: &mut Reader<'_>) -> Result<Outcome, Damaged> {
+fn read_outcome(reader: &mut Reader<'_>, is_step: bool) -> Result<Outcome, Damaged> {
     Ok(match reader.u8()? {
         0 => Outcome::Got(read_object(reader)?),
         5 => Outcome::GotMetadata(Box::new(Metadata::decode(&reader.shared()?)?)),
         1 => Outcome::Written(read_object(reader)?.context),
         2 => Outcome::Raced,
+        7 if !is_step => {
+            Outcome::Sequence((0..reader.count(1)?).map(|_| read_outcome(reader, true)).collect::<Result<_, _>>()?)
+        }
         3 => {
             let failure = postcard::from_bytes::<Failure>(reader.bytes()?);
             Outcome::Failed(failure.map_err(|_| Damaged::Malformed("failure"))?)
@@ -141,14 +169,23 @@ fn read_outcome(reader: &mut Reader<'_>) -> Result<Outcome, Damaged> {
     })
 }
 
-fn put_operation(out: &mut Vec<u8>, operation: &Operation) {
+fn put_key_and_quorums(out: &mut Vec<u8>, operation: &Operation) {
     put_bytes(out, operation.key.as_bytes());
     put_u8(out, operation.r.unwrap_or(0));
     put_u8(out, operation.w.unwrap_or(0));
+}
+
+fn put_operation(out: &mut Vec<u8>, operation: &Operation) {
+    put_key_and_quorums(out, operation);
     match &operation.kind {
         OperationKind::Ask(request) => {
             put_u8(out, 7);
             put_bytes(out, &encode_ask(request).unwrap_or_default());
+        }
+        OperationKind::Sequence(steps) => {
+            put_u8(out, 10);
+            put_count(out, steps.len());
+            steps.iter().for_each(|step| put_operation(out, step));
         }
         OperationKind::GetString => put_u8(out, 9),
         OperationKind::Get => put_u8(out, 0),
@@ -204,9 +241,9 @@ fn put_edited(out: &mut Vec<u8>, edited: &Edited) {
     let unchanged = [Ok(Bytes::new())];
     let replies = if edited.result == EditResult::Unchanged { &unchanged[..] } else { edited.result.replies() };
     put_count(out, replies.len());
-    for told in replies {
-        put_flag(out, told.is_ok());
-        match told {
+    for reply in replies {
+        put_flag(out, reply.is_ok());
+        match reply {
             Ok(reply) => put_bytes(out, reply),
             Err(line) => put_bytes(out, line.as_bytes()),
         }
@@ -217,14 +254,14 @@ fn put_edited(out: &mut Vec<u8>, edited: &Edited) {
 
 fn read_edited(reader: &mut Reader<'_>) -> Result<Edited, Damaged> {
     let context = read_object(reader)?.context;
-    let count = reader.count(TOLD_BYTES_MIN)?;
-    let told = |_| {
+    let count = reader.count(REPLY_BYTES_MIN)?;
+    let read_reply = |_| {
         Ok(match reader.flag()? {
             true => Ok(reader.shared()?),
             false => Err(String::from_utf8_lossy(reader.bytes()?).into_owned()),
         })
     };
-    let replies = (0..count).map(told).collect::<Result<Vec<_>, Damaged>>()?;
+    let replies = (0..count).map(read_reply).collect::<Result<Vec<_>, Damaged>>()?;
     let result = match &replies[..] {
         [] => EditResult::Changed,
         [Ok(reply)] if reply.is_empty() => EditResult::Unchanged,
@@ -253,10 +290,18 @@ fn put_entry(out: &mut Vec<u8>, entry: &Entry) {
     }
 }
 
-fn put_put(out: &mut Vec<u8>, put: &Put) {
+fn flags(put: &Put) -> u8 {
     let flag = |bit: u8, on: bool| if on { bit } else { 0 };
-    put_u8(out, flag(VALUE, put.value.is_some()) | flag(EXPIRY, put.expiry.is_some()) | flag(ID, put.id.is_some()));
+    flag(VALUE, put.value.is_some()) | flag(EXPIRY, put.expiry.is_some()) | flag(ID, put.id.is_some())
+}
+
+fn put_put(out: &mut Vec<u8>, put: &Put) {
+    put_u8(out, flags(put));
     put.value.iter().for_each(|value| put_bytes(out, value));
+    put_after_value(out, put);
+}
+
+fn put_after_value(out: &mut Vec<u8>, put: &Put) {
     put.expiry.iter().for_each(|at| put_u64(out, *at));
     put.id.iter().for_each(|id| put_bytes(out, id));
     match &put.basis {
@@ -267,12 +312,12 @@ fn put_put(out: &mut Vec<u8>, put: &Put) {
         }
         Basis::Nothing => put_u8(out, 2),
         // Only the dots are compared, so the values are not sent.
-        Basis::Seen(object) => put_hollow(out, Object::clone(object).into_metadata()),
-        Basis::GotMetadata(head) => put_hollow(out, Metadata::clone(head)),
+        Basis::Seen(object) => put_without_values(out, Object::clone(object).into_metadata()),
+        Basis::GotMetadata(head) => put_without_values(out, Metadata::clone(head)),
     }
 }
 
-fn put_hollow(out: &mut Vec<u8>, head: Metadata) {
+fn put_without_values(out: &mut Vec<u8>, head: Metadata) {
     put_u8(out, 3);
     let Ok(hollow) = head.with(|_| Ok::<_, Infallible>(Bytes::new()));
     hollow.encode_piece(out);
@@ -282,7 +327,7 @@ fn put_context(out: &mut Vec<u8>, context: &Context) {
     Object::<Bytes> { context: context.clone(), ..Object::default() }.encode_piece(out);
 }
 
-fn read_operation(reader: &mut Reader<'_>) -> Result<Operation, Damaged> {
+fn read_operation(reader: &mut Reader<'_>, is_step: bool) -> Result<Operation, Damaged> {
     let key = read_key(reader)?;
     let quorum = |byte: u8| (byte != 0).then_some(byte);
     let (r, w) = (quorum(reader.u8()?), quorum(reader.u8()?));
@@ -296,6 +341,9 @@ fn read_operation(reader: &mut Reader<'_>) -> Result<Operation, Damaged> {
         4 => OperationKind::GetMetadata,
         8 => OperationKind::Probe,
         9 => OperationKind::GetString,
+        10 if !is_step => OperationKind::Sequence(
+            (0..reader.count(1)?).map(|_| read_operation(reader, true)).collect::<Result<_, _>>()?,
+        ),
         6 => {
             let edit = postcard::from_bytes::<Edit>(reader.bytes()?);
             OperationKind::Edit(Box::new(edit.map_err(|_| Damaged::Malformed("edit"))?))
@@ -413,7 +461,7 @@ mod tests {
         assert_eq!(decode_ask(&bytes).unwrap(), excerpt);
 
         for (result, replies) in [(EditResult::Changed, vec![]), (EditResult::Unchanged, vec![Ok(Bytes::new())])] {
-            let body = Bytes::from(answer_body(&[Outcome::told(replies)]));
+            let body = Bytes::from(answer_body(&[Outcome::from_replies(replies)]));
             let outcomes = read_answer(&body, 1).unwrap();
             assert!(matches!(&outcomes[..], [Outcome::Edited(edited)] if edited.result == result), "{outcomes:?}");
             assert_eq!(answer_body(&outcomes), body);
@@ -456,6 +504,7 @@ mod tests {
             .map(|kind| Operation { key: key.clone(), kind, r: None, w: Some(2), local: Default::default() })
             .collect();
         let body = Bytes::from(request_body(operations.iter()));
+        assert_eq!(shared_request_body(operations.iter()).into_bytes(), body);
         let read = read_request(&body.slice(2..)).unwrap();
         assert_eq!(format!("{read:?}"), format!("{operations:?}"));
     }

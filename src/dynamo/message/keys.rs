@@ -80,7 +80,7 @@ impl State {
         State { digest: object.digest(key), until_ms: State::until_ms_of(object) }
     }
 
-    /// Until when an object shows a value; see [`State::until_ms`].
+    /// The time until which an object has a visible value; see [`State::until_ms`].
     pub fn until_ms_of<V>(object: &Object<V>) -> u64 {
         let deadlines = object.deadlines();
         let values = object.siblings.iter().filter(|sibling| sibling.value.is_some());
@@ -94,7 +94,7 @@ impl State {
 }
 
 impl KeysRequest {
-    /// The body.
+    /// Encodes the message as a frame body.
     pub fn into_body(self) -> Vec<u8> {
         let mut out = vec![DATA, RequestKind::Keys as u8, self.database];
         put_bytes(&mut out, &self.from);
@@ -115,7 +115,7 @@ impl KeysRequest {
 }
 
 impl KeysPage {
-    /// The body.
+    /// Encodes the message as a frame body.
     pub fn into_body(self) -> Vec<u8> {
         let mut out = Vec::with_capacity(16 + self.keys.iter().map(Listed::bytes).sum::<usize>());
         put_u64(&mut out, self.flush_digest);
@@ -144,7 +144,7 @@ impl KeysPage {
         out
     }
 
-    /// Reads a body; `None`: the node refused.
+    /// Decodes a body. Returns `None` if the node refused the request.
     pub fn read(body: &Bytes) -> Result<Option<KeysPage>, Damaged> {
         if body.is_empty() {
             return Ok(None);
@@ -193,12 +193,12 @@ fn read_state(reader: &mut Reader<'_>) -> Result<Option<State>, Damaged> {
 pub struct Count {
     /// The database.
     pub database: u8,
-    /// Where to count.
+    /// The slot ranges in which to count keys.
     pub slots: Vec<Slots>,
 }
 
 impl Count {
-    /// The body.
+    /// Encodes the message as a frame body.
     pub fn into_body(self) -> Vec<u8> {
         let mut out = vec![DATA, RequestKind::Count as u8, self.database];
         put_slots(&mut out, &self.slots);

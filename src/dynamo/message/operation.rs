@@ -24,9 +24,9 @@ pub struct Operation {
     pub key: StorageKey,
     /// What to do.
     pub kind: OperationKind,
-    /// R for this operation; `None`: the database's.
+    /// R for this operation, or `None` to use the database's R.
     pub r: Option<u8>,
-    /// W for this operation; `None`: the database's.
+    /// W for this operation, or `None` to use the database's W.
     pub w: Option<u8>,
     /// The options that only the client's node needs. They are not sent to other nodes.
     pub local: LocalOptions,
@@ -39,10 +39,20 @@ pub struct LocalOptions {
     pub joint: Option<std::num::NonZeroU32>,
     /// Whether fallback nodes alone may answer the read. That suits `DYN.*` commands, whose context says what they saw.
     pub allows_fallbacks: bool,
+    /// Whether the operation is a `SET` whose read has reached fewer than R home nodes.
+    pub is_unchecked: bool,
 }
 
 impl Operation {
-    /// Whether it is a read of a backup or an export, which uses the connection's snapshot if there is one.
+    /// The steps of a [sequence](OperationKind::Sequence), or else the operation itself.
+    pub fn steps_mut(&mut self) -> &mut [Operation] {
+        match self {
+            Operation { kind: OperationKind::Sequence(steps), .. } => steps,
+            operation => std::slice::from_mut(operation),
+        }
+    }
+
+    /// Whether the operation is a read of a backup or an export, which uses the connection's snapshot if there is one.
     pub fn is_backup_read(&self) -> bool {
         self.r == Some(MAJORITY_OF_HOMES) && self.kind.is_read()
     }
@@ -85,7 +95,7 @@ pub enum OperationKind {
     Put(Put),
     /// Set the expiry register of every live sibling of `seen`, at W: [`Outcome::Written`].
     Expire {
-        /// Absolute Unix milliseconds; `None`: the key no longer expires.
+        /// The new expiry in Unix milliseconds, or `None` to remove the expiry.
         at: Option<u64>,
         /// The result of the command's preceding quorum read.
         seen: Box<Metadata>,
@@ -94,6 +104,9 @@ pub enum OperationKind {
     Increment(Amounts),
     /// Read at R, then change what the key holds, at W, in one step: [`Outcome::Edited`].
     Edit(Box<Edit>),
+    /// Run reads and writes of this key in order, as one step: [`Outcome::Sequence`]. If the first home cannot do that, the
+    /// outcome is [`Outcome::Raced`], and they have to be sent separately. Sequences are never nested.
+    Sequence(Vec<Operation>),
 }
 
 /// A change that depends on the key's current contents.
@@ -103,8 +116,8 @@ pub struct Edit {
     pub work: Work,
     /// A version of the key. If the key has changed since, the outcome is [`Outcome::Raced`].
     pub seen: Option<WatchVersion>,
-    /// Whether it must not be split into chunks. An edit that overwrites its own source would lose data if only its
-    /// first chunk were stored.
+    /// Whether the edit must not be split into chunks. An edit that overwrites its own source would lose data if only
+    /// its first chunk were stored.
     #[serde(skip)]
     pub is_atomic: bool,
 }
@@ -150,7 +163,7 @@ pub enum NewExpiry {
     Instead {
         /// The expiry that was read.
         of: Option<u64>,
-        /// The new one.
+        /// The new expiry.
         at: u64,
     },
     /// Never. This counts as a change even if the key has no expiry, so that `WATCH` notices a combined `EXPIRE` and
@@ -177,12 +190,12 @@ impl Work {
         Work::Write { writes: vec![Write::Replace(Held::Nothing)], expiry: None, if_absent: false }
     }
 
-    /// Whether it is a [deletion](Work::deletion).
+    /// Whether the work is a [deletion](Work::deletion).
     pub fn deletes(&self) -> bool {
         matches!(self, Work::Write { writes, if_absent: false, .. } if writes[..] == [Write::Replace(Held::Nothing)])
     }
 
-    /// Whether it unconditionally replaces the key's value with a new one.
+    /// Whether the work unconditionally replaces the key's value with a new one.
     pub fn replaces(&self) -> bool {
         matches!(self, Work::Write { writes, if_absent: false, .. } if matches!(writes[..], [Write::Replace(_)]))
             && !self.deletes()
@@ -204,8 +217,8 @@ impl Edit {
         OperationKind::Edit(Box::new(Edit { work, seen: None, is_atomic: false }))
     }
 
-    /// Whether it can use the index of a large collection, because it changes members or their expiry, or deletes or
-    /// replaces the key.
+    /// Whether the work can use the index of a large collection, because it changes members or their expiry, or deletes
+    /// or replaces the key.
     pub fn uses_index(&self) -> bool {
         match &self.work {
             Work::Run(_) | Work::Update(_) | Work::Expire(_) | Work::Settle { .. } => true,
@@ -227,7 +240,7 @@ impl Edit {
         }
     }
 
-    /// The approximate size of the data that it carries.
+    /// The approximate size of the data that the work carries.
     pub fn bytes(&self) -> usize {
         match &self.work {
             Work::Run(requests) => requests.iter().flat_map(|request| &request.arguments).map(Bytes::len).sum(),
@@ -240,7 +253,7 @@ impl Edit {
 }
 
 impl OperationKind {
-    /// Whether it only removes data, now or by expiry. Such a write is accepted even if the disk is full.
+    /// Whether the operation only removes data, now or by expiry. Such a write is accepted even if the disk is full.
     pub fn frees_space(&self) -> bool {
         match self {
             OperationKind::Put(put) => put.value.is_none(),
@@ -251,6 +264,7 @@ impl OperationKind {
             | OperationKind::Ask(_)
             | OperationKind::GetMetadata
             | OperationKind::Probe
+            | OperationKind::Sequence(_)
             | OperationKind::Increment(_) => false,
         }
     }
@@ -267,8 +281,8 @@ impl OperationKind {
         }
     }
 
-    /// Whether it is a Redis write, which runs at the key's [first home](crate::dynamo::first_home). The writes of `DYN.SET`
-    /// and `DYN.DEL` run at any home node.
+    /// Whether the operation is a Redis write, which runs at the key's [first home](crate::dynamo::first_home). The
+    /// writes of `DYN.SET` and `DYN.DEL` run at any home node.
     pub fn needs_first_home(&self) -> bool {
         match self {
             OperationKind::Put(put) => put.basis.may_race() || self.overwrites(),
@@ -277,12 +291,13 @@ impl OperationKind {
         }
     }
 
-    /// Whether it is a plain `SET`, which needs to know the key's versions but none of their values.
+    /// Whether the operation is a plain `SET`, which needs to know the key's versions but none of their values.
     pub fn overwrites(&self) -> bool {
         matches!(self, OperationKind::Put(Put { value: Some(_), basis: Basis::Local | Basis::Covering(_), .. }))
     }
 
-    /// Whether it is a write that still has its intended effect when it is merged with a state that it has not seen.
+    /// Whether the operation is a write that still has its intended effect when it is merged with a state that it has
+    /// not seen.
     pub fn merges(&self) -> bool {
         match self {
             OperationKind::Put(put) => !put.basis.may_race(),
@@ -294,22 +309,23 @@ impl OperationKind {
         }
     }
 
-    /// Its commands, if it is a [`Work::Update`].
+    /// The operation's commands, if it is a [`Work::Update`].
     pub fn updates(&self) -> Option<&[update::Request]> {
         let OperationKind::Edit(edit) = self else { return None };
         if let Work::Update(requests) = &edit.work { Some(requests) } else { None }
     }
 
-    /// About how many bytes it writes.
+    /// About how many bytes the operation writes.
     pub fn written_bytes(&self) -> usize {
         match self {
             OperationKind::Put(put) => put.value.as_ref().map_or(0, Bytes::len),
             OperationKind::Edit(edit) => edit.bytes(),
+            OperationKind::Sequence(steps) => steps.iter().map(|step| step.kind.written_bytes()).sum(),
             _ => 0,
         }
     }
 
-    /// Whether it is a write that takes effect only if the key is still as its command has read it.
+    /// Whether the operation is a write that takes effect only if the key is still as its command has read it.
     pub fn is_conditional(&self) -> bool {
         match self {
             OperationKind::Put(put) => put.basis.may_race(),
@@ -317,7 +333,7 @@ impl OperationKind {
         }
     }
 
-    /// The number of its amounts or commands.
+    /// The number of increments or commands in the operation.
     pub fn parts(&self) -> usize {
         match self {
             OperationKind::Increment(amounts) => amounts.len(),
@@ -330,7 +346,7 @@ impl OperationKind {
         }
     }
 
-    /// Whether it changes nothing.
+    /// Whether the operation changes nothing.
     pub fn is_read(&self) -> bool {
         matches!(
             self,
@@ -346,11 +362,11 @@ impl OperationKind {
 /// A write. Rarely used fields are boxed to keep it small, because a batch moves its operations around.
 #[derive(Clone, Debug)]
 pub struct Put {
-    /// The new value; `None`: a delete, which leaves a tombstone.
+    /// The new value, or `None` for a delete, which leaves a tombstone.
     pub value: Option<Bytes>,
     /// Absolute Unix milliseconds at which the new value expires.
     pub expiry: Option<u64>,
-    /// What the write has seen, and so replaces.
+    /// The versions that the write has seen, and therefore replaces.
     pub basis: Basis,
     /// The request ID (`ID`). A retry with the same ID never creates a second sibling.
     pub id: Option<Box<Bytes>>,
@@ -363,7 +379,7 @@ pub enum Basis {
     Local,
     /// Everything its coordinator holds, and these versions that it has found at other replicas.
     Covering(Box<Context>),
-    /// What the client's context names.
+    /// The versions that the client's context covers.
     Given(Box<Context>),
     /// Nothing: the value becomes a new sibling.
     Nothing,
@@ -380,7 +396,7 @@ impl Basis {
         Basis::Given(Box::new(context))
     }
 
-    /// Whether a write that has seen this may race.
+    /// Whether a write with this basis can end in [`Outcome::Raced`].
     pub fn may_race(&self) -> bool {
         matches!(self, Basis::Seen(_) | Basis::GotMetadata(_))
     }
@@ -404,22 +420,34 @@ pub enum Outcome {
     GotMetadata(Box<Metadata>),
     /// Acknowledged W times. The context covers the write and everything its coordinator had seen.
     Written(Context),
-    /// Added and acknowledged W times.
+    /// The increments were applied, and W replicas acknowledged them.
     Counted(Box<Counted>),
-    /// Changed and acknowledged W times, or found to need no change.
+    /// W replicas acknowledged the edit, or it changed nothing.
     Edited(Box<Edited>),
-    /// The streamed result of an [`OperationKind::Ask`] with a large reply. It never leaves its node.
+    /// The outcome of each step of an [`OperationKind::Sequence`].
+    Sequence(Vec<Outcome>),
+    /// The streamed result of an [`OperationKind::Ask`] with a large reply. This outcome is never sent to a peer.
     Listed(Box<Listing>),
     /// See [`Basis::Seen`]. Nothing was written.
     Raced,
-    /// The read was skipped because other large values have used up the budget, and must be repeated. It never leaves
-    /// its node.
+    /// The read was skipped because other large values have used up the budget, and must be repeated. This outcome is
+    /// never sent to a peer.
     Deferred,
-    /// Not done, or not known to be done: the failure says which.
+    /// The operation failed, or its outcome is unknown.
     Failed(Failure),
 }
 
 impl Outcome {
+    /// The memory that its values or replies take.
+    pub fn bytes(&self) -> u64 {
+        match self {
+            Outcome::Got(object) => object.decoded_bytes(),
+            Outcome::Edited(edited) => edited.result.replies().iter().flatten().map(|reply| reply.len() as u64).sum(),
+            Outcome::Sequence(steps) => steps.iter().map(Outcome::bytes).sum(),
+            _ => 0,
+        }
+    }
+
     /// Takes the outcome of some amounts or commands of a [combined](Operation::absorb) operation.
     pub fn take_part(&mut self, part: Range<usize>) -> Outcome {
         match self {
@@ -432,15 +460,15 @@ impl Outcome {
             }
             Outcome::Edited(edited) => {
                 let own = edited.result.replies_mut().get_mut(part).unwrap_or_default();
-                Outcome::told(own.iter_mut().map(|reply| std::mem::replace(reply, Ok(Bytes::new()))).collect())
+                Outcome::from_replies(own.iter_mut().map(|reply| std::mem::replace(reply, Ok(Bytes::new()))).collect())
             }
             outcome => outcome.clone(),
         }
     }
 
     /// The outcome of commands that have changed nothing.
-    pub fn told(told: Vec<EncodedReply>) -> Outcome {
-        Outcome::Edited(Box::new(Edited { result: EditResult::Replies(told), context: Context::new(), entry: None }))
+    pub fn from_replies(replies: Vec<EncodedReply>) -> Outcome {
+        Outcome::Edited(Box::new(Edited { result: EditResult::Replies(replies), context: Context::new(), entry: None }))
     }
 }
 
@@ -453,7 +481,7 @@ impl From<Failure> for Outcome {
 /// The result of an [`OperationKind::Increment`].
 #[derive(Clone, Debug, PartialEq)]
 pub struct Counted {
-    /// The number after each amount.
+    /// The counter's value after each increment.
     pub numbers: Numbers,
     /// Covers everything the coordinator had seen.
     pub context: Context,
@@ -472,14 +500,15 @@ pub struct Edited {
     pub entry: Option<Entry>,
 }
 
-/// What the caller of an [`Edit`] learns.
+/// The result that an [`Edit`] returns to its caller.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum EditResult {
     /// The reply to each request of a [`Work::Run`] or an [`OperationKind::Ask`].
     Replies(Vec<EncodedReply>),
-    /// Any other work changed the key.
+    /// Work that runs no commands has changed the key.
     Changed,
-    /// Any other work changed nothing, for example because another client had already removed the member.
+    /// Work that runs no commands has changed nothing, for example because another client had already removed the
+    /// member.
     Unchanged,
 }
 
@@ -505,23 +534,23 @@ impl EditResult {
 pub enum Failure {
     /// Too few replicas can be reached; nothing was applied anywhere.
     NoReplicas {
-        /// How many can be reached.
+        /// The number of reachable replicas.
         reachable: u8,
-        /// How many are needed.
+        /// The number of replicas required.
         needed: u8,
     },
     /// A write was applied at `acknowledged` replicas, fewer than needed. It may still take effect.
     WriteUnsure {
         /// Replicas known to have applied it.
         acknowledged: u8,
-        /// How many are needed.
+        /// The number of replicas required.
         needed: u8,
     },
     /// A read was answered by `answered` replicas, fewer than needed. Reading changes nothing.
     ReadShort {
         /// Replicas that answered.
         answered: u8,
-        /// How many are needed.
+        /// The number of replicas required.
         needed: u8,
     },
     /// The forwarded request got no answer: a write may or may not have taken effect.
@@ -544,17 +573,19 @@ pub enum Failure {
         /// The maximum number of entries.
         limit: u32,
     },
-    /// Forwarded to a node that does not coordinate it, because it has only just started; nothing was applied.
+    /// The operation was forwarded to a node that has just started and cannot coordinate it yet; nothing was applied.
     NotHome,
     /// The value is not a 64-bit integer; nothing was added.
     NotInteger,
     /// The number would not fit 64 bits any more; nothing was added.
     Overflow,
-    /// The key is too long to store; nothing was written. The client's node detects this, so it never leaves its node.
+    /// The key is too long to store; nothing was written. The client's node detects this, so the failure is never sent
+    /// to a peer.
     KeyTooLong,
     /// The value is too large to send to other home nodes; nothing was written.
     ValueTooLong,
-    /// There was no memory for the large values of the request; nothing was applied. It never leaves its node.
+    /// There was no memory for the request's large values, and nothing was applied. This failure is never sent to a
+    /// peer.
     NoMemory,
     /// The key holds another kind of value; nothing was applied.
     WrongType,
@@ -565,12 +596,14 @@ pub enum Failure {
     },
     /// The position of a list element would be too long; nothing was applied.
     PositionFull,
-    /// A chunk of a very large collection failed for this reason, and the first chunks were or may have been stored. It
-    /// never leaves its node.
+    /// A chunk of a very large collection failed for this reason, and the first chunks were or may have been stored.
+    /// This failure is never sent to a peer.
     InPart(Box<Failure>),
-    /// A chunk was [raced](Outcome::Raced) on every attempt; nothing of it was applied. It never leaves its node.
+    /// A chunk was [raced](Outcome::Raced) on every attempt; nothing of it was applied. This failure is never sent to a
+    /// peer.
     RacedOut,
-    /// Data was lost in the slot of the key, and no operator has accepted that yet; nothing was applied. It never leaves its node.
+    /// Data was lost in the slot of the key, and no operator has accepted that yet; nothing was applied. This failure
+    /// is never sent to a peer.
     DataLost {
         /// The affected slots of the database, as text.
         slots: String,
@@ -589,7 +622,7 @@ pub enum Failure {
     OutdatedNode(String),
     /// The first home has no memory for a forwarded write yet; nothing was applied. The sender tries again.
     Deferred,
-    /// A transaction that was writing in parts failed for this reason. It never leaves its node.
+    /// A transaction that was writing in parts failed for this reason. This failure is never sent to a peer.
     Interrupted(Box<Failure>),
     /// Too few home nodes responded to know the key's value; nothing was applied.
     ValueUnknown,

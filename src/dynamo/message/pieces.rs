@@ -47,7 +47,8 @@ pub enum PiecesRequest {
 /// How an offered copy is to be stored.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Offer {
-    /// The requester is a complete home node, and so is the receiver unless it is a fallback node for the given one.
+    /// The copy comes from a complete home node. With `None`, the receiver is also a complete home node. With `Some`,
+    /// it stores the copy as a fallback for that node.
     CatchUp(Option<NodeTag>),
     /// The copy may predate garbage collection. It must be fsynced, because the requester will delete its own.
     HandOver,

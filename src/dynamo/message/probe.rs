@@ -19,8 +19,28 @@ pub struct Status {
     pub serial: u64,
     /// The digest of the node's ring configuration.
     pub ring: u64,
-    /// False while the node rebuilds, refuses writes or is about to stop.
+    /// False while the node rebuilds, refuses writes, is about to stop or has stepped back.
     pub is_available: bool,
+}
+
+/// Whether a node has given up its role as first home because it is slow.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Role {
+    /// Whether the node leaves its keys to their other home nodes.
+    pub has_stepped_back: bool,
+    /// Whether `has_stepped_back` is about to change, or has just changed.
+    pub is_changing: bool,
+}
+
+/// The part of a [`ProbeReply`] that release 0bff53c1 neither sends nor reads.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Feedback {
+    /// The responder's role.
+    pub role: Role,
+    /// Whether the sender responds much more slowly than the responder's other peers.
+    pub is_slow: bool,
+    /// Whether the responder has run writes without the sender's lease since it last granted one.
+    pub was_skipped: bool,
 }
 
 /// Asks a node for its status and for a lease.
@@ -32,6 +52,8 @@ pub struct Probe {
     pub suspects: Vec<NodeTag>,
     /// For how many milliseconds the sender will rely on the lease. Release 0bff53c1 neither sends nor reads it.
     pub lease_ms: u64,
+    /// Whether a request has just used the sender's leases. Release 0bff53c1 neither sends nor reads it.
+    pub is_in_use: bool,
 }
 
 /// The response to a [`Probe`].
@@ -41,6 +63,8 @@ pub struct ProbeReply {
     pub status: Status,
     /// Whether the responder has stopped writing the keys that the two statuses assign to the sender.
     pub is_granted: bool,
+    /// The responder's role, and its observations of the sender.
+    pub feedback: Feedback,
 }
 
 impl Probe {
@@ -52,7 +76,8 @@ impl Probe {
     /// Reads a request without its first two bytes.
     pub fn read(body: &[u8]) -> Result<Probe, Damaged> {
         let ((status, suspects), rest) = postcard::take_from_bytes(body).map_err(|_| Damaged::Malformed("probe"))?;
-        Ok(Probe { status, suspects, lease_ms: postcard::from_bytes(rest).unwrap_or_default() })
+        let (lease_ms, is_in_use) = postcard::from_bytes(rest).unwrap_or_default();
+        Ok(Probe { status, suspects, lease_ms, is_in_use })
     }
 }
 
@@ -64,7 +89,8 @@ impl ProbeReply {
 
     /// Reads a response.
     pub fn read(body: &[u8]) -> Option<ProbeReply> {
-        postcard::from_bytes(body).ok()
+        let ((status, is_granted), rest) = postcard::take_from_bytes(body).ok()?;
+        Some(ProbeReply { status, is_granted, feedback: postcard::from_bytes(rest).unwrap_or_default() })
     }
 }
 
@@ -75,9 +101,23 @@ mod tests {
     #[test]
     fn probes_are_compatible_with_a_release_without_lease_durations() {
         let status = Status { incarnation: 1, serial: 2, ring: 3, is_available: true };
-        let (probe, old) = (Probe { status, suspects: vec![NodeTag(7)], lease_ms: 900 }, (status, vec![NodeTag(7)]));
+        let (probe, old) =
+            (Probe { status, suspects: vec![NodeTag(7)], lease_ms: 900, is_in_use: true }, (status, vec![NodeTag(7)]));
         assert_eq!(Probe::read(&probe.body()[2..]).unwrap(), probe);
         assert_eq!(postcard::from_bytes(&probe.body()[2..]), Ok(old.clone()));
-        assert_eq!(Probe::read(&postcard::to_allocvec(&old).unwrap()).unwrap(), Probe { lease_ms: 0, ..probe });
+        assert_eq!(
+            Probe::read(&postcard::to_allocvec(&old).unwrap()).unwrap(),
+            Probe { lease_ms: 0, is_in_use: false, ..probe }
+        );
+    }
+
+    #[test]
+    fn replies_are_compatible_with_a_release_without_feedback() {
+        let plain = ProbeReply { status: Status::default(), is_granted: true, feedback: Feedback::default() };
+        let reply = ProbeReply { feedback: Feedback { is_slow: true, ..plain.feedback }, ..plain };
+        let old = (plain.status, true);
+        assert_eq!(ProbeReply::read(&reply.body()), Some(reply));
+        assert_eq!(postcard::from_bytes(&reply.body()), Ok(old));
+        assert_eq!(ProbeReply::read(&postcard::to_allocvec(&old).unwrap()), Some(plain));
     }
 }

@@ -19,7 +19,7 @@ use crate::util::codec::{Damaged, Reader, put_bytes, put_count, put_flag, put_u3
 use bytes::Bytes;
 
 /// A message on its way to another node's subscribers.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Published {
     /// Whether the channel is a shard channel.
     pub shard: bool,
@@ -30,7 +30,7 @@ pub struct Published {
 }
 
 impl Published {
-    /// The body.
+    /// Encodes the message as a frame body.
     pub fn body(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(7 + self.channel.len() + self.message.len());
         out.extend([DATA, RequestKind::Publish as u8]);
@@ -54,16 +54,16 @@ impl Published {
 pub enum Names {
     /// The names that have subscribers, optionally filtered by a glob pattern.
     Matching(Option<Bytes>),
-    /// Exactly these.
+    /// Exactly these names.
     These(Vec<Bytes>),
 }
 
 /// Requests the subscriptions of a node's clients.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Survey {
-    /// 0 channels, 1 patterns, 2 shard channels.
+    /// The kind of subscription: 0 for channels, 1 for patterns, 2 for shard channels.
     pub kind: u8,
-    /// Which of them.
+    /// The names to report.
     pub names: Names,
 }
 
@@ -71,7 +71,7 @@ pub struct Survey {
 const KINDS: u8 = 3;
 
 impl Survey {
-    /// The body.
+    /// Encodes the message as a frame body.
     pub fn body(&self) -> Vec<u8> {
         let mut out = vec![DATA, RequestKind::Subscriptions as u8, self.kind];
         let (exactly, names) = match &self.names {
@@ -102,7 +102,7 @@ impl Survey {
     }
 }
 
-/// How many subscribe to each name.
+/// The number of subscribers for each name.
 pub type Subscribed = Vec<(Bytes, u32)>;
 
 /// The answer to a [`Survey`].

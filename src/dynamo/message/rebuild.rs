@@ -12,7 +12,7 @@ use crate::domain::key::StorageKey;
 use crate::util::codec::{Damaged, Reader, put_bytes, put_flag, put_u16, put_u64};
 use bytes::Bytes;
 
-/// Bytes of keys and objects after which a page ends.
+/// A page ends once its keys and objects reach this size.
 pub const PAGE_BYTES: usize = 1 << 20;
 
 /// Stands for the object of a collection that has to be fetched in [pieces](super::pieces).
@@ -23,12 +23,12 @@ pub const IN_PIECES: Bytes = Bytes::from_static(&[u8::MAX]);
 pub struct RebuildRequest {
     /// The partition.
     pub partition: u16,
-    /// The last key of the page before.
+    /// The last key of the previous page.
     pub after: Option<StorageKey>,
 }
 
 impl RebuildRequest {
-    /// The body.
+    /// Encodes the message as a frame body.
     pub fn into_body(self) -> Vec<u8> {
         let mut out = vec![DATA, RequestKind::Rebuild as u8];
         put_u16(&mut out, self.partition);
@@ -55,7 +55,7 @@ impl RebuildRequest {
 pub struct Page {
     /// Whether the sender has lost copies itself, so that the page may be incomplete.
     pub rebuilding: bool,
-    /// Whether there are more after it.
+    /// Whether more pages follow.
     pub more: bool,
     /// The sender's GC watermark, from before it read the page.
     pub gc_watermark: Hlc,
@@ -70,7 +70,7 @@ impl Page {
         large.map(|(key, _)| key).collect()
     }
 
-    /// The body.
+    /// Encodes the message as a frame body.
     pub fn into_body(self) -> Vec<u8> {
         let mut out = Vec::with_capacity(PAGE_BYTES);
         put_flag(&mut out, self.rebuilding);

@@ -24,7 +24,7 @@ pub const TAKEN: &[u8] = &[1];
 /// A request to reconcile one collection.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ReconcileRequest {
-    /// Its key.
+    /// The collection's key.
     pub key: StorageKey,
     /// The outline of the requester's copy. With `None`, the receiver should fetch the difference from the requester.
     pub outline: Option<Outline>,

@@ -18,7 +18,7 @@ pub enum ScriptRequest {
 }
 
 impl ScriptRequest {
-    /// The body of its frame.
+    /// Encodes the request as a frame body.
     pub fn body(&self) -> Vec<u8> {
         postcard::to_extend(self, vec![DATA, RequestKind::Script as u8]).unwrap_or_default()
     }

@@ -57,7 +57,7 @@ pub enum Request {
 }
 
 impl Request {
-    /// The body of its frame.
+    /// Encodes the request as a frame body.
     pub fn body(&self, id: SnapshotId) -> Vec<u8> {
         postcard::to_extend(&(id, self), vec![DATA, RequestKind::Snapshot as u8]).unwrap_or_default()
     }

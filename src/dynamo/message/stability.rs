@@ -24,10 +24,10 @@ pub enum Stage {
 pub struct Report {
     /// Identifies the nodes, incarnations and policies that the stage refers to.
     pub tag: u64,
-    /// Its progress in the round.
+    /// The node's progress in the round.
     pub stage: Stage,
-    /// Every write that it has coordinated up to this timestamp is on the disks of all home nodes.
+    /// Every write that the node has coordinated up to this timestamp is on the disks of all home nodes.
     pub watermark: Hlc,
-    /// The highest cluster watermark that it has saved.
+    /// The highest cluster watermark that the node has saved.
     pub gc_watermark: Hlc,
 }

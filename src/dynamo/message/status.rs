@@ -9,12 +9,12 @@ use serde::{Deserialize, Serialize};
 pub enum StatusRequest {
     /// The response is the node's part of the reply to `DYN.STATUS`.
     Summary {
-        /// Whether to encode it in RESP3 instead of RESP2.
+        /// Whether to encode the response in RESP3 instead of RESP2.
         is_resp3: bool,
     },
     /// The response is the node's reply to `DYN.SLOWLOG count`.
     SlowLog {
-        /// Whether to encode it in RESP3 instead of RESP2.
+        /// Whether to encode the response in RESP3 instead of RESP2.
         is_resp3: bool,
         /// The maximum number of entries.
         count: u32,
@@ -27,7 +27,7 @@ pub enum StatusRequest {
 }
 
 impl StatusRequest {
-    /// The body of its frame.
+    /// Encodes the request as a frame body.
     pub fn body(&self) -> Vec<u8> {
         postcard::to_extend(self, vec![DATA, RequestKind::Status as u8]).unwrap_or_default()
     }

@@ -31,8 +31,8 @@ impl GroupId {
 
 /// The information that any node needs in order to recover a group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Group {
-    /// Its name.
+pub struct GroupHeader {
+    /// The group's identifier.
     pub id: GroupId,
     /// The nodes that decide its outcome. They stay the same when the ring changes.
     pub acceptors: Arc<[NodeTag]>,
@@ -45,7 +45,7 @@ pub struct Group {
 pub struct Write {
     /// The key.
     pub key: StorageKey,
-    /// Its new state.
+    /// The key's new state.
     pub state: NewState,
     /// The GC watermark of the node that held the draft, from before it read the key.
     pub gc_watermark: Hlc,
@@ -76,9 +76,9 @@ pub enum NewState {
 /// The outcome of a group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Decision {
-    /// It changes nothing.
+    /// The group changes nothing.
     Abort,
-    /// It makes these writes.
+    /// The group makes these writes.
     Commit(Arc<[Write]>),
 }
 
@@ -99,7 +99,7 @@ pub enum Ending {
     },
     /// A recovery has ended the group. Any home node may have missed its writes.
     Recovered {
-        /// Whether it was committed.
+        /// Whether the group was committed.
         is_committed: bool,
     },
 }
@@ -124,7 +124,7 @@ pub struct Step {
     pub member: u16,
     /// The transactions whose writes are to be undone.
     pub discarded: Vec<u16>,
-    /// The time by which the transaction's keys expire, in Unix milliseconds.
+    /// The fixed time that the transaction uses for expiry checks, in Unix milliseconds.
     pub now_ms: u64,
     /// The operations, encoded as for [forwarding](super::forward). `None` asks for the writes.
     pub operations: Option<Bytes>,
@@ -134,7 +134,7 @@ pub struct Step {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Request {
     /// Adds keys to a group's lock. With `may_wait`, the node waits briefly before it responds [`Response::Queued`].
-    Lock(Group, Vec<StorageKey>, bool),
+    Lock(GroupHeader, Vec<StorageKey>, bool),
     /// Asks for the summaries of keys, without locking them.
     Inspect(Vec<StorageKey>),
     /// Asks the node to catch up with other copies.
@@ -142,11 +142,11 @@ pub enum Request {
     /// Works on drafts that the node holds.
     Run(GroupId, Step),
     /// The prepare phase of Paxos, or the accept phase if there is a decision.
-    Vote(Group, Ballot, Option<Decision>),
+    Vote(GroupHeader, Ballot, Option<Decision>),
     /// Merges committed writes into the node's copies, and fsyncs them if the flag is set.
     Apply(Vec<Write>, bool),
     /// Releases a group's locks. It has no response.
-    Release(Group, Ending),
+    Release(GroupHeader, Ending),
     /// Asks a node whether it is executing or recovering a group.
     IsRunning(GroupId),
     /// Asks which group holds the lock on a key.
@@ -155,6 +155,23 @@ pub enum Request {
     ListGroups,
     /// Asks for the copies of those keys that are small.
     Fetch(Vec<StorageKey>),
+    /// Like [`Request::Lock`], and also fetches the small copies of the keys at these positions.
+    LockAndFetch(GroupHeader, Vec<StorageKey>, bool, Vec<u32>),
+    /// The executor's accept phase for writes that it may acknowledge before they are applied.
+    Propose(GroupHeader, Arc<[Write]>),
+    /// Like [`Request::Apply`], for writes that the node has accepted from the executor.
+    ApplyVote {
+        /// The group.
+        id: GroupId,
+        /// The positions of the node's own writes in its vote.
+        positions: Vec<u32>,
+        /// Whether the node releases the group's locks once it has logged the writes.
+        unlocks: bool,
+    },
+    /// Waits until the node has applied or discarded the [proposals](Request::Propose) that it has accepted so far.
+    AwaitProposals,
+    /// Asks an executor which nodes have missed writes of its groups in this inclusive range of timestamps.
+    ListMissed(Hlc, Hlc),
 }
 
 /// The response to a [`Request`].
@@ -174,7 +191,7 @@ pub enum Response {
     Outcomes(Bytes),
     /// The writes in a workspace.
     Writes(Vec<Write>),
-    /// The acceptor has promised the ballot, and had accepted this.
+    /// The acceptor has promised the ballot, and reports the decision that it had accepted before.
     Promised(Option<(Ballot, Decision)>),
     /// The acceptor has promised this higher ballot.
     Outbid(Ballot),
@@ -186,12 +203,18 @@ pub enum Response {
     Groups(Hlc, Vec<GroupId>),
     /// The encoded objects, in the order of the request. `None` stands for a copy that is large or unreadable.
     Objects(Vec<Option<Bytes>>),
+    /// The lock is granted. The fields are those of [`Response::Copies`] and [`Response::Objects`].
+    CopiesAndObjects(Copies, Vec<Option<Bytes>>),
+    /// The node does not have the vote that the request refers to.
+    NoVote,
+    /// These nodes have missed writes.
+    Missed(Vec<NodeTag>),
 }
 
 /// A node's copies of some keys.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Copies {
-    /// In the order of the request. `None` stands for a copy that is incomplete or damaged.
+    /// The summaries, in the order of the request. `None` stands for a copy that is incomplete or damaged.
     pub summaries: Vec<Option<Summary>>,
     /// Whether the node has room for writes that free no space.
     pub is_writable: bool,
@@ -205,14 +228,16 @@ impl Response {
             Response::Outcomes(body) => body.len(),
             Response::Writes(writes) => size_of_writes(writes),
             Response::Promised(Some((_, decision))) => decision.bytes(),
-            Response::Objects(objects) => objects.iter().flatten().map(Bytes::len).sum(),
+            Response::Objects(objects) | Response::CopiesAndObjects(_, objects) => {
+                objects.iter().flatten().map(Bytes::len).sum()
+            }
             _ => 0,
         }
     }
 }
 
 impl Request {
-    /// The body of its frame.
+    /// Encodes the request as the body of a frame.
     pub fn body(&self) -> Vec<u8> {
         postcard::to_extend(self, vec![DATA, RequestKind::Transaction as u8]).unwrap_or_default()
     }

@@ -85,8 +85,8 @@ pub struct Get<V = Bytes> {
 }
 
 impl<V: Value> Get<V> {
-    /// Starts a read coordinated by `me`. The nodes to ask are returned; if `me` is among them it comes first: read the
-    /// local copy before asking the others, so that they can be told its digest.
+    /// Starts a read that `me` coordinates, and returns the nodes to ask. If `me` is among them, it comes first, so
+    /// that the digest of the local copy can be sent to the others.
     pub fn start(me: u16, candidates: Candidates, wanted: Wanted) -> Result<(Get<V>, Asks), TooFew> {
         let reachable = countable(&candidates, wanted.n, |candidate| wanted.sloppy || candidate.home);
         if reachable < wanted.r {
@@ -153,8 +153,8 @@ impl<V: Value> Get<V> {
         self.position(node).is_some_and(|at| self.candidates[at].home)
     }
 
-    /// Handles the first response from a home node, and checks the fallback copies against it. `None` means that it
-    /// matches this node's own fallback copy.
+    /// Handles the first response from a home node, and checks the fallback copies against it. `object` is `None` if
+    /// the home node's copy equals this node's fallback copy.
     fn begin_with(&mut self, object: Option<Object<V>>) {
         let fallback_copies = std::mem::take(&mut self.fallback_copies);
         let own = || fallback_copies.iter().find(|(node, _)| *node == self.me).map(|(_, own)| own.clone());
@@ -194,7 +194,7 @@ impl<V: Value> Get<V> {
         self.used_fallbacks
     }
 
-    /// From now on, answers from fallback nodes alone do not win the read.
+    /// Makes the read succeed only if at least one home node responds.
     pub fn require_home(&mut self) {
         self.needs_home = true;
     }
@@ -280,7 +280,7 @@ impl<V: Value> Get<V> {
         }
     }
 
-    /// How many have answered.
+    /// The number of replicas that have responded.
     pub fn answers(&self) -> u8 {
         let answered = self.states.iter().filter(|state| matches!(state, State::Answered(_))).count();
         u8::try_from(answered).unwrap_or(u8::MAX)
@@ -314,7 +314,7 @@ impl<V: Value> Get<V> {
         pairs.filter(|(candidate, state)| candidate.home && stale(state)).map(|(candidate, _)| candidate.node).collect()
     }
 
-    /// How many are needed.
+    /// The number of replicas required.
     pub fn needed(&self) -> u8 {
         self.wanted.r
     }
@@ -418,7 +418,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stale_home_is_named_for_repair_and_a_concurrent_value_is_kept() {
+    fn a_stale_home_node_is_marked_for_repair_and_a_concurrent_value_is_kept() {
         let (mut get, _) = Get::<Bytes>::start(0, candidates("HHH"), wanted(3, true)).unwrap();
         let (a, b) = (object(7, 5), object(8, 6));
         get.answered(&key(), 0, Digest(0), Some(a.clone()));
@@ -452,7 +452,7 @@ mod tests {
         assert_eq!((get.verdict(), get.answers()), (Verdict::Pending, 1));
         get.answered(&key(), 2, Digest(0), Some(object(7, 5)));
         assert_eq!((get.verdict(), get.stale(&key()).as_slice()), (Verdict::Won, &[0][..]));
-        // One copy may lack what the damaged one held and acknowledged.
+        // A single other copy may lack a write that the damaged replica had acknowledged.
         let (mut one, _) = Get::<Bytes>::start(0, candidates("HHH"), wanted(1, true)).unwrap();
         assert_eq!(one.damaged(0).as_slice(), [1]);
         one.answered(&key(), 1, Digest(0), Some(object(7, 5)));
@@ -472,7 +472,7 @@ mod tests {
         let (_, asks) = Get::<Bytes>::start(3, candidates("HHHF"), wanted(2, true)).unwrap();
         assert_eq!(asks.as_slice(), [0, 1]);
         let (_, asks) = Get::<Bytes>::start(3, candidates("hHHF"), wanted(2, true)).unwrap();
-        assert_eq!(asks.as_slice(), [1, 2], "no fallback has what was written before the home was lost");
+        assert_eq!(asks.as_slice(), [1, 2], "fallback nodes lack the writes from before the failure");
         let (_, asks) = Get::<Bytes>::start(3, candidates("hhHF"), wanted(2, true)).unwrap();
         assert_eq!(asks.as_slice(), [3, 2]);
     }
@@ -497,7 +497,7 @@ mod tests {
         get.answered(&key(), 0, Digest(0), None);
         assert!(get.can_hedge());
         assert_eq!(get.hedge().as_slice(), [2]);
-        assert!(!get.can_hedge() && get.hedge().is_empty(), "no fallback has what the homes have");
+        assert!(!get.can_hedge() && get.hedge().is_empty(), "fallback nodes lack the data of the home nodes");
         get.answered(&key(), 1, Digest(0), None);
         assert_eq!(get.verdict(), Verdict::Won);
         // The hedged request replaces a replica that fails later.
@@ -533,7 +533,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_node_is_asked_twice_and_r_answers_win(
+        fn no_node_is_asked_twice_and_r_responses_reach_the_quorum(
             ups in proptest::collection::vec(any::<bool>(), 5),
             r in 1u8..=3,
             sloppy in any::<bool>(),

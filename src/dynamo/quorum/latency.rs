@@ -25,7 +25,7 @@ const WEIGHT: u32 = 1 << 10;
 /// The tail is estimated only if the total weight is at least that of this many new samples.
 const MEASUREMENTS_MIN: u32 = 16;
 
-/// Below this, peers count as equally fast: asking the preferred one is worth more than some microseconds.
+/// Peers that respond within this time count as equally fast, so the preference list decides between them.
 const SAME_US: u32 = 1000;
 
 /// The response times of one peer.
@@ -37,7 +37,7 @@ pub struct Latency {
 }
 
 impl Default for Latency {
-    /// Nothing is known.
+    /// Starts without any samples.
     fn default() -> Latency {
         Latency { typical_us: 0, buckets: [0; BUCKETS], measured: false }
     }
@@ -130,7 +130,7 @@ mod tests {
         (0..60).for_each(|_| latency.age());
         assert_eq!(latency.tail_us(50), None);
         (0..100).for_each(|_| latency.answered(100));
-        assert!(latency.tail_us(99).is_some_and(|us| us < 200), "what was slow a minute ago is forgotten");
+        assert!(latency.tail_us(99).is_some_and(|us| us < 200), "slow responses from a minute ago no longer count");
     }
 
     #[test]

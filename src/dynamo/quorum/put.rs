@@ -43,9 +43,9 @@ pub type Sends = SmallVec<[Send; 4]>;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
-    /// Not sent to.
+    /// The write has not been sent to this node.
     Idle,
-    /// Sent, unanswered; whether an fsync was asked for.
+    /// Sent but not acknowledged yet. `sync` says whether an fsync was requested.
     Sent { sync: bool },
     /// Acknowledged.
     Applied(Disk),
@@ -75,7 +75,7 @@ pub struct Put {
     /// For each fallback node, the home node for which it keeps its copy.
     meant: SmallVec<[Option<u16>; 4]>,
     wanted: Wanted,
-    /// Whether some replica may have applied it without saying so.
+    /// Whether a replica may have applied the write without acknowledging it.
     unsure: bool,
 }
 
@@ -207,7 +207,7 @@ impl Put {
         self.weakest().0
     }
 
-    /// How many have acknowledged, and how many are needed, in the ring that is furthest from its quorum.
+    /// The received and required acknowledgements in the ring that is furthest from its quorum.
     fn weakest(&self) -> (u8, u8) {
         let standing = |ring, needs: Thresholds| (self.count(ring, is_applied), needs.w);
         let read = standing(Ring::Read, self.wanted.needs);
@@ -263,12 +263,12 @@ impl Put {
         self.count(ring, |state| matches!(state, State::Applied(Disk::Durable)))
     }
 
-    /// How many have been asked to fsync and have not answered.
+    /// The number of replicas with an outstanding fsync request.
     fn syncing(&self, ring: Ring) -> u8 {
         self.count(ring, |state| matches!(state, State::Sent { sync: true } | State::Applied(Disk::Asked)))
     }
 
-    /// How many may still turn out durable.
+    /// The number of replicas that may still acknowledge an fsync.
     fn may_sync(&self, ring: Ring) -> u8 {
         let may = |state: &State| matches!(state, State::Sent { .. } | State::Applied(Disk::Asked | Disk::Unasked));
         self.count(ring, may)
@@ -360,7 +360,7 @@ impl Put {
 }
 
 impl Wanted {
-    /// What is needed in each ring.
+    /// The thresholds that the write must reach in each ring.
     fn rings(&self) -> impl Iterator<Item = (Ring, Thresholds)> + use<> {
         [(Ring::Read, Some(self.needs)), (Ring::Other, self.other)]
             .into_iter()
@@ -445,7 +445,11 @@ mod tests {
         assert_eq!(put.failed(2, true).as_slice(), []);
         assert_eq!(put.verdict(), Verdict::Lost);
         assert_eq!(put.reach_again(|_| false).as_slice(), []);
-        assert_eq!(put.reach_again(|_| true).as_slice(), [send(1, None, false)], "2 was sent to, and may have it");
+        assert_eq!(
+            put.reach_again(|_| true).as_slice(),
+            [send(1, None, false)],
+            "node 2 may already have received the write"
+        );
         assert_eq!(put.verdict(), Verdict::Pending);
         put.failed(1, false);
         assert_eq!(put.reach_again(|_| true).as_slice(), [], "once");

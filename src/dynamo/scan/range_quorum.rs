@@ -106,7 +106,7 @@ mod tests {
         let asked = survey.requests();
         let wanted = [(0, [0, 2]), (1, [0, 1]), (2, [1, 2])].map(|(node, of)| request(node, false, &of, false));
         assert_eq!(asked, wanted);
-        assert!(survey.requests().is_empty(), "nobody is asked twice");
+        assert!(survey.requests().is_empty(), "no node is asked twice");
         assert_eq!(survey.missed(), Some((0, 2)));
         asked[1..].iter().for_each(|asked| survey.answered(asked));
         assert_eq!(survey.missed(), Some((1, 2)), "the first and last ranges still need node 0");

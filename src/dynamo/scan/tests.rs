@@ -93,7 +93,7 @@ proptest! {
         let live: Vec<StorageKey> =
             of_database.filter(|key| merged_object(&asked, key).shown(NOW_MS).is_some()).cloned().collect();
         let mut limits = limits.iter().cycle();
-        let (mut from, mut told) = (Position::token(0), Vec::new());
+        let (mut from, mut returned) = (Position::token(0), Vec::new());
         loop {
             let pages = asked.iter().map(|home| given(page(home, database, &from, *limits.next().unwrap())));
             let Merged { until, keys, looked } = merge(pages.collect(), LINE, NOW_MS);
@@ -102,14 +102,14 @@ proptest! {
                 let lives = merged_object(&asked, &key).shown(NOW_MS).is_some();
                 prop_assert!(lives || found == Found::Unsure, "{:?} is dead", key);
                 if lives {
-                    told.push(key);
+                    returned.push(key);
                 }
             }
             let Some(until) = until else { break };
             prop_assert!(until > from && until.as_token().is_some_and(|token| token > 0), "a token was split");
             from = until;
         }
-        prop_assert_eq!(told, live);
+        prop_assert_eq!(returned, live);
     }
 
     #[test]
@@ -119,7 +119,7 @@ proptest! {
         from in 0u16..80,
         parts in 1u32..6,
     ) {
-        // Some overlap, some are neighbours.
+        // Some ranges overlap, and some are adjacent.
         let runs = runs.into_iter().map(|(first, more)| Slots { first: first * 200, last: first * 200 + 49 + more * 150 });
         let runs: Vec<Slots> = runs.collect();
         let naive: BTreeSet<u16> = runs.iter().flat_map(|run| run.first..=run.last).collect();
@@ -238,5 +238,5 @@ fn a_page_ends_at_its_limits_on_name_bytes_and_scanned_bytes() {
     let mut page = PageBuilder::new(u32::MAX);
     let record = LOOKED_BYTES / 16;
     let end = (0..100).find_map(|token| page.ends_before(key(token, 1, "").as_bytes(), record));
-    assert_eq!(end, Some(Position::token(16)), "though nothing was found");
+    assert_eq!(end, Some(Position::token(16)), "the scan advances even if it finds no keys");
 }

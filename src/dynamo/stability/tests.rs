@@ -114,7 +114,7 @@ fn cycle_waits_for_running_requests_hinted_copies_and_missed_writes() {
     a.step(Inputs { drained: false, missed: only(&[B]), ..all.clone() });
     assert_eq!(a.wanted(), Action::Nothing, "a request is under way");
     a.step(Inputs { keeps_copies: true, ..all.clone() });
-    assert_eq!(a.wanted(), Action::Nothing, "a copy is kept for another");
+    assert_eq!(a.wanted(), Action::Nothing, "a hinted copy is still pending");
     a.step(all.clone());
     assert!(matches!(a.wanted(), Action::Compare(_, nodes) if nodes == only(&[B])), "it missed a write");
     finish_cycle(&mut a, &all);
@@ -123,7 +123,7 @@ fn cycle_waits_for_running_requests_hinted_copies_and_missed_writes() {
     a.clock_read(Hlc(40));
     a.step(all.clone());
     a.step(all);
-    assert!(matches!(a.wanted(), Action::Sync(..)), "nobody missed anything: no comparison");
+    assert!(matches!(a.wanted(), Action::Sync(..)), "no node missed a write, so no comparison is needed");
 }
 
 #[test]

@@ -12,9 +12,9 @@ pub type Nodes = SmallVec<[u16; 8]>;
 /// The home nodes of one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Homes {
-    /// Those in the ring that serves reads, in preference order.
+    /// The nodes in the ring that serves reads, in preference order.
     pub read: Nodes,
-    /// Those in the other ring; empty unless the ring is changing.
+    /// The nodes in the other ring; empty unless the ring is changing.
     pub other: Nodes,
 }
 
@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_set_that_is_enough_during_a_ring_change_meets_every_majority_before_and_after_it() {
+    fn a_quorum_during_a_ring_change_overlaps_every_majority_before_and_after_it() {
         let homes = |read: &[u16], other: &[u16]| Homes { read: read.into(), other: other.into() };
         let (old, new) = ([0, 1, 2], [1, 2, 3, 4]);
         let enough = |homes: Homes| (0..32u8).filter(move |set| homes.has_majority(|node| set >> node & 1 == 1));

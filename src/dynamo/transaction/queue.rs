@@ -1,7 +1,8 @@
 //! The executor's queue, which forms groups of the waiting transactions (group commit).
 //!
 //! A transaction waits while a running group of this node has one of its keys. All that have waited for the same key
-//! then run as one group, so a busy key costs no more rounds than a quiet one.
+//! then run as one group, so a busy key costs no more rounds than a quiet one. Those that arrive while the group
+//! waits for its locks [join it](Queue::fill) too.
 //!
 //! # Contract
 //! - No two running groups share a key.
@@ -17,23 +18,23 @@ pub const MEMBERS_MAX: usize = 256;
 /// The most groups that a node runs at a time.
 pub const GROUPS_MAX: usize = 64;
 
-/// With which others a transaction may share a group. The members of a group wait for each other and fail together.
+/// Which transactions may join the same group. The members of a group wait for each other and fail together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Sharing {
-    /// With none.
+    /// The transaction runs alone.
     Never,
-    /// With those that have a key in common with it.
+    /// Only transactions that have a key in common with it may join.
     SameKeys,
-    /// With any.
+    /// Any transaction may join.
     Freely,
 }
 
 /// A waiting transaction.
 #[derive(Debug)]
 pub struct Waiting<T> {
-    /// The tokens of its keys.
+    /// The tokens of the transaction's keys.
     pub keys: Vec<Token>,
-    /// Its choice of companions.
+    /// Which other transactions may join its group.
     pub sharing: Sharing,
     /// The driver's data.
     pub member: T,
@@ -42,7 +43,7 @@ pub struct Waiting<T> {
 /// The transactions of one node.
 #[derive(Debug)]
 pub struct Queue<T> {
-    /// Oldest first.
+    /// The transactions that have no group yet, oldest first.
     pub waiting: VecDeque<Waiting<T>>,
     /// The keys of the running groups.
     busy: HashSet<Token>,
@@ -59,7 +60,7 @@ impl<T> Queue<T> {
     /// Takes the groups that can start now. Call [`Queue::finish`] once for each.
     pub fn start(&mut self) -> Vec<Vec<Waiting<T>>> {
         let mut groups: Vec<Vec<Waiting<T>>> = Vec::new();
-        // The new group that has each key, or `None` if a transaction that keeps waiting has it.
+        // Maps each key to the new group that claims it, or to `None` if a transaction that is still waiting claims it.
         let mut owners: HashMap<Token, Option<usize>> = HashMap::default();
         let mut common = None;
         for waiting in std::mem::take(&mut self.waiting) {
@@ -86,6 +87,30 @@ impl<T> Queue<T> {
         self.running += groups.len();
         self.busy.extend(groups.iter().flatten().flat_map(|waiting| &waiting.keys));
         groups
+    }
+
+    /// Whether no group is running.
+    pub fn is_idle(&self) -> bool {
+        self.running == 0
+    }
+
+    /// Takes up to `room` waiting transactions that need no other keys than those of a running group. `is_locked` says
+    /// whether the group has locked all keys of a transaction.
+    pub fn fill(&mut self, room: usize, is_locked: impl Fn(&T) -> bool) -> Vec<Waiting<T>> {
+        let (mut joined, mut passed_over) = (Vec::new(), HashSet::<Token>::default());
+        if !self.waiting.iter().any(|waiting| is_locked(&waiting.member)) {
+            return joined;
+        }
+        for waiting in std::mem::take(&mut self.waiting) {
+            let is_next = !waiting.keys.is_empty() && !waiting.keys.iter().any(|key| passed_over.contains(key));
+            if is_next && joined.len() < room && waiting.sharing > Sharing::Never && is_locked(&waiting.member) {
+                joined.push(waiting);
+            } else {
+                passed_over.extend(&waiting.keys);
+                self.waiting.push_back(waiting);
+            }
+        }
+        joined
     }
 
     /// Ends a group that was started with these keys. `unfinished` are its members that still have to run.
@@ -118,6 +143,20 @@ mod tests {
         assert!(queue.start().is_empty());
         queue.finish(&keys(&first), Vec::new());
         assert_eq!(queue.start().iter().map(Vec::len).collect::<Vec<_>>(), [MEMBERS_MAX]);
+    }
+
+    #[test]
+    fn filling_a_group_overtakes_no_transaction_on_the_same_key() {
+        let mut queue = Queue::default();
+        for (member, keys) in [vec![1], vec![1, 3], vec![1], vec![2]].into_iter().enumerate() {
+            queue.waiting.push_back(Waiting {
+                keys: keys.into_iter().map(Token).collect(),
+                sharing: Sharing::Freely,
+                member,
+            });
+        }
+        let joined = queue.fill(MEMBERS_MAX, |member| *member != 1);
+        assert_eq!(joined.iter().map(|waiting| waiting.member).collect::<Vec<_>>(), [0, 3]);
     }
 
     proptest! {

@@ -13,9 +13,10 @@ use super::homes::majority;
 use crate::domain::causality::Hlc;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::dynamo::message::change::Ballot;
-use crate::dynamo::message::transaction::{Decision, GroupId, Response};
+use crate::dynamo::message::transaction::{Decision, GroupId, Response, Write};
 use crate::dynamo::paxos::{Acceptor, Choice};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 /// One node's votes.
 #[derive(Debug, Default)]
@@ -27,7 +28,8 @@ pub struct Votes {
 }
 
 impl Votes {
-    /// The outcome of a group that is known to have ended. Below the GC watermark nobody needs the true outcome any more.
+    /// The outcome of a group that is known to have ended. Below the GC watermark no node needs the true outcome any
+    /// more.
     pub fn ended(&self, id: GroupId, gc_watermark: Hlc) -> Option<bool> {
         self.recovered.get(&id).copied().or((id.timestamp <= gc_watermark).then_some(false))
     }
@@ -43,6 +45,14 @@ impl Votes {
             Ok(()) if is_prepare => Response::Promised(acceptor.accepted.clone()),
             Ok(()) => Response::Done,
             Err(promised) => Response::Outbid(promised),
+        }
+    }
+
+    /// The writes that this node has accepted from a group's executor, unless a recovery has replaced them.
+    pub fn proposed_writes(&self, id: GroupId) -> Option<&Arc<[Write]>> {
+        match &self.open.get(&id)?.accepted {
+            Some((ballot, Decision::Commit(writes))) if *ballot == Ballot::default() => Some(writes),
+            _ => None,
         }
     }
 

@@ -3,14 +3,15 @@
 use super::settings::{DEPTH_MAX, Settings, Switch};
 use crate::lua::native::{string, until_nul};
 use crate::lua::number::{self, starts_with_word};
+use crate::lua::state::State;
 use mlua::{Error, LightUserData, Lua, Result, Value};
 
 /// Decodes a whole document.
-pub fn decode(lua: &Lua, input: &[u8], settings: &Settings) -> Result<Value> {
+pub fn decode(lua: &Lua, state: &State, input: &[u8], settings: &Settings) -> Result<Value> {
     if let [0, _, ..] | [_, 0, ..] = input {
         return Err(Error::runtime("JSON parser does not support UTF-16 or UTF-32"));
     }
-    let mut decoder = Decoder { lua, settings, input: until_nul(input), at: 0, token_at: 0, text: Vec::new() };
+    let mut decoder = Decoder { lua, state, settings, input: until_nul(input), at: 0, token_at: 0, text: Vec::new() };
     let first = decoder.token();
     let value = decoder.value(first, 0)?;
     match decoder.token() {
@@ -22,7 +23,7 @@ pub fn decode(lua: &Lua, input: &[u8], settings: &Settings) -> Result<Value> {
 #[derive(Clone, Copy, PartialEq)]
 enum Token {
     Punctuation(u8),
-    /// Its contents are in [`Decoder::text`].
+    /// A string, whose contents are in [`Decoder::text`].
     String,
     Number(f64),
     Boolean(bool),
@@ -33,6 +34,7 @@ enum Token {
 
 struct Decoder<'a> {
     lua: &'a Lua,
+    state: &'a State,
     settings: &'a Settings,
     input: &'a [u8],
     at: usize,
@@ -56,6 +58,7 @@ impl Decoder<'_> {
 
     /// Decodes the rest of an array or an object.
     fn table(&mut self, closer: u8, depth: usize) -> Result<Value> {
+        self.state.check_stack()?;
         if depth > self.settings.decode_depth.min(DEPTH_MAX) {
             let problem = format!("Found too many nested data structures ({depth}) at character {}", self.at);
             return Err(Error::RuntimeError(problem));

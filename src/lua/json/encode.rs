@@ -75,6 +75,7 @@ impl Encoder<'_> {
     }
 
     fn table(&mut self, table: &Table, depth: usize) -> Result<()> {
+        self.state.check_stack()?;
         if depth > self.settings.encode_depth.min(DEPTH_MAX) {
             return Err(Error::RuntimeError(format!("Cannot serialise, excessive nesting ({depth})")));
         }

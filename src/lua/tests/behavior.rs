@@ -1,6 +1,6 @@
 //! Conversions, errors and libraries.
 
-use super::support::{FakeHost, check, interpreter, script};
+use super::support::{check, host, interpreter, script};
 use crate::lua::interpreter::Ended;
 use crate::lua::script::{Flags, Script};
 use crate::resp::reply::Reply;
@@ -119,12 +119,12 @@ fn shebangs_are_parsed() {
 
 #[test]
 fn keys_and_arguments_of_any_number_arrive() {
-    let (mut interpreter, mut host) = (interpreter(), FakeHost { polls_left: usize::MAX.into() });
+    let mut interpreter = interpreter();
     let array = |items: &[Bytes]| Reply::Array(items.iter().cloned().map(Reply::Bulk).collect());
     for (key_count, count) in [(0, 0), (0, 2), (2, 2), (1, 3), (500, 1000), (1, 9000)] {
         let inputs: Vec<Bytes> = (0..count).map(|at: usize| at.to_string().into()).collect();
         let (keys, arguments) = inputs.split_at(key_count);
-        let ended = interpreter.run(&script("return {KEYS, ARGV}"), keys, arguments, false, &mut host);
+        let ended = interpreter.run(&script("return {KEYS, ARGV}"), keys, arguments, false, host(usize::MAX));
         assert_eq!(ended, Ended::Replied(Reply::Array(vec![array(keys), array(arguments)])));
     }
 }

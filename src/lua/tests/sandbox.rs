@@ -88,12 +88,38 @@ fn endless_loops_stop() {
         ] {
             let ended =
                 run_until(&mut interpreter, &format!("local function spin() while true do end end {code}"), &[], 5);
-            // A script that stays at the stack limit is aborted, because it cannot be polled there.
-            let is_at_limit = code.contains("pcall(f") && matches!(ended, Ended::Aborted(_));
-            assert!(ended == Ended::Stopped || is_at_limit, "{code}: {ended:?}");
+            assert_eq!(ended, Ended::Stopped, "{code}");
             assert_eq!(run(&mut interpreter, "return 1", &[]), ":1");
         }
     });
+}
+
+#[test]
+fn an_inline_run_stops_before_a_library_call_that_could_take_long() {
+    let mut interpreter = Interpreter::inline(1 << 20).unwrap();
+    for code in [
+        "pcall(string.find, ('a'):rep(30), ('a*'):rep(5) .. 'b')",
+        "string.gsub(('a'):rep(2000), '.-b', '')",
+        "string.rep('', '5e6')",
+        "table.insert({}, -5e6, nil)",
+    ] {
+        assert_eq!(run(&mut interpreter, code, &[]), "Stopped", "{code}");
+    }
+    assert_eq!(run(&mut interpreter, "return ('a:b'):rep(2):match('.*:(.*)')", &[]), "b");
+}
+
+#[test]
+fn an_inline_run_stops_before_it_overflows_an_ordinary_stack() {
+    let mut interpreter = Interpreter::inline(16 << 20).unwrap();
+    for code in [
+        "local function f() string.gsub('a', 'a', f) end f()",
+        "local t = {} t.a = t cjson.encode_max_depth(1e9) cjson.encode(t)",
+        "cjson.decode_max_depth(1e9) cjson.decode(('['):rep(1e4))",
+        "cmsgpack.unpack(('\\145'):rep(1e4))",
+        "string.find('', ('a*'):rep(5000))",
+    ] {
+        assert_eq!(run(&mut interpreter, code, &[]), "Stopped", "{code}");
+    }
 }
 
 #[test]

@@ -1,16 +1,17 @@
 //! A fake host, and helpers that run a script and describe its outcome as text.
 
 use crate::lua::STACK_BYTES;
-use crate::lua::host::Host;
+use crate::lua::host::{Host, SharedHost};
 use crate::lua::interpreter::{Ended, Interpreter};
 use crate::lua::script::Script;
 use crate::resp::reply::Reply;
 use bytes::Bytes;
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
 
 /// Supports a few commands, and stops the script after a number of polls.
-pub struct FakeHost {
-    pub polls_left: Cell<usize>,
+struct FakeHost {
+    polls_left: Cell<usize>,
 }
 
 impl Host for FakeHost {
@@ -40,6 +41,10 @@ impl Host for FakeHost {
     }
 }
 
+pub fn host(polls: usize) -> SharedHost {
+    Rc::new(RefCell::new(FakeHost { polls_left: Cell::new(polls) }))
+}
+
 pub fn interpreter() -> Interpreter {
     Interpreter::new(64 << 20).unwrap()
 }
@@ -50,7 +55,7 @@ pub fn script(code: &str) -> Script {
 
 pub fn run_until(interpreter: &mut Interpreter, code: &str, arguments: &[&[u8]], polls: usize) -> Ended {
     let arguments: Vec<_> = arguments.iter().map(|argument| Bytes::copy_from_slice(argument)).collect();
-    interpreter.run(&script(code), &[], &arguments, true, &mut FakeHost { polls_left: Cell::new(polls) })
+    interpreter.run(&script(code), &[], &arguments, true, host(polls))
 }
 
 /// Runs a script and describes its outcome, with `SHA` in place of its digest.

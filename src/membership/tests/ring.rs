@@ -66,7 +66,7 @@ async fn settled(test_nodes: &[&TestNode], members: usize) {
 }
 
 #[tokio::test]
-async fn a_fresh_node_joins_a_cluster_with_data_and_serves_once_all_know() {
+async fn a_new_node_joins_a_cluster_with_data_and_serves_once_all_nodes_know_it() {
     let test_nodes = three_with_data().await;
     let policies = test_nodes[0].membership.view().policies;
     let mut versions = test_nodes[0].membership.versions();

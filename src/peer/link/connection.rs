@@ -53,7 +53,7 @@ impl Link {
                     Ok(Some(frame)) if frame.kind == Kind::Chunk => {
                         // A large request or response is still moving.
                         self.extend_deadline(frame.id);
-                        if frame.is_ack() { outbox.ack() } else { outbox.push_ack(frame.id) }
+                        if frame.is_ack() { outbox.ack(frame.id) } else { outbox.push_ack(frame.id) }
                     }
                     Ok(Some(_)) => break Err(FrameError::Kind),
                     Ok(None) => break Ok(()),

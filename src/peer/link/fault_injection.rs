@@ -27,7 +27,7 @@ pub(super) fn send_again(outbox: Option<Arc<Outbox>>, body: &Body) {
     let body = body.clone();
     spawn(async move {
         tokio::time::sleep(after).await;
-        // Refused when the connection is gone by then.
+        // The duplicate is dropped if the connection has closed by then.
         let _ = outbox.push(OutgoingFrame::new(Kind::Call, NOBODY, body));
     });
 }

@@ -118,7 +118,7 @@ impl Link {
     }
 }
 
-/// The pause before the next try: doubling, with jitter.
+/// The reconnect delay, with exponential backoff and jitter.
 struct Pause {
     next: Duration,
     max: Duration,

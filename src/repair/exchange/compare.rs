@@ -15,8 +15,17 @@ use crate::peer::link::Link;
 use crate::replica::Replica;
 use crate::runtime::env::{Instant, spawn_blocking};
 use crate::runtime::throttle::task::Task;
+use futures_util::future::join_all;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use tokio::sync::Mutex;
+
+/// A comparison runs one more concurrent walk for each multiple of this round-trip time.
+const ROUND_TRIP_MS_PER_WALK: usize = 10;
+const WALKS_MAX: usize = 8;
+
+/// Only one walk at a time repairs objects above this size, which bounds the memory of a comparison.
+const LARGE_OBJECT_BYTES: u32 = 1 << 20;
 
 /// Compares and repairs the partitions that this node shares with `peer`. Returns the number of repaired keys.
 /// `is_wanted` means that causal stability is waiting for this comparison.
@@ -72,11 +81,22 @@ async fn compare(
         }
         let conflict = view.policies[usize::from(database)].conflict;
         let peer = Peer { link, replica, database, conflict, direction, is_wanted };
-        let mut walk = Comparison { peer, membership, own, epoch: view.epoch, repairing: false, repaired: 0 };
-        let walked = walk.run(view.ring.partitions().count().trailing_zeros() as u8, &partitions).await;
-        repaired += walk.repaired;
-        replica.stats.keys_repaired.fetch_add(walk.repaired, Ordering::Relaxed);
-        if walk.repairing {
+        let comparison = Comparison {
+            peer,
+            membership,
+            own,
+            epoch: view.epoch,
+            is_repairing: AtomicBool::new(false),
+            has_failed: AtomicBool::new(false),
+            repaired: AtomicU64::new(0),
+            charged_bytes: AtomicU64::new(replica.stats.exchange_bytes.load(Ordering::Relaxed)),
+            large_repair: Mutex::new(()),
+        };
+        let walked = comparison.run(view.ring.partitions().count().trailing_zeros() as u8, &partitions).await;
+        let keys = comparison.repaired.load(Ordering::Relaxed);
+        repaired += keys;
+        replica.stats.keys_repaired.fetch_add(keys, Ordering::Relaxed);
+        if comparison.is_repairing() {
             replica.repair_lock.release(own);
             // This releases the peer's repair lock. If the request fails, the lock times out.
             broken = ask_sums(link, replica, 0, Asker::Looks, &[]).await.err();
@@ -134,22 +154,43 @@ fn shared(view: &View, peer: usize, n: usize) -> Vec<u32> {
     (0..view.ring.partitions().count()).filter(both).collect()
 }
 
+/// The comparison of one database. Its walks cover disjoint partitions and share this state.
 struct Comparison<'a> {
     peer: Peer<'a>,
     membership: &'a Membership,
     own: NodeId,
     epoch: u64,
     /// Whether this comparison has found a difference, and therefore holds this node's repair lock.
-    repairing: bool,
-    repaired: u64,
+    is_repairing: AtomicBool,
+    has_failed: AtomicBool,
+    repaired: AtomicU64,
+    /// The node's count of exchanged bytes when the throttle was last charged.
+    charged_bytes: AtomicU64,
+    large_repair: Mutex<()>,
 }
 
 impl Comparison<'_> {
-    async fn run(&mut self, bits: u8, partitions: &[u32]) -> Result<(), Broken> {
-        let mut exchange = Exchange::new(self.peer.database, bits, partitions);
-        let mut effect = exchange.start();
-        loop {
-            let (begun, moved) = (Instant::now(), self.moved());
+    async fn run(&self, bits: u8, partitions: &[u32]) -> Result<(), Broken> {
+        let wanted = WALKS_MAX.min(1 + self.peer.link.round_trip().as_millis() as usize / ROUND_TRIP_MS_PER_WALK);
+        let groups = partitions.chunks(partitions.len().div_ceil(wanted));
+        let (count, mut walks) = (groups.len() as u32, Vec::new());
+        for group in groups {
+            let exchange = Exchange::new(self.peer.database, bits, group);
+            walks.push(async move {
+                let result = self.walk(exchange, count).await;
+                self.has_failed.fetch_or(result.is_err(), Ordering::Relaxed);
+                result
+            });
+        }
+        // A walk must not be cancelled between merging copies and storing them, so each one stops by itself.
+        join_all(walks).await.into_iter().collect()
+    }
+
+    /// Runs one of `walks` concurrent walks, until it is done or any of them fails.
+    async fn walk(&self, mut exchange: Exchange, walks: u32) -> Result<(), Broken> {
+        let (mut effect, mut has_large_objects) = (exchange.start(), false);
+        while !self.has_failed.load(Ordering::Relaxed) {
+            let begun = Instant::now();
             let event = match effect {
                 Effect::Compare { bits, indexes } => self.compare(bits, &indexes).await?,
                 Effect::Wait => {
@@ -159,55 +200,72 @@ impl Comparison<'_> {
                 }
                 Effect::List { leaves, after } => self.list(leaves, after).await?,
                 Effect::Repair(keys) => {
-                    self.repaired += match self.peer.direction {
+                    let _turn = if has_large_objects { Some(self.large_repair.lock().await) } else { None };
+                    let repaired = match self.peer.direction {
                         Direction::Give => repair_keys::give_keys(&self.peer, keys).await?,
                         _ => repair_keys::repair_keys(&self.peer, keys).await?,
                     };
+                    self.repaired.fetch_add(repaired, Ordering::Relaxed);
                     Event::Passed
                 }
                 Effect::Recount(leaves) => {
                     leaves.iter().for_each(|leaf| self.peer.replica.trees.mark_dirty(self.peer.database, *leaf));
                     Event::Passed
                 }
-                Effect::Done => return Ok(()),
+                Effect::Done => break,
             };
+            if let Event::Listed { mine, theirs } = &event {
+                has_large_objects =
+                    mine.entries.iter().chain(&theirs.entries).any(|entry| entry.bytes > LARGE_OBJECT_BYTES);
+            }
             let task = if self.peer.direction == Direction::Both { Task::Exchange } else { Task::Transfer };
-            self.peer.replica.throttle.take_time(task, self.moved() - moved, begun.elapsed()).await;
+            self.peer.replica.throttle.take_time(task, self.take_uncharged_bytes(), begun.elapsed() / walks).await;
             let has_lost = self.peer.replica.is_rebuilding() || self.peer.replica.is_backfilling();
             if has_lost || self.membership.view().epoch != self.epoch {
                 return Err(Broken::Moot);
             }
             effect = exchange.handle(event);
-            if self.repairing || matches!(effect, Effect::List { .. }) {
-                self.take_time().await?;
+            if self.is_repairing() || matches!(effect, Effect::List { .. }) {
+                self.lock_for_repair().await?;
             }
         }
+        Ok(())
     }
 
-    /// The total number of bytes that exchanges have transferred.
-    fn moved(&self) -> u64 {
-        self.peer.replica.stats.exchange_bytes.load(Ordering::Relaxed)
+    fn is_repairing(&self) -> bool {
+        self.is_repairing.load(Ordering::Relaxed)
+    }
+
+    /// The bytes that exchanges have transferred since the last call.
+    fn take_uncharged_bytes(&self) -> u64 {
+        let total = self.peer.replica.stats.exchange_bytes.load(Ordering::Relaxed);
+        total.saturating_sub(self.charged_bytes.swap(total, Ordering::Relaxed))
     }
 
     /// Acquires the repair lock on both nodes once a difference is confirmed, or renews the local one.
-    async fn take_time(&mut self) -> Result<(), Broken> {
+    async fn lock_for_repair(&self) -> Result<(), Broken> {
         if self.peer.direction != Direction::Both {
             return Ok(());
         }
         if !self.peer.replica.repair_lock.acquire(self.own, Instant::now()) {
             return Err(Broken::Moot);
         }
-        if !std::mem::replace(&mut self.repairing, true) {
+        if !self.is_repairing.swap(true, Ordering::Relaxed) {
             ask_sums(self.peer.link, self.peer.replica, self.peer.database, Asker::Repairs, &[]).await?;
         }
         Ok(())
     }
 
-    async fn compare(&mut self, bits: u8, indexes: &[u32]) -> Result<Event, Broken> {
+    async fn compare(&self, bits: u8, indexes: &[u32]) -> Result<Event, Broken> {
         let runs: Vec<Run> = indexes.iter().filter_map(|index| Run::new(bits, *index)).collect();
-        let theirs =
-            ask_sums(self.peer.link, self.peer.replica, self.peer.database, self.peer.asker(self.repairing), &runs)
-                .await?;
+        let theirs = ask_sums(
+            self.peer.link,
+            self.peer.replica,
+            self.peer.database,
+            self.peer.asker(self.is_repairing()),
+            &runs,
+        )
+        .await?;
         let mine = self.peer.replica.trees.sums(self.peer.database, &runs);
         Ok(Event::Compared { mine, theirs: theirs.sums })
     }

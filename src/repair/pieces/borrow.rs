@@ -92,7 +92,7 @@ pub async fn open_at<'a>(link: &'a Link, key: &StorageKey, is_whole: bool) -> Re
 pub enum Loan<'a> {
     /// The snapshot is on this node.
     Local(Arc<Indexed>),
-    /// Another node has lent it under this ID.
+    /// Another node holds the snapshot, under this loan ID.
     Remote(&'a Link, u64),
 }
 

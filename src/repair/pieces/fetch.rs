@@ -31,13 +31,13 @@ use tokio::sync::oneshot;
 /// What to do with causally stable siblings that this node has never seen. It may have garbage-collected their removal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Trust {
-    /// Take them, provided that the source is a complete home node.
+    /// Accept such siblings if the source is a complete home node.
     Home,
-    /// Take them even from an incomplete node, because no complete one is left.
+    /// Accept such siblings even from an incomplete node, because no complete node is left.
     LastCopy,
     /// Refuse the copy.
     Unchecked,
-    /// Ignore them, because no home node has them.
+    /// Ignore such siblings, because no home node has them.
     Stale,
 }
 
@@ -50,7 +50,7 @@ pub struct Fetch<'a> {
     pub link: &'a Link,
     /// The key.
     pub key: &'a StorageKey,
-    /// The rule of its database.
+    /// The conflict rule of the key's database.
     pub conflict: Conflict,
     /// How far the source is trusted.
     pub trust: Trust,
@@ -59,7 +59,7 @@ pub struct Fetch<'a> {
     /// Whether the local copy may have missed removals that the source has garbage-collected. The summaries then cannot
     /// show that a merge is unnecessary.
     pub doubts_own: bool,
-    /// The task whose budget pays for the pieces, if no client waits for them.
+    /// The background task whose budget is charged for the pieces, if no client is waiting for them.
     pub task: Option<Task>,
     /// A counter for the bytes of the pieces.
     pub moved: Option<&'a AtomicU64>,

@@ -6,8 +6,8 @@
 //!   has it. Then they have garbage-collected it, and this node has lost the write that superseded it. It is dropped
 //!   ([`Replica::forget_stable`]) once all home nodes have responded. Until then it can be neither trusted nor dropped,
 //!   and the partition is not rebuilt.
-//! - It proves nothing that the other nodes have the *key*. Once its context has been pruned, a value no longer records
-//!   which siblings it overwrote.
+//! - Finding the *key* on the other nodes is not enough to keep a sibling. Once its context has been pruned, a value no
+//!   longer records which siblings it overwrote.
 //! - If no home node is complete, nothing proves that a value was deleted, so everything that any of them holds is
 //!   kept.
 
@@ -64,7 +64,8 @@ pub struct Given {
     by: Vec<u16>,
     /// Hashes of the siblings, each with its key.
     siblings: HashSet<u128>,
-    /// The joined contexts of each large collection. A merge has removed every sibling that they cover and that was not held.
+    /// The joined contexts of each large collection. Merging has already removed the covered siblings that the home
+    /// nodes no longer hold.
     contexts: HashMap<StorageKey, Context>,
     /// The keys of damaged records, whose siblings are unknown.
     damaged: HashSet<StorageKey>,
@@ -197,7 +198,7 @@ async fn commit(replica: &Arc<Replica>, batch: Batch) -> Result<(), Failed> {
     }
 }
 
-/// Drops the siblings of some databases that the complete home nodes have garbage-collected.
+/// Drops the local siblings that the complete home nodes have garbage-collected, in the given databases.
 pub async fn drop_forgotten(
     replica: &Arc<Replica>,
     wanted: Wanted,

@@ -114,7 +114,7 @@ impl<'a> Report<'a> {
             }
         };
         match self.registers.change(change).await {
-            // The nodes that missed it learn of it within seconds.
+            // Nodes that missed this update receive it within seconds.
             Ok(()) | Err(NotDone::NotEverywhere(_)) => Ok(()),
             Err(NotDone::NothingChanged(why)) => Err(why),
         }

@@ -10,11 +10,11 @@ use crate::domain::policy::Policy;
 /// What another home node can contribute.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Source {
-    /// It holds everything that it ever acknowledged.
+    /// The node holds everything that it ever acknowledged.
     Complete,
-    /// It has lost data too, or it has been declared dead.
+    /// The node has lost data too, or it has been declared dead.
     Incomplete,
-    /// It did not answer.
+    /// The node did not answer.
     Down,
 }
 
@@ -23,7 +23,7 @@ pub enum Source {
 pub enum Verdict {
     /// The complete home nodes hold every acknowledged write that still exists.
     Restorable,
-    /// It depends on a node that is down.
+    /// The verdict depends on a node that is down.
     Undecided,
     /// Every home node is accounted for, and none is complete.
     Unrecoverable,

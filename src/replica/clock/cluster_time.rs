@@ -120,7 +120,7 @@ impl ClusterTime {
     }
 
     /// Records a reading of another node's wall clock, whose round trip took `took_ms`.
-    pub fn told(&self, member: NodeId, their_wall_ms: u64, took_ms: u64) {
+    pub fn record_peer_clock(&self, member: NodeId, their_wall_ms: u64, took_ms: u64) {
         self.note(member, their_wall_ms, took_ms, wall_ms(), self.steady_ms());
     }
 
@@ -130,7 +130,7 @@ impl ClusterTime {
         }
         let their_now_ms = i64::try_from(their_wall_ms.saturating_add(took_ms / 2)).unwrap_or(i64::MAX);
         let mut state = self.state.lock();
-        state.clocks.told(member, their_now_ms.saturating_sub(steady_ms));
+        state.clocks.record_peer_clock(member, their_now_ms.saturating_sub(steady_ms));
         self.update_median(&mut state, wall_ms, steady_ms);
     }
 

@@ -100,7 +100,7 @@ impl Replica {
             // A damaged record is left to anti-entropy.
             match value.map(|value| Record::decode(&Bytes::copy_from_slice(value))) {
                 None => match self.indexed_collectable_from(&key) {
-                    // It has changed recently, or has not expired yet.
+                    // The collection has changed recently, or has not expired yet.
                     Some(from) if from > below.gc_watermark => {
                         keep_marked(&key);
                         self.gc_candidates.expect(from);
@@ -225,7 +225,19 @@ impl Replica {
         key: &StorageKey,
         below: &GcBounds<'_>,
     ) -> Result<(bool, bool), StorageError> {
+        if self.has_index(key)
+            && let Some(remains) = self.clear_indexed(batch, key, |indexed| indexed.remains(below))?
+        {
+            self.stats.expired.fetch_add(1, Ordering::Relaxed);
+            self.stats.tombstones_reaped.fetch_add(u64::from(remains.is_empty()), Ordering::Relaxed);
+            return Ok((true, remains.may_have_garbage()));
+        }
         let by_index = |indexed: &mut Indexed| {
+            let too_early = indexed.removable_from(below).filter(|from| *from > below.gc_watermark);
+            if let Some(from) = too_early.filter(|_| indexed.is_over(below.gc_watermark.ms())) {
+                self.gc_candidates.expect(from);
+                return Some(((false, true), Vec::new()));
+            }
             let before = indexed.summary(key);
             let deltas = indexed.collect_garbage(below)?;
             self.note_changes(key, (&before, indexed), &deltas)?;

@@ -23,7 +23,7 @@ pub(in crate::replica) struct Rebuild {
     pub(super) again: Notify,
 }
 
-/// What the current rebuild pass must not clear.
+/// The slots that the current rebuild pass must not mark as complete.
 #[derive(Default)]
 pub(super) struct Pass {
     pub(super) lost_since_start: SlotSet,

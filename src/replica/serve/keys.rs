@@ -15,12 +15,13 @@ use bytes::Bytes;
 use std::ops::ControlFlow;
 
 impl Replica {
-    /// The keys of a database from a place on, until the page is full; `None` if one of the slots is incomplete. Reads the disk.
+    /// Lists one page of a database's keys from a given position. Returns `None` if a slot is incomplete. Reads the
+    /// disk.
     pub fn keys(&self, request: &KeysRequest) -> Result<Option<KeysPage>, StorageError> {
         if self.is_incomplete_in(1 << request.database, &request.slots) {
             return Ok(None);
         }
-        // Before any record: what is flushed after this makes the asker look closer.
+        // Read the digest before any record, so that a later flush makes the caller verify the keys.
         let flush_digest = self.flush_digest(request.database);
         if self.has_never_held(request.database) {
             // The keys of all databases are interleaved, so a search would read every record.
@@ -49,7 +50,7 @@ impl Replica {
         Ok(Some(KeysPage { flush_digest, until, keys: page.into_keys() }))
     }
 
-    /// How a long collection stands. Where its index cannot say at once, the asker looks closer.
+    /// Lists a large collection from its index. If the index has no immediate answer, the caller must read the key.
     fn listed_by_index(&self, key: &[u8]) -> Option<Listed> {
         let key = key_of(key)?;
         let is_warm = matches!(self.index_state(&key), IndexState::Warm(_));
@@ -58,7 +59,7 @@ impl Replica {
         Some(Listed { key, state })
     }
 
-    /// How a record stands; `None` if its key makes no sense.
+    /// Builds the listing entry of a record. Returns `None` if its key is malformed.
     fn listed(&self, key: &[u8], value: &[u8]) -> Option<Listed> {
         let key = key_of(key)?;
         if let Some((_, packed)) = record::packed(value)

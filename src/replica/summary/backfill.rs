@@ -44,9 +44,9 @@ fn page_keys() -> usize {
 const PAGE_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// A guard that a waiting caller holds to make the scan run without pauses.
-struct Hurry<'a>(&'a watch::Sender<usize>);
+struct UrgencyGuard<'a>(&'a watch::Sender<usize>);
 
-impl Drop for Hurry<'_> {
+impl Drop for UrgencyGuard<'_> {
     fn drop(&mut self) {
         self.0.send_modify(|waiting| *waiting -= 1);
     }
@@ -91,7 +91,7 @@ impl Replica {
             return true;
         }
         self.backfill.hurried.send_modify(|waiting| *waiting += 1);
-        let _hurry = Hurry(&self.backfill.hurried);
+        let _hurry = UrgencyGuard(&self.backfill.hurried);
         let pages = || self.backfill.pages.load(Ordering::Relaxed);
         loop {
             let (before, mut running) = (pages(), self.backfill.running.subscribe());

@@ -22,9 +22,9 @@ use std::sync::atomic::{AtomicI32, AtomicU32, AtomicU64, Ordering};
 /// An object's contribution to its slot counter.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(in crate::replica) struct KeyState {
-    /// Whether it has a value, expired or not.
+    /// Whether the key has a value, expired or not.
     key: bool,
-    /// Whether any of its values expires.
+    /// Whether any of the key's values expires.
     expires: bool,
     /// When the key expires, in Unix milliseconds. It is 0 if the key has no value, and `u64::MAX` if it never expires.
     until_ms: u64,

@@ -139,7 +139,7 @@ fn an_old_copy_of_a_reaped_key_is_refused() {
     home.raise_gc_watermark(gc_watermark);
     assert_eq!(reap(&home, gc_watermark, true).records, 1);
     for hint in [Hlc(0), Hlc(gc_watermark.0 - 1)] {
-        assert_eq!(merge(&home, &copy, hint, None), Err(Refusal::Old), "a hint, a put or a repair that was late");
+        assert_eq!(merge(&home, &copy, hint, None), Err(Refusal::Old), "a late hint, write or repair is refused");
     }
     assert!(held(&home).is_empty());
 }
@@ -285,7 +285,7 @@ fn a_value_resurrected_by_data_loss_is_dropped_even_if_others_hold_the_key() {
 
 #[test]
 fn a_possibly_stale_copy_is_not_merged_until_all_home_nodes_are_asked() {
-    // Taking the context and not the sibling would drop good copies at the next comparison.
+    // Merging the context without the sibling would remove valid copies at the next comparison.
     let home = with_gc_watermark();
     let doubtful = written([sibling(2, 50, Some("x")), sibling(2, 200, Some("y"))]);
     let mut doubtful = doubtful.merge(written([sibling(4, 60, Some("z"))]), Conflict::Siblings);

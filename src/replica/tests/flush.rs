@@ -125,7 +125,7 @@ fn a_conditional_put_fails_if_the_value_was_flushed_after_the_read() {
 }
 
 #[test]
-fn new_timestamps_are_above_the_nodes_own_flush_line() {
+fn new_timestamps_exceed_the_nodes_own_flush_timestamp() {
     let replica = replica();
     let ahead = Hlc::from_ms(wall_ms() + 60_000);
     replica.apply_flush(&lines(0, &[(ME.0, ahead.0)]));

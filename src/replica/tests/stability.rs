@@ -294,7 +294,7 @@ fn a_reaped_expired_value_is_not_restored_from_a_peer() {
     holder.raise_gc_watermark(gc_watermark);
     merge(&holder, &written([expiring(1000)]), gc_watermark, None).unwrap();
     assert!(is_stored(&holder));
-    // If it has a sibling, only the expired value is dropped, and it does not count as unseen.
+    // If the expired value has a sibling, only the expired value is dropped, and it does not count as unseen.
     let mut beside = written([expiring(1000)]);
     beside.put(&Default::default(), sibling(3, 95, Some("stays")), Conflict::Siblings);
     assert_eq!(merge(&replica, &beside, gc_watermark, None), Ok(()));
@@ -318,10 +318,10 @@ fn serving_a_frame_returns_the_old_copies_that_need_checking() {
         Request::Write { key: key.clone(), object: bytes.into(), sync, home: None, gc_watermark: Hlc(0) }
     };
     let heard = Arc::new(Mutex::new(None));
-    let told = heard.clone();
+    let recorded = heard.clone();
     let requests = vec![write(&other, &new, false), write(&key(), &old, true)];
     replica.serve(requests, false, Terms::of(&[Policy::default(); 16]), move |answers, old| {
-        *told.lock().unwrap() = Some((answers, old))
+        *recorded.lock().unwrap() = Some((answers, old))
     });
     let (answers, copies) = heard.lock().unwrap().take().unwrap();
     assert!(matches!(answers[..], [Response::Applied { .. }, Response::Refused(Refusal::Old)]));

@@ -12,11 +12,11 @@ use crate::storage::commit::batch::Batch;
 /// What a write knows about the other replicas' copies.
 #[derive(Debug)]
 pub enum OtherCopies {
-    /// They were not read, or they hold no more of a paged collection than this node.
+    /// The other copies were not read, or their paged collections are not ahead of this node's.
     Unread,
     /// A quorum read returned this.
     Read(Reading),
-    /// There are none.
+    /// There are no other copies.
     None,
 }
 
@@ -41,7 +41,7 @@ impl Replica {
             OperationKind::Edit(edit) if uses_index() => {
                 let stored = match kind.updates() {
                     Some(requests) => self.update_indexed(batch, key, requests, now_ms),
-                    None => self.edit_indexed(batch, key, edit, now_ms),
+                    None => self.edit_indexed(batch, key, edit, !matches!(others, OtherCopies::None), now_ms),
                 };
                 if let Some(stored) = stored {
                     return stored;

@@ -19,15 +19,18 @@ impl Replica {
     pub fn merge_committed(&self, batch: &mut Batch, write: &Write, conflict: Conflict) -> Result<(), Refusal> {
         let Write { key, state, gc_watermark } = write;
         let merged = match state {
+            NewState::Object(object) if self.merge_packed(batch, key, (object, *gc_watermark), self.clock.now_ms()) => {
+                Ok(())
+            }
             NewState::Object(object) => self.merge_encoded(batch, key, object, (*gc_watermark, true), conflict, None),
             NewState::Changes(changes) => self.merge_changes(batch, key, changes, *gc_watermark, None),
         };
-        // No watermark passes a write before all home nodes have it, so this is a repetition.
+        // A watermark passes a write only after all home nodes have it, so this write is a duplicate.
         merged.or_else(|refusal| if refusal == Refusal::Behind { Ok(()) } else { Err(refusal) })
     }
 
-    /// Merges a write that was refused, which takes time in proportion to the whole key. This node's copy must have
-    /// every settled write. Fails with [`Refusal::Lacks`] if it has not seen all that changes were made to.
+    /// Merges a write that an ordinary merge has refused, in time proportional to the key's size. The local copy must
+    /// have every causally stable write. Fails with [`Refusal::Lacks`] if that copy lacks the base state of the deltas.
     pub fn force_committed(&self, batch: &mut Batch, write: &Write, conflict: Conflict) -> Result<(), Refusal> {
         let (key, gc_watermark) = (&write.key, self.gc_watermark());
         let own = self.read(key)?;

@@ -58,7 +58,7 @@ impl Replica {
         }
         let (bytes, arriving) = (difference.part.encoded_bytes(), Arriving { asked, difference, gc_watermark, home });
         let is_much = is_large_share(bytes, self.paged_bytes(key));
-        let made = is_much.then(|| self.made_beforehand(key, arriving.clone())).flatten();
+        let made = is_much.then(|| self.merge_without_lock(key, arriving.clone())).flatten();
         let _held = self.hints.hold(key, home);
         let summary = made.and_then(|made| self.store_made(batch, key, made)).or_else(|| {
             let merged = self.store.edit_indexed(batch, key.as_bytes(), |indexed| {
@@ -98,7 +98,7 @@ impl Replica {
     }
 
     /// Builds the merged record without holding the key's lock. Returns `None` if that fails or nothing would change.
-    fn made_beforehand(&self, key: &StorageKey, arriving: Arriving<'_>) -> Option<Made> {
+    fn merge_without_lock(&self, key: &StorageKey, arriving: Arriving<'_>) -> Option<Made> {
         let seen = self.own_snapshot(key)?;
         let mut indexed = Indexed::of(seen.record()?)?;
         let deltas = self.take_difference(key, &mut indexed, arriving).filter(|deltas| !deltas.is_empty())?;
@@ -154,7 +154,7 @@ mod tests {
             let difference =
                 Indexed::of_object(&theirs.clone().into_held(), None).unwrap().difference(&key(), &asked).unwrap();
             let arriving = Arriving { asked: &asked, difference, gc_watermark: Hlc(1), home: None };
-            let made = replica.made_beforehand(&key(), arriving).unwrap();
+            let made = replica.merge_without_lock(&key(), arriving).unwrap();
             if is_overtaken {
                 merge(later.clone()).unwrap();
             }

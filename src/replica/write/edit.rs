@@ -18,6 +18,7 @@ use crate::domain::key::StorageKey;
 use crate::domain::object::counter::Entry;
 use crate::domain::object::delta::{Delta, encode_changes};
 use crate::domain::object::edit::{Edited, Editor, NotEdited};
+use crate::domain::object::patch::{is_worth_patching, patched_bytes_min};
 use crate::domain::object::record::Record;
 use crate::domain::object::summary::Summary;
 use crate::domain::object::value::Held;
@@ -57,7 +58,7 @@ impl Size {
         self.bytes + added <= COLLECTION_BYTES_MAX && self.members + added / MEMBER_BYTES <= COLLECTION_MEMBERS_MAX
     }
 
-    /// Whether it has grown beyond a limit. One that was beyond it already may stay so.
+    /// Whether the collection has grown beyond a limit. A collection that already exceeded the limit may stay above it.
     pub(super) fn outgrows(self, before: Size) -> bool {
         self.bytes > COLLECTION_BYTES_MAX.max(before.bytes) || self.members > COLLECTION_MEMBERS_MAX.max(before.members)
     }
@@ -67,16 +68,16 @@ impl Size {
 pub const TOO_DEEP: &str = "ERR too many inserts are nested at one position of this list; nothing was changed; \
                             delete the list and write it again";
 
-/// What to change, and what R replicas held a moment ago.
+/// An edit, together with the result of its quorum read.
 #[derive(Clone, Debug)]
 pub struct Change<'a> {
-    /// What to do.
+    /// The edit to apply.
     pub edit: &'a Edit,
-    /// What was read.
+    /// The result of the quorum read.
     pub reading: Reading,
 }
 
-/// A record while it is edited.
+/// A record that is being edited.
 struct RecordEdit<'a> {
     replica: &'a Replica,
     object: Object<Held>,
@@ -115,7 +116,14 @@ impl Replica {
         batch.removing(change.edit.frees_space());
         self.rewrite(batch, key, (home, now_ms), |old| {
             let packed = old.as_ref().and_then(|old| self.edit_packed(key, old, &change, now_ms));
-            packed.unwrap_or_else(|| self.edit_decoded(key, old, change, (conflict, home.is_none()), now_ms))
+            let packed = packed.or_else(|| self.update_packed(key, old.as_ref(), &change, now_ms));
+            let base = old.as_ref().filter(|old| is_worth_patching(old)).cloned();
+            let mut written =
+                packed.unwrap_or_else(|| self.edit_decoded(key, old, change, (conflict, home.is_none()), now_ms));
+            if let Ok(stored) = &mut written.0 {
+                stored.base = base;
+            }
+            written
         })
     }
 
@@ -180,6 +188,9 @@ impl Replica {
         };
         let work = decided.as_ref().unwrap_or(&edit.work);
         let actor = self.actor(record.actor_epoch, now_ms, object.highest())?;
+        if !object.has_members() && object.value_bytes() >= patched_bytes_min() && !work.deletes() {
+            self.store.expect_edit(key.as_bytes());
+        }
         // The old state of a large collection is kept, so that other replicas can be sent only a delta.
         let before = (object.has_members() && object.encoded_bytes() >= paged_bytes_min()).then(|| object.clone());
         let mut editing = RecordEdit {
@@ -192,7 +203,7 @@ impl Replica {
             is_changed: false,
             entry: None,
         };
-        let told = match work {
+        let work_replies = match work {
             Work::Update(_) => unreachable!("an update has been evaluated above"),
             Work::Run(requests) => {
                 let evaluator = self.evaluator.get().ok_or(NotStored::Raced)?;
@@ -235,7 +246,7 @@ impl Replica {
             Work::Expire(expiry) => editing.expire(*expiry).map(|()| Vec::new())?,
         };
         let RecordEdit { object, first, is_changed, entry, .. } = editing;
-        let result = edit.work.result(replies.unwrap_or(told), is_changed);
+        let result = edit.work.result(replies.unwrap_or(work_replies), is_changed);
         if !is_changed {
             return Err(NotStored::Unchanged(Box::new(operation::Edited {
                 result,
@@ -287,10 +298,10 @@ enum Full {
 impl RecordEdit<'_> {
     /// Evaluates a command on the current object, and applies its writes.
     fn run(&mut self, request: &Request, evaluator: Evaluator) -> Result<EncodedReply, Failure> {
-        let Evaluation { told, writes } =
+        let Evaluation { reply, writes } =
             (evaluator.evaluate)(request, &self.object.select(request, self.now_ms), self.now_ms);
         Ok(match self.write(&writes, None)? {
-            Ok(()) => told,
+            Ok(()) => reply,
             Err(Full::Collection) => Err(TOO_LONG.to_owned()),
             Err(Full::Position) => Err(TOO_DEEP.to_owned()),
         })

@@ -5,6 +5,7 @@
 //! |---|---|
 //! | [`Replica::read_packed`] | a read of a small record |
 //! | [`Replica::put_packed`] | a plain `SET` of a key that is absent or holds one string |
+//! | [`Replica::update_packed`] | `SET NX` and similar commands on such a key |
 //! | [`Replica::edit_packed`] | commands that write a few named members into a small collection |
 //! | [`Replica::merge_packed`] | an incoming copy that has seen all of the local one, which is stored as received |
 //!
@@ -14,14 +15,17 @@
 //! general path.
 
 use super::edit::Change;
+use super::update::unchanged;
 use super::{NotStored, Stored, Written};
 use crate::domain::causality::{Actor, Context, Dot, Hlc};
 use crate::domain::collection::{self, Collection, EncodedReply, Evaluation, Held, Kind, Member, Request, Write};
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
+use crate::domain::object::digest::Digest;
 use crate::domain::object::packed::{Packed, Totals, put_string, string_bytes};
 use crate::domain::object::paged_bytes_min;
 use crate::domain::object::record::{self, Record, whole_behind};
+use crate::domain::update::{self, Content, Evaluated, Update};
 use crate::dynamo::message::operation::{Basis, EditResult, Edited, Put, Work};
 use crate::replica::Replica;
 use crate::replica::summary::backfill::state::Share;
@@ -38,6 +42,23 @@ const NAMES_MAX: usize = 16;
 
 /// The members that commands have put, each name once.
 type Puts = SmallVec<[Member; 1]>;
+
+/// The data needed to update the Merkle trees and key counters for a new packed record.
+#[derive(Clone, Copy)]
+pub(super) struct PackedChange {
+    pub(super) state_before: KeyState,
+    pub(super) digest_before: Digest,
+    pub(super) after: Totals,
+}
+
+impl PackedChange {
+    #[inline]
+    fn new(key: &StorageKey, before: Option<&Packed<'_>>, after: Totals) -> PackedChange {
+        let (state_before, digest_before) =
+            before.map(|held| (KeyState::until(held.register().1), held.digest(key))).unwrap_or_default();
+        PackedChange { state_before, digest_before, after }
+    }
+}
 
 impl Replica {
     /// The record that [`Replica::read_as_home`] would decode, if there is one, and what `look` finds in it.
@@ -59,6 +80,19 @@ impl Replica {
 
     /// The fast path of [`Replica::put`]. The caller holds the key's lock.
     pub(super) fn put_packed(&self, key: &StorageKey, old: Option<&Bytes>, put: &Put, now_ms: u64) -> Option<Written> {
+        self.build_put(key, old, put, now_ms, |new, change| self.note_packed(key, new, change))
+    }
+
+    /// Builds the record of a put, and passes it to `note`.
+    #[inline]
+    pub(super) fn build_put(
+        &self,
+        key: &StorageKey,
+        old: Option<&Bytes>,
+        put: &Put,
+        now_ms: u64,
+        note: impl FnOnce(&KeyValue, PackedChange),
+    ) -> Option<Written> {
         let Put { value: Some(value), expiry, basis: Basis::Local, id: None } = put else { return None };
         let held = match old {
             Some(old) => Some(self.current(key, old, now_ms).filter(|(_, held)| held.kind().is_none())?),
@@ -75,8 +109,43 @@ impl Replica {
         let new = whole_behind(key.as_bytes(), Some(actor_epoch), string_bytes(value, &context), |out| {
             totals = put_string(key, (dot, value, *expiry), &context, out);
         });
-        let new = self.noted(key, held, new, &totals);
+        let new = KeyValue::new(new, key.as_bytes().len());
+        note(&new, PackedChange::new(key, held, totals));
         Some((Ok(Stored::whole(&new, context)), Some(new)))
+    }
+
+    /// The fast path of [`Replica::edit`] for conditional puts, if no other copy was read. The caller holds the key's lock.
+    pub(super) fn update_packed(
+        &self,
+        key: &StorageKey,
+        old: Option<&Bytes>,
+        Change { edit, reading, .. }: &Change<'_>,
+        now_ms: u64,
+    ) -> Option<Written> {
+        let (Work::Update(requests), None, None) = (&edit.work, &edit.seen, &reading.record) else { return None };
+        if requests.iter().any(|request| request.needs_value || request.frees_space)
+            || !reading.object.is_empty()
+            || !self.can_evaluate(reading.gc_watermark)
+        {
+            return None;
+        }
+        let mut state = update::KeyState::default();
+        if let Some(old) = old {
+            let (_, held) = self.current(key, old, now_ms).filter(|(_, held)| held.kind().is_none())?;
+            (state.content, state.expiry) = (Content::String(Bytes::new()), held.register().1);
+        }
+        let Evaluated { replies, update } = self.evaluate_on(state, requests, now_ms).ok()?;
+        let put = match update {
+            Update::Keep => return Some((Err(unchanged(replies)), None)),
+            Update::Put(value, expiry) => Put { value: Some(value), expiry, basis: Basis::Local, id: None },
+            _ => return None,
+        };
+        let mut written = self.put_packed(key, old, &put, now_ms)?;
+        if let Ok(stored) = &mut written.0 {
+            let result = EditResult::Replies(replies);
+            stored.edited = Some(Box::new(Edited { result, context: stored.context.clone(), entry: None }));
+        }
+        Some(written)
     }
 
     /// The fast path of [`Replica::edit`], if the quorum read has found only the local record. The caller holds the
@@ -85,8 +154,21 @@ impl Replica {
         &self,
         key: &StorageKey,
         old: &Bytes,
+        change: &Change<'_>,
+        now_ms: u64,
+    ) -> Option<Written> {
+        self.build_edit(key, old, change, now_ms, |new, change| self.note_packed(key, new, change))
+    }
+
+    /// Builds the record of an edit, and passes it to `note`.
+    #[inline]
+    pub(super) fn build_edit(
+        &self,
+        key: &StorageKey,
+        old: &Bytes,
         Change { edit, reading, .. }: &Change<'_>,
         now_ms: u64,
+        note: impl FnOnce(&KeyValue, PackedChange),
     ) -> Option<Written> {
         let (Work::Run(requests), None) = (&edit.work, &edit.seen) else { return None };
         let names = |request: &Request| request.names().filter(|_| !request.frees_space).map(|names| names.len());
@@ -101,11 +183,11 @@ impl Replica {
         // A packed object has a single expiry register, so this mutation needs the general path.
         let (kept, held) = self.current(key, old, now_ms).filter(|_| !is_broken(Mutation::NewMemberHasOwnExpiry))?;
         let (kind, mut puts, mut context) = (held.kind()?, Puts::new(), held.context());
-        let mut told = Vec::with_capacity(requests.len());
+        let mut replies = Vec::with_capacity(requests.len());
         for request in requests {
-            told.push(self.evaluate_packed(request, (old, &held, kind), &mut puts, now_ms)?);
+            replies.push(self.evaluate_packed(request, (old, &held, kind), &mut puts, now_ms)?);
         }
-        let result = EditResult::Replies(told);
+        let result = EditResult::Replies(replies);
         let edited = |context: &Context| Box::new(Edited { result, context: context.clone(), entry: None });
         if puts.is_empty() {
             return Some((Err(NotStored::Unchanged(edited(&context))), None));
@@ -123,7 +205,8 @@ impl Replica {
         let new = whole_behind(key.as_bytes(), Some(actor.actor_epoch), bytes, |out| {
             totals = held.put_members(key, (kind, &members), &context, out);
         });
-        let new = self.noted(key, Some(&held), new, &totals);
+        let new = KeyValue::new(new, key.as_bytes().len());
+        note(&new, PackedChange::new(key, Some(&held), totals));
         let stored = Stored { edited: Some(edited(&context)), first: members[0].0.hlc, ..Stored::whole(&new, context) };
         Some((Ok(stored), Some(new)))
     }
@@ -145,7 +228,7 @@ impl Replica {
             }
         }
         let selection = Held::Collection(Collection { kind, members }).into();
-        let Evaluation { told, writes } = (self.evaluator.get()?.evaluate)(request, &selection, now_ms);
+        let Evaluation { reply, writes } = (self.evaluator.get()?.evaluate)(request, &selection, now_ms);
         for write in writes {
             let changes = match write {
                 Write::Change(of, changes) if of == kind => changes,
@@ -157,7 +240,7 @@ impl Replica {
                 puts.push(member);
             }
         }
-        Some(told)
+        Some(reply)
     }
 
     /// The fast path of [`Replica::merge_put`] on a home node. Returns whether it has stored the copy.
@@ -182,23 +265,25 @@ impl Replica {
                 None => None,
             };
             let (kept, held) = held.as_ref().map_or((None, None), |(kept, held)| (*kept, Some(held)));
-            let (settled, mut unseen) = (self.collectable_up_to(), SmallVec::<[Dot; 2]>::new());
+            let (settled, mut unseen) = (self.collectable_up_to(), SmallVec::<[(Hlc, _); 2]>::new());
             let is_newer = match (held, copy.register()) {
-                (Some(held), _) => copy.supersedes(held, |dot| unseen.push(dot)),
+                (Some(held), _) => copy.supersedes(held, |hlc, writer| unseen.push((hlc, writer))),
                 (None, (set, at)) => {
-                    unseen.extend(copy.siblings().map(|sibling| sibling.dot));
+                    unseen.extend(copy.siblings().map(|sibling| (sibling.dot.hlc, sibling.writer)));
                     at.is_none() || set > settled
                 }
             };
-            if !is_newer || unseen.first()?.hlc <= settled {
+            if !is_newer || unseen.first()?.0 <= settled {
                 return None;
             }
-            self.observe_timestamp(now_ms, copy.highest(), || unseen.last().map(|dot| dot.actor.node));
-            for dot in unseen.iter().filter(|dot| dot.actor.node != self.tag) {
-                self.flushes.seen.raise(key.database(), dot.actor.node, dot.hlc);
+            self.observe_timestamp(now_ms, copy.highest(), || unseen.last().map(|(_, writer)| *writer));
+            for (hlc, writer) in unseen.iter().filter(|(_, writer)| *writer != self.tag) {
+                self.flushes.seen.raise(key.database(), *writer, *hlc);
             }
             let new = whole_behind(key.as_bytes(), kept, object.len(), |out| out.extend_from_slice(object));
-            Some(self.noted(key, held, new, &copy.totals(key)))
+            let new = KeyValue::new(new, key.as_bytes().len());
+            self.note_packed(key, &new, PackedChange::new(key, held, copy.totals(key)));
+            Some(new)
         };
         batch.removing(false);
         let merged =
@@ -218,19 +303,17 @@ impl Replica {
         object.register().1.is_none_or(|at| at > now_ms) && self.flushes.spares(key.database(), object.lowest())
     }
 
-    /// Like [`Replica::note_change`]. `new` holds the key followed by the record, and is returned in the store's form.
-    fn noted(&self, key: &StorageKey, before: Option<&Packed<'_>>, new: Bytes, after: &Totals) -> KeyValue {
-        let new = KeyValue::new(new, key.as_bytes().len());
+    /// Like [`Replica::note_change`], for a packed record.
+    pub(super) fn note_packed(&self, key: &StorageKey, new: &KeyValue, change: PackedChange) {
+        let PackedChange { state_before, digest_before, after } = change;
         let decoded = || Record::decode(&new.shared_value().unwrap_or_default()).unwrap_or_default().object;
         if self.backfill.counts_share(key, || Share::with(&decoded(), after.digest)) {
-            let was = before.map(|before| KeyState::until(before.register().1)).unwrap_or_default();
-            self.counts.change(key, was, KeyState::until(after.expiry));
-            self.trees.replace(key, before.map(|before| before.digest(key)).unwrap_or_default(), after.digest);
+            self.counts.change(key, state_before, KeyState::until(after.expiry));
+            self.trees.replace(key, digest_before, after.digest);
         }
         if after.may_have_garbage() {
             self.gc_candidates.note_from(key, after.collectable_from(self.clock.drift_ms_max()));
         }
-        new
     }
 }
 

@@ -39,7 +39,7 @@ pub struct Reading {
 }
 
 impl Reading {
-    /// The reading of a home node that needs no other replica's copy.
+    /// The read result for a home node that needs no other replica's copy.
     pub fn own(gc_watermark: Hlc) -> Reading {
         Reading { gc_watermark: gc_watermark.max(Hlc(1)), of_home: true, ..Reading::default() }
     }
@@ -117,7 +117,7 @@ impl Replica {
         Ok((Record { actor_epoch: Some(actor_epoch), object }, added))
     }
 
-    /// Whether a reading is too old for a home node to merge: see [`Replica::merge`].
+    /// Whether a read result is too old for a home node to merge: see [`Replica::merge`].
     pub(super) fn may_be_forgotten(&self, reading: &Reading, held: &Object<Held>) -> bool {
         let gc_watermark = self.gc_watermark();
         !self.can_evaluate(reading.gc_watermark)

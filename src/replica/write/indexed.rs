@@ -41,7 +41,7 @@ const DELTA_MEMBERS: usize = 1024;
 
 /// Why nothing was changed.
 pub(super) enum Stop {
-    /// It needs the whole collection.
+    /// The edit needs the whole collection.
     NeedsAll,
     /// The collection would be too large.
     Full,
@@ -60,7 +60,7 @@ impl From<NotEdited> for Stop {
     }
 }
 
-/// An index while commands change it.
+/// An index that commands are editing.
 struct IndexEdit<'a> {
     replica: &'a Replica,
     indexed: &'a mut Indexed,
@@ -75,18 +75,18 @@ struct IndexEdit<'a> {
 
 /// What an edit has done to an index.
 pub(super) struct IndexChanges {
-    /// The replies of its commands.
-    pub(super) told: Vec<EncodedReply>,
+    /// The replies of the edit's commands.
+    pub(super) replies: Vec<EncodedReply>,
     pub(super) deltas: Vec<Delta>,
-    /// Its first timestamp.
+    /// The edit's first timestamp.
     first: Option<Hlc>,
-    /// The counter entry that it added to last.
+    /// The counter entry that the edit added to last.
     pub(super) entry: Option<Entry>,
 }
 
 /// The result of an edit's commands.
 struct Made {
-    told: Vec<EncodedReply>,
+    replies: Vec<EncodedReply>,
     context: Context,
     first: Option<Hlc>,
     entry: Option<Entry>,
@@ -97,12 +97,13 @@ struct Made {
 
 impl Replica {
     /// Like [`Replica::edit`], on a home node that has found no other replica to be ahead. Returns `None` if the whole
-    /// collection is needed, and nothing was changed.
+    /// collection is needed, and nothing was changed. The changes are encoded for other nodes only if `is_replicated`.
     pub fn edit_indexed(
         &self,
         batch: &mut Batch,
         key: &StorageKey,
         edit: &Edit,
+        is_replicated: bool,
         now_ms: u64,
     ) -> Option<Result<Stored, NotStored>> {
         if !edit.uses_index() || self.is_incomplete(key) {
@@ -126,19 +127,19 @@ impl Replica {
                 return None;
             }
             let before = indexed.summary(key);
-            let IndexChanges { told, deltas, first, entry } =
+            let IndexChanges { replies, deltas, first, entry } =
                 self.edit_index(indexed, &edit.work, now_ms).map_err(|why| stop = why).ok()?;
             let changed = deltas.last().map(|delta| {
                 let sent = if matches!(edit.work, Work::Expire(_)) { std::slice::from_ref(delta) } else { &deltas };
-                let changes = encode_changes(&before, sent);
+                let changes = is_replicated.then(|| encode_changes(&before, sent));
                 // If nearly all members were removed, the remaining collection is smaller than the changes.
                 (
                     delta.written.newest(),
-                    Some(changes).filter(|changes| changes.len() < indexed.bytes().max(paged_bytes_min())),
+                    changes.filter(|changes| changes.len() < indexed.bytes().max(paged_bytes_min())),
                 )
             });
             self.note_changes(key, (&before, indexed), &deltas)?;
-            Some((Made { told, context: indexed.context().clone(), first, entry, changed }, deltas))
+            Some((Made { replies, context: indexed.context().clone(), first, entry, changed }, deltas))
         });
         self.drop_flushed_since(flushed, batch, key);
         Some(match edited {
@@ -148,8 +149,8 @@ impl Replica {
                 Stop::Raced => Err(NotStored::Raced),
                 Stop::NeedsAll | Stop::Full => return None,
             },
-            Ok(Some(Made { told, context, first, entry, changed })) => {
-                let result = edit.work.result(told, changed.is_some());
+            Ok(Some(Made { replies, context, first, entry, changed })) => {
+                let result = edit.work.result(replies, changed.is_some());
                 let edited = Box::new(Edited { result, context: context.clone(), entry });
                 match changed {
                     None => Err(NotStored::Unchanged(edited)),
@@ -157,6 +158,7 @@ impl Replica {
                         object: None,
                         head: None,
                         changes,
+                        base: None,
                         newest,
                         bytes: 0,
                         context,
@@ -177,7 +179,7 @@ impl Replica {
         let unlogged = Unlogged::with_capacity(if let Work::Run(requests) = work { requests.len() } else { 1 });
         let mut editing =
             IndexEdit { replica: self, indexed, now_ms, first: None, deltas: Vec::new(), unlogged, entry: None };
-        let told: Result<Vec<EncodedReply>, Stop> = match work {
+        let replies: Result<Vec<EncodedReply>, Stop> = match work {
             Work::Run(requests) => requests.iter().map(|request| editing.run(request, evaluator)).collect(),
             Work::Write { writes, .. } => editing.write(writes).map(|()| Vec::new()),
             Work::Update(_) => Err(Stop::NeedsAll),
@@ -186,7 +188,7 @@ impl Replica {
         };
         let IndexEdit { indexed, first, mut deltas, unlogged, entry, .. } = editing;
         deltas.extend(indexed.delta_of(unlogged));
-        Ok(IndexChanges { told: told?, deltas, first, entry })
+        Ok(IndexChanges { replies: replies?, deltas, first, entry })
     }
 
     /// Like [`Replica::merge_put`], but takes deltas instead of an object. [`Refusal::Lacks`] means that this node
@@ -226,7 +228,9 @@ impl Replica {
             }
             let own = indexed.summary(key);
             let before = if is_broken(Mutation::ChangesAppliedUnseen) { own.clone() } else { before };
-            let deltas = indexed.apply(key, &before, deltas)?;
+            let mut lifetimes = deltas.iter().map(|delta| delta.written.lifetime);
+            let is_slow = lifetimes.any(|new| new > own.newest && is_slow_to_expire(indexed, new.1, now_ms));
+            let deltas = offload::run_if(is_slow, || indexed.apply(key, &before, deltas))?;
             self.note_changes(key, (&own, indexed), &deltas)?;
             Some(((), deltas))
         };
@@ -287,6 +291,10 @@ impl Replica {
     }
 }
 
+fn is_slow_to_expire(indexed: &Indexed, at: Option<u64>, now_ms: u64) -> bool {
+    offload::is_large(indexed.len(), 0) && indexed.expiry_visits_all(at, now_ms)
+}
+
 impl IndexEdit<'_> {
     fn run(&mut self, request: &Request, evaluator: Evaluator) -> Result<EncodedReply, Stop> {
         let evaluation = self.indexed.evaluate(request, evaluator, self.now_ms);
@@ -296,12 +304,12 @@ impl IndexEdit<'_> {
             Err(refused) => return Ok(Err(refused.line().to_owned())),
         };
         let on_whole = || Some((evaluator.evaluate)(request, &self.indexed.held()?.into(), self.now_ms));
-        let Evaluation { told, writes } = evaluation.or_else(on_whole).ok_or(Stop::NeedsAll)?;
+        let Evaluation { reply, writes } = evaluation.or_else(on_whole).ok_or(Stop::NeedsAll)?;
         if writes.is_empty() {
-            return Ok(told);
+            return Ok(reply);
         }
         match self.write(&writes) {
-            Ok(()) => Ok(told),
+            Ok(()) => Ok(reply),
             Err(Stop::Full) => Ok(Err(TOO_LONG.to_owned())),
             Err(stop) => Err(stop),
         }
@@ -321,7 +329,8 @@ impl IndexEdit<'_> {
     fn expire(&mut self, expiry: NewExpiry) -> Result<(), Stop> {
         let at = expiry.at(self.indexed.expiry(), self.replica.clock.now_ms()).ok_or(Stop::Raced)?;
         let dot = Dot { actor: self.actor()?, hlc: self.timestamp()? };
-        self.deltas = self.indexed.expire(dot, at).ok_or(Stop::NeedsAll)?;
+        let is_slow = is_slow_to_expire(self.indexed, at, self.now_ms);
+        self.deltas = offload::run_if(is_slow, || self.indexed.expire(dot, at)).ok_or(Stop::NeedsAll)?;
         self.first = Some(dot.hlc);
         Ok(())
     }

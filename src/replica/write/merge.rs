@@ -7,7 +7,7 @@
 //! - If this node already holds the collection, a slow merge applies the copy as a
 //!   [difference](crate::domain::object::indexed::difference). Otherwise it builds the new record first, and stores it
 //!   only if the old record has not changed.
-//! - A slow copy is not fully decoded if the key has no record, or holds a collection with the same history. It is read
+//! - A slow copy is not fully decoded if the key has no value, or holds a collection with the same history. It is read
 //!   from its [encoding](crate::domain::object::indexed::encoded) and turned directly into pages or a difference.
 //! - The result equals that of merging under the lock, which handles all remaining cases; the tests run both.
 
@@ -19,12 +19,11 @@ use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
 use crate::domain::object::delta;
-use crate::domain::object::digest::Digest;
 use crate::domain::object::indexed::Indexed;
 use crate::domain::object::indexed::difference::{Difference, Outline};
 use crate::domain::object::indexed::encoded::Encoded;
 use crate::domain::object::indexed::pieces::whole_bytes_max;
-use crate::domain::object::record::{Record, inline_collection_bytes_max, is_slow_collection};
+use crate::domain::object::record::{Record, inline_collection_bytes_max, is_large_collection, is_slow_collection};
 use crate::domain::object::summary::Summary;
 use crate::domain::object::value::{Held, Metadata, Value};
 use crate::domain::policy::Conflict;
@@ -64,9 +63,9 @@ struct Merged {
 }
 
 impl Replica {
-    /// Takes in another replica's copy. It replaces a damaged record, whose slot is then rebuilt. `gc_watermark`: what
-    /// was settled where and when it was read; a lower one than a home's own, and the copy may be older than something
-    /// forgotten here: [`Refusal::Old`], and nothing was changed.
+    /// Merges another replica's copy. The copy replaces a damaged record, whose slot is then rebuilt. `gc_watermark` is
+    /// the source's watermark when it read the copy. If this home node's own is higher, the copy may contain data that
+    /// was garbage-collected here. The merge then fails with [`Refusal::Old`] and changes nothing.
     pub fn merge(
         &self,
         batch: &mut Batch,
@@ -79,9 +78,9 @@ impl Replica {
         self.merge_whole(batch, key, object, Terms { gc_watermark, is_put: false, conflict, home })
     }
 
-    /// As [`Replica::merge`], for what a coordinator has written just now. Whatever is new lies above all that is settled;
-    /// else whoever has forgotten more would take it for old, and what overwrites it be forgotten before all have it. So such a
-    /// write is refused, by homes and by those who stand in for them: [`Refusal::Behind`], and nothing was changed.
+    /// Like [`Replica::merge`], for a copy that a coordinator has just written. A new write must be above every
+    /// watermark. Otherwise a node could mistake it for collected data, or collect its successor before all replicas
+    /// have that. Home and fallback nodes refuse such a write with [`Refusal::Behind`], and change nothing.
     pub fn merge_put(
         &self,
         batch: &mut Batch,
@@ -94,8 +93,8 @@ impl Replica {
         self.merge_whole(batch, key, object, Terms { gc_watermark, is_put: true, conflict, home })
     }
 
-    /// As [`Replica::merge`] or [`Replica::merge_put`], of a copy that is still encoded. This takes much less memory for a large collection.
-    /// Fails with [`Refusal::Malformed`] if the copy cannot be decoded.
+    /// Like [`Replica::merge`] or [`Replica::merge_put`], for a copy that is still encoded. This takes much less memory
+    /// for a large collection. Fails with [`Refusal::Malformed`] if the copy cannot be decoded.
     pub fn merge_encoded(
         &self,
         batch: &mut Batch,
@@ -108,7 +107,8 @@ impl Replica {
         self.merge_bytes(batch, key, object, Terms { gc_watermark, is_put, conflict, home })
     }
 
-    /// As [`Replica::merge`] or [`Replica::merge_put`], of a copy without its values. If one of those is not here, nothing was changed: [`Refusal::Lacks`].
+    /// Like [`Replica::merge`] or [`Replica::merge_put`], for a copy without its values. Fails with [`Refusal::Lacks`],
+    /// and changes nothing, if this node lacks one of them.
     pub fn merge_metadata(
         &self,
         batch: &mut Batch,
@@ -186,7 +186,8 @@ impl Replica {
         Ok(())
     }
 
-    /// Takes in a slow collection from its encoding. Returns false if it has to be decoded, and nothing was changed.
+    /// Merges a slow collection directly from its encoding. Returns false, and changes nothing, if it has to be
+    /// decoded.
     #[cold]
     fn merge_without_decoding(
         &self,
@@ -209,8 +210,22 @@ impl Replica {
         if self.store.has_index(key.as_bytes()) || self.damaged_values.has(key) {
             return Ok(false);
         }
-        // The sample is refused whenever the whole would be, and loses the same tombstones.
-        let Ok(Some(Merged { before, after })) = self.merged(key, None, Incoming::Whole(copy.sample().clone()), terms)
+        let old = self
+            .store
+            .get_without_deltas(key.as_bytes())
+            .map_err(|error| refusal("could not read a record", &error))?;
+        // A key that was deleted before any of these members was written cannot affect them.
+        let is_superseded = |Record { object, .. }: Record| {
+            !object.has_value()
+                && object.context.highest() < copy.header().lowest()
+                && object.lifetime <= copy.header().past().lifetime
+        };
+        if old.as_ref().is_some_and(|old| is_large_collection(old) || !Record::decode(old).is_ok_and(is_superseded)) {
+            return Ok(false);
+        }
+        // The sample is refused whenever the whole copy would be, and the same tombstones are dropped from both.
+        let Ok(Some(Merged { before, after })) =
+            self.merged(key, old.as_ref(), Incoming::Whole(copy.sample().clone()), terms)
         else {
             return Ok(false);
         };
@@ -220,10 +235,11 @@ impl Replica {
         if after.object != *copy.sample() {
             return Ok(false);
         }
+        copy.set_actor_epoch(after.actor_epoch);
         let digest = copy.summary(key).digest;
-        let note = || self.note_change_from(key, (&before, Digest(0)), (&after.object, Some(digest)));
+        let note = || self.note_change_from(key, (&before, before.digest(key)), (&after.object, Some(digest)));
         let _held = self.hints.hold(key, terms.home);
-        let stored = self.store.put_paged(batch, key.as_bytes(), (&copy, delta::hash(object)), note);
+        let stored = self.store.put_paged(batch, key.as_bytes(), (&copy, delta::hash(object)), old, note);
         if !stored.map_err(|error| refusal("could not store a copy", &error))? {
             return Ok(false);
         }
@@ -272,7 +288,8 @@ impl Replica {
         self.merge_locked(batch, key, (Incoming::Whole(copy), bytes), terms)
     }
 
-    /// Reconciles a long collection with a copy that is at hand. `None` if the whole has to be judged, and nothing was changed.
+    /// Merges a copy into a large collection by applying their difference. Returns `None`, and changes nothing, if the
+    /// whole collections have to be merged.
     #[cold]
     fn merge_as_difference(
         &self,
@@ -290,7 +307,7 @@ impl Replica {
         self.merge_difference(batch, key, (&outline, difference), terms.gc_watermark, terms.home).map(drop)
     }
 
-    /// Makes the new record of one that was `seen`, without the key's lock (optimistic concurrency control).
+    /// Builds the new record from the `seen` one without holding the key's lock (optimistic concurrency control).
     #[cold]
     fn merge_beforehand(
         &self,
@@ -339,7 +356,8 @@ impl Replica {
         })
     }
 
-    /// Changes a record, and notes for which home so many bytes are kept. `flushed`: the version of the flushes from before the merge.
+    /// Changes a record, and adds a hint of `bytes` if the copy is kept for a `home` node. `flushed` is the version of
+    /// the flushes from before the merge.
     fn store_merged(
         &self,
         batch: &mut Batch,
@@ -352,12 +370,12 @@ impl Replica {
             .update(batch, key.as_bytes(), change)
             .map_err(|error| refusal("could not store a copy", &error))??;
         self.drop_flushed_since(flushed, batch, key);
-        // Only copies kept for others are measured.
+        // Only a hint needs the time.
         self.note_hint(batch, key, home, bytes, home.map_or(0, |_| wall_ms()));
         Ok(())
     }
 
-    /// What a copy makes of a record; `None`: that stays as it is.
+    /// Merges a copy with a record. Returns `None` if the record does not change.
     fn merged(
         &self,
         key: &StorageKey,

@@ -177,6 +177,21 @@ impl Replica {
         Ok(removed?.is_some())
     }
 
+    /// Replaces a large collection that has expired or was flushed with what `remains` of it, and returns that.
+    pub(in crate::replica) fn clear_indexed(
+        &self,
+        batch: &mut Batch,
+        key: &StorageKey,
+        remains: impl FnOnce(&Indexed) -> Option<Object<Held>>,
+    ) -> Result<Option<Object<Held>>, StorageError> {
+        self.store.replace_indexed(batch, key.as_bytes(), |indexed| {
+            let new = Record { actor_epoch: indexed.actor_epoch(), object: remains(indexed)? };
+            self.note_change_from(key, (&indexed.part(&[])?, indexed.summary(key).digest), (&new.object, None));
+            let write = if new.object.is_empty() { KeyValue::removed(key.as_bytes()) } else { keyed(key, &new) };
+            Some((new.object, write))
+        })
+    }
+
     /// A new dot above all that a collection and its writer have seen, and the epoch of its actor.
     fn dot_above(&self, indexed: &Indexed, seen: &Context, now_ms: u64) -> Option<(Dot, Hlc)> {
         let (hlc, actor_epoch) =

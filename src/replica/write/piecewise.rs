@@ -38,11 +38,11 @@ const THEIRS: usize = 1;
 /// How to treat an arriving copy.
 #[derive(Clone, Copy, Debug)]
 pub struct Arrival {
-    /// The GC watermark of its source, as in [`Replica::merge`].
+    /// The GC watermark of the copy's source, as in [`Replica::merge`].
     pub gc_watermark: Hlc,
-    /// Whether to ignore its siblings below that watermark that this node has never seen.
+    /// Whether to ignore the copy's siblings below that watermark that this node has never seen.
     pub drops_forgotten: bool,
-    /// The rule of its database.
+    /// The conflict rule of the key's database.
     pub conflict: Conflict,
     /// The home node for which this node keeps the copy as a fallback node.
     pub home: Option<NodeTag>,
@@ -140,7 +140,8 @@ impl Sides {
     /// Applies the changes of the merge to a local copy that has itself changed since the start.
     fn apply(&self, indexed: &mut Indexed, mut changes: Delta) -> Option<((), Vec<Delta>)> {
         let (then, before) = (&self.base.past.context, indexed.summary(&self.key));
-        // The other copy may have removed a member that has arrived here since, and the changes would not say so.
+        // The other copy may have removed a member that this node received during the merge. The collected changes
+        // would not include that removal.
         let has_gained = |(actor, hlc): &(Actor, Hlc)| then.get(actor) < indexed.context().get(actor).min(Some(*hlc));
         let is_valid = !self.theirs.past.context.entries().iter().any(has_gained)
             && indexed.context().descends(then)

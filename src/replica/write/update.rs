@@ -33,7 +33,7 @@ pub fn work_for(update: Update) -> Option<Work> {
     })
 }
 
-/// The result of commands that have changed nothing, which the empty context shows.
+/// The result of commands that changed nothing. An empty context marks this case.
 pub(super) fn unchanged(replies: Vec<EncodedReply>) -> NotStored {
     NotStored::Unchanged(Box::new(Edited {
         result: EditResult::Replies(replies),
@@ -72,12 +72,16 @@ impl Replica {
     }
 
     /// Evaluates commands on a paged collection that has this expiry.
-    pub(super) fn evaluate_on_paged(&self, expiry: Option<u64>, requests: &[Request]) -> Result<Evaluated, Failure> {
-        // With an older reading of the clock, a repeated `EXPIRE` could shorten the expiry, which rewrites every member.
-        self.evaluate_on(KeyState { content: Content::Collection, expiry }, requests, self.clock.now_ms())
+    pub(super) fn evaluate_on_paged(
+        &self,
+        expiry: Option<u64>,
+        requests: &[Request],
+        now_ms: u64,
+    ) -> Result<Evaluated, Failure> {
+        self.evaluate_on(KeyState { content: Content::Collection, expiry }, requests, now_ms)
     }
 
-    fn evaluate_on(&self, state: KeyState, requests: &[Request], now_ms: u64) -> Result<Evaluated, Failure> {
+    pub(super) fn evaluate_on(&self, state: KeyState, requests: &[Request], now_ms: u64) -> Result<Evaluated, Failure> {
         let evaluator = self.evaluator.get().ok_or(Failure::NotHome)?;
         evaluate_all(evaluator.update, requests, state, now_ms).ok_or(Failure::Deferred)
     }
@@ -96,13 +100,14 @@ impl Replica {
         // The commands depend only on the expiry, so other threads may change members until the edit takes the key's lock.
         let _only_update = self.paged_updates[key.token().0 as usize % self.paged_updates.len()].lock();
         let expiry = self.probe_indexed(key)?.expiry(now_ms);
-        let Evaluated { replies, update } = match self.evaluate_on_paged(expiry, requests) {
+        // With an older reading of the clock, a repeated `EXPIRE` could shorten the expiry, which rewrites every member.
+        let Evaluated { replies, update } = match self.evaluate_on_paged(expiry, requests, self.clock.now_ms()) {
             Ok(evaluated) => evaluated,
             Err(failure) => return Some(Err(failure.into())),
         };
         let Some(work) = work_for(update) else { return Some(Err(unchanged(replies))) };
         let edit = Edit { work, seen: None, is_atomic: true };
-        Some(self.edit_indexed(batch, key, &edit, now_ms)?.map(|mut stored| {
+        Some(self.edit_indexed(batch, key, &edit, true, now_ms)?.map(|mut stored| {
             if let Some(edited) = &mut stored.edited {
                 edited.result = EditResult::Replies(replies);
             }

@@ -12,6 +12,8 @@
 //! - In a cluster, the transactions of a group share a workspace, and its [writes](Workspace::into_writes) go to all home
 //!   nodes. They are made under the [transactions' actor](transaction_epoch).
 
+mod in_place;
+
 use super::NotStored;
 use super::edit::Change;
 use super::increment::{Addition, Reading};
@@ -36,12 +38,15 @@ use crate::dynamo::message::operation::{
 use crate::dynamo::message::transaction::{NewState, Write};
 use crate::replica::Replica;
 use crate::replica::read_indexed::answer;
+use crate::runtime::offload;
 use crate::storage::commit::batch::Batch;
 use crate::storage::error::StorageError;
+use crate::util::shared_log::SharedLog;
 use bytes::Bytes;
 use foldhash::HashMap;
 use indexmap::IndexMap;
 use indexmap::map::Entry;
+use std::sync::Arc;
 
 /// The most commands that run on a decoded draft before it is checked whether the draft needs an index.
 const DECODED_REQUESTS_MAX: usize = 64;
@@ -49,9 +54,9 @@ const DECODED_REQUESTS_MAX: usize = 64;
 /// The size of drafts, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Size {
-    /// The memory that they take.
+    /// The memory that the drafts use.
     pub memory: usize,
-    /// The size of the writes that they become.
+    /// The size of the drafts once they are encoded as writes.
     pub encoded: usize,
 }
 
@@ -78,9 +83,10 @@ impl Size {
 }
 
 /// The drafts of one transaction.
+#[derive(Clone)]
 pub struct Workspace {
     drafts: IndexMap<StorageKey, Draft, foldhash::fast::RandomState>,
-    /// The encoded copies of keys for which this node is no home node. An absent key has no bytes.
+    /// The encoded copies of keys for which this node is not a home node. An absent key has no bytes.
     borrowed: HashMap<StorageKey, Bytes>,
     size: Size,
     needs_fsync: bool,
@@ -88,18 +94,29 @@ pub struct Workspace {
     pages_read: u64,
     /// The GC watermark from before any key was read.
     gc_watermark: Hlc,
-    /// In a cluster, the earlier drafts as they were before the current transaction wrote to them, by position.
-    undo: Option<HashMap<usize, Draft>>,
-    /// The number of drafts that earlier transactions have left.
-    earlier_drafts: usize,
+    /// In a cluster, undoes the current transaction of the group.
+    undo: Option<UndoLog>,
+    /// Undoes the writes since the current transaction's latest savepoint.
+    savepoint: Option<UndoLog>,
+}
+
+/// The drafts as they were at some earlier time.
+#[derive(Clone, Default)]
+struct UndoLog {
+    /// The number of drafts at that time.
+    count: usize,
+    /// The previous contents of the drafts that have been written since then, by position.
+    overwritten: HashMap<usize, Draft>,
 }
 
 #[derive(Clone)]
 struct Draft {
     form: Form,
+    /// The stored state of a small collection, if the home nodes are to receive only its changes.
+    base: Option<Arc<Object<Held>>>,
     conflict: Conflict,
     is_changed: bool,
-    /// Its part of the workspace's size.
+    /// The draft's part of the workspace's size.
     size: Size,
 }
 
@@ -109,11 +126,20 @@ enum Form {
     Paged(Box<Paged>),
 }
 
+impl Form {
+    /// A copy of a decoded collection, if that is large enough for a delta to be cheaper than the whole.
+    fn delta_base(&self) -> Option<Arc<Object<Held>>> {
+        let Form::Decoded(Record { object, .. }) = self else { return None };
+        let sizes = paged_bytes_min() / 4..2 * paged_bytes_min();
+        (object.has_members() && sizes.contains(&object.encoded_bytes())).then(|| Arc::new(object.clone()))
+    }
+}
+
 #[derive(Clone)]
 struct Paged {
     indexed: Indexed,
     /// The stored state, and the deltas since then. `None` if the index was built in the workspace.
-    edits: Option<(Summary, Vec<Delta>)>,
+    edits: Option<(Summary, SharedLog<Delta>)>,
     deltas_size: Size,
 }
 
@@ -124,7 +150,7 @@ impl Workspace {
             drafts: IndexMap::default(),
             borrowed: HashMap::default(),
             size: Size::default(),
-            earlier_drafts: 0,
+            savepoint: None,
             needs_fsync: false,
             pages_read: replica.store.pages_read(),
             gc_watermark: replica.gc_watermark().max(Hlc(1)),
@@ -134,26 +160,55 @@ impl Workspace {
 
     /// An empty workspace for a group of cluster transactions.
     pub fn for_group(replica: &Replica) -> Workspace {
-        Workspace { undo: Some(HashMap::default()), ..Workspace::new(replica) }
+        Workspace { undo: Some(UndoLog::default()), ..Workspace::new(replica) }
     }
 
     /// Ends one transaction of a group, and undoes its writes unless they are kept.
     pub fn end_transaction(&mut self, is_kept: bool) {
-        for (at, before) in self.undo.iter_mut().flat_map(HashMap::drain).filter(|_| !is_kept) {
+        self.savepoint = None;
+        let Some(mut log) = self.undo.take() else { return };
+        if !is_kept {
+            self.restore(&mut log);
+        }
+        log.overwritten.clear();
+        self.undo = Some(UndoLog { count: self.drafts.len(), ..log });
+    }
+
+    /// Sets the state to which [`Workspace::roll_back`] returns.
+    pub fn set_savepoint(&mut self) {
+        self.savepoint = Some(UndoLog { count: self.drafts.len(), ..UndoLog::default() });
+    }
+
+    /// Undoes the writes since the savepoint, which stays valid.
+    pub fn roll_back(&mut self) {
+        if let Some(mut log) = self.savepoint.take() {
+            self.restore(&mut log);
+            self.savepoint = Some(log);
+        }
+    }
+
+    fn restore(&mut self, log: &mut UndoLog) {
+        for (at, before) in log.overwritten.drain() {
             self.size = self.size.plus(before.size).minus(self.drafts[at].size);
             self.drafts[at] = before;
         }
-        if !is_kept {
-            self.size =
-                self.drafts.drain(self.earlier_drafts..).fold(self.size, |size, (_, draft)| size.minus(draft.size));
-        }
-        self.earlier_drafts = self.drafts.len();
+        self.size = self.drafts.drain(log.count..).fold(self.size, |size, (_, draft)| size.minus(draft.size));
     }
 
     /// Uses a home node's encoded copy of a key instead of this node's store. An absent key has no bytes.
     pub fn borrow(&mut self, key: StorageKey, copy: Bytes) {
         self.size.memory += copy.len();
         self.borrowed.insert(key, copy);
+    }
+
+    /// Stops using the borrowed copy of a key that has no draft.
+    pub fn return_borrowed(&mut self, key: &StorageKey) {
+        self.size.memory -= self.borrowed.remove(key).map_or(0, |copy| copy.len());
+    }
+
+    /// Whether the key has a draft.
+    pub fn has_draft(&self, key: &StorageKey) -> bool {
+        self.drafts.contains_key(key)
     }
 
     /// Whether the key's copy is [borrowed](Workspace::borrow).
@@ -179,7 +234,7 @@ impl Workspace {
         self.drafts.is_empty()
     }
 
-    /// An estimate of its current size. A value that was overwritten no longer counts.
+    /// An estimate of the workspace's current size. A value that was overwritten no longer counts.
     pub fn size(&self) -> Size {
         self.size
     }
@@ -189,7 +244,8 @@ impl Workspace {
         self.needs_fsync
     }
 
-    /// Answers a read; `None` if the store has to. A collection is not decoded if that takes more than `bytes_max`.
+    /// Answers a read; returns `None` if it must go to the store. A collection is not decoded if that takes more than
+    /// `bytes_max`.
     pub fn read(
         &mut self,
         replica: &Replica,
@@ -212,6 +268,11 @@ impl Workspace {
             // Without an index, each read would copy a large collection.
             draft.paged();
         }
+        if let (Form::Decoded(record), OperationKind::Ask(request)) = (&draft.form, kind)
+            && let Some(reply) = in_place::read(replica, &record.object, request, now_ms)
+        {
+            return Some(Outcome::from_replies(vec![reply]));
+        }
         let object = match (&draft.form, kind) {
             (Form::Decoded(record), _) => Some(record.object.clone()),
             (Form::Paged(paged), OperationKind::GetString | OperationKind::Probe) if !paged.indexed.is_over(now_ms) => {
@@ -224,7 +285,7 @@ impl Workspace {
                     && let Some(reply) = answer(&paged.indexed, key, request, *replica.evaluator.get()?, now_ms)
                     && !paged.indexed.has_failed()
                 {
-                    return Some(Outcome::told(vec![reply]));
+                    return Some(Outcome::from_replies(vec![reply]));
                 }
                 if paged.indexed.decoded_bytes() as u64 > bytes_max {
                     return Some(Outcome::Failed(Failure::NoMemory));
@@ -250,13 +311,21 @@ impl Workspace {
             Entry::Occupied(entry) => entry.into_mut(),
             Entry::Vacant(entry) => match load(replica, key, self.borrowed.get(key)) {
                 Ok(form) => {
-                    entry.insert(Draft { form, conflict: policy.conflict, is_changed: false, size: Size::default() })
+                    let is_replicated = self.undo.is_some() && !self.borrowed.contains_key(key);
+                    let base = is_replicated.then(|| form.delta_base()).flatten();
+                    entry.insert(Draft {
+                        form,
+                        base,
+                        conflict: policy.conflict,
+                        is_changed: false,
+                        size: Size::default(),
+                    })
                 }
                 Err(failure) => return Outcome::Failed(failure),
             },
         };
-        if let Some(undo) = self.undo.as_mut().filter(|_| at < self.earlier_drafts) {
-            undo.entry(at).or_insert_with(|| draft.clone());
+        for log in self.undo.iter_mut().chain(&mut self.savepoint).filter(|log| at < log.count) {
+            log.overwritten.entry(at).or_insert_with(|| draft.clone());
         }
         if self.undo.is_some() && !is_broken(Mutation::TransactionUnderOwnActor) {
             match &mut draft.form {
@@ -277,7 +346,7 @@ impl Workspace {
         match written {
             Ok(outcome) => outcome,
             Err(NotStored::Unchanged(mut edited)) => {
-                // As in `Outcome::told`, an empty context shows that nothing was changed.
+                // As in `Outcome::from_replies`, an empty context shows that nothing was changed.
                 edited.context = Default::default();
                 Outcome::Edited(edited)
             }
@@ -288,11 +357,16 @@ impl Workspace {
 
     /// Makes all drafts visible, and adds them to a batch that survives a crash completely or not at all. If a stored
     /// copy cannot be read, the other drafts are still applied, unless none has been yet.
-    pub fn apply(self, replica: &Replica, batch: &mut Batch, now_ms: u64) -> Result<(), Failure> {
+    pub fn apply(mut self, replica: &Replica, batch: &mut Batch, now_ms: u64) -> Result<(), Failure> {
+        // The savepoint shares the deltas of paged drafts, which would have to be copied.
+        self.savepoint = None;
         // Each write was admitted when it ran. A disk that has become full since must not split the transaction.
         batch.removing(true);
         let has_read_pages = replica.store.pages_read() != self.pages_read;
-        replica.store.atomically(batch, |batch| {
+        let is_large = offload::is_large(self.drafts.len(), self.size.encoded)
+            || self.drafts.values().any(Draft::changes_expiry_of_many);
+        let keys = is_large.then(|| self.drafts.keys().map(|key| Bytes::copy_from_slice(key.as_bytes())).collect());
+        let apply = |batch: &mut Batch| {
             let (mut result, mut has_changed) = (Ok(()), false);
             for (key, draft) in self.drafts {
                 let is_changed = draft.is_changed;
@@ -303,7 +377,11 @@ impl Workspace {
                 }
             }
             result
-        })
+        };
+        match keys {
+            Some(keys) => replica.store.atomically_on(batch, keys, apply),
+            None => replica.store.atomically(batch, apply),
+        }
     }
 }
 
@@ -323,7 +401,7 @@ fn load(replica: &Replica, key: &StorageKey, borrowed: Option<&Bytes>) -> Result
         }));
     }
     if let Some(indexed) = replica.snapshot_indexed(key) {
-        let edits = Some((indexed.summary(key), Vec::new()));
+        let edits = Some((indexed.summary(key), SharedLog::default()));
         return Ok(Form::Paged(Box::new(Paged { indexed, edits, deltas_size: Size::default() })));
     }
     let stored = replica.store.get(key.as_bytes()).map_err(storage_failure)?;
@@ -375,6 +453,14 @@ impl Draft {
         {
             return self.run_in_pieces(replica, key, requests, now_ms);
         }
+        if let (Form::Decoded(record), OperationKind::Edit(edit)) = (&mut self.form, kind)
+            && let Work::Run(requests) = &edit.work
+            && let [request] = &requests[..]
+            && !replica.is_incomplete(key)
+            && let Some(result) = in_place::write(replica, record, request, now_ms)
+        {
+            return result;
+        }
         let (record, outcome) = match &self.form {
             Form::Decoded(record) => write_record(replica, (key, record), kind, self.conflict, now_ms)?,
             Form::Paged(paged) => {
@@ -425,7 +511,7 @@ impl Draft {
     ) -> Result<Outcome, NotStored> {
         let Evaluated { replies, update } = match &self.form {
             Form::Paged(paged) if !paged.indexed.is_over(now_ms) => {
-                replica.evaluate_on_paged(paged.indexed.expiry(), requests)
+                replica.evaluate_on_paged(paged.indexed.expiry(), requests, now_ms)
             }
             Form::Paged(paged) => replica.evaluate_updates(
                 (key, &paged.indexed.record().ok_or(Failure::Damaged)?.object),
@@ -450,6 +536,13 @@ impl Draft {
         }
     }
 
+    /// Whether applying the draft may visit many members, however small its deltas are.
+    fn changes_expiry_of_many(&self) -> bool {
+        let Form::Paged(paged) = &self.form else { return false };
+        offload::is_large(paged.indexed.len(), 0)
+            && paged.edits.as_ref().is_some_and(|(before, _)| before.newest.1 != paged.indexed.expiry())
+    }
+
     fn measure(&self, key: &StorageKey) -> Size {
         let Size { memory, encoded } = match &self.form {
             Form::Decoded(Record { object, .. }) => {
@@ -457,7 +550,7 @@ impl Draft {
                 Size { memory: encoded + size_of_val(&object.siblings[..]), encoded }
             }
             Form::Paged(paged) if paged.edits.is_some() => paged.deltas_size,
-            // It is decoded once more for the commit.
+            // The draft is decoded once more for the commit.
             Form::Paged(paged) => Size { memory: paged.indexed.decoded_bytes(), encoded: paged.indexed.bytes() },
         };
         Size {
@@ -486,10 +579,17 @@ impl Draft {
         let record = match self.form {
             Form::Decoded(record) => record,
             Form::Paged(paged) => match paged.edits {
-                Some((before, deltas)) => return Some(NewState::Changes(encode_changes(&before, &deltas))),
+                Some((before, deltas)) => return Some(NewState::Changes(encode_changes(&before, &deltas.into_vec()))),
                 None => paged.indexed.record()?,
             },
         };
+        if let Some(base) = self.base.as_deref()
+            && let Some(delta) = Delta::between(base, &record.object)
+            && !delta.written.siblings.is_empty()
+            && record.object.apart().next().is_none()
+        {
+            return Some(NewState::Changes(encode_changes(&Summary::of(base, key), &[delta])));
+        }
         let mut encoded = Vec::with_capacity(record.object.encoded_bytes());
         with_values(replica, key, record.object, self.conflict)?.encode(&mut encoded);
         Some(NewState::Object(encoded.into()))
@@ -533,15 +633,15 @@ impl Draft {
 impl Paged {
     /// Runs an edit through the index. Returns `None` if it needs the whole collection.
     fn edit(&mut self, replica: &Replica, work: &Work, now_ms: u64) -> Option<Result<Outcome, NotStored>> {
-        // An edit that stops halfway spoils the index that it ran on.
+        // An edit that stops halfway leaves its index inconsistent.
         let mut indexed = Some(&self.indexed).filter(|indexed| !indexed.is_over(now_ms))?.clone();
-        let IndexChanges { told, mut deltas, entry, .. } = match replica.edit_index(&mut indexed, work, now_ms) {
+        let IndexChanges { replies, mut deltas, entry, .. } = match replica.edit_index(&mut indexed, work, now_ms) {
             Ok(changes) if !indexed.has_failed() => changes,
             Err(Stop::ClockSpent) => return Some(Err(Failure::ClockSpent.into())),
             Err(Stop::Raced) => return Some(Err(NotStored::Raced)),
             Ok(_) | Err(Stop::NeedsAll | Stop::Full) => return None,
         };
-        let result = work.result(told, !deltas.is_empty());
+        let result = work.result(replies, !deltas.is_empty());
         let edited = Box::new(Edited { result, context: indexed.context().clone(), entry });
         if deltas.is_empty() {
             return Some(Err(NotStored::Unchanged(edited)));
@@ -558,7 +658,7 @@ impl Paged {
         Some(Ok(Outcome::Edited(edited)))
     }
 
-    /// As much of the collection as a write needs. One that overwrites it needs no more than one member.
+    /// Returns the part of the collection that a write needs. An overwrite needs at most one member.
     fn part_for(&self, kind: &OperationKind, now_ms: u64) -> Result<Record, Failure> {
         let indexed = &self.indexed;
         let object = match kind {
@@ -589,7 +689,7 @@ impl Paged {
         now_ms: u64,
     ) -> Result<bool, Failure> {
         let Some((before, deltas)) = self.edits.take() else { return Ok(false) };
-        let flushed = replica.flushes.version();
+        let (deltas, flushed) = (deltas.into_vec(), replica.flushes.version());
         let applied = replica.store.edit_indexed(batch, key.as_bytes(), |stored| {
             if has_read_pages {
                 // The snapshot has loaded pages into nodes that it shares with this index.

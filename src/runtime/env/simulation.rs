@@ -62,6 +62,7 @@ pub fn leave() {
     MINTED.with_borrow_mut(Vec::clear);
     mutate(None);
     DUPLICATE_ONE_IN.set(0);
+    crate::util::simulated::HAS_REAL_FRAMES.set(false);
 }
 
 /// A write as seen by the replica that assigned its dot. Checkers compare the final state with these records.
@@ -73,7 +74,7 @@ pub struct Minted {
     pub dot: Dot,
     /// The written value, or `None` for a delete.
     pub value: Option<Vec<u8>>,
-    /// Whether it can expire.
+    /// Whether the write can expire.
     pub expires: bool,
     /// The siblings that the write replaced on that replica.
     pub replaced: Vec<Dot>,

@@ -22,7 +22,7 @@ pub fn allowed_bytes() -> u64 {
 /// The memory that is assumed where `/proc` is not mounted.
 const UNKNOWN_BYTES: u64 = 2 << 30;
 
-/// All memory of the machine.
+/// The machine's total memory.
 pub fn machine_bytes() -> Option<u64> {
     Some(number_after("/proc/meminfo", "MemTotal:")? * 1024)
 }

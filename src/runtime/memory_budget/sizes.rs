@@ -17,7 +17,7 @@ const FIXED_BYTES: u64 = 48 * MIB;
 /// The lowest limit that `maxmemory` can set.
 const ALLOWED_BYTES_MIN: u64 = 256 * MIB;
 
-/// The most that one request may hold on a large machine: the largest request, and the largest value beside it.
+/// The most that one request may hold on a large machine: the largest request plus the largest value.
 pub const REQUEST_BYTES_USUAL: u64 = (1024 + 512) * MIB;
 
 /// The memory budgets of a node, in bytes.
@@ -64,7 +64,7 @@ impl Sizes {
         }
     }
 
-    /// The most that one request may hold: what the other budgets leave of the limit.
+    /// The most that one request may hold: the part of the limit that remains after the other budgets.
     pub fn request_bytes(&self) -> u64 {
         let left = self.allowed_bytes.saturating_sub(self.shared_bytes());
         left.max(self.allowed_bytes / 8).min(REQUEST_BYTES_USUAL.max(self.large_value_bytes))

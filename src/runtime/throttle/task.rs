@@ -13,7 +13,7 @@ pub enum Task {
     Rebuild,
     /// Garbage-collects tombstones, expired values and old context entries.
     Reap,
-    /// Removes the data that `FLUSHALL` and `FLUSHDB` have hidden from the disk.
+    /// Deletes from disk the data that `FLUSHALL` and `FLUSHDB` have hidden.
     Flush,
     /// Counts the keys after an unclean shutdown.
     Count,
@@ -28,11 +28,12 @@ pub enum Task {
 /// Whether a task may be paused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Pausing {
-    /// It may be paused at any time. The text describes the consequences.
+    /// The task may be paused at any time. The text describes the consequences.
     Free(&'static str),
-    /// It reclaims disk space, so it may be paused only while space is available. The text describes the consequences.
+    /// The task reclaims disk space, so it may be paused only while space is available. The text describes the
+    /// consequences.
     WhileRoom(&'static str),
-    /// It cannot be paused. The text gives the reason.
+    /// The task cannot be paused. The text gives the reason.
     Never(&'static str),
 }
 
@@ -72,7 +73,7 @@ impl Task {
         Task::ALL.into_iter().find(|task| task.name().as_bytes().eq_ignore_ascii_case(name))
     }
 
-    /// Whether it may be paused.
+    /// Whether the task may be paused.
     pub fn pausing(self) -> Pausing {
         match self {
             Task::Handoff => Pausing::Free(

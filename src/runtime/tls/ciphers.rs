@@ -11,7 +11,7 @@ use rustls::version::{TLS12, TLS13};
 use rustls::{CipherSuite, SupportedCipherSuite, SupportedProtocolVersion};
 use std::sync::Arc;
 
-/// A cipher suite, OpenSSL's name for it, and the aliases of OpenSSL that select it and not every other one.
+/// A cipher suite, OpenSSL's name for it, and the OpenSSL aliases that select it, except those that select all suites.
 type Cipher = (CipherSuite, &'static str, &'static str);
 
 /// The cipher suites of TLS 1.3, in OpenSSL's order of preference.
@@ -96,7 +96,7 @@ fn evaluate(text: &str, known: &[Cipher]) -> Vec<Cipher> {
     // OpenSSL needs no separator before a command, as in `DEFAULT@SECLEVEL=2`.
     let text = text.replace('@', ":@");
     let words = text.split([':', ',', ';', ' ']).filter(|word| !word.is_empty());
-    // `DEFAULT` has a meaning only as the first word. A list without any cipher stands for it.
+    // `DEFAULT` has a meaning only as the first word. A list without any cipher is treated as `DEFAULT`.
     let is_default =
         words.clone().find(|word| !word.starts_with('@')).is_none_or(|first| first.eq_ignore_ascii_case("DEFAULT"));
     let (mut enabled, mut disabled) =
@@ -114,7 +114,7 @@ fn evaluate(text: &str, known: &[Cipher]) -> Vec<Cipher> {
             take(&mut enabled);
             take(&mut disabled);
         } else if word.starts_with('-') {
-            // If they are enabled again, they come before the ciphers that were never enabled.
+            // If these ciphers are enabled again, they come before the ciphers that were never enabled.
             disabled.splice(..0, take(&mut enabled));
         } else {
             let moved = take(if word.starts_with('+') { &mut enabled } else { &mut disabled });

@@ -17,9 +17,9 @@ use std::sync::Arc;
 pub enum Verified {
     /// Nothing at all.
     Nothing,
-    /// Its signature, and its name if a CA of the system has signed it.
+    /// The signature, and also the name if a system CA has signed the certificate.
     Signature,
-    /// Its signature and its name.
+    /// The signature and the name.
     Name,
 }
 

@@ -34,7 +34,7 @@ pub enum TlsError {
     /// A file cannot be read.
     #[error("{setting} ({path}) cannot be read: {why}")]
     Unreadable {
-        /// The setting that names it.
+        /// The setting that names the file.
         setting: &'static str,
         /// The file.
         path: String,
@@ -44,11 +44,11 @@ pub enum TlsError {
     /// A file's content is invalid or unsupported.
     #[error("{setting} ({path}) cannot be used: {why}")]
     Unusable {
-        /// The setting that names it.
+        /// The setting that names the file.
         setting: &'static str,
         /// The file.
         path: String,
-        /// What is wrong with it.
+        /// What is wrong with the file.
         why: String,
     },
     /// The key does not belong to the certificate.
@@ -70,7 +70,7 @@ pub enum TlsError {
         setting: &'static str,
         /// Its text.
         text: String,
-        /// What is wrong with it.
+        /// What is wrong with the list.
         why: String,
     },
     /// Any other error from rustls.

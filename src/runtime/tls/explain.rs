@@ -31,7 +31,7 @@ fn quoted(path: &str) -> String {
     format!("'{}'", path.replace('\'', r"'\''"))
 }
 
-/// Advises to sign a certificate again, as version 3 with SHA-256, keeping its subject, key and extensions.
+/// Recommends signing a certificate again, as version 3 with SHA-256, keeping its subject, key and extensions.
 fn sign_again(certificate: &str, key: &str) -> String {
     format!(
         "to sign it again with your CA (ca.crt and ca.key), run: openssl x509 -x509toreq -copy_extensions copy -in {} \

@@ -11,7 +11,7 @@ use base64::engine::general_purpose::STANDARD;
 pub(super) struct Section {
     /// The text after `BEGIN`, such as `CERTIFICATE`.
     pub(super) label: String,
-    /// Whether it has the `Proc-Type` header of OpenSSL's traditional key encryption.
+    /// Whether the section has the `Proc-Type` header of OpenSSL's traditional key encryption.
     pub(super) has_legacy_encryption: bool,
     /// The decoded content; `None` if it is not base64 or its `END` line is missing.
     pub(super) der: Option<Vec<u8>>,

@@ -26,7 +26,7 @@ impl Stream {
         }
     }
 
-    /// Whether it speaks TLS.
+    /// Whether the connection uses TLS.
     pub fn is_tls(&self) -> bool {
         matches!(self, Stream::Tls(_))
     }

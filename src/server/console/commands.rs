@@ -58,7 +58,7 @@ fn connect(server: &Arc<Server>, origin: Origin) -> io::Result<UnixStream> {
     let session = connection::admit(server, &served, origin.from.to_string(), origin.local.to_string());
     let session = session.ok_or_else(|| io::Error::other("the number of clients has reached maxclients"))?;
     let server = server.clone();
-    // In a task of its own, a command is not cut off halfway when the browser leaves.
+    // A separate task keeps a command from being cancelled halfway when the browser disconnects.
     spawn(async move {
         let (_running, stop) = watch::channel(false);
         connection::serve(Stream::Plain(served), session, server, stop).await;

@@ -35,7 +35,7 @@ pub fn check(headers: &HeaderMap, is_tls: bool, config: &Config, own_host: &str)
 /// Checks that a request with commands comes from the console's own page, or from a program that is not a browser.
 pub fn check_same_origin(headers: &HeaderMap) -> Result<(), &'static str> {
     let text = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or_default());
-    // A proxy may end TLS, so the scheme is not compared.
+    // A proxy may terminate TLS, so the scheme is not compared.
     let is_own = |origin: &str| origin.split_once("://").is_some_and(|(_, host)| Some(host) == text(HOST.as_str()));
     if !text(ORIGIN.as_str()).is_none_or(is_own) || text("sec-fetch-site").is_some_and(|site| site != "same-origin") {
         return Err(

@@ -1,6 +1,6 @@
 //! Keeps the roster of the Sentinel port up to date.
 //!
-//! A node that is being cut off loses its peers one after another, and must not call their clients over to itself
+//! A node that is being cut off loses its peers one after another, and must not redirect their clients to itself
 //! meanwhile. It therefore confirms its own quorum before it reports another node as down.
 
 use crate::command::Server;
@@ -53,7 +53,8 @@ fn observe(server: &Server, probation: &mut Probation, now: Duration) -> Roster 
     let sentinel = |(at, node): (usize, &Node)| {
         let ports = Ports::of(&registers, &node.id)?;
         let is_stopping = if at == view.me { server.is_stopping() } else { node.is_leaving() };
-        // After a partition, gossip briefly accuses healthy nodes, so only a lasting suspicion moves clients.
+        // After a partition, gossip briefly reports healthy nodes as suspected, so only a lasting suspicion moves
+        // clients.
         let is_healthy = node.responds() && !node.health.stays_suspected();
         let serves = is_healthy && !is_stopping && ports.incarnation == node.incarnation && view.is_in_ring(at);
         Some(Sentinel { id: node.id, host: node.host.clone(), ports, status: probation.observe(node.id, serves, now) })

@@ -9,7 +9,7 @@ use indexmap::IndexMap;
 use smallvec::SmallVec;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The most bytes that the names of the tracked keys may have together.
+/// The maximum total size of the tracked keys' names.
 const NAME_BYTES_MAX: usize = 128 << 20;
 
 /// The actions that the caller must perform after a change to the table.
@@ -29,7 +29,7 @@ pub struct Counts {
     pub clients: usize,
     /// The tracked keys.
     pub keys: usize,
-    /// The pairs of a key and a client.
+    /// The number of (key, client) pairs.
     pub items: usize,
     /// The distinct prefixes.
     pub prefixes: usize,
@@ -41,7 +41,7 @@ type Reads = SmallVec<[(u64, u64); 1]>;
 /// The tracking table.
 #[derive(Default)]
 pub struct Table {
-    /// The reads of readers that have left are removed lazily.
+    /// The readers of each key. Entries of disconnected readers are removed lazily.
     keys: IndexMap<Bytes, Reads, foldhash::fast::RandomState>,
     items: usize,
     name_bytes: usize,
@@ -59,7 +59,7 @@ pub struct Table {
 
 #[derive(Default)]
 struct Reader {
-    /// When its running batch began.
+    /// When the reader's running batch began.
     batch: Option<u64>,
     has_read: bool,
     /// The keys to invalidate at the end of that batch.

@@ -9,13 +9,13 @@ use std::collections::BTreeMap;
 /// The line in which a blocked client waits.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Line {
-    /// It pops from a list.
+    /// The client pops from a list.
     List,
-    /// It pops from a sorted set.
+    /// The client pops from a sorted set.
     SortedSet,
-    /// It reads a stream for this consumer group.
+    /// The client reads a stream for this consumer group.
     Group(Bytes),
-    /// It reads a stream and takes nothing away, so all clients in this line are woken together.
+    /// The client reads a stream and takes nothing away, so all clients in this line are woken together.
     Readers,
 }
 

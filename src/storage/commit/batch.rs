@@ -50,7 +50,7 @@ impl Batch {
         self.parts.frees_space = only_removes;
     }
 
-    /// Whether submitting it would write nothing and wait for nothing.
+    /// Whether submitting the batch would write nothing and wait for nothing.
     pub fn is_empty(&self) -> bool {
         self.parts.is_empty()
     }

@@ -137,7 +137,7 @@ impl Committer {
     /// Wakes the inline committer, or the commit thread if the inline committer is not running.
     pub(super) fn wake_inline(&self) {
         self.inline.wake.notify_one();
-        // An exiting inline committer wakes the thread too, but it may have done so before this work arrived.
+        // The inline committer may have exited just before this work arrived, so the commit thread has to take over.
         if !self.has_inline() {
             self.queue.wake();
         }
@@ -260,7 +260,7 @@ impl Committer {
             group.push(submission);
             if bytes > GROUP_BYTES_MAX {
                 group_commit.commit(&self.shared, group);
-                // A group's submitters do not wait for the next one.
+                // A group's submitters do not wait for the next group.
                 self.shared.outcomes.deliver();
                 bytes = 0;
             }

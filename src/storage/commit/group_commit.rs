@@ -184,11 +184,13 @@ impl GroupCommit {
         self.group += 1;
         let mut gone = Vec::new();
         let mut atomic_batches = shared.atomic_batches.lock();
+        let touched = group.iter().flat_map(|submission| &submission.parts.touched);
+        shared.reservations.wait(&mut atomic_batches, &shared.pending_writes, touched.clone());
         // The objects of a refused batch are pending writes too, and must be removed like any others.
-        for entry_id in group.iter().flat_map(|submission| &submission.parts.touched) {
+        for entry_id in touched {
             self.take(shared, *entry_id, &mut gone);
         }
-        // The group takes all of an atomic batch if it has any of it, and may thereby overlap another one.
+        // A group that includes part of an atomic batch must take all of it, which may pull in another atomic batch.
         let mut left = usize::MAX;
         while atomic_batches.len() < std::mem::replace(&mut left, atomic_batches.len()) {
             atomic_batches.retain(|entries| {

@@ -12,8 +12,9 @@
 
 use bytes::Bytes;
 use hashbrown::HashTable;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
+use super::key_mutex::{KeyGuard, KeyMutex};
 use crate::storage::key_value::KeyValue;
 
 /// Enough stripes that a few threads rarely contend, but few enough to stay in the CPU cache.
@@ -30,7 +31,7 @@ pub(super) struct PendingWrites {
 #[derive(Default)]
 #[repr(align(128))]
 struct Stripe {
-    changing: [Mutex<()>; KEY_LOCKS],
+    changing: [KeyMutex; KEY_LOCKS],
     entries: Mutex<Entries>,
 }
 
@@ -71,9 +72,9 @@ pub(super) struct Place {
 pub(super) struct Taken {
     /// The index in the group's writes: the offered one, unless the group already contains the key.
     pub index: usize,
-    /// For [`PendingWrites::remove`].
+    /// The version to pass to [`PendingWrites::remove`] after the commit.
     pub version: Version,
-    /// What to write.
+    /// The key and its new value.
     pub keyed: KeyValue,
     /// Obsolete keys to remove in the same commit.
     pub gone: Vec<Bytes>,
@@ -90,10 +91,15 @@ pub(super) struct Version {
 pub(super) struct KeyLock<'a> {
     stripe: &'a Stripe,
     hash: u64,
-    _alone: MutexGuard<'a, ()>,
+    guard: KeyGuard<'a>,
 }
 
 impl KeyLock<'_> {
+    /// Unlocks the other keys of the stripe.
+    pub(super) fn narrow(&mut self) {
+        self.guard.narrow();
+    }
+
     /// Like [`PendingWrites::look`], but also returns the entry's id.
     pub(super) fn look(&self, key: &[u8]) -> Option<(Option<Bytes>, EntryId)> {
         let entries = self.stripe.entries.lock();
@@ -155,7 +161,14 @@ impl PendingWrites {
     pub(super) fn lock(&self, key: &[u8]) -> KeyLock<'_> {
         let hash = hash(key);
         let stripe = self.stripe(hash);
-        KeyLock { stripe, hash, _alone: stripe.changing[hash as usize % KEY_LOCKS].lock() }
+        KeyLock { stripe, hash, guard: stripe.changing[hash as usize % KEY_LOCKS].lock(hash) }
+    }
+
+    /// Locks a key for work that may take long, without blocking the other keys of its stripe.
+    pub(super) fn lock_narrowly(&self, key: &[u8]) -> KeyLock<'_> {
+        let mut lock = self.lock(key);
+        lock.narrow();
+        lock
     }
 
     /// The newest uncommitted value, or `Some(None)` for an uncommitted removal; `None` if there is no entry.
@@ -230,7 +243,7 @@ impl PendingWrites {
     pub(super) fn keys_between(&self, from: &[u8], to: Option<&[u8]>) -> Vec<Bytes> {
         let is_inside = |key: &[u8]| key >= from && to.is_none_or(|to| key < to);
         let of_stripe = |stripe: &Stripe| {
-            let _nobody_changes = stripe.changing.each_ref().map(Mutex::lock);
+            stripe.changing.iter().for_each(KeyMutex::wait_for_all);
             let entries = stripe.entries.lock();
             let inside = entries.entries.iter().filter(|entry| is_inside(entry.keyed.key()));
             inside.map(|entry| entry.keyed.shared_key()).collect::<Vec<_>>()

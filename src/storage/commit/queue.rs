@@ -212,7 +212,7 @@ mod tests {
         queue.push_light(bytes(3));
         queue.push(bytes(4));
         queue.push_light(bytes(5));
-        assert!(!queue.take_light(&mut taken) && taken.is_empty(), "one of them is for the thread");
+        assert!(!queue.take_light(&mut taken) && taken.is_empty(), "one batch needs the commit thread");
         assert!(queue.take(&mut taken));
         assert_eq!(sizes(&mut taken), [3, 4, 5]);
         assert!(queue.take_light(&mut taken) && taken.is_empty());

@@ -12,6 +12,7 @@ use super::paged::indexes::Indexes;
 use super::paged::pages::PageStore;
 use super::pending_meta::PendingMeta;
 use super::pending_writes::{EntryId, PendingWrites};
+use super::reservations::Reservations;
 use super::settings::{Fsync, StoreSettings};
 use super::stall::WriteStall;
 use crate::storage::data_dir::DataDir;
@@ -30,6 +31,7 @@ pub(super) struct Shared {
     /// The entries of each [atomic](super::store::Store::atomically) batch that no group has taken yet. Locked while
     /// such a batch is edited, and while a group is gathered.
     pub atomic_batches: Mutex<Vec<Vec<EntryId>>>,
+    pub reservations: Reservations,
     pub pages: Arc<PageStore>,
     pub indexes: Indexes,
     pub meta: PendingMeta,
@@ -68,6 +70,7 @@ impl Shared {
             data_dir,
             pending_writes,
             atomic_batches: Mutex::default(),
+            reservations: Reservations::default(),
             indexes: Indexes::new(settings.index_bytes),
             meta: PendingMeta::default(),
             counters: Counters::starting_at(last, dirty),
@@ -160,7 +163,7 @@ impl Shared {
     }
 
     /// Whether the free space is below twice the configured minimum, or below [`ROOM_BYTES_MIN`].
-    pub(super) fn is_short_of_room(&self) -> bool {
+    pub(super) fn is_low_on_space(&self) -> bool {
         let floor = self.free_bytes_min.load(Ordering::Relaxed);
         self.free_bytes.load(Ordering::Relaxed) < floor.saturating_mul(2).max(ROOM_BYTES_MIN)
     }

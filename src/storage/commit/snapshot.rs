@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::store::{Store, StoreSettings};
-use crate::domain::object::value::BlobRef;
+use crate::domain::object::value::BlobValue;
 use crate::storage::data_dir::commit_id::CommitId;
 use crate::storage::engine::{Engine, Keyspace, ObjectSnapshot, Visit, Write};
 use crate::storage::error::StorageError;
@@ -38,7 +38,7 @@ impl Engine for ReadOnlyEngine {
         if space == Keyspace::Objects && to.is_none_or(|to| from < to) { self.0.scan(from, to, visit) } else { Ok(()) }
     }
 
-    fn value(&self, blob: &BlobRef) -> Result<Option<Bytes>, StorageError> {
+    fn value(&self, blob: &BlobValue) -> Result<Option<Bytes>, StorageError> {
         self.0.value(blob)
     }
 

@@ -116,7 +116,7 @@ mod tests {
         let (engine, stall) = (Full::default(), WriteStall::new(Duration::from_millis(20)));
         assert_eq!((stall.wait(&engine), stall.stats()), (Ok(()), (0, 0)));
         engine.0.store(true, Ordering::Relaxed);
-        assert_eq!(stall.check(&engine), Ok(()), "nobody has waited yet");
+        assert_eq!(stall.check(&engine), Ok(()), "no write has waited yet");
         let stalled = Err(StorageError::Stalled { waited_ms: 20 });
         assert_eq!(stall.wait(&engine), stalled);
         let (stalls, stalled_us) = stall.stats();

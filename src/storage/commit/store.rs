@@ -30,7 +30,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::domain::object::record;
-use crate::domain::object::value::BlobRef;
+use crate::domain::object::value::BlobValue;
 
 use super::batch::{Batch, Edit};
 use super::committer::Committer;
@@ -109,8 +109,18 @@ impl Store {
 
     /// Reads a blob that a record refers to. Returns `None` if it is damaged, or deleted because the record was
     /// replaced.
-    pub fn value(&self, apart: &BlobRef) -> Result<Option<Bytes>, StorageError> {
+    pub fn value(&self, apart: &BlobValue) -> Result<Option<Bytes>, StorageError> {
         self.shared.engine.value(apart)
+    }
+
+    /// See [`Engine::expect_edit`]. Unlike other methods, this may be called from the closure of an edit.
+    pub fn expect_edit(&self, key: &[u8]) {
+        self.shared.engine.expect_edit(key);
+    }
+
+    /// See [`Engine::expects_edit`].
+    pub fn expects_edit(&self, key: &[u8]) -> bool {
+        self.shared.engine.expects_edit(key)
     }
 
     /// Blocks until the disk space of all replaced or removed large values is reclaimed.
@@ -155,12 +165,15 @@ impl Store {
         let shared = &*self.shared;
         check_key(key)?;
         self.begin_edit(batch)?;
-        let changing = shared.pending_writes.lock(key);
+        let mut changing = shared.pending_writes.lock(key);
         let (old, uncommitted) = match changing.look(key) {
             Some((old, entry_id)) => (old, Some(entry_id)),
             None => (shared.committed(key)?, None),
         };
         let long = old.as_ref().filter(|old| record::is_large_collection(old));
+        if long.is_some() {
+            changing.narrow();
+        }
         let stored = long.map(|record| shared.stored(key, record)).transpose()?;
         let (old, gone) = match &stored {
             Some(stored) => {
@@ -208,6 +221,18 @@ impl Store {
             atomic_batches.push(batch.parts.touched.to_vec());
         }
         answer
+    }
+
+    /// Like [`Store::atomically`], for long edits that touch only `keys`. Other keys are committed meanwhile.
+    pub fn atomically_on<T>(
+        &self,
+        batch: &mut Batch,
+        keys: foldhash::HashSet<Bytes>,
+        edit: impl FnOnce(&mut Batch) -> T,
+    ) -> T {
+        let _reserved = self.shared.reservations.reserve(&self.shared.atomic_batches, keys);
+        let result = edit(batch);
+        self.atomically(batch, |_| result)
     }
 
     /// How many pages of large collections have been read.
@@ -321,20 +346,20 @@ impl Store {
         delta_chain::records_of(self.shared.pending_writes.keys_between(from, to))
     }
 
-    /// Blocks until everything submitted so far is committed. Never call it in a `done`.
+    /// Blocks until everything submitted so far is committed. Never call it from a `done` callback.
     pub fn commit_barrier(&self) -> Result<(), StorageError> {
         self.wait(Batch::new(), false)
     }
 
-    /// Blocks until everything submitted so far is fsynced. Never call it in a `done`.
+    /// Blocks until everything submitted so far is fsynced. Never call it from a `done` callback.
     pub fn sync(&self) -> Result<(), StorageError> {
         self.wait(Batch::new(), true)
     }
 
     /// Submits a batch, and blocks until it is committed.
     pub(super) fn wait(&self, batch: Batch, sync: bool) -> Result<(), StorageError> {
-        let (told, receiver) = mpsc::sync_channel(1);
-        let done = move |result: Result<Committed, StorageError>| drop(told.send(result.map(drop)));
+        let (sender, receiver) = mpsc::sync_channel(1);
+        let done = move |result: Result<Committed, StorageError>| drop(sender.send(result.map(drop)));
         self.submit(batch, sync, Box::new(done));
         if is_simulated() {
             self.committer.commit_waiting();
@@ -370,8 +395,8 @@ impl Store {
     }
 
     /// Sets the callback that runs when the engine is reopened after a disk error. Only the first call has an effect.
-    pub fn on_reopened(&self, told: OnReopened) {
-        self.committer.group_commit.lock().on_reopened(told);
+    pub fn on_reopened(&self, callback: OnReopened) {
+        self.committer.group_commit.lock().on_reopened(callback);
     }
 
     /// Returns the duration of the longest fsync since the last call, in microseconds.
@@ -398,8 +423,8 @@ impl Store {
     }
 
     /// Whether the disk is so full that work which frees space must keep running.
-    pub fn is_short_of_room(&self) -> bool {
-        self.shared.is_short_of_room()
+    pub fn is_low_on_space(&self) -> bool {
+        self.shared.is_low_on_space()
     }
 
     /// Replaces an error that only reports an earlier failure of the engine with that failure.

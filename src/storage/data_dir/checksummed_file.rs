@@ -57,7 +57,7 @@ pub enum FileError {
     Newer {
         /// The file.
         path: PathBuf,
-        /// The format it claims.
+        /// The format version in the file's header.
         found: u16,
     },
     /// The name is invalid. It must be 1 to 40 characters from `a-z`, `0-9` and `-`, and not reserved by the data
@@ -109,7 +109,7 @@ pub fn absent_if_damaged(read: Result<Option<Vec<u8>>, FileError>) -> Result<Opt
     }
 }
 
-/// Reads the checksummed file `name` in `dir`; none when there is no such file.
+/// Reads the checksummed file `name` in `dir`. Returns `None` if there is no such file.
 pub fn read(dir: &Path, name: &str) -> Result<Option<Vec<u8>>, FileError> {
     let path = dir.join(name);
     let failed = |error| FileError::failed(&path, error);

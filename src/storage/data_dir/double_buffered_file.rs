@@ -49,7 +49,7 @@ impl<const N: usize> DoubleBufferedFile<N> {
         Ok(DoubleBufferedFile { file, path, name, counter: 0, body, unsynced: false, forgotten: false })
     }
 
-    /// Opens the file and reads the newer slot; none when there is no such file.
+    /// Opens the file and reads the newer slot. Returns `None` if there is no such file.
     pub(super) fn open(dir: &Path, name: &'static str) -> Result<Option<(DoubleBufferedFile<N>, [u8; N])>, FileError> {
         let path = dir.join(name);
         let failed = |error| FileError::failed(&path, error);
@@ -127,7 +127,7 @@ fn encode<const N: usize>(name: &str, counter: u64, body: [u8; N]) -> Vec<u8> {
     bytes
 }
 
-/// A slot's counter and body; none when it is torn or was never written.
+/// A slot's counter and body. Returns `None` if it is torn or was never written.
 fn decode<const N: usize>(path: &Path, name: &str, bytes: &[u8]) -> Result<Option<(u64, [u8; N])>, FileError> {
     let (content, seal) = bytes.split_at(BODY_AT + N);
     if !content.starts_with(MAGIC) {

@@ -197,7 +197,7 @@ mod tests {
 
         fn free(&mut self, gone: Option<Gone>) {
             match gone {
-                Some(Gone::Blob(blob)) => assert!(self.blobs.remove(&blob), "{blob:?} goes twice"),
+                Some(Gone::Blob(blob)) => assert!(self.blobs.remove(&blob), "{blob:?} is removed twice"),
                 Some(Gone::File(file)) => self.blobs.retain(|blob| blob.file != file),
                 None => {}
             }

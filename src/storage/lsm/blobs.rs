@@ -41,7 +41,7 @@ use quick_cache::sync::Cache;
 
 use super::blob_gc::{Blob, BlobGc, Gone, Named};
 use crate::domain::object::record::{self, Record};
-use crate::domain::object::value::{BlobRef, Held};
+use crate::domain::object::value::{BlobRef, BlobValue, Held};
 use crate::runtime::env::Instant;
 use crate::storage::damage_log;
 use crate::storage::data_dir::checksummed_file::{At, FileError};
@@ -49,6 +49,7 @@ use crate::storage::data_dir::directories;
 use crate::storage::engine::{Keyspace, Write};
 use crate::storage::key_value::KeyValue;
 use crate::storage::uncached_file::UncachedFile;
+use crate::util::codec::diff;
 
 /// The minimum size of a value in a blob file. Reading a smaller one with its record is faster than opening a file.
 pub(super) const BLOB_BYTES_MIN: usize = 64 << 10;
@@ -125,10 +126,10 @@ pub(super) struct Blobs {
     /// Files from earlier incarnations that have not been scanned yet.
     found: Mutex<Vec<u64>>,
     scanning: Mutex<Option<Found>>,
-    /// Recently written or read values.
+    /// Recently written or read values. The entry of a diff holds the value that results from it.
     cache: Cache<BlobRef, Bytes, Weight>,
     bytes: AtomicU64,
-    /// When `bytes` is next counted afresh.
+    /// When `bytes` is next recomputed.
     recount_at: Mutex<Instant>,
     /// Each pin, with the deletions that are waiting for it.
     pins: Mutex<Vec<(Weak<BlobPin>, Postponed)>>,
@@ -147,7 +148,7 @@ impl Blobs {
             found.push(number);
             bytes += allocated(&entry.metadata().at(&entry.path())?);
         }
-        // The oldest last: they are taken from the end.
+        // Put the oldest file last, because files are popped from the end.
         found.sort_unstable_by(|a, b| b.cmp(a));
         Ok(Blobs {
             next: AtomicU64::new(found.first().map_or(1, |newest| newest + 1)),
@@ -252,11 +253,12 @@ impl Blobs {
 
     /// Caches the values of a record that has just been committed.
     fn cache_values(&self, record: &KeyValue, head: &KeyValue) {
-        let read = |keyed: &KeyValue| keyed.shared_value().and_then(|record| Record::decode(&record).ok());
+        // The record was created in memory, and verifying its checksum here would delay all other commits.
+        let read = |keyed: &KeyValue| keyed.shared_value().and_then(|record| Record::decode_unchecked(&record).ok());
         let (Some(whole), Some(head)) = (read(record), read(head)) else { return };
         for (here, apart) in whole.object.siblings.into_iter().zip(head.object.siblings) {
             if let (Some(Held::Here(value)), Some(Held::BlobRef(apart))) = (here.value, apart.value) {
-                self.cache.insert(*apart, value);
+                self.cache.insert(apart.base, value);
             }
         }
     }
@@ -382,7 +384,7 @@ impl Blobs {
         Ok(true)
     }
 
-    /// Whether a value is on the disk as it was written. Reads it in chunks, past the caches.
+    /// Whether a value is on the disk as it was written. Reads it in chunks, bypassing the caches.
     pub(super) fn is_intact(&self, blob: &BlobRef) -> io::Result<bool> {
         let mut file = match UncachedFile::open(&path(&self.folder, blob.file)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
@@ -401,22 +403,54 @@ impl Blobs {
     }
 
     /// Reads a value. Returns `None` if it is deleted or corrupted.
-    pub(super) fn read(&self, blob: &BlobRef) -> io::Result<Option<Bytes>> {
-        if let Some(value) = self.cache.get(blob) {
-            return Ok(Some(value));
+    pub(super) fn read(&self, value: &BlobValue) -> io::Result<Option<Bytes>> {
+        Ok(self.read_blobs(value)?.and_then(|stored| with_inline_diff(stored, value)))
+    }
+
+    /// Like [`Blobs::read`], but does not apply the diff that is stored in the record.
+    pub(super) fn read_blobs(&self, value: &BlobValue) -> io::Result<Option<Bytes>> {
+        if let Some(cached) = self.cache.get(&value.last_blob()) {
+            return Ok(Some(cached));
         }
+        let Some(mut bytes) = self.read_blob(&value.base, value.bytes)? else { return Ok(None) };
+        for blob in &value.diffs {
+            if self.read_blob(blob, 0)?.and_then(|one| diff::apply_in_place(&mut bytes, &one)).is_none() {
+                return Ok(None);
+            }
+        }
+        let bytes = Bytes::from(bytes);
+        self.cache.insert(value.last_blob(), bytes.clone());
+        Ok(Some(bytes))
+    }
+
+    /// Moves a value's inline diff to a blob.
+    pub(super) fn spill(&self, key: &[u8], value: &mut BlobValue) -> io::Result<()> {
+        let blob = self.write(&mut self.active.lock(), key, &value.inline)?;
+        if let Some(new) = self.cache.remove(&value.last_blob()).and_then(|(_, old)| with_inline_diff(old, value)) {
+            self.cache.insert(blob, new);
+        }
+        value.diffs.push(blob);
+        value.inline = Bytes::new();
+        Ok(())
+    }
+
+    /// Empties the cache after a blob was found damaged, so that no edit builds on a value that exists only in memory.
+    pub(super) fn forget_cached(&self) {
+        self.cache.clear();
+    }
+
+    /// Reads one blob into a buffer of at least `capacity` bytes.
+    fn read_blob(&self, blob: &BlobRef, capacity: u32) -> io::Result<Option<Vec<u8>>> {
         let mut file = match File::open(path(&self.folder, blob.file)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             file => file?,
         };
         file.seek(SeekFrom::Start(blob.offset))?;
-        let mut value = Vec::with_capacity(blob.bytes as usize);
+        let mut value = Vec::with_capacity(blob.bytes.max(capacity) as usize);
         file.take(blob.bytes.into()).read_to_end(&mut value)?;
         if value.len() != blob.bytes as usize || crc32fast::hash(&value) != blob.crc {
             return Ok(None);
         }
-        let value = Bytes::from(value);
-        self.cache.insert(*blob, value.clone());
         Ok(Some(value))
     }
 
@@ -608,6 +642,23 @@ impl Found {
         self.at = end;
         Ok(Next::Blob(key.into(), Blob { file: self.number, offset, bytes: value_bytes }))
     }
+}
+
+/// Applies a value's inline diff to the bytes that its blobs yield.
+fn with_inline_diff(stored: Bytes, value: &BlobValue) -> Option<Bytes> {
+    if value.inline.is_empty() {
+        return Some(stored);
+    }
+    let mut bytes = Vec::<u8>::new();
+    if stored.is_unique() {
+        bytes = stored.into();
+        bytes.reserve_exact((value.bytes as usize).saturating_sub(bytes.len()));
+        diff::apply_in_place(&mut bytes, &value.inline)?;
+    } else {
+        bytes.reserve_exact(value.bytes as usize);
+        diff::apply(&stored, &value.inline, value.bytes as usize, &mut bytes)?;
+    }
+    Some(bytes.into())
 }
 
 /// Computes the CRC32 of the bytes at a blob's location.

@@ -119,7 +119,7 @@ impl DiskTables {
     }
 
     /// Whether the objects in `folder` are stored outside fjall's database.
-    pub(super) fn has_objects_apart(folder: &Path) -> Result<bool, OpenError> {
+    pub(super) fn has_separate_objects(folder: &Path) -> Result<bool, OpenError> {
         SsTables::exists(&folder.join(OBJECTS_FOLDER))
     }
 

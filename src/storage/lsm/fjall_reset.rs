@@ -41,7 +41,7 @@ pub(super) fn open_tables(
         },
     };
     // Release 179e777 kept the objects in fjall's database, too.
-    let can_reset = DiskTables::has_objects_apart(folder)? && log_folder.try_exists().at(log_folder)?;
+    let can_reset = DiskTables::has_separate_objects(folder)? && log_folder.try_exists().at(log_folder)?;
     let Some(synced) = synced.filter(|_| can_reset) else { return Err(error) };
     let Some(first) = wal_replay::oldest_sequence(log_folder)? else { return Err(error) };
     let path = if let OpenError::Corrupt { path, .. } = &error { path.as_path() } else { folder };

@@ -130,6 +130,17 @@ impl Memtable {
         Ok(entry.record())
     }
 
+    /// Returns a key's record if it belongs to the active table. After the replay, it is then in the newest log segment.
+    pub(super) fn logged(&self, key: &[u8]) -> Option<Bytes> {
+        let (head, active) = (head(key), self.active.load(Ordering::Relaxed));
+        self.shard(head).lock().find(head, key).filter(|entry| entry.table == active)?.record()
+    }
+
+    /// Stops returning the replayed entries as [logged](Memtable::logged). They are still flushed with the active table.
+    pub(super) fn end_replay(&self) {
+        self.active.fetch_add(1, Ordering::Relaxed);
+    }
+
     /// Whether a key has an entry. Does not mark it as recently used.
     pub(super) fn has(&self, key: &[u8]) -> bool {
         let head = head(key);

@@ -128,7 +128,7 @@ impl MemtableEntry {
     }
 }
 
-/// The first eight bytes of a key as a number; a shorter one is filled up with zeros.
+/// The first eight bytes of a key as a number; a shorter one is padded with zeros.
 pub(super) fn head(key: &[u8]) -> u64 {
     let padded = || std::array::from_fn(|at| key.get(at).copied().unwrap_or_default());
     u64::from_be_bytes(key.first_chunk().copied().unwrap_or_else(padded))
@@ -257,6 +257,6 @@ mod tests {
         let places: HashSet<u64> = (0..5000).map(|number| entry(number).hash() % 8192).collect();
         assert!(places.len() > 3000, "{}", places.len());
         let whole = MemtableEntry::new(KeyValue::copied(record.as_bytes(), b"the record"), CLEAN, false);
-        assert_eq!(whole.hash(), hash(whole.head), "found by its head alone, too");
+        assert_eq!(whole.hash(), hash(whole.head), "the head alone gives the same hash");
     }
 }

@@ -37,13 +37,13 @@ const REMEMBERED: u32 = 64;
 /// The value of [`ReadAhead::slow`] that means 100%.
 const ALL: u32 = 1 << 20;
 
-/// A thread asks the kernel about one in this many of its slow reads.
+/// A thread checks the kernel's I/O counters once per this many slow reads.
 const CHECK_EVERY: u32 = 8;
 
 /// Whether a read of the tables that took this long waited for the disk.
 ///
-/// Time alone does not tell: the readers themselves compete for the cores, which would keep reads slow and read-ahead
-/// on.
+/// The duration alone is not enough to decide: the readers themselves compete for the cores, which would keep reads
+/// slow and read-ahead on.
 pub(super) fn was_from_disk(took: Duration) -> bool {
     thread_local! {
         /// The thread's slow reads, the bytes that it had read from disks at the last check, and whether those had
@@ -69,7 +69,7 @@ fn disk_bytes_read() -> Option<u64> {
 }
 
 /// Keys to be read.
-pub(super) struct Batch {
+pub(super) struct ReadJob {
     pub(super) keys: Vec<Bytes>,
     /// Dropped by the last reader, which completes the [`Pending`].
     _done: oneshot::Sender<()>,
@@ -78,7 +78,7 @@ pub(super) struct Batch {
 #[derive(Default)]
 struct Queue {
     /// Each batch, with the position of its next unread key. A batch is removed when its last key is taken.
-    batches: VecDeque<(Arc<Batch>, usize)>,
+    batches: VecDeque<(Arc<ReadJob>, usize)>,
     is_closed: bool,
 }
 
@@ -111,7 +111,7 @@ impl ReadAhead {
         let readers = keys.len().div_ceil(KEYS_PER_TURN);
         let mut queue = self.queue.lock();
         if !queue.is_closed {
-            queue.batches.push_back((Arc::new(Batch { keys, _done: done }), 0));
+            queue.batches.push_back((Arc::new(ReadJob { keys, _done: done }), 0));
         }
         drop(queue);
         for _ in 0..readers.min(READERS) {
@@ -121,7 +121,7 @@ impl ReadAhead {
     }
 
     /// Waits for the next keys to read. Returns `None` when the engine closes.
-    pub(super) fn next(&self) -> Option<(Arc<Batch>, usize)> {
+    pub(super) fn next(&self) -> Option<(Arc<ReadJob>, usize)> {
         let mut queue = self.queue.lock();
         loop {
             if queue.is_closed {

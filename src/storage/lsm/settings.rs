@@ -28,7 +28,8 @@ pub(super) const TABLE_BYTES_MAX: u64 = 64 * MIB;
 /// A partition is split when it exceeds the size of this many SSTables.
 pub(super) const PARTITION_TABLES: u64 = 16;
 
-/// Under a disk limit, a partition takes at most one part in this many, because a merge needs its size a second time.
+/// Under a disk limit, a partition uses at most `1 / LIMITED_PARTITIONS` of the limit, because a merge temporarily
+/// doubles its size.
 const LIMITED_PARTITIONS: u64 = 8;
 
 /// A memtable is not cut into parts smaller than this.

@@ -11,7 +11,7 @@ use super::memtable::MemtableSnapshot;
 use super::merge;
 use super::sstables::TableSnapshot;
 use super::state::EngineState;
-use crate::domain::object::value::BlobRef;
+use crate::domain::object::value::BlobValue;
 use crate::storage::engine::{ObjectSnapshot, Visit};
 use crate::storage::error::StorageError;
 
@@ -49,7 +49,7 @@ impl ObjectSnapshot for DiskSnapshot {
         merge::visit(vec![merge::layer(unflushed)], self.tables.range(from, to), visit).map(drop)
     }
 
-    fn value(&self, blob: &BlobRef) -> Result<Option<Bytes>, StorageError> {
+    fn value(&self, blob: &BlobValue) -> Result<Option<Bytes>, StorageError> {
         self.state()?.blobs.read(blob).map_err(|error| StorageError::Read { why: error.to_string() })
     }
 }

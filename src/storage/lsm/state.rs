@@ -15,6 +15,7 @@ use parking_lot::{Condvar, Mutex, RwLock};
 use super::blob_gc::{Blob, Named};
 use super::blobs::{BLOB_BYTES_MIN, Blobs};
 use super::disk_tables::{DiskTables, FLUSHED_KEY, Snapshot};
+use super::edited_keys::EditedKeys;
 use super::fsync_failure::FsyncFailure;
 use super::memtable::Memtable;
 use super::merge;
@@ -25,7 +26,9 @@ use super::settings::{DiskSettings, FULL_TABLES_MAX, LOG_BYTES_MAX, LOG_SHARE};
 use super::value_files::ValueFiles;
 use super::wal::Unsynced;
 use super::write_delay::{DELAYED_FROM, WriteDelay};
-use crate::domain::object::record::{Record, is_whole};
+use crate::domain::object::delta::is_block;
+use crate::domain::object::patch::patched_bytes_min;
+use crate::domain::object::record::{Record, is_string, is_whole};
 use crate::storage::checkpoint::Checkpoint;
 use crate::storage::engine::{Keyspace, Pending, Visit, Write};
 use crate::storage::error::StorageError;
@@ -37,6 +40,9 @@ const ROOM_WAIT_MAX: Duration = Duration::from_secs(60);
 
 /// The maximum number of records queued for moving their values to blob files. A later scan finds the others.
 const MISPLACED_MAX: usize = 1024;
+
+/// A smaller string or collection takes less time to log whole than to compare with its previous value.
+const DIFFED_RECORD_BYTES_MIN: usize = 2 << 10;
 
 /// The engine's state, except for the log. It is shared with the background threads.
 pub(super) struct EngineState {
@@ -55,6 +61,7 @@ pub(super) struct EngineState {
     pub(super) preallocated: PreallocatedSegments,
     pub(super) values: ValueFiles,
     pub(super) blobs: Blobs,
+    pub(super) edited: EditedKeys,
     pub(super) read_ahead: ReadAhead,
     /// Keys of records with large values that an older release left in its tables.
     misplaced: Mutex<BTreeSet<Bytes>>,
@@ -97,7 +104,7 @@ struct InMemory {
     active: MetaMemtable,
     /// The log segments of the active table. The last one is the newest segment.
     segments: Vec<u64>,
-    /// Oldest first.
+    /// The full memtables, oldest first.
     full: VecDeque<Arc<LoggedTable>>,
 }
 
@@ -105,7 +112,7 @@ struct InMemory {
 pub(super) struct ReadSnapshot {
     /// The range in each memtable, newest first.
     pub(super) in_memory: Vec<MemtableRange>,
-    /// `None` for objects, which use `scan_objects` instead.
+    /// The snapshot of the on-disk tables. It is `None` for objects, which use `scan_objects` instead.
     pub(super) tables: Option<Snapshot>,
 }
 
@@ -123,6 +130,7 @@ impl EngineState {
             preallocated: PreallocatedSegments::new(log_folder.clone()),
             values: ValueFiles::new(log_folder.clone()),
             blobs,
+            edited: EditedKeys::default(),
             read_ahead: ReadAhead::default(),
             misplaced: Mutex::default(),
             is_replayed: AtomicBool::new(false),
@@ -177,6 +185,19 @@ impl EngineState {
             self.memtable.remember(key, found.as_deref(), change_token);
         }
         Ok(found)
+    }
+
+    /// The value against which the log should try to encode a write as a diff.
+    pub(super) fn diff_base(&self, write: &Write) -> Option<Bytes> {
+        let new = write.value().filter(|new| write.space == Keyspace::Objects && new.len() >= patched_bytes_min())?;
+        if new.len() < DIFFED_RECORD_BYTES_MIN && is_whole(new) && !is_block(new) {
+            return None;
+        }
+        // Most strings are replaced by unrelated ones.
+        if is_string(new) && !self.edited.contains(write.key()) {
+            return None;
+        }
+        self.memtable.logged(write.key())
     }
 
     /// Empties the row cache after the tables have lost entries. A cached record would hide that loss from the rebuild.

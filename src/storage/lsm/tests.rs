@@ -316,7 +316,7 @@ fn a_failed_flush_blocks_writes_until_the_engine_is_reopened() {
     engine.state.fail(&"the disk is full");
     assert_eq!(engine.commit(&[write(Keyspace::Objects, 1, Some(1))], false), Err(StorageError::Poisoned));
     assert_eq!(engine.sync(), Err(StorageError::Poisoned));
-    assert!(engine.get(Keyspace::Objects, &[0, 0]).unwrap().is_some(), "reads go on");
+    assert!(engine.get(Keyspace::Objects, &[0, 0]).unwrap().is_some(), "reads continue");
     drop(engine);
     let engine = DiskEngine::open(folder.path(), &small()).unwrap();
     engine.commit(&[write(Keyspace::Objects, 1, Some(1))], true).unwrap();
@@ -368,7 +368,7 @@ fn a_failed_fsync_is_remembered_across_restarts() {
     for _ in 0..2 {
         let engine = DiskEngine::open(folder.path(), &DiskSettings::default()).unwrap();
         assert!(engine.is_in_doubt() && engine.lacks_commits(), "the engine is not secured yet");
-        assert_eq!(listing(&engine, Keyspace::Objects).len(), 2, "what was committed before is there");
+        assert_eq!(listing(&engine, Keyspace::Objects).len(), 2, "earlier commits survive");
     }
     DiskEngine::open(folder.path(), &DiskSettings::default()).unwrap().secure().unwrap();
     let engine = DiskEngine::open(folder.path(), &DiskSettings::default()).unwrap();

@@ -6,7 +6,7 @@
 //!
 //! ```text
 //! bytes  field
-//! 8      "DYNLOG", a zero byte and the format, 2
+//! 8      "DYNLOG", a zero byte and the format, 3
 //! 8      the sequence number of the segment's first record
 //! 4      CRC32 of the preceding 16 bytes
 //! ```
@@ -29,21 +29,21 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::value_files::ValueFiles;
-use super::wal_record::{self};
+use super::wal_record::{self, DiffBase};
 use crate::storage::data_dir::checksummed_file::{self, FileError};
 use crate::storage::engine::Write;
 
 const OUTDATED: &str = "outdated";
 
 pub(super) const MAGIC: [u8; 7] = *b"DYNLOG\0";
-pub(super) const FORMAT: u8 = 2;
+pub(super) const FORMAT: u8 = 3;
 pub(super) const HEADER_BYTES: usize = 20;
 
 /// The writer of the log.
 pub(super) struct Wal {
     number: u64,
     file: Arc<File>,
-    /// How long the newest segment is.
+    /// The number of bytes that a replay of the newest segment processes.
     bytes: u64,
     /// Older segments whose tails may not be durable yet.
     unsynced: Vec<Unsynced>,
@@ -123,7 +123,7 @@ impl Wal {
         self.number
     }
 
-    /// How many bytes the newest segment has.
+    /// The size of the newest segment, including its blobs and the values of its diffs.
     pub(super) fn bytes(&self) -> u64 {
         self.bytes
     }
@@ -145,7 +145,7 @@ impl Wal {
     }
 
     /// Appends the writes as one record. Returns its size, including any value files.
-    pub(super) fn append(&mut self, writes: &[Write], values: &ValueFiles) -> io::Result<u64> {
+    pub(super) fn append(&mut self, writes: &[Write], values: &ValueFiles, base: DiffBase<'_>) -> io::Result<u64> {
         self.record.clear();
         let (mut files, mut bytes_elsewhere) = (Vec::new(), 0);
         let mut elsewhere = |write: &Write| {
@@ -154,7 +154,7 @@ impl Wal {
             bytes_elsewhere += write.keyed.bytes();
             Some(value_ref)
         };
-        let apart = wal_record::encode(self.next_sequence, writes, &mut self.record, &mut elsewhere);
+        let apart = wal_record::encode(self.next_sequence, writes, &mut self.record, &mut elsewhere, base);
         self.unsynced_values.append(&mut files);
         let (mut file, mut from) = (&*self.file, 0);
         for (place, value) in &apart {
@@ -164,7 +164,8 @@ impl Wal {
         }
         file.write_all(&self.record[from..])?;
         let bytes = self.record.len() + bytes_elsewhere + apart.iter().map(|(_, value)| value.len()).sum::<usize>();
-        self.bytes += bytes as u64;
+        // A replay rebuilds the whole value from each diff, so its time depends on that size.
+        self.bytes += bytes.max(writes.iter().map(|write| write.keyed.bytes()).sum()) as u64;
         self.next_sequence += 1;
         if self.record.capacity() > KEPT_RECORD_BYTES {
             self.record = Vec::new();
@@ -183,7 +184,7 @@ impl Wal {
 
     /// Records that the files from an earlier call of [`Wal::unsynced`] have been fsynced.
     pub(super) fn synced(&mut self, segments: &[Unsynced]) {
-        // The newest of them may have grown since; nothing is added to older ones.
+        // The newest of these segments may have grown since then, but older ones never change.
         let newest = segments.last().map_or(0, |(number, _)| *number);
         self.unsynced.retain(|(number, _)| *number >= newest);
         let is_synced = |value: &Arc<File>| segments.iter().any(|(_, file)| Arc::ptr_eq(file, value));
@@ -277,18 +278,18 @@ mod tests {
 
     fn append(log: &mut Wal) {
         let sequence = log.next_sequence();
-        log.append(&[write(sequence), write(sequence + 1000)], &ValueFiles::new(PathBuf::new())).unwrap();
+        log.append(&[write(sequence), write(sequence + 1000)], &ValueFiles::new(PathBuf::new()), &|_| None).unwrap();
     }
 
     fn encode(sequence: u64, writes: &[Write]) -> Bytes {
         let mut bytes = Vec::new();
-        let apart = wal_record::encode(sequence, writes, &mut bytes, &mut |_| None);
+        let apart = wal_record::encode(sequence, writes, &mut bytes, &mut |_| None, &|_| None);
         assert!(apart.is_empty());
         bytes.into()
     }
 
     struct All {
-        /// Each with the writes of its records.
+        /// The replayed segments, each with the writes of its records.
         segments: Vec<(Segment, Vec<Vec<Write>>)>,
         next_sequence: u64,
         next_number: u64,
@@ -297,7 +298,7 @@ mod tests {
     fn replay(folder: &Path, flushed: u64) -> Result<All, FileError> {
         let (mut segments, mut commits) = (Vec::new(), Vec::new());
         let Replayed { next_sequence, next_number } =
-            wal_replay::replay(folder, flushed, &|_| Ok(true), &mut Default::default(), &mut |found| {
+            wal_replay::replay(folder, flushed, &|_| Ok(true), &|_| None, &mut Default::default(), &mut |found| {
                 match found {
                     Found::Commit(writes) => commits.push(writes),
                     Found::Segment(segment) => segments.push((segment, std::mem::take(&mut commits))),
@@ -362,7 +363,7 @@ mod tests {
             write(6),
             large(4, BLOB_REF_BYTES),
         ];
-        let bytes = log.append(&writes, &ValueFiles::new(PathBuf::new())).unwrap();
+        let bytes = log.append(&writes, &ValueFiles::new(PathBuf::new()), &|_| None).unwrap();
         assert_eq!(log.bytes(), HEADER_BYTES as u64 + bytes);
         assert_eq!(std::fs::metadata(path(folder.path(), log.number())).unwrap().len(), log.bytes());
         assert_eq!(replay(folder.path(), 0).unwrap().segments[0].1, [writes]);

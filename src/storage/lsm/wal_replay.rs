@@ -54,12 +54,13 @@ pub(super) struct Replayed {
     pub next_number: u64,
 }
 
-/// Replays the records after `flushed`, oldest first. `whole` checks that a write's blobs are intact. The module
-/// documentation says where the replay stops and what it deletes.
+/// Replays the records after `flushed`, oldest first. `whole` checks that a write's blobs are intact, and `base`
+/// returns a key's last replayed value. The module documentation says where the replay stops and what it deletes.
 pub(super) fn replay(
     folder: &Path,
     flushed: u64,
     whole: &dyn Fn(&Write) -> Result<bool, FileError>,
+    base: &dyn Fn(&[u8]) -> Option<Bytes>,
     salvager: &mut Salvager,
     take: &mut dyn FnMut(Found) -> Result<(), FileError>,
 ) -> Result<Replayed, FileError> {
@@ -96,7 +97,7 @@ pub(super) fn replay(
             salvager.has_found_damage = true;
         }
         let later = numbers.as_slice();
-        let mut checks = Checks { whole, salvager, next_segment: &|| first_sequence_of(folder, later) };
+        let mut checks = Checks { whole, base, salvager, next_segment: &|| first_sequence_of(folder, later) };
         let (bytes, values) = read(&mut records, first, &mut found.next_sequence, &mut checks, &mut elsewhere, take)?;
         let bytes = bytes + bytes_elsewhere;
         let reopened = reopened(folder, number).at(&records.path)?;
@@ -161,6 +162,7 @@ fn header(segment: &[u8]) -> Option<(u8, u64)> {
 /// The checks that decide whether a record is replayed.
 struct Checks<'a> {
     whole: &'a dyn Fn(&Write) -> Result<bool, FileError>,
+    base: &'a dyn Fn(&[u8]) -> Option<Bytes>,
     salvager: &'a mut Salvager,
     /// The sequence number at which the next segment begins.
     next_segment: &'a dyn Fn() -> Result<Option<u64>, FileError>,
@@ -191,7 +193,7 @@ fn read(
             Some(record) if sequence != *next_sequence => (record.len(), None),
             Some(record) => {
                 let bytes = record.len();
-                let Some((writes, numbers)) = writes_of(record, elsewhere)? else { break };
+                let Some((writes, numbers)) = writes_of(record, checks, elsewhere)? else { break };
                 if !has_blobs(&writes, sequence, &records.path, checks)? {
                     break;
                 }
@@ -226,6 +228,7 @@ fn read(
 /// The writes of a record and the numbers of its value files; `None` if one of those files is missing or damaged.
 fn writes_of(
     record: &[u8],
+    checks: &mut Checks<'_>,
     elsewhere: &mut dyn FnMut(ValueRef, usize) -> Result<Option<Bytes>, FileError>,
 ) -> Result<Option<Writes>, FileError> {
     let mut failure = None;
@@ -235,7 +238,14 @@ fn writes_of(
             None
         })
     };
-    let writes = wal_record::writes(record, &mut read);
+    let mut expand = |key: &[u8], diff: &[u8]| {
+        let value = (checks.base)(key).and_then(|old| wal_record::apply_diff(&old, diff));
+        if value.is_none() {
+            checks.salvager.lose(key);
+        }
+        value
+    };
+    let writes = wal_record::writes(record, &mut read, &mut expand);
     failure.map_or(Ok(writes), Err)
 }
 

@@ -84,7 +84,7 @@ impl Rewriting<'_> {
             self.begin_segment()?;
         }
         // The existing value files cannot be trusted, so their values go into the log itself.
-        self.log.append(&self.writes, &ValueFiles::new(Default::default()))?;
+        self.log.append(&self.writes, &ValueFiles::new(Default::default()), &|_| None)?;
         self.writes.clear();
         self.bytes = 0;
         Ok(())

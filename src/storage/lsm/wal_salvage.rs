@@ -7,11 +7,12 @@ use bytes::Bytes;
 
 use super::wal_record;
 use crate::domain::key::{Slots, StorageKey, Token};
-use crate::storage::damage::{HINTS_LOST_KEY, LogDamage};
+use crate::storage::damage::{HINTS_LOST_KEY, LogDamage, slot_of};
 use crate::storage::data_dir::commit_id::{COMMIT_ID_KEY, CommitId};
 use crate::storage::engine::{Keyspace, Write};
 
-/// Tells damage from a torn write during a replay, and collects the damage. A record that was fsynced cannot be torn.
+/// Distinguishes damage from a torn write during a replay, and collects the damage. A record that was fsynced cannot be
+/// torn.
 #[derive(Debug, Default)]
 pub(super) struct Salvager {
     /// The last commit that is known to be fsynced.
@@ -45,6 +46,14 @@ impl Salvager {
         }
     }
 
+    /// Notes that a key is lost, because its diff builds on a value in a damaged record.
+    pub(super) fn lose(&mut self, key: &[u8]) {
+        let slots = Slots { first: slot_of(key), last: slot_of(key) };
+        if !self.damage.lost.contains(&slots) {
+            self.damage.lost.push(slots);
+        }
+    }
+
     /// The writes to replay instead of a damaged record; `None` if its keys are unknown.
     pub(super) fn salvage(&mut self, record: &[u8]) -> Option<Vec<Write>> {
         let Salvaged { writes, lost } = salvage(record, &self.synced.encode())?;
@@ -65,14 +74,15 @@ struct Salvaged {
 /// Returns `None` if the damage has hit the record's structure, so that its keys are unknown. `synced_id` is the
 /// encoded id of the last commit that is known to be fsynced.
 fn salvage(record: &[u8], synced_id: &[u8]) -> Option<Salvaged> {
-    let (found, _) = wal_record::writes(record, &mut |_, _| None).filter(|(found, _)| !found.is_empty())?;
+    let (found, _) =
+        wal_record::writes(record, &mut |_, _| None, &mut |_, _| None).filter(|(found, _)| !found.is_empty())?;
     let mut salvaged = Salvaged { writes: vec![Write::put(Keyspace::Meta, HINTS_LOST_KEY, [])], lost: Vec::new() };
     let mut damaged_keys = 0;
     for write in found {
         let key = StorageKey::from_bytes(Bytes::copy_from_slice(write.key()));
         let tokens = key.map(|key| (key.token(), Token::of(key.user_key())));
         match (write.space, tokens) {
-            // Such a key is an object's, whatever the keyspace byte says.
+            // Such a key belongs to an object, regardless of the keyspace byte.
             (_, Some((stored, computed))) if stored == computed => {
                 salvaged.writes.push(Write::remove(Keyspace::Objects, write.key()));
                 salvaged.lost.push(only(stored));
@@ -105,7 +115,7 @@ mod tests {
         let keys = ["first", "second"].map(|key| StorageKey::any(0, key.as_bytes()));
         let writes = keys.each_ref().map(|key| Write::put(Keyspace::Objects, key.as_bytes(), [7; 100]));
         let mut record = Vec::new();
-        wal_record::encode(1, &writes, &mut record, &mut |_| None);
+        wal_record::encode(1, &writes, &mut record, &mut |_| None, &|_| None);
         let mut salvaged = 0;
         for bit in 0..record.len() * 8 {
             let mut damaged = record.clone();

@@ -170,7 +170,7 @@ fn stopped_with_a_key() -> tempfile::TempDir {
 }
 
 #[test]
-fn a_removed_lock_file_is_no_corruption() {
+fn a_removed_lock_file_is_not_treated_as_corruption() {
     let dir = stopped_with_a_key();
     fs::remove_file(dir.path().join("objects/lock")).unwrap();
     let opened = open(settings(dir.path())).unwrap();
@@ -178,7 +178,7 @@ fn a_removed_lock_file_is_no_corruption() {
 }
 
 #[test]
-fn a_manifest_of_a_later_release_is_no_corruption() {
+fn a_manifest_of_a_later_release_is_not_treated_as_corruption() {
     let dir = stopped_with_a_key();
     let tables = dir.path().join("objects/sstables");
     crate::storage::data_dir::checksummed_file::write(&tables, "manifest", &[3]).unwrap();
@@ -279,7 +279,7 @@ fn a_memory_node_keeps_only_its_identity() {
 }
 
 #[test]
-fn a_given_engine_that_crashes_keeps_what_was_synced() {
+fn an_injected_engine_keeps_synced_writes_after_a_crash() {
     let dir = tempfile::tempdir().unwrap();
     let engine = Arc::new(MemoryEngine::with_crashes());
     let given = |fsync| Settings {

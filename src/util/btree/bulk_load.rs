@@ -3,7 +3,8 @@
 
 use super::RankedMap;
 use super::entry::Entry;
-use super::node::{Branch, Child, LEAF_BYTES_MAX, Leaf, Node, Separator, children_max, leaf_entries_max, separator};
+use super::leaf::{LEAF_BYTES_MAX, Leaf, Separator, leaf_entries_max, separator};
+use super::node::{Branch, Child, Node, children_max};
 use super::page::Unwritten;
 use std::collections::VecDeque;
 

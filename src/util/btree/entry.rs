@@ -28,3 +28,12 @@ pub trait Entry: Clone + Send + Sync + 'static {
     /// Skips an encoded entry. Returns its name, and whether it sets any field that later entries can refer to.
     fn skip<'a>(reader: &mut Reader<'a>) -> Result<(&'a [u8], bool), Damaged>;
 }
+
+/// A change to any number of entries, which keeps their names and sizes.
+pub trait Transform<T>: std::fmt::Debug + Send + Sync {
+    /// Whether the transform applies to an entry.
+    fn changes(&self, entry: &T) -> bool;
+
+    /// Changes an entry if the transform applies to it.
+    fn apply(&self, entry: &mut T);
+}

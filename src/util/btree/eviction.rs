@@ -57,7 +57,7 @@ impl Sweep {
         }
         self.hand = end;
         let is_readable = |page| page < self.written || pager.promise(page).is_some();
-        if child.page.is_some_and(is_readable) && !std::mem::take(child.is_used.get_mut()) {
+        if child.page.map_or(child.patch.is_some(), is_readable) && !std::mem::take(child.is_used.get_mut()) {
             self.freed_bytes +=
                 child.drop_encoded(pager) + child.node.take().map_or(0, |leaf| leaf.size().memory_bytes);
         }

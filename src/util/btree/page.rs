@@ -1,7 +1,8 @@
-//! Assigns page numbers to modified nodes and hands them out for writing. The `node` module defines the page format.
+//! Assigns page numbers to modified nodes and hands them out for writing.
 
 use super::entry::Entry;
-use super::node::{CHILD_BYTES, Child, Node, decode, encode};
+use super::format::{decode, encode, rebuild};
+use super::node::{CHILD_BYTES, Child, Node};
 use super::pager::{Derived, Pager, Pages, Promised, Size};
 use super::patch::Patch;
 use crate::util::codec;
@@ -35,7 +36,7 @@ impl Unwritten {
 
 /// A patch, and the page that it applies to.
 struct PatchedPage<T> {
-    base: u64,
+    base: Option<u64>,
     patch: Arc<Patch<T>>,
     /// The number of entries in the result.
     length: usize,
@@ -43,13 +44,17 @@ struct PatchedPage<T> {
 
 impl<T> std::fmt::Debug for PatchedPage<T> {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(out, "page {} with a patch", self.base)
+        write!(out, "page {:?} with a patch", self.base)
     }
 }
 
 impl<T: Entry> Derived for PatchedPage<T> {
     fn encode(&self, pages: &dyn Pages, out: &mut Vec<u8>) -> Option<()> {
-        let Some(node) = Node::rebuild(&pages.read(self.base)?, Some(&*self.patch), self.length) else {
+        let page = match self.base {
+            Some(base) => Some(pages.read(base)?),
+            None => None,
+        };
+        let Some(node) = rebuild(page.as_ref(), Some(&*self.patch), self.length) else {
             pages.note_damage();
             return None;
         };
@@ -67,12 +72,12 @@ impl<T: Entry> Child<T> {
         promised: &mut Promised,
         pager: &mut Pager,
     ) {
-        if let Some((patch, base)) = self.patch.clone().zip(self.page) {
+        if let (Some(patch), base) = (self.patch.clone(), self.page) {
             let Size { bytes, memory_bytes } = patch.size();
             let encoded_bytes = self.drop_encoded(pager);
             self.patch = None;
             pager.dropped(memory_bytes + encoded_bytes, 0);
-            pager.freed.push(base);
+            pager.freed.extend(base);
             let (page, pages) = (Arc::new(PatchedPage { base, patch, length: self.length }), pager.pages.clone());
             promised.memory_bytes += memory_bytes;
             promised.pages.insert(*next, page.clone());

@@ -70,7 +70,7 @@ pub(super) struct Pager {
     has_failed: AtomicBool,
     /// The size of the nodes that have no page, and of the patches.
     pub(super) dirty: Size,
-    /// The former pages of the dirty nodes.
+    /// The former pages of the dirty nodes. A page that two leaves have shared may appear twice.
     pub(super) freed: Vec<u64>,
     pub(super) promised: Option<Arc<Promised>>,
     /// The promised pages below this number have been written.

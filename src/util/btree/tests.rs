@@ -1,6 +1,7 @@
 //! Tests of the B+ tree against a sorted map, while its nodes are written back, evicted and reloaded.
 
-use super::node::{LEAF_BYTES_MAX, Node, children_max, leaf_entries_max};
+use super::leaf::{LEAF_BYTES_MAX, leaf_entries_max};
+use super::node::{Node, children_max};
 use super::*;
 use crate::util::codec::put_u32;
 use bytes::Bytes;
@@ -118,7 +119,7 @@ fn check_node(child: &Child<Item>, height: Option<u8>) -> (usize, usize) {
             assert_eq!(leaf.bytes, leaf.entries.iter().map(Entry::bytes).sum::<usize>());
             assert!(leaf.len() <= leaf_entries_max());
             let memory = node.size().memory_bytes;
-            (memory + undecoded, if child.page.is_none() { memory } else { patch })
+            (memory + undecoded, if child.can_be_rebuilt() { patch } else { memory })
         }
         Node::Branch(branch) => {
             assert!(branch.children.len() <= children_max());
@@ -310,4 +311,26 @@ fn most_absent_keys_are_ruled_out_without_reading_an_evicted_leaf() {
     (1u16..20_000).step_by(100).for_each(|key| paged.map.insert_new(key.into(), (key.to_be_bytes(), 100)));
     paged.write_back();
     assert_eq!(look_up(&mut paged, 1).0, 200);
+}
+
+#[test]
+fn leaves_that_split_under_memory_pressure_stay_evicted() {
+    let entry = |key: u16| (key, (key.to_be_bytes(), 100));
+    let mut naive: BTreeMap<u16, Item> = (0..20_000).step_by(4).map(entry).collect();
+    let mut paged = Paged::of(naive.iter().map(|(key, item)| (u64::from(*key), *item)).collect());
+    paged.write_back();
+    paged.map.evict(usize::MAX, paged.next);
+    for (key, item) in (0..30_000).filter(|key| key % 4 > 0).map(entry) {
+        assert_eq!(paged.map.insert(key.into(), item), naive.insert(key, item));
+    }
+    assert!(paged.map.dirty().memory_bytes < naive.len() * 25);
+    // When one half of a page is gone, lookups of its keys reach the other half.
+    for (key, item) in (5000..15_000).filter(|key| key % 500 < 300).map(entry) {
+        assert_eq!(paged.map.remove_if((key.into(), &item.0), |_| true), naive.remove(&key));
+    }
+    paged.map.evict(usize::MAX, paged.next);
+    for (key, item) in (0..30_000).map(entry) {
+        assert_eq!(paged.map.get((key.into(), &item.0)).as_deref(), naive.get(&key));
+    }
+    check(&paged.write_back(), &naive);
 }

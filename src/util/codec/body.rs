@@ -4,13 +4,13 @@
 //! The body always yields the appended bytes in order, whether they were copied or shared.
 
 use super::put_count;
-use crate::util::simulated::is_simulated;
+use crate::util::simulated::{HAS_REAL_FRAMES, is_simulated};
 use bytes::Bytes;
 
 /// The size from which a piece is shared instead of copied. In a simulation, many objects reach it.
 #[inline]
 pub fn blob_bytes_min() -> usize {
-    if is_simulated() { 64 } else { 64 * 1024 }
+    if is_simulated() && !HAS_REAL_FRAMES.get() { 64 } else { 64 * 1024 }
 }
 
 /// Bytes to be sent.
@@ -86,7 +86,7 @@ impl Body {
         self.is_broken_off = true;
     }
 
-    /// Whether it was [broken off](Body::break_off), and must not be sent.
+    /// Whether the body was [broken off](Body::break_off), and must not be sent.
     pub fn is_broken_off(&self) -> bool {
         self.is_broken_off
     }

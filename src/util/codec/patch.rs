@@ -76,7 +76,7 @@ mod tests {
     use proptest::prelude::*;
 
     proptest! {
-        /// Parts of the old bytes in any order, with something new between them.
+        /// The new bytes consist of ranges of the old ones in any order, with other bytes between them.
         #[test]
         fn applying_a_patch_reproduces_the_new_bytes(
             old in proptest::collection::vec(0u8..3, 0..200),

@@ -5,7 +5,7 @@ use super::{GROWTH_MAX, LIMIT, MIB, SMALL_BYTES, is_oom, peak_bytes, start, tran
 use crate::harness::resp::{Connection, Value};
 use std::collections::BTreeSet;
 
-/// How often an argument is repeated, and a request in a transaction.
+/// The number of repetitions of an argument, and of a request in a transaction.
 const TIMES: usize = 500;
 
 /// Commands that would end the test's connection, change its state, or block it. Those with the flag `admin` are left
@@ -65,7 +65,7 @@ fn words(argument: &Value, key: &str, number: &str) -> Vec<String> {
     }
 }
 
-/// A request with the required arguments and with one optional argument, if `option` is its place.
+/// A request with all required arguments, plus the optional argument at index `option`.
 fn request(name: &str, docs: &Value, key: &str, number: &str, option: Option<usize>) -> Vec<String> {
     let is_given = |(at, argument): &(usize, &Value)| option == Some(*at) || !has(entry(argument, "flags"), "optional");
     let given = arguments(docs).iter().enumerate().filter(is_given);
@@ -130,7 +130,7 @@ fn no_command_exceeds_the_limit_alone_or_in_a_transaction() {
         let options = [None].into_iter().chain((0..arguments(docs).len()).map(Some));
         let requests = options.flat_map(|option| NUMBERS.map(|number| request(name, docs, key, number, option)));
         let mut check = |what: String, reply: Value| {
-            // Some small values are free, and a write's reply is never refused once the write is done.
+            // Some small values are not counted, and a write's reply is never refused once the write is done.
             assert!(reply_bytes(&reply) <= 2 * LIMIT, "{what} got a reply of {} MiB", reply_bytes(&reply) / MIB);
             let growth = peak_bytes(&cluster) - before;
             assert!(growth < GROWTH_MAX, "with {what} the peak memory has grown by {} MiB", growth / MIB);

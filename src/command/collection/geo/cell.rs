@@ -36,7 +36,7 @@ pub enum Shape {
 const LONGITUDE_MAX: f64 = 180.0;
 /// The largest absolute latitude that can be encoded. The poles are excluded.
 const LATITUDE_MAX: f64 = 85.051_128_78;
-/// How often each axis is halved for a score: 52 bits, which a double holds exactly.
+/// How many times each axis is halved for a score: 52 bits, which a double holds exactly.
 const STEPS_MAX: u32 = 26;
 /// 2^64.
 const BITS_END: f64 = 18_446_744_073_709_551_616.0;
@@ -248,7 +248,7 @@ pub fn cover(center: Point, shape: Shape) -> Vec<Cell> {
     let around = [(0, 0), (1, 0), (-1, 0), (0, 1), (0, -1), (1, 1), (1, -1), (-1, 1), (-1, -1)];
     let mut cells: Vec<Cell> = Vec::with_capacity(around.len());
     for cell in around.iter().filter(|way| is_needed(way)).map(|(north, east)| middle.neighbour(*north, *east)) {
-        // In a grid of four cells some neighbours are the same.
+        // In a grid of only four cells, some neighbours are the same cell.
         if !cells.contains(&cell) {
             cells.push(cell);
         }

@@ -19,7 +19,7 @@ struct Options {
     rank: i64,
     /// The number of matches to return, or 0 for all. `None` returns one match without an enclosing array.
     count: Option<usize>,
-    /// How many elements are compared, 0 for all.
+    /// The maximum number of elements to compare, or 0 for all.
     compared_max: usize,
 }
 
@@ -129,7 +129,7 @@ pub fn lrem(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
 
 #[cfg(test)]
 mod tests {
-    use crate::command::collection::trial::check;
+    use crate::command::collection::tests::support::check;
 
     #[test]
     fn elements_are_found_from_either_end() {

@@ -56,7 +56,7 @@ pub fn lmpop(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
 
 #[cfg(test)]
 mod tests {
-    use crate::command::collection::trial::check;
+    use crate::command::collection::tests::support::check;
 
     #[test]
     fn an_element_is_added_before_it_is_removed() {

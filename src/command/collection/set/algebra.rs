@@ -109,7 +109,7 @@ fn difference<'a>(sets: &[&'a [Member]], _wanted: usize) -> Vec<&'a Bytes> {
 
 #[cfg(test)]
 mod tests {
-    use crate::command::collection::trial::check;
+    use crate::command::collection::tests::support::check;
 
     #[test]
     fn stored_results_replace_a_destination_of_any_type() {

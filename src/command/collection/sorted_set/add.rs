@@ -138,7 +138,7 @@ fn integer_increment(before: f64, amount: f64) -> Option<i64> {
 
 #[cfg(test)]
 mod tests {
-    use crate::command::collection::trial::check;
+    use crate::command::collection::tests::support::check;
 
     #[test]
     fn only_scores_that_change_are_written() {

@@ -234,7 +234,7 @@ pub fn zintercard(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
 
 #[cfg(test)]
 mod tests {
-    use crate::command::collection::trial::check;
+    use crate::command::collection::tests::support::check;
 
     #[test]
     fn scores_are_weighted_and_aggregated() {

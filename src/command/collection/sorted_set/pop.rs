@@ -68,7 +68,7 @@ fn removed(taken: &[Scored<'_>]) -> Vec<Change> {
 
 #[cfg(test)]
 mod tests {
-    use crate::command::collection::trial::check;
+    use crate::command::collection::tests::support::check;
 
     #[test]
     fn popped_members_are_removed() {

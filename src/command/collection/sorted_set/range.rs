@@ -215,7 +215,7 @@ fn remove(call: &Call<'_>, keys: &[Held], by: By) -> Result<Effect, Reply> {
 
 #[cfg(test)]
 mod tests {
-    use crate::command::collection::trial::check;
+    use crate::command::collection::tests::support::check;
 
     #[test]
     fn ranges_are_returned_removed_and_stored() {

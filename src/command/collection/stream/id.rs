@@ -23,7 +23,7 @@ impl Id {
         (self.0 >> 64) as u64
     }
 
-    /// Its sequence number.
+    /// The sequence number.
     pub fn sequence(self) -> u64 {
         self.0 as u64
     }

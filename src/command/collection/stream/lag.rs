@@ -6,11 +6,11 @@ use super::layout::{Group, Header, Stream};
 /// The stream properties from which `entries-read` and `lag` are computed.
 #[derive(Default)]
 pub struct Progress {
-    /// Its counters.
+    /// The stream's counters.
     pub header: Header,
-    /// The number of its entries.
+    /// The number of entries.
     pub length: u64,
-    /// The ID of its first entry.
+    /// The ID of the first entry.
     pub first_id: Id,
 }
 

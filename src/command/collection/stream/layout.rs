@@ -91,7 +91,7 @@ pub struct Header {
 /// The position of a consumer group.
 #[derive(Clone, Copy, Debug)]
 pub struct Group {
-    /// The last ID that it has delivered.
+    /// The last ID that the group has delivered.
     pub last_id: Id,
     /// The number of entries ever added up to `last_id`, if it is known.
     pub entries_read: Option<u64>,
@@ -100,9 +100,9 @@ pub struct Group {
 /// A consumer's times, in Unix milliseconds.
 #[derive(Clone, Copy, Debug)]
 pub struct Consumer {
-    /// Its last attempt to read or claim.
+    /// When the consumer last tried to read or claim entries.
     pub seen_ms: u64,
-    /// Its last successful attempt.
+    /// When the consumer last read or claimed entries successfully.
     pub active_ms: Option<u64>,
 }
 
@@ -142,7 +142,7 @@ impl Fields {
 /// A stream, and the changes that one command makes to it.
 pub struct Stream<'a> {
     members: &'a dyn Ordered,
-    /// Its counters, which are stored with any change.
+    /// The stream's counters, which are stored with every change.
     pub header: Header,
     /// The new value of each changed member; `None` removes it.
     changes: BTreeMap<Bytes, Option<Bytes>>,

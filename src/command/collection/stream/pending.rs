@@ -42,6 +42,7 @@ pub fn xpending(call: &Call<'_>, stream: &mut Stream<'_>) -> Result<Reply, Reply
     let (count, start, end) = (integer(count)?.max(0) as usize, Id::parse_start(start)?, Id::parse_end(end)?);
     groups::find(stream, key, group, "")?;
     let ranks = stream.pending_ranks(group, consumer.first().map(|name| &name[..]), start, end);
+    let ranks = if min_idle_ms == 0 { ranks.start..ranks.start + ranks.len().min(count) } else { ranks };
     let mut replies = Vec::new();
     let is_idle = |(_, pending): &(Id, Pending)| idle_ms(pending, call.now_ms) >= min_idle_ms;
     for (id, pending) in stream.pending_at(group, ranks).filter(is_idle).take(count) {

@@ -78,7 +78,7 @@ fn too_many_arguments(subcommand: &str) -> Reply {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::arguments::target::trial::arguments;
+    use crate::command::arguments::target::test_support::arguments;
 
     #[test]
     fn pause_arguments_are_parsed_as_in_redis() {

@@ -1,5 +1,5 @@
 use super::*;
-use crate::command::arguments::target::trial::{NOW_MS, object, one, target_named};
+use crate::command::arguments::target::test_support::{NOW_MS, object, one, target_named};
 use crate::domain::object::Object;
 use crate::dynamo::message::operation::Failure;
 use crate::session::clients::Clients;
@@ -13,7 +13,7 @@ fn watched(key: &str, object: &Object) -> Watched {
     Watched { version: WatchVersion::of(&key, object, NOW_MS, Hlc(0)), key, index: 0, place: place(), r: None }
 }
 
-/// The place of database 0 if nothing was ever swapped.
+/// The stored database for index 0, assuming no swaps.
 fn place() -> Place {
     Places::default().of(0)
 }
@@ -90,8 +90,8 @@ fn exec_returns_nil_if_any_watched_key_has_changed() {
 fn a_key_that_cannot_be_read_discards_the_transaction() {
     let all = vec![watched("k", &one("v")), watched("l", &one("v"))];
     let line = error(verdict(all, vec![too_few(), Outcome::Got(one("v"))], NOW_MS));
-    let told = "EXECABORT Transaction discarded because a watched key could not be read: NOREPLICAS ";
-    assert!(line.starts_with(told), "{line}");
+    let expected = "EXECABORT Transaction discarded because a watched key could not be read: NOREPLICAS ";
+    assert!(line.starts_with(expected), "{line}");
 }
 
 #[test]

@@ -1,5 +1,5 @@
 use super::*;
-use crate::command::arguments::target::trial::{
+use crate::command::arguments::target::test_support::{
     NOW_MS, arguments, asks, asks_many, feed, object, one, replies, target_named, writes,
 };
 use crate::domain::collection::Kind;
@@ -130,7 +130,7 @@ fn a_large_collection_is_deleted_only_if_its_version_matches() {
     for (number, sibling) in long.siblings.iter_mut().enumerate() {
         sibling.name = Some(Name { kind: Kind::Hash, name: number.to_string().into() });
     }
-    let carried = || [Outcome::told(Vec::new())];
+    let carried = || [Outcome::from_replies(Vec::new())];
     let (deletion, _) = asks(feed(begun(transfer(true, true), long.clone(), one("w")), carried()));
     let OperationKind::Edit(edit) = deletion.kind else { panic!("{:?}", deletion.kind) };
     let (seen, mut later) = (edit.seen.unwrap(), long.clone());

@@ -31,11 +31,11 @@ pub struct Rule {
     pub name: &'static str,
     /// `warning` or `critical`.
     pub severity: &'static str,
-    /// The alert fires if any of them holds.
+    /// The alert fires if any of these conditions holds.
     pub conditions: &'static [Condition],
     /// What is wrong. `{node}` stands for the reporting node, and `{culprit}` for each node that it blames.
     pub problem: &'static str,
-    /// What to do.
+    /// The recommended action for the operator.
     pub remedy: &'static str,
 }
 

@@ -77,6 +77,8 @@ section! {
         => counter("dynamis_locks_overtaken_total", "Plain batches that went ahead of a transaction that no majority could decide."),
     "first_home_takeovers": server.coordinator.first_homes.takeovers.load(Relaxed)
         => counter("dynamis_first_home_takeovers_total", "Times this node took over the writes of an unreachable or silent node."),
+    "first_home_stepped_back": u8::from(server.coordinator.first_homes.has_stepped_back())
+        => gauge("dynamis_first_home_stepped_back", "1 while this node leaves its keys' writes to faster nodes."),
     "pops_put_back": server.coordinator.deliveries.put_back.load(Relaxed)
         => counter("dynamis_pops_put_back_total", "Blocking pops that were undone because their reply may not have been sent."),
     "transaction_groups": stats.transaction_groups.load(Relaxed)
@@ -93,6 +95,10 @@ section! {
         => counter("dynamis_lock_waits_total", "Times a request waited for a transaction."),
     "lock_timeouts": server.coordinator.locks.timeouts.load(Relaxed)
         => counter("dynamis_lock_timeouts_total", "Times such a wait timed out."),
+    "drafted_operations": stats.drafted.sum()
+        => counter("dynamis_drafted_operations_total", "Operations that this first home ran in one round trip."),
+    "drafts_refused": stats.drafts_refused.load(Relaxed)
+        => counter("dynamis_drafts_refused_total", "One-round writes that a replica refused because its copy differed or was locked."),
     "hedged_reads": stats.hedged_reads.load(Relaxed)
         => counter("dynamis_hedged_reads_total", "Reads sent to an additional home node because another was slow."),
     "read_repairs": stats.read_repairs.load(Relaxed)

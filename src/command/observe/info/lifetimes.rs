@@ -19,12 +19,12 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 const LOADING_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// The mean expiry time of the keys in each stored database.
-type Means = [Option<u64>; DATABASES as usize];
+type MeanExpiries = [Option<u64>; DATABASES as usize];
 
 /// The most recent sample of expiry times.
 #[derive(Debug, Default)]
 pub struct Lifetimes {
-    means: Mutex<Means>,
+    means: Mutex<MeanExpiries>,
     sampled_at: Mutex<Option<Instant>>,
 }
 

@@ -26,9 +26,9 @@ impl Display for Kind {
 /// The metric that exports one `INFO` field.
 #[derive(Debug)]
 pub struct Metric {
-    /// Its name in INFO.
+    /// The field name in INFO.
     pub field: &'static str,
-    /// Its name for Prometheus.
+    /// The Prometheus metric name.
     pub name: &'static str,
     /// The metric type.
     pub kind: Kind,

@@ -18,7 +18,7 @@ use bytes::Bytes;
 pub struct Event {
     /// The letter of its class, as in `notify-keyspace-events`.
     pub class: u8,
-    /// Its name.
+    /// The event's name.
     pub name: &'static str,
     /// The key.
     pub key: StorageKey,
@@ -48,11 +48,11 @@ impl Events {
     }
 }
 
-/// The events of a command that was answered.
+/// The events of a command that has finished.
 pub fn events(entry: &Entry, arguments: &[Bytes], reply: &Reply, trace: &Trace) -> Vec<Event> {
     let (command, mut events) = (entry.command, Events::default());
     let sets_bits = matches!(command.emits, Emits::Fixed(event::Event { name: "setbit", .. }));
-    // A BITFIELD of which every part overflowed has written nothing new.
+    // A BITFIELD changes nothing if all its subcommands overflow.
     let is_refused = |reply: &Reply| matches!(reply, Reply::Encoded(parts) if !parts.contains(&b':'));
     if matches!(reply, Reply::Error(_)) || (sets_bits && is_refused(reply)) {
         return events.0;

@@ -48,7 +48,7 @@ pub struct Traced {
     pub key: StorageKey,
     /// Its previous number of members, if that is known.
     pub members: Option<usize>,
-    /// What was written last.
+    /// The command's last write to the key.
     pub written: Option<Written>,
     /// The type of the collection in which one member was written, if the command does not imply it.
     pub settled: Option<Kind>,
@@ -110,7 +110,7 @@ impl Trace {
     }
 
     /// Records the outcome of an operation.
-    fn came(&mut self, plan: &Plan, outcome: &mut Outcome, now_ms: u64) {
+    fn came(&mut self, plan: &TracedOperation, outcome: &mut Outcome, now_ms: u64) {
         let holds = |members, expires| Written::Holds { members, expires, is_changed: true };
         let key = &plan.key;
         match (&plan.what, &mut *outcome) {
@@ -144,9 +144,9 @@ impl Trace {
                 let held = head.shown(now_ms).map(|_| Held::String(Bytes::new()));
                 self.read(key, held.as_ref());
             }
-            (What::Counts { counts, told }, Outcome::Edited(edited)) => {
+            (What::Counts { counts, notification }, Outcome::Edited(edited)) => {
                 let all = edited.result.replies();
-                let (answer, is_changed) = told.of(all);
+                let (answer, is_changed) = notification.of(all);
                 if answer.is_ok() {
                     let traced = self.of(key);
                     let (members, differs) = match counts {
@@ -217,7 +217,7 @@ fn left(names: &mut HashSet<Bytes>, writes: &[Write]) -> usize {
 }
 
 /// An operation's key, and how to interpret its outcome.
-struct Plan {
+struct TracedOperation {
     key: StorageKey,
     what: What,
 }
@@ -229,9 +229,9 @@ enum What {
     Reports,
     /// The command may have been surrounded by auxiliary commands.
     Counts {
-        /// Whether the first and the last count the members.
+        /// Whether the first and last commands are auxiliary ones that count the members.
         counts: bool,
-        told: Notification,
+        notification: Notification,
     },
     Puts {
         is_value: bool,
@@ -246,7 +246,7 @@ enum What {
 
 /// How to extract a command's reply from those of the auxiliary commands around it.
 enum Notification {
-    /// It is the one before the last, or the only one.
+    /// The client's reply is the second to last, or the only one.
     Itself,
     /// `CH` was added, so the reply counts the changed members. The client gets the number of new members instead,
     /// unless it has sent `CH` itself.
@@ -265,8 +265,8 @@ impl Notification {
                 let changed = count(Some(&answer)).unwrap_or_default();
                 let added =
                     count(all.last()).unwrap_or_default().saturating_sub(count(all.first()).unwrap_or_default());
-                let told = if *are_asked_for { answer } else { Ok(Bytes::from(format!(":{added}\r\n"))) };
-                (told, Some(changed > 0))
+                let reply = if *are_asked_for { answer } else { Ok(Bytes::from(format!(":{added}\r\n"))) };
+                (reply, Some(changed > 0))
             }
             (Notification::Score, Ok(score)) => {
                 let is_changed = !is_null(score) && all.get(1).is_none_or(|before| before.as_ref() != Ok(score));
@@ -285,9 +285,9 @@ fn count(reply: Option<&EncodedReply>) -> Option<usize> {
     }
 }
 
-impl Plan {
+impl TracedOperation {
     /// Plans the tracing of an operation, and adds auxiliary commands to it if necessary.
-    fn of(operation: &mut Operation) -> Plan {
+    fn of(operation: &mut Operation) -> TracedOperation {
         let what = match &mut operation.kind {
             OperationKind::Ask(request) if request.query == Query::Excerpt => What::ReadsExcerpt,
             OperationKind::Get
@@ -296,7 +296,7 @@ impl Plan {
             | OperationKind::Probe
             | OperationKind::Ask(_) => What::Reads,
             OperationKind::Put(put) => What::Puts { is_value: put.value.is_some(), expires: put.expiry.is_some() },
-            OperationKind::Expire { .. } => What::Updates,
+            OperationKind::Sequence(_) | OperationKind::Expire { .. } => What::Updates,
             OperationKind::Increment(_) => What::Adds,
             OperationKind::Edit(edit) => match &mut edit.work {
                 Work::Run(requests) => surround(requests),
@@ -305,16 +305,18 @@ impl Plan {
                 Work::Update(_) | Work::Expire(_) => What::Updates,
             },
         };
-        Plan { key: operation.key.clone(), what }
+        TracedOperation { key: operation.key.clone(), what }
     }
 }
 
 /// Adds commands that count the members before and after the only request.
 fn surround(requests: &mut Vec<Request>) -> What {
-    let [request] = &mut requests[..] else { return What::Counts { counts: false, told: Notification::Itself } };
+    let [request] = &mut requests[..] else {
+        return What::Counts { counts: false, notification: Notification::Itself };
+    };
     let arguments = request.arguments.clone();
     let Found::Command(entry) = find(&arguments) else {
-        return What::Counts { counts: false, told: Notification::Itself };
+        return What::Counts { counts: false, notification: Notification::Itself };
     };
     if entry.command.writes_stream() {
         Events::ask_for(&mut request.arguments);
@@ -326,7 +328,7 @@ fn surround(requests: &mut Vec<Request>) -> What {
         Some(Kind::Set) => "scard",
         Some(Kind::SortedSet) => "zcard",
         Some(Kind::List) => "llen",
-        Some(Kind::Stream) | None => return What::Counts { counts: false, told: Notification::Itself },
+        Some(Kind::Stream) | None => return What::Counts { counts: false, notification: Notification::Itself },
     };
     let key =
         entry.command.key_places(&arguments).next().and_then(|place| arguments.get(place)).cloned().unwrap_or_default();
@@ -336,7 +338,7 @@ fn surround(requests: &mut Vec<Request>) -> What {
     };
     let counts = || asks(vec![Bytes::from_static(counting.as_bytes()), key.clone()]);
     let (before, after) = (counts(), counts());
-    let (told, mut all) = match (event, arguments.last()) {
+    let (notification, mut all) = match (event, arguments.last()) {
         (Some("zincr"), Some(member)) => {
             let score = asks(vec![Bytes::from_static(b"zscore"), key.clone(), member.clone()]);
             (Notification::Score, vec![before, score])
@@ -352,7 +354,7 @@ fn surround(requests: &mut Vec<Request>) -> What {
     all.push(request.clone());
     all.push(after);
     *requests = all;
-    What::Counts { counts: true, told }
+    What::Counts { counts: true, notification }
 }
 
 /// Wraps a step so that its operations are traced. With `looks_first`, its keys are probed before a write that does not
@@ -361,9 +363,9 @@ pub fn listen(step: Step, trace: &Arc<Mutex<Trace>>, looks_first: bool) -> Step 
     let Step::Ask(mut operations, then) = step else { return step };
     let writes = operations.iter().any(|operation| !operation.kind.is_read());
     if looks_first && writes && !operations.iter().any(is_counted) {
-        return look_first(operations, then, trace);
+        return probe_first(operations, then, trace);
     }
-    let plans: Vec<Plan> = operations.iter_mut().map(Plan::of).collect();
+    let plans: Vec<TracedOperation> = operations.iter_mut().map(TracedOperation::of).collect();
     let (listened, after) = (trace.clone(), trace.clone());
     let note = move |outcomes: &mut Outcomes, now_ms| {
         let mut trace = listened.lock();
@@ -404,7 +406,7 @@ fn is_counted(operation: &Operation) -> bool {
 }
 
 /// Probes the keys of a step before running it.
-fn look_first(operations: Operations, then: Then, trace: &Arc<Mutex<Trace>>) -> Step {
+fn probe_first(operations: Operations, then: Then, trace: &Arc<Mutex<Trace>>) -> Step {
     let look = |operation: &Operation| Operation {
         key: operation.key.clone(),
         kind: OperationKind::Probe,
@@ -433,7 +435,9 @@ fn look_first(operations: Operations, then: Then, trace: &Arc<Mutex<Trace>>) -> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::arguments::target::trial::{NOW_MS, arguments, asks, one, replies, target, target_named};
+    use crate::command::arguments::target::test_support::{
+        NOW_MS, arguments, asks, one, replies, target, target_named,
+    };
     use crate::domain::causality::Context;
     use crate::dynamo::message::operation::Edit;
     use crate::resp::reply::Reply;
@@ -444,9 +448,9 @@ mod tests {
         Request::new(arguments.clone(), collection::needs(&arguments))
     }
 
-    /// Traces a single-key edit whose requests get the replies `told`. Returns those requests, the client's reply and
+    /// Traces a single-key edit whose requests get the replies `encoded`. Returns those requests, the client's reply and
     /// the trace of the key.
-    fn evaluated(line: &str, told: &[&'static str]) -> (Vec<String>, Reply, Option<Traced>) {
+    fn evaluated(line: &str, encoded: &[&'static str]) -> (Vec<String>, Reply, Option<Traced>) {
         let operation = target().operation(Edit::kind(Work::Run(vec![request(line)])));
         let answer = |mut outcomes: Outcomes, _| match outcomes.pop() {
             Some(Outcome::Edited(edited)) => {
@@ -466,8 +470,8 @@ mod tests {
                 .collect::<Vec<_>>()
                 .join(" ")
         };
-        let told = told.iter().map(|told| Ok(Bytes::from(format!("{told}\r\n")))).collect();
-        let edited = Outcome::told(told);
+        let encoded = encoded.iter().map(|encoded| Ok(Bytes::from(format!("{encoded}\r\n")))).collect();
+        let edited = Outcome::from_replies(encoded);
         let reply = replies(then.run(smallvec![edited], NOW_MS));
         (requests.into_iter().map(line).collect(), reply, trace.lock().keys.pop())
     }
@@ -487,10 +491,10 @@ mod tests {
 
     #[test]
     fn a_new_score_counts_as_a_change_without_a_new_member() {
-        for (line, told) in [("zadd k 2 a", ":0\r\n"), ("zadd k ch 2 a", ":1\r\n")] {
+        for (line, encoded) in [("zadd k 2 a", ":0\r\n"), ("zadd k ch 2 a", ":1\r\n")] {
             let (asked, reply, traced) = evaluated(line, &[":1", ":1", ":1"]);
             assert!(asked[1].starts_with("zadd k CH "), "{asked:?}");
-            assert_eq!((reply, traced.unwrap().written), (Reply::Encoded(told.into()), holds(1, true)), "{line}");
+            assert_eq!((reply, traced.unwrap().written), (Reply::Encoded(encoded.into()), holds(1, true)), "{line}");
         }
         assert_eq!(evaluated("zadd k 2 a", &[":1", ":0", ":1"]).2.unwrap().written, holds(1, false));
         let (asked, _, traced) = evaluated("zincrby k 0 a", &[":1", "$1\r\n2", "$1\r\n2", ":1"]);

@@ -10,9 +10,9 @@ use std::collections::VecDeque;
 /// One entry of the slow log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Slow {
-    /// When it was answered, in Unix seconds.
+    /// When the command finished, in Unix seconds.
     pub at_s: u64,
-    /// How long it took, in microseconds.
+    /// The command's duration, in microseconds.
     pub took_us: u64,
     /// The time that it spent waiting, by cause.
     pub waits: Waits,

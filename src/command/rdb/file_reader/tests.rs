@@ -1,5 +1,5 @@
 use super::*;
-use crate::command::arguments::target::trial::{NOW_MS, object};
+use crate::command::arguments::target::test_support::{NOW_MS, object};
 use crate::command::rdb::file_writer::FileWriter;
 use crate::domain::collection::{Collection, Kind, Member, score_bytes};
 

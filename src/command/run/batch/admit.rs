@@ -19,11 +19,11 @@ use bytes::Bytes;
 /// The error for a client that has not logged in.
 pub const NOT_AUTHENTICATED: &str = "NOAUTH Authentication required.";
 
-/// As many bytes of an unknown command's arguments are shown.
+/// The maximum number of argument bytes quoted in the error for an unknown command.
 const SHOWN_BYTES: usize = 128;
 
-/// Lets a request through to its handler, or says in Redis's words why not. `child`: it was queued, and let through then;
-/// a name and a number of words it still needs.
+/// Returns a request's handler, or the error with which Redis would reject it. A `child` of EXEC was admitted when it
+/// was queued, so only its name, arity and permissions are checked again.
 pub fn admit(
     found: Option<&'static Entry>,
     arguments: &[Bytes],
@@ -55,12 +55,12 @@ pub fn admit(
     Ok(handler)
 }
 
-/// What C would print of a word: all before its first NUL.
+/// Truncates an argument at its first NUL, as C's `printf` does.
 fn printed(argument: &[u8]) -> &[u8] {
     argument.split(|byte| *byte == 0).next().unwrap_or_default()
 }
 
-/// The error for words that name nothing.
+/// The error for an unknown command or subcommand.
 fn not_found(arguments: &[Bytes]) -> String {
     let first = |argument: &Bytes| text(printed(&argument[..argument.len().min(SHOWN_BYTES)])).into_owned();
     if let Found::NoSubcommand(container) = table::find(arguments) {
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn refusals_are_redis_s() {
+    fn rejections_match_redis() {
         assert_eq!(refusal("foo a b", true), "ERR unknown command 'foo', with args beginning with: 'a' 'b' ");
         assert_eq!(refusal("FOO", true), "ERR unknown command 'FOO', with args beginning with: ");
         assert_eq!(refusal("client foo", true), "ERR unknown subcommand 'foo'. Try CLIENT HELP.");
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn subscribers_of_resp2_only_subscribe_and_leave() {
+    fn resp2_subscribers_cannot_run_ordinary_commands() {
         let mut session = stranger(true);
         session.subscriptions = [0, 0, 1];
         let context = "only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context";
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn a_user_is_refused_what_it_may_not_do() {
+    fn commands_without_permission_are_rejected() {
         let mut session = stranger(true);
         let mut rules = Rules::everything();
         rules.selectors[0].keys = Some(Vec::new());
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn strangers_may_only_log_in_and_leave() {
+    fn unauthenticated_clients_may_only_log_in_or_quit() {
         assert_eq!(refusal("get a", false), "NOAUTH Authentication required.");
         assert_eq!(refusal("get", false), "ERR wrong number of arguments for 'get' command");
         for open in ["auth x", "hello", "hello 3", "quit", "reset"] {

@@ -24,26 +24,31 @@ use crate::session::waiters::{KEYS_MAX, Waiter};
 use crate::session::{Replies, Session};
 use bytes::Bytes;
 
-/// The attempt of a batch.
+/// The state of a batch's attempt to run a blocking command.
 #[derive(Debug, Default)]
 pub enum Attempt {
-    /// None has started.
+    /// No attempt has started.
     #[default]
     None,
-    /// It is the request at this position.
+    /// The request at this position is being attempted.
     Running(usize, Line),
     /// The request at this position has to wait.
     Blocked(usize),
-    /// It has its reply, perhaps with popped elements.
+    /// The attempt has produced a reply, which may contain popped elements.
     Answered(Option<Delivery>),
 }
 
 /// How a request would wait if it started now.
 #[inline]
 pub fn wanted(session: &Session, entry: &Entry, arguments: &[Bytes]) -> Option<Block> {
-    let blocks = entry.command.blocks?;
     let may_wait = session.transaction.is_none() && !session.is_script;
-    (may_wait && entry.command.takes(arguments.len())).then(|| blocks(arguments)).flatten()
+    may_wait.then(|| wanted_outside_multi(entry, arguments)).flatten()
+}
+
+/// How a request waits if it is neither queued nor called by a script.
+#[inline]
+pub fn wanted_outside_multi(entry: &Entry, arguments: &[Bytes]) -> Option<Block> {
+    entry.command.blocks.filter(|_| entry.command.takes(arguments.len())).and_then(|blocks| blocks(arguments))
 }
 
 /// The reply to a command whose wait has ended without another attempt.
@@ -54,7 +59,7 @@ pub fn ending(session: &Session) -> Option<Reply> {
     })
 }
 
-/// Puts the client in line, unless it already is. This must precede the attempt's locks.
+/// Adds the client to the wait queues, unless it is already in them. Call this before the attempt takes its locks.
 pub fn join(
     server: &Server,
     session: &mut Session,
@@ -76,15 +81,15 @@ pub fn join(
     })
 }
 
-/// Ends the transaction of the attempt at `position`, which has its reply.
+/// Ends the transaction of the attempt at `position`, which has its reply. A forwarded attempt brings its `delivery`.
 pub async fn finish(
     server: &Server,
     session: &mut Session,
     isolation: &mut Isolation,
     pending: &mut [PendingReply],
     (position, line): (usize, Line),
+    mut delivery: Option<Delivery>,
 ) -> Attempt {
-    let mut delivery = None;
     if let Some(popped) = session.waiter.as_ref().and_then(|waiter| waiter.popped.lock().take()) {
         delivery = Some(server.coordinator.begin_delivery(popped).await);
     }

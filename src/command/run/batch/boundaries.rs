@@ -1,12 +1,12 @@
 //! Finds the places in a batch at which a transaction ends or starts, and ends or starts it.
 //!
 //! Three kinds of work begin at such a boundary: an [isolated](super::isolation) part of the batch, one attempt of a
-//! [blocking] command, and a run of consecutive scripts. The scripts run at the boundary itself. Their commands then
-//! only collect the replies, and cannot be held back any more.
+//! [blocking] command, and a run of consecutive scripts. The scripts run at the boundary itself, and so does work that
+//! is [forwarded](super::forwarding). Those commands then only collect the replies, and cannot be held back any more.
 
 use super::admit::admit;
 use super::blocking::{self, Attempt};
-use super::{Batch, Presence, isolation};
+use super::{Presence, RequestBatch, isolation};
 use crate::command::collection::blocking::Block;
 use crate::command::run::scheduler::Host;
 use crate::command::script;
@@ -14,16 +14,15 @@ use crate::command::table::Entry;
 use crate::command::table::flag;
 use crate::coordinator::transaction::mode::TransactionKind;
 
-/// The most scripts of a pipeline that share a transaction.
-const SHARED_SCRIPTS_MAX: usize = 64;
-
-impl<P: Presence + Sync> Batch<'_, P> {
+impl<P: Presence + Sync> RequestBatch<'_, P> {
     /// See [`Host::is_boundary`].
     pub(super) fn has_boundary_before(&self, next: usize) -> bool {
         let is_open = self.isolation.is_open() || matches!(self.attempt, Attempt::Running(..));
         self.isolation.in_place_from == Some(next)
             || (next >= self.isolation.end
+                && self.ready_replies.is_empty()
                 && (is_open
+                    || self.may_forward_script(next)
                     || self.starts_transaction(next)
                     || self.block(next).is_some()
                     || self.starts_scripts(next)))
@@ -41,8 +40,9 @@ impl<P: Presence + Sync> Batch<'_, P> {
             return;
         }
         if let Attempt::Running(position, line) = std::mem::take(&mut self.attempt) {
-            let Batch { server, session, isolation, pending, .. } = self;
-            self.attempt = blocking::finish(server, session, isolation, pending, (position, line)).await;
+            let RequestBatch { server, session, isolation, pending, delivery, .. } = self;
+            self.attempt =
+                blocking::finish(server, session, isolation, pending, (position, line), delivery.take()).await;
             return;
         }
         self.isolation.commit(&mut self.pending).await;
@@ -50,6 +50,12 @@ impl<P: Presence + Sync> Batch<'_, P> {
             return;
         }
         let first = self.order[next];
+        if self.may_forward_script(next) {
+            self.isolation.end = next + 1;
+            if self.delegate(next).await {
+                return;
+            }
+        }
         if self.starts_scripts(next) {
             return self.run_scripts(next).await;
         }
@@ -57,7 +63,7 @@ impl<P: Presence + Sync> Batch<'_, P> {
             (self.attempt, self.isolation.end) = (Attempt::Running(first, block.line.clone()), next + 1);
             let request = (entry, &self.requests[first].arguments[..]);
             let pending_reply = &mut self.pending[first];
-            // A client that may not use the keys must not take a place in their lines.
+            // A client without permission for the keys must not join their wait queues.
             if admit(Some(entry), request.1, self.session, false, &mut pending_reply.permitted).is_ok()
                 && let Err(refusal) = blocking::join(self.server, self.session, request, block)
             {
@@ -65,6 +71,9 @@ impl<P: Presence + Sync> Batch<'_, P> {
             }
         }
         if !self.starts_transaction(next) || blocking::ending(self.session).is_some() {
+            return;
+        }
+        if self.may_delegate() && self.delegate(next).await {
             return;
         }
         let is_shared = self.session.transaction.is_none() && !self.server.coordinator.is_single_node();
@@ -126,7 +135,12 @@ impl<P: Presence + Sync> Batch<'_, P> {
         pending_reply.found.is_some_and(|entry| entry.command.runs_script()) && !pending_reply.child
     }
 
-    /// Whether several scripts that may share a transaction start here. Monitors and client tracking need each by itself.
+    fn may_forward_script(&self, next: usize) -> bool {
+        self.is_script(next) && self.session.transaction.is_none() && self.may_delegate()
+    }
+
+    /// Whether several scripts that may share a transaction start here. Monitors and client tracking require each
+    /// script to run separately.
     fn starts_scripts(&self, next: usize) -> bool {
         self.is_script(next)
             && self.is_script(next + 1)
@@ -137,7 +151,7 @@ impl<P: Presence + Sync> Batch<'_, P> {
 
     async fn run_scripts(&mut self, next: usize) {
         let (first, mut count) = (self.order[next], 0);
-        while count < SHARED_SCRIPTS_MAX && self.is_script(next + count) && !self.is_held(next + count) {
+        while count < isolation::SHARED_SCRIPTS_MAX && self.is_script(next + count) && !self.is_held(next + count) {
             let (pending_reply, arguments) =
                 (&mut self.pending[first + count], &self.requests[first + count].arguments);
             let admitted = admit(pending_reply.found, arguments, self.session, false, &mut pending_reply.permitted);
@@ -148,11 +162,10 @@ impl<P: Presence + Sync> Batch<'_, P> {
         }
         self.session.databases = self.server.coordinator.databases();
         self.timings.read();
-        self.script_replies =
+        self.ready_replies =
             script::run_together(self.server, self.session, &self.requests[first..first + count]).await.into();
         // After a failed attempt, the handler runs all of these scripts one by one.
-        self.isolation.end =
-            next + if self.script_replies.is_empty() { count.max(1) } else { self.script_replies.len() };
+        self.isolation.end = next + if self.ready_replies.is_empty() { count.max(1) } else { self.ready_replies.len() };
         self.now_ms();
     }
 }

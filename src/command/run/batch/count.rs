@@ -9,8 +9,8 @@ use crate::command::observe::stats::{CommandStats, Stats};
 use crate::command::run::timings::Timings;
 use crate::resp::reply::Reply;
 
-/// Counts what a batch did. Runs of one command are added up first: a pipeline of GETs is one addition.
-/// `tracks`: how long runs took is kept, too (`latency-tracking`).
+/// Adds a batch to the command statistics. Consecutive calls of one command are summed first, so a pipeline of GETs
+/// costs one update. If `tracks` is set (`latency-tracking`), their latencies are recorded too.
 pub fn count(stats: &Stats, tracks: bool, pending: &[PendingReply], microseconds: u64, timings: &Timings) {
     let answered = pending.iter().filter(|pending_reply| pending_reply.is_due()).count() as u64;
     let each = microseconds / answered.max(1);
@@ -45,7 +45,7 @@ pub fn count(stats: &Stats, tracks: bool, pending: &[PendingReply], microseconds
     stats.commands_run.add(answered);
 }
 
-/// Counts how long the runs of one command took: those of one round at once.
+/// Records the latencies of consecutive calls of one command, with one update per round.
 fn track(command: &CommandStats, run: &[PendingReply], timings: &Timings) {
     let times = command.times.get_or_init(Box::default);
     for alike in run.chunk_by(|a, b| (a.began, a.answered) == (b.began, b.answered)) {
@@ -81,14 +81,14 @@ mod tests {
         stats
     }
 
-    /// Of a command: calls, microseconds, rejected, failed.
+    /// Returns a command's calls, microseconds, rejected calls and failed calls.
     fn of(stats: &Stats, name: &str) -> [u64; 4] {
         let command = &stats.commands[usize::from(table().named(name.as_bytes()).unwrap().number)];
         [&command.calls, &command.microseconds, &command.rejected, &command.failed].map(|counter| counter.sum())
     }
 
     #[test]
-    fn runs_refusals_and_failures_count_apart_and_share_the_time() {
+    fn calls_rejections_and_failures_are_counted_separately() {
         let mut pending = vec![
             pending_reply("get a", value()),
             pending_reply("get b", Reply::Null),
@@ -99,17 +99,13 @@ mod tests {
         pending.push(PendingReply { reply: None, ..pending_reply("get a", Reply::Ok) });
         pending.push(PendingReply { counted: true, ..pending_reply("get a", value()) });
         let stats = counted(&pending, false);
-        assert_eq!(
-            of(&stats, "get"),
-            [2, 150, 1, 0],
-            "what was queued, never ran or is counted already does not count"
-        );
+        assert_eq!(of(&stats, "get"), [2, 150, 1, 0], "queued, unexecuted and already counted requests are skipped");
         assert_eq!(of(&stats, "set"), [1, 75, 0, 1]);
         assert_eq!((stats.commands_run.sum(), stats.errors.sum()), (4, 2));
     }
 
     #[test]
-    fn times_are_kept_when_they_are_tracked() {
+    fn latencies_are_recorded_when_tracking_is_on() {
         let times = |tracks| {
             let stats = counted(&[pending_reply("get a", value()), pending_reply("get b", value())], tracks);
             let get = &stats.commands[usize::from(table().named(b"get").unwrap().number)];

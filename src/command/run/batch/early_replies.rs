@@ -10,18 +10,18 @@ use crate::domain::allowance::Claim;
 use crate::dynamo::message::operation::{Failure, Outcome};
 use crate::session::{PortKind, Session};
 
-/// How a batch has done since it last ran out of room.
+/// The progress of a batch since it last exhausted its memory budget.
 #[derive(Default)]
 pub struct EarlyReplies {
     /// Whether a command was answered.
     pub got_on: bool,
-    /// How many of the requests had their answers handed over.
+    /// The number of requests whose replies have been passed to the connection.
     handed_over: usize,
     /// Whether the last attempt to get more memory failed.
     was_refused: bool,
 }
 
-/// What was left out once more has failed.
+/// Fails the operations that are still deferred for lack of memory.
 pub fn fail(outcomes: &mut [Outcome]) {
     let left_out = outcomes.iter_mut().filter(|outcome| matches!(outcome, Outcome::Deferred));
     left_out.for_each(|outcome| *outcome = Outcome::Failed(Failure::NoMemory));
@@ -34,8 +34,8 @@ impl EarlyReplies {
         self.was_refused && !self.got_on
     }
 
-    /// Makes room for what was left out, by handing over the first of the requests' replies. False: there is none; or nobody any more who
-    /// would want it, and then nothing more is read.
+    /// Frees memory for the deferred operations by sending the finished replies at the start of the batch. Returns
+    /// false if no memory is available, or if the client is gone, in which case nothing more is read.
     pub(super) async fn send<P: Presence + Sync>(
         &mut self,
         requests: &mut [PendingReply],
@@ -48,7 +48,7 @@ impl EarlyReplies {
         for pending_reply in ready {
             self.handed_over += 1;
             if session.port_kind == PortKind::ClusterView {
-                pending_reply.tell_in_cluster_words();
+                pending_reply.translate_for_cluster_view();
             }
             answers.extend(pending_reply.hand_over());
             claim.join(std::mem::take(&mut pending_reply.claim));

@@ -1,5 +1,5 @@
 //! The fast path for a read buffer whose requests are all the same command: `GET key`, `HGETALL key`, `SET key value`,
-//! or a command that [changes a collection or a counter](edits).
+//! or a command that [changes a collection, a counter or a whole key](edits). A lone [script] also has one.
 //!
 //! Contract: [`run`] produces the same replies, statistics and records as the general path ([`super::run`]). It leaves
 //! a batch to the general path if it could involve a transaction, a pause, a subscription, disabled replies or the
@@ -7,21 +7,23 @@
 
 mod edits;
 mod reads;
+mod script;
 
 use super::accesses;
 use super::lookups::Lookups;
 use super::pending_reply::ClientReply;
 use crate::command::Server;
-use crate::command::arguments::target::{told, written};
+use crate::command::arguments::target::{reply_or_error, written};
 use crate::command::failure::WRONG_TYPE;
 use crate::command::observe::executed::Executed;
 use crate::command::observe::observers;
-use crate::command::run::collection;
+use crate::command::run::{collection, update};
 use crate::command::table::execution::FastPath;
 use crate::command::table::{self, Entry, Found, flag};
 use crate::coordinator::Asker;
 use crate::coordinator::request::fast_path_switch;
 use crate::coordinator::request::waits::{Times, Waits};
+use crate::domain::allowance::Claim;
 use crate::domain::key::{KEY_BYTES_MAX, StorageKey};
 use crate::dynamo::message::operation::{Basis, Operation, OperationKind, Outcome, Put};
 use crate::resp::reply::Reply;
@@ -41,22 +43,35 @@ pub fn only(server: &Server, session: &Session, requests: &[Request]) -> Option<
         let database = server.coordinator.databases().stored(session.database);
         server.coordinator.replica().has_index(&StorageKey::any(database, &request.arguments[1]))
     };
-    // A long hash is sent as it is read.
+    // The general path streams the reply for a large hash.
     let is_listed = path == FastPath::GetHash && requests.iter().any(is_paged);
     let is_transaction = path == FastPath::Edit
         && entry.command.transaction_kind(&requests[0].arguments, || server.coordinator.is_single_node()).is_some();
-    (!server.keyspace_events.concerns(entry) && !is_listed && !is_transaction).then_some((entry, path))
+    let needs_scheduler = match path {
+        FastPath::Update => !server.coordinator.is_single_node(),
+        FastPath::Script => !server.coordinator.is_single_node() || server.clients.is_watched(),
+        _ => false,
+    };
+    (!needs_scheduler && !server.keyspace_events.concerns(entry) && !is_listed && !is_transaction)
+        .then_some((entry, path))
 }
 
-/// The plain command that all requests are.
+/// The command that all requests repeat, if each has a form that its fast path supports.
 fn common(requests: &[Request]) -> Option<(&'static Entry, FastPath)> {
     let first = &requests.first()?.arguments;
     let Found::Command(entry) = table::find(first) else { return None };
-    let path = entry.command.fast_path.or_else(|| collection::edits_one_key(entry).then_some(FastPath::Edit))?;
+    let path = match entry.command.fast_path {
+        Some(path) if path != FastPath::SetString || first.len() == 3 => path,
+        _ if entry.command.runs_script() => FastPath::Script,
+        _ if entry.command.update.is_some() => FastPath::Update,
+        _ => collection::edits_one_key(entry).then_some(FastPath::Edit)?,
+    };
     let alike = |Request { arguments }: &Request| {
         let is_plain = match path {
             FastPath::SetString => arguments.len() == 3,
             FastPath::Increment { sign } => edits::amount(arguments, sign).is_some(),
+            FastPath::Script => requests.len() == 1,
+            FastPath::Update => update::is_small(entry.command, arguments),
             FastPath::GetString | FastPath::GetHash | FastPath::Edit => true,
         };
         is_plain
@@ -76,27 +91,35 @@ fn is_plain_session(session: &Session) -> bool {
         && !session.is_listening()
 }
 
-/// Runs requests that are all of one plain command, as [`only`] has said. Gives the answers to the first of them: those behind a
-/// large value for which there is no room beside others have not run.
+/// Runs requests that [`only`] has accepted, and returns the replies of those that have run. If a large value does not
+/// fit into memory, its request and the later ones have not. The memory of a script's reply is added to `claim`.
 pub async fn run(
     server: &Arc<Server>,
     session: &mut Session,
     requests: &[Request],
     (entry, path): (&'static Entry, FastPath),
     started: Instant,
+    claim: &mut Claim,
 ) -> Vec<ClientReply> {
     session.databases = server.coordinator.databases();
     session.take_reply();
     session.client.last_command.store(entry.number, Relaxed);
     session.client.database.store(session.database, Relaxed);
-    if matches!(path, FastPath::Edit | FastPath::Increment { .. }) {
+    if path == FastPath::Script {
+        let Some((reply, memory)) = script::run(server, session, entry, &requests[0]).await else { return Vec::new() };
+        claim.join(memory);
+        let answers = vec![ClientReply { reply, protocol: session.protocol, after: 0 }];
+        count(server, session, entry, requests, &answers, (started.elapsed().as_micros() as u64, Waits::default()));
+        return answers;
+    }
+    if matches!(path, FastPath::Edit | FastPath::Update | FastPath::Increment { .. }) {
         let (replies, waits) = edits::run(server, session, requests, (entry, path)).await;
         let answers: Vec<_> =
             replies.into_iter().map(|reply| ClientReply { reply, protocol: session.protocol, after: 0 }).collect();
         count(server, session, entry, requests, &answers, (started.elapsed().as_micros() as u64, waits));
         return answers;
     }
-    // Not collected: that would not know how many there are.
+    // `collect` would not know the length.
     let mut operations = Vec::with_capacity(requests.len());
     operations.extend(requests.iter().map(|request| operation(session, request, path)));
     let asker = Asker {
@@ -115,17 +138,17 @@ pub async fn run(
     let reply = |outcome| match path {
         FastPath::GetString => reads::get(outcome, || *now_ms),
         FastPath::GetHash => reads::hgetall(outcome, session.protocol, || *now_ms),
-        _ => told(written(outcome).map(|_| Reply::Ok)),
+        _ => reply_or_error(written(outcome).map(|_| Reply::Ok)),
     };
     let answer = |outcome| ClientReply { reply: reply(outcome), protocol: session.protocol, after: 0 };
-    // Not collected: that would shrink the outcomes' memory to what answers need.
+    // `collect` would reallocate the buffer of the outcomes to shrink it.
     let mut answers = Vec::with_capacity(outcomes.len());
     answers.extend(outcomes.into_iter().map(answer));
     count(server, session, entry, requests, &answers, (took.as_micros() as u64, waits));
     answers
 }
 
-/// What a request asks for. Its key is no longer than keys may be.
+/// The operation for a request whose key is storable.
 fn operation(session: &Session, request: &Request, path: FastPath) -> Operation {
     let kind = match request.arguments.get(2) {
         None if path == FastPath::GetString => OperationKind::GetString,
@@ -168,7 +191,7 @@ fn count(
             Reply::Bulk(_) | Reply::Map(_) | Reply::Encoded(_) if entry.command.is(flag::READONLY) => lookups.hits += 1,
             Reply::Null => lookups.misses += 1,
             Reply::Error(line) => {
-                // What a key holds was found, if of another kind than the command's.
+                // A key of the wrong type counts as a hit.
                 lookups.hits += u64::from(line == WRONG_TYPE && entry.command.is(flag::READONLY));
                 stats.error(line);
                 command.failed.add(1);
@@ -176,7 +199,10 @@ fn count(
             _ => {}
         }
     }
-    lookups.count(stats);
+    // The commands of a script have counted their own lookups.
+    if !entry.command.runs_script() {
+        lookups.count(stats);
+    }
     accesses::record(server, session, entry, requests.iter().take(answers.len()).map(|request| &request.arguments[..]));
     let executed = requests[..answers.len()].iter().map(|request| Executed {
         entry,
@@ -203,10 +229,11 @@ mod tests {
     }
 
     #[test]
-    fn only_buffers_of_one_plain_command_go_this_way() {
+    fn only_a_buffer_that_repeats_one_simple_command_has_a_fast_path() {
         assert_eq!(name(&["GET a"]), Some("get"));
         assert_eq!(name(&["get a", "GET b", "Get a"]), Some("get"));
         assert_eq!(name(&["set a get", "SET b v"]), Some("set"));
+        assert_eq!(name(&["set a v nx ex 1", "SET b v XX"]), Some("set"));
         assert_eq!(name(&["lpop a", "LPOP b 2"]), Some("lpop"));
         assert_eq!(name(&["incr a", "INCR b"]), Some("incr"));
         assert_eq!(name(&["decrby a 2", "DECRBY a -3"]), Some("decrby"));
@@ -215,7 +242,10 @@ mod tests {
             &["set a v", "get a"][..],
             &["get a", "get"],
             &["get a b"],
-            &["set a v nx"],
+            &["set a v nx get"],
+            &["set a v nx", "set a v"],
+            &["del a", "del a b"],
+            &["append a v"],
             &["set a v", "set a v ex 1"],
             &["get a", &long],
             &["incr a 1"],
@@ -236,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_anything_going_on_takes_the_general_way() {
+    fn a_session_in_a_special_mode_takes_the_general_path() {
         let session = || {
             let client = Clients::new().enter(1, "a:1".into(), "b:2".into(), 3).unwrap();
             Session::new(client, true)

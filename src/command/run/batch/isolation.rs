@@ -18,6 +18,7 @@ use crate::coordinator::transaction::mode::TransactionKind;
 use crate::coordinator::transaction::open::Commit;
 use crate::coordinator::transaction::{Transaction, TransactionOptions};
 use crate::domain::key::StorageKey;
+use crate::dynamo::message::operation::Failure;
 use crate::dynamo::transaction::queue::Sharing;
 use crate::resp::reply::Reply;
 use crate::resp::request::Request;
@@ -29,6 +30,9 @@ use std::sync::Arc;
 
 /// The most commands of a pipeline that share a transaction.
 pub const SHARED_MAX: usize = 256;
+
+/// The most scripts of a pipeline that share a transaction.
+pub const SHARED_SCRIPTS_MAX: usize = 64;
 
 /// The limit for commands that only read. It is lower, because their replies can be large and are all kept until the commit.
 pub const SHARED_READS_MAX: usize = 8;
@@ -42,6 +46,8 @@ pub struct Isolation {
     pub end: usize,
     /// The child of the open `EXEC` before which the transaction has to continue in place.
     pub in_place_from: Option<usize>,
+    /// Why the latest failed commit has failed.
+    pub failure: Option<Failure>,
     /// The mutex only makes the batch `Sync`.
     commits: Vec<(Range<usize>, parking_lot::Mutex<Commit>)>,
 }
@@ -69,7 +75,7 @@ fn is_joint_read(coordinator: &Coordinator, session: &Session, entry: &Entry, Re
 }
 
 /// The transaction for some commands; `None` if they need none. The `kind` of an `EXEC` follows from its commands.
-fn options(
+pub fn options(
     coordinator: &Coordinator,
     session: &Session,
     requests: &[Request],
@@ -131,6 +137,17 @@ impl Isolation {
             Some(queue) => options(coordinator, session, queue.requests(), None),
             None => options(coordinator, session, &requests[positions.clone()], kind),
         };
+        self.begin_with(coordinator, session, positions, options).await
+    }
+
+    /// Starts a transaction with the given [`options`], if there are any.
+    pub async fn begin_with(
+        &mut self,
+        coordinator: &Arc<Coordinator>,
+        session: &Session,
+        positions: Range<usize>,
+        options: Option<TransactionOptions>,
+    ) -> Result<(), Reply> {
         if let Some(options) = options {
             let transaction = coordinator.begin(&session.acks, options).await.map_err(failure::reply)?;
             self.open = transaction.map(|transaction| (positions, transaction));
@@ -190,6 +207,7 @@ impl Isolation {
             if let Err(failed) = commit.into_inner().await {
                 let ran = pending[positions].iter_mut().filter(|pending_reply| !pending_reply.rejected);
                 ran.for_each(|pending_reply| pending_reply.reply = Some(failure::reply(failed.clone())));
+                self.failure = Some(failed);
             }
         }
     }

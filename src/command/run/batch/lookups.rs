@@ -11,7 +11,7 @@ use crate::command::table::{Entry, flag};
 use crate::dynamo::message::operation::Outcome;
 use bytes::Bytes;
 
-/// What was looked up so far.
+/// The hits and misses of a batch so far.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Lookups {
     pub(super) hits: u64,
@@ -19,7 +19,7 @@ pub struct Lookups {
 }
 
 impl Lookups {
-    /// A command's operations came to this.
+    /// Counts the hits and misses among a command's outcomes.
     pub fn came(&mut self, entry: &Entry, arguments: &[Bytes], outcomes: &Outcomes, now_ms: u64) {
         // A collection write may read its keys in several rounds, so an outcome's position does not identify its key.
         if entry.command.evaluate.is_some() && entry.command.is(flag::WRITE) {
@@ -32,7 +32,7 @@ impl Lookups {
             Outcome::Edited(_) if entry.command.update.is_some() => {
                 Some(Facts::of(outcome).is_none_or(|facts| facts.existed))
             }
-            // It was judged by an index.
+            // The command was evaluated on a collection's index, so the key exists.
             Outcome::Edited(_) if entry.command.is(flag::READONLY) => Some(true),
             _ => None,
         });
@@ -47,7 +47,7 @@ impl Lookups {
         }
     }
 
-    /// Adds it to the statistics.
+    /// Adds the counts to the server's statistics.
     pub fn count(&self, stats: &Stats) {
         for (counter, amount) in [(&stats.hits, self.hits), (&stats.misses, self.misses)] {
             if amount > 0 {
@@ -60,12 +60,12 @@ impl Lookups {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::arguments::target::trial::arguments;
+    use crate::command::arguments::target::test_support::arguments;
     use crate::command::table::{Found, find};
     use crate::domain::causality::{Actor, Dot, Hlc, NodeTag};
     use crate::domain::object::{Object, Sibling};
 
-    /// What a command counts of a key that is there and one that has expired.
+    /// Returns a command's hits and misses when its first key exists and its second has expired.
     fn of(line: &str) -> (u64, u64) {
         let object = |expiry| {
             let dot = Dot { hlc: Hlc(1), actor: Actor { node: NodeTag(1), actor_epoch: Hlc(1) } };
@@ -75,21 +75,21 @@ mod tests {
         };
         let outcomes = [object(None), object(Some(10))].into_iter().collect();
         let arguments = arguments(line);
-        let Found::Command(entry) = find(&arguments) else { panic!("{line} is no command") };
+        let Found::Command(entry) = find(&arguments) else { panic!("{line} is not a command") };
         let mut lookups = Lookups::default();
         lookups.came(entry, &arguments, &outcomes, 11);
         (lookups.hits, lookups.misses)
     }
 
     #[test]
-    fn what_is_read_for_its_own_sake_counts() {
+    fn only_keys_read_for_the_client_count_as_hits_or_misses() {
         for line in ["GET a", "MGET a b", "EXISTS a b", "TTL a", "OBJECT ENCODING a"] {
             assert_eq!(of(line), (1, 1), "{line}");
         }
         for line in ["SET a GET GET", "GETEX a", "GETDEL a", "GETSET a v", "COPY a b", "BITFIELD a GET u8 0"] {
             assert_eq!(of(line), (1, 0), "{line}");
         }
-        assert_eq!(of("BITOP OR d a"), (0, 1), "but for where it writes");
+        assert_eq!(of("BITOP OR d a"), (0, 1), "the destination does not count");
         for line in
             ["SET a GET NX", "INCR a", "EXPIRE a 1", "DEL a", "MEMORY USAGE a", "BITFIELD a GET u8 0 SET u8 0 1"]
         {

@@ -19,13 +19,13 @@ use crate::session::Scope;
 pub struct ClientReply {
     /// The reply.
     pub reply: Reply,
-    /// The protocol the connection spoke then.
+    /// The connection's protocol when the command ran.
     pub protocol: Protocol,
-    /// So many items left for the connection ([`crate::session::push_queue`]) go before it.
+    /// The number of items from the [push queue](crate::session::push_queue) that must be sent before this reply.
     pub after: u64,
 }
 
-/// A request's place among the answers.
+/// The state of a request whose reply has not been sent yet.
 pub struct PendingReply {
     pub found: Option<&'static Entry>,
     pub reply: Option<Reply>,
@@ -34,30 +34,29 @@ pub struct PendingReply {
     pub protocol: Protocol,
     /// See [`ClientReply::after`].
     pub after: u64,
-    /// The database of the connection when it had begun.
+    /// The database that was selected when the request began.
     pub database: u8,
     pub began: Reading,
     pub answered: Reading,
     pub scope: Scope,
     pub silent: bool,
     pub rejected: bool,
-    /// It was put into a transaction.
+    /// Whether the request was queued after MULTI.
     pub queued: bool,
-    /// It was queued in a transaction that runs now.
+    /// Whether it is a queued command that EXEC is now running.
     pub child: bool,
-    /// It is in the statistics already.
+    /// Whether it has been added to the statistics.
     pub counted: bool,
-    /// How many requests it has put into the batch, if it is an EXEC that went on.
-    /// Where they begin, and how many they are.
+    /// For an EXEC that ran, the index of its first queued command in the batch, and the number of those commands.
     pub children: Option<(usize, usize)>,
-    /// On the cluster view: why it is not run here.
+    /// The redirect or error, if the cluster view does not run the request on this node.
     pub refusal: Option<Box<Reply>>,
-    /// Whether its user may run it, once that was asked.
+    /// The cached result of the ACL check.
     pub permitted: Option<Result<(), Denied>>,
 }
 
 impl PendingReply {
-    /// The slot of a request; `refuse` says why a command is not run here.
+    /// Creates the pending reply of a request. `refuse` returns an error if the command must not run on this node.
     pub fn of(
         request: &Request,
         protocol: Protocol,
@@ -89,12 +88,12 @@ impl PendingReply {
         }
     }
 
-    /// Whether its handler was let run and it was answered, or is by its children.
+    /// Whether the handler ran and produced a reply or, for EXEC, started the queued commands.
     pub fn has_run(&self) -> bool {
         !self.rejected && !self.queued && (self.reply.is_some() || self.children.is_some())
     }
 
-    /// Whether it is to be counted now: it was answered, and is not counted yet.
+    /// Whether the request has finished but is not in the statistics yet.
     pub fn is_due(&self) -> bool {
         !self.counted && (self.rejected || self.has_run())
     }
@@ -103,20 +102,24 @@ impl PendingReply {
         self.found.is_some_and(|entry| entry.command.is(flag))
     }
 
+    pub fn opens_queue(&self) -> bool {
+        self.found.is_some_and(|entry| entry.name == "multi")
+    }
+
     pub fn runs_queue(&self) -> bool {
         self.found.is_some_and(|entry| entry.command.runs_queue())
     }
 
-    pub fn tell_in_cluster_words(&mut self) {
-        self.reply = self.reply.take().map(redirect::in_cluster_words);
+    pub fn translate_for_cluster_view(&mut self) {
+        self.reply = self.reply.take().map(redirect::translate_error);
     }
 
-    /// Whether its answer can be handed over before the others': it is complete by itself.
+    /// Whether the reply is complete, and can therefore be sent before the batch ends.
     pub fn is_whole(&self) -> bool {
         self.reply.is_some() && self.children.is_none()
     }
 
-    /// Its answer, of which nothing is kept but whether it was an error.
+    /// Takes the reply for sending. Only an error is kept, because the statistics need it.
     pub fn hand_over(&mut self) -> Option<ClientReply> {
         let error = match &self.reply {
             Some(Reply::Error(line)) => Some(line.clone()),
@@ -138,8 +141,8 @@ impl PendingReply {
     }
 }
 
-/// The requests that ran and are not counted yet, the commands of a transaction before its EXEC; `asked`: the slots of those
-/// that were asked for, which are the first of `pending`.
+/// Returns the requests that have run but are not counted yet, with each transaction's commands before its EXEC.
+/// `asked` is the prefix of `pending` that the client sent in this batch.
 pub fn executed<'a>(
     asked: &'a [PendingReply],
     pending: &'a [PendingReply],
@@ -159,21 +162,21 @@ pub fn executed<'a>(
     })
 }
 
-/// The answers to the first `asked` requests; the others are children of EXECs, in the order of those.
+/// Builds the replies to the first `asked` requests. The remaining entries are the queued commands of each EXEC.
 pub fn answers(mut pending: Vec<PendingReply>, asked: usize) -> Vec<ClientReply> {
     let mut children = pending.split_off(asked).into_iter();
     let mut answers = Vec::with_capacity(asked);
     for mut pending_reply in pending {
         if let Some((_, count)) = pending_reply.children {
             let whole: Vec<ClientReply> = children.by_ref().take(count).filter_map(PendingReply::answer).collect();
-            // Commands of the transaction may have changed the protocol, as the last one shows.
+            // A queued command may have changed the protocol, so use that of the last one.
             pending_reply.protocol = whole.last().map_or(pending_reply.protocol, |last| last.protocol);
             pending_reply.after = whole.iter().map(|answer| answer.after).fold(pending_reply.after, u64::max);
             pending_reply.reply = match whole.len() == count {
                 // The commit has failed.
                 true if pending_reply.reply.is_some() => pending_reply.reply.take(),
                 true => Some(Reply::Array(whole.into_iter().map(|answer| answer.reply).collect())),
-                // The client was gone before the end.
+                // The client disconnected before the EXEC finished.
                 false => None,
             };
         }
@@ -191,7 +194,7 @@ mod tests {
         text.split(' ').map(|argument| Bytes::copy_from_slice(argument.as_bytes())).collect()
     }
 
-    /// What an EXEC answers whose commands are these and answered so.
+    /// Returns the reply of an EXEC, given its commands and their replies.
     fn exec(children: &[(&str, Option<Reply>)]) -> Option<Reply> {
         let pending_reply = |line: &str, reply| {
             let request = Request { arguments: arguments(line).into() };
@@ -205,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn an_exec_answers_with_what_its_commands_answered() {
+    fn exec_returns_the_replies_of_its_commands() {
         let (ok, value) = (|| Some(Reply::Ok), Reply::Bulk(Bytes::from_static(b"v")));
         let whole = exec(&[("get a", Some(value.clone())), ("set a v", ok())]);
         assert_eq!(whole, Some(Reply::Array(vec![value.clone(), Reply::Ok])));

@@ -14,7 +14,7 @@ use crate::resp::reply::Reply;
 use crate::session::Session;
 use bytes::Bytes;
 
-/// Why a request is refused to its user, if it is. `permitted` remembers the judgement.
+/// Returns an error if the user may not run the request. `permitted` caches the result of the check.
 pub fn refusal(
     entry: &'static Entry,
     arguments: &[Bytes],
@@ -29,11 +29,11 @@ pub fn refusal(
     match permitted.get_or_insert_with(|| check(&rules, entry, arguments)) {
         Ok(()) => refused_patterns(&rules, entry, arguments),
         Err(denied) if session.is_script => Some(Reply::Error(calls::denial(*denied))),
-        Err(denied) => Some(Reply::error(if child { changed_since(*denied) } else { told(entry, *denied) })),
+        Err(denied) => Some(Reply::error(if child { changed_since(*denied) } else { denial_message(entry, *denied) })),
     }
 }
 
-fn told(entry: &Entry, denied: Denied) -> String {
+fn denial_message(entry: &Entry, denied: Denied) -> String {
     match denied {
         Denied::Command => format!("NOPERM this user has no permissions to run the '{}' command", entry.name),
         Denied::Key(_) => "NOPERM this user has no permissions to access one of the keys used as arguments".to_owned(),
@@ -43,7 +43,7 @@ fn told(entry: &Entry, denied: Denied) -> String {
     }
 }
 
-/// For what was allowed when it was queued.
+/// The error for a command whose permission was revoked after it was queued.
 fn changed_since(denied: Denied) -> String {
     let reason = match denied {
         Denied::Command => "no permission to execute the command or subcommand",
@@ -56,7 +56,7 @@ fn changed_since(denied: Denied) -> String {
     )
 }
 
-/// Notes a refusal.
+/// Records a denied request.
 pub fn note(server: &Server, session: &Session, pending: &PendingReply, arguments: &[Bytes], denied: Denied) {
     let (reason, object) = match denied {
         Denied::Command => (Reason::Command, pending.found.map(|entry| entry.name.as_bytes()).unwrap_or_default()),

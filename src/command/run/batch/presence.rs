@@ -18,9 +18,9 @@ impl Presence for ScriptClient {
 
 /// Whether the client is still there.
 pub trait Presence {
-    /// Ends when a command that waits is to be given up: the client is gone, or the node stops.
+    /// Completes when a blocked command must be abandoned, because the client is gone or the node is stopping.
     fn gone(&self) -> impl Future<Output = ()> + Send;
 
-    /// Hands over the first answers, before the others are known. False: the client is gone.
+    /// Sends the first replies of a batch before the rest are ready. Returns false if the client is gone.
     fn hand_over(&self, answers: Vec<ClientReply>) -> impl Future<Output = bool> + Send;
 }

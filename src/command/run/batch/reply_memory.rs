@@ -20,7 +20,7 @@ pub struct ReplyMemory {
     bytes: usize,
     /// The numbers of the commands whose reply in a transaction was replaced.
     refused: Vec<u16>,
-    /// The next reply was made outside the rounds, so nothing has counted its large values yet.
+    /// Whether the next reply was produced outside the rounds, so that its large values are not counted yet.
     pub was_waited_for: bool,
 }
 
@@ -35,7 +35,7 @@ impl ReplyMemory {
         self.refused.contains(&entry.number)
     }
 
-    /// Counts a reply, or replaces it. `is_child`: it is part of an EXEC's.
+    /// Counts a reply's memory, or replaces the reply if it does not fit. `is_child` marks a command inside an EXEC.
     pub fn count(&mut self, read_budget: &ReadBudget, entry: &Entry, is_child: bool, reply: &mut Reply) -> Claim {
         let was_waited_for = std::mem::take(&mut self.was_waited_for);
         // Large values were counted when they were read or made.
@@ -45,7 +45,7 @@ impl ReplyMemory {
         }
         self.bytes += bytes;
         let has_keys = entry.command.key_specifications().next().is_some();
-        // The replies of a pipeline are bounded by the ration of its reads and by `is_full`.
+        // The replies of a pipeline are bounded by its read budget and by `is_full`.
         if (!is_child && !was_waited_for) || entry.command.is(flag::WRITE) || matches!(reply, Reply::Several(_)) {
             return read_budget.charge(bytes as u64);
         }

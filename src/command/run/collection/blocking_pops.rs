@@ -8,7 +8,7 @@ use super::excerpt::{self, Excerpt};
 use super::many::answer;
 use crate::command::CommandContext;
 use crate::command::arguments::double::double;
-use crate::command::arguments::target::{Target, or_reply, told};
+use crate::command::arguments::target::{Target, or_reply, reply_or_error};
 use crate::command::collection::blocking::{BlockingPop, read_move};
 use crate::command::collection::held::members;
 use crate::command::collection::many::Pop;
@@ -75,7 +75,10 @@ fn begin_pop(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, 
             }
             Ok(reply)
         };
-        Ok(Step::Ask(smallvec![operation], Then::Answer(Box::new(|outcomes, now_ms| told(reply(outcomes, now_ms))))))
+        Ok(Step::Ask(
+            smallvec![operation],
+            Then::Answer(Box::new(|outcomes, now_ms| reply_or_error(reply(outcomes, now_ms)))),
+        ))
     };
     Ok(Step::Ask(reads, Then::With(Box::new(|outcomes, now_ms| or_reply(choose(outcomes, now_ms))))))
 }

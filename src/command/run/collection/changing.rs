@@ -34,7 +34,7 @@ pub(super) struct Changing {
     reply: Reply,
     changed: i64,
     attempts: u8,
-    /// Whether a key that it changes is named twice: a destination may be a source, too.
+    /// Whether a modified key is named twice, as when a destination is also a source.
     names_a_key_twice: bool,
 }
 

@@ -16,13 +16,13 @@ use serde::{Deserialize, Serialize};
 pub struct Excerpt {
     /// The requested members.
     pub held: Held,
-    /// How many others there are.
+    /// The number of members that the excerpt omits.
     pub omitted: usize,
 }
 
 impl Excerpt {
     /// Encodes the response to an [excerpt request](ask).
-    pub(super) fn told(selection: &Selection) -> Bytes {
+    pub(super) fn encoded(selection: &Selection) -> Bytes {
         let excerpt = Excerpt { held: selection.held.clone(), omitted: selection.omitted() };
         postcard::to_allocvec(&excerpt).unwrap_or_default().into()
     }
@@ -35,7 +35,7 @@ impl Excerpt {
         }
     }
 
-    /// The members that it has.
+    /// The members in the excerpt.
     pub fn members(&self) -> &[Member] {
         if let Held::Collection(collection) = &self.held { &collection.members } else { &[] }
     }
@@ -48,7 +48,7 @@ impl Excerpt {
     /// Decodes a response.
     pub fn read(edited: &Edited) -> Result<Excerpt, Reply> {
         match edited.result.replies().first() {
-            Some(Ok(told)) => postcard::from_bytes(told).map_err(|_| failure::out_of_step()),
+            Some(Ok(encoded)) => postcard::from_bytes(encoded).map_err(|_| failure::out_of_step()),
             Some(Err(line)) => Err(Reply::Error(line.clone())),
             None => Err(failure::out_of_step()),
         }

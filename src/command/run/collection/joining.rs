@@ -36,7 +36,7 @@ pub(super) struct Join {
 enum JoinKind {
     Intersection,
     Difference,
-    /// This range of the only source.
+    /// Selects this range from a single source.
     Range(AccessPattern),
 }
 
@@ -44,7 +44,7 @@ enum JoinKind {
 struct Joining {
     many: Many,
     join: Join,
-    /// What is known of each key.
+    /// The data read from each key so far.
     read: Vec<Excerpt>,
 }
 
@@ -62,7 +62,7 @@ impl Join {
         may_be_long.then_some(Join { kind, first })
     }
 
-    /// The first round.
+    /// Starts the first round of reads.
     pub(super) fn begin(self, many: Many) -> Step {
         let kind = |place: usize| match self.kind {
             JoinKind::Range(needs) if place == self.first => excerpt::ask(needs, many.request.arguments[3..5].to_vec()),

@@ -10,6 +10,7 @@ use crate::command::table::Command;
 use crate::domain::collection::{AccessPattern, Held, Request};
 use crate::dynamo::message::operation::{OperationKind, Outcome};
 use crate::resp::reply::Reply;
+use crate::runtime::offload;
 
 /// A command that reads all its keys before it does anything.
 pub(super) struct Many {
@@ -20,7 +21,7 @@ pub(super) struct Many {
 }
 
 impl Many {
-    /// Reads its keys.
+    /// Builds the reads of the command's keys.
     pub(super) fn reads(&self) -> Operations {
         let kind = || match self.command.multi_key.reads_excerpts().then_some(self.request.needs) {
             Some(needs) => {
@@ -35,14 +36,20 @@ impl Many {
 
     /// Evaluates the command on the outcomes of its reads.
     pub(super) fn evaluate(&self, outcomes: Outcomes, now_ms: u64) -> Result<Effect, Reply> {
-        let held = outcomes.into_iter().map(|outcome| Excerpt::of(outcome, now_ms).map(|excerpt| excerpt.held));
-        self.evaluate_held(&held.collect::<Result<Vec<Held>, Reply>>()?, now_ms)
+        let members = |outcome: &Outcome| if let Outcome::Got(object) = outcome { object.siblings.len() } else { 0 };
+        offload::run_if(offload::is_large(outcomes.iter().map(members).sum(), 0), || {
+            let held = outcomes.into_iter().map(|outcome| Excerpt::of(outcome, now_ms).map(|excerpt| excerpt.held));
+            self.evaluate_held(&held.collect::<Result<Vec<Held>, Reply>>()?, now_ms)
+        })
     }
 
     /// Evaluates the command on the contents of its keys.
     pub(super) fn evaluate_held(&self, held: &[Held], now_ms: u64) -> Result<Effect, Reply> {
         let Request { arguments, resp3, seed, allowance, .. } = &self.request;
-        (self.evaluate)(&Call { arguments, now_ms, resp3: *resp3, seed: *seed, allowance }, held)
+        let members = |held: &Held| if let Held::Collection(collection) = held { collection.members.len() } else { 1 };
+        offload::run_if(offload::is_large(held.iter().map(members).sum(), 0), || {
+            (self.evaluate)(&Call { arguments, now_ms, resp3: *resp3, seed: *seed, allowance }, held)
+        })
     }
 }
 

@@ -35,7 +35,7 @@ enum Order {
     Claim(u8, u8, u8),
     /// Reads two keys, then reads the second again and returns its value.
     Look(u8, u8),
-    /// Breaks the rule: reads a key, then another.
+    /// Reads a key and then an undeclared one, which the scheduler forbids.
     Stray(u8, u8),
     /// A write that cannot restart. Returns whether it raced.
     Commit(u8),
@@ -68,6 +68,7 @@ struct Fake {
     /// The joint number of each operation that has run, or 0.
     joints: Vec<u32>,
     is_single_node: bool,
+    has_sequences: bool,
     closing: bool,
     /// How many blocked commands may continue.
     released: usize,
@@ -86,7 +87,7 @@ fn get(number: u8) -> Operation {
     Operation { key: key(number), kind: OperationKind::Get, r: None, w: None, local: Default::default() }
 }
 
-/// What a read saw: the fake store answers with the value as an HLC in a context of one entry.
+/// Extracts the value from a read. The fake store encodes it as the HLC of a single-entry context.
 fn seen(outcome: &Outcome) -> u64 {
     match outcome {
         Outcome::Got(object) => object.context.highest().0,
@@ -126,9 +127,60 @@ impl Fake {
             answers,
             joints: Vec::new(),
             is_single_node: false,
+            has_sequences: false,
             closing: false,
             released: 0,
         }
+    }
+
+    fn run_sequence(&self, steps: Vec<Operation>) -> Outcome {
+        if *self.races_left.lock() > 0 {
+            *self.races_left.lock() -= 1;
+            return Outcome::Raced;
+        }
+        Outcome::Sequence(steps.into_iter().flat_map(|step| self.run_together(vec![step])).collect())
+    }
+
+    fn run_together(&self, operations: Vec<Operation>) -> Vec<Outcome> {
+        let mut store = self.store.lock();
+        let mut write = |operation: Operation| match operation.kind {
+            OperationKind::Put(put) if matches!(put.basis, Basis::Seen(_)) && *self.races_left.lock() > 0 => {
+                *self.races_left.lock() -= 1;
+                Outcome::Raced
+            }
+            OperationKind::Put(put) => {
+                let value = String::from_utf8(put.value.unwrap().to_vec()).unwrap().parse().unwrap();
+                store.insert(operation.key.as_bytes().to_vec(), value);
+                Outcome::Written(Default::default())
+            }
+            OperationKind::Increment(_) if *self.races_left.lock() > 0 => {
+                *self.races_left.lock() -= 1;
+                Outcome::Raced
+            }
+            OperationKind::Increment(amounts) => {
+                let number = store.entry(operation.key.as_bytes().to_vec()).or_default();
+                let add = |amount: i64| {
+                    *number = number.wrapping_add_signed(amount);
+                    Some(*number as i64)
+                };
+                counted(amounts.into_iter().map(add).collect())
+            }
+            kind => {
+                let number = store.entry(operation.key.as_bytes().to_vec()).or_default();
+                let update = |_| {
+                    *number += 1;
+                    Ok(Bytes::copy_from_slice(&number.to_be_bytes()))
+                };
+                Outcome::from_replies(kind.updates().unwrap().iter().map(update).collect())
+            }
+        };
+        let late = |operation: Operation| match operation.kind {
+            OperationKind::Get => Err(operation.key),
+            _ => Ok(write(operation)),
+        };
+        let begun: Vec<Result<Outcome, StorageKey>> = operations.into_iter().map(late).collect();
+        let read = |key: StorageKey| Outcome::Got(holding(store.get(key.as_bytes()).copied().unwrap_or(0)));
+        begun.into_iter().map(|outcome| outcome.unwrap_or_else(read)).collect()
     }
 
     fn done(&self) -> Vec<String> {
@@ -147,6 +199,10 @@ impl Host for Fake {
 
     fn can_join_round(&self) -> bool {
         self.is_single_node
+    }
+
+    fn can_sequence(&self, _operations: &[Operation]) -> bool {
+        self.has_sequences
     }
 
     fn is_joint(&self, number: usize) -> bool {
@@ -293,45 +349,15 @@ impl Host for Fake {
     async fn run(&mut self, operations: Vec<Operation>) -> Vec<Outcome> {
         self.rounds.lock().push(operations.len());
         self.joints.extend(operations.iter().map(|operation| operation.local.joint.map_or(0, NonZeroU32::get)));
-        let mut store = self.store.lock();
-        let mut write = |operation: Operation| match operation.kind {
-            OperationKind::Put(put) if matches!(put.basis, Basis::Seen(_)) && *self.races_left.lock() > 0 => {
-                *self.races_left.lock() -= 1;
-                Outcome::Raced
+        let is_sequence = |operation: &Operation| matches!(operation.kind, OperationKind::Sequence(_));
+        let mut outcomes =
+            self.run_together(operations.iter().filter(|operation| !is_sequence(operation)).cloned().collect());
+        for (at, operation) in operations.into_iter().enumerate() {
+            if let OperationKind::Sequence(steps) = operation.kind {
+                outcomes.insert(at, self.run_sequence(steps));
             }
-            OperationKind::Put(put) => {
-                let value = String::from_utf8(put.value.unwrap().to_vec()).unwrap().parse().unwrap();
-                store.insert(operation.key.as_bytes().to_vec(), value);
-                Outcome::Written(Default::default())
-            }
-            OperationKind::Increment(_) if *self.races_left.lock() > 0 => {
-                *self.races_left.lock() -= 1;
-                Outcome::Raced
-            }
-            OperationKind::Increment(amounts) => {
-                let number = store.entry(operation.key.as_bytes().to_vec()).or_default();
-                let add = |amount: i64| {
-                    *number = number.wrapping_add_signed(amount);
-                    Some(*number as i64)
-                };
-                counted(amounts.into_iter().map(add).collect())
-            }
-            kind => {
-                let number = store.entry(operation.key.as_bytes().to_vec()).or_default();
-                let update = |_| {
-                    *number += 1;
-                    Ok(Bytes::copy_from_slice(&number.to_be_bytes()))
-                };
-                Outcome::told(kind.updates().unwrap().iter().map(update).collect())
-            }
-        };
-        let late = |operation: Operation| match operation.kind {
-            OperationKind::Get => Err(operation.key),
-            _ => Ok(write(operation)),
-        };
-        let begun: Vec<Result<Outcome, StorageKey>> = operations.into_iter().map(late).collect();
-        let read = |key: StorageKey| Outcome::Got(holding(store.get(key.as_bytes()).copied().unwrap_or(0)));
-        begun.into_iter().map(|outcome| outcome.unwrap_or_else(read)).collect()
+        }
+        outcomes
     }
 
     async fn wait(&mut self, waiting: Waiting) -> Option<Reply> {
@@ -444,11 +470,14 @@ async fn a_raced_command_restarts_a_limited_number_of_times() {
 
 #[tokio::test]
 async fn a_committed_command_handles_a_race_instead_of_restarting() {
-    for (races, told) in [(1, 1), (0, 0)] {
+    for (races, first_reply) in [(1, 1), (0, 0)] {
         let mut fake = Fake::new(vec![Order::Commit(1), Order::Get(1)]);
         fake.races_left = Mutex::new(races);
         assert_eq!(run(&mut fake).await, Ended::Done);
-        assert_eq!(fake.done(), [format!("Some(Integer({told}))"), format!("Some(Integer({}))", 1 - told)]);
+        assert_eq!(
+            fake.done(),
+            [format!("Some(Integer({first_reply}))"), format!("Some(Integer({}))", 1 - first_reply)]
+        );
     }
 }
 
@@ -529,6 +558,19 @@ async fn consecutive_updates_of_a_key_become_one_operation() {
     assert_eq!(schedule(&[Update(1), Get(1), Update(1), Add(1, 5)], false).await.0, [1, 1, 1, 1]);
 }
 
+#[tokio::test]
+async fn mixed_commands_of_one_key_become_a_sequence() {
+    let orders =
+        [Order::Get(0), Order::Add(0, 2), Order::Get(0), Order::Signal(0, 7), Order::Update(0), Order::Signal(1, 1)];
+    // A declined sequence is followed by one round without it. The other key's signal always comes last.
+    for (races, rounds) in [(0, 2), (1, 4)] {
+        let mut fake = Fake { has_sequences: true, races_left: Mutex::new(races), ..Fake::new(orders.to_vec()) };
+        assert_eq!(run(&mut fake).await, Ended::Done);
+        assert_eq!(fake.answers, one_by_one(&orders));
+        assert_eq!(*fake.rounds.lock(), vec![1; rounds]);
+    }
+}
+
 /// The replies that the commands return if they run one at a time.
 fn one_by_one(orders: &[Order]) -> Vec<Option<Reply>> {
     let mut store = BTreeMap::<u8, i64>::new();
@@ -598,15 +640,16 @@ fn any_order() -> impl Strategy<Value = Order> {
 
 proptest! {
     #[test]
-    fn replies_match_sequential_execution(orders in proptest::collection::vec(any_order(), 0..30), races in 0u32..20) {
-        // Commands with several keys may be written in part before a race on another key: only one-key commands race here.
+    fn replies_match_sequential_execution(orders in proptest::collection::vec(any_order(), 0..30), races in 0u32..20, has_sequences in any::<bool>()) {
+        // A multi-key command may have written some keys before it races on another, so only single-key commands race
+        // here.
         let several = |order: &Order| match order {
             Order::Bump(keys) => keys.len() > 1,
             Order::Move(..) | Order::Claim(..) => true,
             _ => false,
         };
         let alone = !orders.iter().any(several);
-        let mut fake = Fake::new(orders.clone());
+        let mut fake = Fake { has_sequences, ..Fake::new(orders.clone()) };
         fake.races_left = Mutex::new(if alone { races } else { 0 });
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         prop_assert_eq!(runtime.block_on(run(&mut fake)), Ended::Done);

@@ -47,7 +47,7 @@ fn read(target: Target, operations: Vec<FieldOperation>) -> Step {
 mod tests {
     use super::*;
     use crate::command::arguments::syntax_error;
-    use crate::command::arguments::target::trial::{after_get, arguments, one, replies, target};
+    use crate::command::arguments::target::test_support::{after_get, arguments, one, replies, target};
 
     const LIMIT: u64 = 512 << 20;
 

@@ -76,7 +76,7 @@ pub fn with_bit(row: &[u8], at: u64, on: bool) -> Vec<u8> {
     new
 }
 
-/// How many of the bits in a range within the row are set.
+/// Counts the set bits in a range of the bitmap.
 pub fn count(row: &[u8], bits: Range<u64>) -> u64 {
     pieces(row, bits).map(|piece| u64::from(piece.word(row, false).count_ones())).sum()
 }

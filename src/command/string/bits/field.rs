@@ -3,19 +3,19 @@
 /// The type of a field: how many bits, and whether the highest one is a sign.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Kind {
-    /// Whether it has a sign.
+    /// Whether the field is signed.
     pub signed: bool,
-    /// Its width: 1 to 64 with a sign, 1 to 63 without.
+    /// The width in bits: 1 to 64 if signed, or 1 to 63 if unsigned.
     pub bits: u8,
 }
 
-/// What is done with a number that does not fit.
+/// How to handle a number that does not fit in its field.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Overflow {
-    /// Its highest bits are lost.
+    /// The number wraps around, losing its highest bits.
     #[default]
     Wrap,
-    /// The nearest number that fits takes its place.
+    /// The number is clamped to the field's range.
     Saturate,
     /// Nothing is written.
     Fail,

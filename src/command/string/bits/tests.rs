@@ -1,5 +1,5 @@
 use super::*;
-use crate::command::arguments::target::trial::{
+use crate::command::arguments::target::test_support::{
     NOW_MS, after_get, arguments, edits, feed, object, one, replies, target, target_named, writes,
 };
 use crate::dynamo::message::operation::Outcome;

@@ -9,7 +9,8 @@
 pub struct Chart<'a> {
     a: &'a [u8],
     b: &'a [u8],
-    /// One bit for each cell, with a row for each byte of `a`: whether backtracking shortens `a` if the bytes differ.
+    /// The backtracking table, with one bit per cell and one row per byte of `a`. Where the bytes differ, a set bit
+    /// means that the next step drops a byte of `a` instead of `b`.
     shortens_a: Vec<u64>,
     /// The length of the longest common subsequence.
     pub length: usize,
@@ -22,7 +23,7 @@ pub struct Match {
     pub a: usize,
     /// Where it begins in the second string.
     pub b: usize,
-    /// How long it is.
+    /// The length of the run.
     pub bytes: usize,
 }
 
@@ -99,7 +100,7 @@ mod tests {
     use proptest::prelude::*;
 
     /// Finds the length by trying every subsequence of `a`.
-    fn longest_by_trying(a: &[u8], b: &[u8]) -> usize {
+    fn longest_by_brute_force(a: &[u8], b: &[u8]) -> usize {
         let is_in = |mask: u32| {
             let mut rest = b.iter();
             (0..a.len()).filter(|at| mask & (1 << at) != 0).all(|at| rest.any(|byte| *byte == a[at]))
@@ -113,7 +114,7 @@ mod tests {
             a in proptest::collection::vec(0u8..4, 0..9), b in proptest::collection::vec(0u8..4, 0..9)
         ) {
             let chart = Chart::draw(&a, &b);
-            prop_assert_eq!(chart.length, longest_by_trying(&a, &b));
+            prop_assert_eq!(chart.length, longest_by_brute_force(&a, &b));
             prop_assert_eq!(length(&a, &b), chart.length);
             prop_assert_eq!(chart.common().len(), chart.length);
             let (mut before_a, mut before_b) = (a.len(), b.len());

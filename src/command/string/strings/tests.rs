@@ -1,5 +1,5 @@
 use super::*;
-use crate::command::arguments::target::trial::{
+use crate::command::arguments::target::test_support::{
     NOW_MS, arguments, asks, asks_many, feed, object, one, replies, target, target_named, writes,
 };
 use crate::command::failure;

@@ -1,5 +1,5 @@
 use super::*;
-use crate::command::arguments::target::trial::{after_get, arguments, one, replies, target};
+use crate::command::arguments::target::test_support::{after_get, arguments, one, replies, target};
 use crate::domain::object::Object;
 use proptest::prelude::*;
 

@@ -28,7 +28,7 @@ impl InFlightBatch {
                 op.caught_up(&waiting, caught_up, at, ctx, outbound);
             });
             if in_time.is_none() {
-                // The next request needs the catch-up too.
+                // Later requests will need this catch-up too.
                 catching_up.await;
             }
         });
@@ -41,12 +41,12 @@ impl InFlightBatch {
             let _epoch = epoch;
             in_flight.coordinator.replica.clock.leased().await;
             in_flight.coordinator.stats.restamped_copy.fetch_add(behind.len() as u64, Ordering::Relaxed);
-            in_flight.go_on(Vec::new(), behind, None);
+            in_flight.resume(Vec::new(), behind, None);
         });
     }
 
     /// Continues the operations whose reads have finished. A transaction may have locked their keys during those reads.
-    pub(super) fn go_on_when_unlocked(self: &Arc<Self>, ready: Vec<Ready>) {
+    pub(super) fn resume_when_unlocked(self: &Arc<Self>, ready: Vec<Ready>) {
         if ready.is_empty() {
             return;
         }
@@ -58,17 +58,17 @@ impl InFlightBatch {
                 .map(|ready| &ready.operation.key)
         };
         if let Some(_pass) = self.coordinator.locks.try_pass(keys().map(StorageKey::token)) {
-            return self.go_on(ready, Vec::new(), None);
+            return self.resume(ready, Vec::new(), None);
         }
         let (in_flight, epoch, keys) = (self.clone(), self.epoch.upgrade(), keys().cloned().collect());
         spawn(async move {
             let (_epoch, pass) = (epoch, in_flight.coordinator.wait_for_pass(keys).await);
-            in_flight.go_on(ready, Vec::new(), pass.as_ref().err());
+            in_flight.resume(ready, Vec::new(), pass.as_ref().err());
         });
     }
 
     /// Continues the operations whose reads have finished, or fails them, and the writes that need a new timestamp.
-    fn go_on(self: &Arc<Self>, ready: Vec<Ready>, behind: Vec<Behind>, failure: Option<&Failure>) {
+    fn resume(self: &Arc<Self>, ready: Vec<Ready>, behind: Vec<Behind>, failure: Option<&Failure>) {
         let turn = self.generation.and_then(|generation| self.coordinator.first_homes.resume(generation));
         let is_first_home = turn.is_some() || self.generation.is_none();
         // Deltas must reach the replicas in order, because a replica that misses one cannot apply the next.

@@ -10,7 +10,7 @@ use crate::domain::object::Object;
 use crate::dynamo::message::data::read_responses;
 use crate::dynamo::message::data_plane::RequestKind;
 use crate::dynamo::message::forward;
-use crate::dynamo::message::operation::{Failure, Outcome};
+use crate::dynamo::message::operation::{Failure, OperationKind, Outcome};
 use crate::peer::link::CallError;
 use crate::runtime::env::spawn_blocking;
 use crate::storage::commit::batch::Batch;
@@ -53,6 +53,9 @@ impl InFlightBatch {
         }
         let now = Instant::now();
         let _ = self.sent.set(now);
+        if !outbound.drafts.is_empty() {
+            self.coordinator.queue_for_drafts(self, outbound.drafts);
+        }
         let left = self.deadline().saturating_duration_since(now);
         for (node, frame) in outbound.frames {
             let Frame { requests, ops, hurry, reads } = frame;
@@ -63,7 +66,7 @@ impl InFlightBatch {
             }
             let (in_flight, epoch) = (self.clone(), self.epoch.upgrade());
             self.unanswered.fetch_add(1, Ordering::Relaxed);
-            // Leave time to turn to another node, if there is one.
+            // Leave time to try another node, if there is one.
             let timeout = if hurry { left * 2 / 5 } else { left };
             let done = move |result: Result<Bytes, CallError>| {
                 let (timing, takes_long) =
@@ -75,7 +78,15 @@ impl InFlightBatch {
                 };
                 if takes_long { drop(spawn_blocking(answered)) } else { answered() }
             };
-            let kind = if self.bypasses_locks_at(node) { RequestKind::PutLocked } else { RequestKind::Put };
+            let kind = if self.bypasses_locks_at(node) {
+                RequestKind::PutLocked
+            } else if self.only_reads
+                && self.view.nodes[usize::from(node)].link.as_ref().is_some_and(|link| !link.is_outdated())
+            {
+                RequestKind::ReadOnly
+            } else {
+                RequestKind::Put
+            };
             match &self.view.nodes[usize::from(node)].link {
                 Some(link) => link.call_from(now, requests.into_body_as(kind), timeout, Box::new(done)),
                 None => done(Err(CallError::NotSent)),
@@ -161,19 +172,21 @@ impl InFlightBatch {
     /// Forwards operations to another coordinator.
     fn forward(self: &Arc<Self>, node: u16, ops: Vec<u32>) {
         self.coordinator.stats.forwarded.fetch_add(ops.len() as u64, Ordering::Relaxed);
-        let (mut body, has_updates) = {
+        let (mut body, needs_current_peer) = {
             let state = self.state.lock();
             let operations = ops.iter().filter_map(|at| match &state.ops[*at as usize].state {
                 OpState::Forwarded { operation, .. } => operation.as_deref(),
                 _ => None,
             });
             (
-                forward::request_body(operations.clone()),
-                operations.into_iter().any(|operation| operation.kind.updates().is_some()),
+                forward::shared_request_body(operations.clone()),
+                operations.into_iter().any(|operation| {
+                    operation.kind.updates().is_some() || matches!(operation.kind, OperationKind::Sequence(_))
+                }),
             )
         };
         if self.bypasses_locks_at(node) {
-            body[1] = RequestKind::ForwardLocked as u8;
+            body.end()[1] = RequestKind::ForwardLocked as u8;
         }
         let health = self.view.nodes[usize::from(node)].health.clone();
         let (in_flight, sent) = (self.clone(), Instant::now());
@@ -212,7 +225,7 @@ impl InFlightBatch {
         };
         match &self.view.nodes[usize::from(node)].link {
             // A node of the previous release may have connected since the batch started.
-            Some(link) if !(has_updates && link.is_outdated()) => link.call(body, self.left(), Box::new(done)),
+            Some(link) if !(needs_current_peer && link.is_outdated()) => link.call(body, self.left(), Box::new(done)),
             _ => done(Err(CallError::NotSent)),
         }
     }

@@ -5,7 +5,7 @@ use crate::coordinator::request::catch_up::{CaughtUp, Lagging, RETRY_DELAYS, Wai
 use crate::coordinator::request::ctx::Ctx;
 use crate::coordinator::request::outbound::{Behind, Outbound, UNPLACED};
 use crate::coordinator::request::read_op::Purpose;
-use crate::coordinator::request::route::{first_reachable_home, homes};
+use crate::coordinator::request::route::{first_responsive_home, homes};
 use crate::domain::causality::Hlc;
 use crate::domain::key::StorageKey;
 use crate::domain::object::indexed::pieces::whole_bytes_max;
@@ -15,6 +15,7 @@ use crate::dynamo::message::operation::{Operation, OperationKind, Outcome};
 use crate::dynamo::quorum::{Verdict, put};
 use crate::storage::commit::store::Committed;
 use crate::storage::error::StorageError;
+use std::cell::LazyCell;
 use std::sync::atomic::Ordering;
 
 impl Op {
@@ -23,10 +24,26 @@ impl Op {
         self.send_copies(sends, false, at, ctx, outbound);
     }
 
-    /// `again` means that the replicas could not apply metadata or a delta, and need the whole object.
+    /// Asks the home nodes, just before a `SET`, whether they hold a version that it does not replace. A node that was too
+    /// late for the read may still acknowledge the write, and its version could then hide the new value.
+    pub fn check_homes(&mut self, sends: &[put::Send], at: u32, ctx: &Ctx<'_>, outbound: &mut Outbound) {
+        let Ok(written) = ctx.coordinator.replica.summary_as_home(&self.key) else { return };
+        for send in sends.iter().filter(|send| send.home.is_none()) {
+            let frame = outbound.frame(send.to);
+            frame.requests.compare(&self.key, &written);
+            frame.ops.push(at);
+            self.checked_homes.push(send.to);
+        }
+    }
+
+    /// `again` means that the replicas could not apply metadata, a delta or a patch, and need the whole object.
     fn send_copies(&self, sends: &[put::Send], again: bool, at: u32, ctx: &Ctx<'_>, outbound: &mut Outbound) {
         let OpState::Put { machine, stored: Some(stored), .. } = &self.state else { return };
-        let mut whole = stored.object.clone();
+        let replica = &ctx.coordinator.replica;
+        let edit = stored.base.as_ref().zip(stored.object.as_ref());
+        let patch = LazyCell::new(|| edit.and_then(|(base, object)| replica.patch(&self.key, base, object)));
+        let successor = edit.filter(|_| again).and_then(|(_, object)| replica.successor_of(&self.key, object));
+        let mut whole = successor.map(|object| ctx.sent(object)).or_else(|| stored.object.clone());
         for send in sends {
             let home = send.home.map(|home| ctx.tag(home));
             if home.is_some() {
@@ -41,15 +58,17 @@ impl Op {
                     frame.requests.write_changes(&self.key, changes, send.sync, home, stored.gc_watermark);
                 }
                 _ => {
+                    let is_current =
+                        || ctx.view.nodes[usize::from(send.to)].link.as_ref().is_some_and(|link| !link.is_outdated());
+                    let may_have_base = edit.is_some() && !again && home.is_none() && is_current();
+                    let patch = if may_have_base { Option::as_ref(&*patch) } else { None };
                     // If the object cannot be read, the replica refuses the empty copy as malformed.
-                    let read = || ctx.sent(ctx.coordinator.replica.object_now(&self.key).unwrap_or_default());
-                    frame.requests.write(
-                        &self.key,
-                        whole.get_or_insert_with(read),
-                        send.sync,
-                        home,
-                        stored.gc_watermark,
-                    );
+                    let read = || ctx.sent(replica.object_now(&self.key).unwrap_or_default());
+                    let object = match patch {
+                        Some(patch) => patch,
+                        None => &*whole.get_or_insert_with(read),
+                    };
+                    frame.requests.write(&self.key, object, send.sync, home, stored.gc_watermark);
                 }
             }
             frame.ops.push(at);
@@ -81,11 +100,30 @@ impl Op {
 
     /// Handles a replica's response.
     pub fn answered(&mut self, node: u16, answer: Response, at: u32, ctx: &Ctx<'_>, outbound: &mut Outbound) {
+        if let Some(position) = self.checked_homes.iter().position(|home| *home == node) {
+            self.checked_homes.swap_remove(position);
+            if !self.decided && answer == Response::Refused(Refusal::Ahead) {
+                self.give_up();
+            }
+            return;
+        }
         match &mut self.state {
             _ if matches!(answer, Response::Same) => {}
             OpState::Get(read_op) => read_op.decode_own(&self.key, ctx),
             OpState::GetMetadata(read_op) => read_op.decode_own(&self.key, ctx),
             _ => {}
+        }
+        // A replica may be ahead only because it has accepted a draft of this node, so a catch-up would be wasted.
+        if let (OpState::Get(read_op), Response::Refused(Refusal::Ahead)) = (&mut self.state, &answer)
+            && ctx.coordinator.locks.drafts.is_open(self.key.token())
+        {
+            if matches!(read_op.purpose, Purpose::Confirm(_)) {
+                return read_op.machine.answered(&self.key, node, read_op.own, None);
+            }
+            if let Some(operation) = read_op.take_operation(&self.key) {
+                *self = Op::postponed(*operation);
+                return;
+            }
         }
         match (&mut self.state, answer) {
             (OpState::Get(_) | OpState::GetMetadata(_), Response::Refused(Refusal::Locked)) => {
@@ -115,7 +153,7 @@ impl Op {
             (OpState::Get(read_op), Response::Object(_) | Response::Refused(Refusal::Ahead))
                 if read_op.if_behind.is_some() && !self.decided =>
             {
-                self.hand_on(node, at, ctx, outbound);
+                self.forward(node, at, ctx, outbound);
             }
             (OpState::Get(_), Response::Refused(Refusal::Ahead)) if !self.decided => match self.catch_ups_left {
                 0 => outbound.read_whole(node, &self.key, at),
@@ -153,7 +191,7 @@ impl Op {
                 self.conclude(Outcome::Deferred);
             }
             (OpState::Get(_) | OpState::GetMetadata(_), Response::Refused(Refusal::Long)) if !self.decided => {
-                self.hand_on(node, at, ctx, outbound);
+                self.forward(node, at, ctx, outbound);
             }
             (OpState::Put { .. }, Response::Behind(settled)) => self.fell_behind(node, settled, at, ctx, outbound),
             // Its store failed: the copy may be there after a restart.
@@ -176,14 +214,14 @@ impl Op {
 
     /// Forwards a read because `refuser` has a large value or a newer copy. A read of a collection goes to the first
     /// home, which is never behind.
-    fn hand_on(&mut self, refuser: u16, at: u32, ctx: &Ctx<'_>, outbound: &mut Outbound) {
+    fn forward(&mut self, refuser: u16, at: u32, ctx: &Ctx<'_>, outbound: &mut Outbound) {
         let (purpose, r, if_behind) = match &mut self.state {
             OpState::Get(read_op) => (read_op.purpose.take(), read_op.machine.needed(), read_op.if_behind),
             OpState::GetMetadata(read_op) => (Purpose::Read(OperationKind::Probe), read_op.machine.needed(), None),
             _ => return,
         };
         let n = ctx.view.policies[usize::from(self.key.database())].n;
-        let first = first_reachable_home(ctx.view, &self.key, n, &[])
+        let first = first_responsive_home(ctx.view, &self.key, n, &[])
             .filter(|first| usize::from(*first) != ctx.view.me && ctx.view.nodes[usize::from(*first)].is_in_service());
         let (kind, node) = match purpose {
             Purpose::Read(kind @ (OperationKind::Ask(_) | OperationKind::Probe)) => (kind, if_behind.or(first)),
@@ -193,7 +231,7 @@ impl Op {
         let operation = Operation { key: self.key.clone(), kind, r: Some(r), w: None, local: Default::default() };
         let node = node.unwrap_or(refuser);
         self.state = OpState::away(operation, node, ctx);
-        outbound.hand_on(node, at);
+        outbound.forward(node, at);
     }
 
     /// Continues after a catch-up between this node and another home node.
@@ -263,7 +301,7 @@ impl Op {
             }
             OpState::Get(read_op) => read_op.failed(&self.key, (node, None), at, ctx, outbound),
             OpState::GetMetadata(read_op) => read_op.failed(&self.key, (node, None), at, ctx, outbound),
-            OpState::Forwarded { .. } | OpState::Continued(_) | OpState::Over => {}
+            OpState::Drafting { .. } | OpState::Forwarded { .. } | OpState::Continued(_) | OpState::Over => {}
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Compares edits of members with a naive model, and edits of lists with a plain vector.
 
 use super::*;
-use crate::domain::object::trial::{Home, put, remove};
+use crate::domain::object::test_support::{Home, put, remove};
 use crate::domain::policy::Conflict;
 use proptest::prelude::*;
 use std::collections::BTreeMap;

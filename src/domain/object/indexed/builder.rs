@@ -3,11 +3,11 @@
 //! The members go straight into pages. The scores of a sorted set arrive in no useful order, so they go through an
 //! external merge sort, whose runs are stored in scratch pages.
 
+use super::Indexed;
 use super::entry::{self, IndexEntry, Pair};
 use super::expiry_bounds::ExpiryBounds;
 use super::pieces::{Head, Writers, whole_bytes_max};
 use super::root::Layout;
-use super::{Indexed, RIVALS_MAX};
 use crate::domain::causality::Hlc;
 use crate::domain::collection::Kind;
 use crate::domain::key::StorageKey;
@@ -36,25 +36,25 @@ pub struct Builder {
     members: BulkLoader<IndexEntry>,
     scores: ScoreSort,
     writers: Writers,
-    /// The newest register that the key and the members so far really have.
+    /// The newest register that was actually found in the key and in the members added so far.
     newest: Register,
     next_page: u64,
 }
 
 /// A collection whose pages have all been written.
 pub struct Built {
-    /// Its root record.
+    /// The collection's root record.
     pub root: Vec<u8>,
     /// The layout in that record.
     pub layout: Layout,
-    /// Its digest.
+    /// The collection's digest.
     pub digest: Digest,
     /// See [`Indexed::sample`].
     pub sample: Object<Held>,
 }
 
 impl Builder {
-    /// Starts a collection. The head's digest and lower bound are ignored, and so are any strings in its past.
+    /// Starts a collection. The head's digest and lower bound are ignored, and so are any strings in its `past` field.
     pub fn new(Head { kind, summary, past, .. }: Head, actor_epoch: Option<Hlc>) -> Builder {
         let mut indexed = Indexed {
             actor_epoch,
@@ -67,7 +67,7 @@ impl Builder {
             expiry_bounds: ExpiryBounds::NONE,
             lowest: Hlc(u64::MAX),
             members: RankedMap::default(),
-            rivals: Vec::new(),
+            rivals: Default::default(),
             scores: RankedMap::default(),
             pages: None,
             tombstones: Vec::new(),
@@ -102,7 +102,7 @@ impl Builder {
             indexed.expiry_bounds = indexed.expiry_bounds.with(entry.expiry);
             self.newest = self.newest.max(entry.expiry);
             if entries.peek().is_some_and(|(_, newer)| newer.name() == entry.name()) {
-                (indexed.rivals.len() < RIVALS_MAX).then(|| indexed.rivals.push(entry.sibling(indexed.kind)))?;
+                indexed.rivals.push(entry.sibling(indexed.kind));
                 continue;
             }
             if indexed.kind == Kind::SortedSet {

@@ -10,8 +10,8 @@
 use super::difference::{Difference, Outline, add_to_bucket, is_disputed};
 use super::entry::{self, IndexEntry};
 use super::root::Layout;
-use super::{Indexed, RIVALS_MAX, name_of};
-use crate::domain::causality::{Dot, NodeTag};
+use super::{Indexed, name_of};
+use crate::domain::causality::{Dot, Hlc, NodeTag};
 use crate::domain::collection::Kind;
 use crate::domain::key::StorageKey;
 use crate::domain::object::encode::Siblings;
@@ -77,12 +77,12 @@ impl<'a> Encoded<'a> {
         &self.sample
     }
 
-    /// Its index, without any member.
+    /// The collection's index, without any member.
     pub fn header(&self) -> &Indexed {
         &self.header
     }
 
-    /// Drops its tombstones, as garbage collection does.
+    /// Drops the collection's tombstones, as garbage collection does.
     pub fn drop_tombstones(&mut self) {
         self.sample.siblings.retain(|sibling| sibling.value.is_some());
         for tombstone in std::mem::take(&mut self.header.tombstones) {
@@ -111,8 +111,13 @@ impl<'a> Encoded<'a> {
         Some(self.header.difference_of(key, differs, disputed))
     }
 
-    /// Passes all pages of the collection to `write`, and returns its root record. `layout` becomes that of the root. Returns `None` if too many members
-    /// share their names; the pages are then to be discarded.
+    /// Sets the epoch of this node's actor, which is stored in the root.
+    pub fn set_actor_epoch(&mut self, actor_epoch: Option<Hlc>) {
+        self.header.set_actor_epoch(actor_epoch);
+    }
+
+    /// Passes all pages of the collection to `write`, and returns its root record. `layout` becomes that of the root.
+    /// If a member cannot be decoded, it returns `None`, and the caller must discard the pages.
     pub fn write_pages(&self, layout: &mut Layout, write: &mut dyn FnMut(Unwritten)) -> Option<Vec<u8>> {
         let (mut indexed, mut places) = (self.header.clone(), self.places()?);
         // Among siblings of one name the newest comes first, and the others are its rivals.
@@ -123,9 +128,6 @@ impl<'a> Encoded<'a> {
             rivals.extend(is_rival.then_some(*older));
             is_rival
         });
-        if rivals.len() > RIVALS_MAX {
-            return None;
-        }
         let rival = |place: &Place| Some(self.entry(place)?.sibling(indexed.kind));
         indexed.rivals = rivals.iter().map(rival).collect::<Option<_>>()?;
 

@@ -15,16 +15,27 @@ use super::entry::IndexEntry;
 use super::expiry_bounds::{ExpiryBounds, end};
 use crate::domain::causality::Dot;
 use crate::domain::fault_injection::{Mutation, is_broken};
-use crate::domain::object::delta::Delta;
+use crate::domain::object::delta::{Delta, Removed};
+use crate::domain::object::digest::of_sibling;
+use crate::domain::object::expiry_rewrite::ExpiryRewrite;
 use crate::domain::object::lifetime::Deadlines;
 use crate::domain::object::value::Held;
 use crate::domain::object::{Object, Register, Sibling};
+use crate::util::btree::Transform;
+use std::sync::Arc;
 
-/// The number of members in each rewritten chunk, which is small enough to sort within the CPU cache.
-const REWRITTEN_AT_ONCE: usize = 1024;
+impl Transform<IndexEntry> for ExpiryRewrite {
+    fn changes(&self, entry: &IndexEntry) -> bool {
+        self.applied_to(entry.expiry) != entry.expiry
+    }
+
+    fn apply(&self, entry: &mut IndexEntry) {
+        entry.expiry = self.applied_to(entry.expiry);
+    }
+}
 
 impl Indexed {
-    /// When it expires, in Unix milliseconds.
+    /// When the collection expires, in Unix milliseconds.
     pub fn expiry(&self) -> Option<u64> {
         self.newest.1
     }
@@ -32,6 +43,12 @@ impl Indexed {
     /// Whether a member's own register may have expired while a newer register keeps the member alive.
     pub fn may_have_passed_register(&self, now_ms: u64) -> bool {
         self.expiry_bounds.earliest <= now_ms
+    }
+
+    /// Whether setting this expiry now would visit every member.
+    pub fn expiry_visits_all(&self, at: Option<u64>, now_ms: u64) -> bool {
+        self.may_have_passed_register(now_ms)
+            || self.expiry_bounds.latest > end(self.newest).min(at.unwrap_or(u64::MAX))
     }
 
     /// Sets or clears the expiry, using a dot above [`Indexed::highest`]. Returns the deltas to store; other replicas
@@ -48,14 +65,19 @@ impl Indexed {
         Some(deltas)
     }
 
-    /// Applies a register that a command set on this or another node, and appends any rewritten members to `deltas`.
+    /// Applies a register that a command set on this or another node, and appends any rewrite of members to `deltas`.
     /// `None` has the same meaning as in [`Indexed::merge_lifetime`].
     pub(super) fn set_lifetime(&mut self, lifetime: Register, deltas: &mut Vec<Delta>) -> Option<()> {
         if lifetime > self.newest && self.can_merge(lifetime) && !is_broken(Mutation::ExpiryAlwaysLazy) {
             let (has_expired_member, latest) = (self.has_expired_member(lifetime), end(self.newest).min(end(lifetime)));
             if has_expired_member || self.expiry_bounds.latest > latest {
-                let pieces = self.rewrite(lifetime, |own| has_expired_member || end(own) > latest)?;
-                deltas.extend(pieces.into_iter().map(|siblings| self.written(siblings)));
+                let rewrite =
+                    ExpiryRewrite { register: lifetime, from_ms: if has_expired_member { 0 } else { latest + 1 } };
+                self.rewrite(rewrite)?;
+                let mut delta = self.written(Vec::new());
+                delta.written.lifetime = lifetime;
+                delta.removed.push(Removed { dot: rewrite.marker(), name: None });
+                deltas.push(delta);
             }
         }
         self.merge_lifetime(lifetime)
@@ -98,33 +120,29 @@ impl Indexed {
         }
     }
 
-    /// Writes `register` in place into each member whose own register satisfies `is_due`. Returns those members in
-    /// chunks, each sorted by dot.
-    fn rewrite(&mut self, register: Register, is_due: impl Fn(Register) -> bool) -> Option<Vec<Vec<Sibling<Held>>>> {
-        let (mut pieces, mut piece) = (Vec::new(), Vec::new());
-        let mut finish = |mut piece: Vec<Sibling<Held>>| {
-            piece.sort_by_cached_key(|sibling| sibling.dot);
-            pieces.push(piece);
-        };
-        let change = |entry: &mut IndexEntry| {
-            let before = entry.digest();
-            entry.expiry = register;
-            self.digests = self.digests.wrapping_sub(before).wrapping_add(entry.digest());
-            piece.push(entry.sibling(self.kind));
-            if piece.len() == REWRITTEN_AT_ONCE {
-                finish(std::mem::replace(&mut piece, Vec::with_capacity(REWRITTEN_AT_ONCE)));
+    /// Writes a register into the members, without keeping their pages in memory.
+    pub(super) fn rewrite(&mut self, rewrite: ExpiryRewrite) -> Option<()> {
+        let (mut digests, mut bounds) = (self.digests, ExpiryBounds::NONE);
+        let mut count = |entry: &IndexEntry| {
+            let register = rewrite.applied_to(entry.expiry);
+            bounds = bounds.with(register);
+            if register != entry.expiry {
+                digests = digests.wrapping_sub(entry.digest()).wrapping_add(of_sibling(
+                    entry.dot,
+                    register,
+                    entry.increments(),
+                ));
             }
         };
-        self.members.change_each(|entry| is_due(entry.expiry), change)?;
-        for rival in self.rivals.iter_mut().filter(|rival| is_due(rival.expiry)) {
-            let before = rival.digest();
-            rival.expiry = register;
-            self.digests = self.digests.wrapping_sub(before).wrapping_add(rival.digest());
-            piece.push(rival.clone());
-        }
-        Some(piece).filter(|last| !last.is_empty()).into_iter().for_each(finish);
-        self.find_expiry_bounds();
-        Some(pieces)
+        self.members.transform(Arc::new(rewrite), &mut count)?;
+        self.rivals.iter().for_each(|rival| count(&IndexEntry::of(rival)));
+        self.rivals = self
+            .rivals
+            .iter()
+            .map(|rival| Sibling { expiry: rewrite.applied_to(rival.expiry), ..rival.clone() })
+            .collect();
+        (self.digests, self.expiry_bounds) = (digests, bounds);
+        Some(())
     }
 
     fn written(&self, siblings: Vec<Sibling<Held>>) -> Delta {

@@ -7,7 +7,7 @@
 use super::Indexed;
 use crate::domain::causality::{Context, Dot, Hlc};
 use crate::domain::object::delta::{Delta, Removed};
-use crate::domain::object::gc::GcBounds;
+use crate::domain::object::gc::{GcBounds, gone};
 use crate::domain::object::value::Held;
 use crate::domain::object::{Object, Sibling};
 use std::collections::BTreeSet;
@@ -31,6 +31,21 @@ impl Indexed {
             self.members.for_each(|entry| is_any = is_any || is_dropped(&entry.sibling(self.kind)))?;
         }
         Some(is_any)
+    }
+
+    /// What garbage collection leaves of a collection whose members have all expired. Returns `None` if they have not,
+    /// or cannot be removed yet.
+    pub fn remains(&self, below: &GcBounds<'_>) -> Option<Object<Held>> {
+        (self.removable_from(below)? <= below.gc_watermark).then(|| {
+            let mut remains = self.past();
+            remains.collect_garbage(below);
+            remains
+        })
+    }
+
+    /// The lowest GC watermark at which the members can be removed, or `None` if they never expire.
+    pub fn removable_from(&self, below: &GcBounds<'_>) -> Option<Hlc> {
+        Some(self.highest().max(gone(self.expiry()?, below.drift_ms_max)))
     }
 
     /// Removes causally stable garbage and returns the deltas. Returns `None` and changes nothing if the whole object

@@ -55,9 +55,21 @@ impl Unlogged {
     }
 }
 
+/// Whether the changes start with a put, which makes a tombstone unnecessary, and have strictly ascending names.
+fn is_ordered_mix(changes: &[Change]) -> bool {
+    fn name(change: &Change) -> Option<&[u8]> {
+        match change {
+            Change::Put(Member { name, .. }) | Change::Remove(name) => Some(&name[..]),
+            _ => None,
+        }
+    }
+    matches!(changes.first(), Some(Change::Put(_))) && changes.is_sorted_by(|one, next| name(one) < name(next))
+}
+
 impl Indexed {
-    /// Applies a simple write in place. It must consist only of puts and pushes or only of removals, name no member
-    /// with rivals, and leave at least one member untouched. For any other write, returns `false` and changes nothing.
+    /// Applies a simple write in place. It must consist of puts and pushes, of removals, or of a stream's mix of both.
+    /// It must name no member with rivals, and leave at least one member untouched. For any other write, this returns
+    /// `false` and changes nothing.
     /// After an error, discard the index if it has [changed](Indexed::changes).
     pub fn edit_in_place(
         &mut self,
@@ -67,9 +79,10 @@ impl Indexed {
     ) -> Result<bool, NotEdited> {
         let Write::Change(kind, changes) = write else { return Ok(false) };
         let removes = write.frees_space();
+        let may_remove = removes || is_ordered_mix(changes);
         let is_simple = |change: &Change| match change {
             Change::Put(member) => !self.has_rival(&member.name),
-            Change::Remove(name) => removes && !self.has_rival(name),
+            Change::Remove(name) => may_remove && !self.has_rival(name),
             Change::PushHead(_) | Change::PushTail(_) => true,
             Change::Add(..) | Change::Insert { .. } => false,
         };
@@ -94,7 +107,7 @@ impl Indexed {
             };
             gone.into_iter().for_each(|entry| unlogged.note_gone(entry));
         }
-        if self.len() < length {
+        if removes && self.len() < length {
             self.changes += 1;
             let dot = self.begin_write(editor, unlogged)?;
             self.put_tombstone(Sibling::new(dot, editor.writer, None, None));

@@ -32,7 +32,7 @@ impl Indexed {
     fn listed(&self, request: &Request) -> Option<(Range<usize>, bool, bool)> {
         let (length, is_scored) = (self.len(), self.kind == Kind::SortedSet);
         let (ranks, is_reverse) = match request.needs {
-            // Its caller works on the members, so they cannot be streamed to the client.
+            // The requester of an excerpt processes the members, so they cannot be streamed to the client.
             _ if request.query == Query::Excerpt => return None,
             AccessPattern::Each => return Some((0..length, false, false)),
             AccessPattern::Ranks { start, end, is_reverse, arguments: 2 } => {

@@ -42,7 +42,7 @@ pub struct Head {
 }
 
 impl Head {
-    /// Appends the kind (u8), the summary, the lower bound (u64), and the past with a length prefix.
+    /// Appends the kind (u8), the summary, the lower bound (u64), and the `past` field with a length prefix.
     pub fn encode(&self, out: &mut Vec<u8>) {
         put_u8(out, self.kind as u8);
         self.summary.encode(out);
@@ -104,7 +104,9 @@ impl Writers {
     /// The [sample](Indexed::sample) of an index whose entries have all been noted.
     pub(super) fn sample(&self, indexed: &Indexed) -> Object<Held> {
         let mut sample = Object { lifetime: indexed.newest, ..indexed.past() };
-        sample.siblings.extend(self.0.values().map(|entry| entry.sibling(indexed.kind)).chain(indexed.rivals.clone()));
+        sample
+            .siblings
+            .extend(self.0.values().map(|entry| entry.sibling(indexed.kind)).chain(indexed.rivals.iter().cloned()));
         sample.siblings.sort_unstable_by_key(|sibling| sibling.dot);
         sample
     }
@@ -128,7 +130,7 @@ impl Indexed {
                 piece.next = Some(end);
                 return false;
             }
-            let rivals = self.rivals.iter().filter(|rival| rival.is_named(self.kind, entry.name()));
+            let rivals = self.rivals.named(entry.name()).iter();
             piece.entries.extend(rivals.map(IndexEntry::of).chain([entry.clone()]));
             (bytes, end) = (bytes + entry.bytes() + size_of::<IndexEntry>(), end + 1);
             true

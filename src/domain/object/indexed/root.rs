@@ -106,10 +106,9 @@ impl Indexed {
         self.scores.recount_memory();
     }
 
-    /// About how much memory it takes.
+    /// About how much memory the index takes.
     pub fn memory_bytes(&self) -> usize {
-        let rivals: usize = self.rivals.iter().map(Sibling::encoded_bytes).sum();
-        size_of::<Indexed>() + rivals + self.members.memory_bytes() + self.scores.memory_bytes()
+        size_of::<Indexed>() + self.rivals.memory_bytes() + self.members.memory_bytes() + self.scores.memory_bytes()
     }
 
     /// The size of the data that has not been written to pages yet.
@@ -191,7 +190,7 @@ impl Indexed {
         let scores = RankedMap::read(&mut reader, pages.clone())?;
         let Object { context, siblings, lifetime } = Object::<Held>::decode(&reader.shared()?)?;
         reader.finish()?;
-        let (rivals, tombstones) = siblings.into_iter().partition(|sibling| sibling.name.is_some());
+        let (rivals, tombstones): (Vec<_>, Vec<_>) = siblings.into_iter().partition(|sibling| sibling.name.is_some());
         Ok(Indexed {
             actor_epoch: (actor_epoch != Hlc::default()).then_some(actor_epoch),
             kind,
@@ -202,7 +201,7 @@ impl Indexed {
             expiry_bounds,
             lowest,
             members,
-            rivals,
+            rivals: rivals.into_iter().collect(),
             scores,
             pages: Some(pages),
             tombstones,
@@ -213,11 +212,15 @@ impl Indexed {
     }
 
     /// Replays a stored delta. Returns `None` if the collection can no longer be indexed.
-    pub fn redo(&mut self, Delta { actor_epoch, mut removed, written }: Delta) -> Option<()> {
+    pub fn redo(&mut self, delta: Delta) -> Option<()> {
+        if let Some(rewrite) = delta.expiry_rewrite() {
+            self.rewrite(rewrite)?;
+        }
+        let Delta { actor_epoch, mut removed, written } = delta;
         let Object { context, siblings, lifetime } = written;
         self.actor_epoch = (actor_epoch != Hlc::default()).then_some(actor_epoch);
         self.lifetime = lifetime;
-        // The deltas that write a register into the members precede the one that sets it on the key.
+        // Release 0bff53c1 logs the members that get a new register before the delta that sets it on the key.
         let registers = siblings.iter().filter(|sibling| sibling.name.is_some()).map(|member| member.expiry);
         self.newest = registers.fold(self.newest.max(lifetime), Ord::max);
         // A written sibling replaces any existing sibling with the same dot.

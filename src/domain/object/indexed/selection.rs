@@ -47,6 +47,10 @@ impl Ordered for Indexed {
     fn members_at(&self, ranks: Range<usize>) -> Box<dyn Iterator<Item = Member> + '_> {
         Box::new(self.members(ranks))
     }
+
+    fn member_at(&self, rank: usize) -> Option<Member> {
+        self.members(rank..rank + 1).next()
+    }
 }
 
 impl Elements for Indexed {
@@ -80,7 +84,7 @@ impl Indexed {
         Some((evaluator.evaluate)(request, &self.select(request, &mut meter)?, now_ms))
     }
 
-    /// About how much memory a command takes that has to see all members.
+    /// The approximate memory use of a command that needs all members.
     pub fn decoded_bytes(&self) -> usize {
         self.bytes() + self.len() * DECODED_MEMBER_BYTES
     }
@@ -222,7 +226,7 @@ impl Indexed {
             let (mut rank, mut wanted) = (run[0].0, run.iter().peekable());
             self.members.visit(rank..run[run.len() - 1].0 + 1, |_, entry| {
                 while let Some((_, place)) = wanted.next_if(|(own, _)| *own == rank) {
-                    // A copy, so that the member does not keep its page in memory.
+                    // Copy the member, so that it does not keep its page in memory.
                     members[*place] = Some(entry::Pair::new(entry.pair.name(), &self.shown(entry).value).member());
                 }
                 rank += 1;
@@ -246,7 +250,7 @@ impl Indexed {
     }
 
     /// The members with the given names, without duplicates.
-    fn named<'a>(&self, mut names: impl Iterator<Item = &'a Bytes>) -> Vec<Member> {
+    pub(super) fn named<'a>(&self, mut names: impl Iterator<Item = &'a Bytes>) -> Vec<Member> {
         let Some(first) = names.next() else { return Vec::new() };
         let Some(second) = names.next() else { return self.member(first).into_iter().collect() };
         let names: BTreeSet<&Bytes> = [first, second].into_iter().chain(names).collect();
@@ -304,7 +308,7 @@ impl Indexed {
 
     /// The ranks between two bounds. Returns `None` for lexicographic bounds if the scores differ, because the members
     /// are then not sorted by name.
-    fn ranks(&self, ends: Ends, arguments: &[Bytes], is_reverse: bool) -> Option<Range<usize>> {
+    pub(super) fn ranks(&self, ends: Ends, arguments: &[Bytes], is_reverse: bool) -> Option<Range<usize>> {
         let scores = &self.scores;
         let (start, end) = match ends {
             Ends::Scores(from, below) => (scores.rank((from, &[])), scores.rank((below, &[]))),

@@ -420,6 +420,21 @@ proptest! {
 }
 
 #[test]
+fn a_mix_of_puts_and_removals_in_place_matches_the_edit_of_the_whole_object() {
+    let mut whole = filled(Kind::Hash, 9);
+    let (mut indexed, mut unlogged) = (Indexed::of(whole.clone()).unwrap(), Unlogged::default());
+    let mut timestamp = |above: Hlc| Some(Hlc(above.0 + 1));
+    let mut editor =
+        Editor { actor: ACTOR, writer: ACTOR.node, now_ms: 5, timestamp: &mut timestamp, doubtful: &|_| false };
+    let put = |at| Change::Put(Member { name: bytes(at), value: bytes(1) });
+    let write = Write::Change(Kind::Hash, vec![put(0), Change::Remove(bytes(1)), Change::Remove(bytes(2)), put(9)]);
+    assert!(indexed.edit_in_place(&write, &mut editor, &mut unlogged).unwrap());
+    let replayed = whole.object.changed_by(vec![indexed.delta_of(unlogged).unwrap()]);
+    edit(&mut whole.object, &write);
+    assert_eq!((&indexed.record().unwrap(), &replayed), (&whole, &whole.object));
+}
+
+#[test]
 fn scan_returns_each_member_once_with_cursors_that_lua_prints_exactly() {
     let indexed = Indexed::of(filled(Kind::Hash, 250)).unwrap();
     let (mut from, mut returned) = (0, Vec::new());

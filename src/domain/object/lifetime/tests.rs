@@ -6,7 +6,7 @@ use crate::domain::causality::NodeTag;
 use crate::domain::collection::{Held, Write};
 use crate::domain::key::StorageKey;
 use crate::domain::object::gc::GcBounds;
-use crate::domain::object::trial::{Home, put, remove};
+use crate::domain::object::test_support::{Home, put, remove};
 use crate::domain::policy::Conflict;
 use proptest::prelude::*;
 use std::collections::BTreeSet;

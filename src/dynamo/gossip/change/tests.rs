@@ -1,5 +1,5 @@
 //! Tests each ring-change rule with a history that would break a guarantee without it, and compares whole histories
-//! with a naive model. The rules are numbered as in "Ring-change rules" in `docs/design.md`.
+//! with a naive model. The rules are numbered as in the header of the parent module.
 
 use super::*;
 use crate::domain::causality::NodeId;

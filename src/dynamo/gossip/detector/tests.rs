@@ -121,7 +121,7 @@ impl World {
         })
     }
 
-    /// How long until everyone agrees, in milliseconds.
+    /// The time until all nodes agree, in milliseconds.
     fn until_agreed(&mut self, limit_ms: u64) -> u64 {
         let start = self.now_ms;
         while !self.agrees() {
@@ -151,6 +151,19 @@ fn three_nodes_detect_each_other_a_failure_and_a_recovery() {
 }
 
 #[test]
+fn no_suspicion_outlasts_a_short_partition() {
+    for partition_ms in (1_000..3_000).step_by(50) {
+        let mut world = World::new(3, partition_ms, 0);
+        world.run(2_000);
+        world.silent.insert(2);
+        world.run(partition_ms);
+        world.silent.clear();
+        world.run(10_000);
+        assert!(world.agrees() && world.suspected.is_empty(), "{partition_ms} ms: {:?}", world.suspected);
+    }
+}
+
+#[test]
 fn the_reported_detection_bound_holds_for_different_settings() {
     assert_eq!(Settings::default().probe_rtt, Duration::from_millis(150));
     for (count, period_ms, suspicion_ms) in [(2, 400, 1200), (3, 100, 300), (5, 1000, 500), (9, 200, 2000)] {
@@ -160,7 +173,7 @@ fn the_reported_detection_bound_holds_for_different_settings() {
             world.until_agreed(5000);
             world.run(seed * 137 + 2000);
             world.silent.insert(1);
-            // Everyone else agrees one round of gossip after the last one has found out.
+            // All nodes agree one gossip round after the last of them detects the failure.
             let bound_ms = settings.detection_max(count).as_millis() as u64 + 500;
             assert!(world.until_agreed(60_000) <= bound_ms, "{count} members, {settings:?}");
         }

@@ -33,7 +33,7 @@ fn hinted(replica: &Replica, home: NodeTag) -> usize {
     replica.hinted_copies(home, None, 1000, 1 << 30).unwrap().kept.len()
 }
 
-fn give_all_back(replica: &Arc<Replica>, home: NodeTag, wants: impl Fn(NodeTag) -> bool) {
+fn deliver_all_hints(replica: &Arc<Replica>, home: NodeTag, wants: impl Fn(NodeTag) -> bool) {
     for kept in replica.hinted_copies(home, None, 1000, 1 << 30).unwrap().kept {
         let stays = |marked: &[NodeTag]| marked.iter().any(|marked| *marked != home && wants(*marked));
         assert!(replica.ack_hint(&kept, stays, Box::new(|result| assert!(result.is_ok()))).unwrap());
@@ -65,7 +65,7 @@ fn excess_hints_are_dropped_and_a_rescan_restores_them() {
     loop {
         let sought = replica.rescan(after.as_ref(), wall_ms(), |_| HintFor::By(A)).unwrap();
         assert!(replica.hinted_bytes(A) <= bytes / 2, "nothing would be trimmed");
-        give_all_back(&replica, A, |_| false);
+        deliver_all_hints(&replica, A, |_| false);
         replica.recount_hints(A, wall_ms()).unwrap();
         (after, pages) = (sought.last, pages + 1);
         if after.is_none() {
@@ -100,12 +100,12 @@ fn a_delivered_copy_is_kept_while_a_node_with_orphans_may_need_it() {
     });
     bounds(&replica, 0, u64::MAX);
     assert_eq!(replica.trim(B, wall_ms() + 1000), Ok(u64::from(KEYS)));
-    give_all_back(&replica, A, |home| home == B);
+    deliver_all_hints(&replica, A, |home| home == B);
     assert_eq!((hinted(&replica, A), copies(&replica)), (0, KEYS as usize), "B still needs the copies");
     replica.accept_hints(B).unwrap();
     replica.rescan(None, wall_ms(), |_| HintFor::By(B)).unwrap();
     replica.clear_orphans(B).unwrap();
-    give_all_back(&replica, B, |_| true);
+    deliver_all_hints(&replica, B, |_| true);
     assert_eq!(copies(&replica), 0);
 }
 

@@ -5,7 +5,7 @@ use crate::domain::causality::NodeTag;
 use crate::domain::collection::{AccessPattern, Evaluator, Selection};
 use crate::domain::object::Object;
 use crate::domain::object::flush::{FlushVector, FlushVectors};
-use crate::domain::object::trial::{self, Home};
+use crate::domain::object::test_support::{self, Home};
 use crate::domain::policy::Conflict::Siblings;
 use crate::dynamo::merkle::tree::Run;
 use crate::dynamo::message::operation::Edit;
@@ -34,16 +34,16 @@ enum Step {
 fn states() -> impl Strategy<Value = Vec<Object>> {
     let name = || select(&["a", "b", "ab"][..]);
     let step = prop_oneof![
-        8 => name().prop_map(|name| Step::Write(trial::put(name, "1"))),
-        2 => name().prop_map(|name| Step::Write(trial::remove(name))),
+        8 => name().prop_map(|name| Step::Write(test_support::put(name, "1"))),
+        2 => name().prop_map(|name| Step::Write(test_support::remove(name))),
         1 => name().prop_map(|name| Step::Write(Write::Change(Kind::Hash, vec![collection::Change::Add(name.into(), 1)]))),
         1 => Just(Step::Write(Write::Change(Kind::List, vec![collection::Change::PushTail("e".into())]))),
         3 => name().prop_map(|value| Step::Write(Write::Replace(Held::String(value.into())))),
         3 => select(&[None, Some(PAST_MS), Some(FUTURE_MS)][..]).prop_map(Step::Expire),
         8 => (0..3usize).prop_map(Step::Take),
     ];
-    vec((0..3usize, step), 1..14).prop_map(|steps| {
-        let mut homes = [6, 7, 8].map(Home::new);
+    (vec((0..3usize, step), 1..14), proptest::bool::weighted(0.3)).prop_map(|(steps, has_executor)| {
+        let mut homes = [Home::new(6), Home::new(7), if has_executor { Home::executor(8) } else { Home::new(8) }];
         let after = |(now_ms, (at, step)): (u64, (usize, Step))| {
             match step {
                 Step::Write(write) => drop(homes[at].edit(&[], &write, now_ms)),
@@ -60,13 +60,13 @@ fn states() -> impl Strategy<Value = Vec<Object>> {
 fn evaluate(request: &Request, selection: &Selection, _: u64) -> Evaluation {
     let hash = match &selection.held {
         Held::Collection(hash) if hash.kind == Kind::Hash => hash,
-        _ => return Evaluation { told: Err("WRONGTYPE".into()), writes: Vec::new() },
+        _ => return Evaluation { reply: Err("WRONGTYPE".into()), writes: Vec::new() },
     };
     let pairs = request.arguments[2..].chunks(2).map(|pair| Member { name: pair[0].clone(), value: pair[1].clone() });
     let before: Vec<_> = pairs.clone().map(|member| hash.value(&member.name)).collect();
     let puts = pairs.filter(|member| request.arguments[0] == "set" || hash.value(&member.name).is_none());
     let writes = vec![Write::Change(Kind::Hash, puts.map(collection::Change::Put).collect())];
-    Evaluation { told: Ok(format!("{before:?}").into()), writes }
+    Evaluation { reply: Ok(format!("{before:?}").into()), writes }
 }
 
 fn request(line: &'static str) -> Request {
@@ -109,10 +109,10 @@ fn sums(replica: &Replica) -> impl PartialEq + std::fmt::Debug {
 /// Runs `compare` on random histories. It must return how often the fast path was taken.
 fn on_histories(compare: impl Fn(&mut Twins, &[Object]) -> usize) {
     let (taken, moment) = (Cell::new(0), || prop_oneof![2 => Just(0), 1 => 1..10u64].prop_map(Hlc::from_ms));
-    proptest!(ProptestConfig::with_cases(150), |(states in states(), settled in moment(), flushed in moment())| {
+    proptest!(ProptestConfig::with_cases(200), |(states in states(), settled in moment(), flushed in moment())| {
         let [fast, general] = [replica_behind(), replica_behind()];
         for replica in [&fast, &general] {
-            replica.set_evaluator(Evaluator { update: |_, _, _| unreachable!(), evaluate_stream: |_, _, _| unreachable!(), evaluate, tell: |_, _| None, needs: |_| AccessPattern::All });
+            replica.set_evaluator(Evaluator { update: |_, _, _| unreachable!(), evaluate_stream: |_, _, _| unreachable!(), evaluate, reply_in_place: |_, _| None, needs: |_| AccessPattern::All });
             replica.raise_gc_watermark(settled);
             replica.apply_flush(&FlushVectors::from([(0, FlushVector::from_iter([(NodeTag(6), flushed)]))]));
         }
@@ -186,12 +186,12 @@ fn an_edit_merges_a_read_record_that_differs_from_the_stored_one() {
         update: |_, _, _| unreachable!(),
         evaluate_stream: |_, _, _| unreachable!(),
         evaluate,
-        tell: |_, _| None,
+        reply_in_place: |_, _| None,
         needs: |_| AccessPattern::All,
     });
-    home.edit(&[], &trial::put("a", "1"), 1);
+    home.edit(&[], &test_support::put("a", "1"), 1);
     let key = twins.holding(&home.object);
-    home.edit(&[], &trial::put("b", "2"), 2);
+    home.edit(&[], &test_support::put("b", "2"), 2);
     let record = Some(Record { actor_epoch: None, object: home.object.into_held() }.encode());
     let edit = &Edit { work: Work::Run(vec![request("set k c 3")]), seen: None, is_atomic: false };
     let change = Change { edit, reading: Reading { record, ..Reading::own(Hlc(1)) } };

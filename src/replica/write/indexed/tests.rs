@@ -25,7 +25,7 @@ fn evaluate(request: &Request, selection: &crate::domain::collection::Selection,
         _ => &[],
     };
     let length = members.len() + selection.omitted();
-    let (told, changes) = match (&request.arguments[0][..], members.first()) {
+    let (reply, changes) = match (&request.arguments[0][..], members.first()) {
         (b"push" | b"rush", _) => {
             ((length + 1).to_string().into(), vec![Change::PushTail(request.arguments[1].clone())])
         }
@@ -33,14 +33,14 @@ fn evaluate(request: &Request, selection: &crate::domain::collection::Selection,
         _ => (length.to_string().into(), Vec::new()),
     };
     let writes = if changes.is_empty() { Vec::new() } else { vec![Write::Change(Kind::List, changes)] };
-    Evaluation { told: Ok(told), writes }
+    Evaluation { reply: Ok(reply), writes }
 }
 
 const EVALUATOR: Evaluator = Evaluator {
     update: |_, _, _| unreachable!(),
     evaluate_stream: |_, _, _| unreachable!(),
     evaluate,
-    tell: |_, _| None,
+    reply_in_place: |_, _| None,
     needs: |arguments| request_of(arguments).needs,
 };
 
@@ -72,7 +72,7 @@ fn store(replica: &Arc<Replica>, line: &str) -> (Edited, bool) {
 fn change(replica: &Arc<Replica>, line: &str) -> (Edited, Option<Bytes>, bool) {
     let OperationKind::Edit(edit) = Edit::kind(Work::Run(vec![request(line)])) else { panic!("an edit") };
     let mut batch = Batch::new();
-    let by_index = replica.edit_indexed(&mut batch, &key(), &edit, wall_ms());
+    let by_index = replica.edit_indexed(&mut batch, &key(), &edit, true, wall_ms());
     let is_indexed = by_index.is_some();
     let outcome = by_index.unwrap_or_else(|| {
         let reading = Reading { gc_watermark: Hlc(1), of_home: true, ..Reading::default() };
@@ -98,20 +98,20 @@ fn indexed_edits_of_a_large_list_keep_its_contents_and_merkle_sum_correct() {
     replica.set_evaluator(EVALUATOR);
     let (mut model, mut indexed) = (VecDeque::new(), 0);
     for number in 0..3000 {
-        let (told, expected, is_indexed) = match number % 7 {
+        let (reply, expected, is_indexed) = match number % 7 {
             5 if number > 1000 => {
-                let (told, is_indexed) = run(&replica, "pop");
-                (told, model.pop_front().unwrap_or_default(), is_indexed)
+                let (reply, is_indexed) = run(&replica, "pop");
+                (reply, model.pop_front().unwrap_or_default(), is_indexed)
             }
             _ => {
                 model.push_back(number.to_string());
                 // Occasionally a command reads the whole list.
                 let verb = if number % 500 == 0 { "rush" } else { "push" };
-                let (told, is_indexed) = run(&replica, &format!("{verb} {number}"));
-                (told, model.len().to_string(), is_indexed)
+                let (reply, is_indexed) = run(&replica, &format!("{verb} {number}"));
+                (reply, model.len().to_string(), is_indexed)
             }
         };
-        assert_eq!(told, expected, "{number}");
+        assert_eq!(reply, expected, "{number}");
         indexed += usize::from(is_indexed);
     }
     assert!(indexed > 2500, "{indexed}");

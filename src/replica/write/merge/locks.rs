@@ -3,15 +3,16 @@
 use crate::domain::key::StorageKey;
 use parking_lot::{Mutex, MutexGuard};
 
-/// So many slow copies may be merged at a time.
+/// The maximum number of concurrent slow merges.
 const LANES: usize = 32;
 
-/// Several homes may send a copy of one collection at a time: the first becomes the record, the others go into it as differences.
+/// Serializes the merges when several home nodes send the same collection at once. The first copy becomes the record,
+/// and the others are merged into it as differences.
 #[derive(Default)]
 pub(in crate::replica) struct SlowMerges([Mutex<()>; LANES]);
 
 impl SlowMerges {
-    /// Taken before any other lock.
+    /// Locks the key's lane. Take this lock before any other.
     pub(super) fn turn(&self, key: &StorageKey) -> MutexGuard<'_, ()> {
         self.0[key.token().0 as usize % LANES].lock()
     }

@@ -10,7 +10,7 @@ use crate::storage::commit::paged::deltas::IndexState;
 use proptest::prelude::*;
 use std::sync::Arc;
 
-/// With so many a hash is slow.
+/// The number of fields that makes a hash count as slow to merge.
 pub(in crate::replica::write) const FIELDS: usize = 300;
 
 const HOME: NodeTag = NodeTag(7);
@@ -19,7 +19,7 @@ fn terms(home: Option<NodeTag>) -> Terms {
     Terms { gc_watermark: Hlc(1), is_put: false, conflict: Conflict::Siblings, home }
 }
 
-/// What a node makes of an object: it writes or removes these fields.
+/// Returns the object after `node` has written or removed these fields.
 pub(in crate::replica::write) fn edited(mut object: Object, node: u64, fields: &[(usize, bool)]) -> Object {
     let (actor, now_ms) = (Actor { node: NodeTag(node), actor_epoch: Hlc(1) }, wall_ms());
     let mut timestamp = |above: Hlc| Some(Hlc(above.0 + 1).max(Hlc::from_ms(now_ms)));
@@ -55,7 +55,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
     #[test]
-    fn a_copy_goes_into_a_slow_collection_as_a_difference_and_comes_to_the_same(
+    fn merging_a_copy_as_a_difference_matches_a_locked_merge(
         (own, its) in (changes(), changes()),
         (expires, is_hinted, is_rebuilding) in any::<(bool, bool, bool)>(),
     ) {
@@ -75,7 +75,7 @@ proptest! {
     }
 
     #[test]
-    fn a_first_copy_goes_straight_into_pages_and_comes_to_the_same(
+    fn writing_a_first_copy_directly_to_pages_matches_a_locked_merge(
         changes in changes(),
         (expires, is_hinted, is_settled) in any::<(bool, bool, bool)>(),
     ) {
@@ -94,7 +94,7 @@ proptest! {
     }
 
     #[test]
-    fn a_record_that_is_made_beforehand_loses_nothing_that_came_meanwhile(
+    fn a_record_built_without_the_lock_keeps_concurrent_writes(
         (fields, meanwhile) in (0..3usize, changes()),
         is_hinted in any::<bool>(),
     ) {
@@ -110,7 +110,7 @@ proptest! {
 }
 
 #[test]
-fn a_difference_brings_nothing_back_that_is_forgotten() {
+fn a_difference_does_not_resurrect_garbage_collected_members() {
     let own = hash(2, FIELDS);
     let old = edited(own.clone(), 1, &[(FIELDS, true)]);
     let replica = holding(&own);
@@ -120,7 +120,7 @@ fn a_difference_brings_nothing_back_that_is_forgotten() {
 }
 
 #[test]
-fn a_first_copy_brings_nothing_back_that_is_forgotten() {
+fn a_first_copy_below_the_gc_watermark_is_refused() {
     let (old, replica) = (hash(1, FIELDS), replica());
     replica.raise_gc_watermark(old.siblings[0].dot.hlc);
     let merged = committed(&replica, |batch| replica.merge_whole(batch, &key(), old, terms(None)));
@@ -138,7 +138,7 @@ fn a_batch_that_builds_on_an_uncommitted_first_copy_commits_its_pages_too() {
 }
 
 #[test]
-fn a_long_collection_is_let_go_of_only_as_its_home_has_it() {
+fn a_hinted_collection_is_deleted_only_after_its_latest_version_is_delivered() {
     let replica = replica();
     let (first, given) = (hash(1, FIELDS), || replica.hinted_copies(HOME, None, 1, 1).unwrap().kept.remove(0));
     let acked = |kept, stays: bool| replica.ack_hint(&kept, |_| stays, Box::new(drop)).unwrap();

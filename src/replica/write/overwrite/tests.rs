@@ -52,7 +52,7 @@ fn holding(object: &Object) -> Arc<Replica> {
         update: |_, _, _| unreachable!(),
         evaluate_stream: |_, _, _| unreachable!(),
         evaluate: |_, _, _| panic!("no command is run"),
-        tell: |_, _| None,
+        reply_in_place: |_, _| None,
         needs: |_| AccessPattern::All,
     });
     committed(&replica, |batch| replica.merge(batch, &key(), object.clone(), Hlc(1), Conflict::Siblings, None))
@@ -111,7 +111,7 @@ proptest! {
         let expiry = new_expires.then(|| wall_ms() + 60_000);
         let work = Work::Write { writes: vec![write.clone()], expiry, if_absent: false };
         let edit = Edit { work, seen: None, is_atomic: false };
-        let stored = committed(&writer, |batch| writer.edit_indexed(batch, &key(), &edit, wall_ms()));
+        let stored = committed(&writer, |batch| writer.edit_indexed(batch, &key(), &edit, true, wall_ms()));
         let stored = stored.unwrap().unwrap();
         let copy = Object::decode(&stored.object.unwrap()).unwrap();
 
@@ -143,7 +143,7 @@ fn a_watched_collection_is_changed_or_deleted_only_if_it_is_untouched() {
         for (object, is_touched) in [(&untouched, false), (&later, true), (&seen, true)] {
             let (replica, edit) =
                 (holding(object), Edit { work: work.clone(), seen: Some(watched.clone()), is_atomic: false });
-            let edited = committed(&replica, |batch| replica.edit_indexed(batch, &key(), &edit, wall_ms()));
+            let edited = committed(&replica, |batch| replica.edit_indexed(batch, &key(), &edit, true, wall_ms()));
             assert_eq!(matches!(edited, Some(Ok(_))), !is_touched, "{work:?}");
             assert_eq!(held(&replica) == *object, is_touched);
             assert_eq!(held(&replica).has_members(), is_touched || !(work.deletes() || work.replaces()));

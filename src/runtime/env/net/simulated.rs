@@ -11,9 +11,9 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 /// A socket, or one half of it.
 #[derive(Debug)]
 pub enum Socket<Real, Simulated> {
-    /// The kernel provides it.
+    /// A kernel socket.
     Real(Real),
-    /// Turmoil provides it.
+    /// A socket that Turmoil simulates.
     Simulated(Simulated),
 }
 

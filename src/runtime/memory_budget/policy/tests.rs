@@ -78,7 +78,7 @@ impl Model {
     }
 
     /// Grants as many waiting requests as possible, lane by lane.
-    fn let_in(&mut self) -> Vec<HolderId> {
+    fn grant_waiting(&mut self) -> Vec<HolderId> {
         let (held, mut granted) = (&self.held, Vec::new());
         self.overdrafts.retain(|(_, holder)| held.get(holder).is_some_and(|bytes| *bytes > 0));
         for lane in [Lane::Replica, Lane::Forwarded, Lane::Client] {
@@ -130,12 +130,12 @@ proptest! {
                     let held = model.held.entry(holder).or_default();
                     let had = *held > 0;
                     *held = held.saturating_sub(bytes);
-                    let granted = if had { model.let_in() } else { Vec::new() };
+                    let granted = if had { model.grant_waiting() } else { Vec::new() };
                     prop_assert_eq!(admission.release(holder, bytes), granted);
                 }
                 Step::GiveUp => {
                     model.waiting.retain(|(_, waiting, _)| *waiting != holder);
-                    prop_assert_eq!(admission.give_up(holder), model.let_in());
+                    prop_assert_eq!(admission.give_up(holder), model.grant_waiting());
                 }
             }
             prop_assert_eq!((admission.used(), admission.waiting()), (model.used(), model.waiting.len()));
@@ -145,7 +145,7 @@ proptest! {
             let finished = (0..9).filter(|holder| model.waiting.iter().all(|(_, waiting, _)| waiting != holder));
             for holder in finished.collect::<Vec<_>>() {
                 model.held.remove(&holder);
-                prop_assert_eq!(admission.release(holder, u64::MAX), model.let_in());
+                prop_assert_eq!(admission.release(holder, u64::MAX), model.grant_waiting());
             }
         }
         prop_assert_eq!((admission.used(), admission.waiting()), (0, 0));

@@ -84,7 +84,7 @@ fn batches_from_ready_tasks_share_one_commit_and_complete_in_order() {
     let runtime = spawn_inline_committer(&store);
     wait_for_inline_committer(&engine, &store);
     let before = engine.threads.lock().len();
-    let (deliver, told) = std::sync::mpsc::channel();
+    let (deliver, results) = std::sync::mpsc::channel();
     let submitted = Arc::new(parking_lot::Mutex::new(Vec::new()));
     let (noted, shared) = (submitted.clone(), store.clone());
     runtime.spawn(async move {
@@ -96,8 +96,8 @@ fn batches_from_ready_tasks_share_one_commit_and_complete_in_order() {
             });
         }
     });
-    let told: Vec<i32> = told.iter().collect();
-    assert_eq!((told.len(), &told), (5, &*submitted.lock()));
+    let results: Vec<i32> = results.iter().collect();
+    assert_eq!((results.len(), &results), (5, &*submitted.lock()));
     assert_eq!(engine.threads.lock()[before..], ["runtime"]);
 }
 
@@ -148,7 +148,7 @@ fn the_commit_thread_completes_a_held_group_in_order() {
         wait_for_inline_committer(&engine, &store);
         let before = engine.threads.lock().len();
         let held_up = engine.syncing.lock();
-        let (deliver, told) = std::sync::mpsc::channel();
+        let (deliver, results) = std::sync::mpsc::channel();
         let submit = |at: u32, sync| {
             let deliver = deliver.clone();
             store.submit(one(&store), sync, Box::new(move |result| deliver.send((at, result.is_ok())).unwrap()));
@@ -161,7 +161,7 @@ fn the_commit_thread_completes_a_held_group_in_order() {
             drop(inline_committer);
         }
         drop(held_up);
-        let receiver = || told.recv_timeout(Duration::from_secs(5)).unwrap();
+        let receiver = || results.recv_timeout(Duration::from_secs(5)).unwrap();
         assert_eq!([receiver(), receiver()], [(1, true), (2, true)]);
     }
 }
@@ -200,10 +200,10 @@ fn the_commit_thread_takes_over_when_the_inline_committer_stops() {
 fn a_barrier_on_the_inline_committer_thread_does_not_deadlock() {
     let store = Arc::new(store(Arc::new(MemoryEngine::new()), Fsync::No, false));
     let runtime = spawn_inline_committer(&store);
-    let (told, receiver) = std::sync::mpsc::channel();
+    let (results, receiver) = std::sync::mpsc::channel();
     runtime.spawn(async move {
         store.submit(one(&store), false, Box::new(|_| ()));
-        told.send(store.commit_barrier()).unwrap();
+        results.send(store.commit_barrier()).unwrap();
     });
     assert_eq!(receiver.recv_timeout(Duration::from_secs(5)), Ok(Ok(())));
 }
@@ -233,7 +233,7 @@ fn an_inline_completion_callback_can_drop_the_store() {
     let store = store(engine.clone(), Fsync::No, false);
     let _inline_committer = spawn_inline_committer(&store);
     let batch = one(&store);
-    let (told, receiver) = std::sync::mpsc::channel();
+    let (results, receiver) = std::sync::mpsc::channel();
     let shared = Arc::new(store);
     let last = shared.clone();
     shared.submit(
@@ -245,7 +245,7 @@ fn an_inline_completion_callback_can_drop_the_store() {
                 std::thread::yield_now();
             }
             drop(last);
-            told.send(result).unwrap();
+            results.send(result).unwrap();
         }),
     );
     drop(shared);

@@ -97,8 +97,8 @@ pub(in crate::storage::commit) fn note(key: &[u8], layout: &Layout, obsolete: &[
 
 /// The blocks and pages that are stored after a record but are not part of its collection.
 pub(in crate::storage::commit) struct Strays {
-    /// Keys to remove together with the record. Pages of an interrupted write-back can only be found while they have no
-    /// gaps.
+    /// The keys to remove in the same commit as the record. The search for the pages of an interrupted write-back stops
+    /// at the first missing number, so removing only some of them would hide the rest.
     pub(in crate::storage::commit) keys: Vec<Bytes>,
     /// The key of the root's note, followed by the keys that it lists.
     pub(in crate::storage::commit) obsolete: Vec<Bytes>,

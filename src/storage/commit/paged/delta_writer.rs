@@ -70,7 +70,7 @@ pub(in crate::storage::commit) struct Open {
     pub(in crate::storage::commit) pages: Arc<PagesOf>,
     /// The store's loss count when the record was read.
     pub(in crate::storage::commit) losses: u64,
-    /// Whether it waits to be written back in the background.
+    /// Whether the collection waits to be written back in the background.
     pub(in crate::storage::commit) is_queued: bool,
     /// The layout of the current record.
     pub(in crate::storage::commit) layout: Layout,
@@ -293,7 +293,7 @@ impl Open {
 
     /// Starts the next block. The previous one needs no write, because every change already wrote it.
     fn turn(&mut self) {
-        self.block = Block::behind(delta::hash(&self.block.sealed()));
+        self.block.advance();
         self.number += 1;
     }
 

@@ -158,11 +158,11 @@ impl Store {
         }
         let _turn = shared.indexes.turn_to_load(key);
         let losses = shared.counters.losses.load(Ordering::Acquire);
-        let unchanged = shared.pending_writes.lock(key);
+        let unchanged = shared.pending_writes.lock_narrowly(key);
         let Some(ticket) = shared.indexes.begin_loading(key) else { return Ok(()) };
         drop(unchanged);
         let slot = shared.load(key, losses)?;
-        let _unchanged = shared.pending_writes.lock(key);
+        let _unchanged = shared.pending_writes.lock_narrowly(key);
         if shared.indexes.is_loading(key, ticket)
             && let Some(open) = shared.loaded(key, slot)
         {
@@ -173,7 +173,7 @@ impl Store {
 
     /// Reads a large collection through its index. Returns `None` if the key has no index or a page was missing.
     pub fn read_indexed<T>(&self, key: &[u8], read: impl FnOnce(&Indexed) -> T) -> Result<Option<T>, StorageError> {
-        let _unchanged = self.shared.pending_writes.lock(key);
+        let _unchanged = self.shared.pending_writes.lock_narrowly(key);
         let Some(open) = self.shared.open(key)? else { return Ok(None) };
         let answer = Some(read(&open.indexed)).filter(|_| !open.indexed.has_failed());
         self.shared.keep(key, open);
@@ -183,7 +183,7 @@ impl Store {
     /// Takes a snapshot from which a large collection can be read in pieces. Returns `None` if the key has no index.
     pub fn snapshot_for_transfer(&self, key: &[u8]) -> Result<Option<Indexed>, StorageError> {
         self.load_index(key)?;
-        let _unchanged = self.shared.pending_writes.lock(key);
+        let _unchanged = self.shared.pending_writes.lock_narrowly(key);
         let Some(open) = self.shared.open(key)? else { return Ok(None) };
         let snapshot = open.snapshot_for_transfer();
         self.shared.keep(key, open);
@@ -211,7 +211,7 @@ impl Store {
         let shared = &*self.shared;
         check_key(key)?;
         self.begin_edit(batch)?;
-        let changing = shared.pending_writes.lock(key);
+        let changing = shared.pending_writes.lock_narrowly(key);
         let Some(mut open) = shared.open(key)? else { return Ok(None) };
         let changes = open.indexed.changes();
         let Some((answer, deltas)) = edit(&mut open.indexed).filter(|_| !open.indexed.has_failed()) else {
@@ -236,20 +236,22 @@ impl Store {
         Ok(Some(answer))
     }
 
-    /// Stores a collection directly as pages under a root, if the key has no record. `name` must differ between
-    /// collections with different pages. `stored` is called under the key's lock. Returns false if nothing was changed.
+    /// Stores a collection directly as pages under a root, if the key's record is still `old`, which holds no value.
+    /// `name` must differ between collections with different pages. `stored` is called under the key's lock.
+    /// Returns false if nothing was changed.
     pub fn put_paged(
         &self,
         batch: &mut Batch,
         key: &[u8],
         (collection, name): (&Encoded<'_>, u64),
+        old: Option<Bytes>,
         stored: impl FnOnce(),
     ) -> Result<bool, StorageError> {
         let shared = &*self.shared;
         check_key(key)?;
         // A pending removal could still delete pages with the same name.
         let is_vacant =
-            || Ok::<_, StorageError>(shared.pending_writes.entry_of(key).is_none() && shared.committed(key)?.is_none());
+            || Ok::<_, StorageError>(shared.pending_writes.entry_of(key).is_none() && shared.committed(key)? == old);
         if !is_vacant()? {
             return Ok(false);
         }
@@ -261,7 +263,7 @@ impl Store {
         });
         let Some(root) = root else { return Ok(false) };
         self.begin_edit(batch)?;
-        let changing = shared.pending_writes.lock(key);
+        let changing = shared.pending_writes.lock_narrowly(key);
         if !is_vacant()? {
             return Ok(false);
         }
@@ -294,7 +296,7 @@ impl Store {
             self.load_index(key)?;
         }
         let may_write = self.begin_edit(batch).is_ok();
-        let changing = shared.pending_writes.lock(key);
+        let changing = shared.pending_writes.lock_narrowly(key);
         let Some(mut open) = shared.open(key)? else { return Ok(false) };
         open.is_queued = false;
         if !may_write || !(open.may_remove_obsolete() || open.may_write_back()) {
@@ -375,7 +377,7 @@ impl Store {
             return Ok(None);
         }
         self.begin_edit(batch)?;
-        let changing = shared.pending_writes.lock(key);
+        let changing = shared.pending_writes.lock_narrowly(key);
         let Some(open) = shared.open(key)? else { return Ok(None) };
         let Some((answer, keyed)) = replace(&open.indexed) else {
             shared.keep(key, open);
@@ -397,7 +399,7 @@ impl Store {
         let (shared, key) = (&*self.shared, keyed.shared_key());
         let Some(record) = keyed.shared_value().filter(|record| is_large_collection(record)) else { return Ok(false) };
         self.begin_edit(batch)?;
-        let changing = shared.pending_writes.lock(&key);
+        let changing = shared.pending_writes.lock_narrowly(&key);
         let Some(open) = shared.open(&key)? else { return Ok(false) };
         if !is_meant(&open.indexed, &indexed) {
             shared.keep(&key, open);

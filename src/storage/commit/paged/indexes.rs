@@ -79,7 +79,8 @@ pub(in crate::storage::commit) enum Slot {
 }
 
 impl Slot {
-    /// A damaged collection. A full read detects the damage, and the copy that replaces it can be indexed at once.
+    /// The slot of a damaged collection. It forces a full read, which detects the damage. Its countdown is zero, so the
+    /// repaired copy can be indexed immediately.
     pub(in crate::storage::commit) const DAMAGED: Slot = Slot::Unfit(0);
 
     fn memory_bytes(&self) -> usize {

@@ -53,7 +53,7 @@ impl Engine for Disk {
 struct Bench {
     disk: Arc<MemoryEngine>,
     store: Store,
-    told: Arc<Mutex<Vec<Reopened>>>,
+    notifications: Arc<Mutex<Vec<Reopened>>>,
     opened: Arc<AtomicUsize>,
     refuses_to_open: Arc<AtomicBool>,
 }
@@ -75,10 +75,10 @@ fn bench(fsync: Fsync, loses_on_opening: bool, data_dir: Option<Arc<DataDir>>) -
     let engine = Reopenable::new(Box::new(Disk(disk.clone())), Box::new(open));
     let settings = StoreSettings { fsync, ..StoreSettings::default() };
     let store = Store::new(Arc::new(engine), settings, data_dir, CommitId::default()).unwrap();
-    let told = Arc::new(Mutex::new(Vec::new()));
-    let receiver = told.clone();
+    let notifications = Arc::new(Mutex::new(Vec::new()));
+    let receiver = notifications.clone();
     store.on_reopened(Box::new(move |reopened| receiver.lock().push(reopened)));
-    Bench { disk, store, told, opened, refuses_to_open }
+    Bench { disk, store, notifications, opened, refuses_to_open }
 }
 
 fn put(store: &Store, key: &'static str) -> Result<(), StorageError> {
@@ -111,7 +111,7 @@ fn a_disk_error_makes_the_store_read_only_until_it_reopens() {
     until("it takes writes again", || bench.store.is_writable());
     put(&bench.store, "d").unwrap();
     assert_eq!((bench.store.get(b"a").unwrap(), bench.store.get(b"b").unwrap()), (Some("v".into()), None));
-    assert!(bench.told.lock().iter().all(|reopened| !reopened.lost));
+    assert!(bench.notifications.lock().iter().all(|reopened| !reopened.lost));
     let stats = bench.store.stats();
     assert_eq!((stats.broken, stats.recoveries), (false, 1));
 }
@@ -126,7 +126,7 @@ fn reopening_detects_and_records_a_lost_acknowledged_write() {
     put(&bench.store, "failed").unwrap_err();
     bench.disk.refuse_writes(false);
     until("it takes writes again", || bench.store.is_writable());
-    assert_eq!(bench.told.lock().as_slice(), [Reopened { lost: true }]);
+    assert_eq!(bench.notifications.lock().as_slice(), [Reopened { lost: true }]);
     assert!(data_dir.loss_found().unwrap());
     assert_eq!(bench.store.get(b"a").unwrap(), None, "the write is really lost");
 }
@@ -139,7 +139,7 @@ fn data_from_a_failed_fsync_is_durable_before_writes_resume() {
     bench.store.sync().unwrap_err();
     bench.disk.refuse_writes(false);
     until("it takes writes again", || bench.store.is_writable());
-    assert_eq!(bench.disk.crash(0), 0, "all of it was said to be durable");
+    assert_eq!(bench.disk.crash(0), 0, "every write was reported as durable");
     assert_eq!(bench.disk.get(Keyspace::Objects, b"acknowledged").unwrap(), Some("v".into()));
 }
 
@@ -166,7 +166,7 @@ fn reopening_detects_an_outdated_commit_id() {
     let older = CommitId { number: 0, checksum: 7 }.write();
     bench.disk.commit(&[older], true).unwrap();
     until("it takes writes again", || bench.store.is_writable());
-    assert_eq!(bench.told.lock().as_slice(), [Reopened { lost: true }]);
+    assert_eq!(bench.notifications.lock().as_slice(), [Reopened { lost: true }]);
     put(&bench.store, "c").unwrap();
 }
 
@@ -182,7 +182,7 @@ fn reads_fail_immediately_until_the_engine_reopens() {
     bench.refuses_to_open.store(false, Ordering::Relaxed);
     until("it takes writes again", || bench.store.is_writable());
     assert_eq!(bench.store.get(b"a").unwrap(), Some("v".into()));
-    assert_eq!(bench.told.lock().as_slice(), [Reopened { lost: false }]);
+    assert_eq!(bench.notifications.lock().as_slice(), [Reopened { lost: false }]);
 }
 
 #[test]

@@ -107,8 +107,8 @@ fn keep(store: &Store, batch: &mut Batch, key: &'static str) -> Option<Bytes> {
 }
 
 pub(in crate::storage) fn submit(store: &Store, batch: Batch, sync: bool) -> Receiver<Result<Committed, StorageError>> {
-    let (told, receiver) = channel();
-    store.submit(batch, sync, Box::new(move |result| drop(told.send(result))));
+    let (sender, receiver) = channel();
+    store.submit(batch, sync, Box::new(move |result| drop(sender.send(result))));
     receiver
 }
 
@@ -152,9 +152,9 @@ fn changes_are_visible_at_once_and_a_group_writes_each_key_once() {
     assert_eq!(engine.get(Keyspace::Objects, b"a").unwrap(), None);
     assert!(receivers.iter().all(|receiver| receiver.try_recv().is_err()));
     engine.shut(false);
-    assert_eq!(outcome_of(&gate).map(|told| (told.durable, told.number)), Ok((true, 1)));
+    assert_eq!(outcome_of(&gate).map(|committed| (committed.durable, committed.number)), Ok((true, 1)));
     for receiver in &receivers {
-        assert_eq!(outcome_of(receiver).map(|told| (told.durable, told.number)), Ok((true, 2)));
+        assert_eq!(outcome_of(receiver).map(|committed| (committed.durable, committed.number)), Ok((true, 2)));
     }
     let commits = engine.commits.lock();
     let keys: Vec<_> = commits[1].iter().map(|write| (write.key(), write.space)).collect();
@@ -181,10 +181,13 @@ fn a_batch_that_reads_an_unsubmitted_value_commits_it() {
     put(&store, &mut writer, "a", "1");
     assert_eq!(keep(&store, &mut looker, "a"), Some("1".into()));
     let looked = submit(&store, looker, true);
-    assert_eq!(outcome_of(&looked).map(|told| (told.durable, told.number)), Ok((true, 1)));
+    assert_eq!(outcome_of(&looked).map(|committed| (committed.durable, committed.number)), Ok((true, 1)));
     assert_eq!(engine.memory.crash(0), 0);
     assert_eq!(engine.get(Keyspace::Objects, b"a").unwrap(), Some("1".into()));
-    assert_eq!(outcome_of(&submit(&store, writer, false)).map(|told| (told.durable, told.number)), Ok((true, 1)));
+    assert_eq!(
+        outcome_of(&submit(&store, writer, false)).map(|committed| (committed.durable, committed.number)),
+        Ok((true, 1))
+    );
 
     let mut nothing = Batch::new();
     keep(&store, &mut nothing, "a");
@@ -218,7 +221,10 @@ fn a_failed_group_is_rolled_back_and_fails_dependent_batches() {
     assert_eq!(outcome_of(&submit(&store, looker, false)), Err(StorageError::Overtaken));
     let mut later = Batch::new();
     put(&store, &mut later, "a", "2");
-    assert_eq!(outcome_of(&submit(&store, later, false)).map(|told| (told.durable, told.number)), Ok((true, 1)));
+    assert_eq!(
+        outcome_of(&submit(&store, later, false)).map(|committed| (committed.durable, committed.number)),
+        Ok((true, 1))
+    );
     assert_eq!(store.stats().failures, 1);
 }
 
@@ -228,9 +234,15 @@ fn a_commit_is_reported_as_durable_only_after_an_fsync() {
     let store = store(engine.clone(), Fsync::No, false);
     let mut batch = Batch::new();
     put(&store, &mut batch, "a", "1");
-    assert_eq!(outcome_of(&submit(&store, batch, false)).map(|told| (told.durable, told.number)), Ok((false, 1)));
+    assert_eq!(
+        outcome_of(&submit(&store, batch, false)).map(|committed| (committed.durable, committed.number)),
+        Ok((false, 1))
+    );
     assert!(is_ready(store.durable(0)) && !is_ready(store.durable(1)));
-    assert_eq!(outcome_of(&submit(&store, Batch::new(), true)).map(|told| (told.durable, told.number)), Ok((true, 1)));
+    assert_eq!(
+        outcome_of(&submit(&store, Batch::new(), true)).map(|committed| (committed.durable, committed.number)),
+        Ok((true, 1))
+    );
     assert!(is_ready(store.durable(1)));
     let mut batch = Batch::new();
     put(&store, &mut batch, "a", "2");
@@ -491,4 +503,26 @@ fn a_batch_that_touches_part_of_an_atomic_batch_commits_all_of_it() {
     assert_eq!(["a", "b", "c", "d", "x", "y"].map(is_committed), [true, true, true, true, false, false]);
     drop(unsubmitted);
     assert!(store.shared.atomic_batches.lock().is_empty());
+}
+
+#[test]
+fn other_keys_are_committed_while_a_large_atomic_batch_is_edited() {
+    let engine = Arc::new(MemoryEngine::new());
+    let store = store(engine.clone(), Fsync::No, false);
+    let is_committed = |key: &str| engine.get(Keyspace::Objects, key.as_bytes()).unwrap().is_some();
+    let mut large = Batch::new();
+    let overlapping = store.atomically_on(&mut large, ["a", "b"].map(Bytes::from).into_iter().collect(), |large| {
+        put(&store, large, "a", "new");
+        let (mut other, mut overlapping) = (Batch::new(), Batch::new());
+        put(&store, &mut other, "x", "new");
+        outcome_of(&submit(&store, other, false)).unwrap();
+        assert_eq!(["a", "x"].map(is_committed), [false, true]);
+        keep(&store, &mut overlapping, "a");
+        let done = submit(&store, overlapping, false);
+        assert!(done.recv_timeout(std::time::Duration::from_millis(50)).is_err());
+        put(&store, large, "b", "new");
+        done
+    });
+    outcome_of(&overlapping).unwrap();
+    assert_eq!(["a", "b"].map(is_committed), [true, true]);
 }

@@ -35,9 +35,13 @@ fn open(folder: &Path) -> DiskEngine {
 
 /// Builds a record with one value of `bytes` bytes and the timestamp `hlc`.
 fn keyed(key: u8, hlc: u64, bytes: usize) -> KeyValue {
+    with_value(key, hlc, vec![hlc as u8; bytes])
+}
+
+fn with_value(key: u8, hlc: u64, value: Vec<u8>) -> KeyValue {
     let dot = Dot { hlc: Hlc(hlc), actor: Actor { node: NodeTag(1), actor_epoch: Hlc(1) } };
     let mut object = Object::default();
-    object.overwrite(Sibling::new(dot, NodeTag(1), Some(Held::Here(Bytes::from(vec![hlc as u8; bytes]))), None));
+    object.overwrite(Sibling::new(dot, NodeTag(1), Some(Held::Here(value.into())), None));
     behind(key, &Record { actor_epoch: None, object })
 }
 
@@ -96,12 +100,14 @@ fn allocated(folder: &Path) -> u64 {
 enum Step {
     /// Writes a value of the given size, optionally ahead of its commit.
     Put(u8, usize, bool),
+    /// Overwrites a range that has this offset and length, optionally preparing the write ahead of its commit.
+    Edit(u8, usize, usize, bool),
     /// Changes the expiry without touching the value.
     Expire(u8),
     Remove(u8),
     Tidy,
     GiveBack,
-    /// The process dies and the next one opens what it left.
+    /// The process crashes, and a new one opens its files.
     Reopen,
 }
 
@@ -109,6 +115,8 @@ fn step() -> impl Strategy<Value = Step> {
     let bytes = prop_oneof![1 => 1usize..500, 3 => BLOB_BYTES_MIN..BLOB_BYTES_MIN + 9_000];
     prop_oneof![
         9 => (0..KEYS, bytes, any::<bool>()).prop_map(|(key, bytes, prepared)| Step::Put(key, bytes, prepared)),
+        12 => (0..KEYS, 0..BLOB_BYTES_MIN + 9_000, 0usize..3_000, any::<bool>())
+            .prop_map(|(key, at, bytes, prepared)| Step::Edit(key, at, bytes, prepared)),
         4 => (0..KEYS).prop_map(Step::Expire),
         3 => (0..KEYS).prop_map(Step::Remove),
         3 => Just(Step::Tidy),
@@ -134,6 +142,19 @@ proptest! {
                     }
                     replace(&engine, write(keyed), bytes % 3 == 0);
                     model.insert(key, (hlc, None, Bytes::from(vec![hlc as u8; bytes])));
+                }
+                Step::Edit(key, at, bytes, prepared) => {
+                    let Some((_, _, old)) = model.get(&key).filter(|old| old.2.len() >= BLOB_BYTES_MIN) else { continue };
+                    let mut value = old.to_vec();
+                    value.resize(value.len().max(at + bytes), 0);
+                    value[at..at + bytes].fill(hlc as u8);
+                    let keyed = with_value(key, hlc, value.clone());
+                    engine.expect_edit(keyed.key());
+                    if prepared {
+                        engine.write_blobs_ahead(&keyed, false);
+                    }
+                    replace(&engine, write(keyed), false);
+                    model.insert(key, (hlc, None, value.into()));
                 }
                 Step::Expire(key) => {
                     let Some(old) = engine.get(Keyspace::Objects, &[key, key]).unwrap() else { continue };
@@ -161,8 +182,8 @@ proptest! {
         let large = |(_, _, value): &&Seen| value.len() >= BLOB_BYTES_MIN;
         let wanted: u64 = model.values().filter(large).map(|(_, _, value)| value.len() as u64).sum();
         let held = allocated(folder.path());
-        // Allow for a partial page at each end of every blob.
-        prop_assert!(held >= wanted && held <= wanted + 70 * 2 * 4096, "{held} bytes for {wanted}");
+        // Allow for a partial page at each end of every blob, and for a diff inside each record.
+        prop_assert!(held + u64::from(KEYS) * 2048 >= wanted && held <= wanted + 70 * 2 * 4096, "{held} bytes for {wanted}");
         prop_assert!(wanted > 0 || files(folder.path()).is_empty());
     }
 }
@@ -235,4 +256,47 @@ fn a_snapshot_keeps_only_earlier_blobs_and_only_until_it_is_dropped() {
     drop(snapshot);
     engine.give_back().unwrap();
     assert!(files(folder.path()).is_empty());
+}
+
+fn edit(engine: &DiskEngine, hlc: u64, value: &[u8]) {
+    let keyed = with_value(1, hlc, value.to_vec());
+    engine.expect_edit(keyed.key());
+    replace(engine, write(keyed), false);
+}
+
+#[test]
+fn a_growing_value_is_rewritten_rarely_and_keeps_few_blobs() {
+    let folder = tempfile::tempdir().unwrap();
+    let engine = DiskEngine::open(folder.path(), &DiskSettings::default()).unwrap();
+    let (mut value, mut blob_counts) = (vec![0; BLOB_BYTES_MIN], Vec::new());
+    for hlc in 1..=70 {
+        value.extend([hlc as u8; 8_000]);
+        edit(&engine, hlc, &value);
+        let record = Record::decode(&engine.get(Keyspace::Objects, &[1, 1]).unwrap().unwrap()).unwrap();
+        blob_counts.push(record.object.apart().count());
+    }
+    for hlc in 71..=80 {
+        value[..20_000].fill(hlc as u8);
+        edit(&engine, hlc, &value);
+    }
+    let record = Record::decode(&engine.get(Keyspace::Objects, &[1, 1]).unwrap().unwrap()).unwrap();
+    assert!(blob_counts.contains(&50) && record.object.apart().count() < 20, "{blob_counts:?}");
+    let written: u64 = files(folder.path()).iter().map(|file| file.metadata().unwrap().len()).sum();
+    assert!(written < 3 * value.len() as u64, "{written} bytes were written");
+    drop(engine);
+    assert!(listing(&open(folder.path()))[&1].2 == value);
+}
+
+#[test]
+fn a_logged_diff_without_its_base_loses_the_key_and_reports_it() {
+    let folder = tempfile::tempdir().unwrap();
+    let engine = DiskEngine::open(folder.path(), &DiskSettings::default()).unwrap();
+    edit(&engine, 1, &[7; 3_000]);
+    // The memtable gets a value that the log lacks, as if its record had been damaged.
+    engine.state.apply(&[write(with_value(1, 2, vec![8; 3_000]))]);
+    edit(&engine, 3, &[8; 3_001]);
+    replace(&engine, write(keyed(2, 4, 10)), false);
+    drop(engine);
+    let engine = open(folder.path());
+    assert_eq!((listing(&engine).into_keys().collect::<Vec<_>>(), engine.log_damage().lost.len()), (vec![2], 1));
 }

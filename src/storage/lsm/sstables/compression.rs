@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 
 use crate::util::codec::{Damaged, Reader, put_bytes, put_count};
 
-/// Each takes about 160 KiB of memory and 2 KiB in the manifest.
+/// The maximum number of dictionaries. Each takes about 160 KiB of memory and 2 KiB in the manifest.
 const DICTIONARIES_MAX: usize = 32;
 
 /// A sample has this many pieces, one from every [`STRIDE_BYTES`] of plain values.
@@ -50,7 +50,7 @@ impl Stored {
 /// The dictionaries of a tree.
 #[derive(Default)]
 pub(super) struct Dictionaries {
-    /// Filled from the front.
+    /// The dictionaries, in the order in which they were added.
     all: [OnceLock<Box<Compressor>>; DICTIONARIES_MAX],
     /// The choice for the latest sample, with which the next writer starts. Locked while a dictionary is added.
     chosen: Mutex<Option<u8>>,
@@ -100,7 +100,7 @@ impl Dictionaries {
 
     /// Chooses the dictionary for values like these, or none if they do not shrink.
     fn choose(&self, sample: &[Vec<u8>]) -> Option<u8> {
-        // A new dictionary is tested on other pieces than it was trained on, because random bytes would seem to shrink.
+        // Test a new dictionary on pieces that it was not trained on. Otherwise even random bytes would seem to shrink.
         let half = |first: usize| sample.iter().skip(first).step_by(2).map(Vec::as_slice);
         let bytes_with = |dictionary: &Compressor| -> usize {
             half(1).map(|piece| piece.len().min(1 + dictionary.compress(piece).len())).sum()

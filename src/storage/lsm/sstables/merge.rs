@@ -59,7 +59,7 @@ impl Merge {
         merge
     }
 
-    /// Takes the least head and puts that run's next entry in its place.
+    /// Takes the smallest entry among the runs, and advances the run that it came from.
     fn take(&mut self) -> Option<Entry> {
         let mut least = self.heads.peek_mut()?;
         let run = least.0.run;

@@ -115,13 +115,13 @@ pub(super) struct Facts {
 
 /// A table of a fjall tree that this tree takes over.
 pub(in crate::storage) struct Adopted {
-    /// Its file, which stays where it is.
+    /// The table's file, which stays where it is.
     pub path: PathBuf,
-    /// Its id, which is also written in the file.
+    /// The table's id, which is also written in the file.
     pub id: u64,
-    /// Its checksum.
+    /// The table's checksum.
     pub checksum: u128,
-    /// What fjall adds to its sequence numbers.
+    /// The offset that fjall adds to the table's sequence numbers.
     pub sequence_base: SeqNo,
 }
 
@@ -190,7 +190,7 @@ impl TableFolder {
         Ok(SsTable { table, path, facts, damaged: self.damaged.clone(), _filter: filter })
     }
 
-    /// Opens a table like [`TableFolder::open`], and tells a corrupted file from an I/O error.
+    /// Opens a table like [`TableFolder::open`], and distinguishes a corrupted file from an I/O error.
     pub(super) fn open_at_start(&self, facts: Facts) -> Result<SsTable, OpenError> {
         self.open(facts).map_err(|error| table_errors::open_error(&self.table_path(facts.id), error))
     }
@@ -213,7 +213,8 @@ impl TableFolder {
         }
     }
 
-    /// Returns `None` if a data block is damaged too. Without the footer nothing says which keys that would lose.
+    /// Copies a table that cannot be opened. Returns `None` if a data block is damaged too, because without the footer
+    /// there is no way to know which keys would be lost.
     fn copy_unopened(&self, path: &Path) -> Result<Option<SsTable>, lsm_tree::Error> {
         // An earlier start may have left a table with the next id.
         while self.table_path(self.next_id()).try_exists()? {
@@ -407,7 +408,7 @@ impl TableWriter<'_> {
         writer.write(InternalValue::from_components(key, value, 0, kind))
     }
 
-    /// How many bytes of keys and values it has.
+    /// The total size of the keys and values added so far.
     pub(super) fn bytes(&self) -> u64 {
         self.bytes
     }

@@ -68,7 +68,11 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
     /// Covers concurrent merges and splits, and reopening.
     #[test]
-    fn it_is_a_sorted_map(batches in proptest::collection::vec(batch(), 1..60), again_after in 0usize..60, (from, to) in (0u16..400, 0u16..400)) {
+    fn the_tree_behaves_like_a_sorted_map(
+        batches in proptest::collection::vec(batch(), 1..60),
+        again_after in 0usize..60,
+        (from, to) in (0u16..400, 0u16..400)
+    ) {
         let folder = tempfile::tempdir().unwrap();
         let (mut tree, mut model) = (create(folder.path()), Model::new());
         let mut compactor = Compactor::start(tree.clone(), Box::new(|| None)).unwrap();
@@ -175,7 +179,7 @@ fn paused_compaction_runs_only_urgent_merges() {
     let Background { compactions, runs_most, compaction_backlog_bytes, .. } = tree.background();
     assert_eq!((compactions, runs_most, compaction_backlog_bytes > 0), (0, u64::from(urgent), true));
     ingest(&tree, &mut model, &numbered(urgent, 50, Some(50)));
-    wait_until("what is urgent is merged", || tree.background().compactions > 0);
+    wait_until("the urgent compaction runs", || tree.background().compactions > 0);
     (0..20).for_each(|round| ingest(&tree, &mut model, &numbered(round, 50, Some(50))));
     tree.steer(false, 0);
     wait_until("the rest is merged", || tree.background().compaction_backlog_bytes == 0);
@@ -202,7 +206,7 @@ fn a_damaged_block_does_not_stall_flushes() {
 
 /// The newer table overwrites a third of the keys and removes another third.
 #[test]
-fn a_flipped_bit_anywhere_in_a_table_loses_only_reported_slots_and_uncovers_nothing() {
+fn a_flipped_bit_in_a_table_loses_only_reported_slots_and_exposes_no_old_values() {
     let settings = Settings { table_bytes: 1 << 20, ..TINY };
     let key = |number: u64| (number << 55).to_be_bytes().to_vec();
     let older = (0..300).map(|number| (key(number), Some(vec![1; 150]))).collect();

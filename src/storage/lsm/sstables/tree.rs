@@ -190,7 +190,7 @@ impl SsTables {
         manifest::write(&self.folder, &next).map_err(write_error)?;
         let tables = next.tables();
         self.current.store(Arc::new(next));
-        // The manifest that was written names none of these.
+        // The new manifest lists none of these tables.
         obsolete.append(&mut self.in_doubt.lock());
         obsolete.extend(now.tables().into_iter().filter(|(id, _)| !tables.contains_key(id)).map(|(_, table)| table));
         drop(obsolete);
@@ -208,7 +208,7 @@ impl SsTables {
         self.obsolete.lock().extend(tables);
     }
 
-    /// Removes the files of obsolete tables that nobody reads any more. Returns how many are left.
+    /// Removes the files of obsolete tables that no longer have readers. Returns how many are left.
     pub(super) fn remove_obsolete(&self) -> usize {
         let unread = |table: &mut Arc<SsTable>| Arc::strong_count(table) == 1;
         let mut obsolete = self.obsolete.lock();

@@ -29,7 +29,7 @@ pub(super) struct Run {
 pub(super) struct Partition {
     /// The inclusive lower bound of its keys.
     pub(super) from: Bytes,
-    /// Newest first.
+    /// The partition's runs, newest first.
     pub(super) runs: Vec<Run>,
 }
 

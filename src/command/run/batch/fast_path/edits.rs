@@ -1,12 +1,12 @@
-//! The fast path for a pipeline that repeats one collection write or increment, such as `HSET` or `INCR`. It combines
-//! all requests for the same key directly into one operation.
+//! The fast path for a pipeline that repeats one collection write, increment or update, such as `HSET` or `INCR`. It
+//! combines all requests for the same key directly into one operation.
 
-use crate::command::run::collection;
 use crate::command::run::scheduler::{ATTEMPTS_MAX, RACED_OUT};
+use crate::command::run::{collection, update};
 use crate::command::string::counters;
 use crate::command::table::Entry;
 use crate::command::table::execution::FastPath;
-use crate::command::{Server, failure};
+use crate::command::{CommandContext, Server, failure};
 use crate::coordinator::request::waits::Waits;
 use crate::domain::key::StorageKey;
 use crate::dynamo::message::operation::{Edit, Operation, OperationKind, Outcome, Work};
@@ -17,30 +17,38 @@ use crate::util::codec::integer::parse_integer;
 use bytes::Bytes;
 use foldhash::{HashMap, HashMapExt};
 use smallvec::SmallVec;
+use std::sync::Arc;
 
-/// The places of the requests of one key, in order.
-type Group = SmallVec<[u32; 4]>;
+/// The positions of the requests of one key, in order.
+type RequestIndexes = SmallVec<[u32; 4]>;
 
-/// The replies to the requests, and what was waited for.
+/// The replies to the requests, and the time spent waiting.
 pub async fn run(
-    server: &Server,
-    session: &Session,
+    server: &Arc<Server>,
+    session: &mut Session,
     requests: &[Request],
     repeated: (&Entry, FastPath),
 ) -> (Vec<Reply>, Waits) {
     let (mut replies, mut waits) = (vec![Reply::Null; requests.len()], Waits::default());
     let (mut groups, mut attempts) = (by_key(requests), 0);
+    // The result of an update starts with one byte that encodes its `Facts`.
+    let reply_of =
+        |result: Bytes| Reply::Encoded(if repeated.1 == FastPath::Update { result.slice(1..) } else { result });
     while !groups.is_empty() {
         attempts += 1;
-        let operations = groups.iter().map(|group| operation(session, requests, repeated, group)).collect();
+        let operations = {
+            // Building these operations does not depend on the time.
+            let context = CommandContext { session, server, now_ms: 0, may_wait: false };
+            groups.iter().map(|group| operation(&context, requests, repeated, group)).collect()
+        };
         let (outcomes, times) = server.coordinator.run_timed(operations, &session.acks, &session.read_budget).await;
         waits = waits.and(times.waits);
         let mut raced = Vec::new();
         for (group, outcome) in groups.into_iter().zip(outcomes) {
             let error = match outcome {
                 Outcome::Edited(edited) if edited.result.replies().len() == group.len() => {
-                    for (at, told) in group.into_iter().zip(edited.result.into_replies()) {
-                        replies[at as usize] = told.map_or_else(Reply::Error, Reply::Encoded);
+                    for (at, encoded) in group.into_iter().zip(edited.result.into_replies()) {
+                        replies[at as usize] = encoded.map_or_else(Reply::Error, reply_of);
                     }
                     continue;
                 }
@@ -66,7 +74,7 @@ pub async fn run(
     (replies, waits)
 }
 
-fn by_key(requests: &[Request]) -> Vec<Group> {
+fn by_key(requests: &[Request]) -> Vec<RequestIndexes> {
     if requests.iter().all(|request| request.arguments[1] == requests[0].arguments[1]) {
         return vec![(0..requests.len() as u32).collect()];
     }
@@ -74,7 +82,7 @@ fn by_key(requests: &[Request]) -> Vec<Group> {
     for (at, request) in (0..).zip(requests) {
         let place = *places.entry(&request.arguments[1]).or_insert(groups.len());
         if place == groups.len() {
-            groups.push(Group::new());
+            groups.push(RequestIndexes::new());
         }
         groups[place].push(at);
     }
@@ -86,12 +94,22 @@ pub fn amount(arguments: &[Bytes], sign: i64) -> Option<i64> {
     arguments.get(2).map_or(Some(1), |amount| parse_integer(amount))?.checked_mul(sign)
 }
 
-fn operation(session: &Session, requests: &[Request], (entry, path): (&Entry, FastPath), group: &Group) -> Operation {
+fn operation(
+    context: &CommandContext,
+    requests: &[Request],
+    (entry, path): (&Entry, FastPath),
+    group: &RequestIndexes,
+) -> Operation {
+    let session = &*context.session;
     let arguments = |at: &u32| &requests[*at as usize].arguments[..];
     let request = |arguments| collection::request(entry, arguments, (entry.command.needs)(arguments), session.protocol);
     let kind = match path {
         FastPath::Increment { sign } => {
             OperationKind::Increment(group.iter().filter_map(|at| amount(arguments(at), sign)).collect())
+        }
+        FastPath::Update => {
+            let request = |at| update::request(context, entry.command, arguments(at).to_vec());
+            Edit::kind(Work::Update(group.iter().map(request).collect()))
         }
         _ => Edit::kind(Work::Run(group.iter().map(arguments).map(request).collect())),
     };

@@ -1,7 +1,7 @@
 //! The fast path for a read buffer with only `GET` or only `HGETALL` requests. Replies are built directly from the
 //! stored records.
 
-use crate::command::arguments::target::{got, told};
+use crate::command::arguments::target::{got, reply_or_error};
 use crate::command::collection::{Call, hash};
 use crate::command::failure;
 use crate::command::string::strings::value_or_null;
@@ -20,7 +20,9 @@ pub fn get(outcome: Outcome, now_ms: impl Fn() -> u64) -> Reply {
     {
         return Reply::Bulk(record.slice_ref(string.value));
     }
-    told(decoded(outcome).map(|object| value_or_null(&object, if object.has_expiry() { now_ms() } else { 0 })))
+    reply_or_error(
+        decoded(outcome).map(|object| value_or_null(&object, if object.has_expiry() { now_ms() } else { 0 })),
+    )
 }
 
 /// The reply to HGETALL.
@@ -37,10 +39,10 @@ pub fn hgetall(outcome: Outcome, protocol: Protocol, now_ms: impl Fn() -> u64) -
         seed: 0,
         allowance: &Default::default(),
     };
-    told(decoded(outcome).and_then(|object| Ok(hash::hgetall(&call, &[object.held(call.now_ms)])?.reply)))
+    reply_or_error(decoded(outcome).and_then(|object| Ok(hash::hgetall(&call, &[object.held(call.now_ms)])?.reply)))
 }
 
-/// What a record holds, if that is of this kind and has not expired.
+/// The packed object in a record, if it has the given type and has not expired.
 #[inline]
 fn live(record: &[u8], kind: Option<Kind>, now_ms: impl Fn() -> u64) -> Option<Packed<'_>> {
     packed_unchecked(record).filter(|held| held.kind() == kind && held.register().1.is_none_or(|at| at > now_ms()))

@@ -8,7 +8,7 @@ use crate::domain::object::delta::{Block, hash, replay};
 use crate::domain::object::edit::Editor;
 use crate::domain::object::record::Record;
 use crate::domain::object::summary::Summary;
-use crate::domain::object::trial::{put, remove};
+use crate::domain::object::test_support::{put, remove};
 use crate::domain::policy::Conflict;
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -131,17 +131,18 @@ fn sliding_expiry_rewrites_members_once_per_ttl() {
 }
 
 #[test]
-fn rewriting_expiry_in_chunks_matches_the_whole_object() {
+fn a_rewritten_expiry_matches_the_whole_object_and_logs_no_member() {
     let mut object = Object::default();
     let field = |number: usize| {
         collection::Change::Put(collection::Member { name: number.to_string().into(), value: "1".into() })
     };
-    let fields = (0..2 * REWRITTEN_AT_ONCE + 5).map(field).collect();
+    let fields = (0..2000).map(field).collect();
     edit(&mut object, &Write::Change(collection::Kind::Hash, fields), dot(0, 1));
     let mut whole = object.clone();
     let deltas = by_index(&mut object, 10, |own| own.expire(dot(0, 10), Some(110))).unwrap();
     whole.expire(10, Hlc::from_ms(10), Some(110));
-    assert_eq!((deltas.len(), object.siblings), (4, whole.siblings));
+    assert_eq!(object.siblings, whole.siblings);
+    assert!(deltas.iter().all(|delta| delta.written.siblings.is_empty()));
 }
 
 /// A fallback node extends the key's expiry before it passes. That node has never seen field f, whose own register has

@@ -45,8 +45,8 @@ fn push(number: usize) -> Write {
 }
 
 fn submit(store: &Store, batch: Batch) -> bool {
-    let (told, receiver) = std::sync::mpsc::channel();
-    store.submit(batch, false, Box::new(move |result| told.send(result.is_ok()).unwrap()));
+    let (sender, receiver) = std::sync::mpsc::channel();
+    store.submit(batch, false, Box::new(move |result| sender.send(result.is_ok()).unwrap()));
     receiver.recv().unwrap()
 }
 

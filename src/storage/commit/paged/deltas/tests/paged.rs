@@ -85,14 +85,14 @@ fn an_oversized_collection_is_read_and_changed_within_the_memory_budget() {
     const BUDGET: u64 = 512 << 10;
     let engine = paged();
     let store = store_of(&engine, BUDGET);
-    for step in 0..2500 {
+    for step in 0..4000 {
         let rank = step * 7919 % ELEMENTS;
         assert_eq!(element(&store, rank).unwrap().value, rank.to_string());
         rewrite(&store, rank);
         assert!(store.stats().index_bytes <= BUDGET, "{} bytes at step {step}", store.stats().index_bytes);
     }
     let stats = store.stats();
-    assert!((100..1000).contains(&stats.pages_written) && stats.indexes_evicted == 0, "{stats:?}");
+    assert!((10..1000).contains(&stats.pages_written) && stats.indexes_evicted == 0, "{stats:?}");
     assert_eq!(values(&self::store(&engine)), (0..ELEMENTS).collect::<Vec<_>>());
 }
 

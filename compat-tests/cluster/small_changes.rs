@@ -1,0 +1,126 @@
+//! A small change to a large value sends and logs few bytes, and survives a crash.
+
+use crate::harness::cluster::Cluster;
+use crate::harness::random::Random;
+use crate::harness::resp::{Connection, Value};
+use crate::harness::wait::until;
+
+/// A command that builds a value, how often it runs, a small change, and a command that reads the value. `$N` stands for
+/// N random characters, and `#` for the number of the repetition.
+const CASES: &[(&str, usize, &str, &str)] = &[
+    ("SET bitmap $100000", 1, "SETBIT bitmap 7#000 1", "GET bitmap"),
+    ("SET journal $1500000", 1, "APPEND journal $100", "GET journal"),
+    ("SET growing $70000", 1, "APPEND growing $200", "GET growing"),
+    ("SET text $20000", 1, "SETRANGE text 1#00 $20", "GET text"),
+    ("HSET hash field# $100", 50, "HSET hash field# $100", "HGETALL hash"),
+    ("RPUSH list $1000", 20, "RPUSH list $100", "LRANGE list 0 -1"),
+    ("XADD paged * f $1000", 20, "XADD paged * f $100", "XRANGE paged - +"),
+    ("XADD capped * f $100", 40, "XADD capped MAXLEN 40 * f $100", "XRANGE capped - +"),
+];
+
+const CHANGES: usize = 21;
+
+fn run(connection: &mut Connection, template: &str, number: usize, random: &mut Random) {
+    let fill = |word: &str| -> String {
+        match word.strip_prefix('$') {
+            Some(length) => {
+                (0..length.parse::<usize>().unwrap()).map(|_| char::from(b'0' + random.below(64) as u8)).collect()
+            }
+            None => word.replace('#', &number.to_string()),
+        }
+    };
+    let reply = connection.ask(&template.split(' ').map(fill).collect::<Vec<_>>());
+    assert!(!reply.is_error(), "{template}: {}", reply.error());
+}
+
+/// Builds and changes each value, and checks how much a change raises a counter. The lower quartile
+/// leaves out the changes that coincided with background work.
+fn check_costs(cluster: &Cluster, bytes_max: u64, counter: impl Fn() -> u64) {
+    let (mut connection, mut random) = (cluster.connect(0), Random::new(1));
+    let mut quartiles = Vec::new();
+    for (build, repetitions, change, _) in CASES {
+        (0..*repetitions).for_each(|number| run(&mut connection, build, number, &mut random));
+        let cost = |number: usize| {
+            // A replica that is still busy with one change would need the whole value for the next one.
+            connection.done(&format!("WAIT {} 10000", cluster.nodes.len().min(3) - 1));
+            let before = counter();
+            run(&mut connection, change, number, &mut random);
+            counter().saturating_sub(before)
+        };
+        let mut costs: Vec<u64> = (0..CHANGES).map(cost).collect();
+        costs.sort_unstable();
+        quartiles.push((change, costs[CHANGES / 4]));
+    }
+    assert!(quartiles.iter().all(|(_, bytes)| (1..=bytes_max).contains(bytes)), "{quartiles:?}");
+}
+
+fn values(cluster: &Cluster) -> Vec<Value> {
+    let mut connection = cluster.connect(0);
+    CASES.iter().map(|(.., read)| connection.done(read)).collect()
+}
+
+/// The length of all nodes' logs and blob files.
+fn logged_bytes(cluster: &Cluster) -> u64 {
+    let folders =
+        cluster.nodes.iter().flat_map(|node| ["objects/log", "objects/blobs"].map(|name| node.dir.join(name)));
+    let files = folders.flat_map(|folder| std::fs::read_dir(folder).unwrap()).flatten();
+    files.filter_map(|file| file.metadata().ok()).map(|file| file.len()).sum()
+}
+
+#[test]
+fn a_node_logs_only_the_change_and_replays_it() {
+    let mut cluster = Cluster::single(&[]);
+    check_costs(&cluster, 600, || logged_bytes(&cluster));
+    for crash in 0..3 {
+        let before = values(&cluster);
+        cluster.nodes[0].kill9();
+        cluster.nodes[0].restart();
+        assert!(values(&cluster) == before, "crash {crash} changed a value");
+        let (mut connection, mut random) = (cluster.connect(0), Random::new(2 + crash));
+        for (_, _, change, _) in CASES {
+            (0..3).for_each(|number| run(&mut connection, change, number, &mut random));
+        }
+    }
+}
+
+#[test]
+fn replicas_receive_and_log_only_the_change() {
+    let cluster = Cluster::start_linked(5, &[], 2);
+    check_costs(&cluster, 15_000, || cluster.links().bytes() + logged_bytes(&cluster));
+}
+
+#[test]
+fn a_replica_that_missed_a_change_gets_the_whole_value() {
+    let mut cluster = Cluster::start(3, &[]);
+    let key = cluster.key_where("key", |homes| homes[0] == 0);
+    let (mut connection, mut expected) = (cluster.connect(0), "0123456789".repeat(10_000));
+    connection.done(&format!("SET {key} {expected}"));
+    assert_eq!(connection.done("WAIT 2 30000").integer(), 2);
+    // Each change needs the replica that missed the previous one.
+    for (down, letter) in [(1, "a"), (2, "b"), (1, "c")] {
+        cluster.nodes[down].kill9();
+        until("the change is acknowledged", 60, || {
+            !connection.run(&format!("SETRANGE {key} {down} {letter}")).is_error()
+        });
+        expected.replace_range(down..=down, letter);
+        cluster.nodes[down].restart();
+    }
+    cluster.nodes[0].kill9();
+    let expected = Value::Bulk(expected.into_bytes());
+    until("the others return all changes", 60, || cluster.connect(1).run(&format!("GET {key}")) == expected);
+}
+
+#[test]
+fn concurrent_appends_to_a_string_beyond_the_initial_read_budget_all_apply() {
+    const BYTES: i64 = 5_000_000;
+    let cluster = Cluster::single(&[]);
+    cluster.connect(0).done(&format!("SETRANGE key {} x", BYTES - 1));
+    let mut connections: Vec<_> = (0..20).map(|_| cluster.connect(0)).collect();
+    let mut lengths = Vec::new();
+    for _ in 0..3 {
+        connections.iter_mut().for_each(|connection| connection.send(&["APPEND", "key", "x"]).unwrap());
+        lengths.extend(connections.iter_mut().map(|connection| connection.receive().unwrap().integer() - BYTES));
+    }
+    lengths.sort_unstable();
+    assert_eq!(lengths, (1..=60).collect::<Vec<i64>>());
+}

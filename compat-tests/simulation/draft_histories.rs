@@ -1,0 +1,143 @@
+//! Scripted histories for the rules that make a write in one round trip safe.
+
+use crate::faults::Fault;
+use crate::histories::{History, a_set_runs_at_a_first_home_that_missed_a_write, run_history, with_defaults};
+use crate::resp::Value;
+use crate::round_trips::{ROUND_TRIP_MS, cluster, commands};
+use crate::run::{Awaited, Run};
+use dynamis::domain::fault_injection::Mutation;
+use dynamis::domain::key::StorageKey;
+
+/// Mutations, each with a history that detects it.
+pub const HISTORIES: &[(Mutation, History)] = &[
+    (Mutation::DraftBaseUnchecked, a_set_runs_at_a_first_home_that_missed_a_write),
+    (Mutation::DraftIgnoresLock, a_transaction_cannot_reach_the_first_home),
+    (Mutation::LockIgnoresDraft, a_transaction_locks_only_the_nodes_that_lack_a_draft),
+    (Mutation::WriteIgnoresDraft, a_sibling_is_added_during_a_draft),
+    (Mutation::DraftInDoubtRetried, the_only_acceptance_is_lost),
+    (Mutation::AbandonedDraftKeepsActor, an_abandoned_draft_returns_after_a_later_write),
+];
+
+fn homes(run: &Run) -> [usize; 3] {
+    run.preference_list("k").try_into().expect("three nodes")
+}
+
+fn a_transaction_cannot_reach_the_first_home() -> Result<(), String> {
+    let mut run = with_defaults(3)?;
+    let [first, second, third] = homes(&run);
+    run.begin(&Fault::Slow(second, third, 20));
+    run.begin(&Fault::Cut(first, third));
+    run.pass(4_000)?;
+    race_increments(&mut run, 30)
+}
+
+fn a_transaction_locks_only_the_nodes_that_lack_a_draft() -> Result<(), String> {
+    let mut run = with_defaults(3)?;
+    let [first, second, third] = homes(&run);
+    for (a, b, ms) in [(first, third, 10), (first, second, 20), (second, third, 40)] {
+        run.begin(&Fault::Slow(a, b, ms));
+    }
+    run.pass(2_000)?;
+    race_increments(&mut run, 0)
+}
+
+/// Increments a counter in a transaction at its third home node, and after a delay with a plain command at its first.
+fn race_increments(run: &mut Run, delay_ms: u64) -> Result<(), String> {
+    let [first, _, third] = homes(run);
+    for _ in 0..4 {
+        // `SELECT` keeps the transaction on the client's node.
+        let transaction = run.send_all(third, commands(&["MULTI", "SELECT 0", "INCR k", "EXEC"]));
+        run.pass(delay_ms)?;
+        let plain = run.ask(first, &["INCR", "k"])?;
+        match run.reply(&transaction)? {
+            Value::Array(replies) if !replies.contains(&plain) => run.pass(600)?,
+            replies => return Err(format!("INCR returned {plain:?}, and the transaction returned {replies:?}")),
+        }
+    }
+    Ok(())
+}
+
+/// `DYN.SET` without a context replaces nothing, but a later dot of the same actor would cover that of the draft.
+fn a_sibling_is_added_during_a_draft() -> Result<(), String> {
+    let mut run = cluster(3)?;
+    let [first, ..] = homes(&run);
+    run.ask(first, &["SET", "k", "old"])?;
+    let set = run.send(first, &["SET", "k", "drafted"]);
+    run.pass(ROUND_TRIP_MS / 2)?;
+    run.ask(first, &["DYN.SET", "k", "sibling"])?;
+    run.reply(&set)?;
+    let siblings = run.ask(first, &["DYN.GET", "k"])?;
+    if contains(&siblings, b"drafted") { Ok(()) } else { Err(format!("SET was lost: {siblings:?}")) }
+}
+
+fn contains(reply: &Value, value: &[u8]) -> bool {
+    match reply {
+        Value::Array(items) => items.iter().any(|item| contains(item, value)),
+        reply => *reply == Value::Bulk(value.to_vec()),
+    }
+}
+
+/// Sends a write to the first home, and returns as soon as the second home node has stored it.
+fn send_until_accepted(run: &mut Run, command: &[&str]) -> Result<Awaited, String> {
+    let ([first, second, _], key) = (homes(run), StorageKey::new(0, b"k").expect("a short name"));
+    let copy = |run: &Run| run.machines[second].node.borrow().as_ref().expect("the node is running").local(&key);
+    let (before, awaited) = (copy(run), run.send(first, command));
+    run.wait(1_000, |run| copy(run) != before)?.then_some(awaited).ok_or_else(|| "the write did not arrive".to_owned())
+}
+
+/// Sends a write that only the second home node accepts, and loses that vote. The third home node gets the draft by read
+/// repair, and therefore refuses the offer.
+fn lose_acceptance(run: &mut Run, command: &[&str]) -> Result<Awaited, String> {
+    let [first, second, third] = homes(run);
+    run.begin(&Fault::Slow(second, third, 1));
+    run.begin(&Fault::Slow(first, third, 90));
+    let awaited = send_until_accepted(run, command)?;
+    run.begin(&Fault::Cut(first, second));
+    run.send(second, &["GET", "k"]);
+    run.send(third, &["GET", "k"]);
+    Ok(awaited)
+}
+
+fn the_only_acceptance_is_lost() -> Result<(), String> {
+    let mut run = cluster(3)?;
+    let increment = lose_acceptance(&mut run, &["INCR", "k"])?;
+    match run.reply(&increment)? {
+        Value::Integer(1) | Value::Error(_) => Ok(()),
+        reply => Err(format!("the only increment returned {reply:?}")),
+    }
+}
+
+#[test]
+fn set_whose_acceptance_is_lost_succeeds_and_runs_once() {
+    let history = || {
+        let mut run = cluster(3)?;
+        let [first, ..] = homes(&run);
+        let set = lose_acceptance(&mut run, &["SET", "k", "5"])?;
+        assert_eq!(run.ask(first, &["INCR", "k"])?, Value::Integer(6));
+        assert_eq!(run.reply(&set)?.text(), "OK");
+        assert_eq!(run.ask(first, &["GET", "k"])?.text(), "6");
+        Ok(())
+    };
+    run_history(history, None).unwrap();
+}
+
+/// The draft has replaced a field. If the later write covered the draft's dot, the merge would drop both of its values.
+fn an_abandoned_draft_returns_after_a_later_write() -> Result<(), String> {
+    let mut run = cluster(3)?;
+    let [first, second, third] = homes(&run);
+    run.ask(first, &["HSET", "k", "f", "1"])?;
+    let (cut, isolation) = (Fault::Cut(first, third), Fault::Split(vec![second]));
+    run.begin(&cut);
+    let abandoned = send_until_accepted(&mut run, &["HINCRBYFLOAT", "k", "f", "0.5"])?;
+    run.begin(&isolation);
+    run.reply(&abandoned)?;
+    run.end(&cut);
+    run.pass(5_000)?;
+    run.ask(first, &["HSET", "k", "g", "1"])?;
+    run.end(&isolation);
+    run.pass(5_000)?;
+    match run.ask(second, &["HGET", "k", "f"])? {
+        Value::Nil => Err("a field was lost".to_owned()),
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,164 @@
+//! Transactions that are forwarded to their executors: their round trips, their throughput on a busy key, and what
+//! happens when a response is lost.
+
+use crate::clients::PORT;
+use crate::connection::Connection;
+use crate::faults::{End, Fault};
+use crate::histories::{History, run_history};
+use crate::machine::name;
+use crate::resp::Value;
+use crate::round_trips::{ROUND_TRIP_MS, cluster, commands, count};
+use crate::run::{Awaited, Run};
+use dynamis::domain::fault_injection::Mutation;
+use std::cell::RefCell;
+use std::rc::Rc;
+use tokio::task::JoinSet;
+
+/// Mutations, each with a history that detects it.
+pub const HISTORIES: &[(Mutation, History)] = &[
+    (Mutation::RepeatsLostForward, the_executor_dies_before_its_response_arrives),
+    (Mutation::HandsOverUnconfirmed, the_response_to_a_blocking_pop_is_lost),
+];
+
+/// Commands are split at spaces, so scripts use tabs.
+const LIMITER: &str = "if(redis.call('INCR',KEYS[1])==1)then\tredis.call('EXPIRE',KEYS[1],600)end";
+
+/// Sends a command on `jobs` through a node without a copy, and returns as soon as the executor has committed it.
+fn commit_elsewhere(run: &mut Run, command: &[&str]) -> Result<Awaited, String> {
+    let nodes = run.preference_list("jobs");
+    run.ask(0, &["RPUSH", "jobs", "first", "second"])?;
+    let reply = run.send(nodes[3], command);
+    let has_committed =
+        |run: &Run| run.machines[nodes[0]].node.borrow().as_ref().is_some_and(|node| node.stats.transactions.sum() > 0);
+    run.wait(1_000, has_committed)?.then_some(reply).ok_or_else(|| "the first home has not committed".to_owned())
+}
+
+fn the_executor_dies_before_its_response_arrives() -> Result<(), String> {
+    let mut run = cluster(4)?;
+    let nodes = run.preference_list("jobs");
+    let reply = commit_elsewhere(&mut run, &["LMOVE", "jobs", "{jobs}active", "LEFT", "LEFT"])?;
+    run.begin(&Fault::Down(nodes[0], End::Crashed(0.0)));
+    let reply = run.reply(&reply)?;
+    run.pass(6_000)?;
+    match (reply, run.ask(nodes[3], &["LLEN", "{jobs}active"])?) {
+        (Value::Error(line), Value::Integer(1)) if line.starts_with("NOQUORUM ") => Ok(()),
+        (reply, moved) => Err(format!("one LMOVE returned {reply} and moved {moved} elements")),
+    }
+}
+
+fn the_response_to_a_blocking_pop_is_lost() -> Result<(), String> {
+    let mut run = cluster(4)?;
+    let nodes = run.preference_list("jobs");
+    let reply = commit_elsewhere(&mut run, &["BLPOP", "jobs", "0"])?;
+    run.begin(&Fault::Cut(nodes[0], nodes[3]));
+    run.end(&Fault::Cut(nodes[0], nodes[3]));
+    let reply = run.reply(&reply)?.to_string();
+    run.pass(12_000)?;
+    let left = run.ask(nodes[3], &["LRANGE", "jobs", "0", "-1"])?.to_string();
+    match (reply.as_str(), left.as_str()) {
+        (r#"["jobs", "second"]"#, r#"["first"]"#) => Ok(()),
+        _ => Err(format!("BLPOP returned {reply} and left {left}")),
+    }
+}
+
+fn check_round_trips(nodes: usize) -> Result<(), String> {
+    let mut run = cluster(nodes)?;
+    let ten_calls = "redis.call('INCR',KEYS[1])".repeat(10);
+    count(&mut run, 0, &["RPUSH {k}list a b c", "XGROUP CREATE {k}stream group 0 MKSTREAM"])?;
+    let pairs = |tag: &str| (0..50).map(|at| format!("SET {tag}#{at} v NX;GET {tag}#{at};")).collect::<String>();
+    // Each row has the round trips at the first home. `#` stands for the client's node.
+    let rows = [
+        (2, "XADD {k}stream * field value".to_owned()),
+        (2, "XREADGROUP GROUP group consumer COUNT 1 STREAMS {k}stream >".to_owned()),
+        (2, "SET {k}lock# v NX".to_owned()),
+        (2, "BLPOP {k}list 0".to_owned()),
+        (2, "MULTI;INCR {k}n;EXPIRE {k}n 600;EXEC".to_owned()),
+        (3, "WATCH {k}n;MULTI;INCR {k}n;EXEC".to_owned()),
+        (2, format!("EVAL {LIMITER} 1 {{k}}limit#")),
+        (2, format!("EVAL {ten_calls} 1 {{k}}n")),
+        (3, "EVAL redis.call('INCR',KEYS[1])redis.call('INCR','{k}undeclared') 1 {k}n".to_owned()),
+        (2, pairs("{k}")),
+        (2, format!("MULTI;INCR {{k}}n;EXEC;GET {{k}}n;EVAL {LIMITER} 1 {{k}}n;").repeat(10)),
+    ];
+    let (preferred, mut wrong) = (run.preference_list("k"), Vec::new());
+    for place in [0, 1, nodes - 1] {
+        let mut measure = |pipeline: &str| {
+            let pipeline = pipeline.replace('#', &place.to_string());
+            count(&mut run, preferred[place], &pipeline.split_terminator(';').collect::<Vec<_>>())
+                .map(|(count, _)| count)
+        };
+        for (at_first_home, pipeline) in &rows {
+            let counted = measure(pipeline)?;
+            if counted != at_first_home + u64::from(place > 0) {
+                wrong.push(format!("{counted} round trips at place {place} of {nodes}: {pipeline:.60}"));
+            }
+        }
+        // These keys have different home nodes. They exist in the second pass.
+        for counted in [measure(&pairs("spread"))?, measure(&pairs("spread"))?] {
+            wrong.extend((counted > 3).then(|| format!("{counted} round trips for keys on all {nodes} nodes")));
+        }
+    }
+    if wrong.is_empty() { Ok(()) } else { Err(wrong.join("; ")) }
+}
+
+#[test]
+fn transaction_takes_two_round_trips_at_its_first_home() {
+    let results = [run_history(|| check_round_trips(3), None), run_history(|| check_round_trips(5), None)];
+    assert_eq!(results, [Ok(()), Ok(())]);
+}
+
+/// Has 30 clients on five nodes repeat a command, in which `#` stands for the client, and checks their rates.
+fn check_throughput(run: &mut Run, command: &str, warm_up: u64) -> Result<(), String> {
+    const ROUND_TRIPS: u64 = 40;
+    let counts = Rc::new(RefCell::new([0_u64; 30]));
+    let (shared, template) = (Rc::downgrade(&counts), command.to_owned());
+    // All clients share one host, because the cost of a simulated step grows with the square of the number of hosts.
+    run.spawn_client(async move {
+        let mut clients = JoinSet::new();
+        for client in 0..30 {
+            let (counts, command) = (shared.clone(), commands(&[template.replace('#', &client.to_string())]));
+            clients.spawn_local(async move {
+                let mut connection = Connection::open((name(client % 5), PORT)).await.unwrap();
+                loop {
+                    let reply = connection.ask_all(&command).await.unwrap();
+                    assert!(!reply.is_error(), "{command:?}: {reply}");
+                    let Some(counts) = counts.upgrade() else { return };
+                    counts.borrow_mut()[client] += 1;
+                }
+            });
+        }
+        clients.join_all().await;
+        Ok(())
+    });
+    run.pass(warm_up * ROUND_TRIP_MS)?;
+    counts.take();
+    run.pass(ROUND_TRIPS * ROUND_TRIP_MS)?;
+    let mut counts = counts.take();
+    counts.sort_unstable();
+    println!("{command}: {counts:?}");
+    let is_fair = 4 * counts[0] >= 3 * counts[29];
+    let is_fast = counts.iter().sum::<u64>() >= 6 * ROUND_TRIPS;
+    (is_fair && is_fast).then_some(()).ok_or(format!("{command}: {counts:?} commands in {ROUND_TRIPS} round trips"))
+}
+
+#[test]
+fn transactions_on_a_busy_key_complete_six_commands_per_round_trip() {
+    let history = || {
+        let mut run = cluster(5)?;
+        count(&mut run, 0, &[format!("RPUSH waiting{}", " job".repeat(700))])?;
+        check_throughput(&mut run, &format!("EVAL {LIMITER} 1 limit"), 5)?;
+        check_throughput(&mut run, "XADD events * field value", 5)?;
+        check_throughput(&mut run, "LMOVE waiting active LEFT RIGHT", 5)
+    };
+    run_history(history, None).unwrap();
+}
+
+#[test]
+fn transactions_that_share_a_higher_key_move_to_one_executor() {
+    let history = || {
+        let mut run = cluster(5)?;
+        // The slot of `foo` is higher than three quarters of all slots.
+        check_throughput(&mut run, "MSET user:# v foo v", 80)
+    };
+    run_history(history, None).unwrap();
+}

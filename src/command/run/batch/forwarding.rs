@@ -1,0 +1,180 @@
+//! Sends a [segment](super::segment) to its [executor](crate::coordinator::transaction::routing), and collects the
+//! replies. The segment's commands then pass through this batch without running, so that the statistics, the slow log
+//! and `CLIENT REPLY` treat them like any others.
+//!
+//! # Contract
+//! - A segment that may have had an effect never runs again. If its response is lost, its writes return `NOQUORUM`.
+//! - A segment that was not sent, was declined or only reads runs on this node instead.
+//! - A blocking pop whose response is lost keeps waiting, because the executor puts its elements back.
+
+use super::message::{self, Header, Ran, Shape, Verdict};
+use super::segment::Segment;
+use super::{Presence, RequestBatch, proxy};
+use crate::command::table::{self, Found, flag};
+use crate::command::{failure, script};
+use crate::coordinator::request::read_budget::ReadBudget;
+use crate::domain::fault_injection::{Mutation, is_broken};
+use crate::dynamo::message::operation::Failure;
+use crate::peer::frame::PROGRESS_MAX;
+use crate::peer::link::{CallError, Link};
+use crate::resp::encode::Protocol;
+use crate::resp::reply::Reply;
+use crate::resp::request::Request;
+use crate::session::transaction::Watched;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+impl<P: Presence + Sync> RequestBatch<'_, P> {
+    /// Whether transactions may run outside the connection's session. Invalidations, a subscriber's own messages and
+    /// the output of `MONITOR` have to stay in order with the replies.
+    pub(super) fn may_delegate(&self) -> bool {
+        !self.server.coordinator.is_single_node()
+            && self.session.tracking.is_none()
+            && !self.session.is_listening()
+            && !self.server.clients.is_watched()
+            && !self.server.is_loading()
+    }
+
+    /// Runs the segment that starts with a command. Returns false if this batch has to run the command itself.
+    pub(super) async fn delegate(&mut self, next: usize) -> bool {
+        let (server, first) = (self.server, self.order[next]);
+        let coordinator = &server.coordinator;
+        self.session.databases = coordinator.databases();
+        let policy = coordinator.session_policy(self.session.stored(), (self.session.r, self.session.w));
+        // Without overlapping quorums, a client sees its own writes only if they all run on its node.
+        while policy.quorums_overlap()
+            && let Some(segment) = self.segment(first)
+        {
+            let executor = coordinator.choose_executor(&segment.keys, policy).await;
+            if executor.is_none() && segment.shape != Shape::Mixed {
+                break;
+            }
+            self.timings.read();
+            self.show(self.pending[first].found);
+            let is_runnable = segment.totals.scripts == 0 || self.can_delegate_scripts(&segment).await;
+            let mut verdict = match executor {
+                Some(executor) if is_runnable => self.forward(&executor, &segment).await,
+                _ => Verdict::Declined,
+            };
+            if matches!(verdict, Verdict::Declined) && segment.shape == Shape::Mixed {
+                verdict = if is_runnable { Box::pin(self.run_here(&segment)).await } else { Verdict::Split };
+            }
+            self.now_ms = coordinator.now_ms();
+            match verdict {
+                Verdict::Declined => break,
+                Verdict::Split => {
+                    self.mixes_from = self.mixes_from.max(segment.positions.end);
+                    if segment.shape == Shape::Scripts {
+                        self.shares_scripts_from = segment.positions.end;
+                    }
+                    continue;
+                }
+                Verdict::Refused(line) => {
+                    self.isolation.end = next + segment.positions.len();
+                    for pending in &mut self.pending[segment.positions] {
+                        pending.refusal = Some(Box::new(Reply::error(line.as_str())));
+                    }
+                }
+                Verdict::InDoubt(line) => {
+                    self.ready_replies = self.errors(&segment, &Reply::Error(line), &Failure::InDoubt).into();
+                }
+                Verdict::Ran(Ran { replies, lookups: (hits, misses), .. }) => {
+                    self.lookups.hits += hits;
+                    self.lookups.misses += misses;
+                    self.ready_replies = replies.into();
+                }
+            }
+            return true;
+        }
+        false
+    }
+
+    /// Checks the scripts, and caches them here so that `EVALSHA` still finds them after their executor has restarted.
+    async fn can_delegate_scripts(&self, segment: &Segment) -> bool {
+        for Request { arguments } in self.requests_of(segment) {
+            if let Found::Command(entry) = table::find(arguments)
+                && entry.command.runs_script()
+                && !script::is_runnable(self.server, self.session, entry, arguments).await
+            {
+                return false;
+            }
+        }
+        // An executor reports progress only for a limited time, and a script may have to start again.
+        Duration::from_millis(self.server.config.load().script_timeout_ms) <= PROGRESS_MAX / 2
+    }
+
+    async fn forward(&mut self, executor: &Link, segment: &Segment) -> Verdict {
+        let coordinator = &self.server.coordinator;
+        let response = coordinator.forward_transaction(executor, self.encode(segment)).await;
+        let mut ran = match response.map(|body| message::decode_response(&body)) {
+            Ok(Some(Verdict::Ran(ran))) => ran,
+            Ok(Some(verdict)) => return verdict,
+            Err(CallError::NotSent) => return Verdict::Declined,
+            _ if !segment.totals.has_effects || is_broken(Mutation::RepeatsLostForward) => return Verdict::Declined,
+            _ => {
+                let failed = if self.is_blocking_pop(segment) { Failure::Aborted } else { Failure::ForwardLost };
+                let replies = self.errors(segment, &failure::reply(failed.clone()), &failed);
+                return Verdict::Ran(Ran { replies, ..Ran::default() });
+            }
+        };
+        ran.relayed.messages.iter().for_each(|message| drop(coordinator.publish(message)));
+        self.session.acks.note_relayed(std::mem::take(&mut ran.relayed));
+        if let Some(handover) = ran.handover.take() {
+            self.delivery = Some(Box::pin(coordinator.take_over_delivery(executor, *handover)).await);
+        }
+        Verdict::Ran(ran)
+    }
+
+    fn encode(&self, segment: &Segment) -> Vec<u8> {
+        let (session, requests, has_scripts) = (&*self.session, self.requests_of(segment), segment.totals.scripts > 0);
+        let user = Some(&*session.user).filter(|user| has_scripts && !user.is_unlimited());
+        let header = Header {
+            shape: segment.shape,
+            keys: segment.keys.to_vec(),
+            databases: session.databases,
+            database: session.database,
+            quorums: (session.r, session.w),
+            is_resp3: session.protocol == Protocol::Resp3,
+            no_touch: session.client.no_touch.load(Relaxed),
+            user: user.map(|user| user.name.clone()),
+            fingerprint: has_scripts.then(|| message::fingerprint(self.server, user, requests.iter().copied())),
+            watched: self.watched_by(segment),
+        };
+        message::encode_request(&header, &requests)
+    }
+
+    /// Runs a mixed segment in a copy of the session, so that it can run again if it has to be split.
+    async fn run_here(&self, segment: &Segment) -> Verdict {
+        let mut session = self.session.for_script();
+        (session.is_script, session.read_budget) = (false, ReadBudget::new(self.session.read_budget.holder.clone()));
+        session.watches.replace(self.watched_by(segment));
+        let requests = self.requests_of(segment).into_iter().cloned().collect();
+        proxy::run(self.server, &mut session, segment.shape, requests).await
+    }
+
+    fn watched_by(&self, segment: &Segment) -> Vec<Watched> {
+        if segment.totals.has_exec { self.session.watches.to_vec() } else { Vec::new() }
+    }
+
+    fn is_blocking_pop(&self, segment: &Segment) -> bool {
+        let name = self.pending[segment.positions.start].found.map(|entry| entry.command.name);
+        matches!(segment.shape, Shape::Attempt { .. })
+            && matches!(name, Some("blpop" | "brpop" | "blmpop" | "bzpopmin" | "bzpopmax" | "bzmpop"))
+    }
+
+    /// The replies of a segment that has failed as a whole. Its reads have changed nothing, so they report only the cause.
+    fn errors(&self, segment: &Segment, error: &Reply, cause: &Failure) -> Vec<Reply> {
+        let (mut replies, mut is_queueing) = (Vec::new(), false);
+        for pending in &self.pending[segment.positions.clone()] {
+            is_queueing = (is_queueing || pending.opens_queue()) && !pending.runs_queue();
+            if !is_queueing {
+                replies.push(if pending.is(flag::READONLY) {
+                    failure::reply_to_read(cause.clone())
+                } else {
+                    error.clone()
+                });
+            }
+        }
+        replies
+    }
+}

@@ -1,0 +1,169 @@
+//! Finds the *segment* that starts at a boundary in a cluster: the consecutive requests that share one transaction.
+//!
+//! # Contract
+//! - A segment starts with a transaction. It includes the later transactions of the pipeline, the plain commands between
+//!   them, and the plain commands that directly follow them on the same keys.
+//! - All its requests are admitted, and depend only on their keys, so any node can run them.
+
+use super::admit::admit;
+use super::isolation::{SHARED_MAX, SHARED_SCRIPTS_MAX};
+use super::message::Shape;
+use super::{RequestBatch, blocking};
+use crate::command::cluster::redirect;
+use crate::command::table::group::Group;
+use crate::command::table::{self, Entry, Found, flag};
+use crate::coordinator::transaction::mode::TransactionKind;
+use crate::domain::key::{StorageKey, Token};
+use crate::resp::request::Request;
+use crate::session::PortKind;
+use bytes::Bytes;
+use smallvec::{SmallVec, smallvec};
+use std::ops::Range;
+use std::sync::LazyLock;
+
+/// The largest segment. A larger transaction runs on its client's node, which has already reserved memory for it.
+const BYTES_MAX: usize = 256 << 10;
+
+static MULTI: LazyLock<Request> = LazyLock::new(|| Request { arguments: smallvec![Bytes::from_static(b"multi")] });
+
+/// The requests of one transaction.
+pub struct Segment {
+    pub shape: Shape,
+    /// The requests' positions in the batch. If the first is an `EXEC`, its commands are in the session's queue.
+    pub positions: Range<usize>,
+    /// The requests' declared and watched keys.
+    pub keys: SmallVec<[Token; 4]>,
+    pub totals: Totals,
+}
+
+/// A summary of some requests.
+#[derive(Clone, Copy, Default)]
+pub struct Totals {
+    pub scripts: usize,
+    pub has_exec: bool,
+    /// Whether any of the requests may write or publish.
+    pub has_effects: bool,
+    bytes: usize,
+}
+
+/// A command outside `MULTI`, or everything from a `MULTI` to its `EXEC`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Unit {
+    Plain,
+    Command(TransactionKind),
+    Script,
+    Exec,
+}
+
+impl<P> RequestBatch<'_, P> {
+    /// The segment that starts at a position, or `None` if that request has to run by itself on this node.
+    pub(super) fn segment(&self, first: usize) -> Option<Segment> {
+        let mut segment = Segment {
+            shape: Shape::Commands,
+            positions: first..first,
+            keys: SmallVec::new(),
+            totals: Totals::default(),
+        };
+        let leader = self.add_unit(&mut segment)?;
+        segment.shape = match (leader, &self.session.waiter) {
+            (Unit::Plain, _) => return None,
+            (_, Some(waiter)) => {
+                return Some(Segment { shape: Shape::Attempt { has_blocked: waiter.has_blocked() }, ..segment });
+            }
+            (Unit::Command(_), _) => Shape::Commands,
+            (Unit::Script, _) => Shape::Scripts,
+            (Unit::Exec, _) => Shape::Exec,
+        };
+        let is_alone = self.server.pause.is_on() || (leader == Unit::Script && first < self.shares_scripts_from);
+        let (mut end, mut keys, mut totals) = (segment.positions.end, segment.keys.len(), segment.totals);
+        let mut is_mixed = false;
+        while !is_alone && segment.positions.len() < SHARED_MAX && segment.totals.scripts < SHARED_SCRIPTS_MAX {
+            let is_adjacent = segment.positions.end == end;
+            let Some(unit) = self.add_unit(&mut segment) else { break };
+            is_mixed |= unit != leader || unit == Unit::Exec;
+            if is_mixed && first < self.mixes_from {
+                break;
+            }
+            let (locked, added) = segment.keys.split_at(keys);
+            if unit != Unit::Plain || (is_adjacent && added.iter().all(|key| locked.contains(key))) {
+                (end, keys, totals) = (segment.positions.end, segment.keys.len(), segment.totals);
+                segment.shape = if is_mixed { Shape::Mixed } else { segment.shape };
+            }
+        }
+        segment.keys.truncate(keys);
+        Some(Segment { positions: first..end, totals, ..segment })
+    }
+
+    /// The requests of a segment, as a new connection would have to send them.
+    pub(super) fn requests_of(&self, segment: &Segment) -> Vec<&Request> {
+        let queued = self.session.transaction.iter().flat_map(|queue| [&*MULTI].into_iter().chain(queue.requests()));
+        queued.chain(&self.requests[segment.positions.clone()]).collect()
+    }
+
+    /// Extends a segment by one unit. After `None`, the segment may contain a part of that unit.
+    fn add_unit(&self, segment: &mut Segment) -> Option<Unit> {
+        let (at, is_first) = (segment.positions.end, segment.positions.is_empty());
+        let (entry, arguments) = (self.admitted(at)?, &self.requests[at].arguments[..]);
+        segment.positions.end += 1;
+        if let Some(queue) = self.session.transaction.as_ref().filter(|_| is_first) {
+            return self.add_exec(segment, queue.requests());
+        }
+        if entry.name == "multi" {
+            let exec = (at..self.asked).find(|position| self.pending[*position].runs_queue())?;
+            (at + 1..=exec).try_for_each(|position| self.admitted(position).map(drop))?;
+            segment.positions.end = exec + 1;
+            return self.add_exec(segment, &self.requests[at + 1..exec]);
+        }
+        if !uses_only_keys(entry) || (!is_first && blocking::wanted_outside_multi(entry, arguments).is_some()) {
+            return None;
+        }
+        self.add_command(segment, entry, arguments)?;
+        Some(match entry.command.transaction_kind(arguments, || false) {
+            _ if entry.command.runs_script() => Unit::Script,
+            Some(kind) if entry.command.is(flag::WRITE) => Unit::Command(kind),
+            _ => Unit::Plain,
+        })
+    }
+
+    fn add_exec(&self, segment: &mut Segment, queue: &[Request]) -> Option<Unit> {
+        let session = &*self.session;
+        if !std::mem::replace(&mut segment.totals.has_exec, true) {
+            segment.keys.extend(session.watches.keys().iter().map(StorageKey::token));
+            segment.totals.bytes += session.watches.bytes();
+        }
+        for Request { arguments } in queue {
+            let Found::Command(entry) = table::find(arguments) else { return None };
+            let is_portable = uses_only_keys(entry) || entry.command.publishes() || entry.name == "ping";
+            admit(Some(entry), arguments, session, true, &mut None).ok().filter(|_| is_portable)?;
+            self.add_command(segment, entry, arguments)?;
+        }
+        let is_redirected = session.port_kind == PortKind::ClusterView
+            && redirect::refusal_of_all(&self.server.cluster_map(), session.cluster_session, queue).is_some();
+        (!is_redirected && !session.watches.has_failed() && segment.totals.bytes <= BYTES_MAX).then_some(Unit::Exec)
+    }
+
+    fn add_command(&self, segment: &mut Segment, Entry { command, .. }: &Entry, arguments: &[Bytes]) -> Option<()> {
+        let totals = &mut segment.totals;
+        totals.bytes += arguments.iter().map(|argument| argument.len() + size_of::<Bytes>()).sum::<usize>();
+        totals.scripts += usize::from(command.runs_script());
+        totals.has_effects |= !command.is(flag::READONLY);
+        let is_refused =
+            self.session.port_kind == PortKind::ClusterView && redirect::leaves_the_database(arguments).is_some();
+        let keys = command.key_places(arguments).filter_map(|place| arguments.get(place));
+        (totals.bytes <= BYTES_MAX && !is_refused).then(|| segment.keys.extend(keys.map(|key| Token::of(key))))
+    }
+
+    /// The command of a request that the client may run.
+    fn admitted(&self, position: usize) -> Option<&'static Entry> {
+        let pending = self.pending[..self.asked].get(position).filter(|pending| pending.refusal.is_none())?;
+        admit(pending.found, &self.requests[position].arguments, self.session, false, &mut None).ok().and(pending.found)
+    }
+}
+
+/// Whether a command has the same effect on any node and in any connection.
+fn uses_only_keys(Entry { command, .. }: &Entry) -> bool {
+    command.runs_script()
+        || (command.keys[0].is_some()
+            && command.is(flag::WRITE | flag::READONLY)
+            && !matches!(command.group, Group::Dynamis | Group::Server))
+}

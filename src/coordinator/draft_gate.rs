@@ -1,0 +1,124 @@
+//! Tracks the keys that have an open [draft](super::request::drafting) at this node.
+//!
+//! Other nodes may store a draft before this one does. Until it is closed, a transaction here would miss it, and another
+//! write under this node's actor would supersede its dots without having seen them.
+//!
+//! # Contract
+//! - A key has one open draft or any number of direct writers, never both.
+//! - A draft closes within the request timeout, because it waits only for peers, and they never queue for a lock.
+
+use crate::domain::key::Token;
+use foldhash::HashMap;
+use parking_lot::Mutex;
+use std::sync::Arc;
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+/// The maximum number of suspended keys. Forgetting one costs at most a refused draft.
+const SUSPENDED_MAX: usize = 4096;
+
+/// The open drafts of one node.
+#[derive(Default)]
+pub struct DraftGate(Mutex<State>);
+
+#[derive(Default)]
+struct State {
+    /// Each open key, with a notifier if a task waits for it.
+    open: HashMap<Token, Option<Arc<Notify>>>,
+    /// The keys that threads are writing directly to the store.
+    writing: Vec<Token>,
+    /// The keys that get no draft before the given time.
+    suspended: HashMap<Token, Instant>,
+    is_shut: bool,
+}
+
+/// Why a draft cannot be opened.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NotOpened {
+    /// The key's previous draft is still open.
+    Occupied,
+    /// The key's writes have to read a quorum first.
+    Suspended,
+}
+
+/// Keeps a key's draft open until it is dropped.
+pub struct OpenKey(Arc<DraftGate>, Token);
+
+/// Prevents drafts of a key until it is dropped.
+pub struct DirectWrite<'a>(&'a DraftGate, Token);
+
+impl DraftGate {
+    /// Opens a draft. The caller must hold a pass for the key, so that a later transaction finds the draft.
+    pub fn open(self: &Arc<Self>, key: Token, now: Instant) -> Result<OpenKey, NotOpened> {
+        let mut state = self.0.lock();
+        if state.open.contains_key(&key) {
+            return Err(NotOpened::Occupied);
+        }
+        if state.is_shut || state.writing.contains(&key) || state.suspended.get(&key).is_some_and(|until| now < *until)
+        {
+            return Err(NotOpened::Suspended);
+        }
+        state.open.insert(key, None);
+        Ok(OpenKey(self.clone(), key))
+    }
+
+    /// Admits a write to the store, unless the key has an open draft.
+    pub fn try_write(&self, key: Token) -> Option<DirectWrite<'_>> {
+        let mut state = self.0.lock();
+        (!state.open.contains_key(&key)).then(|| {
+            state.writing.push(key);
+            DirectWrite(self, key)
+        })
+    }
+
+    /// Whether the key has an open draft.
+    pub fn is_open(&self, key: Token) -> bool {
+        self.0.lock().open.contains_key(&key)
+    }
+
+    /// Whether no key has an open draft.
+    pub fn is_empty(&self) -> bool {
+        self.0.lock().open.is_empty()
+    }
+
+    /// Waits for the draft that is open now, if there is one.
+    pub async fn closed(&self, key: Token) {
+        let closed =
+            self.0.lock().open.get_mut(&key).map(|notify| notify.get_or_insert_default().clone().notified_owned());
+        if let Some(closed) = closed {
+            closed.await;
+        }
+    }
+
+    /// Refuses new drafts of a key until the given time.
+    pub fn suspend(&self, key: Token, until: Instant) {
+        let mut state = self.0.lock();
+        if state.suspended.len() >= SUSPENDED_MAX {
+            state.suspended.clear();
+        }
+        state.suspended.insert(key, until);
+    }
+
+    /// Refuses all new drafts, because the node is stopping.
+    pub fn shut(&self) {
+        self.0.lock().is_shut = true;
+    }
+}
+
+impl Drop for OpenKey {
+    fn drop(&mut self) {
+        let waiters = self.0.0.lock().open.remove(&self.1);
+        if let Some(Some(waiters)) = waiters {
+            waiters.notify_waiters();
+        }
+    }
+}
+
+impl Drop for DirectWrite<'_> {
+    fn drop(&mut self) {
+        let mut state = self.0.0.lock();
+        if let Some(at) = state.writing.iter().position(|key| *key == self.1) {
+            state.writing.swap_remove(at);
+        }
+    }
+}

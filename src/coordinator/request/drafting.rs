@@ -1,0 +1,142 @@
+//! Runs plain writes in one round trip, by combining the quorum read with the write.
+//!
+//! The first home runs the commands of a key on a private [draft](crate::replica::write::draft), and offers the result
+//! to the other home nodes. [Their votes](crate::dynamo::quorum::draft) decide whether it stores the draft.
+//!
+//! # Contract
+//! - The operations that reach this node together share one [round](round), whichever connections they come from. Each
+//!   key is decided separately.
+//! - A key has one open draft at a time. The operations that arrive meanwhile share the next one, in arrival order. The
+//!   queue holds only the operations of batches whose callers are waiting.
+//! - An operation that is *declined* has had no effect, or may be repeated. Its batch then runs it with a quorum read,
+//!   which also waits for transactions and repairs stale replicas.
+
+mod proposal;
+mod round;
+
+use super::in_flight_batch::InFlightBatch;
+use super::plan::fits_draft;
+use crate::coordinator::Coordinator;
+use crate::coordinator::draft_gate::NotOpened;
+use crate::domain::fault_injection::{Mutation, is_broken};
+use crate::domain::key::Token;
+use crate::domain::object::record::inline_collection_bytes_max;
+use crate::dynamo::message::operation::Operation;
+use crate::runtime::env::{spawn, yield_to_ready};
+use foldhash::{HashMap, HashMapExt};
+use parking_lot::Mutex;
+use proposal::{KeyQueue, Queued, Replies};
+use round::Round;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// How long a key gets no draft after a refusal, in addition to a few round trips. A replica that has missed one draft
+/// refuses all later ones, so it needs a pause to catch up.
+const SUSPENSION: Duration = Duration::from_millis(100);
+
+/// The operations that wait for a draft.
+#[derive(Default)]
+pub struct DraftQueue(Mutex<State>);
+
+#[derive(Default)]
+struct State {
+    waiting: Vec<Queued>,
+    /// Whether a task is about to start a round.
+    is_scheduled: bool,
+}
+
+impl Coordinator {
+    /// Whether these operations may run on drafts at their first homes.
+    pub fn can_draft(&self, operations: &[Operation]) -> bool {
+        let view = self.glance();
+        operations.iter().all(|operation| operation.key.is_storable() && fits_draft(&view, operation))
+            && !self.membership.has_outdated_node()
+    }
+
+    /// Queues operations of a batch, each with its position.
+    pub(super) fn queue_for_drafts(self: &Arc<Self>, batch: &Arc<InFlightBatch>, operations: Vec<(u32, Operation)>) {
+        let queued = operations.into_iter().map(|(at, operation)| Queued {
+            batch: Arc::downgrade(batch),
+            generation: batch.generation(),
+            at,
+            operation,
+            outcome: None,
+        });
+        self.draft_queue.0.lock().waiting.extend(queued);
+        self.schedule_drafts();
+    }
+
+    /// Waits for the open drafts that have kept these operations from running.
+    pub(super) async fn wait_for_drafts(&self, operations: &[Operation]) {
+        let can_draft = self.can_draft(operations);
+        for operation in operations {
+            let key = operation.key.token();
+            if !can_draft && self.locks.drafts.is_open(key) {
+                self.suspend_drafts(key);
+            }
+            self.locks.drafts.closed(key).await;
+        }
+    }
+
+    /// Stops drafting before a shutdown. The drafts that are still open may never be stored here.
+    pub fn stop_drafting(&self) {
+        self.locks.drafts.shut();
+        if !self.locks.drafts.is_empty() {
+            self.replica.retire_all_actors();
+        }
+    }
+
+    fn suspend_drafts(&self, key: Token) {
+        self.locks.drafts.suspend(key, Instant::now() + SUSPENSION + 4 * self.membership.round_trip());
+    }
+
+    /// Starts a round soon, if any operation is waiting.
+    fn schedule_drafts(self: &Arc<Self>) {
+        let mut state = self.draft_queue.0.lock();
+        if state.waiting.is_empty() || std::mem::replace(&mut state.is_scheduled, true) {
+            return;
+        }
+        drop(state);
+        let coordinator = self.clone();
+        spawn(async move {
+            yield_to_ready().await;
+            let mut keys = coordinator.open_drafts();
+            // A command on a very large collection may take long, and must not delay the other keys.
+            let is_large =
+                |queue: &mut KeyQueue| coordinator.replica.paged_bytes(queue.key()) > inline_collection_bytes_max();
+            let large: Vec<_> = keys.extract_if(.., is_large).collect();
+            Round::start(&coordinator, keys);
+            Round::start(&coordinator, large);
+        });
+    }
+
+    /// Takes the waiting operations whose keys have no open draft, and groups them by key.
+    fn open_drafts(&self) -> Vec<KeyQueue> {
+        let (now, mut declined) = (Instant::now(), Replies::default());
+        let mut state = self.draft_queue.0.lock();
+        state.is_scheduled = false;
+        let mut keys: Vec<KeyQueue> = Vec::with_capacity(state.waiting.len());
+        // All operations on a key get the same treatment, which keeps them in order.
+        let mut positions: HashMap<Token, Result<usize, NotOpened>> = HashMap::with_capacity(state.waiting.len());
+        for queued in std::mem::take(&mut state.waiting) {
+            let token = queued.operation.key.token();
+            let position = positions.entry(token).or_insert_with(|| {
+                let checked = std::iter::once(token).filter(|_| !is_broken(Mutation::PlainWriteIgnoresLock));
+                let _pass = self.locks.try_pass(checked).ok_or(NotOpened::Suspended)?;
+                keys.push(KeyQueue { open: self.locks.drafts.open(token, now)?, operations: Default::default() });
+                Ok(keys.len() - 1)
+            });
+            match *position {
+                Ok(at) if keys[at].operations.is_empty() || *keys[at].key() == queued.operation.key => {
+                    keys[at].operations.push(queued)
+                }
+                Ok(_) | Err(NotOpened::Occupied) => state.waiting.push(queued),
+                Err(NotOpened::Suspended) => declined.decline([queued]),
+            }
+        }
+        drop(state);
+        declined.deliver(&[]);
+        keys
+    }
+}

@@ -1,0 +1,244 @@
+//! One key's draft, from running its operations until every home node has the result.
+
+use crate::coordinator::Coordinator;
+use crate::coordinator::draft_gate::OpenKey;
+use crate::coordinator::request::dispatch::Unreplicated;
+use crate::coordinator::request::in_flight_batch::InFlightBatch;
+use crate::coordinator::request::route::policy;
+use crate::coordinator::request::waits::Cause;
+use crate::domain::fault_injection::{Mutation, is_broken};
+use crate::domain::key::StorageKey;
+use crate::domain::policy::Policy;
+use crate::dynamo::first_home::Generation;
+use crate::dynamo::message::operation::{Failure, Operation, Outcome};
+use crate::dynamo::quorum::draft::{Decision, Effect, Vote, Votes};
+use crate::membership::view::View;
+use crate::replica::write::draft::{Draft, Offer};
+use crate::storage::commit::batch::Batch;
+use smallvec::SmallVec;
+use std::sync::Weak;
+use std::sync::atomic::Ordering::Relaxed;
+
+/// An operation whose batch is waiting for it.
+pub struct Queued {
+    /// Weak, because the batch refers to the coordinator that owns the queue.
+    pub batch: Weak<InFlightBatch>,
+    /// See [`InFlightBatch::generation`].
+    pub generation: Option<Generation>,
+    /// The operation's position in the batch.
+    pub at: u32,
+    pub operation: Operation,
+    /// The operation's outcome on the draft; `None` if it has not run or is declined.
+    pub outcome: Option<Outcome>,
+}
+
+/// The operations of one key, in order.
+pub type Operations = SmallVec<[Queued; 1]>;
+
+/// The operations for a key whose draft has just been opened.
+pub struct KeyQueue {
+    pub open: OpenKey,
+    pub operations: Operations,
+}
+
+impl KeyQueue {
+    pub fn key(&self) -> &StorageKey {
+        &self.operations[0].operation.key
+    }
+}
+
+/// Operations that have ended. They return to their batches once no lock is held.
+#[derive(Default)]
+pub struct Replies(Vec<Queued>);
+
+impl Replies {
+    pub fn succeed(&mut self, operations: Operations) {
+        self.0.extend(operations);
+    }
+
+    pub fn decline(&mut self, operations: impl IntoIterator<Item = Queued>) {
+        self.0.extend(operations.into_iter().map(|queued| Queued { outcome: None, ..queued }));
+    }
+
+    /// Fails the writes, and declines the reads.
+    pub fn fail(&mut self, operations: Operations, failure: &Failure) {
+        self.0.extend(operations.into_iter().map(|queued| Queued {
+            outcome: (!queued.operation.kind.is_read()).then(|| Outcome::Failed(failure.clone())),
+            ..queued
+        }));
+    }
+
+    pub fn deliver(self, causes: &[Cause]) {
+        let mut rest = self.0.into_iter().peekable();
+        while let Some(batch) = rest.peek().map(|queued| queued.batch.clone()) {
+            let own = std::iter::from_fn(|| rest.next_if(|queued| Weak::ptr_eq(&queued.batch, &batch)));
+            match batch.upgrade() {
+                Some(batch) => {
+                    batch.drafted(own.map(|queued| (queued.at, queued.outcome.ok_or(queued.operation))), causes)
+                }
+                // The connection has closed; its writes stand.
+                None => own.for_each(drop),
+            }
+        }
+    }
+}
+
+/// The work that results from one event of a round.
+pub struct Actions {
+    pub batch: Batch,
+    /// The positions of the proposals that wait for the batch's commit.
+    pub committing: Vec<u32>,
+    pub replies: Replies,
+    /// The writes that some home node lacks, each with the operations that still need acknowledgements.
+    pub unreplicated: Vec<(Unreplicated, Operations)>,
+    pub has_closed: bool,
+}
+
+/// A draft that is offered to the other home nodes.
+pub struct Proposal {
+    pub key: StorageKey,
+    pub offer: Offer,
+    pub effect: Effect,
+    pub votes: Votes,
+    /// The policy, with the highest W among the operations.
+    pub policy: Policy,
+    /// Whether this node's commit has succeeded, once that is known.
+    pub is_stored: Option<bool>,
+    /// Present until the votes have decided.
+    pub draft: Option<(Draft, OpenKey)>,
+    /// The operations that have no reply yet.
+    pub operations: Operations,
+}
+
+impl Proposal {
+    /// Runs the operations on a draft, and subtracts the size of their replies from `budget`. Declines them if they need
+    /// the general path.
+    pub fn evaluate(
+        (coordinator, view): (&Coordinator, &View),
+        KeyQueue { open, mut operations }: KeyQueue,
+        votes: Votes,
+        (budget, declined): (&mut u64, &mut Replies),
+        now_ms: u64,
+    ) -> Option<Proposal> {
+        let (replica, key) = (&*coordinator.replica, operations[0].operation.key.clone());
+        let (mut strictest, mut effect) = (policy(view, &operations[0].operation), Effect::None);
+        let evaluated = Draft::load(replica, &key, strictest, now_ms).and_then(|mut draft| {
+            for Queued { operation, outcome, .. } in &mut operations {
+                *budget = budget.checked_sub(outcome.insert(draft.run(replica, operation, now_ms)?).bytes())?;
+                strictest.w = strictest.w.max(policy(view, operation).w);
+                effect = effect.max(effect_of(operation));
+            }
+            Some((draft.finish(replica, &key, now_ms)?, draft))
+        });
+        let Some((offer, draft)) = evaluated else {
+            coordinator.suspend_drafts(key.token());
+            declined.decline(operations);
+            return None;
+        };
+        let effect = if offer.state.is_some() { effect } else { Effect::None };
+        Some(Proposal {
+            key,
+            offer,
+            effect,
+            votes,
+            policy: strictest,
+            is_stored: None,
+            draft: Some((draft, open)),
+            operations,
+        })
+    }
+
+    /// Acts on a vote, or on the result of this node's commit. `at` is the proposal's position in its round.
+    pub fn advance(&mut self, (coordinator, view): (&Coordinator, &View), at: u32, actions: &mut Actions, now_ms: u64) {
+        if self.draft.is_some() {
+            let Some(decision) = self.votes.decision(self.effect) else { return };
+            self.close((coordinator, view), decision, at, actions, now_ms);
+        }
+        let acknowledged = self.votes.count(Vote::Accepted) + u8::from(self.is_stored == Some(true));
+        if !self.operations.is_empty() && (acknowledged >= self.policy.w || self.effect == Effect::None) {
+            coordinator.stats.drafted.add(self.operations.len() as u64);
+            actions.replies.succeed(std::mem::take(&mut self.operations));
+        }
+        if acknowledged == self.policy.n || self.votes.count(Vote::Pending) > 0 {
+            return;
+        }
+        if self.is_stored == Some(false) {
+            self.fail((coordinator, view), actions);
+        } else if let Some(state) = self.offer.state.take_if(|_| self.is_stored.is_some()) {
+            let is_unchecked = self.effect == Effect::Overwrites && self.votes.count(Vote::Accepted) == 0;
+            let write = Unreplicated {
+                key: self.key.clone(),
+                state,
+                policy: self.policy,
+                votes: self.votes.clone(),
+                is_unchecked,
+            };
+            actions.unreplicated.push((write, std::mem::take(&mut self.operations)));
+        }
+    }
+
+    /// Stores or discards the draft, and releases its key.
+    fn close(
+        &mut self,
+        (coordinator, view): (&Coordinator, &View),
+        decision: Decision,
+        at: u32,
+        actions: &mut Actions,
+        now_ms: u64,
+    ) {
+        let Some((draft, _open)) = self.draft.take() else { return };
+        let replica = &coordinator.replica;
+        actions.has_closed = true;
+        match decision {
+            Decision::Retry => return actions.replies.decline(self.operations.drain(..)),
+            Decision::Abandon if is_broken(Mutation::DraftInDoubtRetried) => {
+                return actions.replies.decline(self.operations.drain(..));
+            }
+            Decision::Abandon => {
+                if !is_broken(Mutation::AbandonedDraftKeepsActor) {
+                    replica.retire_actor(&mut actions.batch, &self.key, now_ms);
+                }
+                return self.fail((coordinator, view), actions);
+            }
+            Decision::CommitUnchecked => {
+                // The next draft would overtake this write, and make the replicas look ahead of it.
+                coordinator.suspend_drafts(self.key.token());
+                self.operations
+                    .iter_mut()
+                    .filter(|queued| queued.operation.kind.is_read())
+                    .for_each(|read| read.outcome = None);
+            }
+            Decision::Commit => {}
+        }
+        coordinator
+            .stats
+            .puts
+            .add(self.operations.iter().filter(|queued| !queued.operation.kind.is_read()).count() as u64);
+        if self.effect == Effect::None {
+            return;
+        }
+        if draft.store(replica, &mut actions.batch, &self.key, now_ms) {
+            actions.committing.push(at);
+        } else {
+            replica.retire_all_actors();
+            self.is_stored = Some(false);
+        }
+    }
+
+    /// Ends a write that this node lacks. Anti-entropy spreads it from any node that has stored it.
+    fn fail(&mut self, (coordinator, view): (&Coordinator, &View), actions: &mut Actions) {
+        view.nodes.iter().for_each(|node| coordinator.replica.in_flight.miss(node.tag));
+        coordinator.stats.quorums_missed.fetch_add(self.operations.len() as u64, Relaxed);
+        let failure = Failure::WriteUnsure { acknowledged: self.votes.count(Vote::Accepted), needed: self.policy.w };
+        actions.replies.fail(std::mem::take(&mut self.operations), &failure);
+    }
+}
+
+fn effect_of(operation: &Operation) -> Effect {
+    match &operation.kind {
+        kind if kind.is_read() => Effect::None,
+        kind if kind.overwrites() => Effect::Overwrites,
+        kind if kind.merges() => Effect::Merges,
+        _ => Effect::Computes,
+    }
+}

@@ -1,0 +1,261 @@
+//! The I/O of the drafts that start together: one frame for each peer, and one storage batch for each response.
+
+use super::proposal::{Actions, KeyQueue, Operations, Proposal, Queued, Replies};
+use crate::coordinator::Coordinator;
+use crate::coordinator::first_homes::TakeoverGuard;
+use crate::coordinator::request::dispatch::Unreplicated;
+use crate::coordinator::request::in_flight_batch::InFlightBatch;
+use crate::coordinator::request::op::Ended;
+use crate::coordinator::request::outbound::{Frame, Outbound};
+use crate::coordinator::request::plan::fits_draft;
+use crate::coordinator::request::route::{homes, policy};
+use crate::coordinator::request::waits::Cause;
+use crate::domain::causality::Hlc;
+use crate::dynamo::message::data::{Refusal, Response, read_responses};
+use crate::dynamo::message::data_plane::RequestKind;
+use crate::dynamo::message::operation::Outcome;
+use crate::dynamo::message::transaction::NewState;
+use crate::dynamo::quorum::draft::{Effect, Vote, Votes};
+use crate::membership::view::View;
+use crate::peer::link::CallError;
+use crate::replica::Replica;
+use crate::replica::gc::in_flight::EpochGuard;
+use crate::runtime::env::boxed;
+use crate::storage::commit::batch::Batch;
+use bytes::Bytes;
+use parking_lot::Mutex;
+use smallvec::{SmallVec, smallvec};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use tokio::runtime::Handle;
+use tokio::time::Instant;
+
+/// The maximum size of a round's drafts and replies. Further keys take the general path, which budgets their memory.
+const ROUND_BYTES_MAX: u64 = 4 << 20;
+
+/// Drafts in flight. The round lives until every peer and the store have responded.
+pub struct Round {
+    coordinator: Arc<Coordinator>,
+    view: Arc<View>,
+    epoch: EpochGuard,
+    /// The watermark that is sent with the drafts, from before any key was read.
+    gc_watermark: Hlc,
+    /// The store's thread has no runtime of its own.
+    runtime: Handle,
+    state: Mutex<State>,
+}
+
+struct State {
+    proposals: Vec<Proposal>,
+    turn: Option<TakeoverGuard>,
+}
+
+impl Round {
+    /// Evaluates the keys' operations, and offers the drafts.
+    pub fn start(coordinator: &Arc<Coordinator>, keys: Vec<KeyQueue>) {
+        if keys.is_empty() {
+            return;
+        }
+        // The epoch must be entered before anything is read or gets a timestamp.
+        let (epoch, view) = (coordinator.replica.in_flight.enter(), coordinator.view());
+        let (gc_watermark, now_ms) = (coordinator.replica.gc_watermark_sent(), coordinator.now_ms());
+        let newest = keys.iter().flat_map(|key| &key.operations).filter_map(|queued| queued.generation).max();
+        let turn = newest.and_then(|generation| coordinator.first_homes.resume(generation));
+        let may_run = |Queued { generation, operation, .. }: &Queued| {
+            (operation.kind.is_read() || (turn.is_some() && *generation == newest))
+                && fits_draft(&view, operation)
+                && coordinator.replica.takes(&operation.kind)
+        };
+        let mut voters: SmallVec<[Option<bool>; 16]> = smallvec![None; view.nodes.len()];
+        let (count, mut budget) = (keys.len(), ROUND_BYTES_MAX);
+        let (mut proposals, mut outbound, mut declined) =
+            (Vec::with_capacity(count), Outbound::default(), Replies::default());
+        for queue in keys {
+            let nodes = || homes(&view, queue.key(), view.policies[usize::from(queue.key().database())].n);
+            let is_home = nodes().any(|node| usize::from(node) == view.me);
+            let votes =
+                Votes::new(nodes().filter(|node| {
+                    *voters[usize::from(*node)].get_or_insert_with(|| can_vote(coordinator, &view, *node))
+                }));
+            let voting = votes.count(Vote::Pending);
+            // The general path refuses a write that cannot reach W nodes before it changes anything.
+            let has_quorum = |queued: &Queued| voting > 0 && voting + 1 >= policy(&view, &queued.operation).w;
+            if !is_home || budget == 0 || !queue.operations.iter().all(|queued| may_run(queued) && has_quorum(queued)) {
+                declined.decline(queue.operations);
+            } else if let Some(proposal) =
+                Proposal::evaluate((coordinator, &view), queue, votes, (&mut budget, &mut declined), now_ms)
+            {
+                budget = budget.saturating_sub(add_offer(
+                    &mut outbound,
+                    &coordinator.replica,
+                    &proposal,
+                    proposals.len() as u32,
+                    gc_watermark,
+                ));
+                proposals.push(proposal);
+            }
+        }
+        declined.deliver(&[]);
+        if proposals.len() < count {
+            coordinator.schedule_drafts();
+        }
+        // A mergeable write must leave time to try fallback nodes. Other writes cannot use them, so they wait longer.
+        let has_fallback = |proposal: &Proposal| {
+            proposal.effect != Effect::Computes
+                && proposal.policy.sloppy
+                && view.nodes.len() > usize::from(proposal.policy.n)
+        };
+        let time = coordinator.time_for((ROUND_BYTES_MAX - budget) as usize);
+        let timeout = if proposals.iter().all(has_fallback) { time * 2 / 5 } else { time };
+        let state = Mutex::new(State { proposals, turn });
+        let round = Arc::new(Round {
+            coordinator: coordinator.clone(),
+            view,
+            epoch,
+            gc_watermark,
+            runtime: Handle::current(),
+            state,
+        });
+        let sent = Instant::now();
+        for (node, Frame { requests, ops, .. }) in outbound.frames {
+            let waiting = round.clone();
+            let done = move |result: Result<Bytes, CallError>| waiting.responded(node, &ops, result, sent);
+            match &round.view.nodes[usize::from(node)].link {
+                Some(link) => link.call_from(sent, requests.into_body_as(RequestKind::Draft), timeout, Box::new(done)),
+                None => done(Err(CallError::NotSent)),
+            }
+        }
+    }
+
+    /// Handles a peer's votes on the proposals at `positions`, or the failure of the call.
+    fn responded(self: &Arc<Self>, node: u16, positions: &[u32], result: Result<Bytes, CallError>, sent: Instant) {
+        let (health, now) = (&self.view.nodes[usize::from(node)].health, Instant::now());
+        match &result {
+            Ok(_) => health.answered(),
+            Err(CallError::Late) => health.late(),
+            Err(_) => {}
+        }
+        if matches!(result, Ok(_) | Err(CallError::Late)) {
+            health.heard(now - sent);
+        }
+        let missing = if matches!(result, Err(CallError::NotSent)) { Vote::NotSent } else { Vote::Unknown };
+        let mut responses =
+            result.ok().and_then(|body| read_responses(&body, positions.len()).ok()).into_iter().flatten();
+        self.event(positions, &[Cause::Peer(node, Some(now))], &mut |proposal| {
+            let vote = match responses.next() {
+                None => missing,
+                Some(Response::Same | Response::Applied { .. }) => Vote::Accepted,
+                Some(Response::Refused(Refusal::Storage)) => Vote::Unknown,
+                Some(_) => {
+                    self.coordinator.stats.drafts_refused.fetch_add(1, Relaxed);
+                    self.coordinator.suspend_drafts(proposal.key.token());
+                    Vote::Refused
+                }
+            };
+            proposal.votes.record(node, vote);
+        });
+    }
+
+    /// Applies an event to some proposals, and performs the resulting I/O after releasing the lock.
+    fn event(self: &Arc<Self>, positions: &[u32], causes: &[Cause], apply: &mut dyn FnMut(&mut Proposal)) {
+        let mut actions = Actions {
+            batch: Batch::new(),
+            committing: Vec::new(),
+            replies: Replies::default(),
+            unreplicated: Vec::new(),
+            has_closed: false,
+        };
+        let (now_ms, mut state) = (self.coordinator.now_ms(), self.state.lock());
+        for at in positions {
+            let proposal = &mut state.proposals[*at as usize];
+            apply(proposal);
+            proposal.advance((&self.coordinator, &self.view), *at, &mut actions, now_ms);
+        }
+        if state.proposals.iter().all(|proposal| proposal.operations.is_empty()) {
+            state.turn = None;
+        }
+        drop(state);
+        let Actions { batch, committing, replies, unreplicated, has_closed } = actions;
+        if !unreplicated.is_empty() {
+            self.replicate(unreplicated);
+        }
+        if !committing.is_empty() || !batch.is_empty() {
+            let (round, peer) = (self.clone(), causes[0]);
+            self.coordinator.replica.submit(batch, false, move |result| {
+                let own = Cause::Own { fsync_us: result.as_ref().map_or(0, |committed| committed.fsync_us) };
+                round.event(&committing, &[peer, own], &mut |proposal| proposal.is_stored = Some(result.is_ok()));
+            });
+        }
+        replies.deliver(causes);
+        if has_closed {
+            self.coordinator.schedule_drafts();
+        }
+    }
+
+    /// Sends stored drafts as ordinary writes to the home nodes that lack them, or to their fallback nodes.
+    fn replicate(&self, unreplicated: Vec<(Unreplicated, Operations)>) {
+        let (writes, waiting): (Vec<_>, Vec<_>) = unreplicated.into_iter().unzip();
+        let batch =
+            InFlightBatch::replicate(&self.coordinator, &self.view, (self.epoch.clone(), self.gc_watermark), writes);
+        if waiting.iter().all(Operations::is_empty) {
+            return;
+        }
+        self.runtime.spawn(boxed(async move {
+            batch.ended().await;
+            let mut replies = Replies::default();
+            for (ended, operations) in batch.take().0.into_iter().zip(waiting) {
+                match ended {
+                    Ended::Outcome(Outcome::Failed(failure)) => replies.fail(operations, &failure),
+                    _ => replies.succeed(operations),
+                }
+            }
+            replies.deliver(&[]);
+        }));
+    }
+}
+
+impl Drop for Round {
+    fn drop(&mut self) {
+        // After a panic or during a shutdown, a peer may have accepted a draft that was never decided.
+        if self.state.get_mut().proposals.iter().any(|proposal| proposal.draft.is_some()) {
+            self.coordinator.replica.retire_all_actors();
+        }
+    }
+}
+
+/// Whether to offer drafts to a node. A silent node would leave every draft that the others refuse in doubt.
+fn can_vote(coordinator: &Coordinator, view: &View, node: u16) -> bool {
+    let peer = &view.nodes[usize::from(node)];
+    peer.link.as_ref().is_some_and(|link| !link.is_outdated())
+        && peer.is_reachable()
+        && !coordinator.first_homes.is_skipped(view, node)
+}
+
+/// Adds a proposal to the frames of its voters, and returns its size.
+fn add_offer(
+    outbound: &mut Outbound,
+    replica: &Replica,
+    Proposal { key, offer, votes, effect, draft, .. }: &Proposal,
+    at: u32,
+    gc_watermark: Hlc,
+) -> u64 {
+    let patch = match (&offer.state, draft) {
+        (Some(NewState::Object(object)), Some((draft, _))) if *effect != Effect::Overwrites => {
+            draft.patch(replica, key, object)
+        }
+        _ => None,
+    };
+    for node in votes.nodes() {
+        let frame = outbound.frame(node);
+        frame.ops.push(at);
+        frame.requests.read(key, offer.base);
+        match &offer.state {
+            Some(NewState::Object(object)) => {
+                frame.requests.write(key, patch.as_ref().unwrap_or(object), false, None, gc_watermark)
+            }
+            Some(NewState::Changes(changes)) => frame.requests.write_changes(key, changes, false, None, gc_watermark),
+            None => {}
+        }
+    }
+    offer.state.as_ref().map_or(0, |(NewState::Object(bytes) | NewState::Changes(bytes))| bytes.len() as u64)
+}

@@ -1,0 +1,80 @@
+//! Runs a batch with a [heavy](crate::replica::Replica::is_heavy) operation as a transaction.
+//!
+//! A plain operation runs on the task that receives a replica's response, under mutexes that other keys need too. A
+//! transaction works on a private draft on another thread, and its commit is applied in slices. Only the commands on its
+//! own keys wait for it. Without a majority of home nodes, the batch runs as plain operations after all.
+
+use super::acks::AckLog;
+use super::route::Forwarding;
+use super::waits::Waits;
+use crate::coordinator::{Asker, Coordinator};
+use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome};
+use crate::runtime::env::spawn;
+use crate::runtime::offload;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use tokio::time::Instant;
+
+/// The outcomes, or the operations if they have not run.
+type Attempt = Result<(Vec<Outcome>, Waits), Vec<Operation>>;
+
+impl Coordinator {
+    /// Whether a batch outside a transaction should [run as one](Coordinator::run_heavy).
+    #[inline]
+    pub(super) fn is_heavy(&self, operations: &[Operation], asker: Asker<'_>) -> bool {
+        !asker.holds_locks
+            && operations.iter().any(|operation| self.replica.is_heavy(&operation.key, &operation.kind))
+            && operations.iter().all(may_be_isolated)
+            && !self.membership.has_outdated_node()
+    }
+
+    /// The future is boxed because it is recursive.
+    pub(super) fn run_heavy<'a>(
+        self: &'a Arc<Self>,
+        mut operations: Vec<Operation>,
+        asker: Asker<'a>,
+        (forwarding, deadline): (Forwarding, Instant),
+    ) -> Pin<Box<dyn Future<Output = Attempt> + Send + 'a>> {
+        Box::pin(async move {
+            let sequences: Vec<usize> = (0..operations.len()).filter(|at| is_sequence(&operations[*at])).collect();
+            if !sequences.is_empty() {
+                // A transaction takes no sequences, so their steps have to be sent again separately.
+                operations.retain(|operation| !is_sequence(operation));
+                let (mut outcomes, waits) = self.run_placed(operations, asker, forwarding, deadline).await;
+                sequences.into_iter().for_each(|at| outcomes.insert(at, Outcome::Raced));
+                return Ok((outcomes, waits));
+            }
+            self.run_on_own_task(operations, asker).await
+        })
+    }
+
+    /// The caller's task has to stay free, because it may be reporting progress to the node that forwarded the batch.
+    async fn run_on_own_task(self: &Arc<Self>, operations: Vec<Operation>, asker: Asker<'_>) -> Attempt {
+        let (coordinator, read_budget, acks) = (self.clone(), asker.read_budget.cloned(), AckLog::default());
+        acks.set_writer(asker.acks.map_or(0, AckLog::writer));
+        let count = operations.len();
+        let work = async move {
+            offload::begin_if(true).await;
+            let asker = Asker { acks: Some(&acks), read_budget: read_budget.as_ref(), ..Asker::default() };
+            let ran = coordinator.run_isolated(operations, asker).await;
+            (ran, acks)
+        };
+        let Ok((ran, acks)) = spawn(async move { offload::scope(pin!(work)).await }).await else {
+            return Ok((vec![Outcome::Failed(Failure::InDoubt); count], Waits::default()));
+        };
+        asker.acks.inspect(|own| own.include(&acks));
+        ran.map(|(outcomes, times)| (outcomes, times.waits))
+    }
+}
+
+fn is_sequence(operation: &Operation) -> bool {
+    matches!(operation.kind, OperationKind::Sequence(_))
+}
+
+/// Backups and `DYN.*` commands choose their own quorums and versions.
+fn may_be_isolated(operation: &Operation) -> bool {
+    match operation.kind.is_read() {
+        true => !operation.is_backup_read() && !operation.local.allows_fallbacks,
+        false => operation.kind.needs_first_home(),
+    }
+}

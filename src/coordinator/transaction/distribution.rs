@@ -1,0 +1,91 @@
+//! Tells the home nodes to apply the writes of a committed group, and counts their acknowledgements.
+
+use super::calls::Calls;
+use super::voting::{Proposal, time_to_process};
+use crate::coordinator::Coordinator;
+use crate::domain::causality::NodeTag;
+use crate::dynamo::message::transaction::{GroupHeader, Request, Response, size_of_writes};
+use crate::dynamo::transaction::homes::Nodes;
+use crate::membership::view::View;
+use crate::peer::frame::PROGRESS_MAX;
+use std::sync::Arc;
+
+/// The round that applies one group's writes.
+pub(super) struct Distribution<'a> {
+    coordinator: &'a Coordinator,
+    view: &'a View,
+    group: &'a GroupHeader,
+    proposal: &'a Proposal,
+    calls: Calls<'a>,
+    /// The home nodes that have not acknowledged their writes.
+    missing: Nodes,
+}
+
+impl<'a> Distribution<'a> {
+    pub fn new(
+        coordinator: &'a Arc<Coordinator>,
+        view: &'a View,
+        group: &'a GroupHeader,
+        proposal: &'a Proposal,
+    ) -> Distribution<'a> {
+        let calls = Calls::new(coordinator, view, coordinator.time_for(size_of_writes(&proposal.writes)))
+            .extended(PROGRESS_MAX);
+        let homes = proposal.placement.shares.iter().filter(|(_, share)| !share.is_empty());
+        Distribution { coordinator, view, group, proposal, calls, missing: homes.map(|(node, _)| *node).collect() }
+    }
+
+    /// Sends every home node its writes.
+    pub fn send_writes(&mut self) {
+        let proposal = self.proposal;
+        let has_all = |node: &u16| proposal.placement.share(*node).len() == proposal.writes.len();
+        let (complete, partial): (Nodes, Nodes) = self.missing.iter().copied().partition(has_all);
+        self.calls.send_to_all(&complete, &Request::Apply(proposal.writes.to_vec(), self.group.needs_fsync));
+        partial.into_iter().for_each(|node| self.send_writes_to(node));
+    }
+
+    fn send_writes_to(&mut self, node: u16) {
+        self.calls.send(node, Request::Apply(self.proposal.writes_of(node), self.group.needs_fsync));
+    }
+
+    /// Tells the nodes to apply the writes that they have accepted from the executor, and optionally to unlock the keys.
+    pub fn refer_to_votes(&mut self, unlocks: bool) {
+        let (view, proposal) = (self.view, self.proposal);
+        for (at, node) in (0..).zip(&view.nodes) {
+            let (share, is_acceptor) = (proposal.placement.share(at), self.group.acceptors.contains(&node.tag));
+            if share.is_empty() && !(unlocks && is_acceptor) {
+                continue;
+            }
+            if node.link.as_ref().is_some_and(|link| link.is_outdated()) {
+                self.send_writes_to(at);
+            } else {
+                // A witness has voted only on its own writes.
+                let positions = if is_acceptor { share.to_vec() } else { (0..share.len() as u32).collect() };
+                self.calls.send(at, Request::ApplyVote { id: self.group.id, positions, unlocks });
+            }
+        }
+    }
+
+    /// Waits for a majority and at least `w` of each key's home nodes, and then briefly for the others. Returns the nodes
+    /// that have missed their writes, and whether every write is on a majority.
+    pub async fn finish(mut self, w: u8) -> (Vec<NodeTag>, bool) {
+        let processing_time = time_to_process(size_of_writes(&self.proposal.writes));
+        while let Some((from, response)) = self.calls.next().await {
+            match response {
+                Response::Done => self.missing.retain(|node| *node != from),
+                Response::NoVote => self.send_writes_to(from),
+                _ => {}
+            }
+            if self.has_quorums(w) {
+                // A node that misses the writes has to catch up, which takes longer than applying them.
+                self.calls.wait_only_for_stragglers(processing_time);
+            }
+        }
+        let missed: Vec<NodeTag> = self.missing.iter().map(|node| self.view.nodes[usize::from(*node)].tag).collect();
+        missed.iter().for_each(|node| self.coordinator.replica.in_flight.miss(*node));
+        (missed, self.has_quorums(0))
+    }
+
+    fn has_quorums(&self, w: u8) -> bool {
+        self.proposal.placement.has_quorums(w, |node| !self.missing.contains(&node))
+    }
+}

@@ -1,0 +1,65 @@
+//! An executor's record of one locked key: which home nodes have granted the lock, and which copies they have.
+
+use crate::domain::fault_injection::{Mutation, is_broken};
+use crate::domain::key::StorageKey;
+use crate::domain::object::summary::Summary;
+use crate::dynamo::transaction::homes::{Homes, majority};
+use crate::membership::view::View;
+use indexmap::IndexMap;
+use smallvec::SmallVec;
+use std::sync::{Arc, LazyLock};
+
+/// The keys of a group, in the order in which it has requested them.
+pub(super) type LockedKeys = IndexMap<StorageKey, LockedKey, foldhash::fast::RandomState>;
+
+/// The summary of a copy. Equal ones share their memory, because a group can have a million keys.
+pub(super) type SharedSummary = Arc<Summary>;
+
+pub(super) fn share(summary: Summary, known: Option<&SharedSummary>) -> SharedSummary {
+    static ABSENT: LazyLock<SharedSummary> = LazyLock::new(Arc::default);
+    known.into_iter().chain([&*ABSENT]).find(|known| ***known == summary).cloned().unwrap_or_else(|| Arc::new(summary))
+}
+
+/// A locked key.
+pub(super) struct LockedKey {
+    pub(super) homes: Arc<Homes>,
+    pub(super) host: u16,
+    /// An estimate of the size of its draft, if that is at another node.
+    pub(super) hosted_bytes: usize,
+    /// The home nodes that have granted the lock, with their copies if those may be read.
+    pub(super) grants: SmallVec<[(u16, Option<SharedSummary>); 3]>,
+}
+
+impl LockedKey {
+    pub(super) fn copy_at(&self, node: u16) -> Option<&Summary> {
+        self.grants.iter().find(|(other, _)| *other == node)?.1.as_deref()
+    }
+
+    /// Whether a node's copy includes those of all other nodes that have granted the lock.
+    pub(super) fn is_newest_at(&self, node: u16) -> bool {
+        self.copy_at(node)
+            .is_some_and(|own| self.grants.iter().flat_map(|(_, copy)| copy).all(|copy| own.includes(copy)))
+    }
+
+    pub(super) fn is_absent(&self) -> bool {
+        self.grants.iter().flat_map(|(_, copy)| copy).all(|copy| **copy == Summary::default())
+    }
+
+    /// Ignores the copies of nodes that are about to stop, if the others are enough. The group would abort if such a
+    /// node exited while it was a host, or while a host was catching up with it.
+    pub(super) fn ignore_leaving_nodes(&mut self, view: &View) {
+        while let Some(at) = self.grants.iter().position(|(node, _)| view.nodes[usize::from(*node)].is_leaving()) {
+            let grant = self.grants.remove(at);
+            if !self.is_granted() {
+                return self.grants.push(grant);
+            }
+        }
+    }
+
+    pub(super) fn is_granted(&self) -> bool {
+        let has_granted = |node| self.grants.iter().any(|(other, _)| *other == node);
+        let readable = self.homes.count(|node| self.copy_at(node).is_some());
+        (self.homes.has_majority(has_granted) && readable >= majority(self.homes.read.len()))
+            || (readable > 0 && is_broken(Mutation::LocksAtOneHome))
+    }
+}

@@ -1,0 +1,144 @@
+//! Validates and commits an open transaction.
+
+use super::{Alone, Commit, Open, State};
+use crate::coordinator::Coordinator;
+use crate::coordinator::request::op::lone_failure;
+use crate::coordinator::transaction::group::Replication;
+use crate::dynamo::message::operation::Failure;
+use crate::dynamo::transaction::receipt::Receipt;
+use crate::replica::gc::in_flight::EpochGuard;
+use crate::replica::write::workspace::{Size, Workspace};
+use crate::runtime::offload;
+use crate::storage::commit::batch::Batch;
+use crate::storage::commit::store::Committed;
+use crate::storage::error::StorageError;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use tokio::sync::oneshot;
+
+impl Open {
+    /// Locks the keys that the transaction has used optimistically. Returns whether it has read their current state. If
+    /// not, it fails, or only its speculation does.
+    pub async fn confirm_reads(&self, coordinator: &Arc<Coordinator>) -> bool {
+        let State::Member(turn, _) = &mut *self.state.lock().await else { return true };
+        offload::begin_if(turn.group().is_large()).await;
+        let is_valid = Box::pin(turn.group().validate(coordinator, self.kind.patience())).await;
+        if !is_valid && self.is_speculating.load(Relaxed) {
+            self.has_stale_reads.store(true, Relaxed);
+        } else if !is_valid {
+            self.fail(Failure::Aborted);
+        }
+        is_valid
+    }
+
+    /// Makes the transaction fail unless it was isolated: its optimistic keys must be unchanged, and it must have kept
+    /// its locks while it wrote in place.
+    pub(in crate::coordinator::transaction) async fn validate(
+        &self,
+        coordinator: &Arc<Coordinator>,
+        state: &mut State,
+    ) {
+        let (State::Member(turn, _), None) = (state, self.failure()) else { return };
+        let group = turn.group();
+        let is_valid = match group.has_outcome() {
+            true => Box::pin(group.has_kept_locks(coordinator)).await,
+            false => Box::pin(group.validate(coordinator, self.kind.patience())).await,
+        };
+        if !is_valid {
+            self.fail(Failure::Aborted);
+        }
+    }
+
+    /// Commits the writes so far, and keeps the locks. Returns the result of that [`Commit`].
+    pub(in crate::coordinator::transaction) async fn continue_in_place(
+        &self,
+        coordinator: &Arc<Coordinator>,
+        state: &mut State,
+    ) -> Result<Option<usize>, Failure> {
+        self.failure.get().cloned().map_or(Ok(()), Err)?;
+        if self.is_in_place.load(Relaxed) {
+            return Ok(None);
+        }
+        coordinator.stats.transactions_in_place.fetch_add(1, Relaxed);
+        if let State::Alone(alone) = state {
+            alone.commit_guard = Some(coordinator.write_gate.commit().await);
+        }
+        let result = match state {
+            State::Member(turn, written) => {
+                let group = turn.group();
+                group.end_turn(Some(highest_w(written)));
+                match Box::pin(group.commit(coordinator)).await {
+                    Ok(_) if !group.holds_locks() => Err(Failure::InDoubt),
+                    committed => committed.map(|_| None),
+                }
+            }
+            _ => state.commit(coordinator, drop).await,
+        };
+        self.footprint.update(|usage| usage.drafts = Size::default());
+        self.is_in_place.store(!matches!(result, Err(Failure::Aborted | Failure::Storage(_))), Relaxed);
+        result.map_err(|failure| self.fail_with(failure))
+    }
+}
+
+impl State {
+    /// Commits the writes so far. A single node makes them visible before this returns, and keeps its locks.
+    /// A group that is acknowledged before it is applied gives a receipt instead of a number of replicas.
+    pub(in crate::coordinator::transaction) fn commit(
+        &mut self,
+        coordinator: &Arc<Coordinator>,
+        note: impl FnOnce(Receipt) + Send + 'static,
+    ) -> Commit {
+        if let State::Alone(Alone { workspace, .. }) = self {
+            return match workspace.take().filter(|(workspace, _)| !workspace.is_empty()) {
+                Some((workspace, epoch)) => apply(coordinator, workspace, epoch),
+                None => Box::pin(async { Ok(None) }),
+            };
+        }
+        let State::Member(turn, written) = std::mem::replace(self, State::Ended) else {
+            return Box::pin(async { Ok(None) });
+        };
+        let committed = turn.keep(highest_w(&written));
+        Box::pin(async move {
+            let missed = match committed.await.unwrap_or(Err(Failure::InDoubt))? {
+                Replication::Applied(missed) => missed,
+                Replication::Logged(id) => {
+                    if let Some(receipt) = Receipt::new(id, written.iter().map(|(homes, _)| &homes[..])) {
+                        note(receipt);
+                    }
+                    return Ok(None);
+                }
+            };
+            let mut fewest = None::<usize>;
+            for (homes, needed) in written {
+                let acknowledged = homes.iter().filter(|home| !missed.contains(home)).count() as u8;
+                if acknowledged < needed {
+                    return Err(Failure::WriteUnsure { acknowledged, needed });
+                }
+                fewest = fewest.into_iter().chain([usize::from(acknowledged) - 1]).min();
+            }
+            Ok(fewest)
+        })
+    }
+}
+
+fn highest_w<T>(written: &[(T, u8)]) -> u8 {
+    written.iter().map(|(_, w)| *w).max().unwrap_or(0)
+}
+
+/// Applies the workspace of a single node in one atomic batch.
+fn apply(coordinator: &Arc<Coordinator>, workspace: Workspace, epoch: EpochGuard) -> Commit {
+    let (mut batch, sync) = (Batch::new(), workspace.needs_fsync());
+    let applied = workspace.apply(&coordinator.replica, &mut batch, coordinator.now_ms());
+    let (own, (report, stored)) = (coordinator.clone(), oneshot::channel());
+    let done = move |result: Result<Committed, StorageError>| {
+        if result.is_err() {
+            // As for any write: a node that joins now may have copied what this node has just lost.
+            own.view().nodes.iter().for_each(|node| own.replica.in_flight.miss(node.tag));
+        }
+        drop(epoch);
+        // The connection may have closed, but what it wrote remains in effect.
+        let _ = report.send(applied.and(result.map(drop).map_err(|error| lone_failure(&error))));
+    };
+    coordinator.replica.submit(batch, sync, done);
+    Box::pin(async { stored.await.unwrap_or(Err(Failure::InDoubt)).map(|()| Some(0)) })
+}

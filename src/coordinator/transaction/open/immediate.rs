@@ -1,0 +1,101 @@
+//! Runs a script's operations on this node's workspace without waiting, so that the script needs no thread of its own.
+
+use super::operations::note_writes;
+use super::{Alone, Open, State, lock_bytes};
+use crate::coordinator::Coordinator;
+use crate::coordinator::interest::writes::BatchWrites;
+use crate::coordinator::request::large_write_limiter::{is_large, written_bytes};
+use crate::coordinator::request::read_budget::{ReadBudget, set_allowances};
+use crate::domain::key::StorageKey;
+use crate::dynamo::lock_table::Owner;
+use crate::dynamo::message::operation::{Failure, Operation, Outcome};
+use crate::runtime::env::poll_once;
+use crate::storage::commit::paged::deltas::IndexState;
+use std::sync::Arc;
+
+/// The most operations that run in one step.
+const OPERATIONS_MAX: usize = 64;
+
+impl Open {
+    /// Runs operations, unless they need the network, the disk, a held lock or memory, or could make the transaction
+    /// fail. If it returns `None`, a single operation has had no effect, but some of several may have run.
+    pub fn try_run(
+        &self,
+        coordinator: &Arc<Coordinator>,
+        operations: &mut [Operation],
+        read_budget: &Arc<ReadBudget>,
+    ) -> Option<Vec<Outcome>> {
+        let state = &mut *self.state.try_lock().ok()?;
+        if self.must_stop() || operations.len() > OPERATIONS_MAX || is_large(written_bytes(operations)) {
+            return None;
+        }
+        for Operation { key, .. } in &*operations {
+            self.try_cover(coordinator, state, key)?;
+        }
+        self.check_room(coordinator, state, operations).ok()?;
+        if let State::Member(turn, written) = state {
+            note_writes(&turn.group().view, operations, written);
+        }
+        let workspace = state.workspace()?;
+        let needs_disk = |operation: &Operation| {
+            !workspace.has_draft(&operation.key)
+                && (coordinator.replica.fetch_ahead([&operation.key].into_iter()).is_some()
+                    || (coordinator.replica.has_index(&operation.key) && coordinator.needs_loading(operation)))
+        };
+        if operations.iter().any(needs_disk) {
+            return None;
+        }
+        set_allowances(operations, read_budget);
+        let outcomes = poll_once(coordinator.run_on_drafts(workspace, operations, Some(read_budget), self.now_ms))?;
+        if outcomes.iter().any(needs_general_path) {
+            return None;
+        }
+        if let Some(writes) = BatchWrites::of(coordinator, operations, None, Some(self)) {
+            writes.end(&outcomes);
+            let drafts = state.size();
+            if !self.footprint.update(|usage| usage.drafts = drafts).fits(self.footprint.limit()) {
+                self.fail(Failure::TransactionTooLarge);
+            }
+        }
+        Some(outcomes)
+    }
+
+    /// Lets the transaction use a key in this node's workspace, if that takes no waiting.
+    fn try_cover(&self, coordinator: &Coordinator, state: &mut State, key: &StorageKey) -> Option<()> {
+        match state {
+            _ if !key.is_storable() => return None,
+            State::Alone(Alone { declared, others, .. }) => {
+                if declared.covers(key.token()) || others.1.contains(&key.token()) {
+                    return Some(());
+                }
+                let lock = coordinator.locks.request(Owner::Transaction, vec![key.token()]);
+                poll_once(lock.granted())?;
+                others.0.push(lock);
+                others.1.insert(key.token());
+            }
+            State::Member(turn, _) => {
+                let group = turn.group();
+                if group.covers(key) {
+                    return group.is_hosted_here(key).then_some(());
+                }
+                let replica = &coordinator.replica;
+                if !self.is_optimistic() || (replica.has_index(key) && replica.index_state(key) == IndexState::Cold) {
+                    return None;
+                }
+                poll_once(group.use_optimistically(coordinator, vec![key.clone()], false)).filter(Vec::is_empty)?;
+            }
+            State::Ended => return None,
+        }
+        let usage = self.footprint.update(|usage| usage.bookkeeping += lock_bytes(std::slice::from_ref(key)));
+        self.discovered.lock().push(key.clone());
+        usage.fits(self.footprint.limit()).then_some(())
+    }
+}
+
+/// Whether an operation has changed nothing, and has to be retried or to fail its transaction.
+fn needs_general_path(outcome: &Outcome) -> bool {
+    match outcome {
+        Outcome::Failed(failure) => *failure != Failure::WrongType,
+        outcome => matches!(outcome, Outcome::Deferred | Outcome::Raced),
+    }
+}

@@ -1,0 +1,185 @@
+//! Runs the operations of an open transaction: locks their undeclared keys, and checks that they fit into its workspace.
+
+use super::{Alone, MANY_KEYS, Open, State, lock_bytes};
+use crate::coordinator::Coordinator;
+use crate::coordinator::request::chunked_write::needs_chunks;
+use crate::coordinator::request::large_write_limiter::written_bytes;
+use crate::coordinator::request::read_budget::ReadBudget;
+use crate::coordinator::request::route::policy;
+use crate::coordinator::transaction::calls::homes_of;
+use crate::coordinator::transaction::footprint::Usage;
+use crate::coordinator::transaction::group::{Locking, NotLocked};
+use crate::domain::causality::NodeTag;
+use crate::domain::key::{StorageKey, Token};
+use crate::dynamo::lock_table::Owner;
+use crate::dynamo::message::operation::{Failure, Operation, Outcome};
+use crate::membership::view::View;
+use crate::replica::write::workspace::Size;
+use smallvec::SmallVec;
+use std::sync::Arc;
+
+impl Open {
+    /// Locks the keys of some operations, and leaves the workspace unless they fit into it. In that case it commits
+    /// early, and returns the result of that [`Commit`].
+    pub(in crate::coordinator) async fn prepare(
+        &self,
+        coordinator: &Arc<Coordinator>,
+        operations: &[Operation],
+    ) -> Result<Option<usize>, Failure> {
+        let state = &mut *self.state.lock().await;
+        self.failure.get().cloned().map_or(Ok(()), Err)?;
+        if self.must_stop() {
+            return Err(Failure::Aborted);
+        }
+        self.lock_undeclared(coordinator, state, operations).await.map_err(|failure| self.fail_with(failure))?;
+        match self.check_room(coordinator, state, operations) {
+            Ok(()) => Ok(None),
+            Err(failure) if self.kind.needs_workspace() => Err(self.fail_with(failure)),
+            Err(_) => self.continue_in_place(coordinator, state).await,
+        }
+    }
+
+    async fn lock_undeclared(
+        &self,
+        coordinator: &Arc<Coordinator>,
+        state: &mut State,
+        operations: &[Operation],
+    ) -> Result<(), Failure> {
+        let is_missing = |state: &mut State, key: &StorageKey| match state {
+            State::Alone(Alone { declared, others, .. }) => {
+                !declared.covers(key.token()) && !others.1.contains(&key.token())
+            }
+            State::Member(turn, _) => !turn.group().covers(key),
+            State::Ended => false,
+        };
+        let mut missing: Vec<StorageKey> =
+            operations.iter().map(|operation| &operation.key).filter(|key| is_missing(state, key)).cloned().collect();
+        if missing.is_empty() {
+            return Ok(());
+        }
+        self.footprint.update(|usage| usage.bookkeeping += lock_bytes(&missing));
+        if self.kind.needs_workspace() {
+            self.discovered.lock().extend_from_slice(&missing);
+        }
+        match state {
+            State::Alone(Alone { others, .. }) => {
+                let tokens: Vec<Token> = missing.iter().map(StorageKey::token).collect();
+                others
+                    .0
+                    .push(coordinator.locks.acquire(Owner::Transaction, tokens.clone(), self.kind.patience()).await?);
+                others.1.extend(tokens);
+            }
+            State::Member(turn, _) => {
+                let group = turn.group();
+                if self.is_optimistic() {
+                    missing = group.use_optimistically(coordinator, missing, self.discovered_count() > MANY_KEYS).await;
+                }
+                if !missing.is_empty() {
+                    group
+                        .lock(coordinator, &missing, Locking::Within(self.kind.patience()))
+                        .await
+                        .map_err(NotLocked::failure)?;
+                }
+            }
+            State::Ended => {}
+        }
+        Ok(())
+    }
+
+    /// Checks that the workspace can take some operations, if there still is one.
+    pub(super) fn check_room(
+        &self,
+        coordinator: &Coordinator,
+        state: &mut State,
+        operations: &[Operation],
+    ) -> Result<(), Failure> {
+        let replica = &coordinator.replica;
+        match state {
+            State::Alone(Alone { workspace: Some(_), .. }) => {
+                for Operation { key, kind, .. } in operations {
+                    if replica.is_incomplete(key) {
+                        return Err(Failure::Damaged);
+                    } else if !replica.takes(kind) {
+                        return Err(Failure::Storage("its disk is full or has failed".to_owned()));
+                    }
+                }
+            }
+            State::Member(turn, _) => {
+                let group = turn.group();
+                if group.has_outcome() {
+                    return Ok(());
+                }
+                let has_room = |Operation { key, kind, .. }: &Operation| {
+                    kind.is_read() || kind.frees_space() || group.has_room(key)
+                };
+                if !operations.iter().all(has_room) {
+                    return Err(Failure::Storage("the disks of most home nodes are full".to_owned()));
+                }
+            }
+            _ => return Ok(()),
+        }
+        if let Some(slots) = operations.iter().find_map(|operation| replica.fenced(&operation.key)) {
+            return Err(Failure::DataLost { slots });
+        }
+        // A transaction that cannot continue in place is measured after its operations, which may only replace drafts.
+        let fits = self.kind.needs_workspace() || {
+            let usage = self.footprint.update(|_| {});
+            let drafts = usage.drafts.plus(Size::flat(written_bytes(operations)));
+            Usage { drafts, ..usage }.fits(self.footprint.limit()) && !operations.iter().any(needs_chunks)
+        };
+        if fits { Ok(()) } else { Err(Failure::TransactionTooLarge) }
+    }
+
+    /// Runs operations that have been [prepared](Open::prepare). Returns `None` if they have to run in place.
+    pub(in crate::coordinator) async fn run(
+        &self,
+        coordinator: &Arc<Coordinator>,
+        operations: &[Operation],
+        read_budget: Option<&Arc<ReadBudget>>,
+    ) -> Option<Vec<Outcome>> {
+        let (outcomes, drafts) = match &mut *self.state.lock().await {
+            State::Alone(Alone { workspace, .. }) => {
+                let (workspace, _) = workspace.as_mut()?;
+                (coordinator.run_on_drafts(workspace, operations, read_budget, self.now_ms).await, workspace.size())
+            }
+            // The validation of optimistic keys may have failed since the operations were prepared.
+            State::Member(..) if self.must_stop() => {
+                return Some(vec![Outcome::Failed(Failure::Aborted); operations.len()]);
+            }
+            State::Member(turn, written) => {
+                let group = Some(turn.group()).filter(|group| !group.has_outcome())?;
+                note_writes(&group.view, operations, written);
+                let outcomes = group.run(coordinator, operations, read_budget, self.now_ms).await;
+                // Unlike a type error, these failures must prevent the rest of the transaction from committing.
+                let failure = outcomes.iter().find_map(|outcome| match outcome {
+                    Outcome::Failed(failure @ (Failure::Aborted | Failure::ClockSpent | Failure::Storage(_))) => {
+                        Some(failure)
+                    }
+                    _ => None,
+                });
+                failure.into_iter().for_each(|failure| self.fail(failure.clone()));
+                (outcomes, group.size())
+            }
+            State::Ended => return Some(vec![Outcome::Failed(Failure::Aborted); operations.len()]),
+        };
+        let fits = self.footprint.update(|usage| usage.drafts = drafts).fits(self.footprint.limit());
+        let was_refused =
+            outcomes.iter().any(|outcome| matches!(outcome, Outcome::Failed(Failure::TransactionTooLarge)));
+        if was_refused || (!fits && self.kind.needs_workspace()) {
+            self.fail(Failure::TransactionTooLarge);
+        }
+        self.charge_memory().await;
+        Some(outcomes)
+    }
+}
+
+/// Adds the home nodes and the W of each write to `written`.
+pub(super) fn note_writes(view: &View, operations: &[Operation], written: &mut Vec<(SmallVec<[NodeTag; 3]>, u8)>) {
+    for operation in operations.iter().filter(|operation| !operation.kind.is_read()) {
+        let tags = homes_of(view, &operation.key).read.into_iter().map(|at| view.nodes[usize::from(at)].tag);
+        let needs = (tags.collect(), policy(view, operation).w);
+        if !written.contains(&needs) {
+            written.push(needs);
+        }
+    }
+}

@@ -1,0 +1,229 @@
+//! The driver of the executor's [queue](crate::dynamo::transaction::queue): starts a task for each group, which locks the
+//! keys, gives each transaction its [`GroupTurn`], and commits.
+//!
+//! A group whose keys cannot be locked has not run anything yet. Its transactions return to the queue and form
+//! smaller groups, so one busy or unavailable key does not fail the others.
+
+use super::executor::{GroupTurn, Kept, Member};
+use super::group::{Committed, Locking, NotLocked, RunningGroup, TIME_PER_KEY};
+use super::participant::tokens;
+use crate::coordinator::Coordinator;
+use crate::domain::key::{StorageKey, Token};
+use crate::dynamo::message::operation::Failure;
+use crate::dynamo::transaction::queue::{MEMBERS_MAX, Sharing, Waiting};
+use crate::runtime::env::{catch_panic, spawn, yield_to_ready};
+use crate::runtime::offload;
+use foldhash::HashSet;
+use std::collections::VecDeque;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
+use std::time::Duration;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+/// A group gives no further turns once it has written this many bytes.
+const GROUP_BYTES_MAX: usize = 1 << 20;
+
+/// A group takes no further transactions once it has this many keys.
+const GROUP_KEYS_MAX: usize = 10_000;
+
+/// A group on a busy key waits for further transactions for a round trip divided by this.
+const LINGER_DIVISOR: u32 = 4;
+
+/// The resolution of timers. A group does not linger on a network that is too fast for it.
+const LINGER_MIN: Duration = Duration::from_millis(1);
+
+/// If a round trip takes less than a millisecond, new transactions wait for the running group until it is this old.
+const BATCHING_MAX: Duration = Duration::from_millis(3);
+
+type Members = VecDeque<Waiting<Member>>;
+
+/// The keys that a group has taken from the queue, and its transactions that have not had their turn.
+type Started = (Vec<Token>, Members);
+
+impl Coordinator {
+    /// Waits until a group has locked these keys and it is the caller's turn.
+    pub(super) async fn take_turn(
+        self: &Arc<Self>,
+        keys: Vec<StorageKey>,
+        sharing: Sharing,
+    ) -> Result<GroupTurn, NotLocked> {
+        let (turn, taken) = oneshot::channel();
+        let wait = self.lock_wait_max() + 3 * TIME_PER_KEY * keys.len() as u32;
+        let tokens = keys.iter().map(StorageKey::token).collect();
+        self.executor.queue.lock().waiting.push_back(Waiting { keys: tokens, sharing, member: Member { keys, turn } });
+        if !self.executor.is_scheduled.swap(true, SeqCst) {
+            let coordinator = self.clone();
+            spawn(async move {
+                // The connections that are ready now join the same groups.
+                yield_to_ready().await;
+                coordinator.executor.is_scheduled.store(false, SeqCst);
+                coordinator.start_groups_when_due().await;
+            });
+        }
+        match timeout(wait, taken).await {
+            Ok(turn) => turn.unwrap_or(Err(NotLocked::TooFew(Failure::Aborted, false))),
+            Err(_) => {
+                self.locks.timeouts.fetch_add(1, Relaxed);
+                Err(NotLocked::Contended)
+            }
+        }
+    }
+
+    /// Starts the next groups, unless the running one is about to end and start them itself. On a fast network, its rounds
+    /// cost more CPU than time. Waiting makes the next group larger, and lets the two share their frames and log writes.
+    async fn start_groups_when_due(self: &Arc<Self>) {
+        let executor = &self.executor;
+        let is_busy = self.membership.round_trip().is_zero() && !executor.queue.lock().is_idle();
+        let started = match &mut *executor.last_start.lock() {
+            Some((started, has_timer)) if is_busy && started.elapsed() < BATCHING_MAX => {
+                if std::mem::replace(has_timer, true) {
+                    return;
+                }
+                Some(*started)
+            }
+            _ => None,
+        };
+        if let Some(started) = started {
+            sleep_until(started + BATCHING_MAX).await;
+            if executor.last_start.lock().is_some_and(|(latest, _)| latest > started) {
+                return;
+            }
+        }
+        self.start_groups();
+    }
+
+    fn start_groups(self: &Arc<Self>) {
+        let groups = {
+            let mut queue = self.executor.queue.lock();
+            queue.waiting.retain(|waiting| !waiting.member.turn.is_closed());
+            let groups = queue.start();
+            if !groups.is_empty() {
+                *self.executor.last_start.lock() = Some((Instant::now(), false));
+            }
+            groups
+        };
+        for members in groups {
+            let coordinator = self.clone();
+            spawn(async move {
+                let keys: Vec<Token> = members.iter().flat_map(|waiting| &waiting.keys).copied().collect();
+                let mut started = Some((keys, VecDeque::from(members)));
+                let _ = catch_panic(offload::scope(pin!(coordinator.execute_group(&mut started)))).await;
+                coordinator.free_queue_keys(started);
+            });
+        }
+    }
+
+    /// Lets the next groups have a group's keys, and returns its remaining transactions to the queue.
+    fn free_queue_keys(self: &Arc<Self>, started: Option<Started>) {
+        if let Some((keys, unfinished)) = started {
+            self.executor.queue.lock().finish(&keys, unfinished.into());
+            self.start_groups();
+        }
+    }
+
+    /// Runs a group to its end. It takes `started` if it lets the next groups start before that.
+    async fn execute_group(self: &Arc<Self>, started: &mut Option<Started>) {
+        let Some((_, members)) = started.as_mut() else { return };
+        let Some((group, count)) = self.lock_and_fill(members).await else { return };
+        let Some((mut group, kept)) = give_turns(group, members, count).await else { return };
+        if !group.has_outcome() && kept.is_empty() {
+            return group.abort(self);
+        }
+        let report = |committed: Committed| {
+            self.stats.transaction_groups.fetch_add(u64::from(committed.is_ok()), Relaxed);
+            kept.into_iter().for_each(|(_, report)| drop(report.send(committed.clone())));
+            self.free_queue_keys(started.take());
+        };
+        group.finish(self, report).await;
+    }
+
+    /// Locks the keys of the first members, and adds the transactions that have arrived for those keys meanwhile. Returns
+    /// the group and the number of members that it covers.
+    async fn lock_and_fill(self: &Arc<Self>, members: &mut Members) -> Option<(Box<RunningGroup>, usize)> {
+        let (mut keys, mut count) = (Vec::new(), 0);
+        while count < members.len() && keys.len() < GROUP_KEYS_MAX {
+            keys.extend_from_slice(&members[count].member.keys);
+            count += 1;
+        }
+        offload::begin_if(offload::is_large(keys.len(), 0)).await;
+        let asked_at = Instant::now();
+        let mut group = match self.lock_group(&keys).await {
+            Ok(group) => group,
+            Err(refusal @ NotLocked::TooFew(..)) if count == 1 => {
+                members
+                    .pop_front()
+                    .into_iter()
+                    .for_each(|waiting| drop(waiting.member.turn.send(Err(refusal.clone()))));
+                return None;
+            }
+            Err(refusal) => {
+                let sharing = if refusal == NotLocked::Contended { Sharing::SameKeys } else { Sharing::Never };
+                members.iter_mut().for_each(|waiting| waiting.sharing = waiting.sharing.min(sharing));
+                return None;
+            }
+        };
+        if count == members.len() && members[0].sharing > Sharing::Never {
+            let fill = |members: &mut Members| {
+                let is_locked = |member: &Member| member.keys.iter().all(|key| group.covers(key));
+                members.extend(self.executor.queue.lock().fill(MEMBERS_MAX.saturating_sub(members.len()), is_locked));
+            };
+            fill(members);
+            // The clients of other nodes return one round trip after their replies, just as the locks arrive. Without a short
+            // wait, they would miss every other group.
+            let linger = asked_at.elapsed().min(self.membership.round_trip()) / LINGER_DIVISOR;
+            if linger >= LINGER_MIN && members.len() < MEMBERS_MAX && has_busy_key(members) {
+                sleep(linger).await;
+                fill(members);
+            }
+            count = members.len();
+        }
+        group.is_shared = members.len() > 1;
+        Some((group, count))
+    }
+
+    async fn lock_group(self: &Arc<Self>, keys: &[StorageKey]) -> Result<Box<RunningGroup>, NotLocked> {
+        // Asking all nodes at once is futile if this node already has a queue, and too costly to repeat for many keys.
+        let must_wait = offload::is_large(keys.len(), 0)
+            || (self.locks.are_in_use() && self.participant.state.lock().could_deadlock(None, &tokens(keys)));
+        for locking in [Locking::Try, Locking::InOrder].into_iter().skip(usize::from(must_wait)) {
+            let mut group = RunningGroup::start(self).await.map_err(|failure| NotLocked::TooFew(failure, false))?;
+            match group.lock(self, keys, locking).await.inspect_err(|_| group.abort(self)) {
+                Err(NotLocked::Contended) => {}
+                locked => return locked.map(|()| group),
+            }
+        }
+        Err(NotLocked::Contended)
+    }
+}
+
+/// Whether two of the transactions start with the same key.
+fn has_busy_key(members: &Members) -> bool {
+    let mut seen = HashSet::default();
+    members.iter().filter_map(|waiting| waiting.keys.first()).any(|key| !seen.insert(*key))
+}
+
+/// Gives up to `count` transactions their turns. Returns the group and the requests to commit, unless a turn was lost.
+async fn give_turns(
+    mut group: Box<RunningGroup>,
+    members: &mut Members,
+    count: usize,
+) -> Option<(Box<RunningGroup>, Vec<Kept>)> {
+    let mut all_kept: Vec<Kept> = Vec::with_capacity(count);
+    for _ in 0..count {
+        if group.is_broken || group.is_closed || group.has_outcome() || group.size().encoded >= GROUP_BYTES_MAX {
+            break;
+        }
+        let Some(waiting) = members.pop_front() else { break };
+        let (back, returned) = oneshot::channel();
+        // A transaction that has given up drops its turn.
+        drop(waiting.member.turn.send(Ok(GroupTurn::new(group, back))));
+        let (returned, kept) = returned.await.ok()?;
+        group = returned;
+        offload::begin_if(group.is_large()).await;
+        group.end_turn(kept.as_ref().map(|(w, _)| *w));
+        all_kept.extend(kept);
+    }
+    Some((group, all_kept))
+}

@@ -1,0 +1,171 @@
+//! Runs the phases of a group's [vote](crate::dynamo::transaction::votes), for its executor or for a recovery.
+
+use super::calls::{Calls, homes_of};
+use crate::coordinator::Coordinator;
+use crate::domain::fault_injection::{Mutation, is_broken};
+use crate::dynamo::message::change::Ballot;
+use crate::dynamo::message::transaction::{Decision, GroupHeader, Request, Response, Write};
+use crate::dynamo::transaction::homes::Nodes;
+use crate::dynamo::transaction::placement::Placement;
+use crate::dynamo::transaction::votes::{Poll, Tally};
+use crate::membership::view::View;
+use crate::peer::frame::PROGRESS_MAX;
+use crate::runtime::offload;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// How long a node that reports progress may take to log a small vote.
+const VOTE_TIME_MAX: Duration = Duration::from_secs(3);
+
+/// The time that a heavily loaded node needs for this much data.
+pub(super) fn time_to_process(bytes: usize) -> Duration {
+    Duration::from_micros(bytes as u64)
+}
+
+/// When the clients of a group get their replies.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Reply {
+    /// As soon as the commit is decided and the written keys are fenced.
+    WhenDecided,
+    /// After the writes are applied. Readers may use any single home node, so the vote waits briefly for all of them.
+    WhenApplied,
+    /// The proposer is recovering the group, and has no clients.
+    Never,
+}
+
+/// The writes that a group is to commit.
+pub(super) struct Proposal {
+    pub writes: Arc<[Write]>,
+    pub placement: Placement,
+    pub reply: Reply,
+}
+
+impl Proposal {
+    pub fn new(view: &View, writes: Arc<[Write]>, reply: Reply) -> Proposal {
+        let mut placement = Placement::default();
+        for (at, write) in writes.iter().enumerate() {
+            placement.add(at, homes_of(view, &write.key));
+        }
+        Proposal { writes, placement, reply }
+    }
+
+    /// The writes that one node stores.
+    pub fn writes_of(&self, node: u16) -> Vec<Write> {
+        self.placement.share(node).iter().map(|at| self.writes[*at as usize].clone()).collect()
+    }
+}
+
+/// One phase in progress.
+struct Phase<'a> {
+    calls: Calls<'a>,
+    poll: Poll,
+    acceptors: Nodes,
+    /// The acceptors and witnesses that have logged the decision.
+    voted: Nodes,
+    tally: Option<Tally>,
+    processing_time: Duration,
+}
+
+impl Phase<'_> {
+    /// Counts the next response. Returns false if none is left to wait for.
+    async fn advance(&mut self) -> bool {
+        let Some((from, response)) = self.calls.next().await else { return false };
+        match response {
+            Response::Done => self.voted.push(from),
+            // A higher ballot is quicker than waiting for an acceptor that may be down.
+            Response::Outbid(_) => self.calls.wait_only_for_stragglers(self.processing_time),
+            _ => {}
+        }
+        if self.tally.is_none() && self.acceptors.contains(&from) {
+            self.tally = self.poll.count(response);
+        }
+        true
+    }
+
+    async fn result(&mut self) -> Tally {
+        while self.tally.is_none() && self.advance().await {}
+        self.tally.clone().unwrap_or_else(|| self.poll.failure())
+    }
+}
+
+impl Coordinator {
+    /// Runs one phase of Paxos with the acceptors alone. It is the prepare phase if there is no decision.
+    pub(super) async fn poll(
+        self: &Arc<Self>,
+        view: &View,
+        group: &GroupHeader,
+        ballot: Ballot,
+        decision: Option<Decision>,
+    ) -> Tally {
+        let request = Request::Vote(group.clone(), ballot, decision.clone());
+        self.ask_acceptors(view, group, (ballot, decision), request).await.result().await
+    }
+
+    /// Runs the accept phase of a commit with the acceptors and the witnesses. Also returns whether a majority of each
+    /// written key's home nodes has voted, and has thereby fenced the key.
+    pub(super) async fn propose(
+        self: &Arc<Self>,
+        view: &View,
+        group: &GroupHeader,
+        ballot: Ballot,
+        proposal: &Proposal,
+    ) -> (Tally, bool) {
+        let request = |writes: Arc<[Write]>| match proposal.reply {
+            Reply::WhenDecided => Request::Propose(group.clone(), writes),
+            _ => Request::Vote(group.clone(), ballot, Some(Decision::Commit(writes))),
+        };
+        let decision = Some(Decision::Commit(proposal.writes.clone()));
+        let mut phase = self.ask_acceptors(view, group, (ballot, decision), request(proposal.writes.clone())).await;
+        for witness in proposal.placement.shares.keys() {
+            if !phase.acceptors.contains(witness) {
+                phase.calls.send(*witness, request(proposal.writes_of(*witness).into()));
+            }
+        }
+        let tally = phase.result().await;
+        if !matches!(tally, Tally::Agreed(_)) {
+            return (tally, false);
+        }
+        while !proposal.placement.has_quorums(0, |node| phase.voted.contains(&node))
+            && !is_broken(Mutation::RepliesBeforeWitnesses)
+        {
+            if !phase.advance().await {
+                return (tally, false);
+            }
+        }
+        if proposal.reply == Reply::WhenApplied {
+            phase.calls.wait_only_for_stragglers(phase.processing_time);
+            while phase.advance().await {}
+        }
+        (tally, true)
+    }
+
+    async fn ask_acceptors<'a>(
+        self: &'a Arc<Self>,
+        view: &'a View,
+        group: &GroupHeader,
+        (ballot, decision): (Ballot, Option<Decision>),
+        request: Request,
+    ) -> Phase<'a> {
+        let bytes = decision.as_ref().map_or(0, Decision::bytes);
+        offload::begin_if(offload::is_large(0, bytes)).await;
+        // The responses to a prepare phase may carry writes of any size.
+        let extra = if decision.is_some() { VOTE_TIME_MAX + time_to_process(bytes) } else { PROGRESS_MAX };
+        let mut phase = Phase {
+            calls: Calls::new(self, view, self.time_for(bytes)).extended(extra),
+            poll: Poll::new(group.acceptors.len(), ballot, decision.unwrap_or(Decision::Abort)),
+            acceptors: Nodes::new(),
+            voted: Nodes::new(),
+            tally: None,
+            processing_time: time_to_process(bytes),
+        };
+        for acceptor in group.acceptors.iter() {
+            match view.index_of_tag(*acceptor).filter(|at| !view.nodes[*at].is_dead) {
+                Some(at) => phase.acceptors.push(at as u16),
+                // A node that has left the cluster has taken its votes with it.
+                None => phase.tally = phase.tally.take().or(phase.poll.count(Response::Abstained)),
+            }
+        }
+        phase.calls.send_to_all(&phase.acceptors, &request);
+        phase
+    }
+}

@@ -1,0 +1,68 @@
+//! The rivals of an index: siblings that share their name with a newer sibling, because both were written concurrently.
+//!
+//! They stay in memory and in the root record until their members are written again. Most collections have none.
+
+use crate::domain::causality::Dot;
+use crate::domain::object::Sibling;
+use crate::domain::object::value::Held;
+use bytes::Bytes;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+type ByName = BTreeMap<Bytes, Vec<Sibling<Held>>>;
+
+/// Rivals by name. Clones share them until one is changed.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Rivals {
+    by_name: Arc<ByName>,
+    memory_bytes: usize,
+}
+
+fn memory_of(rival: &Sibling<Held>) -> usize {
+    size_of_val(rival) + rival.encoded_bytes()
+}
+
+impl Rivals {
+    pub(super) fn memory_bytes(&self) -> usize {
+        self.memory_bytes
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = &Sibling<Held>> {
+        self.by_name.values().flatten()
+    }
+
+    #[inline]
+    pub(super) fn named(&self, name: &[u8]) -> &[Sibling<Held>] {
+        self.by_name.get(name).map_or(&[], Vec::as_slice)
+    }
+
+    pub(super) fn push(&mut self, rival: Sibling<Held>) {
+        self.memory_bytes += memory_of(&rival);
+        let name = rival.name.as_ref().map(|name| name.name.clone()).unwrap_or_default();
+        Arc::make_mut(&mut self.by_name).entry(name).or_insert_with(|| Vec::with_capacity(1)).push(rival);
+    }
+
+    pub(super) fn remove(&mut self, name: &[u8], dot: Dot) -> Option<Sibling<Held>> {
+        let at = self.named(name).iter().position(|rival| rival.dot == dot)?;
+        let by_name = Arc::make_mut(&mut self.by_name);
+        let rival = by_name.get_mut(name)?.swap_remove(at);
+        if by_name.get(name)?.is_empty() {
+            by_name.remove(name);
+        }
+        self.memory_bytes -= memory_of(&rival);
+        Some(rival)
+    }
+
+    pub(super) fn remove_newest(&mut self, name: &[u8]) -> Option<Sibling<Held>> {
+        let newest = self.named(name).iter().map(|rival| rival.dot).max()?;
+        self.remove(name, newest)
+    }
+}
+
+impl FromIterator<Sibling<Held>> for Rivals {
+    fn from_iter<I: IntoIterator<Item = Sibling<Held>>>(siblings: I) -> Rivals {
+        let mut rivals = Rivals::default();
+        siblings.into_iter().for_each(|rival| rivals.push(rival));
+        rivals
+    }
+}

@@ -1,0 +1,97 @@
+//! A test helper: a home node of one key that can read other replicas and write members.
+
+use super::Object;
+use super::edit::{Edited, Editor, NotEdited};
+use crate::domain::causality::{Hlc, NodeTag};
+use crate::domain::collection::{Change, Held, Kind, Member, Write};
+use crate::domain::policy::Conflict;
+use bytes::Bytes;
+
+/// A simulated home node.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Home {
+    pub(crate) object: Object,
+    node: u64,
+    actor_epoch: Hlc,
+    /// The latest timestamp that it issued or observed.
+    pub(crate) last: Hlc,
+}
+
+/// HSET of one field.
+pub(crate) fn put(name: &str, value: &str) -> Write {
+    let [name, value] = [name, value].map(|text| Bytes::copy_from_slice(text.as_bytes()));
+    Write::Change(Kind::Hash, vec![Change::Put(Member { name, value })])
+}
+
+/// HDEL of one field.
+pub(crate) fn remove(name: &str) -> Write {
+    Write::Change(Kind::Hash, vec![Change::Remove(Bytes::copy_from_slice(name.as_bytes()))])
+}
+
+impl Home {
+    pub(crate) fn new(node: u64) -> Home {
+        Home { object: Object::default(), node, actor_epoch: Hlc(node), last: Hlc(0) }
+    }
+
+    /// A node that writes under the actor of cluster transactions.
+    pub(crate) fn executor(node: u64) -> Home {
+        Home { actor_epoch: Hlc(u64::MAX), ..Home::new(node) }
+    }
+
+    /// Switches to a new actor, because a restart may have lost earlier writes.
+    pub(crate) fn restart(&mut self, last: Hlc) {
+        self.last = Hlc(last.0 + 1);
+        self.actor_epoch = self.last;
+    }
+
+    pub(crate) fn edit(&mut self, read: &[&Object], write: &Write, now_ms: u64) -> Edited {
+        self.try_edit(read, write, None, now_ms).unwrap()
+    }
+
+    pub(crate) fn try_edit(
+        &mut self,
+        read: &[&Object],
+        write: &Write,
+        expiry: Option<u64>,
+        now_ms: u64,
+    ) -> Result<Edited, NotEdited> {
+        let whole =
+            read.iter().fold(self.object.clone(), |whole, read| whole.merge((*read).clone(), Conflict::Siblings));
+        let mut object = whole;
+        let last = &mut self.last;
+        let mut timestamp = |above: Hlc| {
+            *last = Hlc(above.max(*last).0 + 1).max(Hlc::from_ms(now_ms));
+            Some(*last)
+        };
+        let writer = NodeTag(self.node);
+        let actor = super::request::actor_of(writer, self.actor_epoch);
+        let editor = &mut Editor { actor, writer, now_ms, timestamp: &mut timestamp, doubtful: &|_| false };
+        let edited = object.edit(write, expiry, editor)?;
+        self.object = object;
+        Ok(edited)
+    }
+
+    /// EXPIRE, or PERSIST.
+    pub(crate) fn expire(&mut self, at: Option<u64>, now_ms: u64) {
+        self.last = Hlc(self.object.highest().max(self.last).0 + 1).max(Hlc::from_ms(now_ms));
+        self.object.expire(now_ms, self.last, at);
+    }
+
+    /// Merges a copy from another replica.
+    pub(crate) fn take(&mut self, copy: &Object, now_ms: u64) {
+        self.object = self.object.clone().merge(copy.clone(), Conflict::Siblings);
+        self.object.end_expired(now_ms);
+    }
+
+    /// The fields that a reader sees.
+    pub(crate) fn fields(&self, now_ms: u64) -> Vec<String> {
+        match self.object.held(now_ms) {
+            Held::Collection(collection) => {
+                let text = |member: Member| String::from_utf8(member.name.to_vec()).unwrap();
+                collection.members.into_iter().map(text).collect()
+            }
+            Held::Nothing => Vec::new(),
+            held => panic!("{held:?}"),
+        }
+    }
+}

@@ -1,0 +1,64 @@
+//! Recognizes heavy operations: those that process enough members of a collection to delay other clients.
+
+use crate::domain::collection::MEMBER_BYTES;
+use crate::domain::key::StorageKey;
+use crate::domain::object::indexed::Indexed;
+use crate::domain::update::{Content, KeyState, Update, evaluate_all};
+use crate::dynamo::message::operation::{OperationKind, Work};
+use crate::replica::Replica;
+use crate::storage::commit::paged::deltas::IndexState;
+
+/// Changing this many members takes tens of milliseconds.
+const CHANGED_MEMBERS_MIN: usize = 16_384;
+
+/// Reading this many members takes tens of milliseconds.
+const READ_MEMBERS_MIN: usize = 65_536;
+
+/// A command with this many arguments is heavy whatever its key holds.
+const ARGUMENTS_MIN: usize = 131_072;
+
+impl Replica {
+    /// Whether an operation is heavy, as far as its arguments and this node's cached index show.
+    #[inline]
+    pub fn is_heavy(&self, key: &StorageKey, kind: &OperationKind) -> bool {
+        if let OperationKind::Edit(edit) = kind
+            && matches!(&edit.work, Work::Run(requests) if requests.iter().any(|one| one.arguments.len() >= ARGUMENTS_MIN))
+        {
+            return true;
+        }
+        self.paged_bytes(key) >= CHANGED_MEMBERS_MIN * MEMBER_BYTES / 2
+            && self.index_state(key) != IndexState::Cold
+            && matches!(
+                self.store.read_indexed(key.as_bytes(), |index| self.is_heavy_on(key, index, kind)),
+                Ok(Some(true))
+            )
+    }
+
+    fn is_heavy_on(&self, key: &StorageKey, indexed: &Indexed, kind: &OperationKind) -> bool {
+        let Some(&evaluator) = self.evaluator.get() else { return false };
+        let (now_ms, is_long) = (self.clock.now_ms(), indexed.len() >= READ_MEMBERS_MIN);
+        match kind {
+            // A collection that has expired or was flushed is read whole.
+            _ if !self.is_current(key, indexed, now_ms) => is_long,
+            OperationKind::Get | OperationKind::GetMetadata => is_long,
+            OperationKind::Sequence(steps) => steps.iter().any(|step| self.is_heavy_on(key, indexed, &step.kind)),
+            OperationKind::Ask(request) => {
+                is_long && indexed.reach(request, evaluator, now_ms) >= READ_MEMBERS_MIN && !indexed.is_listed(request)
+            }
+            OperationKind::Edit(edit) => match &edit.work {
+                Work::Run(requests) => {
+                    let reaches = requests.iter().map(|request| indexed.reach(request, evaluator, now_ms));
+                    reaches.fold(0, usize::saturating_add) >= CHANGED_MEMBERS_MIN
+                }
+                Work::Update(requests) if is_long => {
+                    let state = KeyState { content: Content::Collection, expiry: indexed.expiry() };
+                    let update =
+                        evaluate_all(evaluator.update, requests, state, now_ms).map(|evaluated| evaluated.update);
+                    matches!(update, Some(Update::Expire(at)) if indexed.expiry_visits_all(at, now_ms))
+                }
+                _ => false,
+            },
+            _ => false,
+        }
+    }
+}
