@@ -36,6 +36,7 @@ mod pending_reply;
 mod presence;
 mod reply_memory;
 mod tracking;
+mod upgrade;
 
 use super::scheduler::{self, Begun, Ended, Host};
 use super::timings::Timings;
@@ -125,6 +126,7 @@ async fn run_in_rounds<P: Presence + Sync>(
     }
     let now_ms = server.coordinator.now_ms_for(&session.acks);
     let mut batch = RequestBatch::new(server, session, std::mem::take(requests), presence, now_ms, timings);
+    batch.refuse_until_upgraded();
     let ended = scheduler::run(&mut batch).await;
     batch.settle().await;
     tracking::end_batch(batch.session);
@@ -285,6 +287,17 @@ impl<'a, P> RequestBatch<'a, P> {
             lookups: Lookups::default(),
             watching: Watching::begin(&server.keyspace_events),
             accounted_us: 0,
+        }
+    }
+
+    /// Applies the [upgrade] gate. Only the client's node does so, before it queues or forwards a request.
+    fn refuse_until_upgraded(&mut self) {
+        for (pending, request) in self.pending.iter_mut().zip(&self.requests) {
+            if let Some(entry) = pending.found.filter(|entry| upgrade::concerns(self.server, entry))
+                && let Some(refusal) = upgrade::refusal(self.server, entry, &request.arguments)
+            {
+                pending.refusal = Some(Box::new(refusal));
+            }
         }
     }
 

@@ -5,6 +5,7 @@ use super::event::{Emits, Event};
 use super::execution::{FastPath, MultiKey};
 use super::lookups::{self, FindLookups};
 use super::place::{Find, Options};
+use super::row::RequestTest;
 use super::{Command, Group, Keys, flag};
 use crate::command::collection::blocking::FindBlock;
 use crate::command::collection::in_place::InPlace;
@@ -70,6 +71,8 @@ const fn blank(name: &'static str, arity: i8, flags: u16, group: Group) -> Comma
         lookups: if flags & flag::READONLY == 0 { lookups::none } else { lookups::all },
         emits: Emits::Nothing,
         emits_if_unchanged: false,
+        needs_upgrade: None,
+        conditional: None,
     }
 }
 
@@ -186,6 +189,28 @@ impl Command {
     /// Makes the command publish its event for an existing key even if nothing changed.
     pub const fn even_if_unchanged(mut self) -> Command {
         self.emits_if_unchanged = true;
+        self
+    }
+
+    /// Refuses the command while a node runs the previous release.
+    pub const fn needs_upgrade(self) -> Command {
+        self.needs_upgrade_if(|_| true)
+    }
+
+    /// Refuses the requests with a new option or payload while a node runs the previous release.
+    pub const fn needs_upgrade_if(mut self, is_new: RequestTest) -> Command {
+        self.needs_upgrade = Some(is_new);
+        self
+    }
+
+    /// Makes the command a transaction in a cluster, so that its condition stays exact through a failure.
+    pub const fn conditional(self) -> Command {
+        self.conditional_if(|_| true)
+    }
+
+    /// Makes the requests that have a condition transactions in a cluster.
+    pub const fn conditional_if(mut self, has_condition: RequestTest) -> Command {
+        self.conditional = Some(has_condition);
         self
     }
 

@@ -32,6 +32,11 @@ const OBJECT: &[Command] = &[
     command("help", 2, LOADING | STALE, Group::Generic).help("6.2.0", "Lists the subcommands."),
 ];
 
+/// Whether a payload has an RDB type that the previous release cannot store: a module's value or a hash with field expiry.
+fn is_new_payload(payload: &[u8]) -> bool {
+    matches!(payload.first(), Some(7 | 22..=25))
+}
+
 pub(super) const COMMANDS: &[Command] = &[
     command("dump", 2, READONLY, Group::Generic)
         .one_key(&["RO", "access"])
@@ -39,7 +44,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .costs("O(N) in the length of the value")
         .help("2.6.0", "Returns the value of a key in Redis's serialization format.")
         .takes_arguments(&[KEY]),
-    command("restore", -4, WRITE | DENYOOM, Group::Generic)
+    command("restore", -4, WRITE | DENYOOM, Group::Generic).needs_upgrade_if(|arguments| is_new_payload(&arguments[3]))
         .emits(b'g', "restore")
         .one_key(&["OW", "update"])
         .categories(&["keyspace", "dangerous"])

@@ -20,6 +20,9 @@ use crate::resp::listed::Shape;
 use bytes::Bytes;
 use std::ops::Range;
 
+/// Tests the arguments of a request whose arity is valid.
+pub type RequestTest = fn(&[Bytes]) -> bool;
+
 /// A command, or a subcommand of one.
 #[derive(Debug)]
 pub struct Command {
@@ -79,6 +82,11 @@ pub struct Command {
     pub emits: Emits,
     /// Whether it publishes its event for an existing key even if nothing changed.
     pub emits_if_unchanged: bool,
+    /// Recognizes the requests that are refused while a node runs the previous release.
+    pub needs_upgrade: Option<RequestTest>,
+    /// Recognizes the requests that write only if a condition holds. Applications build locks and limits on them, which
+    /// cannot be merged afterwards, so a cluster runs them as transactions.
+    pub conditional: Option<RequestTest>,
 }
 
 impl Command {
@@ -117,7 +125,7 @@ impl Command {
             Some(TransactionKind::StrictCommands)
         } else if has_steps
             || (writes && self.blocks.is_some())
-            || (self.creates_if_absent(arguments) && !is_single_node())
+            || (self.conditional.is_some_and(|test| test(arguments)) && !is_single_node())
         {
             Some(TransactionKind::Commands)
         } else if self.multi_key == MultiKey::OneRound && (!writes || is_single_node()) {
@@ -174,14 +182,6 @@ impl Command {
     /// Whether it changes a stream.
     pub fn writes_stream(&self) -> bool {
         self.group == Group::Stream && self.is(flag::WRITE)
-    }
-
-    /// Whether the command writes only if its key or field is absent. Applications build locks on such commands.
-    fn creates_if_absent(&self, arguments: &[Bytes]) -> bool {
-        match self.name {
-            "set" => arguments.iter().skip(3).any(|option| option.eq_ignore_ascii_case(b"nx")),
-            name => matches!(name, "setnx" | "hsetnx"),
-        }
     }
 
     /// Whether it is `EVAL` or one of its variants.

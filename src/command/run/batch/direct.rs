@@ -4,7 +4,7 @@
 //! to wait, is denied, or is observed by a monitor, keyspace events or client tracking.
 
 use super::lookups::Lookups;
-use super::{accesses, permission};
+use super::{accesses, permission, upgrade};
 use crate::command::handlers::handler;
 use crate::command::run::collection;
 use crate::command::step::{Outcomes, Step};
@@ -48,6 +48,7 @@ fn is_direct(
         && session.tracking.is_none()
         && !server.clients.is_watched()
         && !server.keyspace_events.concerns(entry)
+        && !upgrade::concerns(server, entry)
         && permission::refusal(entry, arguments, session, false, &mut None).is_none()
 }
 

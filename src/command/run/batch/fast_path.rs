@@ -12,6 +12,7 @@ mod script;
 use super::accesses;
 use super::lookups::Lookups;
 use super::pending_reply::ClientReply;
+use super::upgrade;
 use crate::command::Server;
 use crate::command::arguments::target::{reply_or_error, written};
 use crate::command::failure::WRONG_TYPE;
@@ -46,13 +47,16 @@ pub fn only(server: &Server, session: &Session, requests: &[Request]) -> Option<
     // The general path streams the reply for a large hash.
     let is_listed = path == FastPath::GetHash && requests.iter().any(is_paged);
     let is_transaction = path == FastPath::Edit
-        && entry.command.transaction_kind(&requests[0].arguments, || server.coordinator.is_single_node()).is_some();
+        && requests.iter().take(if entry.command.conditional.is_some() { requests.len() } else { 1 }).any(|request| {
+            entry.command.transaction_kind(&request.arguments, || server.coordinator.is_single_node()).is_some()
+        });
     let needs_scheduler = match path {
         FastPath::Update => !server.coordinator.is_single_node(),
         FastPath::Script => !server.coordinator.is_single_node() || server.clients.is_watched(),
         _ => false,
     };
-    (!needs_scheduler && !server.keyspace_events.concerns(entry) && !is_listed && !is_transaction)
+    let is_inspected = server.keyspace_events.concerns(entry) || upgrade::concerns(server, entry);
+    (!needs_scheduler && !is_inspected && !is_listed && !is_transaction)
         .then_some((entry, path))
 }
 
