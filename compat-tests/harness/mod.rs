@@ -13,6 +13,7 @@
 //! - A node has the server's default settings, except for its addresses and those that the test passes.
 //! - [`faketime`] gives a node a wrong clock, which can be changed while the node runs.
 //! - [`relay::Relay`] delays the traffic to a node.
+//! - [`reference::Reference`] starts a real Redis or Valkey to compare with.
 //! - [`resp`] is a client written for these tests, so that a lenient client library cannot hide an error.
 //! - Tests do not sleep for a guessed time: [`wait::until`] polls a condition until a deadline.
 
@@ -30,6 +31,7 @@ pub mod permits;
 pub mod prometheus;
 mod proxy;
 pub mod random;
+pub mod reference;
 pub mod relay;
 pub mod resp;
 pub mod still_disk;

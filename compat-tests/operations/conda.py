@@ -10,6 +10,7 @@ import sys
 from pathlib import Path
 
 FOLDER = Path(__file__).resolve().parent.parent / ".conda"
+# harness/reference.rs names the same versions of Redis and Valkey.
 VERSIONS = {"garage": "2.2.0", "redis-server": "8.8.0", "valkey-server": "9.1.0"}
 
 
