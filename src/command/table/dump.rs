@@ -44,7 +44,8 @@ pub(super) const COMMANDS: &[Command] = &[
         .costs("O(N) in the length of the value")
         .help("2.6.0", "Returns the value of a key in Redis's serialization format.")
         .takes_arguments(&[KEY]),
-    command("restore", -4, WRITE | DENYOOM, Group::Generic).needs_upgrade_if(|arguments| is_new_payload(&arguments[3]))
+    command("restore", -4, WRITE | DENYOOM, Group::Generic)
+        .needs_upgrade_if(|arguments| is_new_payload(&arguments[3]))
         .emits(b'g', "restore")
         .one_key(&["OW", "update"])
         .categories(&["keyspace", "dangerous"])

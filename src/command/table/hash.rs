@@ -30,7 +30,8 @@ pub(super) const COMMANDS: &[Command] = &[
         .costs(cost::EACH)
         .help("2.0.0", "Sets fields of a hash.")
         .takes_arguments(&[KEY, block("field_value", &[string("field"), string("value")]).multiple()]),
-    command("hsetnx", 4, WRITE | DENYOOM | FAST, Group::Hash).conditional()
+    command("hsetnx", 4, WRITE | DENYOOM | FAST, Group::Hash)
+        .conditional()
         .evaluates(hash::hsetnx)
         .needs(needs::named_with_values)
         .emits(b'h', "hset")

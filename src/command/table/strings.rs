@@ -27,7 +27,8 @@ pub(super) const COMMANDS: &[Command] = &[
         .one_key(&["RO", "access"])
         .help("1.0.0", "Returns the value of a key, or the newest value if the key has siblings.")
         .takes_arguments(&[KEY]),
-    command("set", -3, WRITE | DENYOOM, Group::String).conditional_if(|arguments| has_option(arguments, 3, "NX"))
+    command("set", -3, WRITE | DENYOOM, Group::String)
+        .conditional_if(|arguments| has_option(arguments, 3, "NX"))
         .updates(update::strings::set)
         .fast_path(FastPath::SetString)
         .looks_up(looks_up_with_get)
@@ -42,7 +43,8 @@ pub(super) const COMMANDS: &[Command] = &[
             token("get", "GET").optional(),
             one_of("expiration", &EXPIRATION).optional(),
         ]),
-    command("setnx", 3, WRITE | DENYOOM | FAST, Group::String).conditional()
+    command("setnx", 3, WRITE | DENYOOM | FAST, Group::String)
+        .conditional()
         .updates(update::strings::setnx)
         .emits(b'$', "set")
         .one_key(&["OW", "insert"])

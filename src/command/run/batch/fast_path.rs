@@ -56,8 +56,7 @@ pub fn only(server: &Server, session: &Session, requests: &[Request]) -> Option<
         _ => false,
     };
     let is_inspected = server.keyspace_events.concerns(entry) || upgrade::concerns(server, entry);
-    (!needs_scheduler && !is_inspected && !is_listed && !is_transaction)
-        .then_some((entry, path))
+    (!needs_scheduler && !is_inspected && !is_listed && !is_transaction).then_some((entry, path))
 }
 
 /// The command that all requests repeat, if each has a form that its fast path supports.
