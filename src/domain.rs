@@ -7,6 +7,7 @@ pub mod causality;
 pub mod policy;
 pub mod update;
 pub mod collection;
+pub mod kind;
 pub mod object;
 pub mod ring;
 pub mod ring_config;

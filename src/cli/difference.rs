@@ -80,7 +80,7 @@ fn are_equal(first: &Collection, second: &Collection) -> bool {
             Kind::List => pairs.all(|(first, second)| first.value == second.value),
             // Redis does not replicate the times at which a consumer was seen.
             Kind::Stream => pairs.all(|(a, b)| a.name == b.name && (a.value == b.value || is_consumer(&a.name))),
-            Kind::Hash | Kind::Set | Kind::SortedSet => edits(first, second).0.is_empty(),
+            _ => edits(first, second).0.is_empty(),
         }
 }
 

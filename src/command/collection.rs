@@ -24,7 +24,7 @@ pub mod hyperloglog;
 pub mod in_place;
 
 use crate::domain::allowance::Allowance;
-use crate::domain::collection::{Held, Write};
+use crate::domain::collection::{Held, Ordered, Write};
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 
@@ -55,6 +55,9 @@ pub struct Effect {
 /// Evaluates a request. `keys` has the contents of the request's keys in argument order, including any destination. The
 /// function is called again with newer contents if another client wrote to a key in the meantime.
 pub type Evaluate = fn(&Call<'_>, keys: &[Held]) -> Result<Effect, Reply>;
+
+/// Evaluates a request on the members of its only key, which it looks up as it needs them.
+pub type EvaluateIndex = fn(&Call<'_>, members: &dyn Ordered) -> Result<Effect, Reply>;
 
 /// Returns the extra keys that a request needs, given the contents of the keys read so far. The caller reads them,
 /// appends them to `keys`, and repeats until no more are returned. Only SORT uses this, for its patterns.

@@ -12,6 +12,7 @@ mod input;
 pub mod large_record;
 pub mod libraries;
 pub mod lzf;
+pub mod module;
 pub mod payload;
 mod reader;
 pub mod record;

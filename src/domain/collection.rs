@@ -10,52 +10,12 @@
 //!   [ascending order](sort_integer_set). All other members are ordered by their last write.
 
 use crate::domain::allowance::Allowance;
+pub use crate::domain::kind::Kind;
 use crate::domain::update;
 use crate::util::codec::integer::parse_integer;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize, Serializer};
 use std::ops::Range;
-
-/// The type of a collection. The numbers are part of the storage format.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[repr(u8)]
-pub enum Kind {
-    /// Fields with values.
-    Hash = 1,
-    /// Members without values.
-    Set = 2,
-    /// Members with scores.
-    SortedSet = 3,
-    /// Elements at positions.
-    List = 4,
-    /// Entries and consumer groups.
-    Stream = 5,
-}
-
-impl Kind {
-    /// Returns the kind that has this number.
-    pub fn of(number: u8) -> Option<Kind> {
-        [Kind::Hash, Kind::Set, Kind::SortedSet, Kind::List, Kind::Stream]
-            .into_iter()
-            .find(|kind| *kind as u8 == number)
-    }
-
-    /// The name that `TYPE` returns.
-    pub fn name(self) -> &'static str {
-        match self {
-            Kind::Hash => "hash",
-            Kind::Set => "set",
-            Kind::SortedSet => "zset",
-            Kind::List => "list",
-            Kind::Stream => "stream",
-        }
-    }
-
-    /// Whether the collection's members are ordered by name.
-    pub fn is_ordered(self) -> bool {
-        matches!(self, Kind::List | Kind::Stream)
-    }
-}
 
 /// One member as a reader sees it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -258,6 +218,9 @@ pub enum AccessPattern {
     /// Stream: the command looks up its own members, through [`Evaluator::evaluate_stream`].
     #[serde(skip)]
     Ordered,
+    /// Like [`AccessPattern::Ordered`], for a command that looks up a few members of this type for each argument.
+    #[serde(skip)]
+    Lookups(Kind),
 }
 
 /// The bounds of a range in a sorted set.
@@ -432,7 +395,7 @@ pub trait Elements {
 pub struct Evaluator {
     /// Evaluates a request on the contents of its key, at a time in Unix milliseconds.
     pub evaluate: fn(&Request, &Selection, u64) -> Evaluation,
-    /// Evaluates a request whose access pattern is [`AccessPattern::Ordered`] on the index of a stream.
+    /// Evaluates a request that looks up its own members on the index of a stream or another ordered type.
     pub evaluate_stream: fn(&Request, &dyn Ordered, u64) -> Evaluation,
     /// Builds a reply directly from the pages of a list, if the command supports that.
     pub reply_in_place: fn(&Request, &dyn Elements) -> Option<Bytes>,

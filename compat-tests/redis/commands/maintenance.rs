@@ -24,7 +24,6 @@ const UPKEEP: &[Row] = &[
     ("SHUTDOWN ABORT NOW", "-ERR syntax error"),
     ("SHUTDOWN NOSAVE ABORT", "-ERR syntax error"),
     ("SHUTDOWN ABORT", "-ERR No shutdown in progress."),
-    ("MODULE LIST", "[]"),
     ("MODULE LIST x", "-ERR wrong number of arguments for 'module|list' command"),
     ("MODULE HELP", "[+MODULE <subcommand> [<arg> [value] [opt] ...]. Subcommands are:…"),
     ("FUNCTION FLUSH", "+OK"),

@@ -7,6 +7,7 @@ use crate::cli::cluster::is_transient;
 use crate::cli::connection::encode;
 use crate::cli::side::runs;
 use crate::command::failure::is_in_doubt;
+use crate::command::rdb::module;
 use crate::command::rdb::payload::pack_collection;
 use crate::command::rdb::record::{Older, Record};
 use crate::domain::collection::{Collection, Held, Kind, Member, score};
@@ -93,7 +94,7 @@ fn piece_length(members: &[Member]) -> usize {
 pub fn is_atomic(record: &Record) -> bool {
     record.older.is_empty()
         && record.rest.members == 0
-        && !matches!(&record.held, Held::Collection(all) if piece_length(&all.members) < all.members.len())
+        && !matches!(&record.held, Held::Collection(all) if piece_length(&all.members) < all.members.len() || module::expanded_bytes(all) > PIECE_BYTES_MAX)
 }
 
 /// Passes each request to `send` until it returns false. Unless `replaces` is set, the first request fails if the key
@@ -137,6 +138,15 @@ fn collection_requests(
     send: &mut dyn FnMut(&[&[u8]]) -> bool,
 ) -> Result<(), String> {
     let (key, kind, expiry) = (&record.key[..], collection.kind, record.expiry.unwrap_or(0).to_string());
+    if let Some(large) = module::format_of(kind).and_then(|format| format.large).filter(|_| !is_atomic(record)) {
+        // The first request must fail in the usual way if the key exists.
+        let _ = (replaces || send(&[b"SET", key, b"", b"NX"]))
+            && send(&[b"DEL", key])
+            && (large.rebuild)(key, &collection.members, send)
+            && record.expiry.is_some()
+            && send(&[b"PEXPIREAT", key, expiry.as_bytes()]);
+        return Ok(());
+    }
     let mut restore = |collection: &Collection| {
         let payload = pack_collection(collection);
         send(
@@ -220,10 +230,10 @@ fn send_piece(
     let mut items = Vec::new();
     for Member { name, value } in members {
         match kind {
-            Kind::Hash | Kind::Stream => items.extend([name, value]),
             Kind::SortedSet => items.extend([value_text(kind, &value), name]),
             Kind::Set => items.push(name),
             Kind::List => items.push(value),
+            _ => items.extend([name, value]),
         }
     }
     let command: &[u8] = match kind {
@@ -231,7 +241,7 @@ fn send_piece(
         Kind::SortedSet => b"ZADD",
         Kind::Set => b"SADD",
         Kind::List => b"RPUSH",
-        Kind::Stream => b"DYN.RESTORE",
+        _ => b"DYN.RESTORE",
     };
     send(&[command, key].into_iter().chain(items.iter().map(|item| &item[..])).collect::<Vec<_>>())
 }

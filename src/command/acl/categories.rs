@@ -4,7 +4,7 @@ use crate::command::table::table;
 use std::sync::LazyLock;
 
 /// Redis's categories, in its order.
-pub const CATEGORIES: [&str; 21] = [
+pub const CATEGORIES: [&str; 23] = [
     "keyspace",
     "read",
     "write",
@@ -26,6 +26,8 @@ pub const CATEGORIES: [&str; 21] = [
     "connection",
     "transaction",
     "scripting",
+    "json",
+    "bloom",
 ];
 
 static COMMANDS: LazyLock<[Vec<u16>; CATEGORIES.len()]> = LazyLock::new(|| {

@@ -124,7 +124,6 @@ impl<'a> Sorting<'a> {
         let (kind, elements) = match keys.first() {
             None | Some(Held::Nothing) => (Kind::List, Vec::new()),
             Some(Held::Collection(held)) => match held.kind {
-                Kind::Hash | Kind::Stream => return Err(wrong_type()),
                 Kind::List => (Kind::List, held.members.iter().map(|element| &element.value).collect()),
                 Kind::Set => (Kind::Set, held.members.iter().map(|member| &member.name).collect()),
                 Kind::SortedSet => {
@@ -132,6 +131,7 @@ impl<'a> Sorting<'a> {
                     let length = members.len();
                     (Kind::SortedSet, ranked(members, 0, length).into_iter().map(|member| member.name).collect())
                 }
+                _ => return Err(wrong_type()),
             },
             Some(Held::String(_)) => return Err(wrong_type()),
         };

@@ -110,7 +110,7 @@ pub fn set(
                 ));
             }
             Kind::Set => Bytes::new(),
-            Kind::Hash | Kind::List | Kind::Stream => value,
+            _ => value,
         };
         let settle = Edit::kind(Work::Settle { kind, member: Member { name, value }, seen });
         Ok(Step::Ask(smallvec![writer.operation(settle)], Then::Plain(wrote)))

@@ -3,8 +3,8 @@
 //! # Contract
 //! - `DUMP` serializes the value that `GET` returns, without its siblings or expiry. Redis 7.0 and later can restore
 //!   it.
-//! - `RESTORE` accepts strings, hashes, sets, sorted sets, lists and streams from Redis 5 to 8 and from Valkey. For any other
-//!   type, the error names the type.
+//! - `RESTORE` accepts strings, hashes, sets, sorted sets, lists, streams, JSON documents and Bloom filters from Redis 5
+//!   to 8 and from Valkey. For any other type, the error names the type.
 //! - Without `REPLACE`, `RESTORE` is a transaction, like `SETNX`. With `REPLACE`, it writes like `SET`.
 //! - `IDLETIME` and `FREQ` are parsed but ignored, so a restored key counts as just used.
 //! - Replies, errors and the order of error checks match Redis 7.0.
@@ -12,7 +12,7 @@
 use crate::command::CommandContext;
 use crate::command::arguments::target::{Target, or_reply, put, put_held};
 use crate::command::arguments::{Form, integer, is, syntax_error};
-use crate::command::rdb::payload;
+use crate::command::rdb::{module, payload};
 use crate::command::step::Step;
 use crate::command::string::substrings::value_bytes_max;
 use crate::domain::allowance::{Allowance, Claim, Refused};
@@ -27,8 +27,10 @@ pub fn dump(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     or_reply(Target::named(context, &arguments[1]).map(|target| {
         let allowance = target.allowance.clone();
         target.get(move |object, now_ms| {
-            let claim = allowance.claim(object.encoded_bytes())?;
-            let payload = match object.held(now_ms) {
+            let held = object.held(now_ms);
+            let expanded = if let Held::Collection(collection) = &held { module::expanded_bytes(collection) } else { 0 };
+            let claim = allowance.claim(object.encoded_bytes().max(expanded))?;
+            let payload = match held {
                 Held::Nothing => return Ok(Step::Reply(Reply::Null)),
                 Held::String(value) => payload::pack(&value),
                 Held::Collection(collection) => payload::pack_collection(&collection),

@@ -182,6 +182,7 @@ pub fn encoding_of(held: &Held, omitted: usize, config: &Config) -> &'static str
         Kind::SortedSet if is_small("zset-max-listpack-entries", "zset-max-listpack-value") => "listpack",
         Kind::SortedSet => "skiplist",
         Kind::Stream => "stream",
+        _ => "raw",
     }
 }
 

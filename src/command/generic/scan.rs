@@ -21,6 +21,7 @@ use crate::command::{CommandContext, done, failure};
 use crate::coordinator::Coordinator;
 use crate::coordinator::request::acks::AckLog;
 use crate::coordinator::scan::Scan;
+use crate::domain::collection::Kind;
 use crate::domain::key::StorageKey;
 use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome};
 use crate::dynamo::scan::cursor::{Cursor, Next};
@@ -76,8 +77,8 @@ pub fn scan(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
         Ok(options) => options,
         Err(reply) => return done(reply),
     };
-    let types = ["string", "hash", "set", "zset", "list", "stream"];
-    if options.kind.as_ref().is_some_and(|kind| !types.iter().any(|name| is(kind, name))) {
+    let mut types = Kind::all().map(Kind::name).chain(["string"]);
+    if options.kind.as_ref().is_some_and(|kind| !types.any(|name| is(kind, name))) {
         return done(scan_reply(0, Vec::new()));
     }
     let of_type = options.kind.clone().map(|kind| OfType {

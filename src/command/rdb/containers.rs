@@ -67,7 +67,6 @@ pub fn collected(kind: Kind, items: Vec<Bytes>) -> Option<Collection> {
         Kind::List => Some(items.into_iter().map(|value| Member { name: Bytes::new(), value }).collect()),
         Kind::Set => Some(items.into_iter().map(|name| Member { name, value: Bytes::new() }).collect()),
         Kind::Hash => paired(items),
-        Kind::Stream => None,
         Kind::SortedSet => {
             let scored = |member: Member| {
                 let score: f64 = std::str::from_utf8(&member.value).ok()?.parse().ok()?;
@@ -75,6 +74,7 @@ pub fn collected(kind: Kind, items: Vec<Bytes>) -> Option<Collection> {
             };
             paired(items)?.into_iter().map(scored).collect()
         }
+        _ => None,
     };
     checked(kind, members?)
 }

@@ -11,6 +11,7 @@ use super::chunks::Chunks;
 use super::file_writer::{END, SELECT};
 use super::input::{Input, invalid};
 use super::libraries::LIBRARY;
+use super::module::{self, format::Problem};
 use super::payload::{self, REDIS_VERSION_MAX, VALKEY_VERSION};
 use super::reader::{Limits, open_string};
 use super::record::{AUXILIARY, EXPIRY_MS, Older, Record, SIBLINGS, open_siblings};
@@ -48,7 +49,7 @@ pub struct Unreadable {
 /// Why Dynamis cannot store a key, or part of it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Unsupported {
-    /// The value belongs to a module.
+    /// The value belongs to a module, and its type or encoding is not built in.
     Module,
     /// The value has the array type of Redis 8.8.
     Array,
@@ -290,7 +291,12 @@ impl<R: BufRead> FileReader<R> {
             _ => payload::open_with_field_expiry(number, bytes, limits),
         };
         let (held, unsupported) = match number {
-            7 => (Held::Nothing, Some(Unsupported::Module)),
+            module::TYPE => match self.decode(what, |bytes, limits| Some(module::open(bytes, limits)))? {
+                Some(Ok(collection)) => (Held::Collection(collection), None),
+                Some(Err(Problem::Unsupported(_))) => (Held::Nothing, Some(Unsupported::Module)),
+                Some(Err(Problem::Damaged)) => return Err(invalid(format!("{} is damaged", what()))),
+                Some(Err(Problem::Oversized(_))) | None => return Ok(None),
+            },
             28 => (Held::Nothing, Some(Unsupported::Array)),
             _ => match self.decode(what, open)? {
                 Some((held, times)) if times.iter().all(Option::is_none) => (held, None),

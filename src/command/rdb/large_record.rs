@@ -3,6 +3,7 @@
 //! RDB states each length before its items, and a merge of copies has no known length. The members are therefore read
 //! twice from the same snapshots: once to count them, and once to encode them.
 
+use super::module::{self, format::{END, Format, Section}};
 use super::payload::put_members;
 use super::record::{Older, Record};
 use super::stream::{put_consumer_start, put_counters, put_group_start, put_nodes, put_pending};
@@ -90,9 +91,10 @@ pub async fn write(
             let held = Held::Collection(Collection { kind, members: Vec::new() });
             Record { key: name, held, expiry, older: survey.older, rest: Default::default() }
                 .encode_start(&mut out.bytes);
-            match kind {
-                Kind::Stream => write_stream(source, &mut out).await?,
-                _ => write_members(source, survey.count, &mut out).await?,
+            match module::format_of(kind) {
+                Some(format) => write_module(source, format, &mut out).await?,
+                None if kind == Kind::Stream => write_stream(source, &mut out).await?,
+                None => write_members(source, survey.count, &mut out).await?,
             }
             return out.send(true).await;
         }
@@ -111,6 +113,16 @@ impl Output {
     async fn send(&mut self, is_last: bool) -> Result<(), Failed> {
         let piece = RecordPiece { digest: self.digest, bytes: std::mem::take(&mut self.bytes).into(), is_last };
         self.sender.send_timeout(piece, WAIT_MAX).await.map_err(|_| Failed::Abandoned)
+    }
+
+    async fn put_zeros(&mut self, mut count: usize) -> Result<(), Failed> {
+        while count > 0 {
+            let piece = count.min(whole_bytes_max());
+            self.bytes.resize(self.bytes.len() + piece, 0);
+            self.send_if_full().await?;
+            count -= piece;
+        }
+        Ok(())
     }
 
     async fn send_if_full(&mut self) -> Result<(), Failed> {
@@ -223,6 +235,44 @@ async fn write_members(source: Source<'_>, count: usize, out: &mut Output) -> Re
     while let Some((members, _)) = source.next(&mut parts).await? {
         out.send_if_full().await?;
         put_members(&mut out.bytes, source.kind, &members);
+    }
+    Ok(())
+}
+
+async fn write_module(source: Source<'_>, format: &Format, out: &mut Output) -> Result<(), Failed> {
+    let mut parts = source.copies.parts(format.large.map(|large| large.header).unwrap_or_default());
+    let mut members = Vec::new();
+    while let Some((more, _)) = source.next(&mut parts).await? {
+        members.extend(more);
+    }
+    module::put_id(&mut out.bytes, format);
+    match format.large {
+        None => (format.write)(&mut out.bytes, &members),
+        Some(large) => {
+            for section in (large.sections)(&members) {
+                write_section(source, section, out).await?;
+            }
+        }
+    }
+    out.bytes.push(END);
+    Ok(())
+}
+
+async fn write_section(source: Source<'_>, section: Section, out: &mut Output) -> Result<(), Failed> {
+    match section {
+        Section::Encoded(bytes) => out.bytes.extend(bytes),
+        Section::Blocks { prefix, block_bytes, bytes } => {
+            let mut blocks = List { source, parts: source.copies.parts(&prefix), members: Default::default() };
+            let mut written = 0;
+            while let Some(Member { name, value }) = blocks.next(out).await? {
+                let index = name[prefix.len()..].iter().fold(0, |index: usize, byte| index << 8 | usize::from(*byte));
+                let start = (index * block_bytes).clamp(written, bytes);
+                out.put_zeros(start - written).await?;
+                written = bytes.min(start + value.len().min(block_bytes));
+                out.bytes.extend_from_slice(&value[..written - start]);
+            }
+            out.put_zeros(bytes - written).await?;
+        }
     }
     Ok(())
 }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! u8 type                   0 string · 1 list · 2 set · 4 hash · 5 sorted set (compact encodings: see `containers`)
-//!                           19 stream (see `stream`)
+//!                           19 stream (see `stream`) · 7 JSON document or Bloom filter (see `module`)
 //! value
 //!   string                  one string
 //!   list, set               a length, then that many strings
@@ -30,6 +30,7 @@
 //! As in Redis, extra bytes between the value and the version are ignored. The string encoding is the same in every RDB
 //! version; later versions only add other types and per-key module metadata.
 
+use super::module::{self, format::Problem};
 use super::reader::{INT8, INT16, INT32, Limits, open_string, take, take_bytes, take_length};
 use super::writer::{put_length, put_raw_string};
 use super::{containers, stream};
@@ -118,11 +119,15 @@ fn type_of_kind(kind: Kind) -> u8 {
         Kind::Hash => TYPE_HASH,
         Kind::SortedSet => TYPE_SORTED_SET,
         Kind::Stream => stream::TYPE_WITH_COUNTERS,
+        _ => module::TYPE,
     }
 }
 
 /// Appends a collection without its type.
 pub(super) fn put_collection(out: &mut Vec<u8>, collection: &Collection) {
+    if let Some(format) = module::format_of(collection.kind) {
+        return module::put(out, format, collection);
+    }
     if collection.kind == Kind::Stream {
         return stream::pack(out, &collection.members);
     }
@@ -130,20 +135,20 @@ pub(super) fn put_collection(out: &mut Vec<u8>, collection: &Collection) {
     put_members(out, collection.kind, &collection.members);
 }
 
-/// Appends members of any collection but a stream.
+/// Appends members of a list, a set, a sorted set or a hash.
 pub(super) fn put_members(out: &mut Vec<u8>, kind: Kind, members: &[Member]) {
     for Member { name, value } in members {
         match kind {
             Kind::List => put_string(out, value),
             Kind::Set => put_string(out, name),
-            Kind::Hash | Kind::Stream => {
-                put_string(out, name);
-                put_string(out, value);
-            }
             Kind::SortedSet => {
                 put_string(out, name);
                 out.extend_from_slice(&collection::score(value).unwrap_or_default().to_le_bytes());
             }
+            _ => {
+ put_string(out, name);
+ put_string(out, value);
+ }
         }
     }
 }
@@ -188,6 +193,12 @@ pub fn open_metered(payload: &Bytes, limit: u64, meter: &mut Meter) -> Result<He
     let (body, version) = unsealed(payload)?;
     let (mut bytes, mut limits) = (body, Limits { string_bytes: limit, meter });
     let [number] = take(&mut bytes).ok_or(Unopened::Content)?;
+    if number == module::TYPE {
+        return module::open(&mut bytes, &mut limits).map(Held::Collection).map_err(|problem| match problem {
+            Problem::Damaged => Unopened::Content,
+            Problem::Oversized(what) | Problem::Unsupported(what) => Unopened::Type(what),
+        });
+    }
     let fields_may_expire = match version {
         VALKEY_VERSION => number == TYPE_VALKEY_EXPIRING_HASH,
         _ => matches!(number, TYPE_EXPIRING_HASH | TYPE_EXPIRING_LISTPACK),
@@ -237,7 +248,7 @@ pub(super) fn open_with_field_expiry(
 fn unsupported_type(number: u8) -> Option<&'static str> {
     Some(match number {
         22..=25 => EXPIRING_HASH,
-        6 | 7 => "module's value",
+        6 => "module's value",
         28 => "Redis array",
         243 => "key with module metadata",
         _ => return None,

@@ -15,7 +15,8 @@ use super::reader::{Limits, open_string, take, take_length};
 use super::spool::Spool;
 use super::writer::{put_length, put_raw_string};
 use crate::domain::allowance::Allowance;
-use crate::domain::collection::{Held, Kind};
+use crate::domain::collection::Held;
+use crate::domain::kind::Siblings;
 use crate::domain::object::Object;
 use bytes::Bytes;
 use foldhash::HashMap;
@@ -68,7 +69,7 @@ impl Record {
                 expiry = older.pop()?.expiry;
             }
             Held::Collection(shown)
-                if matches!(shown.kind, Kind::Hash | Kind::SortedSet)
+                if matches!(shown.kind.siblings(), Siblings::Conflict)
                     && object.siblings.len() > shown.members.len() =>
             {
                 let newest: HashMap<&Bytes, &Bytes> =

@@ -48,6 +48,7 @@ pub mod excerpt;
 mod joining;
 mod many;
 mod popping;
+pub mod report;
 mod stream;
 
 /// The handler of all collection commands.
@@ -58,16 +59,33 @@ pub fn run(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
 /// Evaluates a single-key request on the selected members of its key.
 pub fn evaluate_request(request: &Request, selection: &Selection, now_ms: u64) -> Evaluation {
     let effect = match request.query {
+        Query::Command if report::is_asked_for(&request.arguments) => {
+            let existed = selection.held != Held::Nothing;
+            return report::evaluate(request, existed, &|request| evaluate_request(request, selection, now_ms));
+        }
         Query::Command => evaluate_command(request, selection, now_ms),
         Query::Excerpt => Effect::reply(Reply::Encoded(Excerpt::encoded(selection))),
     };
     encode(request, effect)
 }
 
-/// Evaluates a stream command on the index of a large stream.
+/// Evaluates a command that looks up its own members on the index of a stream or another ordered type.
 pub fn evaluate_stream(request: &Request, members: &dyn Ordered, now_ms: u64) -> Evaluation {
+    if matches!(request.needs, AccessPattern::Lookups(_)) {
+        return evaluate_index(request, members, now_ms);
+    }
     let evaluator = stream::evaluator(&request.arguments).ok_or_else(failure::out_of_step);
     encode(request, evaluator.and_then(|evaluator| stream::evaluate(evaluator, request, members, now_ms)))
+}
+
+fn evaluate_index(request: &Request, members: &dyn Ordered, now_ms: u64) -> Evaluation {
+    let Request { arguments, resp3, seed, allowance, .. } = request;
+    if report::is_asked_for(arguments) {
+        return report::evaluate(request, true, &|request| evaluate_index(request, members, now_ms));
+    }
+    let call = Call { arguments, now_ms, resp3: *resp3, seed: *seed, allowance };
+    let evaluate = evaluated(arguments).and_then(|(entry, _)| entry.command.evaluate_index);
+    encode(request, evaluate.ok_or_else(failure::out_of_step).and_then(|evaluate| evaluate(&call, members)))
 }
 
 fn encode(request: &Request, effect: Result<Effect, Reply>) -> Evaluation {
@@ -134,6 +152,7 @@ pub fn needs(arguments: &[Bytes]) -> AccessPattern {
         {
             (entry.command.needs)(arguments)
         }
+        _ if report::is_asked_for(arguments) => needs(&report::unmarked(arguments)),
         _ if stream::evaluator(arguments).is_some() => AccessPattern::Ordered,
         _ => AccessPattern::All,
     }

@@ -11,7 +11,7 @@ use crate::command::collection::blocking::FindBlock;
 use crate::command::collection::in_place::InPlace;
 use crate::command::collection::needs::{self, FindAccessPattern};
 use crate::command::collection::stream::layout::EvaluateStream;
-use crate::command::collection::{Evaluate, FurtherKeys};
+use crate::command::collection::{Evaluate, EvaluateIndex, FurtherKeys};
 use crate::command::update::Updater;
 use crate::resp::listed::Shape;
 
@@ -31,23 +31,7 @@ const fn blank(name: &'static str, arity: i8, flags: u16, group: Group) -> Comma
         arity,
         flags,
         keys: [None, None, None],
-        categories: match group {
-            Group::String => &["string"],
-            Group::Bitmap => &["bitmap"],
-            Group::Hyperloglog => &["hyperloglog"],
-            Group::Hash => &["hash"],
-            Group::Set => &["set"],
-            Group::SortedSet => &["sortedset"],
-            Group::Geo => &["geo"],
-            Group::List => &["list"],
-            Group::Stream => &["stream"],
-            Group::Generic => &["keyspace"],
-            Group::Connection => &["connection"],
-            Group::Transactions => &["transaction"],
-            Group::Pubsub => &["pubsub"],
-            Group::Scripting => &["scripting"],
-            Group::Server | Group::Cluster | Group::Dynamis => &[],
-        },
+        categories: group.categories(),
         tips: &[],
         summary: "",
         since: "1.0.0",
@@ -57,6 +41,7 @@ const fn blank(name: &'static str, arity: i8, flags: u16, group: Group) -> Comma
         arguments: &[],
         subcommands: &[],
         evaluate: None,
+        evaluate_index: None,
         evaluate_stream: None,
         update: None,
         needs: needs::all,
@@ -80,6 +65,12 @@ impl Command {
     /// Defines a collection command with this evaluator.
     pub const fn evaluates(mut self, evaluate: Evaluate) -> Command {
         self.evaluate = Some(evaluate);
+        self
+    }
+
+    /// Sets the evaluator that runs on the index of a large collection if the access pattern is `Lookups`.
+    pub const fn evaluates_index(mut self, evaluate: EvaluateIndex) -> Command {
+        self.evaluate_index = Some(evaluate);
         self
     }
 

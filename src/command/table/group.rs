@@ -23,6 +23,10 @@ pub enum Group {
     List,
     /// Streams.
     Stream,
+    /// JSON documents.
+    Json,
+    /// Bloom filters.
+    Bloom,
     /// Keys of any type.
     Generic,
     /// The connection.
@@ -41,7 +45,39 @@ pub enum Group {
     Dynamis,
 }
 
+/// The groups that Redis implements in modules, with the name and version that `MODULE LIST` reports. Some client
+/// libraries check that list before they send a group's commands.
+pub const MODULES: &[(Group, &str, i64)] = &[(Group::Json, "ReJSON", 20803), (Group::Bloom, "bf", 20802)];
+
 impl Group {
+    /// The name of the [module](MODULES) that has its commands in Redis.
+    pub fn module(self) -> Option<&'static str> {
+        MODULES.iter().find(|(group, ..)| *group == self).map(|(_, name, _)| *name)
+    }
+
+    /// The ACL categories of its commands, in addition to those that their flags imply.
+    pub const fn categories(self) -> &'static [&'static str] {
+        match self {
+            Group::String => &["string"],
+            Group::Bitmap => &["bitmap"],
+            Group::Hyperloglog => &["hyperloglog"],
+            Group::Hash => &["hash"],
+            Group::Set => &["set"],
+            Group::SortedSet => &["sortedset"],
+            Group::Geo => &["geo"],
+            Group::List => &["list"],
+            Group::Stream => &["stream"],
+            Group::Json => &["json"],
+Group::Bloom => &["bloom"],
+Group::Generic => &["keyspace"],
+            Group::Connection => &["connection"],
+            Group::Transactions => &["transaction"],
+            Group::Pubsub => &["pubsub"],
+            Group::Scripting => &["scripting"],
+            Group::Server | Group::Cluster | Group::Dynamis => &[],
+}
+}
+
     /// The type of collection that its [evaluators](crate::command::collection::Evaluate) work on.
     pub fn kind(self) -> Option<Kind> {
         match self {
@@ -65,6 +101,8 @@ impl Group {
             Group::Geo => "geo",
             Group::List => "list",
             Group::Stream => "stream",
+            Group::Json => "json",
+            Group::Bloom => "bf",
             Group::Generic => "generic",
             Group::Connection => "connection",
             Group::Server => "server",

@@ -13,7 +13,7 @@ use crate::command::collection::blocking::FindBlock;
 use crate::command::collection::in_place::InPlace;
 use crate::command::collection::needs::FindAccessPattern;
 use crate::command::collection::stream::layout::EvaluateStream;
-use crate::command::collection::{Evaluate, FurtherKeys};
+use crate::command::collection::{Evaluate, EvaluateIndex, FurtherKeys};
 use crate::command::update::Updater;
 use crate::coordinator::transaction::mode::TransactionKind;
 use crate::resp::listed::Shape;
@@ -54,6 +54,8 @@ pub struct Command {
     pub subcommands: &'static [Command],
     /// The evaluator of a collection command.
     pub evaluate: Option<Evaluate>,
+    /// The evaluator that looks up its own members in a large collection.
+    pub evaluate_index: Option<EvaluateIndex>,
     /// The evaluator of a stream command.
     pub evaluate_stream: Option<EvaluateStream>,
     /// The evaluator of a command that changes its key as a whole.

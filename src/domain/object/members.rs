@@ -2,7 +2,7 @@
 //!
 //! # Contract
 //! - Like a string, a name may have several siblings. Readers see the newest live one, and the next write of that name
-//!   resolves them.
+//!   resolves them. For some types, readers see a [merge](Siblings::Merged) of them instead.
 //! - The type of a key is the kind of its newest live sibling. Siblings of another kind remain hidden until `DEL` or
 //!   `SET` removes them.
 //! - Integer increments of a member work as they do for a string ([`counter`](super::counter)): the counter siblings of
@@ -12,6 +12,7 @@ use super::value::Value;
 use super::{Object, Sibling};
 use crate::domain::allowance::DECODED_MEMBER_BYTES;
 use crate::domain::collection::{self, Collection, Held, Kind, Member, Request, Selection};
+use crate::domain::kind::Siblings;
 use crate::util::codec::integer::parse_integer;
 use bytes::Bytes;
 use smallvec::SmallVec;
@@ -77,35 +78,50 @@ impl<V: Value> Object<V> {
     }
 
     fn collection(&self, kind: Kind, now_ms: u64, is_wanted: impl Fn(&Sibling<V>) -> bool) -> Collection {
+        if matches!(kind.siblings(), Siblings::Merged(_)) {
+            return Collection { kind, members: self.all_members(kind, now_ms) };
+        }
         let mut newest = Vec::with_capacity(self.siblings.len());
         newest.extend(self.live(now_ms).filter(|sibling| is_wanted(sibling)));
         keep_last_of_each_name(&mut newest);
         let mut members: Vec<Member> = newest.into_iter().map(|sibling| self.member(sibling, now_ms)).collect();
         match kind {
-            Kind::List | Kind::Stream => members.sort_unstable_by(|a, b| a.name.cmp(&b.name)),
+            _ if kind.is_ordered() => members.sort_unstable_by(|a, b| a.name.cmp(&b.name)),
             Kind::Set => collection::sort_integer_set(&mut members, |member| &member.name[..]),
-            Kind::Hash | Kind::SortedSet => {}
+            _ => {}
         }
         Collection { kind, members }
     }
 
-    /// All live members, including concurrent siblings with the same name. Lists and streams are sorted by name, and
-    /// other types by dot.
+    /// All live members, including concurrent siblings with the same name unless the type merges them. Ordered types are
+    /// sorted by name, and the others by dot.
     pub fn all_members(&self, kind: Kind, now_ms: u64) -> Vec<Member> {
         let siblings = self.live(now_ms).filter(|sibling| sibling.kind() == Some(kind));
         let mut members: Vec<Member> = siblings.map(|sibling| self.member(sibling, now_ms)).collect();
         if kind.is_ordered() {
             members.sort_by(|a, b| a.name.cmp(&b.name));
         }
+        if let Siblings::Merged(merge) = kind.siblings() {
+            members.dedup_by(|newer, kept| {
+                let is_sibling = newer.name == kept.name;
+                if is_sibling {
+                    kept.value = merge(&kept.name, &kept.value, &newer.value);
+                }
+                is_sibling
+            });
+        }
         members
     }
 
-    /// The live siblings of one member, with their values. Counter siblings are summed into the last of them.
+    /// The live siblings of one member, with their values. Counter siblings, and those that the type merges, are
+    /// combined into the last of them.
     pub fn siblings_of(&self, kind: Kind, name: &[u8], now_ms: u64) -> Vec<(&Sibling<V>, Bytes)> {
         let own: Vec<&Sibling<V>> = self.live(now_ms).filter(|sibling| sibling.is_named(kind, name)).collect();
         let last_counter = own.iter().rfind(|sibling| sibling.counter).map(|sibling| sibling.dot);
         let shown = own.into_iter().filter(|sibling| !sibling.counter || Some(sibling.dot) == last_counter);
-        shown.map(|sibling| (sibling, self.member(sibling, now_ms).value)).collect()
+        let shown = shown.map(|sibling| (sibling, self.member(sibling, now_ms).value));
+        let Siblings::Merged(merge) = kind.siblings() else { return shown.collect() };
+        shown.reduce(|(_, older), (sibling, newer)| (sibling, merge(name, &older, &newer))).into_iter().collect()
     }
 
     /// Converts a sibling to a member, applying its increments.

@@ -100,7 +100,8 @@ fn one(command: &Command, arguments: &[Bytes], traced: &Traced, written: Written
             let named = match traced.settled {
                 Some(Kind::Set) => Some(event::Event::change(b's', "sadd")),
                 Some(Kind::SortedSet) => Some(event::Event::change(b'z', "zadd")),
-                Some(Kind::Hash | Kind::List | Kind::Stream) => Some(event::Event::change(b'h', "hset")),
+                Some(Kind::Json) => Some(event::Event::change(b'd', "json.set")),
+                Some(_) => Some(event::Event::change(b'h', "hset")),
                 None => command.emits.event(arguments),
             };
             match named {

@@ -11,6 +11,7 @@ use crate::command::collection::stream::event::Events;
 use crate::command::run::collection;
 use crate::command::run::collection::excerpt::Excerpt;
 use crate::command::run::update::Facts;
+use crate::command::run::collection::report::Report;
 use crate::command::step::{Operations, Outcomes, Step, Then};
 use crate::command::table::{Found, find};
 use crate::domain::collection::{Change, EncodedReply, Held, Kind, Query, Request, Write};
@@ -169,6 +170,15 @@ impl Trace {
                     self.reported.extend(reported.map(|events| (key.clone(), events)));
                 }
             }
+            (What::ReportsChange, Outcome::Edited(edited)) => {
+                if let EditResult::Replies(replies) = &mut edited.result
+                    && let Some(Report { existed, is_changed, exists }) = replies.iter_mut().flatten().find_map(Report::take)
+                {
+                    let traced = self.of(key);
+                    traced.members = Some(usize::from(existed));
+                    traced.written = Some(Written::Holds { members: usize::from(exists), expires: false, is_changed });
+                }
+            }
             (What::Puts { is_value, expires }, Outcome::Written(_)) => {
                 self.of(key).written = Some(holds(usize::from(*is_value), *expires));
             }
@@ -227,6 +237,8 @@ enum What {
     ReadsExcerpt,
     /// A stream command was asked to report its own events.
     Reports,
+    /// The command was asked for a [`Report`].
+    ReportsChange,
     /// The command may have been surrounded by auxiliary commands.
     Counts {
         /// Whether the first and last commands are auxiliary ones that count the members.
@@ -322,13 +334,17 @@ fn surround(requests: &mut Vec<Request>) -> What {
         Events::ask_for(&mut request.arguments);
         return What::Reports;
     }
+    if entry.command.group.module().is_some() {
+        Report::ask_for(&mut request.arguments);
+        return What::ReportsChange;
+    }
     let event = entry.command.emits.event(&arguments).map(|event| event.name);
     let counting = match entry.command.group.kind() {
         Some(Kind::Hash) => "hlen",
         Some(Kind::Set) => "scard",
         Some(Kind::SortedSet) => "zcard",
         Some(Kind::List) => "llen",
-        Some(Kind::Stream) | None => return What::Counts { counts: false, notification: Notification::Itself },
+        _ => return What::Counts { counts: false, notification: Notification::Itself },
     };
     let key =
         entry.command.key_places(&arguments).next().and_then(|place| arguments.get(place)).cloned().unwrap_or_default();
@@ -399,7 +415,7 @@ fn is_counted(operation: &Operation) -> bool {
     let OperationKind::Edit(edit) = &operation.kind else { return false };
     let Work::Run(requests) = &edit.work else { return matches!(edit.work, Work::Update(_)) };
     let counted = |request: &Request| match find(&request.arguments) {
-        Found::Command(entry) => entry.command.group.kind().is_some() || entry.command.writes_stream(),
+        Found::Command(entry) => entry.command.group.kind().is_some() || entry.command.group.module().is_some() || entry.command.writes_stream(),
         _ => false,
     };
     requests.iter().all(counted)

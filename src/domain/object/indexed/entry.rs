@@ -35,13 +35,13 @@ const OWN_REGISTER: u8 = 4;
 const ADDED: u8 = 8;
 const COUNTER: u8 = 16;
 
-/// A member's sort key, which is the same on every node. Lists and streams sort by name, and other types by its hash.
+/// A member's sort key, which is the same on every node. Ordered types sort by name, and the others by its hash.
 pub(super) fn key(kind: Kind, name: &[u8]) -> Key<'_> {
-    let number = match kind {
-        Kind::List | Kind::Stream => {
+    let number = match kind.is_ordered() {
+        true => {
             u64::from_be_bytes(std::array::from_fn(|at| name.get(at).copied().unwrap_or_default()))
         }
-        Kind::Hash | Kind::Set | Kind::SortedSet => xxh3_64(name) >> (u64::BITS - HASH_BITS),
+        false => xxh3_64(name) >> (u64::BITS - HASH_BITS),
     };
     (number, name)
 }

@@ -77,7 +77,12 @@ impl Elements for Indexed {
 impl Indexed {
     /// Evaluates a command on the members that it needs. `None` if it needs all of them, or a page is missing.
     pub fn evaluate(&self, request: &Request, evaluator: Evaluator, now_ms: u64) -> Option<Evaluation> {
-        if self.kind == Kind::Stream && matches!(request.needs, AccessPattern::Ordered) {
+        let looks_up_members = match request.needs {
+            AccessPattern::Ordered => self.kind == Kind::Stream,
+            AccessPattern::Lookups(kind) => self.kind == kind,
+            _ => false,
+        };
+        if looks_up_members {
             return self.unless_failed((evaluator.evaluate_stream)(request, self, now_ms));
         }
         let mut meter = request.allowance.meter();
@@ -186,6 +191,7 @@ impl Indexed {
             AccessPattern::Least(_)
             | AccessPattern::Greatest(_)
             | AccessPattern::Span { .. }
+            | AccessPattern::Lookups(_)
             | AccessPattern::Between(_) => {}
             AccessPattern::Place { .. } | AccessPattern::Ranges(_) | AccessPattern::Pivot | AccessPattern::Ordered => {}
         }

@@ -122,7 +122,7 @@ impl Model {
                         Bytes::from((before + amount).to_string())
                     }
                     Kind::SortedSet => score_bytes(before.map_or(0.0, |bits| score(&bits).unwrap()) + amount as f64),
-                    Kind::Set | Kind::List | Kind::Stream => panic!("{kind:?} has no numbers"),
+                    _ => panic!("{kind:?} has no numbers"),
                 };
                 members.push(Member { name, value });
             }
