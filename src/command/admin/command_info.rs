@@ -57,7 +57,9 @@ pub fn docs(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
 pub fn list(_context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let takes: Box<dyn Fn(&Entry) -> bool> = match &arguments[2..] {
         [] => Box::new(|_| true),
-        [by, kind, module] if is(by, "FILTERBY") && is(kind, "MODULE") => Box::new(|entry| entry.command.group.module().is_some_and(|name| is(module, name))),
+        [by, kind, module] if is(by, "FILTERBY") && is(kind, "MODULE") => {
+            Box::new(|entry| entry.command.group.module().is_some_and(|name| is(module, name)))
+        }
         [by, kind, category] if is(by, "FILTERBY") && is(kind, "ACLCAT") => {
             Box::new(|entry| entry.command.category_names().iter().any(|name| is(category, name)))
         }

@@ -3,7 +3,10 @@
 //! RDB states each length before its items, and a merge of copies has no known length. The members are therefore read
 //! twice from the same snapshots: once to count them, and once to encode them.
 
-use super::module::{self, format::{END, Format, Section}};
+use super::module::{
+    self,
+    format::{END, Format, Section},
+};
 use super::payload::put_members;
 use super::record::{Older, Record};
 use super::stream::{put_consumer_start, put_counters, put_group_start, put_nodes, put_pending};

@@ -146,9 +146,9 @@ pub(super) fn put_members(out: &mut Vec<u8>, kind: Kind, members: &[Member]) {
                 out.extend_from_slice(&collection::score(value).unwrap_or_default().to_le_bytes());
             }
             _ => {
- put_string(out, name);
- put_string(out, value);
- }
+                put_string(out, name);
+                put_string(out, value);
+            }
         }
     }
 }

@@ -68,15 +68,15 @@ impl Group {
             Group::List => &["list"],
             Group::Stream => &["stream"],
             Group::Json => &["json"],
-Group::Bloom => &["bloom"],
-Group::Generic => &["keyspace"],
+            Group::Bloom => &["bloom"],
+            Group::Generic => &["keyspace"],
             Group::Connection => &["connection"],
             Group::Transactions => &["transaction"],
             Group::Pubsub => &["pubsub"],
             Group::Scripting => &["scripting"],
             Group::Server | Group::Cluster | Group::Dynamis => &[],
-}
-}
+        }
+    }
 
     /// The type of collection that its [evaluators](crate::command::collection::Evaluate) work on.
     pub fn kind(self) -> Option<Kind> {

@@ -10,8 +10,8 @@ use crate::command::arguments::has_option;
 use crate::command::collection::stream::event::Events;
 use crate::command::run::collection;
 use crate::command::run::collection::excerpt::Excerpt;
-use crate::command::run::update::Facts;
 use crate::command::run::collection::report::Report;
+use crate::command::run::update::Facts;
 use crate::command::step::{Operations, Outcomes, Step, Then};
 use crate::command::table::{Found, find};
 use crate::domain::collection::{Change, EncodedReply, Held, Kind, Query, Request, Write};
@@ -172,7 +172,8 @@ impl Trace {
             }
             (What::ReportsChange, Outcome::Edited(edited)) => {
                 if let EditResult::Replies(replies) = &mut edited.result
-                    && let Some(Report { existed, is_changed, exists }) = replies.iter_mut().flatten().find_map(Report::take)
+                    && let Some(Report { existed, is_changed, exists }) =
+                        replies.iter_mut().flatten().find_map(Report::take)
                 {
                     let traced = self.of(key);
                     traced.members = Some(usize::from(existed));
@@ -415,7 +416,11 @@ fn is_counted(operation: &Operation) -> bool {
     let OperationKind::Edit(edit) = &operation.kind else { return false };
     let Work::Run(requests) = &edit.work else { return matches!(edit.work, Work::Update(_)) };
     let counted = |request: &Request| match find(&request.arguments) {
-        Found::Command(entry) => entry.command.group.kind().is_some() || entry.command.group.module().is_some() || entry.command.writes_stream(),
+        Found::Command(entry) => {
+            entry.command.group.kind().is_some()
+                || entry.command.group.module().is_some()
+                || entry.command.writes_stream()
+        }
         _ => false,
     };
     requests.iter().all(counted)

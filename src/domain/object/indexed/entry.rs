@@ -38,9 +38,7 @@ const COUNTER: u8 = 16;
 /// A member's sort key, which is the same on every node. Ordered types sort by name, and the others by its hash.
 pub(super) fn key(kind: Kind, name: &[u8]) -> Key<'_> {
     let number = match kind.is_ordered() {
-        true => {
-            u64::from_be_bytes(std::array::from_fn(|at| name.get(at).copied().unwrap_or_default()))
-        }
+        true => u64::from_be_bytes(std::array::from_fn(|at| name.get(at).copied().unwrap_or_default())),
         false => xxh3_64(name) >> (u64::BITS - HASH_BITS),
     };
     (number, name)
