@@ -42,6 +42,9 @@ const PROBES_MAX: usize = 1000;
 /// The first pause between attempts while the keys are unavailable. It grows to [`SWEEP_INTERVAL`].
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
+/// The shortest pause between the attempts of a client that waits for pending entries to become idle.
+const CLAIM_INTERVAL_MIN: Duration = Duration::from_millis(50);
+
 /// The blocked clients of a node.
 #[derive(Default)]
 pub struct Waiters {
@@ -268,7 +271,24 @@ impl Waiter {
                 (alarm == self.deadline).then_some(Unblock::TimedOut)
             }
             () = signalled => None,
+            () = self.claim_is_due() => None,
         };
+    }
+
+    /// No write announces that an entry has become idle, so the first claimer polls at a tenth of its idle time.
+    async fn claim_is_due(&self) {
+        let Line::Claimers(_, min_idle_ms) = self.line else { return std::future::pending().await };
+        loop {
+            sleep(Duration::from_millis(min_idle_ms / 10).max(CLAIM_INTERVAL_MIN)).await;
+            if self.is_first() {
+                return;
+            }
+        }
+    }
+
+    fn is_first(&self) -> bool {
+        let state = self.waiters.state.lock();
+        self.keys.iter().filter_map(|key| state.keys.get(key)).any(|key| key.lines.is_first(&self.line, self.ticket))
     }
 }
 

@@ -2,27 +2,28 @@
 //!
 //! ```text
 //! stream     a length, then that many nodes; the number of entries; the last ID;
-//!            (19) the first ID, the greatest deleted ID, the entries added; a length, then that many groups
+//!            (19) the first ID, the greatest deleted ID, the entries added; a length, then that many groups;
+//!            (26) the idempotent IDs (see `stream_producers`)
 //! node       a string with the 16 bytes of a base ID; a string with a listpack:
 //!            live entries, deleted entries, the number of shared fields, those fields, 0, then the entries
 //! entry      flags (1: deleted, 2: it has the shared fields), the two differences from the base ID,
 //!            either the values, or the number of fields and the pairs; then the number of these items
 //! group      name, last ID, (19) entries read; a length, then that many pending entries;
-//!            a length, then that many consumers
+//!            a length, then that many consumers; (27) a length, then the 16 bytes of each released ID
 //! pending    16 bytes of ID, u64 delivery time, the number of deliveries
 //! consumer   name, u64 seen time, (21) u64 active time; a length, then the 16 bytes of each ID that it owns
 //! ```
-//! Other IDs are two lengths. The types are 15 (Redis 5), 19 (Redis 7.0) and 21 (Redis 7.2), and a part that is marked
-//! with a type exists from that type on.
+//! Other IDs are two lengths. The types are 15 (Redis 5), 19 (Redis 7.0), 21 (Redis 7.2), 26 (Redis 8.6) and 27
+//! (Redis 8.8). A part that is marked with a type exists from that type on.
 
-use super::containers;
+use super::{containers, stream_producers};
 use super::reader::{Limits, open_string, take, take_length};
 use super::writer::{Listpack, put_length, put_raw_string};
 use crate::command::arguments::parse_integer;
 use crate::command::collection::stream::id::Id;
 use crate::command::collection::stream::lag::Progress;
 use crate::command::collection::stream::layout::{
-    Consumer, Fields, Group, Header, NODE_ENTRIES, Pending, Stream, known,
+    Consumer, Fields, Group, Header, NODE_ENTRIES, Pending, Queue, IDEMPOTENCY, RELEASED, Stream, known,
 };
 use crate::domain::allowance::Allowance;
 use crate::domain::collection::{Change, Collection, Kind, Member};
@@ -31,11 +32,11 @@ use std::collections::{BTreeMap, HashMap};
 
 /// The RDB stream type of Redis 5 and 6.
 pub const TYPE_FIRST: u8 = 15;
-/// The RDB stream type that Dynamis writes, because Redis 7.0 can read it.
+/// The RDB stream type that Dynamis writes if it suffices, because Redis 7.0 can read it.
 pub const TYPE_WITH_COUNTERS: u8 = 19;
 /// The RDB stream type of Redis 7.2.
 pub const TYPE_WITH_ACTIVE_TIME: u8 = 21;
-/// The RDB stream type of Redis 8.6, which ends with a record of idempotent producers. That record is not read.
+/// The RDB stream type of Redis 8.6, which ends with a record of idempotent producers.
 pub const TYPE_WITH_PRODUCERS: u8 = 26;
 /// The RDB stream type of Redis 8.8, in which each group ends with the IDs of the pending entries that no consumer
 /// owns.
@@ -44,15 +45,28 @@ pub const TYPE_WITH_RELEASED: u8 = 27;
 const DELETED: i64 = 1;
 const SHARED_FIELDS: i64 = 2;
 
+/// The tags of the records that need a later type than [`TYPE_WITH_COUNTERS`], latest type first.
+pub(super) const LATER_TYPES: [(&[u8], u8); 2] = [(RELEASED, TYPE_WITH_RELEASED), (IDEMPOTENCY, TYPE_WITH_PRODUCERS)];
+
+/// The type with which the stream that has these members is written.
+pub fn type_of(members: &[Member]) -> u8 {
+    let stream = Stream::open(&members, Allowance::default().meter());
+    let needed = LATER_TYPES.into_iter().find(|(tag, _)| !stream.within(tag).is_empty());
+    needed.map_or(TYPE_WITH_COUNTERS, |(_, number)| number)
+}
+
 /// Appends the stream that has these members.
 pub fn pack(out: &mut Vec<u8>, members: &[Member]) {
     let stream = Stream::open(&members, Allowance::default().meter());
-    let ranks = stream.entry_ranks();
+    let (ranks, number) = (stream.entry_ranks(), type_of(members));
     put_length(out, ranks.len().div_ceil(NODE_ENTRIES) as u64);
     put_nodes(out, &members[ranks.clone()]);
     put_counters(out, stream.header, stream.first_id(), ranks.len());
     put_length(out, stream.group_count() as u64);
-    stream.groups().for_each(|(name, group)| put_group(out, &stream, &name, group));
+    stream.groups().for_each(|(name, group)| put_group(out, &stream, &name, group, number));
+if number >= TYPE_WITH_PRODUCERS {
+stream_producers::pack(out, &stream);
+}
 }
 
 /// Appends the nodes that hold these entries.
@@ -112,26 +126,38 @@ pub(super) fn put_pending(out: &mut Vec<u8>, id: Id, pending: &Pending) {
     put_length(out, pending.deliveries);
 }
 
-pub(super) fn put_consumer_start(out: &mut Vec<u8>, name: &[u8], times: Consumer) {
+pub(super) fn put_consumer_start(out: &mut Vec<u8>, name: &[u8], times: Consumer, number: u8) {
     put_raw_string(out, name);
     out.extend_from_slice(&times.seen_ms.to_le_bytes());
+if number >= TYPE_WITH_ACTIVE_TIME {
+out.extend_from_slice(&times.active_ms.unwrap_or(u64::MAX).to_le_bytes());
+}
 }
 
-fn put_group(out: &mut Vec<u8>, stream: &Stream<'_>, name: &[u8], group: Group) {
+fn put_group(out: &mut Vec<u8>, stream: &Stream<'_>, name: &[u8], group: Group, number: u8) {
     put_group_start(out, name, group);
     let (ranks, mut owned) = (stream.all_pending_ranks(name, None), HashMap::<Bytes, Vec<Id>>::new());
+let mut released = Vec::new();
     put_length(out, ranks.len() as u64);
     for (id, pending) in stream.pending_at(name, ranks) {
         put_pending(out, id, &pending);
-        owned.entry(pending.consumer).or_default().push(id);
+        match pending.queue {
+Queue::Released(position) => released.push((position, id)),
+Queue::None | Queue::ByTime => owned.entry(pending.consumer).or_default().push(id),
+}
     }
     put_length(out, stream.consumer_count(name) as u64);
     for (consumer, times) in stream.consumers(name) {
-        put_consumer_start(out, &consumer, times);
+        put_consumer_start(out, &consumer, times, number);
         let ids = owned.remove(&consumer).unwrap_or_default();
         put_length(out, ids.len() as u64);
         ids.iter().for_each(|id| out.extend_from_slice(&id.0.to_be_bytes()));
     }
+if number >= TYPE_WITH_RELEASED {
+released.sort_unstable();
+put_length(out, released.len() as u64);
+released.iter().for_each(|(_, id)| out.extend_from_slice(&id.0.to_be_bytes()));
+}
 }
 
 /// Reads a stream of type `number`; `None` if it is malformed or contradicts itself.
@@ -188,6 +214,9 @@ impl Decoder {
         for _ in 0..take_length(bytes)? {
             open_group(&mut stream, &progress, number, bytes, limits, emit)?;
         }
+if number >= TYPE_WITH_PRODUCERS {
+stream_producers::open(&mut stream, bytes, limits)?;
+}
         emit(written(stream).collect());
         Some(())
     }
@@ -276,7 +305,8 @@ fn open_group(
     let (name, last_id) = (open_string(bytes, limits)?, take_id(bytes)?);
     let entries_read =
         if number >= TYPE_WITH_COUNTERS { known(take_length(bytes)?) } else { progress.added_up_to(last_id) };
-    stream.group(&name).is_none().then(|| stream.put_group(&name, Group { last_id, entries_read }))?;
+let group = Group { last_id, entries_read, has_time_index: false };
+    stream.group(&name).is_none().then(|| stream.put_group(&name, group))?;
     let mut unowned = BTreeMap::new();
     for _ in 0..take_length(bytes)? {
         limits.count_items(2)?;
@@ -293,20 +323,14 @@ fn open_group(
             let id = Id(u128::from_be_bytes(take(bytes)?));
             let (delivered_ms, deliveries) = unowned.remove(&id)?;
             limits.meter.add(2 * (name.len() + consumer.len())).ok()?;
-            emit(pending_members(&name, id, &Pending { delivered_ms, deliveries, consumer: consumer.clone() })?);
+            emit(pending_members(&name, id, &group.delivery(&consumer, delivered_ms, deliveries))?);
         }
     }
-    for _ in 0..if number >= TYPE_WITH_RELEASED { take_length(bytes)? } else { 0 } {
-        // In Dynamis, every pending entry needs an owner. Assign released entries to an unnamed consumer with a
-        // delivery time of 0, so that others can claim them at once.
+    for position in 0..if number >= TYPE_WITH_RELEASED { take_length(bytes)? } else { 0 } {
         let id = Id(u128::from_be_bytes(take(bytes)?));
         let (_, deliveries) = unowned.remove(&id)?;
         limits.meter.add(2 * name.len()).ok()?;
-        stream
-            .consumer(&name, b"")
-            .is_none()
-            .then(|| stream.put_consumer(&name, b"", Consumer { seen_ms: 0, active_ms: None }));
-        emit(pending_members(&name, id, &Pending { delivered_ms: 0, deliveries, consumer: Bytes::new() })?);
+emit(pending_members(&name, id, &Pending::released(position, deliveries))?);
     }
     unowned.is_empty().then_some(())
 }

@@ -9,6 +9,8 @@
 use super::collection::{evaluate_request, request};
 use crate::command::arguments::target::{got, or_reply, reply_or_error};
 use crate::command::collection::stream::read::Read;
+use crate::command::collection::stream::idempotency::LIMITS_OPTION;
+use crate::command::collection::stream::producers::Idempotency;
 use crate::command::step::{Operations, Outcomes, Step, Then};
 use crate::command::table::{Entry, Found, find, flag};
 use crate::command::{CommandContext, failure, help_lines};
@@ -56,8 +58,27 @@ fn write(context: &CommandContext, entry: &Entry, key: &Bytes, arguments: &[Byte
     if context.session.acks.transaction().is_none() && !context.server.coordinator.is_single_node() {
         return Err(Reply::error(NOT_ISOLATED));
     }
-    let request = request(entry, arguments, AccessPattern::Ordered, context.session.protocol);
+    let mut request = request(entry, arguments, AccessPattern::Ordered, context.session.protocol);
+add_limits(context, entry, std::slice::from_mut(&mut request));
     context.operation(key, Edit::kind(Work::Run(vec![request])))
+}
+
+/// Adds the `stream-idmp-*` settings to the requests of a command that can create a stream.
+pub fn add_limits(context: &CommandContext, entry: &Entry, requests: &mut [Request]) {
+    let first_option = match entry.command.name {
+        "xadd" => 2,
+        "create" => 5,
+        _ => return,
+    };
+    let (config, default) = (context.server.config.load(), Idempotency::default());
+    let limits = [config.stream_idmp_duration, config.stream_idmp_maxsize];
+    if limits == [default.duration_s, default.max_size] || context.server.coordinator.membership().has_outdated_node() {
+        return;
+    }
+    let [duration, size] = limits.map(|limit| Bytes::from(limit.to_string()));
+    for request in requests {
+        request.arguments.splice(first_option..first_option, [LIMITS_OPTION.into(), duration.clone(), size.clone()]);
+    }
 }
 
 /// The encoded reply of a request that was evaluated where its key is stored.

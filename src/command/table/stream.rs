@@ -6,7 +6,7 @@ use super::execution::FastPath;
 use super::flag::{DENYOOM, FAST, LOADING, READONLY, STALE, WRITE};
 use super::{Command, Group, cost};
 use crate::command::collection::blocking;
-use crate::command::collection::stream::{entries, groups, info, pending, read};
+use crate::command::collection::stream::{delete, entries, groups, idempotency, info, pending, read, redelivery};
 
 const KEY: Argument = key("key");
 const GROUP: Argument = string("group");
@@ -17,15 +17,12 @@ const JUSTID: Argument = token("justid", "JUSTID").optional();
 const STREAMS: Argument = block("streams", &[KEY.multiple(), string("id").multiple()]).after("STREAMS");
 const GROUP_ID: Argument = one_of("id-selector", &[string("id"), token("new-id", "$")]);
 const ENTRIES_READ: Argument = integer("entries-read").after("ENTRIESREAD").optional();
-const TRIM: Argument = block(
-    "trim",
-    &[
-        one_of("strategy", &[token("maxlen", "MAXLEN"), token("minid", "MINID")]),
-        one_of("operator", &[token("equal", "="), token("approximately", "~")]).optional(),
-        string("threshold"),
-        integer("count").after("LIMIT").optional(),
-    ],
-);
+const STRATEGY: Argument = one_of("strategy", &[token("maxlen", "MAXLEN"), token("minid", "MINID")]);
+const OPERATOR: Argument = one_of("operator", &[token("equal", "="), token("approximately", "~")]).optional();
+const LIMIT: Argument = integer("count").after("LIMIT").optional();
+const POLICY: Argument = one_of("condition", &[token("keepref", "KEEPREF"), token("delref", "DELREF"), token("acked", "ACKED")]).optional();
+const IDS: Argument = block("ids", &[integer("numids"), string("id").multiple()]).after("IDS");
+const IDMP: Argument = block("idmp", &[string("pid"), string("iid")]).after("IDMP");
 
 const EACH_ENTRY: &str = "O(log N) for each entry that is added, removed or returned";
 const VARIES: &[&str] = &["nondeterministic_output"];
@@ -33,6 +30,7 @@ const VARIES: &[&str] = &["nondeterministic_output"];
 pub(super) const COMMANDS: &[Command] = &[
     command("xadd", -5, WRITE | DENYOOM | FAST, Group::Stream)
         .evaluates_stream(entries::xadd)
+        .needs_upgrade_if(entries::has_new_option)
         .fast_path(FastPath::Edit)
         .one_key(&["RW", "update"])
         .note("UPDATE instead of INSERT because of the optional trimming feature")
@@ -42,7 +40,9 @@ pub(super) const COMMANDS: &[Command] = &[
         .takes_arguments(&[
             KEY,
             token("nomkstream", "NOMKSTREAM").optional(),
-            TRIM.optional(),
+            POLICY,
+one_of("idmp", &[string("pid").after("IDMPAUTO"), IDMP]).optional(),
+block("trim", &[STRATEGY, OPERATOR, string("threshold"), LIMIT]).optional(),
             one_of("id-selector", &[token("auto-id", "*"), string("id")]),
             block("data", &[string("field"), string("value")]).multiple(),
         ]),
@@ -65,18 +65,19 @@ pub(super) const COMMANDS: &[Command] = &[
         .help("5.0.0", "Returns the entries between two IDs, newest first.")
         .takes_arguments(&[KEY, string("end"), string("start"), COUNT]),
     command("xdel", -3, WRITE | FAST, Group::Stream)
-        .evaluates_stream(entries::xdel)
+        .evaluates_stream(delete::xdel)
         .one_key(&["RW", "delete"])
         .costs(EACH_ENTRY)
         .help("5.0.0", "Deletes entries and returns the number deleted.")
         .takes_arguments(&[KEY, string("id").multiple()]),
     command("xtrim", -4, WRITE, Group::Stream)
         .evaluates_stream(entries::xtrim)
+        .needs_upgrade_if(entries::has_new_option)
         .one_key(&["RW", "delete"])
         .tips(VARIES)
         .costs(EACH_ENTRY)
         .help("5.0.0", "Removes the oldest entries of a stream and returns the number removed.")
-        .takes_arguments(&[KEY, TRIM]),
+        .takes_arguments(&[KEY, block("trim", &[STRATEGY, OPERATOR, string("threshold"), LIMIT, POLICY])]),
     command("xsetid", -3, WRITE | DENYOOM | FAST, Group::Stream)
         .evaluates_stream(entries::xsetid)
         .one_key(&["RW", "update"])
@@ -90,6 +91,7 @@ pub(super) const COMMANDS: &[Command] = &[
         ]),
     command("xread", -4, READONLY, Group::Stream)
         .evaluates_stream(read::xread)
+        .needs_upgrade_if(read::has_new_option)
         .stream_keys(1, &["RO", "access"])
         .blocks(blocking::stream)
         .costs(cost::RANGE)
@@ -97,6 +99,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .takes_arguments(&[COUNT, BLOCK, STREAMS]),
     command("xreadgroup", -7, WRITE, Group::Stream)
         .evaluates_stream(read::xreadgroup)
+        .needs_upgrade_if(read::has_new_option)
         .stream_keys(4, &["RW", "access"])
         .blocks(blocking::stream)
         .costs(EACH_ENTRY)
@@ -105,6 +108,7 @@ pub(super) const COMMANDS: &[Command] = &[
             block("group-block", &[GROUP, CONSUMER]).after("GROUP"),
             COUNT,
             BLOCK,
+integer("min-idle-time").after("CLAIM").optional(),
             token("noack", "NOACK").optional(),
             STREAMS,
         ]),
@@ -147,6 +151,11 @@ pub(super) const COMMANDS: &[Command] = &[
         .costs("O(log N) for each pending entry that is examined")
         .help("6.2.0", "Finds idle pending entries and transfers them to a consumer.")
         .takes_arguments(&[KEY, GROUP, CONSUMER, string("min-idle-time"), string("start"), COUNT, JUSTID]),
+command("xdelex", -5, WRITE | FAST, Group::Stream).evaluates_stream(delete::xdelex).needs_upgrade().one_key(&["RW", "delete"]).costs("O(log N) for each ID, and with DELREF or ACKED for each group").help("8.2.0", "Deletes entries, with a policy for those that a group has not acknowledged.").takes_arguments(&[KEY, POLICY, IDS]),
+command("xackdel", -6, WRITE | FAST, Group::Stream).evaluates_stream(delete::xackdel).needs_upgrade().one_key(&["RW", "update", "delete"]).costs("O(log N) for each ID, and with DELREF or ACKED for each group").help("8.2.0", "Acknowledges pending entries and deletes them.").takes_arguments(&[KEY, GROUP, POLICY, IDS]),
+command("xnack", -7, WRITE | FAST, Group::Stream).evaluates_stream(redelivery::xnack).needs_upgrade().one_key(&["RW", "update"]).costs("O(log N) for each ID").help("8.8.0", "Releases pending entries, so that any consumer can claim them at once.").takes_arguments(&[KEY, GROUP, one_of("mode", &[token("silent", "SILENT"), token("fail", "FAIL"), token("fatal", "FATAL")]), IDS, integer("count").after("RETRYCOUNT").optional(), token("force", "FORCE").optional()]),
+command("xcfgset", -2, WRITE | FAST, Group::Stream).evaluates_stream(idempotency::xcfgset).needs_upgrade().one_key(&["RW", "update"]).costs("O(log N) for each idempotent ID that is removed").help("8.6.0", "Sets how many idempotent IDs a stream remembers, and for how long.").takes_arguments(&[KEY, integer("idmp-duration").after("IDMP-DURATION").optional(), integer("idmp-maxsize").after("IDMP-MAXSIZE").optional()]),
+command("xidmprecord", 5, WRITE | DENYOOM | FAST, Group::Stream).evaluates_stream(idempotency::xidmprecord).needs_upgrade().one_key(&["RW", "update"]).costs(cost::RANK).help("8.6.2", "Gives an existing entry an idempotent ID.").takes_arguments(&[KEY, string("pid"), string("iid"), string("stream-id")]),
     container("xgroup", Group::Stream, XGROUP).categories(&[]).help("5.0.0", "Manages consumer groups."),
     container("xinfo", Group::Stream, XINFO).categories(&[]).help("5.0.0", "Describes streams and consumer groups."),
 ];
@@ -213,7 +222,7 @@ const XINFO: &[Command] = &[
     command("stream", -3, READONLY, Group::Stream)
         .evaluates_stream(info::stream)
         .keys_from(2, 2, 1, &["RO", "access"])
-        .costs(cost::RANK)
+        .costs("O(log N) for each idempotent producer")
         .help("5.0.0", "Describes a stream.")
         .takes_arguments(&[KEY, block("full-block", &[token("full", "FULL"), COUNT]).optional()]),
 ];

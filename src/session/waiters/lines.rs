@@ -15,6 +15,8 @@ pub enum Line {
     SortedSet,
     /// The client reads a stream for this consumer group.
     Group(Bytes),
+    /// The client reads for this consumer group, and also claims entries that are idle for this many milliseconds.
+    Claimers(Bytes, u64),
     /// The client reads a stream and takes nothing away, so all clients in this line are woken together.
     Readers,
 }
@@ -36,7 +38,12 @@ impl<T> Lines<T> {
 
     /// Whether a client waits for a consumer group.
     pub fn has_group(&self) -> bool {
-        self.0.keys().any(|line| matches!(line, Line::Group(_)))
+        self.0.keys().any(|line| matches!(line, Line::Group(_) | Line::Claimers(..)))
+    }
+
+    /// Whether a client is at the front of its line.
+    pub fn is_first(&self, line: &Line, ticket: u64) -> bool {
+        self.0.get(line).and_then(|clients| clients.keys().next()) == Some(&ticket)
     }
 
     /// Adds a client.

@@ -1,22 +1,21 @@
-//! The commands that add, remove and list entries: `XADD`, `XTRIM`, `XDEL`, `XSETID`, `XLEN`, `XRANGE` and `XREVRANGE`.
+//! The commands that add, trim and list entries: `XADD`, `XTRIM`, `XSETID`, `XLEN`, `XRANGE` and `XREVRANGE`.
 
 use super::event::Event;
 use super::id::{self, Id};
-use super::layout::{Fields, NODE_ENTRIES, Stream, first};
+use super::layout::{Fields, Stream, first};
+use super::delete::Policy;
+use super::idempotency::{LIMITS_OPTION, content_id, count_duplicate, parse_limits};
+use super::producers::{Idempotency, Message};
+use super::trim::{Threshold, Trim};
 use crate::command::arguments::{integer, is, syntax_error, wrong_number_of_arguments};
 use crate::command::collection::Call;
 use crate::command::collection::held::number;
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 
-/// The most entries that an approximate trim removes unless it has a `LIMIT`.
-const DEFAULT_TRIM_LIMIT: usize = 100 * NODE_ENTRIES;
-
-#[derive(Clone, Copy)]
-enum Threshold {
-    MaxLength(usize),
-    MinId(Id),
-}
+/// An internal option of `XADD` and `XTRIM`, which marks a command from an append-only file. Redis logs forms that it
+/// refuses from clients: an exact threshold with `LIMIT`, and `IDMP` with the entry's ID, or with `*` for a duplicate.
+pub const LOGGED_OPTION: &str = "DYN.LOGGED";
 
 /// The ID argument of `XADD`.
 #[derive(Clone, Copy)]
@@ -27,9 +26,8 @@ enum NewId {
 }
 
 impl NewId {
-    fn parse(argument: &[u8]) -> Result<NewId, Reply> {
+    fn parse_explicit(argument: &[u8]) -> Result<NewId, Reply> {
         match argument.strip_suffix(b"-*") {
-            _ if argument == b"*" => Ok(NewId::Automatic),
             Some(ms) if ms.contains(&b'-') => Err(id::invalid()),
             Some(ms) => Ok(NewId::InMillisecond(Id::parse(ms)?.ms())),
             None => Id::parse(argument).map(NewId::Exact),
@@ -49,95 +47,112 @@ impl NewId {
 /// The options of `XADD` and `XTRIM`.
 #[derive(Default)]
 struct Options<'a> {
-    threshold: Option<Threshold>,
-    is_approximate: bool,
-    limit: Option<usize>,
+    trim: Trim,
+    /// The producer, and the idempotent ID unless the option is `IDMPAUTO`.
+    sender: Option<(&'a Bytes, Option<&'a Bytes>)>,
+    /// The limits for the idempotent IDs of a new stream.
+    limits: Option<Idempotency>,
+    is_logged: bool,
     must_exist: bool,
     /// The ID of `XADD`, and the arguments that follow it.
     entry: Option<(NewId, &'a [Bytes])>,
 }
 
-impl Options<'_> {
-    fn parse(mut rest: &[Bytes], is_add: bool) -> Result<Options<'_>, Reply> {
+impl<'a> Options<'a> {
+    fn parse(mut rest: &'a [Bytes], is_add: bool) -> Result<Options<'a>, Reply> {
         let mut options = Options::default();
         while let [option, after @ ..] = rest {
             rest = match after {
+_ if is_add && option == "*" => {
+options.entry = Some((NewId::Automatic, after));
+break;
+}
                 [_, ..] if is(option, "MAXLEN") || is(option, "MINID") => options.parse_threshold(option, after)?,
                 [limit, after @ ..] if is(option, "LIMIT") => {
-                    options.limit = Some(not_negative(limit, "ERR The LIMIT argument must be >= 0.")?);
+                    options.trim.limit = Some(not_negative(limit, "ERR The LIMIT argument must be >= 0.")?);
                     after
                 }
-                _ if !is_add => return Err(syntax_error()),
+_ if options.trim.policy.is_none() && Policy::parse(option).is_some() => {
+options.trim.policy = Policy::parse(option);
+after
+}
+_ if is(option, LOGGED_OPTION) => {
+options.is_logged = true;
+after
+}
+_ if !is_add => return Err(syntax_error()),
+[producer, id, after @ ..] if is(option, "IDMP") => {
+options.set_sender("IDMP", producer, Some(id))?;
+after
+}
+[producer, after @ ..] if is(option, "IDMPAUTO") => {
+options.set_sender("IDMPAUTO", producer, None)?;
+after
+}
+[duration, size, after @ ..] if is(option, LIMITS_OPTION) => {
+options.limits = Some(parse_limits(duration, size)?);
+after
+}
                 _ if is(option, "NOMKSTREAM") => {
                     options.must_exist = true;
                     after
                 }
                 _ => {
-                    options.entry = Some((NewId::parse(option)?, after));
+                    options.entry = Some((NewId::parse_explicit(option)?, after));
                     break;
                 }
             };
         }
-        let problem = match (options.threshold, options.limit) {
+let has_explicit_id = matches!(options.entry, Some((NewId::Exact(_) | NewId::InMillisecond(_), _)));
+        let problem = match (options.trim.threshold, options.trim.limit) {
+_ if options.is_logged => return Ok(options),
+_ if has_explicit_id && options.sender.is_some() => "IDMP/IDMPAUTO can be used only with auto-generated IDs",
             (None, Some(1..)) => "LIMIT cannot be used without specifying a trimming strategy",
             (None, _) if !is_add => "XTRIM must be called with a trimming strategy",
-            (_, Some(_)) if !options.is_approximate => "LIMIT cannot be used without the special ~ option",
+            (_, Some(_)) if !options.trim.is_approximate => "LIMIT cannot be used without the special ~ option",
             _ => return Ok(options),
         };
         Err(Reply::error(format!("ERR syntax error, {problem}")))
     }
 
     /// Parses the arguments of `MAXLEN` or `MINID`, and returns those that follow.
-    fn parse_threshold<'a>(&mut self, option: &[u8], arguments: &'a [Bytes]) -> Result<&'a [Bytes], Reply> {
-        if self.threshold.is_some() {
+    fn parse_threshold(&mut self, option: &[u8], arguments: &'a [Bytes]) -> Result<&'a [Bytes], Reply> {
+        if self.trim.threshold.is_some() {
             return Err(Reply::error("ERR syntax error, MAXLEN and MINID options at the same time are not compatible"));
         }
         let at = usize::from(arguments.len() > 1 && matches!(&arguments[0][..], b"~" | b"="));
-        self.is_approximate = at == 1 && arguments[0] == "~";
-        self.threshold = Some(match is(option, "MAXLEN") {
+        self.trim.is_approximate = at == 1 && arguments[0] == "~";
+        self.trim.threshold = Some(match is(option, "MAXLEN") {
             true => Threshold::MaxLength(not_negative(&arguments[at], "ERR The MAXLEN argument must be >= 0.")?),
             false => Threshold::MinId(Id::parse(&arguments[at])?),
         });
         Ok(&arguments[at + 1..])
     }
 
-    /// Removes the oldest entries and returns their number. `added` is the entry that this command has appended.
-    fn trim(&self, stream: &mut Stream<'_>, added: Option<Id>) -> Result<usize, Reply> {
-        let Some(threshold) = self.threshold else { return Ok(0) };
-        let ranks = stream.entry_ranks();
-        let length = ranks.len() + usize::from(added.is_some());
-        let mut count = match threshold {
-            Threshold::MaxLength(max_length) => length.saturating_sub(max_length),
-            Threshold::MinId(min_id) => {
-                let kept = stream.entry_ranks_between(min_id, Id::MAX).len();
-                length.saturating_sub(kept + usize::from(added.is_some_and(|id| id >= min_id)))
-            }
+    fn set_sender(&mut self, option: &str, producer: &'a Bytes, idempotent_id: Option<&'a Bytes>) -> Result<(), Reply> {
+        let problem = match self.sender.replace((producer, idempotent_id)) {
+            Some(_) => "IDMP/IDMPAUTO specified multiple times".to_owned(),
+            None if producer.is_empty() => format!("{option} requires a non-empty producer ID"),
+            None if idempotent_id.is_some_and(Bytes::is_empty) => format!("{option} requires a non-empty idempotent ID"),
+            None => return Ok(()),
         };
-        if self.is_approximate {
-            count = match self.limit.unwrap_or(DEFAULT_TRIM_LIMIT) {
-                0 => count,
-                limit => count.min(limit),
-            };
-            // Redis removes only whole nodes, of which the last may be partly filled.
-            if count < length {
-                let removed_before = (stream.header.entries_added as usize).saturating_sub(length);
-                count = count.saturating_sub((removed_before % NODE_ENTRIES + count) % NODE_ENTRIES);
-            }
-        }
-        if count > 0 {
-            stream.remove_ranks(first(ranks, count))?;
-            added.filter(|_| count == length).into_iter().for_each(|id| stream.remove_entry(id));
-            stream.emit(Event::Trim);
-        }
-        Ok(count)
+        Err(Reply::error(format!("ERR syntax error, {problem}")))
     }
+}
+
+/// Whether an `XADD` or `XTRIM` has an option that release 0bff53c1 lacks.
+pub fn has_new_option(arguments: &[Bytes]) -> bool {
+    Options::parse(&arguments[2..], is(&arguments[0], "XADD")).is_ok_and(|options| {
+        options.trim.policy.is_some() || options.sender.is_some() || options.limits.is_some() || options.is_logged
+    })
 }
 
 fn not_negative(argument: &[u8], error: &str) -> Result<usize, Reply> {
     usize::try_from(integer(argument)?).map_err(|_| Reply::error(error))
 }
 
-/// `XADD key [NOMKSTREAM] [MAXLEN|MINID [=|~] threshold [LIMIT count]] *|id field value [field value ...]`
+/// `XADD key [NOMKSTREAM] [KEEPREF|DELREF|ACKED] [IDMPAUTO producer|IDMP producer idempotent-id]
+/// [MAXLEN|MINID [=|~] threshold [LIMIT count]] *|id field value [field value ...]`
 pub fn xadd(call: &Call<'_>, stream: &mut Stream<'_>) -> Result<Reply, Reply> {
     let options = Options::parse(&call.arguments[2..], true)?;
     let entry = options.entry.filter(|(_, items)| !items.is_empty() && items.len().is_multiple_of(2));
@@ -147,6 +162,18 @@ pub fn xadd(call: &Call<'_>, stream: &mut Stream<'_>) -> Result<Reply, Reply> {
     }
     if options.must_exist && !stream.exists() {
         return Ok(Reply::Null);
+    }
+    if let Some(limits) = options.limits.filter(|_| !stream.exists()) {
+        limits.store(stream);
+    }
+    let sender = options.sender.map(|(producer, id)| (producer, id.cloned().unwrap_or_else(|| content_id(items))));
+    let message = sender.as_ref().map(|(producer, idempotent_id)| Message { producer, idempotent_id });
+    if let Some(message) = message.filter(|_| matches!(id, NewId::Automatic)) {
+        let earlier = message.entry_id(stream, call.now_ms);
+        if earlier.is_some() || options.is_logged {
+            count_duplicate(stream);
+            return Ok(earlier.map_or(Reply::Null, Id::reply));
+        }
     }
     let Some(min_id) = stream.header.last_id.next() else {
         return Err(Reply::error("ERR The stream has exhausted the last possible ID, unable to add more items"));
@@ -158,31 +185,16 @@ pub fn xadd(call: &Call<'_>, stream: &mut Stream<'_>) -> Result<Reply, Reply> {
     stream.header.last_id = id;
     stream.header.entries_added = stream.header.entries_added.saturating_add(1);
     stream.emit(Event::Add);
-    options.trim(stream, Some(id))?;
+if let Some(message) = message {
+message.remember(stream, id, call.now_ms)?;
+}
+options.trim.apply(stream, Some(id))?;
     Ok(id.reply())
 }
 
-/// `XTRIM key MAXLEN|MINID [=|~] threshold [LIMIT count]`
+/// `XTRIM key MAXLEN|MINID [=|~] threshold [LIMIT count] [KEEPREF|DELREF|ACKED]`
 pub fn xtrim(call: &Call<'_>, stream: &mut Stream<'_>) -> Result<Reply, Reply> {
-    Options::parse(&call.arguments[2..], false)?.trim(stream, None).map(number)
-}
-
-/// `XDEL key id [id ...]`
-pub fn xdel(call: &Call<'_>, stream: &mut Stream<'_>) -> Result<Reply, Reply> {
-    if !stream.exists() {
-        return Ok(number(0));
-    }
-    let mut deleted = 0;
-    for argument in &call.arguments[2..] {
-        let id = Id::parse(argument)?;
-        if stream.entry(id).is_some() {
-            stream.remove_entry(id);
-            stream.header.max_deleted_id = stream.header.max_deleted_id.max(id);
-            stream.emit(Event::Delete);
-            deleted += 1;
-        }
-    }
-    Ok(number(deleted))
+    Options::parse(&call.arguments[2..], false)?.trim.apply(stream, None).map(number)
 }
 
 /// `XSETID key last-id [ENTRIESADDED entries-added] [MAXDELETEDID max-deleted-id]`
@@ -205,9 +217,8 @@ pub fn xsetid(call: &Call<'_>, stream: &mut Stream<'_>) -> Result<Reply, Reply> 
             _ => return Err(syntax_error()),
         }
     }
-    if !stream.exists() {
-        return Err(Reply::error("ERR no such key"));
-    } else if id < stream.header.max_deleted_id {
+stream.require_key()?;
+if id < stream.header.max_deleted_id {
         return too_small("ID", "current max_deleted_entry_id");
     } else if stream.last_entry().is_some_and(|(last, _)| id < last) {
         return too_small("ID", "the target stream top item");

@@ -3,6 +3,8 @@
 use super::event::Event;
 use super::id::Id;
 use super::layout::{Consumer, Group, Stream};
+use super::idempotency::{LIMITS_OPTION, parse_limits};
+use super::producers::Idempotency;
 use crate::command::arguments::{integer, is};
 use crate::command::collection::Call;
 use crate::command::collection::held::number;
@@ -60,23 +62,35 @@ fn require_key(stream: &Stream<'_>) -> Result<(), Reply> {
     ))
 }
 
-/// Parses the options of `CREATE` or `SETID`. Returns `ENTRIESREAD`, and whether `MKSTREAM` was given.
-fn options(arguments: &[Bytes], is_create: bool) -> Result<(Option<u64>, bool), Reply> {
-    let (mut rest, mut entries_read, mut makes_stream) = (&arguments[5..], None, false);
+/// The options of `CREATE` and `SETID`.
+#[derive(Default)]
+struct Options {
+    entries_read: Option<u64>,
+    makes_stream: bool,
+    /// The limits for the idempotent IDs of a new stream.
+    limits: Option<Idempotency>,
+}
+
+fn options(arguments: &[Bytes], stream: &Stream<'_>, is_create: bool) -> Result<Options, Reply> {
+    let (mut rest, mut options) = (&arguments[5..], Options::default());
     loop {
         rest = match rest {
-            [] => return Ok((entries_read, makes_stream)),
+            [] => return Ok(options),
             [option, after @ ..] if is_create && is(option, "MKSTREAM") => {
-                makes_stream = true;
+                options.makes_stream = true;
                 after
             }
             [option, value, after @ ..] if is(option, "ENTRIESREAD") => {
-                entries_read = match integer(value)? {
+                options.entries_read = match integer(value)? {
                     ..-1 => return Err(Reply::error("ERR value for ENTRIESREAD must be positive or -1")),
-                    read => u64::try_from(read).ok(),
+                    read => u64::try_from(read).ok().map(|read| read.min(stream.header.entries_added)),
                 };
                 after
             }
+[option, duration, size, after @ ..] if is_create && is(option, LIMITS_OPTION) => {
+options.limits = Some(parse_limits(duration, size)?);
+after
+}
             _ => return Err(subcommand_syntax_error(arguments)),
         };
     }
@@ -84,7 +98,7 @@ fn options(arguments: &[Bytes], is_create: bool) -> Result<(Option<u64>, bool), 
 
 /// `XGROUP CREATE key group id|$ [MKSTREAM] [ENTRIESREAD entries-read]`
 pub fn create(call: &Call<'_>, stream: &mut Stream<'_>) -> Result<Reply, Reply> {
-    let (entries_read, makes_stream) = options(call.arguments, true)?;
+    let Options { entries_read, makes_stream, limits } = options(call.arguments, stream, true)?;
     if !makes_stream {
         require_key(stream)?;
     }
@@ -93,19 +107,23 @@ pub fn create(call: &Call<'_>, stream: &mut Stream<'_>) -> Result<Reply, Reply> 
     if stream.group(group).is_some() {
         return Err(Reply::error("BUSYGROUP Consumer Group name already exists"));
     }
+if let Some(limits) = limits.filter(|_| !stream.exists()) {
+limits.store(stream);
+}
     // A DEL that was concurrent with a delivery may have left pending entries without their group.
     stream.remove_group(group)?;
-    stream.put_group(group, Group { last_id, entries_read });
+    stream.put_group(group, Group { last_id, entries_read, has_time_index: false });
     stream.emit(Event::CreateGroup);
     Ok(Reply::Ok)
 }
 
 /// `XGROUP SETID key group id|$ [ENTRIESREAD entries-read]`
 pub fn set_id(call: &Call<'_>, stream: &mut Stream<'_>) -> Result<Reply, Reply> {
-    let (entries_read, _) = options(call.arguments, false)?;
+    let Options { entries_read, .. } = options(call.arguments, stream, false)?;
     let (group, id) = (named(call.arguments, stream)?, &call.arguments[4]);
     let last_id = if *id == "$" { stream.header.last_id } else { Id::parse_bound(id, 0)? };
-    stream.put_group(group, Group { last_id, entries_read });
+    let has_time_index = stream.group(group).is_some_and(|group| group.has_time_index);
+stream.put_group(group, Group { last_id, entries_read, has_time_index });
     stream.emit(Event::SetGroupId);
     Ok(Reply::Ok)
 }

@@ -1,5 +1,6 @@
 //! Stream IDs, and their forms as command arguments.
 
+use crate::command::arguments::parse_integer;
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 
@@ -78,4 +79,11 @@ impl Id {
 /// The error for an argument that is not an ID.
 pub fn invalid() -> Reply {
     Reply::error("ERR Invalid stream ID specified as stream command argument")
+}
+
+/// Consumes the arguments after `IDS`: a count and that many IDs, which it returns unparsed.
+pub fn take_list<'a>(rest: &mut &'a [Bytes], bad_count: &str, too_few: &str) -> Result<&'a [Bytes], Reply> {
+    let count = rest.split_off_first().and_then(|count| parse_integer(count)).filter(|count| *count > 0);
+    let count = count.ok_or_else(|| Reply::error(bad_count))? as usize;
+    rest.split_off(..count).ok_or_else(|| Reply::error(too_few))
 }

@@ -1,8 +1,11 @@
 //! `XINFO`, which describes a stream, its groups and their consumers.
+//!
+//! The fields that Redis 8 has added come last, so that the others keep their positions in a RESP2 reply.
 
 use super::groups::{named, subcommand_syntax_error};
 use super::lag::Progress;
 use super::layout::{Group, NODE_ENTRIES, Stream, first};
+use super::producers::{self, Idempotency};
 use crate::command::arguments::{integer, is};
 use crate::command::collection::Call;
 use crate::command::collection::held::number;
@@ -18,10 +21,6 @@ fn map(fields: impl IntoIterator<Item = Field>) -> Reply {
     Reply::Map(fields.into_iter().map(|(name, value)| (Reply::Bulk(name.into()), value)).collect())
 }
 
-fn require_key(stream: &Stream<'_>) -> Result<(), Reply> {
-    if stream.exists() { Ok(()) } else { Err(Reply::error("ERR no such key")) }
-}
-
 /// Counts the memory of one element of the reply.
 fn counted(stream: &mut Stream<'_>, reply: Reply) -> Result<Reply, Reply> {
     stream.reserve(reply.bytes()).map(|()| reply)
@@ -29,7 +28,7 @@ fn counted(stream: &mut Stream<'_>, reply: Reply) -> Result<Reply, Reply> {
 
 /// `XINFO STREAM key [FULL [COUNT count]]`
 pub fn stream(call: &Call<'_>, stream: &mut Stream<'_>) -> Result<Reply, Reply> {
-    require_key(stream)?;
+    stream.require_key()?;
     let full_count = match &call.arguments[3..] {
         [] => None,
         [full] if is(full, "FULL") => Some(DEFAULT_COUNT),
@@ -56,12 +55,27 @@ pub fn stream(call: &Call<'_>, stream: &mut Stream<'_>) -> Result<Reply, Reply> 
         for (name, entry) in [("first-entry", stream.entries(ranks).next()), ("last-entry", stream.last_entry())] {
             fields.push((name, entry.map_or(Ok(Reply::Null), |(id, entry)| stream.entry_reply(id, &entry))?));
         }
+fields.extend(idempotency(stream, call.now_ms));
         return Ok(map(fields));
     };
     fields.push(("entries", Reply::Array(stream.entry_replies(first(ranks, count))?)));
     let groups = stream.groups().map(|(name, group)| full_group(stream, &name, group, count));
     fields.push(("groups", Reply::Array(groups.collect::<Result<_, _>>()?)));
+fields.extend(idempotency(stream, call.now_ms));
     Ok(map(fields))
+}
+
+fn idempotency(stream: &Stream<'_>, now_ms: u64) -> [Field; 6] {
+    let Idempotency { duration_s, max_size, added, duplicates } = Idempotency::of(stream);
+    let (producers, ids) = producers::tracked(stream, now_ms);
+    [
+        ("idmp-duration", Reply::Integer(duration_s as i64)),
+        ("idmp-maxsize", Reply::Integer(max_size as i64)),
+        ("pids-tracked", number(producers)),
+        ("iids-tracked", number(ids)),
+        ("iids-added", Reply::Integer(added as i64)),
+        ("iids-duplicates", Reply::Integer(duplicates as i64)),
+    ]
 }
 
 fn position(stream: &Stream<'_>, group: Group) -> [Field; 3] {
@@ -87,6 +101,7 @@ fn full_group(stream: &mut Stream<'_>, name: &Bytes, group: Group, count: usize)
     fields.extend(position(stream, group));
     fields.extend(full_pending(stream, name, None, count)?);
     fields.push(("consumers", Reply::Array(consumers)));
+fields.push(("nacked-count", number(stream.released_ranks(name).len())));
     Ok(map(fields))
 }
 
@@ -109,7 +124,7 @@ fn full_pending(
 
 /// `XINFO GROUPS key`
 pub fn groups(_call: &Call<'_>, stream: &mut Stream<'_>) -> Result<Reply, Reply> {
-    require_key(stream)?;
+    stream.require_key()?;
     let replies = stream.groups().map(|(name, group)| {
         let fields = [
             ("name", Reply::Bulk(name.clone())),
@@ -124,7 +139,7 @@ pub fn groups(_call: &Call<'_>, stream: &mut Stream<'_>) -> Result<Reply, Reply>
 
 /// `XINFO CONSUMERS key group`
 pub fn consumers(call: &Call<'_>, stream: &mut Stream<'_>) -> Result<Reply, Reply> {
-    require_key(stream)?;
+    stream.require_key()?;
     let (group, since) = (named(call.arguments, stream)?, |ms: u64| call.now_ms.saturating_sub(ms) as i64);
     let replies = stream.consumers(group).map(|(name, consumer)| {
         let reply = map([

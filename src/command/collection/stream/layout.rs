@@ -1,16 +1,22 @@
 //! Stores a stream as the members of one collection, which are ordered by name.
 //!
 //! ```text
-//! record     name                          value
-//! header     0                             last ID, greatest deleted ID, u64 entries added
-//! group      1, group                      last delivered ID, u64 entries read
-//! consumer   2, [group], consumer          u64 seen time, u64 active time
-//! pending    3, [group], ID                u64 delivery time, u64 deliveries, consumer
-//! owned      4, [group], [consumer], ID    nothing: it indexes the pending entries by consumer
-//! entry      5, ID                         [field], [value], ...
+//! record       name                                  value
+//! header       0                                     last ID, greatest deleted ID, u64 entries added
+//! idempotency  0, 1                                  u64 seconds, u64 maximum size, u64 IDs added, u64 duplicates
+//! producer     0, 2, its newest ID, producer         nothing
+//! history      0, 3, [producer], ID, idempotent ID   nothing
+//! sent         0, 4, [producer], idempotent ID       ID
+//! released     0, 5, [group], u64 position, ID       nothing: it orders the pending entries without a consumer
+//! by time      0, 6, [group], u64 delivery time, ID  nothing: it orders the other pending entries
+//! group        1, group                              last delivered ID, u64 entries read, 1 if it indexes by time
+//! consumer     2, [group], consumer                  u64 seen time, u64 active time
+//! pending      3, [group], ID                        u8 queue, u56 delivery time or position, u64 deliveries, consumer
+//! owned        4, [group], [consumer], ID            nothing: it indexes the pending entries by consumer
+//! entry        5, ID                                 [field], [value], ...
 //! ```
 //! Numbers are big-endian, an ID has 16 bytes, and `[x]` is `x` after its length as a u32. An unknown number is
-//! `u64::MAX`.
+//! `u64::MAX`. The entries must come last, so the records for the features of Redis 8 extend the tag of the header.
 //!
 //! # Contract
 //! - Every change rewrites the header, which also keeps an empty stream alive.
@@ -35,7 +41,21 @@ pub(in crate::command) const PENDING: u8 = 3;
 pub(in crate::command) const OWNED: u8 = 4;
 pub(in crate::command) const ENTRY: u8 = 5;
 
-const ID_BYTES: usize = 16;
+pub(in crate::command) const IDEMPOTENCY: &[u8] = &[HEADER, 1];
+pub(in crate::command) const PRODUCER: &[u8] = &[HEADER, 2];
+pub(in crate::command) const HISTORY: &[u8] = &[HEADER, 3];
+pub(in crate::command) const SENT: &[u8] = &[HEADER, 4];
+pub(in crate::command) const RELEASED: &[u8] = &[HEADER, 5];
+pub(in crate::command) const BY_TIME: &[u8] = &[HEADER, 6];
+
+/// Delivery counts stop here, so that an entry stays recognizable after `XNACK FATAL`.
+pub const DELIVERIES_MAX: u64 = i64::MAX as u64;
+
+/// The width of a pending entry's delivery time or position.
+const TIME_BITS: u32 = 56;
+const TIME_MAX: u64 = (1 << TIME_BITS) - 1;
+
+pub(super) const ID_BYTES: usize = 16;
 const UNKNOWN: u64 = u64::MAX;
 
 /// The number of entries in one node of a Redis stream, by default (`stream-node-max-entries`).
@@ -49,7 +69,7 @@ pub fn is_consumer(name: &[u8]) -> bool {
     name.first() == Some(&CONSUMER)
 }
 
-/// Whether a member has the layout of one of the records above.
+/// Whether a member has the layout of one of the records above. The index by time is never restored.
 pub fn is_record(Member { name, value }: &Member) -> bool {
     fn after_sized(bytes: &[u8]) -> Option<&[u8]> {
         let (length, rest) = bytes.split_first_chunk()?;
@@ -59,12 +79,30 @@ pub fn is_record(Member { name, value }: &Member) -> bool {
     let after_pairs = || std::iter::successors(Some(&value[..]), |rest| after_sized(after_sized(rest)?));
     match (&name[..], value.len()) {
         ([HEADER], 40) | ([GROUP, ..], 24) => true,
+        ([HEADER, _, rest @ ..], length) => match (&name[..2], length) {
+            (IDEMPOTENCY, 32) => rest.is_empty(),
+            (PRODUCER, 0) => rest.len() >= ID_BYTES,
+            (HISTORY, 0) => after_sized(rest).is_some_and(|ids| ids.len() >= ID_BYTES),
+            (SENT, ID_BYTES) => after_sized(rest).is_some(),
+            (RELEASED, 0) => is_id(after_sized(rest).and_then(|rest| rest.get(size_of::<u64>()..))),
+            _ => false,
+        },
         ([CONSUMER, rest @ ..], 16) => after_sized(rest).is_some(),
         ([PENDING, rest @ ..], 16..) => is_id(after_sized(rest)),
         ([OWNED, rest @ ..], 0) => is_id(after_sized(rest).and_then(after_sized)),
         ([ENTRY, id @ ..], 1..) => is_id(Some(id)) && after_pairs().any(<[u8]>::is_empty),
         _ => false,
     }
+}
+
+/// Whether the member with this name belongs to a feature of Redis 8, which release 0bff53c1 does not know.
+pub fn is_extension(name: &[u8]) -> bool {
+    matches!(name, [HEADER, _, ..])
+}
+
+/// Whether the member with this name records a producer or an idempotent ID, both of which expire.
+pub fn is_expiring(name: &[u8]) -> bool {
+    [PRODUCER, HISTORY, SENT].iter().any(|tag| name.starts_with(tag))
 }
 
 /// Whether the member with this name is a consumer group.
@@ -95,6 +133,16 @@ pub struct Group {
     pub last_id: Id,
     /// The number of entries ever added up to `last_id`, if it is known.
     pub entries_read: Option<u64>,
+    /// Whether its pending entries are indexed by their delivery time.
+    pub has_time_index: bool,
+}
+
+impl Group {
+    /// A pending entry of one of the group's consumers.
+    pub fn delivery(self, consumer: &Bytes, delivered_ms: u64, deliveries: u64) -> Pending {
+        let queue = if self.has_time_index { Queue::ByTime } else { Queue::None };
+        Pending { delivered_ms, deliveries: deliveries.min(DELIVERIES_MAX), consumer: consumer.clone(), queue }
+    }
 }
 
 /// A consumer's times, in Unix milliseconds.
@@ -115,6 +163,60 @@ pub struct Pending {
     pub deliveries: u64,
     /// The consumer that owns it.
     pub consumer: Bytes,
+    /// Where `XREADGROUP` with `CLAIM` finds it.
+    pub queue: Queue,
+}
+
+/// The index in which a pending entry waits to be claimed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Queue {
+    /// Its group has no index by time.
+    None,
+    /// It is indexed by its delivery time.
+    ByTime,
+    /// It has no consumer, and has this position among the entries that `XNACK` has released.
+    Released(u64),
+}
+
+impl Pending {
+    /// An entry that no consumer owns.
+    pub fn released(position: u64, deliveries: u64) -> Pending {
+        Pending { delivered_ms: 0, deliveries, consumer: Bytes::new(), queue: Queue::Released(position) }
+    }
+
+    /// The time since its last delivery, or `None` if it has been released.
+    pub fn idle_ms(&self, now_ms: u64) -> Option<u64> {
+        (!matches!(self.queue, Queue::Released(_))).then(|| now_ms.saturating_sub(self.delivered_ms))
+    }
+
+    /// Whether it has been released, or has been idle for at least `min_idle_ms`.
+    pub fn is_idle(&self, min_idle_ms: u64, now_ms: u64) -> bool {
+        self.idle_ms(now_ms).is_none_or(|idle_ms| idle_ms >= min_idle_ms)
+    }
+
+    fn encoded(&self) -> Bytes {
+        let (queue, time) = match self.queue {
+            Queue::None => (0_u64, self.delivered_ms),
+            Queue::ByTime => (1, self.delivered_ms),
+            Queue::Released(position) => (2, position),
+        };
+        let start = (queue << TIME_BITS) | time.min(TIME_MAX);
+        [&start.to_be_bytes()[..], &self.deliveries.to_be_bytes(), &self.consumer[..]].concat().into()
+    }
+
+    /// The names of the records that index it.
+    fn index_names(&self, group: &[u8], id: Id) -> impl Iterator<Item = Bytes> + use<> {
+        let owned = || with_id(&prefix(OWNED, &[group, &self.consumer]), id);
+        let queued = |tag: &[u8], time: u64| {
+            Bytes::from([&sized(tag, group)[..], &time.min(TIME_MAX).to_be_bytes(), &id.0.to_be_bytes()].concat())
+        };
+        let (name, other) = match self.queue {
+            Queue::None => (owned(), None),
+            Queue::ByTime => (owned(), Some(queued(BY_TIME, self.delivered_ms))),
+            Queue::Released(position) => (queued(RELEASED, position), None),
+        };
+        std::iter::once(name).chain(other)
+    }
 }
 
 /// The fields and values of an entry, as they are stored.
@@ -168,6 +270,11 @@ impl<'a> Stream<'a> {
     /// Whether the key existed before the command.
     pub fn exists(&self) -> bool {
         self.members.count() > 0
+    }
+
+    /// Fails if the key does not exist.
+    pub fn require_key(&self) -> Result<(), Reply> {
+        if self.exists() { Ok(()) } else { Err(Reply::error("ERR no such key")) }
     }
 
     /// Records a keyspace event.
@@ -263,9 +370,8 @@ impl<'a> Stream<'a> {
 
     /// Removes the members with these ranks.
     pub fn remove_ranks(&mut self, ranks: Range<usize>) -> Result<(), Reply> {
-        let members = self.members;
-        members.members_at(ranks).try_for_each(|member| {
-            self.changes.insert(member.name, None);
+        self.names(ranks).try_for_each(|name| {
+            self.changes.insert(name, None);
             self.reserve(0)
         })
     }
@@ -286,17 +392,16 @@ impl<'a> Stream<'a> {
     }
 
     /// Creates or updates a group.
-    pub fn put_group(&mut self, group: &[u8], Group { last_id, entries_read }: Group) {
-        let value = [&last_id.0.to_be_bytes()[..], &entries_read.unwrap_or(UNKNOWN).to_be_bytes()].concat();
+    pub fn put_group(&mut self, group: &[u8], Group { last_id, entries_read, has_time_index }: Group) {
+let flag: &[u8] = if has_time_index { &[1] } else { &[] };
+        let value = [&last_id.0.to_be_bytes()[..], &entries_read.unwrap_or(UNKNOWN).to_be_bytes(), flag].concat();
         self.changes.insert([&[GROUP], group].concat().into(), Some(value.into()));
     }
 
     /// Removes a group with its consumers and pending entries.
     pub fn remove_group(&mut self, group: &[u8]) -> Result<(), Reply> {
         self.changes.insert([&[GROUP], group].concat().into(), None);
-        [CONSUMER, PENDING, OWNED]
-            .into_iter()
-            .try_for_each(|tag| self.remove_ranks(self.within(&prefix(tag, &[group]))))
+[RELEASED, BY_TIME, &[CONSUMER], &[PENDING], &[OWNED]].into_iter().try_for_each(|tag| self.remove_ranks(self.within(&sized(tag, group))))
     }
 
     /// The number of a group's consumers.
@@ -338,6 +443,11 @@ impl<'a> Stream<'a> {
         self.pending_ranks(group, consumer, Id::MIN, Id::MAX)
     }
 
+    /// The ranks of the records that order a group's released entries.
+    pub fn released_ranks(&self, group: &[u8]) -> Range<usize> {
+        self.within(&sized(RELEASED, group))
+    }
+
     /// The pending entries of a group that have these [ranks](Stream::pending_ranks).
     pub fn pending_at(&self, group: &[u8], ranks: Range<usize>) -> impl Iterator<Item = (Id, Pending)> + use<'a> {
         let (members, prefix) = (self.members, prefix(PENDING, &[group]));
@@ -355,32 +465,67 @@ impl<'a> Stream<'a> {
 
     /// Makes an entry pending, and takes it away from its previous owner.
     pub fn put_pending(&mut self, group: &[u8], id: Id, pending: &Pending) -> Result<(), Reply> {
-        let Pending { delivered_ms, deliveries, consumer } = pending;
-        self.reserve(2 * (group.len() + consumer.len()) + DECODED_MEMBER_BYTES)?;
-        self.remove_pending(group, id);
-        let value = [&delivered_ms.to_be_bytes()[..], &deliveries.to_be_bytes(), consumer].concat();
-        self.changes.insert(with_id(&prefix(PENDING, &[group]), id), Some(value.into()));
-        self.changes.insert(with_id(&prefix(OWNED, &[group, consumer]), id), Some(Bytes::new()));
+        let records = if pending.queue == Queue::ByTime { 4 } else { 2 };
+        self.reserve(records * group.len() + 2 * pending.consumer.len() + (records - 1) * DECODED_MEMBER_BYTES)?;
+        let name = with_id(&prefix(PENDING, &[group]), id);
+        self.unindex_pending(&name, group, id);
+        self.changes.insert(name, Some(pending.encoded()));
+        self.changes.extend(pending.index_names(group, id).map(|name| (name, Some(Bytes::new()))));
         Ok(())
     }
 
     /// Removes a pending entry, and returns whether it existed.
     pub fn remove_pending(&mut self, group: &[u8], id: Id) -> bool {
-        let Some(pending) = self.pending(group, id) else { return false };
-        self.changes.insert(with_id(&prefix(PENDING, &[group]), id), None);
-        self.changes.insert(with_id(&prefix(OWNED, &[group, &pending.consumer]), id), None);
+        let name = with_id(&prefix(PENDING, &[group]), id);
+        let exists = self.unindex_pending(&name, group, id);
+        if exists {
+            self.changes.insert(name, None);
+        }
+        exists
+    }
+
+    /// Removes the records that index the pending entry with this name, and returns whether it exists.
+    fn unindex_pending(&mut self, name: &[u8], group: &[u8], id: Id) -> bool {
+        let Some(pending) = self.get(name).map(pending_of) else { return false };
+        self.changes.extend(pending.index_names(group, id).map(|name| (name, None)));
         true
     }
 
-    fn get(&self, name: &[u8]) -> Option<Bytes> {
+    pub(super) fn get(&self, name: &[u8]) -> Option<Bytes> {
         self.changes.get(name).cloned().unwrap_or_else(|| self.members.value(name))
     }
 
+    /// Stores a record, or removes it if there is no value.
+    pub(super) fn set(&mut self, name: Bytes, value: Option<Bytes>) {
+        self.changes.insert(name, value);
+    }
+
+    /// The names of the records with these ranks.
+    pub fn names(&self, ranks: Range<usize>) -> impl Iterator<Item = Bytes> + use<'a> {
+        let members = self.members;
+        (!ranks.is_empty()).then(|| members.members_at(ranks)).into_iter().flatten().map(|member| member.name)
+    }
+
+    /// The name of the last record with one of these ranks.
+    pub(super) fn last_name(&self, mut ranks: Range<usize>) -> Option<Bytes> {
+        self.members.member_at(ranks.next_back()?).map(|member| member.name)
+    }
+
     /// The ranks of the names that start with `prefix`.
-    fn within(&self, prefix: &[u8]) -> Range<usize> {
+    pub fn within(&self, prefix: &[u8]) -> Range<usize> {
+        self.rank(prefix)..self.rank_after(prefix)
+    }
+
+    /// The number of names that are less than this one.
+    pub(super) fn rank(&self, name: &[u8]) -> usize {
+        self.members.rank(name)
+    }
+
+    /// The rank that follows all names that start with `prefix`.
+    pub(super) fn rank_after(&self, prefix: &[u8]) -> usize {
         // The first byte of a prefix is a small tag, so there is always a byte to increment.
         let last = prefix.iter().rposition(|byte| *byte < u8::MAX).unwrap_or_default();
-        self.members.rank(prefix)..self.members.rank(&[&prefix[..last], &[prefix[last] + 1]].concat())
+        self.rank(&[&prefix[..last], &[prefix[last] + 1]].concat())
     }
 
     /// The ranks of the names that consist of `prefix` and an ID from `start` to `end`.
@@ -401,12 +546,18 @@ fn put_sized(out: &mut Vec<u8>, bytes: &[u8]) {
 }
 
 pub(in crate::command) fn prefix(tag: u8, names: &[&[u8]]) -> Vec<u8> {
-    let mut prefix = vec![tag];
+    let mut prefix = Vec::with_capacity(1 + names.iter().map(|name| size_of::<u32>() + name.len()).sum::<usize>());
+prefix.push(tag);
     names.iter().for_each(|name| put_sized(&mut prefix, name));
     prefix
 }
 
-fn with_id(prefix: &[u8], id: Id) -> Bytes {
+/// A tag, followed by the length of a name and the name.
+pub(in crate::command) fn sized(tag: &[u8], name: &[u8]) -> Vec<u8> {
+    [tag, &(name.len() as u32).to_be_bytes(), name].concat()
+}
+
+pub(super) fn with_id(prefix: &[u8], id: Id) -> Bytes {
     [prefix, &id.0.to_be_bytes()].concat().into()
 }
 
@@ -432,7 +583,7 @@ pub fn known(number: u64) -> Option<u64> {
 }
 
 pub(in crate::command) fn group_of(mut value: Bytes) -> Group {
-    Group { last_id: take_id(&mut value), entries_read: known(take_number(&mut value)) }
+    Group { last_id: take_id(&mut value), entries_read: known(take_number(&mut value)), has_time_index: !value.is_empty() }
 }
 
 pub(in crate::command) fn consumer_of(mut value: Bytes) -> Consumer {
@@ -440,5 +591,11 @@ pub(in crate::command) fn consumer_of(mut value: Bytes) -> Consumer {
 }
 
 pub(in crate::command) fn pending_of(mut value: Bytes) -> Pending {
-    Pending { delivered_ms: take_number(&mut value), deliveries: take_number(&mut value), consumer: value }
+    let (start, deliveries) = (take_number(&mut value), take_number(&mut value));
+    let queue = match start >> TIME_BITS {
+        1 => Queue::ByTime,
+        2 => return Pending::released(start & TIME_MAX, deliveries),
+        _ => Queue::None,
+    };
+    Pending { delivered_ms: start & TIME_MAX, deliveries, consumer: value, queue }
 }

@@ -44,10 +44,10 @@ pub fn xpending(call: &Call<'_>, stream: &mut Stream<'_>) -> Result<Reply, Reply
     let ranks = stream.pending_ranks(group, consumer.first().map(|name| &name[..]), start, end);
     let ranks = if min_idle_ms == 0 { ranks.start..ranks.start + ranks.len().min(count) } else { ranks };
     let mut replies = Vec::new();
-    let is_idle = |(_, pending): &(Id, Pending)| idle_ms(pending, call.now_ms) >= min_idle_ms;
+    let is_idle = |(_, pending): &(Id, Pending)| pending.is_idle(min_idle_ms, call.now_ms);
     for (id, pending) in stream.pending_at(group, ranks).filter(is_idle).take(count) {
         stream.reserve(pending.consumer.len())?;
-        let (idle, deliveries) = (idle_ms(&pending, call.now_ms) as i64, pending.deliveries as i64);
+        let (idle, deliveries) = (pending.idle_ms(call.now_ms).map_or(-1, |ms| ms as i64), pending.deliveries as i64);
         let consumer = Reply::Bulk(pending.consumer);
         replies.push(Reply::Array(vec![id.reply(), consumer, Reply::Integer(idle), Reply::Integer(deliveries)]));
     }
@@ -69,10 +69,6 @@ fn summary(stream: &mut Stream<'_>, group: &[u8]) -> Result<Reply, Reply> {
     }
     let id_at = |rank: usize| stream.pending_at(group, rank..rank + 1).next().map_or(Reply::Null, |(id, _)| id.reply());
     Ok(Reply::Array(vec![number(ranks.len()), id_at(ranks.start), id_at(ranks.end - 1), Reply::Array(consumers)]))
-}
-
-fn idle_ms(pending: &Pending, now_ms: u64) -> u64 {
-    now_ms.saturating_sub(pending.delivered_ms)
 }
 
 /// How `XCLAIM` or `XAUTOCLAIM` transfers entries.
@@ -99,10 +95,9 @@ impl<'a> Claim<'a> {
     }
 
     /// Gives the consumer an entry with `deliveries` earlier deliveries, and returns its part of the reply.
-    fn take(&self, stream: &mut Stream<'_>, id: Id, fields: &Fields, deliveries: u64) -> Result<Reply, Reply> {
+    fn take(&self, stream: &mut Stream<'_>, group: Group, id: Id, fields: &Fields, deliveries: u64) -> Result<Reply, Reply> {
         let deliveries = self.deliveries.unwrap_or(deliveries.saturating_add(u64::from(!self.returns_only_ids)));
-        let pending = Pending { delivered_ms: self.delivered_ms, deliveries, consumer: self.consumer.clone() };
-        stream.put_pending(self.group, id, &pending)?;
+stream.put_pending(self.group, id, &group.delivery(self.consumer, self.delivered_ms, deliveries))?;
         if self.returns_only_ids { Ok(id.reply()) } else { stream.entry_reply(id, fields) }
     }
 }
@@ -152,11 +147,11 @@ pub fn xclaim(call: &Call<'_>, stream: &mut Stream<'_>) -> Result<Reply, Reply> 
             continue;
         };
         let deliveries = match stream.pending(claim.group, id) {
-            Some(pending) if idle_ms(&pending, call.now_ms) >= claim.min_idle_ms => pending.deliveries,
+            Some(pending) if pending.is_idle(claim.min_idle_ms, call.now_ms) => pending.deliveries,
             None if is_forced => 1,
             _ => continue,
         };
-        claimed.push(claim.take(stream, id, &fields, deliveries)?);
+        claimed.push(claim.take(stream, group, id, &fields, deliveries)?);
     }
     see_consumer(stream, claim.group, claim.consumer, call.now_ms, !claimed.is_empty());
     Ok(Reply::Array(claimed))
@@ -175,7 +170,7 @@ pub fn xautoclaim(call: &Call<'_>, stream: &mut Stream<'_>) -> Result<Reply, Rep
         let value = parse_integer(value).filter(|count| (1..=CLAIM_COUNT_MAX).contains(count));
         count = value.ok_or_else(|| Reply::error("ERR COUNT must be > 0"))? as usize;
     }
-    groups::find(stream, &call.arguments[1], claim.group, "")?;
+    let group = groups::find(stream, &call.arguments[1], claim.group, "")?;
     let mut candidates = stream.pending_at(claim.group, stream.pending_ranks(claim.group, None, start, Id::MAX));
     let (mut claimed, mut deleted) = (Vec::new(), Vec::new());
     for (id, pending) in candidates.by_ref().take(count * ATTEMPTS_PER_CLAIM) {
@@ -185,8 +180,8 @@ pub fn xautoclaim(call: &Call<'_>, stream: &mut Stream<'_>) -> Result<Reply, Rep
                 stream.remove_pending(claim.group, id);
                 deleted.push(id.reply());
             }
-            Some(_) if idle_ms(&pending, call.now_ms) < claim.min_idle_ms => {}
-            Some(fields) => claimed.push(claim.take(stream, id, &fields, pending.deliveries)?),
+            Some(_) if !pending.is_idle(claim.min_idle_ms, call.now_ms) => {}
+            Some(fields) => claimed.push(claim.take(stream, group, id, &fields, pending.deliveries)?),
         }
         if claimed.len() + deleted.len() == count {
             break;
