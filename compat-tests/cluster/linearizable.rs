@@ -2,7 +2,7 @@
 //!
 //! Clients send random commands, transactions and scripts to the same pair of keys through all nodes ([`commands`],
 //! [`workload`], [`clients`]). The test then searches for an order of each pair's [`history`] ([`checker`]) in which a
-//! real Redis ([`model`]) returns the same replies. The nodes have default settings, unequal links and wrong clocks.
+//! sequential [`model`] returns the same replies. The nodes have default settings, unequal links and wrong clocks.
 //!
 //! `LINEARIZABLE_SEED` selects other commands, but the interleaving still depends on the machine. `LINEARIZABLE_ROUNDS`
 //! multiplies the number of rounds.
@@ -27,14 +27,15 @@ mod clients;
 mod commands;
 mod history;
 mod model;
+mod redis_8;
 mod workload;
 
 use crate::harness::cluster::Cluster;
 use crate::harness::info;
+use crate::harness::reference::Reference;
 use crate::harness::resp::Value;
 use clients::Clients;
-use commands::{ANY_TYPE_WRITES, EXEMPT, kinds};
-use model::Redis;
+use commands::{ANY_TYPE_WRITES, EXEMPT, Kind};
 use std::collections::BTreeSet;
 
 /// The number of clients that use a pair of keys at once. The search grows exponentially with it.
@@ -45,6 +46,10 @@ const VICTIM: usize = 2;
 const DISTANCES_MS: [u64; 6] = [0, 5, 1, 0, 2, 1];
 /// The nodes with wrong clocks. Only the last offset exceeds `max-clock-drift-ms`, so that the node corrects it.
 const CLOCKS_AHEAD_MS: [(usize, i64); 3] = [(1, -150), (2, 100), (4, 3_600_000)];
+
+fn kinds() -> Vec<Kind> {
+    commands::kinds().into_iter().chain(redis_8::kinds()).collect()
+}
 
 /// A cluster and its clients. Each step checks the history so far, so a failure names the step that caused it.
 struct Test {
@@ -60,7 +65,7 @@ impl Test {
         }
         cluster.start_and_settle();
         let addresses = cluster.nodes.iter().map(|node| node.address).collect();
-        let clients = Clients::new(addresses, CLIENTS, |prefix| cluster.key_where(prefix, |homes| homes[0] == VICTIM));
+        let clients = Clients::new(kinds(), addresses, CLIENTS, |prefix| cluster.key_where(prefix, |homes| homes[0] == VICTIM));
         assert!(info::total(&cluster, "indexes_bytes") > 0, "no collection is large enough to be paged");
         for (one, one_ms) in DISTANCES_MS.iter().enumerate() {
             for (other, other_ms) in DISTANCES_MS.iter().enumerate() {
@@ -133,17 +138,20 @@ fn every_write_command_is_sent_or_exempt() {
 /// A failure here is a mistake in the checker.
 #[test]
 fn on_redis() {
-    let redis = Redis::start();
-    let mut clients = Clients::new(vec![redis.address], CLIENTS, str::to_owned);
-    clients.run(2);
-    clients.check("on Redis");
+    for reference in [Reference::Redis7, Reference::Redis8, Reference::Valkey] {
+        let Some(server) = reference.start() else { continue };
+        let kinds = kinds().into_iter().filter(|kind| kind.model == reference).collect();
+        let mut clients = Clients::new(kinds, vec![server.address], CLIENTS, str::to_owned);
+        clients.run(2);
+        clients.check(&format!("on {reference:?}"));
+    }
 }
 
 /// A failure here is a reply that differs from Redis's, and not a race between clients.
 #[test]
 fn with_one_client() {
     let cluster = Cluster::single(&[]);
-    let mut clients = Clients::new(vec![cluster.nodes[0].address], 1, str::to_owned);
+    let mut clients = Clients::new(kinds(), vec![cluster.nodes[0].address], 1, str::to_owned);
     clients.run(4);
     clients.check("with one client");
 }
@@ -151,7 +159,7 @@ fn with_one_client() {
 #[test]
 fn on_one_node_with_two_threads() {
     let cluster = Cluster::single(&[("io-threads", "2")]);
-    let mut clients = Clients::new(vec![cluster.nodes[0].address], CLIENTS, str::to_owned);
+    let mut clients = Clients::new(kinds(), vec![cluster.nodes[0].address], CLIENTS, str::to_owned);
     clients.run(6);
     clients.run_beside_slow_script();
     clients.check("on one node");

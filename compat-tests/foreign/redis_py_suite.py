@@ -24,12 +24,17 @@ PLAIN = {
     "test_cluster": 28,
     "test_scripting": 18,
     "test_lock": 32,
+    "test_hash": 45,
+    "test_json": 53,
+    "test_bloom": 25,
 }
 # And how many by a cluster client, of so many nodes.
 CLUSTER = {"test_cluster": 275, "test_scripting": 18, "test_lock": 32}
 CLUSTER_NODES = 3
 # Marks of tests that need other servers than one Redis, or a cluster of them.
 OTHER_SERVERS = ["redismod", "ssl", "replica", "cp_integration", "multidb_integration"]
+# These files test modules whose commands Dynamis has, so their tests run despite the mark `redismod`.
+MODULE_FILES = ["test_json", "test_bloom"]
 TEST_SECONDS, FILE_SECONDS = 30, 300
 
 
@@ -50,10 +55,13 @@ def run(files: list[str], subject, entries: list[Entry], clustered: bool, at_onc
 def run_one(folder: Path, file: str, port: int, not_run: list[str], clustered: bool, only: list[str]) -> list[Test]:
     """One file on the server at a port."""
     marks = [*OTHER_SERVERS, "onlynoncluster" if clustered else "onlycluster"]
+    if file in MODULE_FILES:
+        marks.remove("redismod")
     environment = {"PYTHONPATH": str(HERE)}
     with tempfile.NamedTemporaryFile(suffix=".xml") as report:
         command = [str(PYTHON), "-m", "pytest", "-q", "-p", "pytest_plugin", "-p", "no:cacheprovider", f"--timeout={TEST_SECONDS}", "--tb=native"]
         command += [f"--redis-url=redis://127.0.0.1:{port}/0", f"--redis-cluster-nodes={CLUSTER_NODES}", f"--junitxml={report.name}"]
+        command += [f"--redis-mod-url=redis://127.0.0.1:{port}/0"]
         command += ["-m", " and ".join(f"not {mark}" for mark in marks)]
         command += [f"--deselect=tests/{file}.py::{name}" for name in not_run]
         command += ["-k", " or ".join(only)] if only else []

@@ -1,6 +1,7 @@
 //! Real Redis and Valkey servers, whose replies the tests compare with those of Dynamis.
 
 use super::cluster::{Cluster, free_port};
+use super::node::{self, is_serving};
 use super::resp::Connection;
 use super::table::{Row, check};
 use super::{skipped, wait};
@@ -9,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use tempfile::TempDir;
 
-/// A server that `compat-tests/install` provides. None of them has JSON or Bloom filters.
+/// A server to compare with. `compat-tests/install` provides Redis and Valkey.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Reference {
     /// Redis 7.0, from Debian.
@@ -18,32 +19,40 @@ pub enum Reference {
     Redis8,
     /// Valkey 9.1, from conda-forge.
     Valkey,
+    /// A single Dynamis node. It is the sequential model of JSON and Bloom filters, which the other servers lack.
+    OneNode,
 }
 
 impl Reference {
     /// Starts an empty server. If it is not installed, this reports the test as skipped and returns `None`.
     pub fn start(self) -> Option<ReferenceServer> {
         let (dir, port) = (tempfile::tempdir().expect("a temporary directory"), free_port());
-        let mut command = Command::new("setpriv");
-        command.args(["--pdeathsig", "KILL", "--", "bash", "-c", r#"exec -a redis-server "$0" "$@""#]);
-        command.arg(self.program()?).args(["--bind", "127.0.0.1", "--port", &port.to_string(), "--save", ""]);
-        command.args(["--enable-debug-command", "yes"]).current_dir(&dir).stdout(Stdio::null());
+        let mut command = self.command()?;
+        command.args(["--bind", "127.0.0.1", "--port", &port.to_string(), "--enable-debug-command", "yes"]);
+        command.current_dir(&dir).stdout(Stdio::null());
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
         let server = ReferenceServer { address, process: command.spawn().expect("the server starts"), _dir: dir };
-        wait::until(&format!("{self:?} listens"), 30, || Connection::open(address).is_ok());
+        wait::until(&format!("{self:?} replies"), 30, || is_serving(address));
         Some(server)
     }
 
-    fn program(self) -> Option<PathBuf> {
-        // The versions must match those in operations/conda.py.
+    fn command(self) -> Option<Command> {
         let program = match self {
             // The package redis-tools contains the server as redis-check-rdb, which acts on the name it is called by.
-            Reference::Redis7 => return Some("redis-check-rdb".into()),
-            Reference::Redis8 => "redis-server-8.8.0/bin/redis-server",
-            Reference::Valkey => "valkey-server-9.1.0/bin/valkey-server",
+            Reference::Redis7 => "redis-check-rdb".into(),
+            Reference::Redis8 => from_conda("redis-server", "8.8.0")?,
+            Reference::Valkey => from_conda("valkey-server", "9.1.0")?,
+            Reference::OneNode => {
+                let mut command = node::command(None);
+                command.args(["--storage-engine", "memory", "--request-timeout-ms", "10000", "--cluster-view-port", "0"]);
+                command.args(["--cluster-port", &free_port().to_string()]).stderr(Stdio::null());
+                return Some(command);
+            }
         };
-        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("compat-tests/.conda").join(program);
-        if path.exists() { Some(path) } else { skipped(program, "run compat-tests/install with micromamba on PATH") }
+        let mut command = Command::new("setpriv");
+        command.args(["--pdeathsig", "KILL", "--", "bash", "-c", r#"exec -a redis-server "$0" --save '' "$@""#]);
+        command.arg(program);
+        Some(command)
     }
 
     /// Checks tables on this server and then on one node, in each version of RESP. Each table starts without keys.
@@ -64,6 +73,12 @@ impl Reference {
         let cluster = Cluster::single(&[("enable-debug-command", "yes")]);
         run("Dynamis", cluster.connect(0));
     }
+}
+
+/// Finds a program that `operations/conda.py` has installed. The version must match the one in that file.
+fn from_conda(name: &str, version: &str) -> Option<PathBuf> {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("compat-tests/.conda/{name}-{version}/bin/{name}"));
+    if path.exists() { Some(path) } else { skipped(name, "run compat-tests/install with micromamba on PATH") }
 }
 
 /// A server that runs until this is dropped, or until the thread that started it ends.

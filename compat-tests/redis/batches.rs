@@ -3,14 +3,17 @@
 //!
 //! Random sequences of all commands are sent in each way to clusters of one, three and five nodes. If
 //! `COMPAT_ORACLE=host:port` is set, the commands that Redis supports are also sent to that Redis server, which is
-//! emptied each time.
+//! emptied each time. [`topics`] compares the commands that Redis 7.0 lacks with Redis 8 and Valkey.
 //!
 //! `DYNAMIS_BATCHES_SECONDS` sets how long the test runs, and `DYNAMIS_BATCHES_SEED` selects the first sequence.
 
 mod collections;
 mod commands;
 mod forms;
+mod modules;
+mod redis_8;
 mod streams;
+mod topics;
 mod ways;
 
 use crate::harness::cluster::Cluster;
@@ -33,6 +36,10 @@ const COMPLAINTS_MAX: usize = 5;
 const TRIES: usize = 4;
 /// The longest sequence.
 const COMMANDS_MAX: usize = 16;
+
+fn variable(name: &str, default: u64) -> u64 {
+    std::env::var(name).map_or(default, |text| text.parse().expect(name))
+}
 
 /// Each new command needs request templates, or a reason for having none.
 #[test]
@@ -85,9 +92,8 @@ fn server_state_reflects_the_earlier_commands_of_a_batch() {
 
 #[test]
 fn pipelines_and_transactions_match_commands_sent_one_by_one() {
-    let wish = |name: &str, default: u64| std::env::var(name).map_or(default, |text| text.parse().expect(name));
-    let time = Duration::from_secs(wish("DYNAMIS_BATCHES_SECONDS", SECONDS));
-    let mut seed = wish("DYNAMIS_BATCHES_SEED", SEED);
+    let time = Duration::from_secs(variable("DYNAMIS_BATCHES_SECONDS", SECONDS));
+    let mut seed = variable("DYNAMIS_BATCHES_SEED", SEED);
     let redis = std::env::var("COMPAT_ORACLE")
         .ok()
         .map(|address| Server { address: address.parse().expect("COMPAT_ORACLE is host:port"), is_redis: true });
@@ -149,14 +155,13 @@ fn shrink(
     mut complaint: String,
     wrong: impl Fn(&[Request]) -> Option<String>,
 ) -> (Vec<Request>, String) {
-    let mut at = 0;
-    while at < sequence.len() {
+    // Later requests go first, because they may depend on earlier ones.
+    for at in (0..sequence.len()).rev() {
         let mut shorter = sequence.clone();
         shorter.remove(at);
         // A failure may be intermittent, so each candidate runs several times.
-        match (0..TRIES).find_map(|_| wrong(&shorter)) {
-            Some(found) => (sequence, complaint, at) = (shorter, found, 0),
-            None => at += 1,
+        if let Some(found) = (0..TRIES).find_map(|_| wrong(&shorter)) {
+            (sequence, complaint) = (shorter, found);
         }
     }
     (sequence, complaint)

@@ -1,9 +1,12 @@
 //! Simulated clients that write unique values and record the replies.
 
 use crate::availability::{self, MergingWrite, PROBES};
-use crate::connection::Connection;
+use crate::connection::{Connection, split};
 use crate::counting::{AMOUNTS, Addition, COUNTERS};
-use crate::faults::Plan;
+use crate::documents::Documents;
+use crate::faults::{Fault, Plan};
+use crate::field_expiry::{self, Fields};
+use crate::filters::{self, Filters};
 use crate::gathering::{ADDITIONS, Gathered, SETS};
 use crate::resp::Value;
 use crate::serializability::{KEYS, Transaction};
@@ -62,6 +65,12 @@ pub struct History {
     pub gathered: RefCell<Vec<Gathered>>,
     /// Every transaction that was sent, and the plain commands on their keys.
     pub transactions: RefCell<Vec<Transaction>>,
+    /// Every hash field that may have a deadline.
+    pub fields: RefCell<Fields>,
+    /// Every edit of a JSON document.
+    pub documents: RefCell<Documents>,
+    /// Every acknowledged addition to a Bloom filter.
+    pub filters: RefCell<Filters>,
     /// The result of checking each reply to a probe.
     pub probes: RefCell<Vec<Result<(), String>>>,
     /// The writes that must stay available during a network partition.
@@ -93,6 +102,7 @@ pub async fn run(plan: Rc<Plan>, history: Rc<History>) -> turmoil::Result {
         (Role::Sets, plan.gathering),
         (Role::Transactions, plan.transacting),
         (Role::Probes, plan.probing),
+(Role::Redis8, plan.redis_8),
     ];
     for (number, role) in roles.into_iter().flat_map(|(role, count)| std::iter::repeat_n(role, count)).enumerate() {
         history.running.set(history.running.get() + 1);
@@ -115,6 +125,7 @@ enum Role {
     Sets,
     Transactions,
     Probes,
+    Redis8,
 }
 
 struct Client {
@@ -140,10 +151,11 @@ impl Client {
                 Role::Sets => self.gather().await,
                 Role::Transactions => self.transact().await,
                 Role::Probes => self.probe().await,
+Role::Redis8 => self.use_redis_8().await,
             }
             let rest_ms = self.random.random_range(0..60);
             sleep(Duration::from_millis(rest_ms)).await;
-            if self.random.random_bool(if self.plan.blind > 0 || self.role == Role::Probes { 0.5 } else { 0.05 }) {
+            if self.random.random_bool(if self.plan.blind > 0 || matches!(self.role, Role::Probes | Role::Redis8) { 0.5 } else { 0.05 }) {
                 self.at = None;
             }
         }
@@ -227,6 +239,36 @@ impl Client {
         }
         let addition = ADDITIONS[self.random.random_range(0..ADDITIONS.len())];
         self.add_member(addition).await;
+    }
+
+    /// Edits a JSON document if one is due, and otherwise writes a hash field or adds to a Bloom filter.
+    async fn use_redis_8(&mut self) {
+        let elapsed_ms = now_ms() - self.start_ms;
+        let unix_ms = turmoil::since_epoch().expect("the simulation is running").as_millis() as i64;
+        let edit = self.history.documents.borrow_mut().next_edit(elapsed_ms);
+        match (edit, self.random.random_range(0..10)) {
+            (Some((key, element)), _) => {
+                let (_, reply) = self.attempt(&split(&format!("JSON.ARRAPPEND {key} . {element}"))).await;
+                self.history.documents.borrow_mut().record(&key, element, reply);
+            }
+            (None, 0..5) => {
+                let clocks_jump = self.plan.faults.iter().any(|planned| matches!(planned.fault, Fault::Jump(..)));
+                let write = self.history.fields.borrow_mut().draw(&mut self.random, unix_ms, clocks_jump);
+                let (_, reply) = self.attempt(&split(&write.line)).await;
+                self.history.fields.borrow_mut().record(write, &reply);
+            }
+            (None, 5..7) => {
+                let line = field_expiry::contended_write(&mut self.random, unix_ms);
+                self.ask(&split(&line)).await;
+            }
+            (None, _) => {
+                let item = self.new_value();
+                let (key, line) = filters::draw(&mut self.random, &item, elapsed_ms);
+                if self.attempt(&split(&line)).await.1.is_ok() {
+                    self.history.filters.borrow_mut().0.entry(key).or_default().push(item);
+                }
+            }
+        }
     }
 
     /// Reads some keys and appends a new token to some of them, in a transaction or with one plain command.
@@ -323,15 +365,23 @@ impl Client {
         outcome
     }
 
+    /// Returns the node that received a command, and either the reply or the way in which the command failed.
+    async fn attempt(&mut self, words: &[String]) -> (usize, Result<Value, Outcome>) {
+        match self.ask(words).await {
+            Asked::Replied(node, Value::Error(line)) if line.starts_with("NOQUORUM") => (node, Err(Outcome::Unsure(line))),
+            Asked::Replied(node, Value::Error(line)) => (node, Err(Outcome::Refused(line))),
+            Asked::Replied(node, reply) => (node, Ok(reply)),
+            Asked::NotSent => (usize::MAX, Err(Outcome::Refused("not sent".to_owned()))),
+            Asked::NoReply(node) => (node, Err(Outcome::Unsure("no reply".to_owned()))),
+        }
+    }
+
     async fn outcome(&mut self, words: &[String]) -> (usize, Outcome) {
-        let (node, reply) = match self.ask(words).await {
-            Asked::Replied(node, reply) => (node, reply),
-            Asked::NotSent => return (usize::MAX, Outcome::Refused("not sent".to_owned())),
-            Asked::NoReply(node) => return (node, Outcome::Unsure("no reply".to_owned())),
+        let (node, reply) = match self.attempt(words).await {
+            (node, Ok(reply)) => (node, reply),
+            (node, Err(outcome)) => return (node, outcome),
         };
         let outcome = match reply {
-            Value::Error(line) if line.starts_with("NOQUORUM") => Outcome::Unsure(line),
-            Value::Error(line) => Outcome::Refused(line),
             Value::Bulk(_) => Outcome::Acknowledged(Some(reply.text())),
             // A reply of zero means that the command changed nothing.
             Value::Integer(0) if self.role != Role::Counters => Outcome::Refused("nothing to delete".to_owned()),

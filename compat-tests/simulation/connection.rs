@@ -22,6 +22,14 @@ impl Connection {
         self.ask_all(&[words.to_vec()]).await
     }
 
+    /// Sends a command whose arguments are separated by spaces. An error reply is a failure.
+    pub async fn run(&mut self, line: &str) -> Result<Value> {
+        match self.ask(&split(line)).await? {
+            Value::Error(error) => Err(Error::other(format!("{line}: {error}"))),
+            reply => Ok(reply),
+        }
+    }
+
     /// Sends commands as one pipeline, and returns the reply to the last.
     pub async fn ask_all(&mut self, commands: &[Vec<String>]) -> Result<Value> {
         self.stream.write_all(&commands.iter().flat_map(|words| request(words)).collect::<Vec<u8>>()).await?;
@@ -60,6 +68,11 @@ impl Connection {
         self.input = rest.to_vec();
         Some(frame.try_into().expect("a valid reply"))
     }
+}
+
+/// Splits a command into its arguments at spaces.
+pub fn split(line: &str) -> Vec<String> {
+    line.split(' ').map(str::to_owned).collect()
 }
 
 /// Simulated clients speak RESP2, store only text, and send no command that returns a null array.

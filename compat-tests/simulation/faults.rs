@@ -95,6 +95,8 @@ pub struct Plan {
     pub transacting: usize,
     /// The number of additional clients that probe the permanent keys and add to collections of every type.
     pub probing: usize,
+    /// The number of additional clients that use field expiry, JSON documents and Bloom filters.
+    pub redis_8: usize,
     /// The percentage of string operations that are replaced by a `DYN.SET` without a context.
     pub blind: u32,
     /// The percentage of string operations that are replaced by `SET` or `DEL`, in equal shares.
@@ -130,6 +132,7 @@ impl Plan {
             gathering: if seed % GATHERING_EACH == GATHERING_EACH - 3 { 3 } else { 0 },
             transacting: if has_transactions(seed) { 6 } else { 0 },
             probing: usize::from(seed.is_multiple_of(2)),
+            redis_8: if has_redis_8(seed) { 4 } else { 0 },
             blind: 0,
             deletes: 0,
             exchange_ms: pick(random, &[500, 500, 2_500]),
@@ -363,6 +366,11 @@ impl Plan {
 /// Whether a seed has clients that run transactions.
 pub fn has_transactions(seed: u64) -> bool {
     seed % TRANSACTING_EACH == TRANSACTING_EACH / 2
+}
+
+/// Whether a seed has field expiry, JSON documents and Bloom filters. A third of these have a long network partition.
+pub fn has_redis_8(seed: u64) -> bool {
+    matches!(seed % (2 * TRANSACTING_EACH), 6 | 9 | 10)
 }
 
 fn pick<T: Copy>(random: &mut StdRng, choices: &[T]) -> T {

@@ -10,6 +10,7 @@
 //! | `SIMULATION_SEED` | runs only this seed |
 //! | `SIMULATION_SEEDS` | the number of seeds to run, starting at 0 or at `SIMULATION_FROM` |
 //! | `SIMULATION_TRANSACTIONS` | if set, runs only those of the seeds that have transactions |
+//! | `SIMULATION_REDIS_8` | if set, runs only those that have field expiry, JSON and Bloom filters |
 //! | `SIMULATION_SECONDS` | keeps running new seeds for this many seconds |
 //! | `DYNAMIS_MUTATION` | deliberately breaks a rule; the value names a `Mutation` |
 //! | `SIMULATION_LOG` | a filter such as `debug`; prints the nodes' logs with node names and the simulated time |
@@ -21,8 +22,11 @@ mod collection_histories;
 mod connection;
 mod counting;
 mod disk;
+mod documents;
 mod draft_histories;
 mod faults;
+mod field_expiry;
+mod filters;
 mod gathering;
 mod histories;
 mod latency_histories;
@@ -129,6 +133,7 @@ struct Tally {
     unsure: usize,
     probes: usize,
     partitioned_writes: usize,
+    conflicts: usize,
     reaped: u64,
     healed_ms: u64,
     failed: BTreeSet<u64>,
@@ -151,6 +156,9 @@ fn run_seeds(
             if std::env::var_os("SIMULATION_TRANSACTIONS").is_some() && !faults::has_transactions(seed) {
                 continue;
             }
+            if std::env::var_os("SIMULATION_REDIS_8").is_some() && !faults::has_redis_8(seed) {
+continue;
+}
             let result = run_seed(seed, mutation);
             let mut tally = tally.lock().unwrap();
             match result {
@@ -160,7 +168,8 @@ fn run_seeds(
                     tally.unsure += summary.unsure;
                     tally.probes += summary.probes;
                     tally.partitioned_writes += summary.partitioned_writes;
-                    tally.reaped += summary.reaped;
+                    tally.conflicts += summary.conflicts;
+tally.reaped += summary.reaped;
                     tally.healed_ms = tally.healed_ms.max(summary.healed_ms);
                 }
                 Err(why) => {
@@ -190,10 +199,11 @@ fn seeds_keep_every_promise() {
     let should_run = |seed: u64| until.map_or(seed < from + count, |until| Instant::now() < until);
     let report = |seed: u64, why: &str| eprintln!("seed {seed}: {why}\n{}", command(seed));
     let tally = run_seeds(from, mutation, should_run, report);
-    let Tally { held, acknowledged, unsure, probes, partitioned_writes, reaped, healed_ms, failed } = tally;
+    let Tally { held, acknowledged, unsure, probes, partitioned_writes, conflicts, reaped, healed_ms, failed } = tally;
     println!("{held} seeds held: {acknowledged} writes acknowledged, {unsure} unsure");
     println!("{reaped} tombstones were reaped, all was healed within {healed_ms} ms");
     println!("{probes} probes were checked, and {partitioned_writes} writes had to succeed in a network partition");
+    println!("{conflicts} JSON documents were edited concurrently");
     let commands: Vec<String> = failed.iter().map(|seed| command(*seed)).collect();
     assert!(failed.is_empty(), "seeds that broke a promise: {failed:?}\n{}", commands.join("\n"));
     assert!(held < SEEDS as usize || probes.min(partitioned_writes) >= 100, "the seeds hardly test availability");
@@ -314,7 +324,7 @@ fn a_third_of_the_seeds_change_the_ring_and_cover_every_kind_of_change() {
 /// A failing seed can be debugged only if it is reproducible.
 #[test]
 fn one_seed_gives_one_history() {
-    for seed in [1, 2, 7] {
+    for seed in [1, 2, 7, 9] {
         assert_eq!(run_seed(seed, None), run_seed(seed, None), "seed {seed} produced two different histories");
     }
 }

@@ -2,12 +2,12 @@
 
 use crate::checker;
 use crate::clients::{self, History, PORT};
-use crate::connection::Connection;
+use crate::connection::{Connection, split};
 use crate::faults::{CLIENTS, End, Fault, Plan};
 use crate::machine::{Machine, name};
 use crate::moves::{self, Asked, Move};
 use crate::resp::Value;
-use crate::{availability, counting, gathering, serializability};
+use crate::{availability, counting, documents, field_expiry, gathering, serializability};
 use dynamis::domain::fault_injection::{Mutation, mutate};
 use dynamis::domain::key::StorageKey;
 use dynamis::runtime::env::simulation;
@@ -50,6 +50,8 @@ pub struct Summary {
     pub probes: usize,
     /// The number of writes that had to succeed during a network partition.
     pub partitioned_writes: usize,
+    /// The number of JSON documents that were edited concurrently.
+    pub conflicts: usize,
     /// Reads that were answered.
     pub reads: u64,
     /// Tombstones that nodes running at the end have deleted.
@@ -138,6 +140,17 @@ impl Run {
     /// Stores the permanent keys on the disks of all their home nodes.
     pub fn store_permanent_keys(&mut self) -> Result<(), String> {
         availability::PERMANENT.iter().try_for_each(|command| self.ask(0, command).map(drop))?;
+        self.sync_disks()
+    }
+
+    fn store_documents(&mut self) -> Result<(), String> {
+        let stored = self.send_all(0, documents::names().map(|key| split(&format!("JSON.SET {key} $ []"))).collect());
+        self.reply(&stored)?;
+        self.sync_disks()
+    }
+
+    /// Lets the latest writes reach all their home nodes, and fsyncs them.
+    fn sync_disks(&mut self) -> Result<(), String> {
         self.pass(50)?;
         self.machines.iter().try_for_each(|machine| machine.disk.sync().map_err(|error| error.to_string()))
     }
@@ -154,6 +167,9 @@ impl Run {
         if self.plan.probing > 0 {
             self.store_permanent_keys()?;
         }
+        if self.plan.redis_8 > 0 {
+ self.store_documents()?;
+}
         let (plan, history) = (self.plan.clone(), self.history.clone());
         self.sim.client(CLIENTS_NAME, clients::run(plan.clone(), history.clone()));
         self.has_clients = true;
@@ -190,7 +206,7 @@ impl Run {
         })?;
         let (keys, counters) = (self.keys(), self.counters());
         let all: Vec<StorageKey> =
-            keys.iter().chain(&counters).chain(&self.sets()).chain(&self.transacted()).cloned().collect();
+            keys.iter().chain(&counters).chain(&self.sets()).chain(&self.transacted()).cloned().chain(self.redis_8_keys()).collect();
         let healed_at_ms = self.now_ms;
         self.until(HEALED_MS_MAX, "the replicas did not converge", |run| {
             checker::unsettled(&run.machines, &all).map_or(Ok(()), Err)
@@ -206,6 +222,9 @@ impl Run {
             checker::unsettled(&run.machines, &all).map_or(Ok(()), Err)
         })?;
         self.check(&keys, &counters)?;
+        if plan.redis_8 > 0 {
+ self.check_redis_8()?;
+}
         Ok(self.summary(&all, healed_ms))
     }
 
@@ -252,6 +271,13 @@ impl Run {
 
     fn transacted(&self) -> Vec<StorageKey> {
         let names = serializability::KEYS.iter().filter(|_| self.plan.transacting > 0);
+        names.map(|name| StorageKey::new(0, name.as_bytes()).expect("a short name")).collect()
+    }
+
+    fn redis_8_keys(&self) -> Vec<StorageKey> {
+        let filters = self.history.filters.borrow();
+        let names = documents::names().chain(field_expiry::KEYS.map(str::to_owned)).chain(filters.0.keys().cloned());
+        let names = names.filter(|_| self.plan.redis_8 > 0);
         names.map(|name| StorageKey::new(0, name.as_bytes()).expect("a short name")).collect()
     }
 
@@ -491,6 +517,27 @@ impl Run {
         if faults.is_empty() { Ok(()) } else { Err(faults.join("\n\n")) }
     }
 
+    /// Reads the hashes, documents and filters as a client does, and compares them with the clients' records.
+    fn check_redis_8(&mut self) -> Result<(), String> {
+        let node = self.machines.iter().position(|machine| !machine.gone.get()).expect("some node is left");
+        let fields = self.history.fields.borrow().clone();
+        let documents = self.history.documents.borrow().clone();
+        let filters = self.history.filters.borrow().clone();
+        let found = Rc::new(RefCell::new(None::<Vec<String>>));
+        let slot = found.clone();
+        self.spawn_client(async move {
+            let mut connection = Connection::open((name(node), PORT)).await?;
+            let mut faults = documents.faults(&mut connection).await?;
+            faults.extend(filters.faults(&mut connection).await?);
+            faults.extend(fields.faults(&mut connection).await?);
+            *slot.borrow_mut() = Some(faults);
+            Ok(())
+        });
+        self.wait(HEALED_MS_MAX, |_| found.borrow().is_some())?;
+        let faults = found.take().ok_or("the final reads did not finish")?;
+        if faults.is_empty() { Ok(()) } else { Err(faults.join("\n\n")) }
+    }
+
     fn reaped(&self) -> u64 {
         let nodes = self.machines.iter().filter_map(|machine| machine.node.borrow().clone());
         nodes.map(|node| node.replica().stats.tombstones_reaped.load(std::sync::atomic::Ordering::Relaxed)).sum()
@@ -524,6 +571,7 @@ impl Run {
             unsure: ended(|outcome| matches!(outcome, clients::Outcome::Unsure(_))),
             probes: self.history.probes.borrow().len(),
             partitioned_writes: merging.iter().filter(|write| availability::must_succeed(&self.plan, write)).count(),
+            conflicts: self.history.documents.borrow().conflicts(),
             reads: self.history.reads.get(),
             reaped: self.reaped(),
             healed_ms,

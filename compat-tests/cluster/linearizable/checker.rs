@@ -106,7 +106,7 @@ impl Checker {
         }
         let step = self.steps.entry((id, position.state.clone())).or_insert_with(|| {
             let step = model.step(&position.state, &self.keys, operation);
-            step.map_err(|replies| format!("Redis returns {}", abridged(&replies)))
+            step.map_err(|replies| format!("the model returns {}", abridged(&replies)))
         });
         let state = step.clone()?;
         for (at, key) in self.keys.iter().enumerate() {
@@ -139,6 +139,7 @@ mod tests {
     use super::super::history::Action;
     use super::Form::{Multi, Read, Watch, Write};
     use super::*;
+    use crate::harness::reference::Reference;
     use crate::harness::resp::Value;
     use crate::harness::table::words;
     use std::ops::Range;
@@ -157,7 +158,7 @@ mod tests {
         });
         let mut checker = Checker::new(["a", "b"].map(str::to_owned));
         checker.record(round.collect());
-        checker.check(&mut Model::start()).is_ok()
+        checker.check(&mut Model::start(Reference::Redis7).expect("Redis 7 is installed")).is_ok()
     }
 
     #[test]

@@ -6,11 +6,13 @@
 
 use super::checker::Checker;
 use super::client::Client;
-use super::commands::kinds;
+use super::commands::Kind;
 use super::history::Form;
 use super::model::Model;
 use super::workload::{Sequence, Workload};
 use crate::harness::random::Random;
+use crate::harness::reference::Reference;
+use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
 use std::sync::{Arc, Barrier};
 use std::thread;
@@ -30,25 +32,30 @@ fn variable(name: &str) -> u64 {
 /// All clients, and what they have recorded.
 pub struct Clients {
     teams: Vec<Team>,
-    model: Model,
+    models: HashMap<Reference, Model>,
 }
 
 impl Clients {
     /// Creates a pair of keys of each kind. `first_key` turns a prefix into the name of the pair's first key.
-    pub fn new(nodes: Vec<SocketAddr>, team_size: usize, first_key: impl Fn(&str) -> String) -> Clients {
-        let (start, mut model, mut seeds) =
-            (Instant::now(), Model::start(), Random::new(variable("LINEARIZABLE_SEED")));
+    /// A kind is skipped if its model is not installed.
+    pub fn new(mut kinds: Vec<Kind>, nodes: Vec<SocketAddr>, team_size: usize, first_key: impl Fn(&str) -> String) -> Clients {
+        let needed: HashSet<Reference> = kinds.iter().map(|kind| kind.model).collect();
+        let mut models: HashMap<Reference, Model> =
+            needed.into_iter().filter_map(|reference| Some((reference, Model::start(reference)?))).collect();
+        kinds.retain(|kind| models.contains_key(&kind.model));
+        let (start, mut seeds) = (Instant::now(), Random::new(variable("LINEARIZABLE_SEED")));
         let clients = || (0..team_size).map(|number| Client::new(number, start)).collect();
         let team = |_| Team { nodes: nodes.clone(), clients: clients(), pairs: Vec::new(), rounds: 0 };
         let mut teams: Vec<Team> = (0..TEAMS).map(team).collect();
-        for (at, kind) in kinds().into_iter().enumerate() {
+        for (at, kind) in kinds.into_iter().enumerate() {
+ let model = models.get_mut(&kind.model).expect("the model is running");
             let keys = [first_key(&format!("{}:a", kind.name)), format!("{}:b", kind.name)];
             let (team, dump) = (&mut teams[at % TEAMS], model.dump_after(&kind.fill));
             let workload = Workload::new(keys.clone(), kind, dump, Random::new(seeds.next()));
             team.pairs.push(Pair { workload, checker: Checker::new(keys) });
             team.send(at / TEAMS, |workload, _| vec![workload.create()]);
         }
-        Clients { teams, model }
+        Clients { teams, models }
     }
 
     pub fn keys(&self) -> impl Iterator<Item = &String> {
@@ -98,7 +105,10 @@ impl Clients {
     /// Panics unless the history so far is valid. `when` describes its latest part.
     pub fn check(&mut self, when: &str) {
         let pairs = self.teams.iter_mut().flat_map(|team| &mut team.pairs);
-        let mut violations: Vec<String> = pairs.filter_map(|pair| pair.checker.check(&mut self.model).err()).collect();
+        let check = |pair: &mut Pair| {
+pair.checker.check(self.models.get_mut(&pair.workload.kind.model).expect("the model is running")).err()
+};
+let mut violations: Vec<String> = pairs.filter_map(check).collect();
         let operations = || self.teams.iter().flat_map(|team| &team.pairs).flat_map(|pair| pair.checker.operations());
         let clients = self.teams.iter().flat_map(|team| &team.clients);
         let failures: Vec<&String> = clients.flat_map(|client| &client.failures).collect();

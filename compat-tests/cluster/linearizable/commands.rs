@@ -13,6 +13,8 @@
 //! | `$new-id`, `$id` | the ID for a new stream entry, and an ID that a recent entry may have |
 //! | `$dump` | the serialized value of a freshly filled key |
 
+use crate::harness::reference::Reference;
+
 /// The write commands that are not sent, and why.
 pub const EXEMPT: &[(&str, &str)] = &[
     ("DYN.SET DYN.DEL", "they keep concurrent writes as siblings"),
@@ -265,14 +267,23 @@ pub struct Kind {
     /// The commands that create the key named `filled`, whose value replaces `$dump`.
     pub fill: String,
     pub writes: &'static [&'static str],
-    /// The first read reveals the most about the value, and is also sent after every round.
+    /// The first read reveals the most about the value.
     pub reads: &'static [&'static str],
+    /// How many of the first reads are also sent after every round.
+    pub inspections: usize,
+    /// The server that defines the correct replies.
+    pub model: Reference,
 }
 
-/// Every kind. Most types of collection appear twice: small, and larger than the 8 KiB at which they are paged.
+impl Kind {
+    pub fn new(name: &str, fill: &str, writes: &'static [&'static str], reads: &'static [&'static str]) -> Kind {
+        Kind { name: name.to_owned(), fill: fill.to_owned(), writes, reads, inspections: 1, model: Reference::Redis7 }
+    }
+}
+
+/// The kinds that Redis 7.0 has. Most collections appear twice: small, and larger than the 8 KiB at which they are paged.
 pub fn kinds() -> Vec<Kind> {
-    let kind =
-        |name: &str, fill: &str, writes, reads| Kind { name: name.to_owned(), fill: fill.to_owned(), writes, reads };
+    let kind = Kind::new;
     let mut kinds = vec![
         kind("counter", "SET filled 7", COUNTER, COUNTER_READS),
         kind("string", "SET filled text", STRING, STRING_READS),

@@ -1,20 +1,20 @@
-//! The sequential model: a real Redis 7.
+//! The sequential model: a real Redis or Valkey.
+//!
+//! Neither has JSON or Bloom filters. Their model is a single Dynamis node that runs one command at a time, which checks
+//! the order of these commands but not whether their replies match Redis's.
 //!
 //! Database 2 keeps a copy of every value that the search has reached, under a name that is derived from its contents.
 //! The search can therefore return to any state, and it recognizes two orders of commands that lead to the same state.
 
 use super::history::{Form, Operation, Request};
 use super::workload::EXPIRY_STEP_S;
-use crate::harness::cluster::free_port;
+use crate::harness::reference::{Reference, ReferenceServer};
 use crate::harness::resp::{Connection, Value, request};
-use crate::harness::wait;
-use std::net::{Ipv4Addr, SocketAddr};
-use std::process::{Child, Command, Stdio};
-use tempfile::TempDir;
+use std::time::UNIX_EPOCH;
 
 /// The functions that save and load a state.
 const LIBRARY: &str = r"#!lua name=model
-local function contents(key, kind)
+local function contents(key, kind, step)
     if kind == 'string' then
         -- The header of a HyperLogLog contains a cache that reads update.
         local value = redis.call('GET', key)
@@ -22,15 +22,21 @@ local function contents(key, kind)
     elseif kind == 'hash' then
         local fields = redis.call('HKEYS', key)
         table.sort(fields)
-        return {fields, redis.call('HMGET', key, unpack(fields))}
+        -- Redis 7.0 returns an error here, which has no items.
+        local expiries = redis.pcall('HTTL', key, 'FIELDS', #fields, unpack(fields))
+        for at, ttl in ipairs(expiries) do expiries[at] = math.floor(ttl / step + 0.5) end
+        return {fields, redis.call('HMGET', key, unpack(fields)), unpack(expiries)}
     elseif kind == 'set' then return redis.call('SORT', key, 'ALPHA')
     elseif kind == 'zset' then return redis.call('ZRANGE', key, 0, -1, 'WITHSCORES')
     elseif kind == 'list' then return redis.call('LRANGE', key, 0, -1)
     elseif kind == 'stream' then return redis.call('XRANGE', key, '-', '+') end
+    return redis.call('DUMP', key)
 end
 
 local function stream_metadata(key)
     local parts = {redis.call('XINFO', 'STREAM', key), redis.call('XINFO', 'GROUPS', key)}
+    -- Only a dump reveals the idempotency IDs. With groups, it would also contain times.
+    if #parts[2] == 0 then table.insert(parts, redis.call('DUMP', key)) end
     for _, entry in ipairs(redis.pcall('XPENDING', key, 'group', '-', '+', 1000)) do
         table.insert(parts, {entry[1], entry[2]})
     end
@@ -46,7 +52,7 @@ redis.register_function('save', function(keys, arguments)
             local kind, name = redis.call('TYPE', key).ok, ''
             if kind ~= 'none' then
                 local expiry = math.floor(redis.call('TTL', key) / arguments[1] + 0.5)
-                name = redis.sha1hex(cmsgpack.pack(kind, expiry, contents(key, kind)))
+                name = redis.sha1hex(cmsgpack.pack(kind, expiry, contents(key, kind, arguments[1])))
                 if kind == 'stream' then name = name .. '/' .. redis.sha1hex(cmsgpack.pack(stream_metadata(key))) end
                 redis.call('COPY', key, name, 'DB', 2)
             end
@@ -76,46 +82,19 @@ impl State {
     }
 }
 
-/// A Redis server that runs until this is dropped.
-pub struct Redis {
-    pub address: SocketAddr,
-    process: Child,
-    _dir: TempDir,
-}
-
-impl Redis {
-    pub fn start() -> Redis {
-        let (dir, port) = (tempfile::tempdir().expect("a directory for Redis"), free_port());
-        // The package redis-tools contains the server as redis-check-rdb, which acts on the name that it is called by.
-        let script = format!("exec -a redis-server redis-check-rdb --bind 127.0.0.1 --port {port} --save ''");
-        let mut command = Command::new("setpriv");
-        command.args(["--pdeathsig", "KILL", "--", "bash", "-c", &script]).current_dir(&dir).stdout(Stdio::null());
-        let process = command.spawn().expect("Redis starts");
-        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-        wait::until("Redis, from the package redis-tools, listens", 30, || Connection::open(address).is_ok());
-        Redis { address, process, _dir: dir }
-    }
-}
-
-impl Drop for Redis {
-    fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
-    }
-}
-
 /// Applies operations to states.
 pub struct Model {
     redis: Connection,
-    _server: Redis,
+    _server: ReferenceServer,
 }
 
 impl Model {
-    pub fn start() -> Model {
-        let server = Redis::start();
-        let mut redis = Connection::open(server.address).expect("Redis accepts a connection");
+    /// Returns `None` if the server is not installed.
+    pub fn start(reference: Reference) -> Option<Model> {
+        let server = reference.start()?;
+        let mut redis = server.connect();
         assert_eq!(redis.ask(&["FUNCTION", "LOAD", LIBRARY]).text(), "model");
-        Model { redis, _server: server }
+        Some(Model { redis, _server: server })
     }
 
     /// Runs commands that create the key `filled`, and returns the serialized value.
@@ -148,7 +127,7 @@ impl Model {
             _ => self.execute(commands),
         };
         let normalized = |replies: &[Value]| -> Vec<Value> {
-            commands.iter().zip(replies).map(|(command, reply)| comparable(&command[0], reply)).collect()
+            commands.iter().zip(replies).map(|(command, reply)| comparable(command, reply)).collect()
         };
         if operation.replies.as_ref().is_some_and(|recorded| normalized(recorded) != normalized(&replies)) {
             return Err(replies);
@@ -198,16 +177,33 @@ impl Model {
 }
 
 /// Removes what may differ between two correct replies: the order of unordered members, and the passing of time.
-fn comparable(command: &[u8], reply: &Value) -> Value {
+fn comparable(command: &Request, reply: &Value) -> Value {
     let sorted = |items: &[Value], width: usize| {
         let mut entries: Vec<&[Value]> = items.chunks(width).collect();
         entries.sort_by_cached_key(|entry| entry[0].text());
         Value::Array(entries.concat())
     };
-    match (command, reply) {
+    let now_s = UNIX_EPOCH.elapsed().expect("it is after 1970").as_secs() as i64;
+    let in_steps = |times: &[Value], per_second: i64, from_s: i64| {
+        let rounded = |time: &Value| match time.integer() {
+            time @ 1.. => Value::Integer((time / per_second - from_s + EXPIRY_STEP_S / 2) / EXPIRY_STEP_S),
+            code => Value::Integer(code),
+        };
+        Value::Array(times.iter().map(rounded).collect())
+    };
+    match (&command[0][..], reply) {
         (b"SMEMBERS" | b"SUNION" | b"SINTER" | b"SDIFF", Value::Array(members)) => sorted(members, 1),
         (b"HGETALL", Value::Array(fields)) => sorted(fields, 2),
-        (b"TTL", Value::Integer(ttl)) if *ttl > 0 => Value::Integer((ttl + EXPIRY_STEP_S / 2) / EXPIRY_STEP_S),
+        (b"TTL", Value::Integer(_)) => in_steps(std::slice::from_ref(reply), 1, 0),
+        (b"HTTL", Value::Array(times)) => in_steps(times, 1, 0),
+        (b"HPTTL", Value::Array(times)) => in_steps(times, 1000, 0),
+        (b"HEXPIRETIME", Value::Array(times)) => in_steps(times, 1, now_s),
+        (b"HPEXPIRETIME", Value::Array(times)) => in_steps(times, 1000, now_s),
+        // With CLAIM, each entry also has an idle time, which determines its position.
+        (b"XREADGROUP", Value::Array(streams)) if command[4] == b"CLAIM" => {
+            let entries = streams.iter().flat_map(|stream| stream.items()[1].items());
+            sorted(&entries.flat_map(|entry| entry.items()[..2].to_vec()).collect::<Vec<_>>(), 2)
+        }
         _ => reply.clone(),
     }
 }

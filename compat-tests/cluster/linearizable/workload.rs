@@ -22,7 +22,7 @@ pub struct Sequence {
 pub struct Workload {
     pub keys: [String; 2],
     pub random: Random,
-    kind: Kind,
+    pub kind: Kind,
     dump: Vec<u8>,
     round: i64,
 }
@@ -40,7 +40,8 @@ impl Workload {
 
     /// Reads both keys, so that a lost write is noticed before another write hides it.
     pub fn inspect(&mut self) -> Sequence {
-        let reads = [self.kind.reads[0], "TTL $key"].into_iter().flat_map(|read| [(read, 0), (read, 1)]);
+        let reads: &'static [&'static str] = &self.kind.reads[..self.kind.inspections];
+        let reads = reads.iter().copied().chain(["TTL $key"]).flat_map(|read| [(read, 0), (read, 1)]);
         Sequence { actions: reads.map(|(read, key)| self.plain(Form::Read, read, key)).collect(), is_pipelined: true }
     }
 

@@ -2,7 +2,7 @@
 //!
 //! Together they cover every command in `COMMAND LIST`. [`super::forms`] defines the placeholders.
 
-use super::{collections, streams};
+use super::{collections, modules, redis_8, streams};
 
 /// The part of a reply that is deterministic, and is therefore compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,7 +34,7 @@ pub struct Row {
     pub comparison: Comparison,
     /// The command reports one node's own data, which is unpredictable in a cluster.
     pub one_node: bool,
-    /// Why the command is not compared with Redis, if it is not.
+    /// Why the command is not compared with Redis 7.0, if it is not.
     pub not_redis: Option<&'static str>,
 }
 
@@ -64,9 +64,9 @@ impl Row {
             matches!(
                 word,
                 "$key" | "$keys" | "$pairs" | "$hash" | "$set" | "$scored" | "$list" | "places" | "estimate" | "other"
-            )
+            ) || matches!(word, "$json" | "$bloom" | "stream")
         };
-        self.forms.iter().any(|form| form.split(' ').any(is_key))
+        self.forms.iter().any(|form| form.split([' ', '|']).any(is_key))
     }
 }
 
@@ -75,7 +75,8 @@ const MOMENT: &str = "it tells of the moment, or of the machine";
 
 /// All rows.
 pub fn rows() -> impl Iterator<Item = &'static Row> {
-    ROWS.iter().chain(collections::ROWS).chain(streams::ROWS)
+    let newer = [redis_8::FIELD_EXPIRY, redis_8::CONDITIONAL_WRITES, redis_8::STREAMS, redis_8::VALKEY, modules::ROWS];
+    [ROWS, collections::ROWS, streams::ROWS].into_iter().chain(newer).flatten()
 }
 
 /// The main table of request templates.
@@ -302,7 +303,8 @@ const ROWS: &[Row] = &[
             "EXPIRE $key $s",
             "EXPIRE $key $s NX",
             "EXPIRE $key $s XX",
-            "EXPIRE $key $s GT",
+            // With a time that another request also uses, the result would depend on whether the clock has ticked.
+            "EXPIRE $key 50 GT",
             "EXPIRE $key $s LT",
             "EXPIRE $key -1",
         ],

@@ -96,6 +96,7 @@ fn members(connection: &mut Connection, key: &str) -> Value {
         "list" => connection.ask(&["LRANGE", key, "0", "-1"]),
         "zset" => connection.ask(&["ZRANGE", key, "0", "-1", "WITHSCORES"]),
         "stream" => connection.ask(&["XRANGE", key, "-", "+"]),
+        "ReJSON-RL" | "MBbloom--" => connection.ask(&["DUMP", key]),
         kind => {
             let all = connection.ask(&[if kind == "hash" { "HGETALL" } else { "SMEMBERS" }, key]);
             let mut members: Vec<&[Value]> = all.items().chunks(if kind == "hash" { 2 } else { 1 }).collect();
@@ -167,6 +168,9 @@ fn same(comparison: Comparison, one: &Value, other: &Value) -> bool {
     match (comparison, one, other) {
         (Comparison::Seconds, Value::Integer(one), Value::Integer(other)) => near(*one, *other, 1),
         (Comparison::Milliseconds, Value::Integer(one), Value::Integer(other)) => near(*one, *other, 1000),
+        (Comparison::Seconds | Comparison::Milliseconds, Value::Array(one), Value::Array(other)) => {
+            one.len() == other.len() && one.iter().zip(other).all(|(one, other)| same(comparison, one, other))
+        }
         (Comparison::AnyOrder, Value::Array(one), Value::Array(other)) => sorted(one) == sorted(other),
         (Comparison::AnyOrder, Value::Map(one), Value::Map(other)) => {
             let pairs = |map: &[(Value, Value)]| {
