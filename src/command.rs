@@ -88,7 +88,7 @@ use std::time::Duration;
 use step::Step;
 
 /// The version of Redis that Dynamis emulates. Clients use it to detect features.
-pub const REDIS_VERSION: &str = "7.2.4";
+pub const REDIS_VERSION: &str = "8.8.0";
 
 /// Our own version.
 pub const DYNAMIS_VERSION: &str = env!("CARGO_PKG_VERSION");

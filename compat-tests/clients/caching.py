@@ -5,13 +5,10 @@ import time
 
 import redis
 from redis.cache import CacheConfig
-from redis.connection import CacheProxyConnection
 
 
 def main() -> None:
     """Exits with a message if the cache is unused or stays stale."""
-    # redis-py refuses to cache with any server before 7.4, although the protocol has not changed since 6.0.
-    CacheProxyConnection.MIN_ALLOWED_VERSION = "7.2.0"
     reader = redis.Redis.from_url(f"redis://{sys.argv[1]}", protocol=3, cache_config=CacheConfig())
     writer = redis.Redis.from_url(f"redis://{sys.argv[2]}")
     for value in (b"one", b"two", b"three"):

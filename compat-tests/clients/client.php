@@ -73,7 +73,7 @@ function single(string $address): void {
         $found = array_merge($found, $page);
     }
     expect('scan', count(array_unique($found)), 100);
-    expect('info', str_starts_with($r->info('server')['redis_version'], '7.'), true);
+    expect('info', str_starts_with($r->info('server')['redis_version'], '8.'), true);
     expect('config', $r->config('GET', 'appendonly'), ['appendonly' => 'yes']);
     [$context, $values] = siblings($r->rawCommand(...));
     expect('siblings', $values, ['one', 'two']);

@@ -146,7 +146,7 @@ def single(address, protocol):
     refused("unknown command", lambda: r.execute_command("NOSUCH"), redis.ResponseError, "unknown command 'NOSUCH'")
     if protocol == 2:  # HELLO 3 AUTH default anything is let in where there is no password, in Redis too.
         refused("password", lambda: client(address, protocol, password="x").ping(), redis.RedisError, "AUTH <password> called")
-    expect("info", r.info("server")["redis_version"].startswith("7."), True)
+    expect("info", r.info("server")["redis_version"].startswith("8."), True)
     expect("config", r.config_get("appendonly"), {"appendonly": "yes"})
     expect("dbsize", r.dbsize() > 500, True)
     expect("time", r.time()[0] > 1_700_000_000, True)

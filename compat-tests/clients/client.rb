@@ -60,7 +60,7 @@ expect.('keys', r.keys('{rb}p:*').length, 100)
 expect.('spread', (0...100).map { |at| r.set("rb:s:#{at}", at); r.get("rb:s:#{at}") }, (0...100).map(&:to_s))
 finish.call if mode == 'cluster'
 
-expect.('info', r.info('server')['redis_version'].start_with?('7.'), true)
+expect.('info', r.info('server')['redis_version'].start_with?('8.'), true)
 expect.('config', r.config(:get, 'appendonly'), { 'appendonly' => 'yes' })
 heard = Queue.new
 listener = Thread.new do

@@ -48,7 +48,7 @@ async function single() {
   expect('ping', await client.ping(), 'PONG');
   expect('clientGetName', await client.clientGetName(), 'compat');
   await commands(client, (_, words) => client.sendCommand(words));
-  expect('info', (await client.info('server')).includes('redis_version:7.'), true);
+  expect('info', (await client.info('server')).includes('redis_version:8.'), true);
   expect('dbSize', (await client.dbSize()) >= 300, true);
   const config = await client.configGet('appendonly');
   expect('configGet', config.appendonly, 'yes');

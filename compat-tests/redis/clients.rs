@@ -30,7 +30,7 @@ fn redis_cli_works() {
     assert!(cli(&["GET"]).starts_with("ERR wrong number of arguments for 'get' command"));
     assert!(!redis_cli(address, &["-e", "GET"]).well, "-e makes an error reply an exit code");
     assert_eq!(cli(&["DYN.SET", "sib", "one"]).trim().len(), cli(&["DYN.DEL", "sib"]).trim().len());
-    assert!(cli(&["INFO", "server"]).contains("redis_version:7."));
+    assert!(cli(&["INFO", "server"]).contains("redis_version:8."));
     assert!(cli(&["-c", "GET", "cli"]).contains("hello world"));
     assert!(cli(&["DYN.EXPLAIN", "cli"]).contains("home"));
     let check = cli(&["--cluster", "check", &cluster.nodes[0].view.to_string()]);

@@ -209,6 +209,17 @@ pub fn exists(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     }))
 }
 
+/// Valkey's `SCRIPT SHOW sha1`
+pub fn show(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    let (server, digest) = (context.server.clone(), arguments[2].clone());
+    Step::Wait(Box::pin(async move {
+        match cache::find(&server.scripts, &server.coordinator, &digest).await {
+            Some(script) => Reply::Bulk(script.body.clone()),
+            None => Reply::error("NOSCRIPT No matching script."),
+        }
+    }))
+}
+
 /// `SCRIPT FLUSH [ASYNC|SYNC]`
 pub fn flush(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let server = context.server.clone();
@@ -248,6 +259,8 @@ pub fn help(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
             "    Stop the long-running scripts and functions of every node, and discard their writes.",
             "LOAD <script>",
             "    Add a script to the cache of every node, without running it.",
+            "SHOW <sha1>",
+            "    Return the source of a cached script.",
         ],
     )
 }

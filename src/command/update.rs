@@ -3,9 +3,11 @@
 //!
 //! # Contract
 //! - An evaluator is a pure function. [`run::update`](super::run::update) sends its command to the key's first home.
-//! - Replies, errors and the order of error checks match Redis 7.
+//! - Replies, errors and the order of error checks match Redis.
 
 pub mod bits;
+pub mod comparison;
+pub mod increx;
 pub mod keys;
 pub mod strings;
 

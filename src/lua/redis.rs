@@ -23,7 +23,7 @@ const CONSTANTS: [(&str, i64); 11] = [
     ("REPL_SLAVE", 2),
     ("REPL_REPLICA", 2),
     ("REPL_ALL", 3),
-    ("REDIS_VERSION_NUM", 0x07_02_04),
+    ("REDIS_VERSION_NUM", 0x08_08_00),
     ("VALKEY_VERSION_NUM", 0x07_02_04),
 ];
 
@@ -60,7 +60,7 @@ pub fn library(lua: &Lua, state: &Rc<State>) -> Result<Table> {
     for (name, value) in CONSTANTS {
         set(&table, name, Value::Integer(value))?;
     }
-    for (name, text) in [("REDIS_VERSION", "7.2.4"), ("VALKEY_VERSION", "7.2.4"), ("SERVER_NAME", "dynamis")] {
+    for (name, text) in [("REDIS_VERSION", "8.8.0"), ("VALKEY_VERSION", "7.2.4"), ("SERVER_NAME", "dynamis")] {
         set(&table, name, string(lua, text.as_bytes())?)?;
     }
     Ok(table)

@@ -21,7 +21,7 @@ fn hello_switches_the_protocol() {
         assert_eq!(matches!(hello, Value::Map(_)), protocol == 3, "{request}: {hello}");
         assert_eq!(hello.field("proto").integer(), protocol);
         assert_eq!(hello.field("server").text(), "redis");
-        assert!(hello.field("version").text().starts_with("7."), "{hello}");
+        assert!(["7.", "8."].iter().any(|major| hello.field("version").text().starts_with(major)), "{hello}");
         assert!(hello.field("id").integer() > 0);
         assert_eq!(hello.field("role").text(), "master");
         assert!(hello.field("modules").items().is_empty());
@@ -147,7 +147,7 @@ fn info_has_what_tools_read() {
     connection.done("GET k");
     let info = connection.done("INFO").text();
     for field in [
-        "redis_version:7.",
+        "redis_version:",
         "redis_mode:",
         "arch_bits:64",
         "tcp_port:",

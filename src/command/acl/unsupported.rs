@@ -6,19 +6,17 @@
 
 /// Commands and subcommands, separated by spaces.
 const COMMANDS: &str = "arcount ardel ardelrange arget argetrange argrep arinfo arinsert arlastitems arlen armget \
-    armset arnext arop arring arscan arseek arset client|capa client|import-source clusterscan \
-    cluster|cancelslotmigrations cluster|flushslot cluster|getslotmigrations cluster|migrateslots cluster|migration \
-    cluster|slot-stats cluster|syncslots commandlog commandlog|get commandlog|help commandlog|len commandlog|reset \
-    delex delifeq digest failover hexpire hexpireat hexpiretime hgetdel hgetex hotkeys hotkeys|get hotkeys|help \
-    hotkeys|reset hotkeys|start hotkeys|stop hpersist hpexpire hpexpireat hpexpiretime hpttl hsetex httl increx \
-    migrate module|load module|loadex module|unload msetex pfdebug pfselftest replicaof restore-asking script|debug \
-    script|show slaveof trimslots vadd vcard vdim vemb vgetattr vinfo vismember vlinks vrandmember vrange vrem \
-    vsetattr vsim xackdel xcfgset xdelex xidmprecord xnack";
+    armset arnext arop arring arscan arseek arset client|import-source clusterscan cluster|cancelslotmigrations \
+    cluster|flushslot cluster|getslotmigrations cluster|migrateslots cluster|migration cluster|slot-stats \
+    cluster|syncslots commandlog commandlog|get commandlog|help commandlog|len commandlog|reset failover hotkeys \
+    hotkeys|get hotkeys|help hotkeys|reset hotkeys|start hotkeys|stop migrate module|load module|loadex module|unload \
+    pfdebug pfselftest replicaof restore-asking script|debug slaveof trimslots vadd vcard vdim vemb vgetattr vinfo \
+    vismember vlinks vrandmember vrange vrem vsetattr vsim xidmprecord";
 
 /// The command prefixes of the modules that ship with Redis 8.
-const MODULE_PREFIXES: [&str; 8] = ["bf.", "cf.", "cms.", "ft.", "json.", "tdigest.", "topk.", "ts."];
+const MODULE_PREFIXES: [&str; 6] = ["cf.", "cms.", "ft.", "tdigest.", "topk.", "ts."];
 
-const CATEGORIES: [&str; 9] = ["array", "bloom", "cms", "cuckoo", "json", "search", "tdigest", "timeseries", "topk"];
+const CATEGORIES: [&str; 7] = ["array", "cms", "cuckoo", "search", "tdigest", "timeseries", "topk"];
 
 /// Whether Redis has the `command`, `command|subcommand` or `@category` with this lower-case name, and Dynamis does
 /// not.

@@ -9,6 +9,7 @@ use crate::command::step::Step;
 use crate::command::table::argument::Argument;
 use crate::command::table::place::Find;
 use crate::command::table::{Entry, Keys, table};
+use crate::command::update::comparison::Comparison;
 use crate::command::{CommandContext, done, help_lines};
 use crate::resp::reply::Reply;
 use crate::util::glob;
@@ -114,8 +115,7 @@ fn keys(arguments: &[Bytes]) -> Result<Vec<KeyAccess>, Reply> {
     Ok(found.keys.iter().flatten().flat_map(of).collect())
 }
 
-/// The access flags of a key specification. They depend on the options for only two commands: `SET` with `GET` also
-/// reads, and `BITFIELD` without `SET` or `INCRBY` only reads.
+/// The access flags of a key specification. For `SET`, `DELEX` and `BITFIELD`, they depend on the options.
 pub fn access(keys: &Keys, arguments: &[Bytes]) -> &'static [&'static str] {
     if !keys.access.contains(&"variable_flags") {
         return keys.access;
@@ -123,7 +123,12 @@ pub fn access(keys: &Keys, arguments: &[Bytes]) -> &'static [&'static str] {
     let option = |name| arguments.iter().skip(2).any(|word| is(word, name));
     match is(&arguments[0], "SET") {
         true if arguments.iter().skip(3).any(|word| is(word, "GET")) => &["RW", "access", "update"],
+        true if arguments.get(3..).is_some_and(Comparison::is_among) => &["RW", "update"],
         true => &["OW", "update"],
+        false if is(&arguments[0], "DELEX") => match arguments.get(2..).is_some_and(Comparison::is_among) {
+            true => &["RW", "delete"],
+            false => &["RM", "delete"],
+        },
         false if option("SET") || option("INCRBY") => &["RW", "access", "update"],
         false => &["RO", "access"],
     }
@@ -190,7 +195,7 @@ fn key_specification(keys: &Keys) -> Reply {
     let number = |name, value: i32| pair(name, Reply::Integer(value.into()));
     let of_type = |kind: &str, spec| Reply::Map(vec![pair("type", Reply::text(kind)), pair("spec", Reply::Map(spec))]);
     let begin = match keys.find {
-        Find::Range { .. } | Find::Counted => of_type("index", vec![number("index", keys.first)]),
+        Find::Range { .. } | Find::Counted { .. } => of_type("index", vec![number("index", keys.first)]),
         Find::Behind(word, _) => {
             of_type("keyword", vec![pair("keyword", Reply::text(word)), number("startfrom", keys.first)])
         }
@@ -206,7 +211,7 @@ fn key_specification(keys: &Keys) -> Reply {
         Find::Range { last, step } => range(if last < 0 { last } else { last - keys.first }, step),
         Find::Behind(..) => range(0, 1),
         Find::Streams => of_type("range", vec![number("lastkey", -1), number("keystep", 1), number("limit", 2)]),
-        Find::Counted => of_type("keynum", vec![number("keynumidx", 0), number("firstkey", 1), number("keystep", 1)]),
+        Find::Counted { step } => of_type("keynum", vec![number("keynumidx", 0), number("firstkey", 1), number("keystep", step)]),
         Find::Hidden(_) => of_type("unknown", Vec::new()),
     };
     let note = keys.note.map(|note| pair("notes", Reply::text(note)));

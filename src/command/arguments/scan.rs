@@ -1,6 +1,7 @@
 //! The cursor and the options of SCAN, HSCAN, SSCAN and ZSCAN.
 
 use super::{integer, is, syntax_error};
+use crate::domain::collection::Kind;
 use crate::resp::reply::Reply;
 use crate::util::glob;
 use bytes::Bytes;
@@ -20,19 +21,21 @@ pub struct Options {
     pub count: usize,
     /// The `TYPE` filter; `None` matches every type.
     pub kind: Option<Bytes>,
+    /// Whether `NOVALUES` or `NOSCORES` was given.
+    pub only_names: bool,
 }
 
 impl Options {
     /// Parses the options after the cursor. If an option is repeated, the last one wins.
     pub fn read(arguments: &[Bytes]) -> Result<Options, Reply> {
-        Options::read_for(true, arguments)
+        Options::read_for(None, arguments)
     }
 
-    /// Like [`Options::read`], but accepts `TYPE` only if `keys` is true, because members have no type.
-    pub fn read_for(keys: bool, arguments: &[Bytes]) -> Result<Options, Reply> {
-        let mut options = Options { pattern: None, count: COUNT_DEFAULT, kind: None };
-        for pair in arguments.chunks(2) {
-            match pair {
+    /// Like [`Options::read`], but for the members of a `collection` if one is given.
+    pub fn read_for(collection: Option<Kind>, arguments: &[Bytes]) -> Result<Options, Reply> {
+        let mut options = Options { pattern: None, count: COUNT_DEFAULT, kind: None, only_names: false };
+        for option in split(arguments) {
+            match option {
                 [name, count] if is(name, "COUNT") => {
                     let count = integer(count)?;
                     if count < 1 {
@@ -42,7 +45,14 @@ impl Options {
                 }
                 // A lone `*` also matches the empty name.
                 [name, pattern] if is(name, "MATCH") => options.pattern = Some(pattern.clone()).filter(|it| it != "*"),
-                [name, kind] if keys && is(name, "TYPE") => options.kind = Some(kind.clone()),
+                [name, kind] if collection.is_none() && is(name, "TYPE") => options.kind = Some(kind.clone()),
+                [name] if is(name, "NOVALUES") && collection != Some(Kind::Hash) => {
+                    return Err(Reply::error("ERR NOVALUES option can only be used in HSCAN"));
+                }
+                [name] if is(name, "NOSCORES") && collection != Some(Kind::SortedSet) => {
+                    return Err(Reply::error("ERR NOSCORES option can only be used in ZSCAN"));
+                }
+                [name] if is_flag(name) => options.only_names = true,
                 _ => return Err(syntax_error()),
             }
         }
@@ -53,6 +63,23 @@ impl Options {
     pub fn wants(&self, key: &[u8]) -> bool {
         self.pattern.as_ref().is_none_or(|pattern| glob::matches(pattern, key, false))
     }
+}
+
+fn is_flag(option: &[u8]) -> bool {
+    is(option, "NOVALUES") || is(option, "NOSCORES")
+}
+
+/// Splits the arguments after the cursor into options, each with its value if it has one.
+pub fn split(mut rest: &[Bytes]) -> impl Iterator<Item = &[Bytes]> {
+    std::iter::from_fn(move || {
+        let length = if is_flag(rest.first()?) { 1 } else { rest.len().min(2) };
+        rest.split_off(..length)
+    })
+}
+
+/// Whether a whole `HSCAN` or `ZSCAN` request has `NOVALUES` or `NOSCORES`.
+pub fn asks_only_for_names(arguments: &[Bytes]) -> bool {
+    split(&arguments[3..]).any(|option| is_flag(&option[0]))
 }
 
 /// Parses a cursor as Redis does with `strtoul`: it may have a sign, and an empty string is 0.
@@ -102,9 +129,9 @@ mod tests {
     #[test]
     fn options_may_come_in_any_order_and_the_last_duplicate_wins() {
         let read = |text: &str| Options::read(&arguments(text)).unwrap();
-        assert_eq!(Options::read(&[]).unwrap(), Options { pattern: None, count: COUNT_DEFAULT, kind: None });
+        assert_eq!(Options::read(&[]).unwrap(), Options { pattern: None, count: COUNT_DEFAULT, kind: None, only_names: false });
         let options = read("match a* Count 5 TYPE list count 7 type String");
-        assert_eq!(options, Options { pattern: Some("a*".into()), count: 7, kind: Some("String".into()) });
+        assert_eq!(options, Options { pattern: Some("a*".into()), count: 7, kind: Some("String".into()), only_names: false });
         assert!(read("MATCH *").wants(b"") && !read("MATCH a").wants(b"b"));
         assert_eq!(read("COUNT 9223372036854775807").count, COUNT_MAX);
         for wrong in ["COUNT 0", "COUNT -3", "COUNT", "MATCH", "TYPE", "FOO 1", "MATCH a b"] {

@@ -94,16 +94,20 @@ pub fn scan(
 ) -> Result<Effect, Reply> {
     read_cursor(&call.arguments[2]).ok_or_else(|| Reply::error("ERR invalid cursor"))?;
     let members = members(keys, 0, kind)?;
-    let mut found = Vec::new();
+    let (mut found, mut only_names) = (Vec::new(), false);
     // Redis parses the options only if the key exists.
     if !members.is_empty() {
-        let options = Options::read_for(false, &call.arguments[3..])?;
+        let options = Options::read_for(Some(kind), &call.arguments[3..])?;
+        only_names = options.only_names;
         found.extend(members.iter().filter(|member| options.wants(&member.name)));
     }
     if kind == Kind::SortedSet {
         found.sort_by(|one, other| Scored::of(one).order(&Scored::of(other)));
     }
     let mut replies = Vec::with_capacity(found.len() * 2);
-    found.into_iter().for_each(|member| append(member, &mut replies));
+    match only_names {
+        true => replies.extend(found.into_iter().map(|member| Reply::Bulk(member.name.clone()))),
+        false => found.into_iter().for_each(|member| append(member, &mut replies)),
+    }
     Effect::reply(Reply::Array(vec![Reply::text("0"), Reply::Array(replies)]))
 }

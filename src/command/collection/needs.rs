@@ -8,7 +8,7 @@ use super::geo;
 use super::many::Pop;
 use super::sorted_set::range::{self, By};
 use crate::command::arguments::is;
-use crate::command::arguments::scan::read_cursor;
+use crate::command::arguments::scan::{self, read_cursor};
 use crate::domain::collection::{AccessPattern, FindRanges};
 use crate::util::codec::integer::parse_integer;
 use bytes::Bytes;
@@ -148,8 +148,8 @@ pub fn sampled(arguments: &[Bytes]) -> AccessPattern {
 pub fn page(arguments: &[Bytes]) -> AccessPattern {
     let cursor = arguments.get(2).and_then(|cursor| read_cursor(cursor));
     let mut count = Some(PAGE_MEMBERS);
-    for pair in arguments.get(3..).unwrap_or_default().chunks(2) {
-        if let [name, number] = pair
+    for option in scan::split(arguments.get(3..).unwrap_or_default()) {
+        if let [name, number] = option
             && name.eq_ignore_ascii_case(b"COUNT")
         {
             count = parse_integer(number).and_then(|number| usize::try_from(number).ok()).filter(|count| *count > 0);

@@ -62,6 +62,12 @@ pub fn no_evict(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     }))
 }
 
+/// Valkey's `CLIENT CAPA capability [capability …]`. Valkey ignores all but `redirect`, which lets a replica send the
+/// client to its primary. Every node accepts writes here, so that one has no effect either.
+pub fn capa(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
+    done(Reply::Ok)
+}
+
 /// `CLIENT NO-TOUCH ON|OFF`
 pub fn no_touch(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     done(on_or_off(&arguments[2]).map_or_else(syntax_error, |on| {
@@ -246,6 +252,8 @@ pub fn help(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
         &[
             "CACHING (YES|NO)",
             "    Control tracking for the next command.",
+            "CAPA <capability> [<capability> ...]",
+            "    Declare the client's capabilities. None of them has an effect.",
             "GETNAME",
             "    Return this connection's name.",
             "GETREDIR",

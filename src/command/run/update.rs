@@ -5,6 +5,7 @@
 use crate::command::arguments::target::{acknowledged, or_reply, reply_or_error};
 use crate::command::step::{Operations, Outcomes, Step, Then};
 use crate::command::table::{Command, Found, Group, find, flag};
+use crate::command::update::comparison::Comparison;
 use crate::command::update::strings::SetOptions;
 use crate::command::{CommandContext, failure, storable};
 use crate::domain::update::{KeyState, Request, Update};
@@ -46,6 +47,8 @@ pub struct Facts {
     pub has_set_expiry: bool,
     /// Whether the string or expiry that it wrote makes the key expire.
     pub expires: bool,
+    /// Whether the key had an expiry before the command.
+    pub had_expiry: bool,
 }
 
 impl Facts {
@@ -53,8 +56,8 @@ impl Facts {
     pub fn of(outcome: &Outcome) -> Option<Facts> {
         let Outcome::Edited(edited) = outcome else { return None };
         let byte = edited.result.replies().first()?.as_ref().ok()?.first()?;
-        let [existed, has_put, has_deleted, has_set_expiry, expires] = std::array::from_fn(|bit| byte >> bit & 1 == 1);
-        Some(Facts { existed, has_put, has_deleted, has_set_expiry, expires })
+        let [existed, has_put, has_deleted, has_set_expiry, expires, had_expiry] = std::array::from_fn(|bit| byte >> bit & 1 == 1);
+        Some(Facts { existed, has_put, has_deleted, has_set_expiry, expires, had_expiry })
     }
 
     fn encode(state: &KeyState, update: &Update) -> u8 {
@@ -65,6 +68,7 @@ impl Facts {
             matches!(update, Update::Expire(_)),
             matches!(update, Update::Put(_, Some(_)) | Update::Expire(Some(_)))
                 || (matches!(update, Update::Patch(_)) && state.expiry.is_some()),
+            state.expiry.is_some(),
         ];
         bits.into_iter().rfold(0, |byte, bit| byte << 1 | u8::from(bit))
     }
@@ -113,14 +117,19 @@ pub fn is_small(command: &Command, arguments: &[Bytes]) -> bool {
     let is_update = || command.name != "set" || SetOptions::read(&arguments[3..]).is_ok_and(|set| set.depends_on_key());
     command.update.is_some()
         && command.takes(arguments.len())
-        && ignores_value(command)
+        && ignores_value(command, arguments)
         && is_update()
         && !command.has_several_keys(arguments)
         && !returns_value(command, arguments)
 }
 
-fn ignores_value(command: &Command) -> bool {
-    command.group == Group::Generic || matches!(command.name, "set" | "setnx")
+fn ignores_value(command: &Command, arguments: &[Bytes]) -> bool {
+    match command.name {
+        "set" => !Comparison::is_among(&arguments[3..]),
+        "setnx" => true,
+        "delex" => arguments.len() == 2,
+        _ => command.group == Group::Generic,
+    }
 }
 
 /// Builds the request in which an update is sent to its key's first home.
@@ -128,7 +137,7 @@ pub fn request(context: &CommandContext, command: &Command, arguments: Vec<Bytes
     let returns_value = returns_value(command, &arguments);
     Request {
         resp3: context.session.protocol == Protocol::Resp3,
-        needs_value: !ignores_value(command) || returns_value,
+        needs_value: !ignores_value(command, &arguments) || returns_value,
         returns_value,
         frees_space: !command.is(flag::DENYOOM) && command.name != "persist",
         value_bytes_max: context.server.config.load().proto_max_bulk_len,

@@ -40,8 +40,8 @@ pub fn bitpos(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     or_reply(Target::named(context, &arguments[1]).and_then(|target| bitpos_at(target, arguments)))
 }
 
-/// `BITOP AND|OR|XOR|NOT destkey key [key …]`: the length of the result, which replaces `destkey`. An empty result
-/// deletes `destkey`.
+/// `BITOP AND|OR|XOR|NOT|DIFF|DIFF1|ANDOR|ONE destkey key [key …]`: the length of the result, which replaces `destkey`.
+/// An empty result deletes `destkey`.
 pub fn bitop(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     or_reply(Join::named(arguments).and_then(|join| {
         let targets: Result<Vec<Target>, Reply> =

@@ -17,7 +17,7 @@ const EXPONENT_BIAS: i32 = 16_383 + 63;
 const LIMB: u64 = 1_000_000_000;
 
 /// An 80-bit floating-point number.
-#[derive(Clone, Copy, Debug, PartialEq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, PartialOrd)]
 pub struct LongDouble(X87DoubleExtended);
 
 impl LongDouble {
@@ -36,6 +36,16 @@ impl LongDouble {
             text => digits(text)?,
         };
         Some(LongDouble(if sign { -number } else { number }))
+    }
+
+    /// The largest finite number.
+    pub fn largest() -> LongDouble {
+        LongDouble(X87DoubleExtended::largest())
+    }
+
+    /// The number with the opposite sign.
+    pub fn negated(self) -> LongDouble {
+        LongDouble(-self.0)
     }
 
     /// The sum; `None` if it is NaN or infinite.

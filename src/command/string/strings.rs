@@ -1,14 +1,15 @@
 //! String commands that only read or only write: `GET`, `SET`, `MGET`, `MSET` and related commands. Those that do both are
 //! [updates](crate::command::update::strings).
 //!
-//! Options, their order, errors and nil replies match Redis 7.
+//! Options, their order, errors and nil replies match Redis.
 
 use crate::command::arguments::target::{
     Target, acknowledged, got, got_one, or_reply, put, reply_or_error, string, written_one,
 };
-use crate::command::arguments::{Form, wrong_number_of_arguments};
+use crate::command::arguments::{Form, Lifetime, wrong_number_of_arguments};
 use crate::command::run::update;
 use crate::command::step::{Operations, Outcomes, Step, Then};
+use crate::command::update::comparison;
 use crate::command::update::strings::SetOptions;
 use crate::command::{CommandContext, storable};
 use crate::domain::object::Object;
@@ -36,6 +37,14 @@ pub fn strlen(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     })
 }
 
+/// `DIGEST key`: a hash of the value, or nil.
+pub fn digest(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    ask(context.operation(&arguments[1], OperationKind::GetString), |outcomes, now_ms| {
+        let value = got_one(outcomes).and_then(|object| string(&object, now_ms));
+        reply_or_error(value.map(|value| value.map_or(Reply::Null, |value| Reply::text(comparison::digest(&value)))))
+    })
+}
+
 /// `MGET key [key …]`: each value or nil, in order. The command fails if any key cannot be read, because a partial
 /// reply would look like missing keys.
 pub fn mget(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
@@ -53,7 +62,7 @@ fn mget_answer(outcomes: Outcomes, now_ms: u64) -> Reply {
     reply_or_error(values.map(Reply::Array))
 }
 
-/// `SET key value [NX|XX] [GET] [EX s|PX ms|EXAT s|PXAT ms|KEEPTTL]`.
+/// `SET key value [NX|XX|IFEQ v|IFNE v|IFDEQ d|IFDNE d] [GET] [EX s|PX ms|EXAT s|PXAT ms|KEEPTTL]`.
 pub fn set(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     or_reply(SetOptions::read(&arguments[3..]).and_then(|options| {
         let expiry = options.lifetime.moment(context.now_ms, "set")?;
@@ -102,32 +111,53 @@ pub fn msetnx(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     if arguments.len().is_multiple_of(2) {
         return Step::Reply(wrong_number_of_arguments("msetnx"));
     }
+    or_reply(targets(context, &arguments[1..]).map(|pairs| read_and_set_all(pairs, Some(false), |_| None)))
+}
+
+/// `MSETEX numkeys key value [key value …] [NX|XX] [EX s|PX ms|EXAT s|PXAT ms|KEEPTTL]`: writes all keys and returns 1,
+/// unless one of them fails the condition. It then writes nothing and returns 0.
+pub fn msetex(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    or_reply(SetOptions::of_msetex(arguments).and_then(|(pairs, options)| {
+        let expiry = options.lifetime.moment(context.now_ms, "msetex")?;
+        let (pairs, keeps_expiry) = (targets(context, pairs)?, options.lifetime == Lifetime::Keep);
+        Ok(match options.depends_on_key() {
+            true => read_and_set_all(pairs, options.must_exist, move |old| if keeps_expiry { old } else { expiry }),
+            false => set_all(pairs, std::iter::repeat(expiry)),
+        })
+    }))
+}
+
+/// The distinct keys of a command, each with its value.
+fn targets(context: &mut CommandContext, pairs: &[Bytes]) -> Result<Vec<(Target, Bytes)>, Reply> {
     let named = |(key, value): (&Bytes, &Bytes)| {
         storable(key)?;
         Ok((Target::named(context, key)?, value.clone()))
     };
-    let pairs: Result<Vec<(Target, Bytes)>, Reply> = last_values(&arguments[1..]).into_iter().map(named).collect();
-    or_reply(pairs.map(msetnx_at))
+    last_values(pairs).into_iter().map(named).collect()
 }
 
-/// Reads every key, then writes all or none.
-fn msetnx_at(pairs: Vec<(Target, Bytes)>) -> Step {
+/// Reads every key, then writes all or none. `new_expiry` receives a key's current expiry.
+fn read_and_set_all(
+    pairs: Vec<(Target, Bytes)>,
+    must_exist: Option<bool>,
+    new_expiry: impl Fn(Option<u64>) -> Option<u64> + Send + 'static,
+) -> Step {
     let gets = pairs.iter().map(|(target, _)| target.clone().operation(OperationKind::GetString)).collect();
-    let then = move |outcomes: Outcomes, now_ms| {
+    let then = move |outcomes: Outcomes, now_ms: u64| {
         let objects: Result<Vec<Object>, Reply> = outcomes.into_iter().map(got).collect();
-        or_reply(objects.map(|objects| match objects.iter().any(|object| object.shown(now_ms).is_some()) {
-            true => Step::Reply(Reply::Integer(0)),
-            false => {
-                let puts =
-                    pairs.into_iter().map(|(target, value)| target.operation(put(Some(value), None, Basis::Local)));
-                Step::Ask(
-                    puts.collect(),
-                    Then::Plain(|outcomes, _| reply_or_error(acknowledged(outcomes).map(|_| Reply::Integer(1)))),
-                )
-            }
+        let qualifies = |object: &Object| must_exist.is_none_or(|wanted| wanted == object.shown(now_ms).is_some());
+        or_reply(objects.map(|objects| match objects.iter().all(qualifies) {
+            true => set_all(pairs, objects.iter().map(|object| new_expiry(object.expiry(now_ms)))),
+            false => Step::Reply(Reply::Integer(0)),
         }))
     };
     Step::Ask(gets, Then::With(Box::new(then)))
+}
+
+/// Writes all keys in one round, and replies 1.
+fn set_all(pairs: Vec<(Target, Bytes)>, expiries: impl Iterator<Item = Option<u64>>) -> Step {
+    let puts = pairs.into_iter().zip(expiries).map(|((target, value), expiry)| target.operation(put(Some(value), expiry, Basis::Local)));
+    Step::Ask(puts.collect(), Then::Plain(|outcomes, _| reply_or_error(acknowledged(outcomes).map(|_| Reply::Integer(1)))))
 }
 
 fn mset_answer(outcomes: Outcomes, _now_ms: u64) -> Reply {

@@ -4,12 +4,13 @@ use super::argument::{Argument, block, integer, key, one_of, string, token};
 use super::build::command;
 use super::flag::{DENYOOM, FAST, READONLY, WRITE};
 use super::{Command, Group, lookups};
-use crate::command::arguments::has_option;
+use crate::command::arguments::{has_option, is};
 use crate::command::update;
 use bytes::Bytes;
 use std::ops::Range;
 
 const KEY: Argument = key("key");
+const OPERATIONS: &[Argument] = &[token("and", "AND"),token("or", "OR"),token("xor", "XOR"),token("not", "NOT"),token("diff", "DIFF"),token("diff1", "DIFF1"),token("andor", "ANDOR"),token("one", "ONE")];
 const UNIT: Argument = one_of("index_unit", &[token("byte", "BYTE"), token("bit", "BIT")]).optional();
 const GET: Argument = block("encoding_offset", &[string("encoding"), integer("offset")]).after("GET");
 
@@ -39,14 +40,14 @@ pub(super) const COMMANDS: &[Command] = &[
             integer("bit"),
             block("index", &[integer("start"), block("end_index", &[integer("end"), UNIT]).optional()]).optional(),
         ]),
-    command("bitop", -4, WRITE | DENYOOM, Group::Bitmap)
+    command("bitop", -4, WRITE | DENYOOM, Group::Bitmap).needs_upgrade_if(|arguments| ["DIFF", "DIFF1", "ANDOR", "ONE"].iter().any(|name| is(&arguments[1], name)))
         .looks_up(lookups::all_but_first)
         .emits(b'$', "set")
         .keys_from(2, 2, 1, &["OW", "update"])
         .keys_from(3, -1, 1, &["RO", "access"])
         .costs("O(N) in the length of the values")
-        .help("2.6.0", "Performs a bitwise operation (AND, OR, XOR, NOT) on strings and stores the result.")
-        .takes_arguments(&[string("operation"), key("destkey"), key("key").of_second_keys().multiple()]),
+        .help("2.6.0", "Performs a bitwise operation on strings and stores the result.")
+        .takes_arguments(&[one_of("operation", OPERATIONS), key("destkey"), key("key").of_second_keys().multiple()]),
     command("bitfield", -2, WRITE | DENYOOM, Group::Bitmap)
         .updates(update::bits::bitfield)
         .looks_up(looks_up_unless_writing)

@@ -235,7 +235,12 @@ impl Command {
 
     /// The argument at `place` is the number of keys that follow it.
     pub const fn counted_keys(self, place: i32, access: &'static [&'static str]) -> Command {
-        self.keys_found(Keys { first: place, find: Find::Counted, access, note: None })
+        self.keys_found(Keys { first: place, find: Find::Counted { step: 1 }, access, note: None })
+    }
+
+    /// The argument at `place` is the number of keys that follow it, each with a value.
+    pub const fn counted_pairs(self, place: i32, access: &'static [&'static str]) -> Command {
+        self.keys_found(Keys { first: place, find: Find::Counted { step: 2 }, access, note: None })
     }
 
     /// Declares that the keys follow `STREAMS`, which proxies look for from position `first` on.

@@ -50,6 +50,9 @@ const CLIENT: &[Command] = &[
     command("caching", 3, OWN, Group::Connection)
         .help("6.0.0", "Controls tracking for the next command.")
         .takes_arguments(&[one_of("mode", &[token("yes", "YES"), token("no", "NO")])]),
+    command("capa", -3, OWN | ALLOW_BUSY, Group::Connection)
+        .help("8.0.0", "Accepts the capabilities that a Valkey client declares.")
+        .takes_arguments(&[string("capability").multiple()]),
     command("getname", 2, OWN, Group::Connection).help("2.6.9", "Returns the connection's name."),
     command("getredir", 2, OWN, Group::Connection)
         .help("6.0.0", "Returns the ID of the connection that receives invalidation messages."),

@@ -1,10 +1,13 @@
 //! Command table rows for the counter commands.
 
-use super::argument::{Argument, double, integer, key};
+use super::argument::{Argument, double, integer, key, one_of, string, token};
 use super::build::command;
+use super::event::{Emits, Event};
 use super::execution::FastPath;
 use super::flag::{DENYOOM, FAST, WRITE};
+use super::strings::EXPIRATION_OR_PERSIST;
 use super::{Command, Group};
+use crate::command::arguments::has_option;
 use crate::command::update;
 
 const KEY: Argument = key("key");
@@ -39,4 +42,21 @@ pub(super) const COMMANDS: &[Command] = &[
         .emits(b'$', "incrbyfloat")
         .help("2.6.0", "Increments the floating-point value of a key.")
         .takes_arguments(&[KEY, double("increment")]),
+    counter("increx", -2)
+        .needs_upgrade()
+        .conditional()
+        .updates(update::increx::increx)
+        .emits_as(Emits::Chosen(|arguments| {
+            Some(Event::change(b'$', if has_option(arguments, 2, "BYFLOAT") { "incrbyfloat" } else { "incrby" }))
+        }))
+        .help("8.8.0", "Increments a number within bounds, and sets or removes its expiry.")
+        .takes_arguments(&[
+            KEY,
+            one_of("increment", &[double("float").after("BYFLOAT"), integer("integer").after("BYINT")]).optional(),
+            token("saturate", "SATURATE").optional(),
+            string("lowerbound").after("LBOUND").optional(),
+            string("upperbound").after("UBOUND").optional(),
+            EXPIRATION_OR_PERSIST,
+            token("enx", "ENX").optional(),
+        ]),
 ];

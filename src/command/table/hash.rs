@@ -5,6 +5,7 @@ use super::build::command;
 use super::execution::FastPath;
 use super::flag::{DENYOOM, FAST, READONLY, WRITE};
 use super::{Command, Group, cost};
+use crate::command::arguments::scan::asks_only_for_names;
 use crate::command::collection::{hash, needs, random};
 use crate::resp::listed::Shape;
 
@@ -139,7 +140,7 @@ pub(super) const COMMANDS: &[Command] = &[
             KEY,
             block("options", &[integer("count"), token("withvalues", "WITHVALUES").optional()]).optional(),
         ]),
-    command("hscan", -3, READONLY, Group::Hash)
+    command("hscan", -3, READONLY, Group::Hash).needs_upgrade_if(asks_only_for_names)
         .evaluates(hash::hscan)
         .needs(needs::page)
         .one_key(&["RO", "access"])
@@ -151,5 +152,6 @@ pub(super) const COMMANDS: &[Command] = &[
             integer("cursor"),
             pattern("pattern").after("MATCH").optional(),
             integer("count").after("COUNT").optional(),
+token("novalues", "NOVALUES").optional(),
         ]),
 ];

@@ -27,7 +27,10 @@ pub enum Find {
         step: i32,
     },
     /// The argument at the start is the number of keys that follow it.
-    Counted,
+    Counted {
+        /// The distance between two keys.
+        step: i32,
+    },
     /// The key is the argument of this option. If the option is repeated, the last one counts.
     Behind(&'static str, Options),
     /// The keys are the first half of the arguments after `STREAMS`.
@@ -67,9 +70,9 @@ impl Keys {
                 let last = i64::from(last);
                 (first, if last < 0 { end + 1 + last } else { last.min(end) }, step.max(1) as usize)
             }
-            Find::Counted => {
+            Find::Counted { step } => {
                 let count = arguments.get(first as usize).and_then(|argument| parse_integer(argument)).unwrap_or(0);
-                (first + 1, first.saturating_add(count).min(end), 1)
+                (first + 1, first.saturating_add(count.saturating_mul(step.into())).min(end), step as usize)
             }
             Find::Behind(keyword, options) | Find::Hidden(Some((keyword, options))) => {
                 let is_it = |place: &usize| arguments[*place].eq_ignore_ascii_case(keyword.as_bytes());
@@ -128,8 +131,8 @@ mod tests {
         assert_eq!(Keys::range(&[Some(range(1, 1)), None]), (1, 1, 1));
         assert_eq!(Keys::range(&[Some(range(1, 1)), Some(range(2, 2))]), (1, 2, 1));
         assert_eq!(Keys::range(&[Some(range(2, 2)), Some(range(3, -1))]), (2, -1, 1));
-        assert_eq!(Keys::range(&[Some(keys(1, Find::Counted))]), (0, 0, 0));
-        assert_eq!(Keys::range(&[Some(range(1, 1)), Some(keys(2, Find::Counted))]), (1, 1, 1));
+        assert_eq!(Keys::range(&[Some(keys(1, Find::Counted { step: 1 }))]), (0, 0, 0));
+        assert_eq!(Keys::range(&[Some(range(1, 1)), Some(keys(2, Find::Counted { step: 1 }))]), (1, 1, 1));
     }
 
     #[test]
@@ -141,7 +144,7 @@ mod tests {
 
     #[test]
     fn movable_keys_are_found_from_the_arguments() {
-        let counted = keys(1, Find::Counted);
+        let counted = keys(1, Find::Counted { step: 1 });
         assert_eq!(places(counted, "zunion 2 a b WITHSCORES"), [2, 3]);
         assert_eq!(places(counted, "zunion 9 a b"), [2, 3]);
         for none in ["zunion", "zunion x a", "zunion 0 a", "zunion -1 a", "zunion 1"] {

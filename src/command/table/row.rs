@@ -111,7 +111,7 @@ impl Command {
     /// The transaction that a request needs outside `MULTI`. Without one, a write runs at its key's first home.
     #[inline]
     pub fn transaction_kind(&self, arguments: &[Bytes], is_single_node: impl Fn() -> bool) -> Option<TransactionKind> {
-        if arguments.len() < 3
+        if (arguments.len() < 3 && self.conditional.is_none())
             || !self.is(flag::WRITE | flag::READONLY)
             || matches!(self.group, Group::Scripting | Group::Dynamis)
             || !self.takes(arguments.len())
@@ -122,12 +122,13 @@ impl Command {
         // These read and write in separate steps, so they need locks even on a single node.
         let has_steps = matches!(self.multi_key, MultiKey::MovesElement | MultiKey::MovesMember)
             || matches!(self.name, "rename" | "renamenx" | "move" | "msetnx")
+            || (self.multi_key == MultiKey::OneRound && self.has_condition(arguments))
             || (self.name == "restore" && !has_option(arguments, 4, "REPLACE"));
         if self.needs_majority() && !is_single_node() {
             Some(TransactionKind::StrictCommands)
         } else if has_steps
             || (writes && self.blocks.is_some())
-            || (self.conditional.is_some_and(|test| test(arguments)) && !is_single_node())
+            || (self.has_condition(arguments) && !is_single_node())
         {
             Some(TransactionKind::Commands)
         } else if self.multi_key == MultiKey::OneRound && (!writes || is_single_node()) {
@@ -135,6 +136,11 @@ impl Command {
         } else {
             (self.has_several_keys(arguments) || self.uses_further_keys(arguments)).then_some(TransactionKind::MultiKey)
         }
+    }
+
+    #[inline]
+    fn has_condition(&self, arguments: &[Bytes]) -> bool {
+        self.conditional.is_some_and(|test| self.takes(arguments.len()) && test(arguments))
     }
 
     /// Whether a request names more than one key.
@@ -159,13 +165,14 @@ impl Command {
     /// of a network partition.
     pub fn merges(&self, arguments: &[Bytes]) -> bool {
         match self.name {
-            "set" => !["NX", "XX", "GET", "KEEPTTL"].iter().any(|option| has_option(arguments, 3, option)),
+            _ if self.has_condition(arguments) => false,
+            "set" => !["XX", "GET", "KEEPTTL"].iter().any(|option| has_option(arguments, 3, option)),
             "zadd" | "geoadd" => {
                 let first = arguments.iter().skip(2).find(|argument| !is(argument, "CH"));
                 first.is_none_or(|first| !["NX", "XX", "GT", "LT", "INCR"].iter().any(|option| is(first, option)))
             }
             name => {
-                matches!(name, "setex" | "psetex" | "mset" | "hset" | "hmset" | "sadd" | "lpush" | "rpush")
+                matches!(name, "setex" | "psetex" | "mset" | "msetex" | "hset" | "hmset" | "sadd" | "lpush" | "rpush")
                     || self.group == Group::Dynamis
             }
         }

@@ -73,6 +73,9 @@ const SCRIPT: &[Command] = &[
         .costs("O(N) in the length of the script")
         .help("2.6.0", "Adds a script to the cache of every node.")
         .takes_arguments(&[string("script")]),
+    command("show", 3, NOSCRIPT | STALE, Group::Scripting)
+        .help("8.0.0", "Returns the source of a script that any node has cached.")
+        .takes_arguments(&[string("sha1")]),
 ];
 
 const LIBRARIES: &str = "O(N) in the size of all libraries";

@@ -6,7 +6,7 @@ use super::event::{Emits, Event};
 use super::execution::MultiKey;
 use super::flag::{DENYOOM, FAST, READONLY, WRITE};
 use super::{Command, Group, cost};
-use crate::command::arguments::{has_option, is};
+use crate::command::arguments::{has_option, is, parse_integer, scan};
 use crate::command::collection::many::Pop;
 use crate::command::collection::{needs, random, sorted_set};
 use bytes::Bytes;
@@ -14,8 +14,14 @@ use bytes::Bytes;
 const KEY: Argument = key("key");
 const WEIGHTS: Argument = integer("weight").after("WEIGHTS").optional().multiple();
 const AGGREGATE: Argument =
-    one_of("aggregate", &[token("sum", "SUM"), token("min", "MIN"), token("max", "MAX")]).after("AGGREGATE").optional();
+    one_of("aggregate", &[token("sum", "SUM"), token("min", "MIN"), token("max", "MAX"), token("count", "COUNT")]).after("AGGREGATE").optional();
 const WITH_SCORES: Argument = token("withscores", "WITHSCORES").optional();
+
+/// Whether the arguments from `numkeys` on have the option `AGGREGATE COUNT`.
+fn aggregates_by_count(arguments: &[Bytes]) -> bool {
+    let keys = parse_integer(&arguments[0]).and_then(|count| usize::try_from(count).ok());
+    keys.is_some_and(|keys| has_option(&arguments[1..], keys, "COUNT"))
+}
 
 pub(super) const COMMANDS: &[Command] = &[
     command("zadd", -4, WRITE | DENYOOM | FAST, Group::SortedSet)
@@ -132,7 +138,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .costs(cost::EACH)
         .help("6.2.0", "Returns random members of a sorted set.")
         .takes_arguments(&[KEY, block("options", &[integer("count"), WITH_SCORES]).optional()]),
-    command("zscan", -3, READONLY, Group::SortedSet)
+    command("zscan", -3, READONLY, Group::SortedSet).needs_upgrade_if(scan::asks_only_for_names)
         .evaluates(sorted_set::zscan)
         .needs(needs::page)
         .one_key(&["RO", "access"])
@@ -144,15 +150,16 @@ pub(super) const COMMANDS: &[Command] = &[
             integer("cursor"),
             pattern("pattern").after("MATCH").optional(),
             integer("count").after("COUNT").optional(),
+token("noscores", "NOSCORES").optional(),
         ]),
-    command("zunion", -3, READONLY, Group::SortedSet)
+    command("zunion", -3, READONLY, Group::SortedSet).needs_upgrade_if(|arguments| aggregates_by_count(&arguments[1..]))
         .evaluates(sorted_set::algebra::zunion)
         .multi_key(MultiKey::Union)
         .counted_keys(1, &["RO", "access"])
         .costs(cost::ALL_KEYS)
         .help("6.2.0", "Returns the union of sorted sets.")
         .takes_arguments(&[integer("numkeys"), key("key").multiple(), WEIGHTS, AGGREGATE, WITH_SCORES]),
-    command("zinter", -3, READONLY, Group::SortedSet)
+    command("zinter", -3, READONLY, Group::SortedSet).needs_upgrade_if(|arguments| aggregates_by_count(&arguments[1..]))
         .evaluates(sorted_set::algebra::zinter)
         .multi_key(MultiKey::Intersection)
         .counted_keys(1, &["RO", "access"])
@@ -166,7 +173,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .costs(cost::DIFFERENCE)
         .help("6.2.0", "Returns the difference between the first sorted set and the others.")
         .takes_arguments(&[integer("numkeys"), key("key").multiple(), WITH_SCORES]),
-    command("zunionstore", -4, WRITE | DENYOOM, Group::SortedSet)
+    command("zunionstore", -4, WRITE | DENYOOM, Group::SortedSet).needs_upgrade_if(|arguments| aggregates_by_count(&arguments[2..]))
         .evaluates(sorted_set::algebra::zunionstore)
         .multi_key(MultiKey::Union)
         .stores_in_first_key()
@@ -182,7 +189,7 @@ pub(super) const COMMANDS: &[Command] = &[
             WEIGHTS,
             AGGREGATE,
         ]),
-    command("zinterstore", -4, WRITE | DENYOOM, Group::SortedSet)
+    command("zinterstore", -4, WRITE | DENYOOM, Group::SortedSet).needs_upgrade_if(|arguments| aggregates_by_count(&arguments[2..]))
         .evaluates(sorted_set::algebra::zinterstore)
         .multi_key(MultiKey::Intersection)
         .stores_in_first_key()

@@ -8,11 +8,21 @@ use super::flag::{DENYOOM, FAST, READONLY, WRITE};
 use super::{Command, Group, lookups};
 use crate::command::arguments::has_option;
 use crate::command::update;
+use crate::command::update::comparison::Comparison;
+use crate::command::update::strings::SetOptions;
 use bytes::Bytes;
 use std::ops::Range;
 
 const KEY: Argument = key("key");
 const VALUE: Argument = string("value");
+const CONDITIONS: &[Argument] = &[
+    token("nx", "NX"),
+    token("xx", "XX"),
+    string("ifeq-value").after("IFEQ"),
+    string("ifne-value").after("IFNE"),
+    integer("ifdeq-digest").after("IFDEQ"),
+    integer("ifdne-digest").after("IFDNE"),
+];
 const EXPIRATION: [Argument; 5] = [
     integer("seconds").after("EX"),
     integer("milliseconds").after("PX"),
@@ -20,6 +30,8 @@ const EXPIRATION: [Argument; 5] = [
     unix_time("unix-time-milliseconds").after("PXAT"),
     token("keepttl", "KEEPTTL"),
 ];
+pub(super) const EXPIRATION_OR_PERSIST: Argument =
+    one_of("expiration", &[EXPIRATION[0], EXPIRATION[1], EXPIRATION[2], EXPIRATION[3], token("persist", "PERSIST")]).optional();
 
 pub(super) const COMMANDS: &[Command] = &[
     command("get", 2, READONLY | FAST, Group::String)
@@ -28,7 +40,8 @@ pub(super) const COMMANDS: &[Command] = &[
         .help("1.0.0", "Returns the value of a key, or the newest value if the key has siblings.")
         .takes_arguments(&[KEY]),
     command("set", -3, WRITE | DENYOOM, Group::String)
-        .conditional_if(|arguments| has_option(arguments, 3, "NX"))
+        .conditional_if(|arguments| has_option(arguments, 3, "NX") || Comparison::is_among(&arguments[3..]))
+.needs_upgrade_if(|arguments| Comparison::is_among(&arguments[3..]))
         .updates(update::strings::set)
         .fast_path(FastPath::SetString)
         .looks_up(looks_up_with_get)
@@ -39,7 +52,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .takes_arguments(&[
             KEY,
             VALUE,
-            one_of("condition", &[token("nx", "NX"), token("xx", "XX")]).optional(),
+            one_of("condition", CONDITIONS).optional(),
             token("get", "GET").optional(),
             one_of("expiration", &EXPIRATION).optional(),
         ]),
@@ -82,12 +95,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .help("6.2.0", "Returns the value of a key and sets or removes its expiry.")
         .takes_arguments(&[
             KEY,
-            one_of(
-                "expiration",
-                &[EXPIRATION[0], EXPIRATION[1], EXPIRATION[2], EXPIRATION[3], token("persist", "PERSIST")],
-            )
-            .optional(),
-        ]),
+EXPIRATION_OR_PERSIST        ]),
     command("mget", -2, READONLY | FAST, Group::String)
         .multi_key(MultiKey::OneRound)
         .keys(-1, 1, &["RO", "access"])
@@ -110,6 +118,44 @@ pub(super) const COMMANDS: &[Command] = &[
         .costs("O(N) in the number of keys")
         .help("1.0.1", "Sets several keys only if none of them exists.")
         .takes_arguments(&[block("key_value", &[KEY, VALUE]).multiple()]),
+    command("msetex", -4, WRITE | DENYOOM, Group::String)
+        .needs_upgrade()
+        .conditional_if(|arguments| SetOptions::of_msetex(arguments).is_ok_and(|(_, options)| options.depends_on_key()))
+        .multi_key(MultiKey::OneRound)
+        .emits(b'$', "set")
+        .counted_pairs(1, &["OW", "update"])
+        .tips(&["request_policy:multi_shard", "response_policy:all_succeeded"])
+        .costs("O(N) in the number of keys")
+        .help("8.4.0", "Sets several keys with one expiry, optionally only if all or none of them exist.")
+        .takes_arguments(&[
+            integer("numkeys"),
+            block("data", &[KEY, VALUE]).multiple(),
+            one_of("condition", CONDITIONS.split_at(2).0).optional(),
+            one_of("expiration", &EXPIRATION).optional(),
+        ]),
+    command("delex", -2, WRITE | FAST, Group::String)
+        .needs_upgrade()
+        .conditional_if(|arguments| arguments.len() == 4)
+        .updates(update::strings::delex)
+        .looks_up(|arguments| 0..usize::from(arguments.len() == 4))
+        .one_key(&["RW", "delete", "variable_flags"])
+        .costs("O(N) in the length of the value")
+        .help("8.4.0", "Deletes a key, optionally depending on its value or digest.")
+        .takes_arguments(&[KEY, one_of("condition", CONDITIONS.split_at(2).1).optional()]),
+    command("delifeq", 3, WRITE | FAST, Group::String)
+        .needs_upgrade()
+        .conditional()
+        .updates(update::strings::delifeq)
+        .one_key(&["RM", "delete"])
+        .costs("O(N) in the length of the value")
+        .help("9.0.0", "Deletes a key if it has the given value.")
+        .takes_arguments(&[KEY, VALUE]),
+    command("digest", 2, READONLY | FAST, Group::String)
+        .needs_upgrade()
+        .one_key(&["RO", "access"])
+        .costs("O(N) in the length of the value")
+        .help("8.4.0", "Returns a hash of a key's value, for use with IFDEQ and IFDNE.")
+        .takes_arguments(&[KEY]),
     command("strlen", 2, READONLY | FAST, Group::String)
         .one_key(&["RO"])
         .help("2.2.0", "Returns the length in bytes of a key's value.")

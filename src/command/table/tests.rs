@@ -128,10 +128,12 @@ fn transaction_kind_depends_on_the_request_and_the_number_of_nodes() {
         [TransactionKind::MultiKey, TransactionKind::Commands, TransactionKind::StrictCommands].map(Some);
     for (requests, on_single_node, in_cluster) in [
         ("get a|set a nx|set a 1 xx|del a|mset a 1|mget a b|exists a b|sort a alpha|rename a b c", None, None),
-        ("mset a 1 b 2|del a b|unlink a b", None, multi_key),
+        ("mset a 1 b 2|del a b|unlink a b|msetex 2 a nx b xx ex 5", None, multi_key),
         ("sunion a b|sunionstore a a b|copy a b|bitop not a b|sort a by w*|sort a store b", multi_key, multi_key),
-        ("set a 1 nx|setnx a 1|hsetnx a f 1", None, commands),
+        ("set a 1 nx|setnx a 1|hsetnx a f 1|set a 1 ifeq 0|delex a ifne 1|delifeq a 1|increx a", None, commands),
         ("rename a b|move a 1|msetnx a 1|lmove a b left left|smove a b m", commands, commands),
+        ("msetex 1 a 1 nx|msetex 1 a 1 xx|msetex 1 a 1 keepttl", commands, commands),
+        ("set a ifeq|delex a|msetex 1 a nx", None, None),
         ("xadd a * f 1", None, strict),
         ("blpop a 0", commands, strict),
     ] {
@@ -146,6 +148,8 @@ fn transaction_kind_depends_on_the_request_and_the_number_of_nodes() {
 fn only_unconditional_writes_merge() {
     for (requests, merges) in [
         ("set a nx|set a 1 ex 5|mset a 1|hset a f 1|sadd a m|rpush a m|zadd a ch 1 nx|dyn.set a 1", true),
+        ("msetex 1 a nx ex 5", true),
+        ("set a 1 ifne 0|msetex 1 a 1 xx|increx a", false),
         ("set a 1 nx|set a 1 ex 5 get|set a 1 keepttl|zadd a ch gt 1 m|geoadd a xx 0 0 m|incr a|del a|lpop a", false),
     ] {
         for text in requests.split('|') {

@@ -45,7 +45,7 @@ fn set_expiry(arguments: &[Bytes], (form, command): (Form, &str), state: &KeySta
 }
 
 /// Makes the update and replies 1 if the condition holds, and otherwise replies 0.
-fn only_if(condition: bool, update: Update) -> Updated {
+pub(super) fn only_if(condition: bool, update: Update) -> Updated {
     Ok((Reply::Integer(condition.into()), if condition { update } else { Update::Keep }))
 }
 

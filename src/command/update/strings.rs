@@ -1,26 +1,20 @@
 //! The commands that read a string and then write it. Those that modify the value keep its expiry, and never let it grow
 //! beyond `proto-max-bulk-len`.
 
-use super::{Updated, string};
-use crate::command::arguments::{Lifetime, integer, is, syntax_error};
+use super::comparison::Comparison;
+use super::{Updated, keys, string};
+use crate::command::arguments::{Lifetime, integer, is, parse_integer, syntax_error, wrong_number_of_arguments};
 use crate::command::string::long_double::LongDouble;
 use crate::domain::update::{KeyState, Request, Update};
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 
-/// When SET writes.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Condition {
-    #[default]
-    None,
-    IfAbsent,
-    IfPresent,
-}
-
-/// The options of `SET`.
+/// The options of `SET` and `MSETEX`.
 #[derive(Debug, Default)]
 pub struct SetOptions {
-    condition: Condition,
+    /// True for `XX`, and false for `NX`.
+    pub must_exist: Option<bool>,
+    comparison: Option<(Comparison, Bytes)>,
     get: bool,
     /// The expiry option.
     pub lifetime: Lifetime,
@@ -31,38 +25,78 @@ impl SetOptions {
     pub fn read(arguments: &[Bytes]) -> Result<SetOptions, Reply> {
         let (mut options, mut at) = (SetOptions::default(), 0);
         while let Some(argument) = arguments.get(at) {
-            if is(argument, "NX") && options.condition != Condition::IfPresent {
-                options.condition = Condition::IfAbsent;
+            if is(argument, "NX") && options.must_exist != Some(true) {
+                options.must_exist = Some(false);
                 at += 1;
-            } else if is(argument, "XX") && options.condition != Condition::IfAbsent {
-                options.condition = Condition::IfPresent;
+            } else if is(argument, "XX") && options.must_exist != Some(false) {
+                options.must_exist = Some(true);
                 at += 1;
             } else if is(argument, "GET") {
                 options.get = true;
                 at += 1;
+            } else if let Some(used) = options.lifetime.take(arguments, at) {
+                at += used;
             } else {
-                at += options.lifetime.take(arguments, at).ok_or_else(syntax_error)?;
+                // As in Redis, `NX` and `XX` are refused before a comparison, but not after it.
+                let is_allowed = |new: &Comparison| {
+                    options.must_exist.is_none() && options.comparison.as_ref().is_none_or(|(old, _)| old == new)
+                };
+                let comparison = Comparison::named(argument).filter(is_allowed).zip(arguments.get(at + 1).cloned());
+                options.comparison = Some(comparison.ok_or_else(syntax_error)?);
+                at += 2;
             }
         }
         if options.lifetime == Lifetime::Persist { Err(syntax_error()) } else { Ok(options) }
     }
 
+    /// Splits a whole `MSETEX` request into its keys and values, and its options.
+    pub fn of_msetex(arguments: &[Bytes]) -> Result<(&[Bytes], SetOptions), Reply> {
+        let count = parse_integer(&arguments[1]).filter(|count| (1..=i64::from(i32::MAX)).contains(count));
+        let count = count.ok_or_else(|| Reply::error("ERR invalid numkeys value"))? as usize;
+        let (pairs, options) = arguments[2..].split_at_checked(2 * count).ok_or_else(|| Reply::error("ERR wrong number of key-value pairs"))?;
+        let options = SetOptions::read(options)?;
+        if options.get || options.comparison.is_some() { Err(syntax_error()) } else { Ok((pairs, options)) }
+    }
+
     /// Whether the key's state affects the write or the reply.
     pub fn depends_on_key(&self) -> bool {
-        self.condition != Condition::None || self.get || self.lifetime == Lifetime::Keep
+        self.must_exist.is_some() || self.comparison.is_some() || self.get || self.lifetime == Lifetime::Keep
     }
 }
 
-/// `SET` with `NX`, `XX`, `GET` or `KEEPTTL`.
+/// `SET` with a condition, `GET` or `KEEPTTL`.
 pub fn set(request: &Request, state: &KeyState, now_ms: u64) -> Updated {
     let options = SetOptions::read(&request.arguments[3..])?;
     let expiry =
         if options.lifetime == Lifetime::Keep { state.expiry } else { options.lifetime.moment(now_ms, "set")? };
     let old = if options.get { string(state)?.map_or(Reply::Null, Reply::Bulk) } else { Reply::Null };
-    Ok(match (options.condition, state.exists()) {
-        (Condition::IfAbsent, true) | (Condition::IfPresent, false) => (old, Update::Keep),
-        _ => (if options.get { old } else { Reply::Ok }, Update::Put(request.arguments[2].clone(), expiry)),
-    })
+    if options.must_exist.is_some_and(|must_exist| must_exist != state.exists()) {
+        return Ok((old, Update::Keep));
+    }
+    if let Some((comparison, operand)) = &options.comparison
+        && !comparison.holds(string(state)?.as_deref(), operand)?
+    {
+        return Ok((old, Update::Keep));
+    }
+    Ok((if options.get { old } else { Reply::Ok }, Update::Put(request.arguments[2].clone(), expiry)))
+}
+
+/// `DELEX key [IFEQ value|IFNE value|IFDEQ digest|IFDNE digest]`: 1 if the key is deleted, and otherwise 0.
+pub fn delex(request: &Request, state: &KeyState, now_ms: u64) -> Updated {
+    match &request.arguments[2..] {
+        [option, operand] if state.exists() => {
+            let value = string(state).map_err(|_| Reply::error("ERR Key should be of string type if conditions are specified"))?;
+            let comparison = Comparison::named(option).ok_or_else(|| Reply::error("ERR Invalid condition. Use IFEQ, IFNE, IFDEQ, or IFDNE"))?;
+            keys::only_if(comparison.holds(value.as_deref(), operand)?, Update::Delete)
+        }
+        [] | [_, _] => keys::del(request, state, now_ms),
+        _ => Err(wrong_number_of_arguments("delex")),
+    }
+}
+
+/// Valkey's `DELIFEQ key value`: 1 if the key is deleted, and otherwise 0.
+pub fn delifeq(request: &Request, state: &KeyState, _now_ms: u64) -> Updated {
+    keys::only_if(string(state)?.as_ref() == Some(&request.arguments[2]), Update::Delete)
 }
 
 /// `SETNX key value`: 1 if the key was absent and is written, and otherwise 0.

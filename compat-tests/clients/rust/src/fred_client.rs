@@ -49,7 +49,7 @@ pub async fn single(checks: &mut Checks, newest: bool, addresses: &[String]) -> 
     let config: HashMap<String, String> = client.config_get("appendonly").await?;
     checks.expect("config_get", config, HashMap::from([("appendonly".to_owned(), "yes".to_owned())]));
     let info: String = client.info(Some(InfoKind::Server)).await?;
-    checks.expect("info", info.contains("redis_version:7."), true);
+    checks.expect("info", info.contains("redis_version:8."), true);
     checks.refused("an unknown command", raw::<Value>(&client, "NOSUCH", &[]).await, "unknown command 'NOSUCH'");
     client.select(3).await?;
     checks.expect("databases", client.get::<Option<String>, _>("{fred}pipe:1").await?, None);

@@ -33,12 +33,14 @@ enum Aggregate {
     Sum,
     Min,
     Max,
+    /// The sum of the weights of the inputs that contain the member.
+    Count,
 }
 
 impl Aggregate {
     fn join(self, before: f64, other: f64) -> f64 {
         match self {
-            Aggregate::Sum => not_nan(before + other),
+            Aggregate::Sum | Aggregate::Count => not_nan(before + other),
             Aggregate::Min if other < before => other,
             Aggregate::Max if other > before => other,
             Aggregate::Min | Aggregate::Max => before,
@@ -51,28 +53,28 @@ fn not_nan(score: f64) -> f64 {
     if score.is_nan() { 0.0 } else { score }
 }
 
-/// An input collection. The members of a plain set have a score of 1.
+/// An input collection. Each member has a score of 1 in a plain set, and with `AGGREGATE COUNT`.
 #[derive(Clone, Copy, Debug)]
 struct Source<'a> {
     members: &'a [Member],
-    is_set: bool,
+    ignores_scores: bool,
     weight: f64,
 }
 
 impl<'a> Source<'a> {
     fn of(held: Option<&'a Held>) -> Result<Source<'a>, Reply> {
-        let (members, is_set): (&[Member], bool) = match held {
+        let (members, ignores_scores): (&[Member], bool) = match held {
             None | Some(Held::Nothing) => (&[], false),
             Some(Held::Collection(held)) if matches!(held.kind, Kind::Set | Kind::SortedSet) => {
                 (&held.members, held.kind == Kind::Set)
             }
             Some(_) => return Err(wrong_type()),
         };
-        Ok(Source { members, is_set, weight: 1.0 })
+        Ok(Source { members, ignores_scores, weight: 1.0 })
     }
 
     fn score(&self, member: &Member) -> f64 {
-        if self.is_set { 1.0 } else { Scored::of(member).score }
+        if self.ignores_scores { 1.0 } else { Scored::of(member).score }
     }
 }
 
@@ -104,6 +106,7 @@ impl Options {
                         argument if is(argument, "SUM") => Aggregate::Sum,
                         argument if is(argument, "MIN") => Aggregate::Min,
                         argument if is(argument, "MAX") => Aggregate::Max,
+                        argument if is(argument, "COUNT") => Aggregate::Count,
                         _ => return Err(syntax_error()),
                     };
                     rest = &after[1..];
@@ -117,6 +120,7 @@ impl Options {
                 _ => return Err(syntax_error()),
             }
         }
+        sources.iter_mut().for_each(|source| source.ignores_scores |= options.aggregate == Aggregate::Count);
         Ok(options)
     }
 }
@@ -197,12 +201,12 @@ fn difference<'a>(sources: &[Source<'a>]) -> Vec<Scored<'a>> {
     first.members.iter().filter(in_none).map(scored).collect()
 }
 
-/// `ZUNION numkeys key [key …] [WEIGHTS weight …] [AGGREGATE SUM|MIN|MAX] [WITHSCORES]`
+/// `ZUNION numkeys key [key …] [WEIGHTS weight …] [AGGREGATE SUM|MIN|MAX|COUNT] [WITHSCORES]`
 pub fn zunion(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     run(call, keys, "zunion", Join::Union, Output::Returned)
 }
 
-/// `ZINTER numkeys key [key …] [WEIGHTS weight …] [AGGREGATE SUM|MIN|MAX] [WITHSCORES]`
+/// `ZINTER numkeys key [key …] [WEIGHTS weight …] [AGGREGATE SUM|MIN|MAX|COUNT] [WITHSCORES]`
 pub fn zinter(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     run(call, keys, "zinter", Join::Intersection, Output::Returned)
 }
@@ -212,12 +216,12 @@ pub fn zdiff(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     run(call, keys, "zdiff", Join::Difference, Output::Returned)
 }
 
-/// `ZUNIONSTORE destination numkeys key [key …] [WEIGHTS weight …] [AGGREGATE SUM|MIN|MAX]`: the result's size.
+/// `ZUNIONSTORE destination numkeys key [key …] [WEIGHTS weight …] [AGGREGATE SUM|MIN|MAX|COUNT]`: the result's size.
 pub fn zunionstore(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     run(call, keys, "zunionstore", Join::Union, Output::Stored)
 }
 
-/// `ZINTERSTORE destination numkeys key [key …] [WEIGHTS weight …] [AGGREGATE SUM|MIN|MAX]`: the result's size.
+/// `ZINTERSTORE destination numkeys key [key …] [WEIGHTS weight …] [AGGREGATE SUM|MIN|MAX|COUNT]`: the result's size.
 pub fn zinterstore(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     run(call, keys, "zinterstore", Join::Intersection, Output::Stored)
 }

@@ -4,10 +4,12 @@
 //! publishes nothing.
 
 use super::trace::{Trace, Traced, Written};
-use crate::command::arguments::{has_option, is};
+use crate::command::arguments::{Lifetime, has_option, is};
 use crate::command::table::event::{self, Emits};
 use crate::command::table::execution::MultiKey;
 use crate::command::table::{Command, Entry};
+use crate::command::update::increx;
+use crate::command::update::strings::SetOptions;
 use crate::domain::collection::Kind;
 use crate::domain::key::StorageKey;
 use crate::resp::reply::Reply;
@@ -113,16 +115,27 @@ fn one(command: &Command, arguments: &[Bytes], traced: &Traced, written: Written
                     } else {
                         events.add_new(traced);
                     }
-                    events.add(event.class, event.name, key);
-                    if event.name == "set" && expires && !has_option(arguments, 3, "KEEPTTL") {
-                        events.add(b'g', "expire", key);
-                    }
+                    let expiry = changes_expiry(command, arguments, traced).then_some((b'g', if expires { "expire" } else { "persist" }));
+                    let own = Some((event.class, event.name));
+                    let ordered = if command.name == "msetex" { [expiry, own] } else { [own, expiry] };
+                    ordered.into_iter().flatten().for_each(|(class, name)| events.add(class, name, key));
                 }
                 // The key is now empty, and was not known to be empty before.
                 _ if members == 0 && traced.members != Some(0) => events.add(b'g', "del", key),
                 _ => {}
             }
         }
+    }
+}
+
+/// Whether a command that has written a value also publishes `expire` or `persist`.
+fn changes_expiry(command: &Command, arguments: &[Bytes], traced: &Traced) -> bool {
+    let has_time = |options: SetOptions| matches!(options.lifetime, Lifetime::Until(..));
+    match command.name {
+        "set" => SetOptions::read(&arguments[3..]).is_ok_and(has_time),
+        "msetex" => SetOptions::of_msetex(arguments).is_ok_and(|(_, options)| has_time(options)),
+        "increx" => increx::changes_expiry(arguments, traced.had_expiry),
+        _ => command.emits.event(arguments).is_some_and(|event| event.name == "set") && matches!(traced.written, Some(Written::Holds { expires: true, .. })),
     }
 }
 

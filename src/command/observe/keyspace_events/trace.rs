@@ -49,6 +49,8 @@ pub struct Traced {
     pub key: StorageKey,
     /// Its previous number of members, if that is known.
     pub members: Option<usize>,
+    /// Whether an update has found the key with an expiry.
+    pub had_expiry: bool,
     /// The command's last write to the key.
     pub written: Option<Written>,
     /// The type of the collection in which one member was written, if the command does not imply it.
@@ -80,6 +82,7 @@ impl Trace {
             self.keys.push(Traced {
                 key: key.clone(),
                 members: None,
+                had_expiry: false,
                 written: None,
                 settled: None,
                 names: HashSet::new(),
@@ -118,6 +121,7 @@ impl Trace {
             (What::Updates, outcome) => {
                 let Some(facts) = Facts::of(outcome) else { return };
                 self.read(key, facts.existed.then_some(&Held::String(Bytes::new())));
+                self.of(key).had_expiry = facts.had_expiry;
                 self.of(key).written = match facts {
                     Facts { has_put: true, expires, .. } => Some(holds(1, expires)),
                     Facts { has_deleted: true, .. } => Some(holds(0, false)),

@@ -6,6 +6,9 @@ use crate::resp::reply::Reply;
 use bytes::Bytes;
 use std::ops::Range;
 
+/// `BITOP` combines this many bytes at a time, so that its intermediate results need little memory.
+const BLOCK_BYTES: usize = 4096;
+
 /// The operation with which BITOP combines bitmaps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Join {
@@ -17,14 +20,25 @@ pub enum Join {
     Xor,
     /// Inverts the only source.
     Not,
+    /// Keeps the bits of the first source that are set in no other.
+    Diff,
+    /// Keeps the bits of the other sources that are not set in the first.
+    Diff1,
+    /// Keeps the bits of the first source that are also set in another.
+    AndOr,
+    /// Sets the bits that are set in exactly one source.
+    One,
 }
 
 impl Join {
     /// Parses the operation from BITOP's arguments.
     pub fn named(arguments: &[Bytes]) -> Result<Join, Reply> {
-        let names = [("AND", Join::And), ("OR", Join::Or), ("XOR", Join::Xor), ("NOT", Join::Not)];
-        let join = names.iter().find(|(name, _)| is(&arguments[1], name)).map(|(_, join)| *join);
-        match join.ok_or_else(syntax_error)? {
+        let names = [("AND", Join::And), ("OR", Join::Or), ("XOR", Join::Xor), ("NOT", Join::Not), ("DIFF", Join::Diff), ("DIFF1", Join::Diff1), ("ANDOR", Join::AndOr), ("ONE", Join::One)];
+        let (name, join) = names.into_iter().find(|(name, _)| is(&arguments[1], name)).ok_or_else(syntax_error)?;
+        match join {
+            Join::Diff | Join::Diff1 | Join::AndOr if arguments.len() < 5 => {
+                Err(Reply::error(format!("ERR BITOP {name} must be called with at least two source keys.")))
+            }
             Join::Not if arguments.len() != 4 => {
                 Err(Reply::error("ERR BITOP NOT must be called with a single source key."))
             }
@@ -34,26 +48,43 @@ impl Join {
 
     /// Combines the bitmaps. Shorter ones are padded with zeros to the length of the longest.
     pub fn of(self, rows: &[Bytes]) -> Vec<u8> {
-        let longest = rows.iter().map(Bytes::len).max().unwrap_or(0);
-        let mut rows = rows.iter();
-        let mut joined = rows.next().map(|row| row.to_vec()).unwrap_or_default();
-        joined.resize(longest, 0);
-        for row in rows {
-            let (within, beyond) = joined.split_at_mut(row.len());
-            match self {
-                Join::And => {
-                    within.iter_mut().zip(row).for_each(|(byte, other)| *byte &= other);
-                    beyond.fill(0);
-                }
-                Join::Or => within.iter_mut().zip(row).for_each(|(byte, other)| *byte |= other),
-                Join::Xor => within.iter_mut().zip(row).for_each(|(byte, other)| *byte ^= other),
-                Join::Not => {}
-            }
-        }
-        if self == Join::Not {
-            joined.iter_mut().for_each(|byte| *byte = !*byte);
+        let Some((first, others)) = rows.split_first() else { return Vec::new() };
+        let mut joined = first.to_vec();
+        joined.resize(rows.iter().map(Bytes::len).max().unwrap_or(0), 0);
+        match self {
+            Join::And => others.iter().for_each(|row| {
+                combine(&mut joined, row, |byte, other| byte & other);
+                joined[row.len()..].fill(0);
+            }),
+            Join::Or => others.iter().for_each(|row| combine(&mut joined, row, |byte, other| byte | other)),
+            Join::Xor => others.iter().for_each(|row| combine(&mut joined, row, |byte, other| byte ^ other)),
+            Join::Not => joined.iter_mut().for_each(|byte| *byte = !*byte),
+            Join::Diff => others.iter().for_each(|row| combine(&mut joined, row, |byte, other| byte & !other)),
+            Join::Diff1 => combine_with_all(&mut joined, others, |byte, any, _| !byte & any),
+            Join::AndOr => combine_with_all(&mut joined, others, |byte, any, _| byte & any),
+            Join::One => combine_with_all(&mut joined, others, |byte, any, several| (byte ^ any) & !several),
         }
         joined
+    }
+}
+
+fn combine(joined: &mut [u8], row: &[u8], rule: impl Fn(u8, u8) -> u8) {
+    joined.iter_mut().zip(row).for_each(|(byte, other)| *byte = rule(*byte, *other));
+}
+
+/// Applies `rule` to each byte, with the bits that are set there in any of `rows`, and those set in several of them.
+fn combine_with_all(joined: &mut [u8], rows: &[Bytes], rule: impl Fn(u8, u8, u8) -> u8) {
+    let mut rests: Vec<&[u8]> = rows.iter().map(|row| &row[..]).collect();
+    for block in joined.chunks_mut(BLOCK_BYTES) {
+        let mut seen = [(0u8, 0u8); BLOCK_BYTES];
+        rests.retain_mut(|rest| {
+            for ((any, several), byte) in seen.iter_mut().zip(*rest) {
+                *several |= *any & byte;
+                *any |= byte;
+            }
+            rest.split_off(..BLOCK_BYTES).is_some()
+        });
+        block.iter_mut().zip(&seen).for_each(|(byte, (any, several))| *byte = rule(*byte, *any, *several));
     }
 }
 
@@ -160,17 +191,21 @@ mod tests {
         fn joining_is_done_bit_by_bit(rows in vec(row(), 1..4)) {
             let rows: Vec<Bytes> = rows.into_iter().map(Bytes::from).collect();
             let longest = rows.iter().map(Bytes::len).max().unwrap();
-            let rule = |join: Join, set: usize| match join {
+            let rule = |join: Join, set: usize, first: bool| match join {
                 Join::And => set == rows.len(),
                 Join::Or => set > 0,
                 Join::Xor | Join::Not => set % 2 == 1,
+                Join::Diff => first && set == 1,
+                Join::Diff1 => !first && set > 0,
+                Join::AndOr => first && set > 1,
+                Join::One => set == 1,
             };
-            for join in [Join::And, Join::Or, Join::Xor] {
+            for join in [Join::And, Join::Or, Join::Xor, Join::Diff, Join::Diff1, Join::AndOr, Join::One] {
                 let joined = join.of(&rows);
                 prop_assert_eq!(joined.len(), longest);
                 for at in 0..longest as u64 * 8 {
                     let set = rows.iter().filter(|row| bit(row, at)).count();
-                    prop_assert_eq!(bit(&joined, at), rule(join, set), "{:?} {}", join, at);
+                    prop_assert_eq!(bit(&joined, at), rule(join, set, bit(&rows[0], at)), "{:?} {}", join, at);
                 }
             }
             let not = Join::Not.of(&rows[..1]);

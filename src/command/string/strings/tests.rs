@@ -65,7 +65,7 @@ fn mset_writes_a_key_named_twice_once_with_its_last_value() {
 
 fn msetnx_of(pairs: &[(&str, &str)], got: impl IntoIterator<Item = Object>) -> Step {
     let pairs = pairs.iter().map(|(key, value)| (target_named(key), Bytes::copy_from_slice(value.as_bytes())));
-    feed(msetnx_at(pairs.collect()), got.into_iter().map(Outcome::Got))
+    feed(read_and_set_all(pairs.collect(), Some(false), |_| None), got.into_iter().map(Outcome::Got))
 }
 
 #[test]
