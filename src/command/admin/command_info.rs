@@ -211,7 +211,9 @@ fn key_specification(keys: &Keys) -> Reply {
         Find::Range { last, step } => range(if last < 0 { last } else { last - keys.first }, step),
         Find::Behind(..) => range(0, 1),
         Find::Streams => of_type("range", vec![number("lastkey", -1), number("keystep", 1), number("limit", 2)]),
-        Find::Counted { step } => of_type("keynum", vec![number("keynumidx", 0), number("firstkey", 1), number("keystep", step)]),
+        Find::Counted { step } => {
+            of_type("keynum", vec![number("keynumidx", 0), number("firstkey", 1), number("keystep", step)])
+        }
         Find::Hidden(_) => of_type("unknown", Vec::new()),
     };
     let note = keys.note.map(|note| pair("notes", Reply::text(note)));

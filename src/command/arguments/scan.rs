@@ -129,9 +129,15 @@ mod tests {
     #[test]
     fn options_may_come_in_any_order_and_the_last_duplicate_wins() {
         let read = |text: &str| Options::read(&arguments(text)).unwrap();
-        assert_eq!(Options::read(&[]).unwrap(), Options { pattern: None, count: COUNT_DEFAULT, kind: None, only_names: false });
+        assert_eq!(
+            Options::read(&[]).unwrap(),
+            Options { pattern: None, count: COUNT_DEFAULT, kind: None, only_names: false }
+        );
         let options = read("match a* Count 5 TYPE list count 7 type String");
-        assert_eq!(options, Options { pattern: Some("a*".into()), count: 7, kind: Some("String".into()), only_names: false });
+        assert_eq!(
+            options,
+            Options { pattern: Some("a*".into()), count: 7, kind: Some("String".into()), only_names: false }
+        );
         assert!(read("MATCH *").wants(b"") && !read("MATCH a").wants(b"b"));
         assert_eq!(read("COUNT 9223372036854775807").count, COUNT_MAX);
         for wrong in ["COUNT 0", "COUNT -3", "COUNT", "MATCH", "TYPE", "FOO 1", "MATCH a b"] {

@@ -56,7 +56,8 @@ impl Facts {
     pub fn of(outcome: &Outcome) -> Option<Facts> {
         let Outcome::Edited(edited) = outcome else { return None };
         let byte = edited.result.replies().first()?.as_ref().ok()?.first()?;
-        let [existed, has_put, has_deleted, has_set_expiry, expires, had_expiry] = std::array::from_fn(|bit| byte >> bit & 1 == 1);
+        let [existed, has_put, has_deleted, has_set_expiry, expires, had_expiry] =
+            std::array::from_fn(|bit| byte >> bit & 1 == 1);
         Some(Facts { existed, has_put, has_deleted, has_set_expiry, expires, had_expiry })
     }
 

@@ -156,8 +156,14 @@ fn read_and_set_all(
 
 /// Writes all keys in one round, and replies 1.
 fn set_all(pairs: Vec<(Target, Bytes)>, expiries: impl Iterator<Item = Option<u64>>) -> Step {
-    let puts = pairs.into_iter().zip(expiries).map(|((target, value), expiry)| target.operation(put(Some(value), expiry, Basis::Local)));
-    Step::Ask(puts.collect(), Then::Plain(|outcomes, _| reply_or_error(acknowledged(outcomes).map(|_| Reply::Integer(1)))))
+    let puts = pairs
+        .into_iter()
+        .zip(expiries)
+        .map(|((target, value), expiry)| target.operation(put(Some(value), expiry, Basis::Local)));
+    Step::Ask(
+        puts.collect(),
+        Then::Plain(|outcomes, _| reply_or_error(acknowledged(outcomes).map(|_| Reply::Integer(1)))),
+    )
 }
 
 fn mset_answer(outcomes: Outcomes, _now_ms: u64) -> Reply {

@@ -10,7 +10,16 @@ use bytes::Bytes;
 use std::ops::Range;
 
 const KEY: Argument = key("key");
-const OPERATIONS: &[Argument] = &[token("and", "AND"),token("or", "OR"),token("xor", "XOR"),token("not", "NOT"),token("diff", "DIFF"),token("diff1", "DIFF1"),token("andor", "ANDOR"),token("one", "ONE")];
+const OPERATIONS: &[Argument] = &[
+    token("and", "AND"),
+    token("or", "OR"),
+    token("xor", "XOR"),
+    token("not", "NOT"),
+    token("diff", "DIFF"),
+    token("diff1", "DIFF1"),
+    token("andor", "ANDOR"),
+    token("one", "ONE"),
+];
 const UNIT: Argument = one_of("index_unit", &[token("byte", "BYTE"), token("bit", "BIT")]).optional();
 const GET: Argument = block("encoding_offset", &[string("encoding"), integer("offset")]).after("GET");
 
@@ -40,7 +49,8 @@ pub(super) const COMMANDS: &[Command] = &[
             integer("bit"),
             block("index", &[integer("start"), block("end_index", &[integer("end"), UNIT]).optional()]).optional(),
         ]),
-    command("bitop", -4, WRITE | DENYOOM, Group::Bitmap).needs_upgrade_if(|arguments| ["DIFF", "DIFF1", "ANDOR", "ONE"].iter().any(|name| is(&arguments[1], name)))
+    command("bitop", -4, WRITE | DENYOOM, Group::Bitmap)
+        .needs_upgrade_if(|arguments| ["DIFF", "DIFF1", "ANDOR", "ONE"].iter().any(|name| is(&arguments[1], name)))
         .looks_up(lookups::all_but_first)
         .emits(b'$', "set")
         .keys_from(2, 2, 1, &["OW", "update"])

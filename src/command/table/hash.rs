@@ -140,7 +140,8 @@ pub(super) const COMMANDS: &[Command] = &[
             KEY,
             block("options", &[integer("count"), token("withvalues", "WITHVALUES").optional()]).optional(),
         ]),
-    command("hscan", -3, READONLY, Group::Hash).needs_upgrade_if(asks_only_for_names)
+    command("hscan", -3, READONLY, Group::Hash)
+        .needs_upgrade_if(asks_only_for_names)
         .evaluates(hash::hscan)
         .needs(needs::page)
         .one_key(&["RO", "access"])
@@ -152,6 +153,6 @@ pub(super) const COMMANDS: &[Command] = &[
             integer("cursor"),
             pattern("pattern").after("MATCH").optional(),
             integer("count").after("COUNT").optional(),
-token("novalues", "NOVALUES").optional(),
+            token("novalues", "NOVALUES").optional(),
         ]),
 ];

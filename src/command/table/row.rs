@@ -126,9 +126,7 @@ impl Command {
             || (self.name == "restore" && !has_option(arguments, 4, "REPLACE"));
         if self.needs_majority() && !is_single_node() {
             Some(TransactionKind::StrictCommands)
-        } else if has_steps
-            || (writes && self.blocks.is_some())
-            || (self.has_condition(arguments) && !is_single_node())
+        } else if has_steps || (writes && self.blocks.is_some()) || (self.has_condition(arguments) && !is_single_node())
         {
             Some(TransactionKind::Commands)
         } else if self.multi_key == MultiKey::OneRound && (!writes || is_single_node()) {

@@ -14,7 +14,9 @@ use bytes::Bytes;
 const KEY: Argument = key("key");
 const WEIGHTS: Argument = integer("weight").after("WEIGHTS").optional().multiple();
 const AGGREGATE: Argument =
-    one_of("aggregate", &[token("sum", "SUM"), token("min", "MIN"), token("max", "MAX"), token("count", "COUNT")]).after("AGGREGATE").optional();
+    one_of("aggregate", &[token("sum", "SUM"), token("min", "MIN"), token("max", "MAX"), token("count", "COUNT")])
+        .after("AGGREGATE")
+        .optional();
 const WITH_SCORES: Argument = token("withscores", "WITHSCORES").optional();
 
 /// Whether the arguments from `numkeys` on have the option `AGGREGATE COUNT`.
@@ -138,7 +140,8 @@ pub(super) const COMMANDS: &[Command] = &[
         .costs(cost::EACH)
         .help("6.2.0", "Returns random members of a sorted set.")
         .takes_arguments(&[KEY, block("options", &[integer("count"), WITH_SCORES]).optional()]),
-    command("zscan", -3, READONLY, Group::SortedSet).needs_upgrade_if(scan::asks_only_for_names)
+    command("zscan", -3, READONLY, Group::SortedSet)
+        .needs_upgrade_if(scan::asks_only_for_names)
         .evaluates(sorted_set::zscan)
         .needs(needs::page)
         .one_key(&["RO", "access"])
@@ -150,16 +153,18 @@ pub(super) const COMMANDS: &[Command] = &[
             integer("cursor"),
             pattern("pattern").after("MATCH").optional(),
             integer("count").after("COUNT").optional(),
-token("noscores", "NOSCORES").optional(),
+            token("noscores", "NOSCORES").optional(),
         ]),
-    command("zunion", -3, READONLY, Group::SortedSet).needs_upgrade_if(|arguments| aggregates_by_count(&arguments[1..]))
+    command("zunion", -3, READONLY, Group::SortedSet)
+        .needs_upgrade_if(|arguments| aggregates_by_count(&arguments[1..]))
         .evaluates(sorted_set::algebra::zunion)
         .multi_key(MultiKey::Union)
         .counted_keys(1, &["RO", "access"])
         .costs(cost::ALL_KEYS)
         .help("6.2.0", "Returns the union of sorted sets.")
         .takes_arguments(&[integer("numkeys"), key("key").multiple(), WEIGHTS, AGGREGATE, WITH_SCORES]),
-    command("zinter", -3, READONLY, Group::SortedSet).needs_upgrade_if(|arguments| aggregates_by_count(&arguments[1..]))
+    command("zinter", -3, READONLY, Group::SortedSet)
+        .needs_upgrade_if(|arguments| aggregates_by_count(&arguments[1..]))
         .evaluates(sorted_set::algebra::zinter)
         .multi_key(MultiKey::Intersection)
         .counted_keys(1, &["RO", "access"])
@@ -173,7 +178,8 @@ token("noscores", "NOSCORES").optional(),
         .costs(cost::DIFFERENCE)
         .help("6.2.0", "Returns the difference between the first sorted set and the others.")
         .takes_arguments(&[integer("numkeys"), key("key").multiple(), WITH_SCORES]),
-    command("zunionstore", -4, WRITE | DENYOOM, Group::SortedSet).needs_upgrade_if(|arguments| aggregates_by_count(&arguments[2..]))
+    command("zunionstore", -4, WRITE | DENYOOM, Group::SortedSet)
+        .needs_upgrade_if(|arguments| aggregates_by_count(&arguments[2..]))
         .evaluates(sorted_set::algebra::zunionstore)
         .multi_key(MultiKey::Union)
         .stores_in_first_key()
@@ -189,7 +195,8 @@ token("noscores", "NOSCORES").optional(),
             WEIGHTS,
             AGGREGATE,
         ]),
-    command("zinterstore", -4, WRITE | DENYOOM, Group::SortedSet).needs_upgrade_if(|arguments| aggregates_by_count(&arguments[2..]))
+    command("zinterstore", -4, WRITE | DENYOOM, Group::SortedSet)
+        .needs_upgrade_if(|arguments| aggregates_by_count(&arguments[2..]))
         .evaluates(sorted_set::algebra::zinterstore)
         .multi_key(MultiKey::Intersection)
         .stores_in_first_key()

@@ -31,7 +31,8 @@ const EXPIRATION: [Argument; 5] = [
     token("keepttl", "KEEPTTL"),
 ];
 pub(super) const EXPIRATION_OR_PERSIST: Argument =
-    one_of("expiration", &[EXPIRATION[0], EXPIRATION[1], EXPIRATION[2], EXPIRATION[3], token("persist", "PERSIST")]).optional();
+    one_of("expiration", &[EXPIRATION[0], EXPIRATION[1], EXPIRATION[2], EXPIRATION[3], token("persist", "PERSIST")])
+        .optional();
 
 pub(super) const COMMANDS: &[Command] = &[
     command("get", 2, READONLY | FAST, Group::String)
@@ -41,7 +42,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .takes_arguments(&[KEY]),
     command("set", -3, WRITE | DENYOOM, Group::String)
         .conditional_if(|arguments| has_option(arguments, 3, "NX") || Comparison::is_among(&arguments[3..]))
-.needs_upgrade_if(|arguments| Comparison::is_among(&arguments[3..]))
+        .needs_upgrade_if(|arguments| Comparison::is_among(&arguments[3..]))
         .updates(update::strings::set)
         .fast_path(FastPath::SetString)
         .looks_up(looks_up_with_get)
@@ -93,9 +94,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .one_key(&["RW", "access", "update"])
         .note("RW and UPDATE because it changes the TTL")
         .help("6.2.0", "Returns the value of a key and sets or removes its expiry.")
-        .takes_arguments(&[
-            KEY,
-EXPIRATION_OR_PERSIST        ]),
+        .takes_arguments(&[KEY, EXPIRATION_OR_PERSIST]),
     command("mget", -2, READONLY | FAST, Group::String)
         .multi_key(MultiKey::OneRound)
         .keys(-1, 1, &["RO", "access"])

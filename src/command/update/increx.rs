@@ -28,7 +28,10 @@ trait Number: Copy + PartialOrd + Default {
 
     fn finite(self, name: &str) -> Result<Self, Reply> {
         let (min, max) = Self::limits();
-        (min..=max).contains(&self).then_some(self).ok_or_else(|| Reply::error(format!("ERR {name} cannot be Infinity")))
+        (min..=max)
+            .contains(&self)
+            .then_some(self)
+            .ok_or_else(|| Reply::error(format!("ERR {name} cannot be Infinity")))
     }
 }
 

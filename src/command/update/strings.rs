@@ -53,7 +53,9 @@ impl SetOptions {
     pub fn of_msetex(arguments: &[Bytes]) -> Result<(&[Bytes], SetOptions), Reply> {
         let count = parse_integer(&arguments[1]).filter(|count| (1..=i64::from(i32::MAX)).contains(count));
         let count = count.ok_or_else(|| Reply::error("ERR invalid numkeys value"))? as usize;
-        let (pairs, options) = arguments[2..].split_at_checked(2 * count).ok_or_else(|| Reply::error("ERR wrong number of key-value pairs"))?;
+        let (pairs, options) = arguments[2..]
+            .split_at_checked(2 * count)
+            .ok_or_else(|| Reply::error("ERR wrong number of key-value pairs"))?;
         let options = SetOptions::read(options)?;
         if options.get || options.comparison.is_some() { Err(syntax_error()) } else { Ok((pairs, options)) }
     }
@@ -85,8 +87,10 @@ pub fn set(request: &Request, state: &KeyState, now_ms: u64) -> Updated {
 pub fn delex(request: &Request, state: &KeyState, now_ms: u64) -> Updated {
     match &request.arguments[2..] {
         [option, operand] if state.exists() => {
-            let value = string(state).map_err(|_| Reply::error("ERR Key should be of string type if conditions are specified"))?;
-            let comparison = Comparison::named(option).ok_or_else(|| Reply::error("ERR Invalid condition. Use IFEQ, IFNE, IFDEQ, or IFDNE"))?;
+            let value = string(state)
+                .map_err(|_| Reply::error("ERR Key should be of string type if conditions are specified"))?;
+            let comparison = Comparison::named(option)
+                .ok_or_else(|| Reply::error("ERR Invalid condition. Use IFEQ, IFNE, IFDEQ, or IFDNE"))?;
             keys::only_if(comparison.holds(value.as_deref(), operand)?, Update::Delete)
         }
         [] | [_, _] => keys::del(request, state, now_ms),

@@ -115,7 +115,8 @@ fn one(command: &Command, arguments: &[Bytes], traced: &Traced, written: Written
                     } else {
                         events.add_new(traced);
                     }
-                    let expiry = changes_expiry(command, arguments, traced).then_some((b'g', if expires { "expire" } else { "persist" }));
+                    let expiry = changes_expiry(command, arguments, traced)
+                        .then_some((b'g', if expires { "expire" } else { "persist" }));
                     let own = Some((event.class, event.name));
                     let ordered = if command.name == "msetex" { [expiry, own] } else { [own, expiry] };
                     ordered.into_iter().flatten().for_each(|(class, name)| events.add(class, name, key));
@@ -135,7 +136,10 @@ fn changes_expiry(command: &Command, arguments: &[Bytes], traced: &Traced) -> bo
         "set" => SetOptions::read(&arguments[3..]).is_ok_and(has_time),
         "msetex" => SetOptions::of_msetex(arguments).is_ok_and(|(_, options)| has_time(options)),
         "increx" => increx::changes_expiry(arguments, traced.had_expiry),
-        _ => command.emits.event(arguments).is_some_and(|event| event.name == "set") && matches!(traced.written, Some(Written::Holds { expires: true, .. })),
+        _ => {
+            command.emits.event(arguments).is_some_and(|event| event.name == "set")
+                && matches!(traced.written, Some(Written::Holds { expires: true, .. }))
+        }
     }
 }
 

@@ -33,7 +33,16 @@ pub enum Join {
 impl Join {
     /// Parses the operation from BITOP's arguments.
     pub fn named(arguments: &[Bytes]) -> Result<Join, Reply> {
-        let names = [("AND", Join::And), ("OR", Join::Or), ("XOR", Join::Xor), ("NOT", Join::Not), ("DIFF", Join::Diff), ("DIFF1", Join::Diff1), ("ANDOR", Join::AndOr), ("ONE", Join::One)];
+        let names = [
+            ("AND", Join::And),
+            ("OR", Join::Or),
+            ("XOR", Join::Xor),
+            ("NOT", Join::Not),
+            ("DIFF", Join::Diff),
+            ("DIFF1", Join::Diff1),
+            ("ANDOR", Join::AndOr),
+            ("ONE", Join::One),
+        ];
         let (name, join) = names.into_iter().find(|(name, _)| is(&arguments[1], name)).ok_or_else(syntax_error)?;
         match join {
             Join::Diff | Join::Diff1 | Join::AndOr if arguments.len() < 5 => {
