@@ -65,7 +65,8 @@ impl Test {
         }
         cluster.start_and_settle();
         let addresses = cluster.nodes.iter().map(|node| node.address).collect();
-        let clients = Clients::new(kinds(), addresses, CLIENTS, |prefix| cluster.key_where(prefix, |homes| homes[0] == VICTIM));
+        let clients =
+            Clients::new(kinds(), addresses, CLIENTS, |prefix| cluster.key_where(prefix, |homes| homes[0] == VICTIM));
         assert!(info::total(&cluster, "indexes_bytes") > 0, "no collection is large enough to be paged");
         for (one, one_ms) in DISTANCES_MS.iter().enumerate() {
             for (other, other_ms) in DISTANCES_MS.iter().enumerate() {

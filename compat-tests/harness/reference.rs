@@ -44,7 +44,14 @@ impl Reference {
             Reference::Valkey => from_conda("valkey-server", "9.1.0")?,
             Reference::OneNode => {
                 let mut command = node::command(None);
-                command.args(["--storage-engine", "memory", "--request-timeout-ms", "10000", "--cluster-view-port", "0"]);
+                command.args([
+                    "--storage-engine",
+                    "memory",
+                    "--request-timeout-ms",
+                    "10000",
+                    "--cluster-view-port",
+                    "0",
+                ]);
                 command.args(["--cluster-port", &free_port().to_string()]).stderr(Stdio::null());
                 return Some(command);
             }

@@ -102,7 +102,7 @@ pub async fn run(plan: Rc<Plan>, history: Rc<History>) -> turmoil::Result {
         (Role::Sets, plan.gathering),
         (Role::Transactions, plan.transacting),
         (Role::Probes, plan.probing),
-(Role::Redis8, plan.redis_8),
+        (Role::Redis8, plan.redis_8),
     ];
     for (number, role) in roles.into_iter().flat_map(|(role, count)| std::iter::repeat_n(role, count)).enumerate() {
         history.running.set(history.running.get() + 1);
@@ -151,11 +151,15 @@ impl Client {
                 Role::Sets => self.gather().await,
                 Role::Transactions => self.transact().await,
                 Role::Probes => self.probe().await,
-Role::Redis8 => self.use_redis_8().await,
+                Role::Redis8 => self.use_redis_8().await,
             }
             let rest_ms = self.random.random_range(0..60);
             sleep(Duration::from_millis(rest_ms)).await;
-            if self.random.random_bool(if self.plan.blind > 0 || matches!(self.role, Role::Probes | Role::Redis8) { 0.5 } else { 0.05 }) {
+            if self.random.random_bool(if self.plan.blind > 0 || matches!(self.role, Role::Probes | Role::Redis8) {
+                0.5
+            } else {
+                0.05
+            }) {
                 self.at = None;
             }
         }
@@ -368,7 +372,9 @@ Role::Redis8 => self.use_redis_8().await,
     /// Returns the node that received a command, and either the reply or the way in which the command failed.
     async fn attempt(&mut self, words: &[String]) -> (usize, Result<Value, Outcome>) {
         match self.ask(words).await {
-            Asked::Replied(node, Value::Error(line)) if line.starts_with("NOQUORUM") => (node, Err(Outcome::Unsure(line))),
+            Asked::Replied(node, Value::Error(line)) if line.starts_with("NOQUORUM") => {
+                (node, Err(Outcome::Unsure(line)))
+            }
             Asked::Replied(node, Value::Error(line)) => (node, Err(Outcome::Refused(line))),
             Asked::Replied(node, reply) => (node, Ok(reply)),
             Asked::NotSent => (usize::MAX, Err(Outcome::Refused("not sent".to_owned()))),

@@ -45,7 +45,8 @@ pub struct Fields(Vec<Field>);
 impl Fields {
     /// Draws a write that creates a field or changes an earlier one.
     pub fn draw(&mut self, random: &mut StdRng, unix_ms: i64, clocks_jump: bool) -> Write {
-        let (soon, late) = (unix_ms + random.random_range(300..2_000), unix_ms + random.random_range(DAY_MS..2 * DAY_MS));
+        let (soon, late) =
+            (unix_ms + random.random_range(300..2_000), unix_ms + random.random_range(DAY_MS..2 * DAY_MS));
         let start = random.random_range(0..=self.0.len()).max(self.0.len().saturating_sub(20));
         let earlier = (start..self.0.len()).find(|at| self.0[*at].may_change).filter(|_| random.random_bool(0.45));
         let field = earlier.unwrap_or_else(|| {
@@ -57,7 +58,8 @@ impl Fields {
         let key = self.0[field].key;
         let padding = if key == KEYS[1] { "_".repeat(1_000) } else { String::new() };
         let state = |value: &str, deadline: i64| Some((value.to_owned(), deadline));
-        let (line, result) = match if earlier.is_none() { random.random_range(0..3) } else { random.random_range(3..9) } {
+        let (line, result) = match if earlier.is_none() { random.random_range(0..3) } else { random.random_range(3..9) }
+        {
             0 => (format!("HSET {key} {field} old{padding}"), state("old", -1)),
             1 => (format!("HSETEX {key} PXAT {late} FIELDS 1 {field} old{padding}"), state("old", late)),
             2 => (format!("HSETEX {key} PXAT {soon} FIELDS 1 {field} old{padding}"), None),

@@ -157,8 +157,8 @@ fn run_seeds(
                 continue;
             }
             if std::env::var_os("SIMULATION_REDIS_8").is_some() && !faults::has_redis_8(seed) {
-continue;
-}
+                continue;
+            }
             let result = run_seed(seed, mutation);
             let mut tally = tally.lock().unwrap();
             match result {
@@ -169,7 +169,7 @@ continue;
                     tally.probes += summary.probes;
                     tally.partitioned_writes += summary.partitioned_writes;
                     tally.conflicts += summary.conflicts;
-tally.reaped += summary.reaped;
+                    tally.reaped += summary.reaped;
                     tally.healed_ms = tally.healed_ms.max(summary.healed_ms);
                 }
                 Err(why) => {

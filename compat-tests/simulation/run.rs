@@ -168,8 +168,8 @@ impl Run {
             self.store_permanent_keys()?;
         }
         if self.plan.redis_8 > 0 {
- self.store_documents()?;
-}
+            self.store_documents()?;
+        }
         let (plan, history) = (self.plan.clone(), self.history.clone());
         self.sim.client(CLIENTS_NAME, clients::run(plan.clone(), history.clone()));
         self.has_clients = true;
@@ -205,8 +205,14 @@ impl Run {
             run.history.is_over().then_some(()).ok_or_else(String::new)
         })?;
         let (keys, counters) = (self.keys(), self.counters());
-        let all: Vec<StorageKey> =
-            keys.iter().chain(&counters).chain(&self.sets()).chain(&self.transacted()).cloned().chain(self.redis_8_keys()).collect();
+        let all: Vec<StorageKey> = keys
+            .iter()
+            .chain(&counters)
+            .chain(&self.sets())
+            .chain(&self.transacted())
+            .cloned()
+            .chain(self.redis_8_keys())
+            .collect();
         let healed_at_ms = self.now_ms;
         self.until(HEALED_MS_MAX, "the replicas did not converge", |run| {
             checker::unsettled(&run.machines, &all).map_or(Ok(()), Err)
@@ -223,8 +229,8 @@ impl Run {
         })?;
         self.check(&keys, &counters)?;
         if plan.redis_8 > 0 {
- self.check_redis_8()?;
-}
+            self.check_redis_8()?;
+        }
         Ok(self.summary(&all, healed_ms))
     }
 

@@ -38,7 +38,12 @@ pub struct Clients {
 impl Clients {
     /// Creates a pair of keys of each kind. `first_key` turns a prefix into the name of the pair's first key.
     /// A kind is skipped if its model is not installed.
-    pub fn new(mut kinds: Vec<Kind>, nodes: Vec<SocketAddr>, team_size: usize, first_key: impl Fn(&str) -> String) -> Clients {
+    pub fn new(
+        mut kinds: Vec<Kind>,
+        nodes: Vec<SocketAddr>,
+        team_size: usize,
+        first_key: impl Fn(&str) -> String,
+    ) -> Clients {
         let needed: HashSet<Reference> = kinds.iter().map(|kind| kind.model).collect();
         let mut models: HashMap<Reference, Model> =
             needed.into_iter().filter_map(|reference| Some((reference, Model::start(reference)?))).collect();
@@ -48,7 +53,7 @@ impl Clients {
         let team = |_| Team { nodes: nodes.clone(), clients: clients(), pairs: Vec::new(), rounds: 0 };
         let mut teams: Vec<Team> = (0..TEAMS).map(team).collect();
         for (at, kind) in kinds.into_iter().enumerate() {
- let model = models.get_mut(&kind.model).expect("the model is running");
+            let model = models.get_mut(&kind.model).expect("the model is running");
             let keys = [first_key(&format!("{}:a", kind.name)), format!("{}:b", kind.name)];
             let (team, dump) = (&mut teams[at % TEAMS], model.dump_after(&kind.fill));
             let workload = Workload::new(keys.clone(), kind, dump, Random::new(seeds.next()));
@@ -106,9 +111,9 @@ impl Clients {
     pub fn check(&mut self, when: &str) {
         let pairs = self.teams.iter_mut().flat_map(|team| &mut team.pairs);
         let check = |pair: &mut Pair| {
-pair.checker.check(self.models.get_mut(&pair.workload.kind.model).expect("the model is running")).err()
-};
-let mut violations: Vec<String> = pairs.filter_map(check).collect();
+            pair.checker.check(self.models.get_mut(&pair.workload.kind.model).expect("the model is running")).err()
+        };
+        let mut violations: Vec<String> = pairs.filter_map(check).collect();
         let operations = || self.teams.iter().flat_map(|team| &team.pairs).flat_map(|pair| pair.checker.operations());
         let clients = self.teams.iter().flat_map(|team| &team.clients);
         let failures: Vec<&String> = clients.flat_map(|client| &client.failures).collect();

@@ -13,7 +13,8 @@ use crate::harness::resp::request;
 /// The general-purpose keys.
 pub const KEYS: [&str; 4] = ["a", "b", "c", "d"];
 /// Additional keys for one type each, so that most commands find a value of the right type.
-pub const KEYS_OF_ONE_TYPE: [&str; 11] = ["hash1", "hash2", "set1", "set2", "scored1", "scored2", "list1", "list2", "stream", "json1", "bloom1"];
+pub const KEYS_OF_ONE_TYPE: [&str; 11] =
+    ["hash1", "hash2", "set1", "set2", "scored1", "scored2", "list1", "list2", "stream", "json1", "bloom1"];
 /// The slots of [`KEYS`].
 const SLOTS: [&str; 4] = ["15495", "3300", "7365", "11298"];
 /// The databases that the requests use.

@@ -103,7 +103,8 @@ impl Topic {
         let sequence = self.sequence(&mut random, has_malformed);
         let protocol = *random.pick(&[2, 3]);
         // A request with too few arguments would abort a transaction.
-        let batch = if has_malformed { Way::OneWrite } else { *random.pick(&[Way::OneWrite, Way::Multi, Way::PartlyMulti]) };
+        let batch =
+            if has_malformed { Way::OneWrite } else { *random.pick(&[Way::OneWrite, Way::Multi, Way::PartlyMulti]) };
         let wrong = |sequence: &[Request]| {
             let expected = reference.unwrap_or(server).run(Way::OneByOne, sequence, protocol);
             reference.map(|_| Way::OneByOne).into_iter().chain([batch]).find_map(|way| {
@@ -133,7 +134,8 @@ fn conditional_writes_match_redis_8() {
 
 #[test]
 fn stream_additions_match_redis_8() {
-    const OTHERS: Row = row("xadd", &["XADD stream 9999999999999-* f v", "XACK stream g|h $entry", "XRANGE stream - +"]);
+    const OTHERS: Row =
+        row("xadd", &["XADD stream 9999999999999-* f v", "XACK stream g|h $entry", "XRANGE stream - +"]);
     Topic { others: vec![&OTHERS], ..Topic::new(Some(Reference::Redis8), redis_8::STREAMS, "") }.check();
 }
 
