@@ -1,7 +1,7 @@
 //! Compares two values by what readers see, whatever their encodings are. It does no I/O.
 
 use super::side::Value;
-use crate::command::collection::stream::layout::{is_consumer, is_pending};
+use crate::command::collection::stream::layout::{self, is_consumer, is_pending};
 use crate::domain::collection::{Collection, Held, Kind, Member, score};
 use bytes::Bytes;
 use foldhash::HashMap;
@@ -68,18 +68,28 @@ fn are_replicas(first: &Value, second: &Value) -> bool {
 fn replicated_members(value: &Value) -> Option<impl Iterator<Item = (&Bytes, &Bytes)>> {
     let Held::Collection(Collection { kind: Kind::Stream, members }) = &value.record.held else { return None };
     // The index of pending entries by consumer still says which entries are pending, and who owns them.
-    let replicated = members.iter().filter(|member| !is_consumer(&member.name) && !is_pending(&member.name));
+    let replicated = lasting(members).filter(|member| !is_consumer(&member.name) && !is_pending(&member.name));
     Some(replicated.map(|member| (&member.name, &member.value)))
+}
+
+/// A stream's records without its idempotent IDs, which the two sides remove at different times after they expire. The
+/// stream's count of added IDs still reveals a missing one.
+fn lasting(members: &[Member]) -> impl Iterator<Item = &Member> {
+    members.iter().filter(|member| !layout::is_expiring(&member.name))
+}
+
+/// Redis does not replicate the times at which a consumer was seen.
+fn without_times(Member { name, value }: &Member) -> (&Bytes, Option<&Bytes>) {
+    (name, (!is_consumer(name)).then_some(value))
 }
 
 fn are_equal(first: &Collection, second: &Collection) -> bool {
     let mut pairs = first.members.iter().zip(&second.members);
     first.kind == second.kind
-        && first.members.len() == second.members.len()
+        && (first.members.len() == second.members.len() || first.kind == Kind::Stream)
         && match first.kind {
             Kind::List => pairs.all(|(first, second)| first.value == second.value),
-            // Redis does not replicate the times at which a consumer was seen.
-            Kind::Stream => pairs.all(|(a, b)| a.name == b.name && (a.value == b.value || is_consumer(&a.name))),
+Kind::Stream => lasting(&first.members).map(without_times).eq(lasting(&second.members).map(without_times)),
             _ => edits(first, second).0.is_empty(),
         }
 }

@@ -18,4 +18,5 @@ mod reader;
 pub mod record;
 pub mod spool;
 mod stream;
+mod stream_producers;
 mod writer;

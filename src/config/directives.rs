@@ -27,8 +27,8 @@ const NEWER: &str = "active-defrag-cycle-us aof-load-corrupt-tail-max-size aof-r
     min-io-threads-avoid-copy-reply min-string-size-avoid-copy-reply min-string-size-avoid-copy-reply-threaded mptcp \
     prefetch-batch-max-size primaryauth primaryuser rdb-key-save-delay rdb-version-check rdma-bind \
     rdma-completion-vector rdma-rx-size repl-mptcp repl-rdb-channel replica-full-sync-buffer-limit server-cpulist \
-    slot-migration-max-failover-repl-bytes slowlog-entry-max-argc slowlog-entry-max-string-len stream-idmp-duration \
-    stream-idmp-maxsize tls-auto-reload-interval use-exit-on-panic vset-force-single-threaded-execution \
+    slot-migration-max-failover-repl-bytes slowlog-entry-max-argc slowlog-entry-max-string-len \
+    tls-auto-reload-interval use-exit-on-panic vset-force-single-threaded-execution \
     watchdog-period";
 
 /// The directives that are refused: their names, the values with which they have no effect, and the remedy.

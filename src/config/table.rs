@@ -224,6 +224,12 @@ settings! {
             "The maximum number of siblings (concurrent values) of a key. A client write that would add another is \
              refused. Clients that never merge siblings reach this limit; raising it makes each read of such a key \
              more expensive. It does not apply to replication and repair.";
+        stream_idmp_duration("stream-idmp-duration"): u64 = "100", "s", Range::Between(1, 86_400), mutable,
+            "How long a new stream remembers the idempotent ID of an XADD. A later retry adds a second entry. CONFIG \
+             SET changes it on all nodes, and they persist it. XCFGSET changes it for an existing stream.";
+        stream_idmp_maxsize("stream-idmp-maxsize"): u64 = "100", "entries", Range::Between(1, 10_000), mutable,
+            "The most idempotent IDs that a new stream remembers for each producer; the oldest are dropped first. \
+             CONFIG SET changes it on all nodes, and they persist it. XCFGSET changes it for an existing stream.";
         slowlog_log_slower_than("slowlog-log-slower-than"): i64 = "10000", "us", Range::AtLeast(-1), mutable,
             "Commands that take at least this long are recorded in SLOWLOG. The time runs from the start of the \
              command to its reply, including waits for other nodes. 0 records every command, and -1 none. Pipelined \

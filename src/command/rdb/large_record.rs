@@ -9,7 +9,9 @@ use super::module::{
 };
 use super::payload::put_members;
 use super::record::{Older, Record};
-use super::stream::{put_consumer_start, put_counters, put_group_start, put_nodes, put_pending};
+use super::stream::{self, put_consumer_start, put_counters, put_group_start, put_nodes, put_pending};
+use super::stream_producers;
+use crate::command::collection::stream::producers::Idempotency;
 use super::writer::put_length;
 use crate::command::collection::stream::layout::{self, NODE_ENTRIES, Stream, id_of};
 use crate::coordinator::Coordinator;
@@ -91,12 +93,13 @@ pub async fn write(
                 survey = source.survey(&[]).await?;
             }
             out.digest = of_members(survey.digests.wrapping_add(object.digests()), object.lifetime, key);
-            let held = Held::Collection(Collection { kind, members: Vec::new() });
+let extensions = if kind == Kind::Stream { stream_extensions(source).await? } else { Vec::new() };
+            let held = Held::Collection(Collection { kind, members: extensions.clone() });
             Record { key: name, held, expiry, older: survey.older, rest: Default::default() }
                 .encode_start(&mut out.bytes);
             match module::format_of(kind) {
                 Some(format) => write_module(source, format, &mut out).await?,
-                None if kind == Kind::Stream => write_stream(source, &mut out).await?,
+                None if kind == Kind::Stream => write_stream(source, &extensions, &mut out).await?,
                 None => write_members(source, survey.count, &mut out).await?,
             }
             return out.send(true).await;
@@ -280,7 +283,22 @@ async fn write_section(source: Source<'_>, section: Section, out: &mut Output) -
     Ok(())
 }
 
-async fn write_stream(source: Source<'_>, out: &mut Output) -> Result<(), Failed> {
+/// One record of each kind that decides the RDB type of a stream, ordered by name.
+async fn stream_extensions(source: Source<'_>) -> Result<Vec<Member>, Failed> {
+    let mut records = Vec::new();
+    for (tag, _) in stream::LATER_TYPES {
+        let mut parts = source.copies.parts(tag);
+        while let Some((mut members, _)) = source.next(&mut parts).await? {
+            if let Some(record) = members.pop() {
+                records.insert(0, record);
+                break;
+            }
+        }
+    }
+    Ok(records)
+}
+
+async fn write_stream(source: Source<'_>, extensions: &[Member], out: &mut Output) -> Result<(), Failed> {
     let Survey { count, nodes, .. } = source.survey(&[layout::ENTRY]).await?;
     put_length(&mut out.bytes, nodes as u64);
     let (mut parts, mut first, mut last) = (source.copies.parts(&[layout::ENTRY]), None, None);
@@ -294,16 +312,35 @@ async fn write_stream(source: Source<'_>, out: &mut Output) -> Result<(), Failed
     ends.extend(last);
     let header = Stream::open(&ends.as_slice(), Allowance::default().meter()).header;
     put_counters(&mut out.bytes, header, first.unwrap_or_default(), count);
+let number = stream::type_of(extensions);
     let mut groups = source.list(&[layout::GROUP], out).await?;
     while let Some(Member { name, value }) = groups.next(out).await? {
         put_group_start(&mut out.bytes, &name[1..], layout::group_of(value));
-        write_deliveries(source, &name[1..], out).await?;
+        write_deliveries(source, &name[1..], number, out).await?;
+    }
+    if number >= stream::TYPE_WITH_PRODUCERS {
+        let idempotency = Idempotency::of(&Stream::open(&extensions, Allowance::default().meter()));
+        stream_producers::put_start(&mut out.bytes, idempotency);
+        write_producers(source, out).await?;
+        stream_producers::put_end(&mut out.bytes, idempotency);
+    }
+    Ok(())
+}
+
+async fn write_producers(source: Source<'_>, out: &mut Output) -> Result<(), Failed> {
+    let mut producers = source.list(layout::PRODUCER, out).await?;
+    while let Some(producer) = producers.next(out).await? {
+        let prefix = stream_producers::put_name(&mut out.bytes, &producer.name);
+        let mut history = source.list(&prefix, out).await?;
+        while let Some(message) = history.next(out).await? {
+            stream_producers::put_message(&mut out.bytes, &message.name, &prefix);
+        }
     }
     Ok(())
 }
 
 /// Writes the pending entries and the consumers of a group.
-async fn write_deliveries(source: Source<'_>, group: &[u8], out: &mut Output) -> Result<(), Failed> {
+async fn write_deliveries(source: Source<'_>, group: &[u8], number: u8, out: &mut Output) -> Result<(), Failed> {
     let mut pending = source.list(&layout::prefix(layout::PENDING, &[group]), out).await?;
     while let Some(Member { name, value }) = pending.next(out).await? {
         put_pending(&mut out.bytes, id_of(&name), &layout::pending_of(value));
@@ -312,11 +349,20 @@ async fn write_deliveries(source: Source<'_>, group: &[u8], out: &mut Output) ->
     let mut consumers = source.list(&prefix, out).await?;
     while let Some(Member { name, value }) = consumers.next(out).await? {
         let consumer = &name[prefix.len()..];
-        put_consumer_start(&mut out.bytes, consumer, layout::consumer_of(value));
-        let mut owned = source.list(&layout::prefix(layout::OWNED, &[group, consumer]), out).await?;
-        while let Some(entry) = owned.next(out).await? {
-            out.bytes.extend_from_slice(&id_of(&entry.name).0.to_be_bytes());
-        }
+        put_consumer_start(&mut out.bytes, consumer, layout::consumer_of(value), number);
+write_ids(source, &layout::prefix(layout::OWNED, &[group, consumer]), out).await?;
+    }
+    if number >= stream::TYPE_WITH_RELEASED {
+        write_ids(source, &layout::sized(layout::RELEASED, group), out).await?;
+    }
+    Ok(())
+}
+
+/// Writes the IDs with which the names of some records end.
+async fn write_ids(source: Source<'_>, prefix: &[u8], out: &mut Output) -> Result<(), Failed> {
+    let mut records = source.list(prefix, out).await?;
+    while let Some(record) = records.next(out).await? {
+        out.bytes.extend_from_slice(&id_of(&record.name).0.to_be_bytes());
     }
     Ok(())
 }

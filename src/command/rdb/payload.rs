@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! u8 type                   0 string · 1 list · 2 set · 4 hash · 5 sorted set (compact encodings: see `containers`)
-//!                           19 stream (see `stream`) · 7 JSON document or Bloom filter (see `module`)
+//!                           19, 26, 27 stream (see `stream`) · 7 JSON document or Bloom filter (see `module`)
 //! value
 //!   string                  one string
 //!   list, set               a length, then that many strings
@@ -102,23 +102,23 @@ pub fn pack(value: &[u8]) -> Vec<u8> {
 pub fn pack_collection(collection: &Collection) -> Vec<u8> {
     let bytes: usize = collection.members.iter().map(|member| member.name.len() + member.value.len() + 18).sum();
     let mut out = Vec::with_capacity(bytes + 1 + 9 + FOOTER_BYTES);
-    out.push(type_of_kind(collection.kind));
+    out.push(type_of_collection(collection));
     put_collection(&mut out, collection);
     sealed(out)
 }
 
 /// The RDB type number for a value.
 pub(super) fn type_of(held: &Held) -> u8 {
-    if let Held::Collection(collection) = held { type_of_kind(collection.kind) } else { TYPE_STRING }
+    if let Held::Collection(collection) = held { type_of_collection(collection) } else { TYPE_STRING }
 }
 
-fn type_of_kind(kind: Kind) -> u8 {
-    match kind {
+fn type_of_collection(collection: &Collection) -> u8 {
+    match collection.kind {
         Kind::List => TYPE_LIST,
         Kind::Set => TYPE_SET,
         Kind::Hash => TYPE_HASH,
         Kind::SortedSet => TYPE_SORTED_SET,
-        Kind::Stream => stream::TYPE_WITH_COUNTERS,
+        Kind::Stream => stream::type_of(&collection.members),
         _ => module::TYPE,
     }
 }
@@ -281,6 +281,12 @@ pub fn holds_stream(payload: &[u8]) -> bool {
             ..
         ]
     )
+}
+
+/// Whether a payload holds a stream with idempotent IDs, their settings, or released entries.
+pub fn holds_extended_stream(payload: &Bytes) -> bool {
+    matches!(payload[..], [stream::TYPE_WITH_PRODUCERS | stream::TYPE_WITH_RELEASED, ..])
+        && stream::is_extended(payload[0], payload.slice(1..)) == Some(true)
 }
 
 /// Reads the value at the start of `bytes`, whose type has this number.

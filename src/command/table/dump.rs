@@ -4,6 +4,8 @@ use super::argument::{Argument, integer, key, string, token};
 use super::build::{command, container};
 use super::flag::{DENYOOM, LOADING, READONLY, STALE, WRITE};
 use super::{Command, Group};
+use crate::command::rdb::payload::holds_extended_stream;
+use bytes::Bytes;
 
 const KEY: Argument = key("key");
 const VARIES: &[&str] = &["nondeterministic_output"];
@@ -32,9 +34,10 @@ const OBJECT: &[Command] = &[
     command("help", 2, LOADING | STALE, Group::Generic).help("6.2.0", "Lists the subcommands."),
 ];
 
-/// Whether a payload has an RDB type that the previous release cannot store: a module's value or a hash with field expiry.
-fn is_new_payload(payload: &[u8]) -> bool {
-    matches!(payload.first(), Some(7 | 22..=25))
+/// Whether a payload holds what the previous release cannot store: a module's value, a hash with field expiry, or a
+/// stream that uses the features of Redis 8.
+fn is_new_payload(payload: &Bytes) -> bool {
+    matches!(payload.first(), Some(7 | 22..=25)) || holds_extended_stream(payload)
 }
 
 pub(super) const COMMANDS: &[Command] = &[

@@ -4,6 +4,7 @@ use super::argument::{Argument, block, integer, key, one_of, string, token, unix
 use super::build::command;
 use super::flag::{ADMIN, DENYOOM, FAST, LOADING, NO_MULTI, NOSCRIPT, READONLY, SKIP_SLOWLOG, WRITE};
 use super::{Command, Group};
+use crate::command::collection::stream::layout::is_extension;
 
 const KEY: Argument = key("key");
 const FIELD: Argument = string("field").after("FIELD").optional();
@@ -71,6 +72,7 @@ pub(super) const COMMANDS: &[Command] = &[
             one_of("mode", &[token("small", "SMALL"), integer("cursor").after("CURSOR")]).optional(),
         ]),
     command("dyn.restore", -4, WRITE | DENYOOM, Group::Dynamis)
+        .needs_upgrade_if(|arguments| arguments[2..].iter().step_by(2).any(|name| is_extension(name)))
         .one_key(&["RW", "update"])
         .categories(&["dangerous"])
         .costs("O(N) in the number of records")

@@ -30,7 +30,7 @@ impl Indexed {
                 let count = |(from, below)| Some(self.ranks(Ends::Scores(from, below), &[], false)?.len());
                 find(&request.arguments, &members).into_iter().filter_map(count).sum()
             }
-            AccessPattern::Ordered if self.kind == Kind::Stream => {
+            AccessPattern::Ordered if self.kind == Kind::Stream && !only_appends(&request.arguments) => {
                 let dry_run = DryRun { stream: self, skipped: Cell::new(0) };
                 (evaluator.evaluate_stream)(&Request::new(request.arguments.clone(), request.needs), &dry_run, now_ms);
                 dry_run.skipped.get()
@@ -38,6 +38,11 @@ impl Indexed {
             _ => 0,
         }
     }
+}
+
+/// Whether a request is an `XADD` without options, which is too common to be evaluated twice.
+fn only_appends(arguments: &[Bytes]) -> bool {
+    matches!(arguments, [name, _, id, ..] if id == "*" && name.eq_ignore_ascii_case(b"XADD"))
 }
 
 /// A stream that returns only the first member of each range. If the command asks for more, it counts the range.

@@ -2,7 +2,7 @@
 //! combines all requests for the same key directly into one operation.
 
 use crate::command::run::scheduler::{ATTEMPTS_MAX, RACED_OUT};
-use crate::command::run::{collection, update};
+use crate::command::run::{collection, stream, update};
 use crate::command::string::counters;
 use crate::command::table::Entry;
 use crate::command::table::execution::FastPath;
@@ -111,7 +111,11 @@ fn operation(
             let request = |at| update::request(context, entry.command, arguments(at).to_vec());
             Edit::kind(Work::Update(group.iter().map(request).collect()))
         }
-        _ => Edit::kind(Work::Run(group.iter().map(arguments).map(request).collect())),
+        _ => {
+let mut requests: Vec<_> = group.iter().map(arguments).map(request).collect();
+stream::add_limits(context, entry, &mut requests);
+Edit::kind(Work::Run(requests))
+}
     };
     Operation {
         key: StorageKey::any(session.stored(), &arguments(&group[0])[1]),
