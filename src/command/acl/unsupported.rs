@@ -11,7 +11,7 @@ const COMMANDS: &str = "arcount ardel ardelrange arget argetrange argrep arinfo 
     cluster|syncslots commandlog commandlog|get commandlog|help commandlog|len commandlog|reset failover hotkeys \
     hotkeys|get hotkeys|help hotkeys|reset hotkeys|start hotkeys|stop migrate module|load module|loadex module|unload \
     pfdebug pfselftest replicaof restore-asking script|debug slaveof trimslots vadd vcard vdim vemb vgetattr vinfo \
-    vismember vlinks vrandmember vrange vrem vsetattr vsim xidmprecord";
+    vismember vlinks vrandmember vrange vrem vsetattr vsim";
 
 /// The command prefixes of the modules that ship with Redis 8.
 const MODULE_PREFIXES: [&str; 6] = ["cf.", "cms.", "ft.", "tdigest.", "topk.", "ts."];

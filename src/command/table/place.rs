@@ -44,7 +44,7 @@ pub enum Find {
 pub struct Options(pub &'static [(&'static str, usize)]);
 
 /// The options of `XREAD` and `XREADGROUP` that take arguments.
-const READ_OPTIONS: Options = Options(&[("BLOCK", 1), ("COUNT", 1), ("GROUP", 2)]);
+const READ_OPTIONS: Options = Options(&[("BLOCK", 1), ("CLAIM", 1), ("COUNT", 1), ("GROUP", 2)]);
 
 impl Options {
     /// The positions of the options from `first` on that are followed by all their arguments. An option's argument is
