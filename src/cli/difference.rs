@@ -89,7 +89,7 @@ fn are_equal(first: &Collection, second: &Collection) -> bool {
         && (first.members.len() == second.members.len() || first.kind == Kind::Stream)
         && match first.kind {
             Kind::List => pairs.all(|(first, second)| first.value == second.value),
-Kind::Stream => lasting(&first.members).map(without_times).eq(lasting(&second.members).map(without_times)),
+            Kind::Stream => lasting(&first.members).map(without_times).eq(lasting(&second.members).map(without_times)),
             _ => edits(first, second).0.is_empty(),
         }
 }

@@ -47,7 +47,7 @@ pub fn translate(command: Vec<Bytes>, now_ms: u64) -> Translated {
     let (name, mut field_expiry) = (command[0].to_ascii_uppercase(), None);
     let commands = match (&name[..], &command[1..]) {
         (b"SET", [key, value, options @ ..]) => vec![set(key, value, options, now_ms)],
-(b"XADD" | b"XTRIM", [_, options @ ..]) => vec![[&command[..2], &[word(LOGGED_OPTION)], options].concat()],
+        (b"XADD" | b"XTRIM", [_, options @ ..]) => vec![[&command[..2], &[word(LOGGED_OPTION)], options].concat()],
         (b"SETEX" | b"PSETEX", [key, duration, value]) => {
             vec![set(key, value, &[word("PXAT"), deadline(duration, &name, now_ms)], now_ms)]
         }

@@ -17,7 +17,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// The names of the cluster-wide settings.
-pub const NAMES: [&str; 4] = ["notify-keyspace-events", "maxmemory-policy", "stream-idmp-duration", "stream-idmp-maxsize"];
+pub const NAMES: [&str; 4] =
+    ["notify-keyspace-events", "maxmemory-policy", "stream-idmp-duration", "stream-idmp-maxsize"];
 
 /// Gives a setting the value that it has in `config`, on all nodes.
 pub async fn spread(server: &Server, config: &Config, name: &str) -> Result<(), NotDone> {

@@ -91,10 +91,10 @@ pub fn transfer(arguments: &[Bytes]) -> Option<Block> {
 pub fn stream(arguments: &[Bytes]) -> Option<Block> {
     let read = Read::parse(arguments).ok()?;
     let timeout = Some(Duration::from_millis(read.block_ms?)).filter(|timeout| !timeout.is_zero());
-let line = match (read.reader, read.min_idle_ms) {
-(Some((group, _)), Some(min_idle_ms)) => Line::Claimers(Bytes::copy_from_slice(group), min_idle_ms),
-(Some((group, _)), None) => Line::Group(Bytes::copy_from_slice(group)),
-(None, _) => Line::Readers,
-};
+    let line = match (read.reader, read.min_idle_ms) {
+        (Some((group, _)), Some(min_idle_ms)) => Line::Claimers(Bytes::copy_from_slice(group), min_idle_ms),
+        (Some((group, _)), None) => Line::Group(Bytes::copy_from_slice(group)),
+        (None, _) => Line::Readers,
+    };
     Some(Block { timeout, line, keys: read.keys.len() })
 }

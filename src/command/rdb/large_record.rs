@@ -11,9 +11,9 @@ use super::payload::put_members;
 use super::record::{Older, Record};
 use super::stream::{self, put_consumer_start, put_counters, put_group_start, put_nodes, put_pending};
 use super::stream_producers;
-use crate::command::collection::stream::producers::Idempotency;
 use super::writer::put_length;
 use crate::command::collection::stream::layout::{self, NODE_ENTRIES, Stream, id_of};
+use crate::command::collection::stream::producers::Idempotency;
 use crate::coordinator::Coordinator;
 use crate::coordinator::request::acks::AckLog;
 use crate::domain::allowance::Allowance;
@@ -93,7 +93,7 @@ pub async fn write(
                 survey = source.survey(&[]).await?;
             }
             out.digest = of_members(survey.digests.wrapping_add(object.digests()), object.lifetime, key);
-let extensions = if kind == Kind::Stream { stream_extensions(source).await? } else { Vec::new() };
+            let extensions = if kind == Kind::Stream { stream_extensions(source).await? } else { Vec::new() };
             let held = Held::Collection(Collection { kind, members: extensions.clone() });
             Record { key: name, held, expiry, older: survey.older, rest: Default::default() }
                 .encode_start(&mut out.bytes);
@@ -312,7 +312,7 @@ async fn write_stream(source: Source<'_>, extensions: &[Member], out: &mut Outpu
     ends.extend(last);
     let header = Stream::open(&ends.as_slice(), Allowance::default().meter()).header;
     put_counters(&mut out.bytes, header, first.unwrap_or_default(), count);
-let number = stream::type_of(extensions);
+    let number = stream::type_of(extensions);
     let mut groups = source.list(&[layout::GROUP], out).await?;
     while let Some(Member { name, value }) = groups.next(out).await? {
         put_group_start(&mut out.bytes, &name[1..], layout::group_of(value));
@@ -350,7 +350,7 @@ async fn write_deliveries(source: Source<'_>, group: &[u8], number: u8, out: &mu
     while let Some(Member { name, value }) = consumers.next(out).await? {
         let consumer = &name[prefix.len()..];
         put_consumer_start(&mut out.bytes, consumer, layout::consumer_of(value), number);
-write_ids(source, &layout::prefix(layout::OWNED, &[group, consumer]), out).await?;
+        write_ids(source, &layout::prefix(layout::OWNED, &[group, consumer]), out).await?;
     }
     if number >= stream::TYPE_WITH_RELEASED {
         write_ids(source, &layout::sized(layout::RELEASED, group), out).await?;

@@ -16,16 +16,16 @@
 //! Other IDs are two lengths. The types are 15 (Redis 5), 19 (Redis 7.0), 21 (Redis 7.2), 26 (Redis 8.6) and 27
 //! (Redis 8.8). A part that is marked with a type exists from that type on.
 
-use super::{containers, stream_producers};
-use crate::command::collection::stream::producers::Idempotency;
 use super::reader::{INT8, INT16, INT32, LZF, Limits, open_string, take, take_bytes, take_length};
 use super::writer::{Listpack, put_length, put_raw_string};
+use super::{containers, stream_producers};
 use crate::command::arguments::parse_integer;
 use crate::command::collection::stream::id::Id;
 use crate::command::collection::stream::lag::Progress;
 use crate::command::collection::stream::layout::{
-    Consumer, Fields, Group, Header, NODE_ENTRIES, Pending, Queue, IDEMPOTENCY, RELEASED, Stream, known,
+    Consumer, Fields, Group, Header, IDEMPOTENCY, NODE_ENTRIES, Pending, Queue, RELEASED, Stream, known,
 };
+use crate::command::collection::stream::producers::Idempotency;
 use crate::domain::allowance::Allowance;
 use crate::domain::collection::{Change, Collection, Kind, Member};
 use bytes::Bytes;
@@ -65,9 +65,9 @@ pub fn pack(out: &mut Vec<u8>, members: &[Member]) {
     put_counters(out, stream.header, stream.first_id(), ranks.len());
     put_length(out, stream.group_count() as u64);
     stream.groups().for_each(|(name, group)| put_group(out, &stream, &name, group, number));
-if number >= TYPE_WITH_PRODUCERS {
-stream_producers::pack(out, &stream);
-}
+    if number >= TYPE_WITH_PRODUCERS {
+        stream_producers::pack(out, &stream);
+    }
 }
 
 /// Appends the nodes that hold these entries.
@@ -130,22 +130,22 @@ pub(super) fn put_pending(out: &mut Vec<u8>, id: Id, pending: &Pending) {
 pub(super) fn put_consumer_start(out: &mut Vec<u8>, name: &[u8], times: Consumer, number: u8) {
     put_raw_string(out, name);
     out.extend_from_slice(&times.seen_ms.to_le_bytes());
-if number >= TYPE_WITH_ACTIVE_TIME {
-out.extend_from_slice(&times.active_ms.unwrap_or(u64::MAX).to_le_bytes());
-}
+    if number >= TYPE_WITH_ACTIVE_TIME {
+        out.extend_from_slice(&times.active_ms.unwrap_or(u64::MAX).to_le_bytes());
+    }
 }
 
 fn put_group(out: &mut Vec<u8>, stream: &Stream<'_>, name: &[u8], group: Group, number: u8) {
     put_group_start(out, name, group);
     let (ranks, mut owned) = (stream.all_pending_ranks(name, None), HashMap::<Bytes, Vec<Id>>::new());
-let mut released = Vec::new();
+    let mut released = Vec::new();
     put_length(out, ranks.len() as u64);
     for (id, pending) in stream.pending_at(name, ranks) {
         put_pending(out, id, &pending);
         match pending.queue {
-Queue::Released(position) => released.push((position, id)),
-Queue::None | Queue::ByTime => owned.entry(pending.consumer).or_default().push(id),
-}
+            Queue::Released(position) => released.push((position, id)),
+            Queue::None | Queue::ByTime => owned.entry(pending.consumer).or_default().push(id),
+        }
     }
     put_length(out, stream.consumer_count(name) as u64);
     for (consumer, times) in stream.consumers(name) {
@@ -154,11 +154,11 @@ Queue::None | Queue::ByTime => owned.entry(pending.consumer).or_default().push(i
         put_length(out, ids.len() as u64);
         ids.iter().for_each(|id| out.extend_from_slice(&id.0.to_be_bytes()));
     }
-if number >= TYPE_WITH_RELEASED {
-released.sort_unstable();
-put_length(out, released.len() as u64);
-released.iter().for_each(|(_, id)| out.extend_from_slice(&id.0.to_be_bytes()));
-}
+    if number >= TYPE_WITH_RELEASED {
+        released.sort_unstable();
+        put_length(out, released.len() as u64);
+        released.iter().for_each(|(_, id)| out.extend_from_slice(&id.0.to_be_bytes()));
+    }
 }
 
 /// Reads a stream of type `number`; `None` if it is malformed or contradicts itself.
@@ -249,9 +249,9 @@ impl Decoder {
         for _ in 0..take_length(bytes)? {
             open_group(&mut stream, &progress, number, bytes, limits, emit)?;
         }
-if number >= TYPE_WITH_PRODUCERS {
-stream_producers::open(&mut stream, bytes, limits)?;
-}
+        if number >= TYPE_WITH_PRODUCERS {
+            stream_producers::open(&mut stream, bytes, limits)?;
+        }
         emit(written(stream).collect());
         Some(())
     }
@@ -340,7 +340,7 @@ fn open_group(
     let (name, last_id) = (open_string(bytes, limits)?, take_id(bytes)?);
     let entries_read =
         if number >= TYPE_WITH_COUNTERS { known(take_length(bytes)?) } else { progress.added_up_to(last_id) };
-let group = Group { last_id, entries_read, has_time_index: false };
+    let group = Group { last_id, entries_read, has_time_index: false };
     stream.group(&name).is_none().then(|| stream.put_group(&name, group))?;
     let mut unowned = BTreeMap::new();
     for _ in 0..take_length(bytes)? {
@@ -365,7 +365,7 @@ let group = Group { last_id, entries_read, has_time_index: false };
         let id = Id(u128::from_be_bytes(take(bytes)?));
         let (_, deliveries) = unowned.remove(&id)?;
         limits.meter.add(2 * name.len()).ok()?;
-emit(pending_members(&name, id, &Pending::released(position, deliveries))?);
+        emit(pending_members(&name, id, &Pending::released(position, deliveries))?);
     }
     unowned.is_empty().then_some(())
 }

@@ -8,9 +8,9 @@
 
 use super::collection::{evaluate_request, request};
 use crate::command::arguments::target::{got, or_reply, reply_or_error};
-use crate::command::collection::stream::read::Read;
 use crate::command::collection::stream::idempotency::LIMITS_OPTION;
 use crate::command::collection::stream::producers::Idempotency;
+use crate::command::collection::stream::read::Read;
 use crate::command::step::{Operations, Outcomes, Step, Then};
 use crate::command::table::{Entry, Found, find, flag};
 use crate::command::{CommandContext, failure, help_lines};
@@ -59,7 +59,7 @@ fn write(context: &CommandContext, entry: &Entry, key: &Bytes, arguments: &[Byte
         return Err(Reply::error(NOT_ISOLATED));
     }
     let mut request = request(entry, arguments, AccessPattern::Ordered, context.session.protocol);
-add_limits(context, entry, std::slice::from_mut(&mut request));
+    add_limits(context, entry, std::slice::from_mut(&mut request));
     context.operation(key, Edit::kind(Work::Run(vec![request])))
 }
 

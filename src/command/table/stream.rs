@@ -20,7 +20,8 @@ const ENTRIES_READ: Argument = integer("entries-read").after("ENTRIESREAD").opti
 const STRATEGY: Argument = one_of("strategy", &[token("maxlen", "MAXLEN"), token("minid", "MINID")]);
 const OPERATOR: Argument = one_of("operator", &[token("equal", "="), token("approximately", "~")]).optional();
 const LIMIT: Argument = integer("count").after("LIMIT").optional();
-const POLICY: Argument = one_of("condition", &[token("keepref", "KEEPREF"), token("delref", "DELREF"), token("acked", "ACKED")]).optional();
+const POLICY: Argument =
+    one_of("condition", &[token("keepref", "KEEPREF"), token("delref", "DELREF"), token("acked", "ACKED")]).optional();
 const IDS: Argument = block("ids", &[integer("numids"), string("id").multiple()]).after("IDS");
 const IDMP: Argument = block("idmp", &[string("pid"), string("iid")]).after("IDMP");
 
@@ -41,8 +42,8 @@ pub(super) const COMMANDS: &[Command] = &[
             KEY,
             token("nomkstream", "NOMKSTREAM").optional(),
             POLICY,
-one_of("idmp", &[string("pid").after("IDMPAUTO"), IDMP]).optional(),
-block("trim", &[STRATEGY, OPERATOR, string("threshold"), LIMIT]).optional(),
+            one_of("idmp", &[string("pid").after("IDMPAUTO"), IDMP]).optional(),
+            block("trim", &[STRATEGY, OPERATOR, string("threshold"), LIMIT]).optional(),
             one_of("id-selector", &[token("auto-id", "*"), string("id")]),
             block("data", &[string("field"), string("value")]).multiple(),
         ]),
@@ -108,7 +109,7 @@ block("trim", &[STRATEGY, OPERATOR, string("threshold"), LIMIT]).optional(),
             block("group-block", &[GROUP, CONSUMER]).after("GROUP"),
             COUNT,
             BLOCK,
-integer("min-idle-time").after("CLAIM").optional(),
+            integer("min-idle-time").after("CLAIM").optional(),
             token("noack", "NOACK").optional(),
             STREAMS,
         ]),
@@ -151,11 +152,52 @@ integer("min-idle-time").after("CLAIM").optional(),
         .costs("O(log N) for each pending entry that is examined")
         .help("6.2.0", "Finds idle pending entries and transfers them to a consumer.")
         .takes_arguments(&[KEY, GROUP, CONSUMER, string("min-idle-time"), string("start"), COUNT, JUSTID]),
-command("xdelex", -5, WRITE | FAST, Group::Stream).evaluates_stream(delete::xdelex).needs_upgrade().one_key(&["RW", "delete"]).costs("O(log N) for each ID, and with DELREF or ACKED for each group").help("8.2.0", "Deletes entries, with a policy for those that a group has not acknowledged.").takes_arguments(&[KEY, POLICY, IDS]),
-command("xackdel", -6, WRITE | FAST, Group::Stream).evaluates_stream(delete::xackdel).needs_upgrade().one_key(&["RW", "update", "delete"]).costs("O(log N) for each ID, and with DELREF or ACKED for each group").help("8.2.0", "Acknowledges pending entries and deletes them.").takes_arguments(&[KEY, GROUP, POLICY, IDS]),
-command("xnack", -7, WRITE | FAST, Group::Stream).evaluates_stream(redelivery::xnack).needs_upgrade().one_key(&["RW", "update"]).costs("O(log N) for each ID").help("8.8.0", "Releases pending entries, so that any consumer can claim them at once.").takes_arguments(&[KEY, GROUP, one_of("mode", &[token("silent", "SILENT"), token("fail", "FAIL"), token("fatal", "FATAL")]), IDS, integer("count").after("RETRYCOUNT").optional(), token("force", "FORCE").optional()]),
-command("xcfgset", -2, WRITE | FAST, Group::Stream).evaluates_stream(idempotency::xcfgset).needs_upgrade().one_key(&["RW", "update"]).costs("O(log N) for each idempotent ID that is removed").help("8.6.0", "Sets how many idempotent IDs a stream remembers, and for how long.").takes_arguments(&[KEY, integer("idmp-duration").after("IDMP-DURATION").optional(), integer("idmp-maxsize").after("IDMP-MAXSIZE").optional()]),
-command("xidmprecord", 5, WRITE | DENYOOM | FAST, Group::Stream).evaluates_stream(idempotency::xidmprecord).needs_upgrade().one_key(&["RW", "update"]).costs(cost::RANK).help("8.6.2", "Gives an existing entry an idempotent ID.").takes_arguments(&[KEY, string("pid"), string("iid"), string("stream-id")]),
+    command("xdelex", -5, WRITE | FAST, Group::Stream)
+        .evaluates_stream(delete::xdelex)
+        .needs_upgrade()
+        .one_key(&["RW", "delete"])
+        .costs("O(log N) for each ID, and with DELREF or ACKED for each group")
+        .help("8.2.0", "Deletes entries, with a policy for those that a group has not acknowledged.")
+        .takes_arguments(&[KEY, POLICY, IDS]),
+    command("xackdel", -6, WRITE | FAST, Group::Stream)
+        .evaluates_stream(delete::xackdel)
+        .needs_upgrade()
+        .one_key(&["RW", "update", "delete"])
+        .costs("O(log N) for each ID, and with DELREF or ACKED for each group")
+        .help("8.2.0", "Acknowledges pending entries and deletes them.")
+        .takes_arguments(&[KEY, GROUP, POLICY, IDS]),
+    command("xnack", -7, WRITE | FAST, Group::Stream)
+        .evaluates_stream(redelivery::xnack)
+        .needs_upgrade()
+        .one_key(&["RW", "update"])
+        .costs("O(log N) for each ID")
+        .help("8.8.0", "Releases pending entries, so that any consumer can claim them at once.")
+        .takes_arguments(&[
+            KEY,
+            GROUP,
+            one_of("mode", &[token("silent", "SILENT"), token("fail", "FAIL"), token("fatal", "FATAL")]),
+            IDS,
+            integer("count").after("RETRYCOUNT").optional(),
+            token("force", "FORCE").optional(),
+        ]),
+    command("xcfgset", -2, WRITE | FAST, Group::Stream)
+        .evaluates_stream(idempotency::xcfgset)
+        .needs_upgrade()
+        .one_key(&["RW", "update"])
+        .costs("O(log N) for each idempotent ID that is removed")
+        .help("8.6.0", "Sets how many idempotent IDs a stream remembers, and for how long.")
+        .takes_arguments(&[
+            KEY,
+            integer("idmp-duration").after("IDMP-DURATION").optional(),
+            integer("idmp-maxsize").after("IDMP-MAXSIZE").optional(),
+        ]),
+    command("xidmprecord", 5, WRITE | DENYOOM | FAST, Group::Stream)
+        .evaluates_stream(idempotency::xidmprecord)
+        .needs_upgrade()
+        .one_key(&["RW", "update"])
+        .costs(cost::RANK)
+        .help("8.6.2", "Gives an existing entry an idempotent ID.")
+        .takes_arguments(&[KEY, string("pid"), string("iid"), string("stream-id")]),
     container("xgroup", Group::Stream, XGROUP).categories(&[]).help("5.0.0", "Manages consumer groups."),
     container("xinfo", Group::Stream, XINFO).categories(&[]).help("5.0.0", "Describes streams and consumer groups."),
 ];

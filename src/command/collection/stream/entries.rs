@@ -1,10 +1,10 @@
 //! The commands that add, trim and list entries: `XADD`, `XTRIM`, `XSETID`, `XLEN`, `XRANGE` and `XREVRANGE`.
 
+use super::delete::Policy;
 use super::event::Event;
 use super::id::{self, Id};
-use super::layout::{Fields, Stream, first};
-use super::delete::Policy;
 use super::idempotency::{LIMITS_OPTION, content_id, count_duplicate, parse_limits};
+use super::layout::{Fields, Stream, first};
 use super::producers::{Idempotency, Message};
 use super::trim::{Threshold, Trim};
 use crate::command::arguments::{integer, is, syntax_error, wrong_number_of_arguments};
@@ -63,36 +63,36 @@ impl<'a> Options<'a> {
         let mut options = Options::default();
         while let [option, after @ ..] = rest {
             rest = match after {
-_ if is_add && option == "*" => {
-options.entry = Some((NewId::Automatic, after));
-break;
-}
+                _ if is_add && option == "*" => {
+                    options.entry = Some((NewId::Automatic, after));
+                    break;
+                }
                 [_, ..] if is(option, "MAXLEN") || is(option, "MINID") => options.parse_threshold(option, after)?,
                 [limit, after @ ..] if is(option, "LIMIT") => {
                     options.trim.limit = Some(not_negative(limit, "ERR The LIMIT argument must be >= 0.")?);
                     after
                 }
-_ if options.trim.policy.is_none() && Policy::parse(option).is_some() => {
-options.trim.policy = Policy::parse(option);
-after
-}
-_ if is(option, LOGGED_OPTION) => {
-options.is_logged = true;
-after
-}
-_ if !is_add => return Err(syntax_error()),
-[producer, id, after @ ..] if is(option, "IDMP") => {
-options.set_sender("IDMP", producer, Some(id))?;
-after
-}
-[producer, after @ ..] if is(option, "IDMPAUTO") => {
-options.set_sender("IDMPAUTO", producer, None)?;
-after
-}
-[duration, size, after @ ..] if is(option, LIMITS_OPTION) => {
-options.limits = Some(parse_limits(duration, size)?);
-after
-}
+                _ if options.trim.policy.is_none() && Policy::parse(option).is_some() => {
+                    options.trim.policy = Policy::parse(option);
+                    after
+                }
+                _ if is(option, LOGGED_OPTION) => {
+                    options.is_logged = true;
+                    after
+                }
+                _ if !is_add => return Err(syntax_error()),
+                [producer, id, after @ ..] if is(option, "IDMP") => {
+                    options.set_sender("IDMP", producer, Some(id))?;
+                    after
+                }
+                [producer, after @ ..] if is(option, "IDMPAUTO") => {
+                    options.set_sender("IDMPAUTO", producer, None)?;
+                    after
+                }
+                [duration, size, after @ ..] if is(option, LIMITS_OPTION) => {
+                    options.limits = Some(parse_limits(duration, size)?);
+                    after
+                }
                 _ if is(option, "NOMKSTREAM") => {
                     options.must_exist = true;
                     after
@@ -103,10 +103,12 @@ after
                 }
             };
         }
-let has_explicit_id = matches!(options.entry, Some((NewId::Exact(_) | NewId::InMillisecond(_), _)));
+        let has_explicit_id = matches!(options.entry, Some((NewId::Exact(_) | NewId::InMillisecond(_), _)));
         let problem = match (options.trim.threshold, options.trim.limit) {
-_ if options.is_logged => return Ok(options),
-_ if has_explicit_id && options.sender.is_some() => "IDMP/IDMPAUTO can be used only with auto-generated IDs",
+            _ if options.is_logged => return Ok(options),
+            _ if has_explicit_id && options.sender.is_some() => {
+                "IDMP/IDMPAUTO can be used only with auto-generated IDs"
+            }
             (None, Some(1..)) => "LIMIT cannot be used without specifying a trimming strategy",
             (None, _) if !is_add => "XTRIM must be called with a trimming strategy",
             (_, Some(_)) if !options.trim.is_approximate => "LIMIT cannot be used without the special ~ option",
@@ -133,7 +135,9 @@ _ if has_explicit_id && options.sender.is_some() => "IDMP/IDMPAUTO can be used o
         let problem = match self.sender.replace((producer, idempotent_id)) {
             Some(_) => "IDMP/IDMPAUTO specified multiple times".to_owned(),
             None if producer.is_empty() => format!("{option} requires a non-empty producer ID"),
-            None if idempotent_id.is_some_and(Bytes::is_empty) => format!("{option} requires a non-empty idempotent ID"),
+            None if idempotent_id.is_some_and(Bytes::is_empty) => {
+                format!("{option} requires a non-empty idempotent ID")
+            }
             None => return Ok(()),
         };
         Err(Reply::error(format!("ERR syntax error, {problem}")))
@@ -185,10 +189,10 @@ pub fn xadd(call: &Call<'_>, stream: &mut Stream<'_>) -> Result<Reply, Reply> {
     stream.header.last_id = id;
     stream.header.entries_added = stream.header.entries_added.saturating_add(1);
     stream.emit(Event::Add);
-if let Some(message) = message {
-message.remember(stream, id, call.now_ms)?;
-}
-options.trim.apply(stream, Some(id))?;
+    if let Some(message) = message {
+        message.remember(stream, id, call.now_ms)?;
+    }
+    options.trim.apply(stream, Some(id))?;
     Ok(id.reply())
 }
 
@@ -217,8 +221,8 @@ pub fn xsetid(call: &Call<'_>, stream: &mut Stream<'_>) -> Result<Reply, Reply> 
             _ => return Err(syntax_error()),
         }
     }
-stream.require_key()?;
-if id < stream.header.max_deleted_id {
+    stream.require_key()?;
+    if id < stream.header.max_deleted_id {
         return too_small("ID", "current max_deleted_entry_id");
     } else if stream.last_entry().is_some_and(|(last, _)| id < last) {
         return too_small("ID", "the target stream top item");

@@ -2,8 +2,8 @@
 
 use super::event::Event;
 use super::id::Id;
-use super::layout::{Consumer, Group, Stream};
 use super::idempotency::{LIMITS_OPTION, parse_limits};
+use super::layout::{Consumer, Group, Stream};
 use super::producers::Idempotency;
 use crate::command::arguments::{integer, is};
 use crate::command::collection::Call;
@@ -87,10 +87,10 @@ fn options(arguments: &[Bytes], stream: &Stream<'_>, is_create: bool) -> Result<
                 };
                 after
             }
-[option, duration, size, after @ ..] if is_create && is(option, LIMITS_OPTION) => {
-options.limits = Some(parse_limits(duration, size)?);
-after
-}
+            [option, duration, size, after @ ..] if is_create && is(option, LIMITS_OPTION) => {
+                options.limits = Some(parse_limits(duration, size)?);
+                after
+            }
             _ => return Err(subcommand_syntax_error(arguments)),
         };
     }
@@ -107,9 +107,9 @@ pub fn create(call: &Call<'_>, stream: &mut Stream<'_>) -> Result<Reply, Reply> 
     if stream.group(group).is_some() {
         return Err(Reply::error("BUSYGROUP Consumer Group name already exists"));
     }
-if let Some(limits) = limits.filter(|_| !stream.exists()) {
-limits.store(stream);
-}
+    if let Some(limits) = limits.filter(|_| !stream.exists()) {
+        limits.store(stream);
+    }
     // A DEL that was concurrent with a delivery may have left pending entries without their group.
     stream.remove_group(group)?;
     stream.put_group(group, Group { last_id, entries_read, has_time_index: false });
@@ -123,7 +123,7 @@ pub fn set_id(call: &Call<'_>, stream: &mut Stream<'_>) -> Result<Reply, Reply> 
     let (group, id) = (named(call.arguments, stream)?, &call.arguments[4]);
     let last_id = if *id == "$" { stream.header.last_id } else { Id::parse_bound(id, 0)? };
     let has_time_index = stream.group(group).is_some_and(|group| group.has_time_index);
-stream.put_group(group, Group { last_id, entries_read, has_time_index });
+    stream.put_group(group, Group { last_id, entries_read, has_time_index });
     stream.emit(Event::SetGroupId);
     Ok(Reply::Ok)
 }

@@ -55,13 +55,13 @@ pub fn stream(call: &Call<'_>, stream: &mut Stream<'_>) -> Result<Reply, Reply> 
         for (name, entry) in [("first-entry", stream.entries(ranks).next()), ("last-entry", stream.last_entry())] {
             fields.push((name, entry.map_or(Ok(Reply::Null), |(id, entry)| stream.entry_reply(id, &entry))?));
         }
-fields.extend(idempotency(stream, call.now_ms));
+        fields.extend(idempotency(stream, call.now_ms));
         return Ok(map(fields));
     };
     fields.push(("entries", Reply::Array(stream.entry_replies(first(ranks, count))?)));
     let groups = stream.groups().map(|(name, group)| full_group(stream, &name, group, count));
     fields.push(("groups", Reply::Array(groups.collect::<Result<_, _>>()?)));
-fields.extend(idempotency(stream, call.now_ms));
+    fields.extend(idempotency(stream, call.now_ms));
     Ok(map(fields))
 }
 
@@ -101,7 +101,7 @@ fn full_group(stream: &mut Stream<'_>, name: &Bytes, group: Group, count: usize)
     fields.extend(position(stream, group));
     fields.extend(full_pending(stream, name, None, count)?);
     fields.push(("consumers", Reply::Array(consumers)));
-fields.push(("nacked-count", number(stream.released_ranks(name).len())));
+    fields.push(("nacked-count", number(stream.released_ranks(name).len())));
     Ok(map(fields))
 }
 

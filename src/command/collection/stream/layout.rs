@@ -393,7 +393,7 @@ impl<'a> Stream<'a> {
 
     /// Creates or updates a group.
     pub fn put_group(&mut self, group: &[u8], Group { last_id, entries_read, has_time_index }: Group) {
-let flag: &[u8] = if has_time_index { &[1] } else { &[] };
+        let flag: &[u8] = if has_time_index { &[1] } else { &[] };
         let value = [&last_id.0.to_be_bytes()[..], &entries_read.unwrap_or(UNKNOWN).to_be_bytes(), flag].concat();
         self.changes.insert([&[GROUP], group].concat().into(), Some(value.into()));
     }
@@ -401,7 +401,9 @@ let flag: &[u8] = if has_time_index { &[1] } else { &[] };
     /// Removes a group with its consumers and pending entries.
     pub fn remove_group(&mut self, group: &[u8]) -> Result<(), Reply> {
         self.changes.insert([&[GROUP], group].concat().into(), None);
-[RELEASED, BY_TIME, &[CONSUMER], &[PENDING], &[OWNED]].into_iter().try_for_each(|tag| self.remove_ranks(self.within(&sized(tag, group))))
+        [RELEASED, BY_TIME, &[CONSUMER], &[PENDING], &[OWNED]]
+            .into_iter()
+            .try_for_each(|tag| self.remove_ranks(self.within(&sized(tag, group))))
     }
 
     /// The number of a group's consumers.
@@ -547,7 +549,7 @@ fn put_sized(out: &mut Vec<u8>, bytes: &[u8]) {
 
 pub(in crate::command) fn prefix(tag: u8, names: &[&[u8]]) -> Vec<u8> {
     let mut prefix = Vec::with_capacity(1 + names.iter().map(|name| size_of::<u32>() + name.len()).sum::<usize>());
-prefix.push(tag);
+    prefix.push(tag);
     names.iter().for_each(|name| put_sized(&mut prefix, name));
     prefix
 }
@@ -583,7 +585,11 @@ pub fn known(number: u64) -> Option<u64> {
 }
 
 pub(in crate::command) fn group_of(mut value: Bytes) -> Group {
-    Group { last_id: take_id(&mut value), entries_read: known(take_number(&mut value)), has_time_index: !value.is_empty() }
+    Group {
+        last_id: take_id(&mut value),
+        entries_read: known(take_number(&mut value)),
+        has_time_index: !value.is_empty(),
+    }
 }
 
 pub(in crate::command) fn consumer_of(mut value: Bytes) -> Consumer {

@@ -95,9 +95,16 @@ impl<'a> Claim<'a> {
     }
 
     /// Gives the consumer an entry with `deliveries` earlier deliveries, and returns its part of the reply.
-    fn take(&self, stream: &mut Stream<'_>, group: Group, id: Id, fields: &Fields, deliveries: u64) -> Result<Reply, Reply> {
+    fn take(
+        &self,
+        stream: &mut Stream<'_>,
+        group: Group,
+        id: Id,
+        fields: &Fields,
+        deliveries: u64,
+    ) -> Result<Reply, Reply> {
         let deliveries = self.deliveries.unwrap_or(deliveries.saturating_add(u64::from(!self.returns_only_ids)));
-stream.put_pending(self.group, id, &group.delivery(self.consumer, self.delivered_ms, deliveries))?;
+        stream.put_pending(self.group, id, &group.delivery(self.consumer, self.delivered_ms, deliveries))?;
         if self.returns_only_ids { Ok(id.reply()) } else { stream.entry_reply(id, fields) }
     }
 }

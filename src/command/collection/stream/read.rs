@@ -54,11 +54,11 @@ impl<'a> Read<'a> {
                 }
                 [option, _, _, ..] if is(option, "GROUP") && !has_group => return Err(needs_group("GROUP")),
                 [option, ..] if is(option, "NOACK") && !has_group => return Err(needs_group("NOACK")),
-[option, _, ..] if is(option, "CLAIM") && !has_group => return Err(needs_group("CLAIM")),
-[option, value, after @ ..] if is(option, "CLAIM") => {
-min_idle_ms = Some(idle_time(value)?);
-after
-}
+                [option, _, ..] if is(option, "CLAIM") && !has_group => return Err(needs_group("CLAIM")),
+                [option, value, after @ ..] if is(option, "CLAIM") => {
+                    min_idle_ms = Some(idle_time(value)?);
+                    after
+                }
                 [option, group, consumer, after @ ..] if is(option, "GROUP") => {
                     reader = Some((group, consumer));
                     after
@@ -92,9 +92,9 @@ after
         if self.count != usize::MAX {
             arguments.extend(["COUNT".into(), self.count.to_string().into()]);
         }
-if let Some(min_idle_ms) = self.min_idle_ms {
-arguments.extend(["CLAIM".into(), min_idle_ms.to_string().into()]);
-}
+        if let Some(min_idle_ms) = self.min_idle_ms {
+            arguments.extend(["CLAIM".into(), min_idle_ms.to_string().into()]);
+        }
         arguments.extend(self.block_ms.iter().flat_map(|_| ["BLOCK", "0"]).map(Bytes::from));
         arguments.extend((!self.needs_ack).then(|| Bytes::from("NOACK")));
         arguments.extend(options.iter().copied().map(Bytes::from));
@@ -118,7 +118,8 @@ fn timeout(argument: &[u8]) -> Result<u64, Reply> {
 }
 
 fn idle_time(argument: &[u8]) -> Result<u64, Reply> {
-    let ms = parse_integer(argument).ok_or_else(|| Reply::error("ERR min-idle-time is not an integer or out of range"))?;
+    let ms =
+        parse_integer(argument).ok_or_else(|| Reply::error("ERR min-idle-time is not an integer or out of range"))?;
     u64::try_from(ms).map_err(|_| Reply::error("ERR min-idle-time must be a positive integer"))
 }
 
@@ -127,10 +128,10 @@ pub fn xread(call: &Call<'_>, stream: &mut Stream<'_>) -> Result<Reply, Reply> {
     let read = Read::parse(call.arguments)?;
     let after = match &read.ids[0][..] {
         b"$" => stream.header.last_id,
-b"+" => {
-let last = stream.entry_ranks().next_back().map_or(0..0, |rank| rank..rank + 1);
-return stream.entry_replies(last).map(unless_empty);
-}
+        b"+" => {
+            let last = stream.entry_ranks().next_back().map_or(0..0, |rank| rank..rank + 1);
+            return stream.entry_replies(last).map(unless_empty);
+        }
         b">" => {
             return Err(Reply::error(
                 "ERR The > ID can be specified only when calling XREADGROUP using the GROUP <group> <consumer> option.",
@@ -169,7 +170,7 @@ pub fn xreadgroup(call: &Call<'_>, stream: &mut Stream<'_>) -> Result<Reply, Rep
             stream.reserve(0)?;
             return Ok(Reply::Array(vec![id.reply(), Reply::NullArray]));
         };
-stream.put_pending(name, id, &group.delivery(consumer, call.now_ms, pending.deliveries.saturating_add(1)))?;
+        stream.put_pending(name, id, &group.delivery(consumer, call.now_ms, pending.deliveries.saturating_add(1)))?;
         stream.entry_reply(id, &fields)
     };
     history.map(deliver_again).collect::<Result<_, _>>().map(Reply::Array)
@@ -183,10 +184,12 @@ fn deliver(
     stream: &mut Stream<'_>,
     now_ms: u64,
 ) -> Result<Reply, Reply> {
-let mut replies = match read.min_idle_ms {
-Some(min_idle_ms) => redelivery::claim(stream, (name, consumer), &mut group, (min_idle_ms, read.count), now_ms)?,
-None => Vec::new(),
-};
+    let mut replies = match read.min_idle_ms {
+        Some(min_idle_ms) => {
+            redelivery::claim(stream, (name, consumer), &mut group, (min_idle_ms, read.count), now_ms)?
+        }
+        None => Vec::new(),
+    };
     let ranks = group.last_id.next().map_or(0..0, |start| stream.entry_ranks_between(start, Id::MAX));
     if ranks.is_empty() && replies.is_empty() {
         let seen_ms = stream.consumer(name, consumer).map(|known| known.seen_ms);
@@ -200,7 +203,7 @@ None => Vec::new(),
     for (id, fields) in stream.entries(first(ranks, read.count - claimed)) {
         progress.advance(&mut group, id);
         let reply = stream.entry_reply(id, &fields)?;
-replies.push(if read.min_idle_ms.is_some() { redelivery::with_history(reply, 0, 0) } else { reply });
+        replies.push(if read.min_idle_ms.is_some() { redelivery::with_history(reply, 0, 0) } else { reply });
         if read.needs_ack {
             stream.put_pending(name, id, &pending)?;
         }

@@ -112,10 +112,10 @@ fn operation(
             Edit::kind(Work::Update(group.iter().map(request).collect()))
         }
         _ => {
-let mut requests: Vec<_> = group.iter().map(arguments).map(request).collect();
-stream::add_limits(context, entry, &mut requests);
-Edit::kind(Work::Run(requests))
-}
+            let mut requests: Vec<_> = group.iter().map(arguments).map(request).collect();
+            stream::add_limits(context, entry, &mut requests);
+            Edit::kind(Work::Run(requests))
+        }
     };
     Operation {
         key: StorageKey::any(session.stored(), &arguments(&group[0])[1]),
