@@ -3,6 +3,7 @@
 pub mod simulated;
 pub mod codec;
 pub mod glob;
+pub mod murmur;
 pub mod inline;
 pub mod config_lines;
 pub mod striped;

@@ -4,6 +4,7 @@
 //! estimate. The layout is `HYLL`, the encoding, eight bytes for the cached estimate, and the registers. The registers
 //! are run-length encoded while that takes less than 3,000 bytes, and otherwise take six bits each.
 
+use crate::util::murmur::murmur;
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 
@@ -138,7 +139,7 @@ impl Sketch {
 
     /// Adds an element, and returns whether the sketch changed.
     pub fn add(&mut self, element: &[u8]) -> bool {
-        let hash = murmur(element);
+        let hash = murmur(element, SEED);
         let run = (hash >> REGISTER_BITS | 1 << (64 - REGISTER_BITS)).trailing_zeros() + 1;
         let is_raised = self.raise((hash % REGISTERS as u64) as usize, run as u8);
         if is_raised {
@@ -317,22 +318,8 @@ fn tau(mut x: f64) -> f64 {
     sum / 3.0
 }
 
-/// MurmurHash64A with Redis's seed.
-fn murmur(bytes: &[u8]) -> u64 {
-    const FACTOR: u64 = 0xc6a4_a793_5bd1_e995;
-    let mut hash = 0xadc8_3b19 ^ (bytes.len() as u64).wrapping_mul(FACTOR);
-    let (words, rest) = bytes.as_chunks::<8>();
-    for word in words {
-        let word = u64::from_le_bytes(*word).wrapping_mul(FACTOR);
-        hash = (hash ^ (word ^ word >> 47).wrapping_mul(FACTOR)).wrapping_mul(FACTOR);
-    }
-    if !rest.is_empty() {
-        let word = rest.iter().rev().fold(0, |word, byte| word << 8 | u64::from(*byte));
-        hash = (hash ^ word).wrapping_mul(FACTOR);
-    }
-    hash = (hash ^ hash >> 47).wrapping_mul(FACTOR);
-    hash ^ hash >> 47
-}
+/// The seed with which Redis hashes elements.
+const SEED: u64 = 0xadc8_3b19;
 
 #[cfg(test)]
 mod tests {
