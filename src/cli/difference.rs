@@ -66,7 +66,7 @@ fn are_replicas(first: &Value, second: &Value) -> bool {
 }
 
 fn replicated_members(value: &Value) -> Option<impl Iterator<Item = (&Bytes, &Bytes)>> {
-    let Held::Collection(Collection { kind: Kind::Stream, members }) = &value.record.held else { return None };
+    let Held::Collection(Collection { kind: Kind::Stream, members, .. }) = &value.record.held else { return None };
     // The index of pending entries by consumer still says which entries are pending, and who owns them.
     let replicated = members.iter().filter(|member| !is_consumer(&member.name) && !is_pending(&member.name));
     Some(replicated.map(|member| (&member.name, &member.value)))

@@ -4,7 +4,8 @@
 //! # Contract
 //! - [`crate::dynamo::expiry_events`] decides which home node publishes an event: the first reachable one.
 //! - A key that has expired only on this node is not published. R home nodes are read first, because its expiry may
-//!   have been extended elsewhere.
+//!   have been extended elsewhere. `hexpired` events for a hash that still exists rely on this node's copy, because
+//!   confirming each would read the whole hash.
 //! - The task runs only while these events or [reports](super::interest) are wanted, and sleeps for as long as it has worked.
 
 use super::Coordinator;
@@ -12,7 +13,7 @@ use super::request::acks::AckLog;
 use super::request::route::first_reachable_home;
 use crate::domain::key::StorageKey;
 use crate::domain::object::value::Metadata;
-use crate::dynamo::expiry_events::{Expiry, ExpiryEvents};
+use crate::dynamo::expiry_events::{Expired, Expiry, ExpiryEvents};
 use crate::dynamo::message::keys::State;
 use crate::dynamo::message::operation::{Operation, OperationKind, Outcome};
 use std::sync::Arc;
@@ -28,8 +29,8 @@ const RUNS: usize = 16;
 /// The maximum number of keys whose expiry is confirmed in one batch.
 const ASKED: usize = 1_000;
 
-/// Called for each key that has expired.
-pub type OnExpired = Box<dyn Fn(&StorageKey) + Send + Sync>;
+/// Called for each key that has expired or has lost fields to expiry.
+pub type OnExpired = Box<dyn Fn(&Expiry) + Send + Sync>;
 
 impl Coordinator {
     /// Searches for expired keys forever, and calls `on_expired` to publish each one.
@@ -71,7 +72,7 @@ impl Coordinator {
             for (expiry, has_expired) in due.iter().zip(self.have_expired(due).await) {
                 match has_expired {
                     Some(true) => {
-                        on_expired(&expiry.key);
+                        on_expired(expiry);
                         self.report(Some(std::slice::from_ref(&expiry.key)), 0);
                         events.mark_announced(expiry);
                     }
@@ -84,7 +85,8 @@ impl Coordinator {
 
     /// Confirms each expiry with R home nodes. An entry is `None` if its read has failed.
     async fn have_expired(self: &Arc<Self>, due: &[Expiry]) -> Vec<Option<bool>> {
-        let looked_at: Vec<&Expiry> = due.iter().filter(|expiry| !expiry.is_replaced).collect();
+        let is_trusted = |expiry: &Expiry| expiry.is_replaced || expiry.what == Expired::Fields;
+        let looked_at: Vec<&Expiry> = due.iter().filter(|expiry| !is_trusted(expiry)).collect();
         let look = |expiry: &&Expiry| Operation {
             key: expiry.key.clone(),
             kind: OperationKind::GetMetadata,
@@ -97,7 +99,7 @@ impl Coordinator {
             false => self.run(looked_at.iter().map(look).collect(), &AckLog::default()).await,
         };
         let (mut outcomes, now_ms) = (outcomes.into_iter(), self.now_ms());
-        let answer = |expiry: &Expiry| match expiry.is_replaced {
+        let answer = |expiry: &Expiry| match is_trusted(expiry) {
             true => Some(true),
             false => match outcomes.next()? {
                 Outcome::GotMetadata(head) => Some(has_expired(&head, now_ms)),

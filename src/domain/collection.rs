@@ -9,12 +9,16 @@
 //! - The members of a list or stream are ordered by name, and a small set of integers is in
 //!   [ascending order](sort_integer_set). All other members are ordered by their last write.
 
+mod field_deadlines;
+
+pub use field_deadlines::FieldDeadlines;
+
 use crate::domain::allowance::Allowance;
 pub use crate::domain::kind::Kind;
 use crate::domain::update;
 use crate::util::codec::integer::parse_integer;
 use bytes::Bytes;
-use serde::{Deserialize, Serialize, Serializer};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::ops::Range;
 
 /// One member as a reader sees it.
@@ -33,6 +37,9 @@ pub struct Collection {
     pub kind: Kind,
     /// The members, which have distinct names.
     pub members: Vec<Member>,
+    /// The deadlines of the hash fields that expire. They are serialized only as part of a [`Held`].
+    #[serde(skip)]
+    pub deadlines: FieldDeadlines,
 }
 
 /// Access by name and by rank to the members of an [ordered](Kind::is_ordered) collection, without loading the others.
@@ -74,7 +81,7 @@ impl Ordered for &[Member] {
 }
 
 /// What a reader sees of a key of any type.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Held {
     /// No such key.
     #[default]
@@ -85,10 +92,42 @@ pub enum Held {
     Collection(Collection),
 }
 
+/// The serialized form of [`Held`]. Deadlines have their own variant, so that release 0bff53c1 can read all others.
+#[derive(Serialize, Deserialize)]
+enum SerializedHeld<S, C, D> {
+    Nothing,
+    String(S),
+    Collection(C),
+    WithDeadlines(C, D),
+}
+
+impl Serialize for Held {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let form = match self {
+            Held::Nothing => SerializedHeld::Nothing,
+            Held::String(value) => SerializedHeld::String(value),
+            Held::Collection(plain) if plain.deadlines.is_empty() => SerializedHeld::Collection(plain),
+            Held::Collection(hash) => SerializedHeld::WithDeadlines(hash, &hash.deadlines),
+        };
+        form.serialize(serializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for Held {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Held, D::Error> {
+        Ok(match SerializedHeld::<Bytes, Collection, FieldDeadlines>::deserialize(deserializer)? {
+            SerializedHeld::Nothing => Held::Nothing,
+            SerializedHeld::String(value) => Held::String(value),
+            SerializedHeld::Collection(plain) => Held::Collection(plain),
+            SerializedHeld::WithDeadlines(hash, deadlines) => Held::Collection(Collection { deadlines, ..hash }),
+        })
+    }
+}
+
 /// A change of one member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Change {
-    /// Sets the value of a member or, in a list, of the element at this position (LSET).
+    /// Sets the value of a member or, in a list, of the element at this position (LSET). A hash field loses its deadline.
     Put(Member),
     /// Removes the member with this name.
     Remove(Bytes),
@@ -108,6 +147,29 @@ pub enum Change {
         /// The element.
         value: Bytes,
     },
+    /// Hash: sets a field's value and its deadline, in Unix milliseconds.
+    PutExpiring(Member, u64),
+    /// Hash: sets or clears the deadline of an existing field, which the same write must not otherwise change.
+    Expire(Bytes, Option<u64>),
+}
+
+impl Change {
+    /// Sets a member's value, with or without a deadline.
+    pub fn put(member: Member, deadline: Option<u64>) -> Change {
+        match deadline {
+            Some(deadline) => Change::PutExpiring(member, deadline),
+            None => Change::Put(member),
+        }
+    }
+
+    /// The deadline that the change gives its field.
+    pub fn deadline(&self) -> Option<u64> {
+        match self {
+            Change::PutExpiring(_, deadline) => Some(*deadline),
+            Change::Expire(_, deadline) => *deadline,
+            _ => None,
+        }
+    }
 }
 
 /// What a command does to one key.
@@ -218,6 +280,16 @@ pub enum AccessPattern {
     /// Stream: the command looks up its own members, through [`Evaluator::evaluate_stream`].
     #[serde(skip)]
     Ordered,
+    /// Hash: the fields that a run of arguments names.
+    #[serde(skip)]
+    Fields {
+        /// The index of the first name among the arguments.
+        first: usize,
+        /// The distance from one name to the next.
+        step: usize,
+        /// The number of names.
+        count: usize,
+    },
     /// Like [`AccessPattern::Ordered`], for a command that looks up a few members of this type for each argument.
     #[serde(skip)]
     Lookups(Kind),
@@ -324,6 +396,10 @@ impl Request {
         let (skipped, step) = match self.needs {
             AccessPattern::Named => (0, 1),
             AccessPattern::Paired { is_second } => (usize::from(!is_second), 2),
+            AccessPattern::Fields { first, step, count } => {
+                let run = self.arguments.get(first..)?.get(..count.checked_mul(step)?)?;
+                return Some(run.iter().rev().skip(step.checked_sub(1)?).step_by(step));
+            }
             _ => return None,
         };
         Some(self.arguments.get(2..)?.iter().rev().skip(skipped).step_by(step))
@@ -413,8 +489,8 @@ impl Write {
             Write::Change(_, changes) => changes
                 .iter()
                 .map(|change| match change {
-                    Change::Put(put) => member(put),
-                    Change::Remove(_) => 0,
+                    Change::Put(put) | Change::PutExpiring(put, _) => member(put),
+                    Change::Remove(_) | Change::Expire(..) => 0,
                     Change::Add(name, _) => name.len(),
                     Change::PushHead(value) | Change::PushTail(value) => value.len(),
                     Change::Insert { value, after, .. } => value.len() + after.as_ref().map_or(0, Bytes::len),
@@ -469,6 +545,20 @@ pub fn score_order(score: f64) -> u64 {
 }
 
 impl Collection {
+    /// A collection in which no member has its own deadline.
+    pub fn new(kind: Kind, members: Vec<Member>) -> Collection {
+        Collection { kind, members, deadlines: FieldDeadlines::default() }
+    }
+
+    /// The changes that write each member with its deadline.
+    pub fn into_puts(self) -> impl Iterator<Item = Change> {
+        let Collection { members, deadlines, .. } = self;
+        members.into_iter().map(move |member| {
+            let deadline = deadlines.get(&member.name);
+            Change::put(member, deadline)
+        })
+    }
+
     /// The value of a member; `None` if there is no such member.
     pub fn value(&self, name: &[u8]) -> Option<&Bytes> {
         self.members.iter().find(|member| member.name == name).map(|member| &member.value)

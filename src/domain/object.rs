@@ -32,6 +32,7 @@ pub mod digest;
 pub mod edit;
 pub mod encode;
 mod expiry_rewrite;
+pub mod field_expiry;
 pub mod flush;
 pub mod indexed;
 pub mod lifetime;
@@ -57,6 +58,7 @@ use crate::domain::causality::{Actor, Context, Dot, Hlc, NodeTag};
 use crate::domain::collection::Kind;
 use crate::util::simulated::is_simulated;
 use bytes::Bytes;
+use field_expiry::FieldExpiry;
 
 /// The record size from which a collection is stored in pages and changed by [deltas](delta). The simulation uses a small
 /// value, so that a few members reach it.
@@ -99,6 +101,8 @@ pub struct Sibling<V = Bytes> {
     pub name: Option<Name>,
     /// The expiry register. For a member, a newer register of the key may override it; see [`lifetime`].
     pub expiry: Register,
+    /// A hash field's own expiry.
+    pub field_expiry: FieldExpiry,
     /// For each actor, the time of its last increment and the sum of its increments. Sorted by actor.
     pub increments: Vec<(Actor, Hlc, i64)>,
     /// Whether this is a counter sibling. These start from 0, and readers see their sum.

@@ -19,13 +19,26 @@ pub const KEPT_MS: u64 = 10_000;
 /// The maximum number of expiries that are remembered.
 pub const NOTICED_MAX: usize = 1 << 18;
 
-/// An expired key.
+/// The part of a key that has expired.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Expired {
+    /// Some fields of a hash that still exists.
+    Fields,
+    /// The last field of a hash, which deletes the key.
+    LastField,
+    /// The key itself.
+    Key,
+}
+
+/// The expiry of a key or of hash fields.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Expiry {
     /// The key.
     pub key: StorageKey,
     /// When it expired, in Unix milliseconds.
     pub at_ms: u64,
+    /// The part that expired.
+    pub what: Expired,
     /// Whether the expired key has since been overwritten or garbage-collected. If not, other home nodes may have a
     /// later expiry that has not arrived here.
     pub is_replaced: bool,
@@ -36,14 +49,21 @@ pub struct Expiry {
 pub struct ExpiryEvents {
     /// Expiries before this time are not published.
     from_ms: u64,
-    noticed: BTreeMap<(u64, StorageKey), bool>,
+    noticed: BTreeMap<(u64, StorageKey), (Expired, bool)>,
     announced: BTreeSet<(u64, StorageKey)>,
+    /// The latest field deadline that was published for each hash. Its event covers all earlier deadlines too.
+    announced_fields: BTreeMap<StorageKey, u64>,
 }
 
 impl ExpiryEvents {
     /// Starts watching for expiries at `now_ms`.
     pub fn new(now_ms: u64) -> ExpiryEvents {
-        ExpiryEvents { from_ms: now_ms, noticed: BTreeMap::new(), announced: BTreeSet::new() }
+        ExpiryEvents {
+            from_ms: now_ms,
+            noticed: BTreeMap::new(),
+            announced: BTreeSet::new(),
+            announced_fields: BTreeMap::new(),
+        }
     }
 
     /// Records that all expiries up to `at_ms` have been noticed, and drops those more than [`KEPT_MS`] older. Returns
@@ -55,16 +75,24 @@ impl ExpiryEvents {
             self.noticed.pop_first();
         }
         while self.announced.first().is_some_and(|(at_ms, _)| !is_kept(*at_ms)) {
-            self.announced.pop_first();
+            if let Some((at_ms, key)) = self.announced.pop_first()
+                && self.announced_fields.get(&key) == Some(&at_ms)
+            {
+                self.announced_fields.remove(&key);
+            }
         }
         self.from_ms
     }
 
     /// Records that a local copy has expired. Repeated calls are harmless.
-    pub fn notice(&mut self, Expiry { key, at_ms, is_replaced }: Expiry) {
+    pub fn notice(&mut self, Expiry { key, at_ms, what, is_replaced }: Expiry) {
+        if what == Expired::Fields && self.announced_fields.get(&key).is_some_and(|last| at_ms <= *last) {
+            return;
+        }
         let place = (at_ms, key);
         if at_ms >= self.from_ms && !self.announced.contains(&place) && self.noticed.len() < NOTICED_MAX {
-            *self.noticed.entry(place).or_default() |= is_replaced;
+            let noticed = self.noticed.entry(place).or_insert((what, is_replaced));
+            *noticed = (what, is_replaced).max(*noticed);
         }
     }
 
@@ -72,10 +100,10 @@ impl ExpiryEvents {
     /// home node.
     pub fn due(&mut self, is_first: impl Fn(&StorageKey) -> bool) -> Vec<Expiry> {
         let mut due = Vec::new();
-        self.noticed.retain(|(at_ms, key), is_replaced| {
+        self.noticed.retain(|(at_ms, key), (what, is_replaced)| {
             let is_due = is_first(key);
             if is_due {
-                due.push(Expiry { key: key.clone(), at_ms: *at_ms, is_replaced: *is_replaced });
+                due.push(Expiry { key: key.clone(), at_ms: *at_ms, what: *what, is_replaced: *is_replaced });
             }
             !is_due
         });
@@ -86,6 +114,9 @@ impl ExpiryEvents {
     pub fn mark_announced(&mut self, expiry: &Expiry) {
         if self.announced.len() < NOTICED_MAX {
             self.announced.insert((expiry.at_ms, expiry.key.clone()));
+            if expiry.what != Expired::Key {
+                self.announced_fields.insert(expiry.key.clone(), expiry.at_ms);
+            }
         }
     }
 }
@@ -96,7 +127,7 @@ mod tests {
     use proptest::prelude::*;
 
     fn expiry(key: u8, at_ms: u64) -> Expiry {
-        Expiry { key: StorageKey::new(0, &[key]).unwrap(), at_ms, is_replaced: false }
+        Expiry { key: StorageKey::new(0, &[key]).unwrap(), at_ms, what: Expired::Key, is_replaced: false }
     }
 
     /// Publishes all due expiries and returns their number.

@@ -301,7 +301,8 @@ fn serving_tasks(
         follow_cluster(followed.clone(), users.clone(), stability.clone(), place.clone())
     }));
     let (coordinating, publishing) = (coordinator.clone(), server.clone());
-    let on_expired: Arc<OnExpired> = Arc::new(Box::new(move |key| keyspace_events::publish_expired(&publishing, key)));
+    let on_expired: Arc<OnExpired> =
+        Arc::new(Box::new(move |expiry| keyspace_events::publish_expired(&publishing, expiry)));
     tasks.push(spawn_supervised("publishing expiry events", move || {
         coordinating.clone().publish_expired(on_expired.clone())
     }));

@@ -36,7 +36,7 @@ pub fn usage_of<V: Value>(key: &StorageKey, object: &Object<V>, bytes: u64, now_
     Some(Usage {
         written: object.highest().0,
         score: 0,
-        expiry: (until_ms < u64::MAX).then_some(until_ms),
+        expiry: (until_ms < u64::MAX && object.has_expiry()).then_some(until_ms),
         hash: digest.0 as u64,
         bytes,
     })

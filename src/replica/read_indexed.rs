@@ -49,7 +49,7 @@ impl Replica {
     /// Returns a listing that streams the reply to a read-only command. Returns `None` if the reply is short, or if it
     /// needs the whole collection.
     pub fn list_indexed(&self, key: &StorageKey, request: &Request, now_ms: u64) -> Option<Listing> {
-        self.read_indexed(key, now_ms, |indexed| indexed.listing(request))?
+        self.read_indexed(key, now_ms, |indexed| indexed.listing(request, now_ms))?
     }
 
     /// Whether [`Replica::list_indexed`] would return a listing.
@@ -119,7 +119,7 @@ pub(super) fn answer(
     now_ms: u64,
 ) -> Option<EncodedReply> {
     match request.needs {
-        AccessPattern::Version => Some(Ok(indexed.watch_version(key).encoded())),
+        AccessPattern::Version => Some(Ok(indexed.watch_version(key, now_ms).encoded())),
         AccessPattern::AllIfSmall => (indexed.bytes() > whole_bytes_max()).then(|| Ok(Default::default())),
         AccessPattern::Siblings => {
             let mut reply = Vec::new();

@@ -170,7 +170,7 @@ fn collection_requests(
     // A part of a stream is not a valid stream, so a stream starts empty.
     let (first, rest) =
         collection.members.split_at(if kind == Kind::Stream { 0 } else { piece_length(&collection.members) });
-    if !restore(&Collection { kind, members: first.iter().map(oldest).collect() }) {
+    if !restore(&Collection::new(kind, first.iter().map(oldest).collect())) {
         return Ok(());
     }
     let has_older = |member: &&Member| older.contains_key(&member.name);

@@ -50,7 +50,8 @@ pub fn follow(server: &Server, registers: &Registers) {
 pub fn take(server: &Server, config: &Config) {
     let events = config.notify_keyspace_events;
     server.keyspace_events.set(events);
-    server.coordinator.set_publishes_expiry(events.is_on() && events.has(b'x'));
+    // A field that expires publishes `hexpired`, and the last one also `del`.
+    server.coordinator.set_publishes_expiry(events.is_on() && b"xhg".iter().any(|class| events.has(*class)));
     let measure = Measure::of(config.maxmemory_policy);
     server.coordinator.eviction.accesses.configure(measure, measure.map_or(0, |_| Sizes::access_table_bytes(config)));
 }

@@ -252,6 +252,7 @@ pub mod test_support {
                 writer: dot.actor.node,
                 value: value.map(|value| Bytes::copy_from_slice(value.as_bytes())),
                 expiry: (dot.hlc, *expiry),
+                field_expiry: Default::default(),
                 name: None,
                 increments: Vec::new(),
                 counter: false,

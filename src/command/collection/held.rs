@@ -67,7 +67,7 @@ pub fn store(keys: &[Held], kind: Kind, members: Vec<Member>) -> Result<Effect, 
 /// Like [`store`], for the key at index `place`.
 pub fn store_at(place: usize, keys: &[Held], kind: Kind, members: Vec<Member>) -> Result<Effect, Reply> {
     let reply = number(members.len());
-    let held = if members.is_empty() { Held::Nothing } else { Held::Collection(Collection { kind, members }) };
+    let held = if members.is_empty() { Held::Nothing } else { Held::Collection(Collection::new(kind, members)) };
     let is_gone = held == Held::Nothing && matches!(keys.get(place), None | Some(Held::Nothing));
     Ok(Effect { reply, writes: if is_gone { Vec::new() } else { vec![(place, Write::Replace(held))] } })
 }

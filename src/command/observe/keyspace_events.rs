@@ -21,6 +21,7 @@ use crate::config::KeyspaceEvents;
 use crate::coordinator::Coordinator;
 use crate::coordinator::request::acks::AckLog;
 use crate::domain::key::{DATABASES, StorageKey};
+use crate::dynamo::expiry_events::{Expired, Expiry};
 use crate::dynamo::message::publish::Published;
 use crate::resp::reply::Reply;
 use bytes::Bytes;
@@ -51,9 +52,16 @@ fn publish(coordinator: &Coordinator, acks: Option<&AckLog>, wanted: KeyspaceEve
     }
 }
 
-/// Publishes that a key has expired.
-pub fn publish_expired(server: &Server, key: &StorageKey) {
-    publish(&server.coordinator, None, server.keyspace_events.get(), &Event::expired(key));
+/// Publishes that a key or some of its fields have expired.
+pub fn publish_expired(server: &Server, Expiry { key, what, .. }: &Expiry) {
+    let send = |event: Event| publish(&server.coordinator, None, server.keyspace_events.get(), &event);
+    match what {
+        Expired::Key => send(Event::expired(key)),
+        Expired::Fields | Expired::LastField => send(Event { class: b'h', name: "hexpired", key: key.clone() }),
+    }
+    if *what == Expired::LastField {
+        send(Event { class: b'g', name: "del", key: key.clone() });
+    }
 }
 
 /// Publishes that a key was evicted.

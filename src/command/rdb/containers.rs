@@ -97,7 +97,7 @@ fn checked(kind: Kind, members: Vec<Member>) -> Option<Collection> {
     let is_valid =
         !members.is_empty() && (kind == Kind::List || members.iter().all(|member| names.insert(&member.name)));
     drop(names);
-    is_valid.then_some(Collection { kind, members })
+    is_valid.then_some(Collection::new(kind, members))
 }
 
 fn digits(number: i64) -> Bytes {

@@ -91,7 +91,7 @@ pub async fn write(
                 survey = source.survey(&[]).await?;
             }
             out.digest = of_members(survey.digests.wrapping_add(object.digests()), object.lifetime, key);
-            let held = Held::Collection(Collection { kind, members: Vec::new() });
+            let held = Held::Collection(Collection::new(kind, Vec::new()));
             Record { key: name, held, expiry, older: survey.older, rest: Default::default() }
                 .encode_start(&mut out.bytes);
             match module::format_of(kind) {

@@ -45,7 +45,7 @@ pub(super) fn open(bytes: &mut Bytes, limits: &mut Limits<'_>) -> Result<Collect
     let format = format.ok_or(Problem::Unsupported("module's value"))?;
     let members = (format.read)(id % (1 << ENCODING_BITS), &mut Items::new(bytes, limits))?;
     take_length(bytes).filter(|end| *end == u64::from(END)).ok_or(Problem::Damaged)?;
-    Ok(Collection { kind: format.kind, members })
+    Ok(Collection::new(format.kind, members))
 }
 
 /// Appends the name and encoding that precede a value's items.

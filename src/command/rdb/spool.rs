@@ -123,6 +123,6 @@ impl Collector {
         if kind == Kind::Stream {
             members.sort_by(|one, other| one.name.cmp(&other.name));
         }
-        Some((Collection { kind, members }, self.rest))
+        Some((Collection::new(kind, members), self.rest))
     }
 }

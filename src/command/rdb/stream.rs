@@ -140,7 +140,7 @@ pub fn open(number: u8, bytes: &mut Bytes, limits: &mut Limits<'_>) -> Option<Co
     let mut members = decoder.nodes(bytes, limits)?;
     decoder.finish(number, bytes, limits, &mut |more| members.extend(more))?;
     members.sort_by(|one, other| one.name.cmp(&other.name));
-    Some(Collection { kind: Kind::Stream, members })
+    Some(Collection::new(Kind::Stream, members))
 }
 
 /// Reads a stream in steps: first its nodes, and then the rest. It produces the members in no particular order.

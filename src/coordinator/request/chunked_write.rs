@@ -14,7 +14,7 @@
 use super::waits::Times;
 use crate::coordinator::{Asker, Coordinator};
 use crate::domain::causality::Context;
-use crate::domain::collection::{Change, Collection, Held, Kind, Member, Write};
+use crate::domain::collection::{Change, Collection, FieldDeadlines, Held, Kind, Member, Write};
 use crate::dynamo::message::operation::{Edit, Failure, NewExpiry, Operation, OperationKind, Outcome, Work};
 use crate::replica::write::edit::{COLLECTION_BYTES_MAX, COLLECTION_MEMBERS_MAX};
 use crate::runtime::env::spawn_blocking;
@@ -36,6 +36,7 @@ const ATTEMPTS_MAX: usize = 16;
 struct Rest {
     kind: Kind,
     members: std::vec::IntoIter<Member>,
+    deadlines: FieldDeadlines,
     /// The expiry is set again at the end. If it passes during the write, the next chunk creates a collection without
     /// one.
     expiry: Option<u64>,
@@ -57,7 +58,9 @@ fn cut(operation: &mut Operation) -> Option<Rest> {
     }
     let OperationKind::Edit(edit) = &mut operation.kind else { return None };
     let Work::Write { writes, expiry, .. } = &mut edit.work else { return None };
-    let [Write::Replace(Held::Collection(Collection { kind, members }))] = &mut writes[..] else { return None };
+    let [Write::Replace(Held::Collection(Collection { kind, members, deadlines }))] = &mut writes[..] else {
+        return None;
+    };
     let mut first = Vec::new();
     if *kind != Kind::List {
         // Sorts the members in page order, so that each page is written once. A stream is already in that order.
@@ -74,8 +77,11 @@ fn cut(operation: &mut Operation) -> Option<Rest> {
     }
     let mut rest = std::mem::take(members).into_iter();
     first.extend(rest.by_ref().take(CHUNK_MEMBERS));
+    let of_first =
+        first.iter().filter_map(|member| deadlines.get(&member.name).map(|at| (member.name.clone(), at))).collect();
+    let deadlines = std::mem::replace(deadlines, of_first);
     *members = first;
-    Some(Rest { kind: *kind, members: rest, expiry: *expiry })
+    Some(Rest { kind: *kind, members: rest, deadlines, expiry: *expiry })
 }
 
 impl Iterator for Rest {
@@ -83,8 +89,10 @@ impl Iterator for Rest {
 
     fn next(&mut self) -> Option<Work> {
         let kind = self.kind;
-        let change =
-            |member: Member| if kind == Kind::List { Change::PushTail(member.value) } else { Change::Put(member) };
+        let change = |member: Member| {
+            let deadline = self.deadlines.get(&member.name);
+            if kind == Kind::List { Change::PushTail(member.value) } else { Change::put(member, deadline) }
+        };
         let changes: Vec<Change> = self.members.by_ref().take(CHUNK_MEMBERS).map(change).collect();
         match changes.is_empty() {
             true => self.expiry.take().map(|at| Work::Expire(NewExpiry::At(at))),
@@ -170,7 +178,7 @@ mod tests {
     }
 
     fn storing(kind: Kind, members: Vec<Member>, expiry: Option<u64>) -> Operation {
-        let writes = vec![Write::Replace(Held::Collection(Collection { kind, members }))];
+        let writes = vec![Write::Replace(Held::Collection(Collection::new(kind, members)))];
         let kind = Edit::kind(Work::Write { writes, expiry, if_absent: true });
         Operation { key: StorageKey::new(0, b"key").unwrap(), kind, r: None, w: None, local: Default::default() }
     }

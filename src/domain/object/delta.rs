@@ -16,7 +16,8 @@
 //! end   CRC32 of all preceding bytes (`codec::seal`)
 //! ```
 //!
-//! A sibling that a delta both removes and writes has been incremented. A delta may also be an [`ExpiryRewrite`].
+//! A sibling that a delta both removes and writes has been incremented or given a deadline. A delta may also be an
+//! [`ExpiryRewrite`].
 //!
 //! Other replicas receive only the changes ([`encode_changes`]):
 //!
@@ -190,7 +191,7 @@ impl Object<Held> {
                 copy.replace_siblings(std::mem::take(&mut pending));
                 // The writer has put the new expiry into the members that were alive, but has not sent them.
                 let (deadlines, set) = (copy.deadlines(), written.lifetime.0);
-                let is_due = |one: &&mut Sibling<Held>| one.name.is_some() && deadlines.is_live(one, set.ms());
+                let is_due = |one: &&mut Sibling<Held>| one.name.is_some() && deadlines.is_key_live(one, set.ms());
                 copy.siblings.iter_mut().filter(is_due).for_each(|one| one.expiry = one.expiry.max(written.lifetime));
                 copy.lifetime = written.lifetime;
             }

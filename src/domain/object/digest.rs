@@ -47,7 +47,7 @@ impl<V> Object<V> {
 impl<V> Sibling<V> {
     /// A hash of the sibling's dot, expiry and increments.
     pub(super) fn digest(&self) -> u128 {
-        of_sibling(self.dot, self.expiry, &self.increments)
+        of_sibling(self.dot, self.expiry, &self.increments).wrapping_add(self.field_expiry.digest(self.dot.hlc))
     }
 }
 

@@ -7,7 +7,7 @@
 //! - Every written member gets its own dot, with increasing timestamps. All changes of one call are in the same object,
 //!   so they are replicated together or not at all.
 //! - A removal that writes nothing else leaves one tombstone, because home nodes compare siblings and not contexts. The
-//!   next write removes that tombstone, along with anything that has expired.
+//!   next write removes that tombstone, along with anything that the key's expiry has ended.
 //! - Only siblings that are in this object are removed, so unseen concurrent writes survive.
 //! - **The position of a list element** is a sequence of 16-byte steps. A step is 2^63 plus the timestamp for an
 //!   element at the tail, or minus the timestamp for one at the head, followed by the node's tag. An element inserted
@@ -17,6 +17,7 @@
 //! This module does not validate changes; the commands have already done that.
 
 use super::counter::{Entry, Increment};
+use super::field_expiry::FieldExpiry;
 use super::value::Value;
 use super::{Name, Object, Register, Sibling};
 use crate::domain::causality::{Actor, Context, Dot, Hlc, NodeTag};
@@ -111,19 +112,21 @@ impl<V: Value> Object<V> {
         })
     }
 
-    /// Writes a member, and keeps those of its siblings that were not `seen`.
+    /// Writes a member, and keeps those of its siblings that were not `seen`. A hash field keeps its deadline.
     pub fn settle_member(
         &mut self,
         (kind, member): (Kind, &Member),
         seen: &Context,
         editor: &mut Editor<'_, V>,
     ) -> Result<Edited, NotEdited> {
+        let shown = self.live(editor.now_ms).filter(|sibling| sibling.is_named(kind, &member.name)).last();
+        let deadline = shown.and_then(|field| field.field_expiry.deadline());
         let register = self.begin(editor.now_ms);
         self.siblings.retain(|sibling| !sibling.is_named(kind, &member.name) || !seen.covers(&sibling.dot));
         let edited = Edited { is_changed: true, entry: None };
         let last = self.highest().max(register.0).max(seen.highest());
         let mut session = Session { object: self, editor, last, register, edited };
-        session.put(kind, member.name.clone(), member.value.clone())?;
+        session.put_until(kind, member, deadline)?;
         Ok(session.edited)
     }
 }
@@ -142,21 +145,25 @@ struct Session<'a, 'b, V> {
 impl<V: Value> Session<'_, '_, V> {
     fn change(&mut self, kind: Kind, changes: &[Change]) -> Result<(), NotEdited> {
         let now_ms = self.editor.now_ms;
-        let names = Names::of(changes);
-        let writes = changes.iter().any(|change| !matches!(change, Change::Remove(_)));
-        let removes = || self.object.live(now_ms).any(|sibling| names.has(kind, sibling));
-        if !writes && !removes() {
+        let (names, expiring) = (Names::replaced_by(changes), Names::expired_by(changes));
+        let writes = changes.iter().any(|change| !matches!(change, Change::Remove(_) | Change::Expire(..)));
+        let finds_any =
+            || self.object.live(now_ms).any(|sibling| names.has(kind, sibling) || expiring.has(Kind::Hash, sibling));
+        if !writes && !finds_any() {
             return Ok(());
         }
         self.register = self.object.begin(now_ms);
         self.object.siblings.retain(|sibling| !names.has(kind, sibling));
-        let mut is_written = false;
+        let mut is_written = !expiring.is_empty() && self.expire_fields(&expiring, changes)?;
         for (at, change) in changes.iter().enumerate() {
             is_written |= match change {
-                Change::Remove(_) => continue,
+                Change::Remove(_) | Change::Expire(..) => continue,
                 // If a name is written several times, the last value wins.
-                Change::Put(member) if names.last(&member.name) != Some(at) => continue,
+                Change::Put(member) | Change::PutExpiring(member, _) if names.last(&member.name) != Some(at) => {
+                    continue;
+                }
                 Change::Put(Member { name, value }) => self.put(kind, name.clone(), value.clone())?,
+                Change::PutExpiring(member, deadline) => self.put_until(kind, member, Some(*deadline))?,
                 Change::Add(name, amount) => self.add(kind, name, *amount)?,
                 Change::PushHead(value) => self.push(value, |timestamp| MIDDLE - timestamp.0)?,
                 Change::PushTail(value) => self.push(value, |timestamp| MIDDLE + timestamp.0)?,
@@ -164,7 +171,35 @@ impl<V: Value> Session<'_, '_, V> {
             };
         }
         self.edited.is_changed = true;
-        if is_written { Ok(()) } else { self.leave_tombstone() }
+        if is_written {
+            return Ok(());
+        }
+        // Removing the last live field deletes the key, including its expired fields.
+        if self.object.siblings.iter().all(|sibling| sibling.field_expiry.has_passed(now_ms)) {
+            self.object.siblings.clear();
+        }
+        self.leave_tombstone()
+    }
+
+    /// Sets the deadline in every live sibling of the named fields, so that an older value cannot reappear when the
+    /// newest expires. Returns whether there was any such sibling.
+    fn expire_fields(&mut self, names: &Names<'_>, changes: &[Change]) -> Result<bool, NotEdited> {
+        let now_ms = self.editor.now_ms;
+        let change_of = |sibling: &Sibling<V>| {
+            let name = sibling.name.as_ref().filter(|name| name.kind == Kind::Hash)?;
+            names.last(&name.name).filter(|_| !sibling.field_expiry.has_passed(now_ms))
+        };
+        if !self.object.siblings.iter().any(|sibling| change_of(sibling).is_some()) {
+            return Ok(false);
+        }
+        let dot = self.dot()?;
+        self.object.context.add(dot);
+        for sibling in &mut self.object.siblings {
+            if let Some(at) = change_of(sibling) {
+                sibling.field_expiry = FieldExpiry::new(dot.hlc, changes[at].deadline());
+            }
+        }
+        Ok(true)
     }
 
     fn replace(&mut self, held: &Held, expiry: Option<u64>) -> Result<(), NotEdited> {
@@ -200,11 +235,11 @@ impl<V: Value> Session<'_, '_, V> {
             Some(_) => (self.timestamp_above(highest)?, expiry),
         };
         self.object.lifetime = self.register;
-        for Member { name, value } in &collection.members {
+        for member @ Member { name, value } in &collection.members {
             match collection.kind {
                 // The names are positions in the source list, so the elements get new ones.
                 Kind::List => self.push(value, |timestamp| MIDDLE + timestamp.0)?,
-                kind => self.put(kind, name.clone(), value.clone())?,
+                kind => self.put_until(kind, member, collection.deadlines.get(name))?,
             };
         }
         Ok(())
@@ -249,6 +284,19 @@ impl<V: Value> Session<'_, '_, V> {
         Ok(true)
     }
 
+    fn put_until(&mut self, kind: Kind, member: &Member, deadline: Option<u64>) -> Result<bool, NotEdited> {
+        self.put(kind, member.name.clone(), member.value.clone())?;
+        self.set_initial_deadline(deadline.filter(|_| kind == Kind::Hash));
+        Ok(true)
+    }
+
+    /// Gives a deadline to the sibling that was just written.
+    fn set_initial_deadline(&mut self, deadline: Option<u64>) {
+        if let Some(field) = self.object.siblings.last_mut() {
+            field.field_expiry = FieldExpiry::initial(field.dot.hlc, deadline);
+        }
+    }
+
     fn put_at(&mut self, dot: Dot, name: Name, value: Bytes) {
         let sibling = Sibling::new(dot, self.editor.writer, Some(V::from(value)), None);
         let expiry = if is_broken(Mutation::NewMemberHasOwnExpiry) { sibling.expiry } else { self.register };
@@ -285,6 +333,9 @@ impl<V: Value> Session<'_, '_, V> {
         let hlc = self.timestamp()?;
         let Editor { actor, writer, now_ms, doubtful, .. } = *self.editor;
         let dot = Dot { hlc, actor };
+        self.object
+            .siblings
+            .retain(|sibling| !sibling.field_expiry.has_passed(now_ms) || !sibling.is_named(kind, name));
         let Some(at) = self.object.siblings.iter().rposition(|sibling| sibling.is_named(kind, name)) else {
             let zero = if kind == Kind::SortedSet { score_bytes(0.0) } else { Bytes::from_static(b"0") };
             self.put_at(dot, Name { kind, name: name.clone() }, zero);
@@ -302,10 +353,12 @@ impl<V: Value> Session<'_, '_, V> {
             self.edited.entry = Some(Entry { sibling: sibling.dot, actor, hlc });
             return Ok(true);
         }
+        let deadline = sibling.field_expiry.deadline();
         let shown = self.object.siblings_of(kind, name, now_ms).pop().map(|(_, value)| value).unwrap_or_default();
         let value = plus(kind, &shown, amount);
         self.object.siblings.retain(|sibling| !sibling.is_named(kind, name));
         self.put_at(dot, Name { kind, name: name.clone() }, value);
+        self.set_initial_deadline(deadline);
         Ok(true)
     }
 }
@@ -326,20 +379,38 @@ pub(super) fn step(moment: u64, node: NodeTag) -> [u8; STEP_BYTES] {
     (u128::from(moment) << 64 | u128::from(node.0)).to_be_bytes()
 }
 
-/// The names whose siblings are removed, each with the index of its last change.
+/// The names that some of the changes refer to, each with the index of its last change.
 enum Names<'a> {
     Few(Vec<(&'a Bytes, usize)>),
     Many(HashMap<&'a Bytes, usize>),
 }
 
 impl<'a> Names<'a> {
-    fn of(changes: &'a [Change]) -> Names<'a> {
-        let replaced = changes.iter().enumerate().filter_map(|(at, change)| match change {
-            Change::Put(member) => Some((&member.name, at)),
-            Change::Remove(name) => Some((name, at)),
+    /// The names whose siblings are removed.
+    fn replaced_by(changes: &'a [Change]) -> Names<'a> {
+        Names::of(changes, |change| match change {
+            Change::Put(Member { name, .. }) | Change::PutExpiring(Member { name, .. }, _) | Change::Remove(name) => {
+                Some(name)
+            }
             _ => None,
-        });
-        if changes.len() <= FEW { Names::Few(replaced.collect()) } else { Names::Many(replaced.collect()) }
+        })
+    }
+
+    /// The names whose deadlines are set or cleared.
+    fn expired_by(changes: &'a [Change]) -> Names<'a> {
+        Names::of(changes, |change| if let Change::Expire(name, _) = change { Some(name) } else { None })
+    }
+
+    fn of(changes: &'a [Change], name: impl Fn(&'a Change) -> Option<&'a Bytes>) -> Names<'a> {
+        let names = changes.iter().enumerate().filter_map(|(at, change)| Some((name(change)?, at)));
+        if changes.len() <= FEW { Names::Few(names.collect()) } else { Names::Many(names.collect()) }
+    }
+
+    fn is_empty(&self) -> bool {
+        match self {
+            Names::Few(names) => names.is_empty(),
+            Names::Many(names) => names.is_empty(),
+        }
     }
 
     fn has<V>(&self, kind: Kind, sibling: &Sibling<V>) -> bool {

@@ -9,7 +9,7 @@
 //! list  siblings, sorted by dot, each:
 //!         u32   index of the context entry that holds its actor. Highest bit: the dot's HLC equals that entry's.
 //!               In version 2, the next bit: the sibling is a member; the bit after that: its expiry register equals
-//!               that of the previous sibling
+//!               that of the previous sibling; the fourth bit: it is a hash field with its own expiry register
 //!         u64   (if the highest bit is clear) the dot's HLC
 //!         u8    flags: 1 has a value, 2 has its own register HLC, 4 expires, 8 has its own writer, 16 counter,
 //!               32 increments, 64 the value is in a blob file (records only), 128 only the value's length is given
@@ -18,6 +18,7 @@
 //!         u64   (flag 4) absolute Unix milliseconds
 //!         u64   (flag 8) the writer's tag; default: the actor's node
 //!         list  (flag 32) increments of 32 bytes: node tag u64, epoch u64, HLC u64, sum i64
+//!         u64×2 (fourth bit) the HLC of the field's register, and its absolute Unix milliseconds; 0: no deadline
 //!         u8    (members) kind: 1 hash field, 2 set member, 3 sorted-set member, 4 list element, 5 stream record; then a piece, its name
 //!         piece (flag 1) the value; with flag 64: u64 file number, u64 offset in that file, u32 length, u32 CRC32 of
 //!               the value; with flag 128: u32 length; with both (an edited value in blob files): the fields of flag 64, a
@@ -26,6 +27,7 @@
 //! Integers, lists and pieces (length-prefixed byte strings) are encoded by [`crate::util::codec`]. The container
 //! supplies the checksum: a record's CRC on disk, and a frame's CRC on the wire.
 
+use super::field_expiry::FieldExpiry;
 use super::value::{Held, KINDS, Value};
 use super::{Name, Object, Register, Sibling};
 use crate::domain::causality::{Actor, Context, Dot, Hlc, NodeTag};
@@ -52,6 +54,8 @@ pub(super) const NAMED: u32 = 1 << 30;
 
 /// Set if the sibling has the same expiry register as the previous one (version 2 only).
 pub(super) const SAME_REGISTER: u32 = 1 << 29;
+/// Set if the sibling has a [`FieldExpiry`] (version 2 only).
+pub(super) const FIELD_EXPIRY: u32 = 1 << 28;
 
 pub(super) const ENTRY_BYTES: usize = 24;
 pub(super) const SIBLING_BYTES_MIN: usize = 5;
@@ -196,7 +200,9 @@ impl<V: Value> Sibling<V> {
     pub(super) fn encoded_bytes(&self) -> usize {
         let value = self.value.as_ref().map_or(0, V::encoded_bytes);
         match &self.name {
-            Some(name) => member_bytes(name.name.len() + value, self.increments.len()),
+            Some(name) => {
+                member_bytes(name.name.len() + value + self.field_expiry.encoded_bytes(), self.increments.len())
+            }
             None => 32 + self.increments.len() * INCREMENT_BYTES + value,
         }
     }
@@ -205,7 +211,7 @@ impl<V: Value> Sibling<V> {
     fn encode(&self, context: &Context, before: Option<Register>, out: &mut Vec<u8>) {
         let is_same = before == Some(self.expiry);
         let bits = if self.name.is_some() { NAMED } else { 0 } | if is_same { SAME_REGISTER } else { 0 };
-        put_dot(out, context, self.dot, bits);
+        put_dot(out, context, self.dot, bits | if self.field_expiry.is_set() { FIELD_EXPIRY } else { 0 });
         let own_register = !is_same && self.expiry.0 != self.dot.hlc;
         let other_writer = self.writer != self.dot.actor.node;
         let flag = |bit: u8, on: bool| if on { bit } else { 0 };
@@ -231,6 +237,7 @@ impl<V: Value> Sibling<V> {
         if !self.increments.is_empty() {
             put_increments(out, &self.increments);
         }
+        self.field_expiry.encode(out);
         if let Some(Name { kind, name }) = &self.name {
             put_u8(out, *kind as u8);
             put_bytes(out, name);
@@ -250,7 +257,7 @@ impl<V: Value> Sibling<V> {
     ) -> Result<(), Damaged> {
         let before = siblings.last();
         let at = reader.u32()?;
-        let bits = if has_members { LAST | NAMED | SAME_REGISTER } else { LAST };
+        let bits = if has_members { LAST | NAMED | SAME_REGISTER | FIELD_EXPIRY } else { LAST };
         let (actor, last) =
             context.entries().get((at & !bits) as usize).ok_or(Damaged::Malformed("sibling without its actor"))?;
         let hlc = if at & LAST != 0 { *last } else { Hlc(reader.u64()?) };
@@ -267,9 +274,22 @@ impl<V: Value> Sibling<V> {
         };
         let writer = if flags & WRITER != 0 { NodeTag(reader.u64()?) } else { actor.node };
         let increments = if flags & INCREMENTS != 0 { read_increments(reader)? } else { Vec::new() };
+        let field_expiry = FieldExpiry::read(reader, at & FIELD_EXPIRY != 0)?;
         let name = if has_members && at & NAMED != 0 { Some(read_name(reader)?) } else { None };
+        if field_expiry.is_set() && name.as_ref().is_none_or(|name| name.kind != Kind::Hash) {
+            return Err(Damaged::Malformed("field expiry outside a hash"));
+        }
         let value = if flags & VALUE != 0 { Some(V::read(reader, flags & KINDS)?) } else { None };
-        siblings.push(Sibling { dot, writer, value, name, expiry, increments, counter: flags & COUNTER != 0 });
+        siblings.push(Sibling {
+            dot,
+            writer,
+            value,
+            name,
+            expiry,
+            field_expiry,
+            increments,
+            counter: flags & COUNTER != 0,
+        });
         Ok(())
     }
 }

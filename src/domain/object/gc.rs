@@ -5,6 +5,9 @@
 //! - Nothing is removed unless the *whole* object (every dot, context entry, register and increment) is at or below the
 //!   GC watermark. Removing a context entry too early would resurrect a sibling on another home node that the entry
 //!   covered.
+//! - Expired hash fields are the exception, because a busy hash is never stable as a whole. A field is removed once its
+//!   deadline is below the watermark: every extension was written before that deadline, so it has arrived. The context
+//!   still covers the field.
 //! - Two home nodes that collect garbage at different times hold the same values throughout.
 
 use super::value::Value;
@@ -55,7 +58,8 @@ impl<V: Value> Object<V> {
         let spare = self.context.entries().len() > self.siblings.len();
         let waits_for_expiry = !spare && self.siblings.iter().any(|sibling| sibling.value.is_some());
         let expiry = self.expiries().map(|at| gone(at, drift_ms_max)).min();
-        self.highest().max(expiry.filter(|_| waits_for_expiry).unwrap_or_default())
+        let whole = self.highest().max(expiry.filter(|_| waits_for_expiry).unwrap_or_default());
+        self.siblings.iter().filter_map(|field| field.field_collectable_from(drift_ms_max)).fold(whole, Hlc::min)
     }
 
     /// The next GC watermark at which something can be removed, given that garbage was collected at `gc_watermark`.
@@ -84,10 +88,11 @@ impl<V: Value> Object<V> {
     /// The key's expiry and its tombstones are kept until that expiry has passed, even if no member remains. A home
     /// node that dropped them earlier would treat a recreated key as a continuation of the deleted one.
     pub fn collect_garbage(&mut self, below: &GcBounds<'_>) -> bool {
-        if !self.is_stable(below.gc_watermark) {
-            return false;
-        }
         let before = (self.siblings.len(), self.context.entries().len(), self.lifetime);
+        self.siblings.retain(|sibling| !sibling.is_collectable_field(below));
+        if !self.is_stable(below.gc_watermark) {
+            return self.siblings.len() < before.0;
+        }
         let deadlines = self.deadlines();
         self.siblings.retain(|sibling| {
             sibling.value.is_none() || !has_expired(deadlines.of(sibling), below.gc_watermark, below.drift_ms_max)
@@ -167,12 +172,23 @@ impl<V: Value> Object<V> {
     }
 }
 
+impl<V> Sibling<V> {
+    /// The lowest GC watermark at which a hash field with its own deadline can be removed.
+    fn field_collectable_from(&self, drift_ms_max: u64) -> Option<Hlc> {
+        Some(gone(self.field_expiry.deadline()?, drift_ms_max).max(self.field_expiry.set))
+    }
+
+    pub(super) fn is_collectable_field(&self, below: &GcBounds<'_>) -> bool {
+        self.field_collectable_from(below.drift_ms_max).is_some_and(|from| from <= below.gc_watermark)
+    }
+}
+
 fn has_expired(at: Option<u64>, gc_watermark: Hlc, drift_ms_max: u64) -> bool {
     at.is_some_and(|at| gc_watermark.ms() > at.saturating_add(drift_ms_max))
 }
 
 /// The lowest GC watermark at which a value with the expiry time `at` can be removed.
-pub(super) fn gone(at: u64, drift_ms_max: u64) -> Hlc {
+pub fn gone(at: u64, drift_ms_max: u64) -> Hlc {
     Hlc::from_ms(at.saturating_add(drift_ms_max).saturating_add(1))
 }
 

@@ -15,12 +15,13 @@
 //!   changed since then is invalid.
 //!
 //! # Limits
-//! A collection is indexed only if the same expiry is in effect for all of its members, so that one remaining member
+//! A collection is indexed only if the same key expiry is in effect for all of its members, so that one remaining member
 //! can represent all others. Nearly every collection qualifies. Callers must first check whether the collection
 //! [has expired](Indexed::is_over).
 
 use super::delta::{Delta, Removed};
 use super::digest::of_members;
+use super::field_expiry::FieldExpiry;
 use super::lifetime::Deadlines;
 use super::record::Record;
 use super::summary::Summary;
@@ -28,7 +29,7 @@ use super::value::Held;
 use super::watch_version::WatchVersion;
 use super::{Object, Register, Sibling};
 use crate::domain::causality::{Context, Dot, Hlc};
-use crate::domain::collection::{self, Change, Collection, Kind, Member, Write};
+use crate::domain::collection::{self, Change, Collection, FieldDeadlines, Kind, Member, Write};
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::util::btree::{Entry, Pages, RankedMap};
@@ -61,6 +62,7 @@ pub struct Indexed {
     /// Siblings that share their name with a newer one in `members`.
     rivals: Rivals,
     /// The members of a sorted set by their scores ([`score_order`](crate::domain::collection::score_order)), then by their names.
+    /// A hash keeps its [deadlines] here.
     scores: RankedMap<Pair>,
     /// The page store for both trees.
     pages: Option<Arc<dyn Pages>>,
@@ -89,9 +91,9 @@ impl Indexed {
         for (_, sibling) in siblings {
             indexed.put_unscored(sibling)?;
         }
-        if kind == Kind::SortedSet {
+        if kind == Kind::SortedSet || object.first_field_deadline().is_some() {
             let mut scores = Vec::with_capacity(indexed.len());
-            indexed.members.for_each(|entry| scores.push(indexed.scored_pair(entry)))?;
+            indexed.members.for_each(|entry| scores.extend(indexed.secondary_entry(entry)))?;
             scores.sort_unstable_by(|one, other| one.0.cmp(&other.0).then_with(|| one.1.name().cmp(other.1.name())));
             indexed.scores = scores.into_iter().collect();
         }
@@ -179,9 +181,9 @@ impl Indexed {
         self.lowest
     }
 
-    /// Whether the collection has expired.
+    /// Whether the collection has expired, or all of its fields have.
     pub fn is_over(&self, now_ms: u64) -> bool {
-        self.newest.1.is_some_and(|at| at <= now_ms)
+        self.end().is_some_and(|at| at <= now_ms)
     }
 
     /// The object without its members: the context, lifetime and tombstones.
@@ -213,9 +215,10 @@ impl Indexed {
     }
 
     /// The version that `WATCH` records. It is valid only if the collection has not [expired](Indexed::is_over).
-    pub fn watch_version(&self, key: &StorageKey) -> WatchVersion {
+    pub fn watch_version(&self, key: &StorageKey, now_ms: u64) -> WatchVersion {
         let members = self.tombstones.iter().fold(self.digests, |sum, tombstone| sum.wrapping_sub(tombstone.digest()));
-        WatchVersion::with(of_members(members, self.lifetime, key), self.context.clone())
+        let live = members.wrapping_sub(self.expired_digests(now_ms));
+        WatchVersion::with(of_members(live, self.lifetime, key), self.context.clone())
     }
 
     /// The summary that replicas use to compare their copies.
@@ -234,7 +237,7 @@ impl Indexed {
         self.changes
     }
 
-    /// How many members the collection has.
+    /// How many members the collection has, including expired hash fields.
     pub fn len(&self) -> usize {
         self.members.len()
     }
@@ -256,9 +259,16 @@ impl Indexed {
     }
 
     /// The whole collection, ordered as readers see it. Returns `None` if the index [has failed](Indexed::has_failed).
-    pub fn held(&self) -> Option<collection::Held> {
+    pub fn held(&self, now_ms: u64) -> Option<collection::Held> {
         let mut members: Vec<(Dot, Member)> = Vec::with_capacity(self.len());
-        self.members.for_each(|entry| members.push((entry.dot, self.shown(entry))))?;
+        let mut deadlines = Vec::new();
+        self.members.for_each(|entry| {
+            if let Some((member, deadline)) = self.shown_at(entry, now_ms) {
+                deadlines.extend(deadline.map(|at| (member.name.clone(), at)));
+                members.push((entry.dot, member));
+            }
+        })?;
+        let deadlines = FieldDeadlines::from_iter(deadlines);
         if !self.kind.is_ordered() {
             members.sort_unstable_by_key(|(dot, _)| *dot);
         }
@@ -266,7 +276,7 @@ impl Indexed {
         if self.kind == Kind::Set {
             collection::sort_integer_set(&mut members, |member| &member.name[..]);
         }
-        self.unless_failed(collection::Held::Collection(Collection { kind: self.kind, members }))
+        self.unless_failed(collection::Held::Collection(Collection { kind: self.kind, members, deadlines }))
     }
 
     fn entry(&self, name: &[u8]) -> Option<Cow<'_, IndexEntry>> {
@@ -282,16 +292,36 @@ impl Indexed {
         entry.is_plain() && !self.has_rival(entry.name())
     }
 
+    /// An entry as readers see it, if no field has expired.
     fn shown(&self, entry: &IndexEntry) -> Member {
         if self.is_plain(entry) {
             return entry.pair.member();
         }
+        self.shown_at(entry, 0).map_or_else(|| entry.pair.member(), |(member, _)| member)
+    }
+
+    /// An entry as a reader at `now_ms` sees it, and its deadline. Returns `None` for an expired field.
+    fn shown_at(&self, entry: &IndexEntry, now_ms: u64) -> Option<(Member, Option<u64>)> {
+        if self.is_plain(entry) {
+            let register = entry.field_expiry();
+            return (!register.has_passed(now_ms)).then(|| (entry.pair.member(), register.deadline()));
+        }
         let name = entry.name();
-        let siblings = self.with_rivals(name, Some(entry));
+        let mut siblings = self.with_rivals(name, Some(entry));
+        siblings.retain(|sibling| !sibling.field_expiry.has_passed(now_ms));
         let object = Object { context: Context::new(), siblings, lifetime: self.newest };
         // Callers have already checked that the collection has not expired.
-        let value = object.siblings_of(self.kind, name, 0).pop().map(|(_, value)| value);
-        Member { value: value.unwrap_or_default(), ..entry.pair.member() }
+        let (newest, value) = object.siblings_of(self.kind, name, 0).pop()?;
+        Some((Member { value, ..entry.pair.member() }, newest.field_expiry.deadline()))
+    }
+
+    /// A member's entry in the tree of scores or of deadlines, if it has one.
+    fn secondary_entry(&self, entry: &IndexEntry) -> Option<(u64, Pair)> {
+        match self.kind {
+            Kind::SortedSet => Some(self.scored_pair(entry)),
+            Kind::Hash => self.deadline_of(entry).map(|deadline| (deadline, Pair::new(entry.name(), &[]))),
+            _ => None,
+        }
     }
 
     /// A member's entry in the score tree.
@@ -327,7 +357,11 @@ impl Indexed {
             }
             for change in changes {
                 match change {
-                    Change::Put(Member { name, .. }) | Change::Remove(name) | Change::Add(name, _) => {
+                    Change::Put(Member { name, .. })
+                    | Change::Remove(name)
+                    | Change::Add(name, _)
+                    | Change::PutExpiring(Member { name, .. }, _)
+                    | Change::Expire(name, _) => {
                         names.insert(&name[..]);
                     }
                     Change::PushHead(_) | Change::PushTail(_) | Change::Insert { .. } => {}
@@ -340,8 +374,13 @@ impl Indexed {
     /// The [part](Indexed::part) for changes of these members.
     pub fn part_with(&self, names: BTreeSet<&[u8]>) -> Option<Object<Held>> {
         let (_, untouched) = self.members.range(0..self.len()).find(|(_, entry)| !names.contains(entry.name()))?;
+        let mut untouched = untouched.sibling(self.kind);
+        if self.may_have_deadlines() {
+            // This field stands for all untouched ones, so it must live as long as any of them.
+            untouched.field_expiry = FieldExpiry::initial(untouched.dot.hlc, self.last_deadline_except(&names));
+        }
         let named = names.into_iter().flat_map(|name| self.siblings_of(name));
-        let mut siblings: Vec<_> = named.chain([untouched.sibling(self.kind)]).collect();
+        let mut siblings: Vec<_> = named.chain([untouched]).collect();
         siblings.extend(self.tombstones.iter().cloned());
         siblings.sort_unstable_by_key(|sibling| sibling.dot);
         self.unless_failed(Object { context: self.context.clone(), siblings, lifetime: self.newest })
@@ -437,7 +476,7 @@ impl Indexed {
             match old {
                 Some((name, at)) if !is_replaced[at] => {
                     is_replaced[at] = true;
-                    self.rescored(name, |index| index.put_entry(IndexEntry::of(sibling)));
+                    self.replace_entry(name, IndexEntry::of(sibling));
                 }
                 _ => others.push(sibling),
             }
@@ -451,6 +490,7 @@ impl Indexed {
     /// Adds a sibling. Returns `None` if the collection can no longer be indexed.
     fn put(&mut self, sibling: &Sibling<Held>) -> Option<()> {
         match name_of(sibling) {
+            Some(name) if sibling.field_expiry.is_set() => self.rescheduled(name, |index| index.put_unscored(sibling)),
             Some(name) => self.rescored(name, |index| index.put_unscored(sibling)),
             None => self.put_unscored(sibling),
         }
@@ -478,6 +518,17 @@ impl Indexed {
     fn put_tombstone(&mut self, tombstone: Sibling<Held>) {
         self.count_in(tombstone.dot, tombstone.digest(), tombstone.encoded_bytes());
         self.tombstones.push(tombstone);
+    }
+
+    /// Writes a member that has no rivals into both trees. Returns the entry that it replaced.
+    fn replace_entry(&mut self, name: &[u8], entry: IndexEntry) -> Option<IndexEntry> {
+        if self.kind != Kind::Hash {
+            return self.rescored(name, |index| index.put_entry(entry));
+        }
+        let deadline = entry.field_expiry().deadline();
+        let old = self.put_entry(entry);
+        self.move_deadline(name, old.as_ref().and_then(|old| old.field_expiry().deadline()), deadline);
+        old
     }
 
     /// Inserts an entry and updates the totals. Returns the entry that it replaced.
@@ -529,10 +580,10 @@ impl Indexed {
         self.bytes = self.bytes.saturating_sub(bytes);
     }
 
-    /// Runs `change` on the siblings of one name, then updates that member's entry in the score tree.
+    /// Runs `change` on the siblings of one name, then updates that member's score or deadline.
     fn rescored<T>(&mut self, name: &[u8], change: impl FnOnce(&mut Indexed) -> T) -> T {
         if self.kind != Kind::SortedSet {
-            return change(self);
+            return if self.may_have_deadlines() { self.rescheduled(name, change) } else { change(self) };
         }
         let scored = |index: &Indexed| index.entry(name).map(|entry| index.scored_pair(&entry));
         let before = scored(self).map(|(order, _)| order);
@@ -566,6 +617,7 @@ fn order(score: &[u8]) -> u64 {
 mod expiry_bounds;
 pub mod difference;
 pub mod encoded;
+mod deadlines;
 mod entry;
 mod expiry;
 mod gc;

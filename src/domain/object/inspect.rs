@@ -1,6 +1,7 @@
 //! Basic queries on an object and its siblings: which siblings are live, which one a reader sees, and the highest
 //! timestamp.
 
+use super::field_expiry::{FieldExpiry, NearestDeadlines};
 use super::value::Value;
 use super::{Object, Sibling};
 use crate::domain::causality::{Dot, Hlc, NodeTag};
@@ -8,13 +9,22 @@ use crate::domain::causality::{Dot, Hlc, NodeTag};
 impl<V: Value> Sibling<V> {
     /// Creates a sibling without increments, whose expiry register has the timestamp of its dot.
     pub fn new(dot: Dot, writer: NodeTag, value: Option<V>, expiry: Option<u64>) -> Sibling<V> {
-        Sibling { dot, writer, value, name: None, expiry: (dot.hlc, expiry), increments: Vec::new(), counter: false }
+        Sibling {
+            dot,
+            writer,
+            value,
+            name: None,
+            expiry: (dot.hlc, expiry),
+            field_expiry: FieldExpiry::default(),
+            increments: Vec::new(),
+            counter: false,
+        }
     }
 
     /// The highest HLC in the sibling.
     pub(super) fn highest(&self) -> Hlc {
         let counted = self.increments.iter().map(|(_, hlc, _)| *hlc).max().unwrap_or_default();
-        self.dot.hlc.max(self.expiry.0).max(counted)
+        self.dot.hlc.max(self.expiry.0).max(self.field_expiry.set).max(counted)
     }
 }
 
@@ -65,14 +75,26 @@ impl<V: Value> Object<V> {
     pub fn has_just_freed_space(&self) -> bool {
         let removing = self.siblings.iter().filter_map(|sibling| match sibling.expiry {
             _ if sibling.value.is_none() => Some(sibling.dot.hlc),
+            (set, _) if sibling.field_expiry.set > set.max(sibling.dot.hlc) => Some(sibling.field_expiry.set),
             (set, at) => (at.is_some() && set > sibling.dot.hlc).then_some(set),
         });
         removing.max().is_some_and(|timestamp| timestamp == self.newest())
     }
 
-    /// Whether any value will expire.
+    /// The earliest deadline of any hash field, whether or not it has passed.
+    pub fn first_field_deadline(&self) -> Option<u64> {
+        self.siblings.iter().filter_map(|sibling| sibling.field_expiry.deadline()).min()
+    }
+
+    /// The field deadlines on either side of `now_ms`.
+    pub fn nearest_deadlines(&self, now_ms: u64) -> NearestDeadlines {
+        let all = || self.siblings.iter().filter_map(|sibling| sibling.field_expiry.deadline());
+        NearestDeadlines { passed: all().filter(|at| *at <= now_ms).max(), next: all().filter(|at| *at > now_ms).min() }
+    }
+
+    /// Whether the key's expiry applies to any value. The deadlines of hash fields do not count.
     pub fn has_expiry(&self) -> bool {
         let deadlines = self.deadlines();
-        self.siblings.iter().any(|sibling| sibling.value.is_some() && deadlines.of(sibling).is_some())
+        self.siblings.iter().any(|sibling| sibling.value.is_some() && deadlines.register(sibling).1.is_some())
     }
 }

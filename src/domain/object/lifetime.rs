@@ -21,6 +21,7 @@
 //!   ([`Object::begin`]).
 //! - A string has its own register and ignores the key's.
 
+use super::field_expiry::earlier;
 use super::value::Value;
 use super::{Object, Register, Sibling};
 use crate::domain::causality::Hlc;
@@ -50,12 +51,17 @@ impl Deadlines {
 
     /// When a sibling expires, in Unix milliseconds; `None`: never.
     pub fn of<V>(&self, sibling: &Sibling<V>) -> Option<u64> {
-        self.register(sibling).1
+        earlier(self.register(sibling).1, sibling.field_expiry.deadline())
+    }
+
+    /// Like [`Deadlines::is_live`], but ignores a hash field's own deadline.
+    pub(super) fn is_key_live<V>(&self, sibling: &Sibling<V>, now_ms: u64) -> bool {
+        sibling.value.is_some() && self.register(sibling).1.is_none_or(|at| at > now_ms)
     }
 
     /// Whether a reader at `now_ms` sees a sibling: it has a value, and that has not expired.
     pub fn is_live<V>(&self, sibling: &Sibling<V>, now_ms: u64) -> bool {
-        sibling.value.is_some() && self.of(sibling).is_none_or(|at| at > now_ms)
+        self.is_key_live(sibling, now_ms) && !sibling.field_expiry.has_passed(now_ms)
     }
 
     /// Whether this expiry had already passed when `later` was set, in which case `later` must not revive any member.
@@ -101,7 +107,7 @@ impl<V: Value> Object<V> {
     /// When the key's visible value expires, in Unix milliseconds. Returns `None` if there is no value or no expiry.
     pub fn expiry(&self, now_ms: u64) -> Option<u64> {
         let deadlines = self.deadlines();
-        self.shown(now_ms).and_then(|shown| deadlines.of(shown))
+        self.shown(now_ms).and_then(|shown| deadlines.register(shown).1)
     }
 
     /// If the newest register has expired, writes it into the members that it applies to.
@@ -127,12 +133,14 @@ impl<V: Value> Object<V> {
             None if self.is_empty() && self.lifetime == Register::default() => Register::default(),
             None => {
                 let members = self.siblings.iter().filter(|sibling| sibling.name.is_some());
-                let expiries = members.map(|member| deadlines.of(member)).chain([self.lifetime.1]).flatten();
+                let expiries = members.map(|member| deadlines.register(member).1).chain([self.lifetime.1]).flatten();
                 let passed = expiries.filter(|at| *at <= now_ms).max().map(Hlc::from_ms).unwrap_or_default();
                 (Hlc(self.highest().max(passed).0.saturating_add(1)), None)
             }
         };
-        self.siblings.retain(|sibling| deadlines.is_live(sibling, now_ms));
+        // An expired field stays as long as its hash, because another replica may have extended it.
+        self.siblings
+            .retain(|sibling| deadlines.is_key_live(sibling, now_ms) && (shared.is_some() || sibling.name.is_none()));
         if shared.is_none() {
             self.lifetime = register;
         }

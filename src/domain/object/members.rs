@@ -11,7 +11,7 @@
 use super::value::Value;
 use super::{Object, Sibling};
 use crate::domain::allowance::DECODED_MEMBER_BYTES;
-use crate::domain::collection::{self, Collection, Held, Kind, Member, Request, Selection};
+use crate::domain::collection::{self, Collection, FieldDeadlines, Held, Kind, Member, Request, Selection};
 use crate::domain::kind::Siblings;
 use crate::util::codec::integer::parse_integer;
 use bytes::Bytes;
@@ -79,18 +79,29 @@ impl<V: Value> Object<V> {
 
     fn collection(&self, kind: Kind, now_ms: u64, is_wanted: impl Fn(&Sibling<V>) -> bool) -> Collection {
         if matches!(kind.siblings(), Siblings::Merged(_)) {
-            return Collection { kind, members: self.all_members(kind, now_ms) };
+            return Collection::new(kind, self.all_members(kind, now_ms));
         }
         let mut newest = Vec::with_capacity(self.siblings.len());
         newest.extend(self.live(now_ms).filter(|sibling| is_wanted(sibling)));
         keep_last_of_each_name(&mut newest);
+        let deadlines = deadlines_of(&newest);
         let mut members: Vec<Member> = newest.into_iter().map(|sibling| self.member(sibling, now_ms)).collect();
         match kind {
             _ if kind.is_ordered() => members.sort_unstable_by(|a, b| a.name.cmp(&b.name)),
             Kind::Set => collection::sort_integer_set(&mut members, |member| &member.name[..]),
             _ => {}
         }
-        Collection { kind, members }
+        Collection { kind, members, deadlines }
+    }
+
+    /// The deadlines of the hash fields that a reader sees.
+    pub fn field_deadlines(&self, now_ms: u64) -> FieldDeadlines {
+        if self.first_field_deadline().is_none() {
+            return FieldDeadlines::default();
+        }
+        let mut newest: Vec<_> = self.live(now_ms).collect();
+        keep_last_of_each_name(&mut newest);
+        deadlines_of(&newest)
     }
 
     /// All live members, including concurrent siblings with the same name unless the type merges them. Ordered types are
@@ -143,6 +154,11 @@ impl<V: Value> Object<V> {
         };
         Member { name, value: sum(kind, &base, added) }
     }
+}
+
+fn deadlines_of<V>(fields: &[&Sibling<V>]) -> FieldDeadlines {
+    let expiring = fields.iter().filter_map(|field| field.field_expiry.deadline().zip(field.name.as_ref()));
+    expiring.map(|(deadline, name)| (name.name.clone(), deadline)).collect()
 }
 
 /// Adds an integer to a member's value.

@@ -69,9 +69,10 @@ impl<V: Value> Object<V> {
 }
 
 impl<V> Sibling<V> {
-    /// Merges two copies of one sibling. The newest expiry register wins, as does each actor's newest increment entry.
+    /// Merges two copies of one sibling. The newest expiry registers win, as does each actor's newest increment entry.
     pub(super) fn merge(mut self, other: Sibling<V>) -> Sibling<V> {
         self.expiry = self.expiry.max(other.expiry);
+        self.field_expiry = self.field_expiry.max(other.field_expiry);
         self.counter |= other.counter;
         self.increments = merge_increments(self.increments, other.increments);
         self

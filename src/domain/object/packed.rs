@@ -9,9 +9,10 @@
 
 use super::digest::{Digest, of_members, of_sibling, of_string};
 use super::encode::{
-    ENTRY_BYTES, EXPIRES, LAST, NAMED, REGISTER, SAME_REGISTER, SIBLING_BYTES_MIN, VALUE, VERSION, VERSION_OF_MEMBERS,
-    WRITER, entry, member_bytes, put_dot, put_header, read_entries, read_lifetime,
+    ENTRY_BYTES, EXPIRES, FIELD_EXPIRY, LAST, NAMED, REGISTER, SAME_REGISTER, SIBLING_BYTES_MIN, VALUE, VERSION,
+    VERSION_OF_MEMBERS, WRITER, entry, member_bytes, put_dot, put_header, read_entries, read_lifetime,
 };
+use super::field_expiry::{FieldExpiry, earlier};
 use super::gc::{ENTRIES_SPARE, gone};
 use super::request::TRANSACTIONS;
 use super::{Register, paged_bytes_min};
@@ -19,6 +20,7 @@ use crate::domain::causality::{Context, Dot, Hlc, NodeTag};
 use crate::domain::collection::{Kind, Member};
 use crate::domain::key::StorageKey;
 use crate::util::codec::{Reader, put_bytes, put_u8, put_u64};
+use bytes::Bytes;
 use smallvec::SmallVec;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -37,6 +39,43 @@ pub struct Packed<'a> {
     first: Dot,
     /// The sum of the object's members' digests.
     digests: u128,
+    fields: FieldTotals,
+}
+
+/// A summary of the expiry registers of a hash's fields.
+#[derive(Clone, Copy, Debug, Default)]
+struct FieldTotals {
+    /// The number of fields with a deadline. The two bounds are meaningless without any.
+    expiring: usize,
+    first_ms: u64,
+    last_ms: u64,
+    newest: Hlc,
+}
+
+impl FieldTotals {
+    #[inline(always)]
+    fn add(&mut self, register: FieldExpiry) {
+        self.newest = self.newest.max(register.set);
+        if let Some(at) = register.deadline() {
+            self.first_ms = self.first().map_or(at, |first| first.min(at));
+            self.last_ms = self.last_ms.max(at);
+            self.expiring += 1;
+        }
+    }
+
+    fn first(&self) -> Option<u64> {
+        (self.expiring > 0).then_some(self.first_ms)
+    }
+}
+
+/// The changes that [`Packed::put_members`] makes. No name appears twice.
+pub struct PackedEdit<'a> {
+    /// The type of the collection.
+    pub kind: Kind,
+    /// The members to write, with ascending dots, and their deadlines.
+    pub puts: &'a [(Dot, Member, Option<u64>)],
+    /// The new registers of existing hash fields.
+    pub expiries: &'a [(Bytes, FieldExpiry)],
 }
 
 /// A view of an encoded sibling.
@@ -50,6 +89,8 @@ pub struct PackedSibling<'a> {
     pub name: &'a [u8],
     /// The sibling's value.
     pub value: &'a [u8],
+    /// A hash field's own expiry.
+    pub field_expiry: FieldExpiry,
     /// Kind, name and value, encoded.
     body: &'a [u8],
 }
@@ -78,6 +119,8 @@ pub struct Totals {
     pub digest: Digest,
     /// When the object expires, in Unix milliseconds.
     pub expiry: Option<u64>,
+    /// The earliest deadline of any hash field.
+    pub first_field_deadline: Option<u64>,
     highest: Hlc,
     /// How many more context entries the object has than siblings.
     spare_entries: usize,
@@ -86,19 +129,19 @@ pub struct Totals {
 impl Totals {
     /// Whether the object [may have garbage](super::Object::may_have_garbage).
     pub fn may_have_garbage(&self) -> bool {
-        self.expiry.is_some() || self.spare_entries > ENTRIES_SPARE
+        self.expiry.is_some() || self.first_field_deadline.is_some() || self.spare_entries > ENTRIES_SPARE
     }
 
     /// The equivalent of [`Object::collectable_from`](super::Object::collectable_from).
     pub fn collectable_from(&self, drift_ms_max: u64) -> Hlc {
-        let expiry = self.expiry.filter(|_| self.spare_entries == 0);
+        let expiry = earlier(self.expiry, self.first_field_deadline).filter(|_| self.spare_entries == 0);
         expiry.map_or(self.highest, |at| self.highest.max(gone(at, drift_ms_max)))
     }
 
     /// The totals of an object that was just written, whose highest timestamp is therefore in its context.
     fn written(digest: Digest, expiry: Option<u64>, context: &Context, siblings: usize) -> Totals {
         let spare_entries = context.entries().len().saturating_sub(siblings);
-        Totals { digest, expiry, highest: context.highest(), spare_entries }
+        Totals { digest, expiry, first_field_deadline: None, highest: context.highest(), spare_entries }
     }
 }
 
@@ -115,14 +158,19 @@ impl<'a> Packed<'a> {
         let count = reader.count(SIBLING_BYTES_MIN).ok().filter(|count| *count > 0)?;
         let siblings = reader.clone().rest();
         let (first, Some(register)) = read_sibling(&mut reader, entries, lifetime.is_some())? else { return None };
-        let (mut kind, mut digests) = (None, 0);
+        let (mut kind, mut digests, mut fields) = (None, 0, FieldTotals::default());
         if lifetime.is_some() {
-            (kind, digests) = (Some(Kind::of(first.body[0])?), of_sibling(first.dot, register, &[]));
+            (kind, digests) = (Some(Kind::of(first.body[0])?), of_member(first.dot, register, first.field_expiry));
+            fields.add(first.field_expiry);
             let mut last = first.dot;
             for _ in 1..count {
                 let (member, None) = read_sibling(&mut reader, entries, true)? else { return None };
                 last = Some(member.dot).filter(|dot| *dot > last && member.body[0] == first.body[0])?;
                 digests = digests.wrapping_add(of_sibling(last, register, &[]));
+                if member.field_expiry.is_set() {
+                    digests = digests.wrapping_add(member.field_expiry.digest(last.hlc));
+                    fields.add(member.field_expiry);
+                }
             }
         }
         let is_uniform = lifetime.map_or(count == 1, |lifetime| lifetime == register);
@@ -135,6 +183,7 @@ impl<'a> Packed<'a> {
             register,
             first: first.dot,
             digests,
+            fields,
         })
     }
 
@@ -148,6 +197,22 @@ impl<'a> Packed<'a> {
         self.register
     }
 
+    /// The earliest deadline of any hash field.
+    pub fn first_field_deadline(&self) -> Option<u64> {
+        self.fields.first()
+    }
+
+    /// When the key or the first of its fields expires, in Unix milliseconds.
+    #[inline]
+    pub fn first_deadline(&self) -> Option<u64> {
+        earlier(self.register.1, self.fields.first())
+    }
+
+    /// When the key ceases to exist, because it expires or the last of its fields does.
+    pub fn end(&self) -> Option<u64> {
+        earlier(self.register.1, (self.fields.expiring == self.count).then_some(self.fields.last_ms))
+    }
+
     /// The timestamp of the oldest sibling.
     pub fn lowest(&self) -> Hlc {
         self.first.hlc
@@ -155,7 +220,7 @@ impl<'a> Packed<'a> {
 
     /// The highest HLC in the object.
     pub fn highest(&self) -> Hlc {
-        self.entries.iter().map(|bytes| entry(bytes).1).fold(self.register.0, Hlc::max)
+        self.entries.iter().map(|bytes| entry(bytes).1).fold(self.register.0.max(self.fields.newest), Hlc::max)
     }
 
     /// The object's context.
@@ -187,7 +252,13 @@ impl<'a> Packed<'a> {
     /// The object's totals under a key.
     pub fn totals(&self, key: &StorageKey) -> Totals {
         let spare_entries = self.entries.len().saturating_sub(self.count);
-        Totals { digest: self.digest(key), expiry: self.register.1, highest: self.highest(), spare_entries }
+        Totals {
+            digest: self.digest(key),
+            expiry: self.register.1,
+            first_field_deadline: self.fields.first(),
+            highest: self.highest(),
+            spare_entries,
+        }
     }
 
     /// Whether merging with `held` is certain to produce this object. Calls `unseen` with the timestamp and writer of
@@ -199,7 +270,8 @@ impl<'a> Packed<'a> {
         let mut kept = held.siblings();
         let stays = |sibling: PackedSibling<'_>| {
             if held.covers(sibling.dot) {
-                return shares_register && kept.any(|kept| kept.dot == sibling.dot);
+                return shares_register
+                    && kept.any(|kept| kept.dot == sibling.dot && kept.field_expiry <= sibling.field_expiry);
             }
             unseen(sibling.dot.hlc, sibling.writer);
             true
@@ -211,50 +283,70 @@ impl<'a> Packed<'a> {
     }
 
     /// The most bytes that [`Packed::put_members`] appends.
-    pub fn bytes_with(&self, members: &[(Dot, Member)]) -> usize {
-        let bytes = |(_, Member { name, value }): &(Dot, Member)| member_bytes(name.len() + value.len(), 0);
-        let added: usize = members.iter().map(bytes).sum();
+    pub fn bytes_with(&self, edit: &PackedEdit<'_>) -> usize {
+        let puts = edit.puts.iter().map(|(_, Member { name, value }, deadline)| {
+            member_bytes(name.len() + value.len() + deadline.map_or(0, |_| FieldExpiry::BYTES), 0)
+        });
+        let added = puts.sum::<usize>() + edit.expiries.len() * FieldExpiry::BYTES;
         HEADER_BYTES + (self.entries.len() + 1) * ENTRY_BYTES + self.siblings.len() + added
     }
 
-    /// Appends this collection to `out`, with `members` replacing any siblings of the same names. The new members must
-    /// have distinct names and ascending dots above [`Packed::highest`]. `context` must be the object's context plus
-    /// those dots.
+    /// Appends this collection to `out`, with the written members replacing any siblings of the same names. The new
+    /// timestamps must be above [`Packed::highest`], and `context` must be the object's context plus those timestamps.
     pub fn put_members(
         &self,
         key: &StorageKey,
-        (kind, members): (Kind, &[(Dot, Member)]),
+        &PackedEdit { kind, puts, expiries }: &PackedEdit<'_>,
         context: &Context,
         out: &mut Vec<u8>,
     ) -> Totals {
         put_header(out, Some(self.register), context, 0);
         let (header_end, mut count, mut digests) = (out.len(), 0u32, self.digests);
-        let mut begin_member = |out: &mut Vec<u8>, dot| {
-            begin_sibling(out, context, dot, NAMED, (count == 0).then_some(self.register));
+        let mut first_field_deadline = None;
+        let mut begin_member = |out: &mut Vec<u8>, dot, field_expiry: FieldExpiry| {
+            let register = (count == 0).then_some(self.register);
+            if field_expiry.is_set() {
+                begin_sibling(out, context, dot, NAMED | FIELD_EXPIRY, register);
+                field_expiry.encode(out);
+                first_field_deadline = earlier(first_field_deadline, field_expiry.deadline());
+            } else {
+                begin_sibling(out, context, dot, NAMED, register);
+            }
             count += 1;
         };
         for old in self.siblings() {
-            if members.iter().any(|(_, member)| is_same_name(&member.name, old.name)) {
-                digests = digests.wrapping_sub(of_sibling(old.dot, self.register, &[]));
+            if puts.iter().any(|(_, member, _)| is_same_name(&member.name, old.name)) {
+                digests = digests.wrapping_sub(of_member(old.dot, self.register, old.field_expiry));
             } else {
-                begin_member(out, old.dot);
+                let mut field_expiry = old.field_expiry;
+                if let Some((_, new)) = expiries.iter().find(|(name, _)| is_same_name(name, old.name)) {
+                    digests =
+                        digests.wrapping_sub(field_expiry.digest(old.dot.hlc)).wrapping_add(new.digest(old.dot.hlc));
+                    field_expiry = *new;
+                }
+                begin_member(out, old.dot, field_expiry);
                 out.extend_from_slice(old.body);
             }
         }
-        for (dot, Member { name, value }) in members {
-            digests = digests.wrapping_add(of_sibling(*dot, self.register, &[]));
-            begin_member(out, *dot);
+        for (dot, Member { name, value }, deadline) in puts {
+            let field_expiry = FieldExpiry::initial(dot.hlc, *deadline);
+            digests = digests.wrapping_add(of_member(*dot, self.register, field_expiry));
+            begin_member(out, *dot, field_expiry);
             put_u8(out, kind as u8);
             put_bytes(out, name);
             put_bytes(out, value);
         }
         out[header_end - size_of::<u32>()..header_end].copy_from_slice(&count.to_le_bytes());
-        Totals::written(of_members(digests, self.register, key), self.register.1, context, count as usize)
+        let totals = Totals::written(of_members(digests, self.register, key), self.register.1, context, count as usize);
+        Totals { first_field_deadline, ..totals }
     }
 
-    /// The value of the newest member with the given name.
-    pub fn value(&self, name: &[u8]) -> Option<&'a [u8]> {
-        self.siblings().filter(|sibling| is_same_name(sibling.name, name)).map(|sibling| sibling.value).last()
+    /// The value and deadline of the newest member with the given name.
+    pub fn member(&self, name: &[u8]) -> Option<(&'a [u8], Option<u64>)> {
+        self.siblings()
+            .filter(|sibling| is_same_name(sibling.name, name))
+            .map(|sibling| (sibling.value, sibling.field_expiry.deadline()))
+            .last()
     }
 
     /// Alternating names and values, or `None` if a name may have several siblings.
@@ -288,6 +380,12 @@ pub fn put_string(
     Totals::written(of_string(dot, (dot.hlc, expiry), key), expiry, context, 1)
 }
 
+/// The digest of a member.
+#[inline]
+fn of_member(dot: Dot, register: Register, field_expiry: FieldExpiry) -> u128 {
+    of_sibling(dot, register, &[]).wrapping_add(field_expiry.digest(dot.hlc))
+}
+
 /// Names with a common prefix usually differ in their last byte, so checking it first avoids a call to `memcmp`.
 #[inline]
 fn is_same_name(one: &[u8], other: &[u8]) -> bool {
@@ -312,7 +410,7 @@ fn read_sibling<'a>(
     is_named: bool,
 ) -> Option<(PackedSibling<'a>, Option<Register>)> {
     let at = reader.u32().ok().filter(|at| (at & NAMED != 0) == is_named)?;
-    let (actor, last) = entry(entries.get((at & !(LAST | NAMED | SAME_REGISTER)) as usize)?);
+    let (actor, last) = entry(entries.get((at & !(LAST | NAMED | SAME_REGISTER | FIELD_EXPIRY)) as usize)?);
     let hlc = if at & LAST != 0 { last } else { reader.u64().ok().map(Hlc).filter(|hlc| *hlc <= last)? };
     let mut writer = actor.node;
     let register = match (at & SAME_REGISTER != 0, reader.u8().ok()?) {
@@ -327,9 +425,13 @@ fn read_sibling<'a>(
         }
         _ => return None,
     };
+    let field_expiry = FieldExpiry::read(reader, at & FIELD_EXPIRY != 0).ok()?;
     let rest = reader.clone().rest();
+    if field_expiry.is_set() && !(is_named && rest.first() == Some(&(Kind::Hash as u8))) {
+        return None;
+    }
     let name = if is_named { reader.u8().and_then(|_| reader.bytes()).ok()? } else { &[] };
     let value = reader.bytes().ok()?;
     let body = &rest[..rest.len() - reader.remaining()];
-    Some((PackedSibling { dot: Dot { hlc, actor }, writer, name, value, body }, register))
+    Some((PackedSibling { dot: Dot { hlc, actor }, writer, name, value, field_expiry, body }, register))
 }

@@ -40,7 +40,7 @@ impl<V: Value> Object<V> {
         let deadlines = self.deadlines();
         let mut is_shared = false;
         for sibling in &mut self.siblings {
-            let is_live = deadlines.is_live(sibling, now_ms);
+            let is_live = deadlines.is_key_live(sibling, now_ms);
             is_shared |= is_live && sibling.name.is_some();
             sibling.expiry = if is_live { (timestamp, at) } else { deadlines.register(sibling) };
         }

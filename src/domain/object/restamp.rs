@@ -60,6 +60,8 @@ impl<V: Value> Object<V> {
             Some(above)
         };
         let before = self.lifetime;
+        let editor =
+            self.context.entries().iter().filter(|(actor, _)| actor.node == node).max_by_key(|(_, hlc)| *hlc).copied();
         if before.1.is_some() && (first..=last).contains(&before.0) {
             self.lifetime.0 = timestamp()?;
         }
@@ -74,6 +76,13 @@ impl<V: Value> Object<V> {
                     sibling.expiry.0 = sibling.dot.hlc;
                 }
                 self.context.add(sibling.dot);
+            }
+            if sibling.field_expiry.is_set()
+                && let Some((actor, _)) = editor
+                && is_written(actor, sibling.field_expiry.set)
+            {
+                sibling.field_expiry.set = timestamp()?;
+                self.context.add(Dot { actor: name(actor), hlc: sibling.field_expiry.set });
             }
             for (actor, hlc, _) in &mut sibling.increments {
                 if is_written(*actor, *hlc) {

@@ -259,8 +259,8 @@ impl Value for Length {
 impl<V: Value> Sibling<V> {
     /// Converts the sibling's value to another representation.
     pub fn with<W, E>(self, value: impl FnOnce(V) -> Result<W, E>) -> Result<Sibling<W>, E> {
-        let Sibling { dot, writer, value: own, name, expiry, increments, counter } = self;
-        Ok(Sibling { dot, writer, value: own.map(value).transpose()?, name, expiry, increments, counter })
+        let Sibling { dot, writer, value: own, name, expiry, field_expiry, increments, counter } = self;
+        Ok(Sibling { dot, writer, value: own.map(value).transpose()?, name, expiry, field_expiry, increments, counter })
     }
 }
 
@@ -304,8 +304,8 @@ impl Object<Held> {
                 own => {
                     let Ok(sibling) = sibling.with(|_| Ok::<_, Infallible>(own.cloned()));
                     let value = sibling.value.flatten();
-                    let Sibling { dot, writer, name, expiry, increments, counter, .. } = sibling;
-                    siblings.push(Sibling { dot, writer, value, name, expiry, increments, counter });
+                    let Sibling { dot, writer, name, expiry, field_expiry, increments, counter, .. } = sibling;
+                    siblings.push(Sibling { dot, writer, value, name, expiry, field_expiry, increments, counter });
                 }
             }
         }

@@ -27,6 +27,8 @@ use std::sync::atomic::Ordering;
 
 /// The most records that one scan changes.
 const REAPED_MAX: usize = 512;
+/// The most [steps](Indexed::collect_fields) in which one pass removes expired fields from a hash.
+const FIELD_STEPS_MAX: usize = 512;
 
 /// Starting a scan costs about as much as reading this many records, so a scan continues across a gap that holds fewer.
 const GAP_RECORDS_MAX: u64 = 16;
@@ -218,6 +220,25 @@ impl Replica {
         Ok(forgotten)
     }
 
+    /// Removes the expired fields of a large hash, releasing the key's lock between steps. Returns whether there were any.
+    fn collect_fields(&self, batch: &mut Batch, key: &StorageKey, below: &GcBounds<'_>) -> Result<bool, StorageError> {
+        let step = |indexed: &mut Indexed| {
+            self.expired.note_index(key, indexed, self.clock.now_ms());
+            let before = indexed.summary(key);
+            let deltas = vec![indexed.collect_fields(below)?];
+            self.note_changes(key, (&before, indexed), &deltas)?;
+            Some(((), deltas))
+        };
+        let mut steps = 0;
+        while steps < FIELD_STEPS_MAX
+            && self.has_index(key)
+            && self.store.edit_indexed(batch, key.as_bytes(), step)?.is_some()
+        {
+            steps += 1;
+        }
+        Ok(steps > 0)
+    }
+
     /// Collects one key's garbage. Returns whether the record changed, and whether garbage remains for a later pass.
     fn collect_garbage(
         &self,
@@ -232,6 +253,7 @@ impl Replica {
             self.stats.tombstones_reaped.fetch_add(u64::from(remains.is_empty()), Ordering::Relaxed);
             return Ok((true, remains.may_have_garbage()));
         }
+        let has_lost_fields = self.collect_fields(batch, key, below)?;
         let by_index = |indexed: &mut Indexed| {
             let too_early = indexed.removable_from(below).filter(|from| *from > below.gc_watermark);
             if let Some(from) = too_early.filter(|_| indexed.is_over(below.gc_watermark.ms())) {
@@ -242,7 +264,7 @@ impl Replica {
             let deltas = indexed.collect_garbage(below)?;
             self.note_changes(key, (&before, indexed), &deltas)?;
             let left = indexed.collectable_from().inspect(|from| self.gc_candidates.expect(*from));
-            Some(((!deltas.is_empty(), left.is_some()), deltas))
+            Some(((has_lost_fields || !deltas.is_empty(), left.is_some()), deltas))
         };
         if self.has_index(key)
             && let Some(collected) = self.store.edit_indexed(batch, key.as_bytes(), by_index)?

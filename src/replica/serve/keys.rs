@@ -65,7 +65,7 @@ impl Replica {
         if let Some((_, packed)) = record::packed(value)
             && self.flushes.spares(key.database(), packed.lowest())
         {
-            let state = State { digest: packed.digest(&key), until_ms: packed.register().1.unwrap_or(u64::MAX) };
+            let state = State { digest: packed.digest(&key), until_ms: packed.end().unwrap_or(u64::MAX) };
             return Some(Listed { key, state: Some(state) });
         }
         let state = match Record::decode(&Bytes::copy_from_slice(value)) {

@@ -21,14 +21,17 @@ use std::ops::ControlFlow;
 
 impl Replica {
     /// Encodes the counters for a clean shutdown: the numbers of keys and of expiring keys, ordered by slot and then by
-    /// database, followed by the number of tombstones. Each is an i64.
+    /// database, followed by the number of tombstones. Each is an i64. The number of expiring keys is -1 if only hash
+    /// fields expire.
     pub fn counts_saved(&self) -> Vec<u8> {
         let mut out = Vec::new();
         for slot in 0..SLOTS {
             for database in 0..DATABASES {
                 let cell = self.counts.slot_counter(slot, database);
                 put_i64(&mut out, cell.map_or(0, SlotCounter::keys) as i64);
-                put_i64(&mut out, cell.map_or(0, SlotCounter::expires) as i64);
+                let expires =
+                    |cell: &SlotCounter| if cell.has_only_field_deadlines() { -1 } else { cell.expires() as i64 };
+                put_i64(&mut out, cell.map_or(0, expires));
             }
         }
         put_i64(&mut out, self.gc_candidates.tombstones());
@@ -96,10 +99,19 @@ impl Replica {
         let mut found = vec![Found::default(); begun.len()];
         let (from, to) = slots.range();
         self.store.scan_objects(&from, to.as_ref().map(|to| to.as_slice()), Skip::Indexed, &mut |key, value| {
-            if let Some((key, object)) = self.scanned(database, key, value)
-                && let Some(at_ms) = found[usize::from(key.token().slot() - slots.first)].add(&object, now_ms)
-            {
-                self.expired.found(key, at_ms, false);
+            if let Some((key, object)) = self.scanned(database, key, value) {
+                let found = &mut found[usize::from(key.token().slot() - slots.first)];
+                if let Some(at_ms) = found.add(&object, now_ms) {
+                    self.expired.found(key, &object, at_ms, false);
+                } else if object.has_members() {
+                    let from_index = || {
+                        self.store.read_indexed(key.as_bytes(), |index| index.nearest_deadlines(now_ms)).ok().flatten()
+                    };
+                    let nearest =
+                        value.is_none().then(from_index).flatten().unwrap_or_else(|| object.nearest_deadlines(now_ms));
+                    found.soonest_ms = found.soonest_ms.min(nearest.next.unwrap_or(u64::MAX));
+                    self.expired.found_fields(&key, nearest);
+                }
             }
             ControlFlow::Continue(())
         })?;

@@ -16,6 +16,7 @@ use crate::domain::key::{DATABASES, SLOTS, StorageKey};
 use crate::domain::object::Object;
 use crate::domain::object::value::Value;
 use crate::dynamo::message::keys::State;
+use std::num::NonZeroU64;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicI32, AtomicU32, AtomicU64, Ordering};
 
@@ -28,17 +29,29 @@ pub(in crate::replica) struct KeyState {
     expires: bool,
     /// When the key expires, in Unix milliseconds. It is 0 if the key has no value, and `u64::MAX` if it never expires.
     until_ms: u64,
+    /// The earliest deadline of any hash field. The slot is scanned from then on, so `until_ms` may ignore fields.
+    first_field_ms: Option<NonZeroU64>,
 }
 
 impl KeyState {
     /// Returns the state of an object.
     pub fn of<V: Value>(object: &Object<V>) -> KeyState {
-        KeyState { key: object.has_value(), expires: object.has_expiry(), until_ms: State::until_ms_of(object) }
+        KeyState {
+            key: object.has_value(),
+            expires: object.has_expiry(),
+            until_ms: State::until_ms_of(object),
+            first_field_ms: object.first_field_deadline().and_then(NonZeroU64::new),
+        }
     }
 
     /// Returns the state of a collection whose members all have this expiry.
     pub fn until(expiry: Option<u64>) -> KeyState {
-        KeyState { key: true, expires: expiry.is_some(), until_ms: expiry.unwrap_or(u64::MAX) }
+        KeyState { key: true, expires: expiry.is_some(), until_ms: expiry.unwrap_or(u64::MAX), first_field_ms: None }
+    }
+
+    /// Adds the earliest deadline of a hash's fields.
+    pub fn with_fields(self, first_deadline: Option<u64>) -> KeyState {
+        KeyState { first_field_ms: first_deadline.and_then(NonZeroU64::new), ..self }
     }
 
     /// When the key expires, in Unix milliseconds. It is 0 if the key has no value, and `u64::MAX` if it never expires.
@@ -46,9 +59,9 @@ impl KeyState {
         self.until_ms
     }
 
-    /// Whether the key has expired or will expire.
+    /// Whether the key or one of its fields has expired or will expire.
     pub fn lapses(&self) -> bool {
-        self.key && self.until_ms != u64::MAX
+        self.key && (self.until_ms != u64::MAX || self.first_field_ms.is_some())
     }
 }
 
@@ -93,7 +106,7 @@ pub(super) struct Found {
     pub live: u64,
     /// The number of keys whose values have expired.
     pub lapsed: u32,
-    /// When the next key expires, or `u64::MAX` if none does.
+    /// When the next key or hash field expires, or `u64::MAX` if none does.
     pub soonest_ms: u64,
 }
 
@@ -132,7 +145,8 @@ impl SlotCounter {
             // The order matters: if a scan misses the increment, the `fetch_min` still lowers the time that it stored.
             self.changes.fetch_add(1, Ordering::AcqRel);
             if after.lapses() {
-                self.soonest_ms.fetch_min(after.until_ms, Ordering::AcqRel);
+                let first_ms = after.first_field_ms.map_or(u64::MAX, NonZeroU64::get);
+                self.soonest_ms.fetch_min(after.until_ms.min(first_ms), Ordering::AcqRel);
             }
         }
     }
@@ -181,12 +195,20 @@ impl SlotCounter {
         }
     }
 
-    /// Restores saved counts. The soonest expiry is unknown until the next scan.
+    /// Whether hash fields may have deadlines in a slot in which no key has an expiry.
+    pub fn has_only_field_deadlines(&self) -> bool {
+        self.keys() > 0
+            && self.expires() == 0
+            && (self.soonest_ms() != u64::MAX || self.lapsed.load(Ordering::Acquire) > 0)
+    }
+
+    /// Restores saved counts, where a negative `expires` stands for [`SlotCounter::has_only_field_deadlines`].
+    /// The soonest expiry is unknown until the next scan.
     pub fn restore(&self, keys: i64, expires: i64) {
         self.clear();
         self.keys.store(i32::try_from(keys).unwrap_or(i32::MAX), Ordering::Relaxed);
-        self.expires.store(i32::try_from(expires).unwrap_or(i32::MAX), Ordering::Relaxed);
-        if expires > 0 {
+        self.expires.store(i32::try_from(expires.max(0)).unwrap_or(i32::MAX), Ordering::Relaxed);
+        if expires != 0 {
             self.soonest_ms.store(0, Ordering::Release);
         }
     }
@@ -209,7 +231,7 @@ pub struct SlotCounters {
 impl SlotCounters {
     /// Updates the counts when a record changes.
     pub(in crate::replica) fn change(&self, key: &StorageKey, before: KeyState, after: KeyState) {
-        if before != after {
+        if before != after || after.first_field_ms.is_some() {
             self.made(key.database())[usize::from(key.token().slot())].change(before, after);
         }
     }

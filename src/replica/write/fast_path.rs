@@ -6,7 +6,7 @@
 //! | [`Replica::read_packed`] | a read of a small record |
 //! | [`Replica::put_packed`] | a plain `SET` of a key that is absent or holds one string |
 //! | [`Replica::update_packed`] | `SET NX` and similar commands on such a key |
-//! | [`Replica::edit_packed`] | commands that write a few named members into a small collection |
+//! | [`Replica::edit_packed`] | commands that write a few named members or their deadlines into a small collection |
 //! | [`Replica::merge_packed`] | an incoming copy that has seen all of the local one, which is stored as received |
 //!
 //! # Contract
@@ -18,11 +18,14 @@ use super::edit::Change;
 use super::update::unchanged;
 use super::{NotStored, Stored, Written};
 use crate::domain::causality::{Actor, Context, Dot, Hlc};
-use crate::domain::collection::{self, Collection, EncodedReply, Evaluation, Held, Kind, Member, Request, Write};
+use crate::domain::collection::{
+    self, AccessPattern, Collection, EncodedReply, Evaluation, Held, Kind, Member, Request, Write,
+};
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::domain::object::digest::Digest;
-use crate::domain::object::packed::{Packed, Totals, put_string, string_bytes};
+use crate::domain::object::field_expiry::FieldExpiry;
+use crate::domain::object::packed::{Packed, PackedEdit, Totals, put_string, string_bytes};
 use crate::domain::object::paged_bytes_min;
 use crate::domain::object::record::{self, Record, whole_behind};
 use crate::domain::update::{self, Content, Evaluated, Update};
@@ -40,8 +43,48 @@ use smallvec::SmallVec;
 /// The maximum number of names in an edit, because each one takes a linear search through the members.
 const NAMES_MAX: usize = 16;
 
-/// The members that commands have put, each name once.
-type Puts = SmallVec<[Member; 1]>;
+/// The changes that commands have made, each name once.
+#[derive(Default)]
+struct Pending {
+    /// The members that were put, and their deadlines.
+    puts: SmallVec<[(Member, Option<u64>); 1]>,
+    /// The new deadlines of stored fields.
+    deadlines: Vec<(Bytes, Option<u64>)>,
+}
+
+impl Pending {
+    /// A member and its deadline, as the next command sees them.
+    #[inline]
+    fn member(&self, name: &Bytes, record: &Bytes, held: &Packed<'_>) -> Option<(Member, Option<u64>)> {
+        self.puts.iter().find(|(put, _)| put.name == name).cloned().or_else(|| {
+            let (value, stored) = held.member(name)?;
+            let deadline = self.deadlines.iter().find(|(own, _)| own == name).map_or(stored, |(_, new)| *new);
+            Some((Member { name: name.clone(), value: record.slice_ref(value) }, deadline))
+        })
+    }
+
+    /// Adds a change, or returns `None` if it needs the general path.
+    #[inline]
+    fn add(&mut self, change: collection::Change) -> Option<()> {
+        let deadline = change.deadline();
+        match change {
+            collection::Change::Put(member) | collection::Change::PutExpiring(member, _) => {
+                self.deadlines.retain(|(name, _)| *name != member.name);
+                self.puts.retain(|(put, _)| put.name != member.name);
+                self.puts.push((member, deadline));
+            }
+            collection::Change::Expire(name, _) => match self.puts.iter_mut().find(|(put, _)| put.name == name) {
+                Some((_, own)) => *own = deadline,
+                None => {
+                    self.deadlines.retain(|(own, _)| *own != name);
+                    self.deadlines.push((name, deadline));
+                }
+            },
+            _ => return None,
+        }
+        Some(())
+    }
+}
 
 /// The data needed to update the Merkle trees and key counters for a new packed record.
 #[derive(Clone, Copy)]
@@ -54,8 +97,9 @@ pub(super) struct PackedChange {
 impl PackedChange {
     #[inline]
     fn new(key: &StorageKey, before: Option<&Packed<'_>>, after: Totals) -> PackedChange {
-        let (state_before, digest_before) =
-            before.map(|held| (KeyState::until(held.register().1), held.digest(key))).unwrap_or_default();
+        let (state_before, digest_before) = before
+            .map(|held| (KeyState::until(held.register().1).with_fields(held.first_field_deadline()), held.digest(key)))
+            .unwrap_or_default();
         PackedChange { state_before, digest_before, after }
     }
 }
@@ -171,7 +215,8 @@ impl Replica {
         note: impl FnOnce(&KeyValue, PackedChange),
     ) -> Option<Written> {
         let (Work::Run(requests), None) = (&edit.work, &edit.seen) else { return None };
-        let names = |request: &Request| request.names().filter(|_| !request.frees_space).map(|names| names.len());
+        let removes = |request: &Request| request.frees_space && !matches!(request.needs, AccessPattern::Fields { .. });
+        let names = |request: &Request| request.names().filter(|_| !removes(request)).map(|names| names.len());
         let is_read = reading.object.is_empty()
             && reading.record.as_ref().is_none_or(|read| std::ptr::eq(&read[..], &old[..]) || read == old);
         if requests.iter().map(names).sum::<Option<usize>>()? > NAMES_MAX
@@ -182,52 +227,64 @@ impl Replica {
         }
         // A packed object has a single expiry register, so this mutation needs the general path.
         let (kept, held) = self.current(key, old, now_ms).filter(|_| !is_broken(Mutation::NewMemberHasOwnExpiry))?;
-        let (kind, mut puts, mut context) = (held.kind()?, Puts::new(), held.context());
+        let (kind, mut pending, mut context) = (held.kind()?, Pending::default(), held.context());
         let mut replies = Vec::with_capacity(requests.len());
         for request in requests {
-            replies.push(self.evaluate_packed(request, (old, &held, kind), &mut puts, now_ms)?);
+            replies.push(self.evaluate_packed(request, (old, &held, kind), &mut pending, now_ms)?);
         }
         let result = EditResult::Replies(replies);
         let edited = |context: &Context| Box::new(Edited { result, context: context.clone(), entry: None });
-        if puts.is_empty() {
+        if pending.puts.is_empty() && pending.deadlines.is_empty() {
             return Some((Err(NotStored::Unchanged(edited(&context))), None));
         }
         let actor = self.actor(kept, now_ms, held.highest()).ok()?;
-        let mut members = SmallVec::<[_; 1]>::new();
-        for member in puts {
+        let (mut puts, mut expiries) = (SmallVec::<[_; 1]>::new(), Vec::new());
+        if !pending.deadlines.is_empty() {
+            let hlc = self.timestamp(now_ms, held.highest()).ok()?;
+            context.add(Dot { hlc, actor });
+            expiries = pending.deadlines.into_iter().map(|(name, at)| (name, FieldExpiry::new(hlc, at))).collect();
+        }
+        for (member, deadline) in pending.puts {
             let dot = Dot { hlc: self.timestamp(now_ms, held.highest()).ok()?, actor };
             context.add(dot);
-            members.push((dot, member));
+            puts.push((dot, member, deadline));
         }
+        let changes = PackedEdit { kind, puts: &puts, expiries: &expiries };
+        let first = changes.expiries.first().map_or_else(|| changes.puts[0].0.hlc, |(_, register)| register.set);
         // This stays far below the limits on collections, which the general path enforces.
-        let bytes = Some(held.bytes_with(&members)).filter(|bytes| *bytes < 2 * paged_bytes_min())?;
+        let bytes = Some(held.bytes_with(&changes)).filter(|bytes| *bytes < 2 * paged_bytes_min())?;
         let mut totals = Totals::default();
         let new = whole_behind(key.as_bytes(), Some(actor.actor_epoch), bytes, |out| {
-            totals = held.put_members(key, (kind, &members), &context, out);
+            totals = held.put_members(key, &changes, &context, out);
         });
         let new = KeyValue::new(new, key.as_bytes().len());
         note(&new, PackedChange::new(key, Some(&held), totals));
-        let stored = Stored { edited: Some(edited(&context)), first: members[0].0.hlc, ..Stored::whole(&new, context) };
+        let stored = Stored { edited: Some(edited(&context)), first, ..Stored::whole(&new, context) };
         Some((Ok(stored), Some(new)))
     }
 
-    /// Evaluates a request on the stored members and the puts of earlier requests. Returns `None` if it makes any
-    /// change other than a put.
+    /// Evaluates a request on the stored members and the changes of earlier requests. Returns `None` if it makes any
+    /// change other than a put or a deadline.
     fn evaluate_packed(
         &self,
         request: &Request,
         (record, held, kind): (&Bytes, &Packed<'_>, Kind),
-        puts: &mut Puts,
+        pending: &mut Pending,
         now_ms: u64,
     ) -> Option<EncodedReply> {
-        let mut members: Vec<Member> = Vec::new();
+        let (mut members, mut deadlines) = (Vec::<Member>::new(), Vec::new());
         for name in request.names()? {
-            if members.iter().all(|member| member.name != name) {
-                let stored = || Some(Member { value: record.slice_ref(held.value(name)?), name: name.clone() });
-                members.extend(puts.iter().find(|put| put.name == name).cloned().or_else(stored));
+            if members.iter().all(|member| member.name != name)
+                && let Some((member, deadline)) = pending.member(name, record, held)
+            {
+                members.push(member);
+                if let Some(deadline) = deadline {
+                    deadlines.push((name.clone(), deadline));
+                }
             }
         }
-        let selection = Held::Collection(Collection { kind, members }).into();
+        let selection =
+            Held::Collection(Collection { kind, members, deadlines: deadlines.into_iter().collect() }).into();
         let Evaluation { reply, writes } = (self.evaluator.get()?.evaluate)(request, &selection, now_ms);
         for write in writes {
             let changes = match write {
@@ -235,9 +292,7 @@ impl Replica {
                 _ => return None,
             };
             for change in changes {
-                let collection::Change::Put(member) = change else { return None };
-                puts.retain(|put| put.name != member.name);
-                puts.push(member);
+                pending.add(change)?;
             }
         }
         Some(reply)
@@ -300,7 +355,7 @@ impl Replica {
     }
 
     fn is_packed_current(&self, key: &StorageKey, object: &Packed<'_>, now_ms: u64) -> bool {
-        object.register().1.is_none_or(|at| at > now_ms) && self.flushes.spares(key.database(), object.lowest())
+        object.first_deadline().is_none_or(|at| at > now_ms) && self.flushes.spares(key.database(), object.lowest())
     }
 
     /// Like [`Replica::note_change`], for a packed record.
@@ -308,7 +363,11 @@ impl Replica {
         let PackedChange { state_before, digest_before, after } = change;
         let decoded = || Record::decode(&new.shared_value().unwrap_or_default()).unwrap_or_default().object;
         if self.backfill.counts_share(key, || Share::with(&decoded(), after.digest)) {
-            self.counts.change(key, state_before, KeyState::until(after.expiry));
+            self.counts.change(
+                key,
+                state_before,
+                KeyState::until(after.expiry).with_fields(after.first_field_deadline),
+            );
             self.trees.replace(key, digest_before, after.digest);
         }
         if after.may_have_garbage() {

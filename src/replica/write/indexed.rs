@@ -19,6 +19,7 @@ use crate::domain::key::StorageKey;
 use crate::domain::object::counter::Entry;
 use crate::domain::object::delta::{Delta, encode_changes, read_changes};
 use crate::domain::object::edit::{Editor, NotEdited};
+use crate::domain::object::gc::gone;
 use crate::domain::object::indexed::Indexed;
 use crate::domain::object::indexed::in_place::Unlogged;
 use crate::domain::object::record::Record;
@@ -122,10 +123,11 @@ impl Replica {
             if !self.is_current(key, indexed, now_ms) {
                 return None;
             }
-            if edit.seen.as_ref().is_some_and(|seen| seen.is_touched_by(&indexed.watch_version(key))) {
+            if edit.seen.as_ref().is_some_and(|seen| seen.is_touched_by(&indexed.watch_version(key, now_ms))) {
                 stop = Stop::Raced;
                 return None;
             }
+            self.expired.note_index(key, indexed, now_ms);
             let before = indexed.summary(key);
             let IndexChanges { replies, deltas, first, entry } =
                 self.edit_index(indexed, &edit.work, now_ms).map_err(|why| stop = why).ok()?;
@@ -214,7 +216,7 @@ impl Replica {
         // Tombstones are exempt, because a new expiry carries the existing ones, however old they are.
         let is_settled = |sibling: &crate::domain::object::Sibling<Held>| {
             sibling.value.is_some()
-                && sibling.dot.hlc <= settled
+                && sibling.dot.hlc.max(sibling.field_expiry.set) <= settled
                 && sibling.increments.iter().all(|(_, hlc, _)| *hlc <= settled)
         };
         if deltas.iter().flat_map(|delta| &delta.written.siblings).any(is_settled) {
@@ -226,6 +228,7 @@ impl Replica {
             if !self.is_current(key, indexed, now_ms) {
                 return None;
             }
+            self.expired.note_index(key, indexed, now_ms);
             let own = indexed.summary(key);
             let before = if is_broken(Mutation::ChangesAppliedUnseen) { own.clone() } else { before };
             let mut lifetimes = deltas.iter().map(|delta| delta.written.lifetime);
@@ -271,12 +274,15 @@ impl Replica {
             return deltas.is_empty().then_some(());
         }
         let digest = indexed.summary(key).digest;
-        let after = || Share::living(indexed.expiry(), digest);
+        let first_field_deadline = indexed.first_field_deadline();
+        let state = KeyState::until(indexed.expiry()).with_fields(first_field_deadline);
+        let after = || Share::living(state, digest);
         if self.backfill.counts_share(key, after) {
             self.trees.replace(key, before.digest, digest);
-            if before.newest.1 != indexed.expiry() {
-                self.counts.change(key, KeyState::until(before.newest.1), KeyState::until(indexed.expiry()));
-            }
+            self.counts.change(key, KeyState::until(before.newest.1), state);
+        }
+        if let Some(deadline) = first_field_deadline {
+            self.gc_candidates.note_from(key, gone(deadline, self.clock.drift_ms_max()));
         }
         for Delta { written, .. } in deltas {
             self.flushes.seen.note(key.database(), written, self.tag);
@@ -303,7 +309,7 @@ impl IndexEdit<'_> {
             Ok(claim) => claim,
             Err(refused) => return Ok(Err(refused.line().to_owned())),
         };
-        let on_whole = || Some((evaluator.evaluate)(request, &self.indexed.held()?.into(), self.now_ms));
+        let on_whole = || Some((evaluator.evaluate)(request, &self.indexed.held(self.now_ms)?.into(), self.now_ms));
         let Evaluation { reply, writes } = evaluation.or_else(on_whole).ok_or(Stop::NeedsAll)?;
         if writes.is_empty() {
             return Ok(reply);
@@ -373,7 +379,7 @@ impl IndexEdit<'_> {
     /// Whether changes have the same effect in pieces: none depends on another, and the collection never becomes empty.
     fn can_split(&self, changes: &[Change]) -> bool {
         let removals = changes.iter().filter(|change| matches!(change, Change::Remove(_))).count();
-        removals < self.indexed.len()
+        removals < self.indexed.live_len(self.now_ms)
             && !changes.iter().any(|change| matches!(change, Change::Add(..) | Change::Insert { .. }))
     }
 
@@ -399,6 +405,10 @@ impl IndexEdit<'_> {
         let before = self.indexed.part(writes).ok_or(Stop::NeedsAll)?;
         let mut after: Object<Held> = before.clone();
         let edited = after.edit_all(writes, None, &mut editor)?;
+        // If all untouched fields have expired, the writes may have deleted or recreated the key.
+        if after.lifetime != before.lifetime || !after.has_members() {
+            return Err(Stop::NeedsAll);
+        }
         let members = |part: &Object<Held>| part.siblings.len() - part.strings();
         let size_after = Size {
             bytes: (size.bytes + after.encoded_bytes()).saturating_sub(before.encoded_bytes()),

@@ -76,7 +76,7 @@ impl Replica {
     ) -> Option<Result<Stored, NotStored>> {
         let mut first = Hlc(0);
         let deleted = self.overwrite(batch, key, now_ms, |indexed| {
-            if watched.is_some_and(|watched| watched.is_touched_by(&indexed.watch_version(key))) {
+            if watched.is_some_and(|watched| watched.is_touched_by(&indexed.watch_version(key, now_ms))) {
                 return None;
             }
             let (dot, actor_epoch) = self.dot_above(indexed, indexed.context(), now_ms)?;
@@ -98,7 +98,8 @@ impl Replica {
         let Work::Write { writes, expiry, .. } = &edit.work else { return None };
         let mut first = None;
         let replaced = self.overwrite(batch, key, now_ms, |indexed| {
-            let is_touched = edit.seen.as_ref().is_some_and(|seen| seen.is_touched_by(&indexed.watch_version(key)));
+            let is_touched =
+                edit.seen.as_ref().is_some_and(|seen| seen.is_touched_by(&indexed.watch_version(key, now_ms)));
             // The new value must supersede every expired register, including those of the members that are not loaded
             // here.
             if is_touched || indexed.may_have_passed_register(now_ms) {

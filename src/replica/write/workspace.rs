@@ -698,6 +698,7 @@ impl Paged {
             if !replica.is_current(key, stored, now_ms) {
                 return None;
             }
+            replica.expired.note_index(key, stored, now_ms);
             let (own, mut applied) = (stored.summary(key), Vec::new());
             if !deltas.is_empty() {
                 stored.set_actor_epoch(self.indexed.actor_epoch());

@@ -43,7 +43,7 @@ fn collection(kind: Kind, members: &[(&str, &str)]) -> Held {
         _ => Bytes::from(text.to_owned()),
     };
     let member = |(name, text): &(&str, &str)| Member { name: Bytes::from(name.to_string()), value: value(text) };
-    Held::Collection(Collection { kind, members: members.iter().map(member).collect() })
+    Held::Collection(Collection::new(kind, members.iter().map(member).collect()))
 }
 
 /// The test fixture: the hash `h`, the sets `s` and `t`, the sorted sets `z` and `y`, the list `l` and the string `q`.
@@ -77,6 +77,8 @@ fn change(kind: Kind, change: &Change) -> String {
     let place = |name: &Option<Bytes>| name.as_ref().map_or_else(|| "nothing".to_owned(), text);
     match change {
         Change::Put(put) => format!("put {}", member(kind, put)),
+        Change::PutExpiring(put, deadline) => format!("put {} until {deadline}", member(kind, put)),
+        Change::Expire(name, deadline) => format!("expire {} at {deadline:?}", String::from_utf8_lossy(name)),
         Change::Remove(name) => format!("remove {}", text(name)),
         Change::Add(name, amount) => format!("add {amount} to {}", text(name)),
         Change::PushHead(value) => format!("push {} to the head", text(value)),

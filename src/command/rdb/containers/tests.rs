@@ -19,7 +19,7 @@ fn collection(kind: Kind, members: &[&str]) -> Held {
         };
         Member { name: Bytes::copy_from_slice(name.as_bytes()), value }
     };
-    Held::Collection(Collection { kind, members: members.iter().map(member).collect() })
+    Held::Collection(Collection::new(kind, members.iter().map(member).collect()))
 }
 
 /// These payloads are what redis-server 7.0.15 dumps for small collections.

@@ -12,7 +12,7 @@ fn records() -> Vec<Record> {
     let siblings = object(&[(1, Some("old"), Some(NOW_MS + 5)), (2, Some("gone"), Some(1)), (3, Some("12"), None)]);
     let collection = |kind, name: &'static str, value: Bytes| Record {
         key: format!("{kind:?}").into(),
-        held: Held::Collection(Collection { kind, members: vec![Member { name: name.into(), value }] }),
+        held: Held::Collection(Collection::new(kind, vec![Member { name: name.into(), value }])),
         expiry: Some(NOW_MS),
         older: Vec::new(),
         rest: Spool::default(),
@@ -74,7 +74,7 @@ fn a_large_collection_is_spooled_in_order() {
             }
         };
         let (members, mut writer): (Vec<_>, _) = ((0..10_000).map(member).collect(), FileWriter::default());
-        let held = Held::Collection(Collection { kind, members: members.clone() });
+        let held = Held::Collection(Collection::new(kind, members.clone()));
         Record { held, ..records().remove(1) }.encode(&mut writer.out);
         let items = read(&writer.finish()).unwrap();
         let [Item::Key { record: Record { held: Held::Collection(first), rest, .. }, .. }] = &items[..] else {

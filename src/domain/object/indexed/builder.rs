@@ -105,8 +105,8 @@ impl Builder {
                 indexed.rivals.push(entry.sibling(indexed.kind));
                 continue;
             }
-            if indexed.kind == Kind::SortedSet {
-                self.scores.push(indexed.scored_pair(&entry), write);
+            if let Some(secondary) = indexed.secondary_entry(&entry) {
+                self.scores.push(secondary, write);
             }
             self.writers.note(&entry);
             self.members.push((number, entry), &mut self.next_page, write);
@@ -129,7 +129,7 @@ impl Builder {
     }
 }
 
-/// The external merge sort of a sorted set's scores.
+/// The external merge sort of a sorted set's scores or a hash's deadlines.
 struct ScoreSort {
     /// The next run, and its memory.
     unsorted: Vec<(u64, Pair)>,

@@ -71,8 +71,8 @@ impl<'a> Encoded<'a> {
         fits.then_some(Encoded { bytes, siblings, header, sample, members })
     }
 
-    /// The object with all its tombstones but only a few members: the oldest, the most recently changed, the one with the newest expiry register, and
-    /// the last of each writer. It has the same lowest and highest HLCs, writers and expiry as the whole.
+    /// The object with all its tombstones but only a few members: the oldest, the most recently changed, the one with the newest expiry register,
+    /// the first and last to expire, and the last of each writer. It has the same lowest and highest HLCs, writers and expiry as the whole.
     pub fn sample(&self) -> &Object<Held> {
         &self.sample
     }
@@ -131,21 +131,21 @@ impl<'a> Encoded<'a> {
         let rival = |place: &Place| Some(self.entry(place)?.sibling(indexed.kind));
         indexed.rivals = rivals.iter().map(rival).collect::<Option<_>>()?;
 
-        let is_scored = indexed.kind == Kind::SortedSet;
+        let mut has_secondary = Vec::with_capacity(places.len());
         let entries = places.iter_mut().map_while(|place| {
             let (number, entry) = (place.number, self.entry(place)?);
-            if is_scored {
-                place.number = indexed.scored_pair(&entry).0;
-            }
+            has_secondary.push(indexed.secondary_entry(&entry).inspect(|(order, _)| place.number = *order).is_some());
             Some((number, entry))
         });
         indexed.members = RankedMap::bulk_load(entries, &mut layout.next_page, write);
-        if is_scored {
+        let (members, mut has_secondary) = (places.len(), has_secondary.into_iter());
+        places.retain(|_| has_secondary.next() == Some(true));
+        if !places.is_empty() {
             places.sort_unstable_by(|one, other| self.key(one).cmp(&self.key(other)));
-            let scores = places.iter().map_while(|place| Some(indexed.scored_pair(&self.entry(place)?)));
+            let scores = places.iter().map_while(|place| indexed.secondary_entry(&self.entry(place)?));
             indexed.scores = RankedMap::bulk_load(scores, &mut layout.next_page, write);
         }
-        let is_complete = indexed.len() == places.len() && (!is_scored || indexed.scores.len() == places.len());
+        let is_complete = indexed.len() == members && indexed.scores.len() == places.len();
         is_complete.then(|| indexed.write_back(layout).root)
     }
 
@@ -188,7 +188,8 @@ impl<'a> Encoded<'a> {
 /// Adds the siblings of [`Encoded::sample`] to an object that has none.
 fn sample(empty: Object<Held>, siblings: &Siblings<'_>) -> Option<Object<Held>> {
     let (mut kept, mut last_of_writer) = (Vec::new(), BTreeMap::<NodeTag, Sibling<Held>>::new());
-    let [mut oldest, mut highest, mut newest_register] = [const { None::<Sibling<Held>> }; 3];
+    let [mut oldest, mut highest, mut newest_register, mut first_to_end, mut last_to_end] =
+        [const { None::<Sibling<Held>> }; 5];
     let choose = |sibling: &Sibling<Held>, _| {
         if sibling.name.is_none() {
             return kept.push(sibling.clone());
@@ -200,10 +201,21 @@ fn sample(empty: Object<Held>, siblings: &Siblings<'_>) -> Option<Object<Held>> 
         if newest_register.as_ref().is_none_or(|best| best.expiry < sibling.expiry) {
             newest_register = Some(sibling.clone());
         }
+        if first_to_end.as_ref().is_none_or(|best| best.field_expiry.end() > sibling.field_expiry.end()) {
+            first_to_end = Some(sibling.clone());
+        }
+        if last_to_end.as_ref().is_none_or(|best| best.field_expiry.end() < sibling.field_expiry.end()) {
+            last_to_end = Some(sibling.clone());
+        }
         last_of_writer.insert(sibling.writer, sibling.clone());
     };
     siblings.for_each(choose).ok()?;
-    kept.extend([oldest, highest, newest_register].into_iter().flatten().chain(last_of_writer.into_values()));
+    kept.extend(
+        [oldest, highest, newest_register, first_to_end, last_to_end]
+            .into_iter()
+            .flatten()
+            .chain(last_of_writer.into_values()),
+    );
     kept.sort_unstable_by_key(|sibling| sibling.dot);
     kept.dedup_by_key(|sibling| sibling.dot);
     Some(Object { siblings: kept, ..empty })

@@ -2,15 +2,17 @@
 //!
 //! ```text
 //! u8    flags: 1, 2 and 4: its actor, writer and expiry register (respectively) differ from the previous member's;
-//!       8: it has increments; 16: it is a counter
+//!       8: it has increments; 16: it is a counter; 32: it is a hash field with its own expiry register
 //! u64   the dot's HLC
 //! (1)   the actor: node tag u64, epoch u64
 //! (2)   the writer's tag u64
 //! (4)   the register: HLC u64; absolute Unix milliseconds u64, 0: none
 //! (8)   list of increments, as in an object
+//! (32)  the field's register, in the same form
 //! u32   the length of its name; then a piece: name and value
 //! ```
-//! An entry of the score tree consists of only the last line, with the value that readers see.
+//! An entry of the score tree consists of only the last line, with the value that readers see. In a hash's deadline tree,
+//! that value is empty.
 
 use crate::domain::causality::{Actor, Dot, Hlc, NodeTag};
 use crate::domain::collection::{Kind, Member};
@@ -18,6 +20,7 @@ use crate::domain::object::digest::of_sibling;
 use crate::domain::object::encode::{
     member_bytes, put_actor, put_increments, put_register, read_actor, read_increments, read_register,
 };
+use crate::domain::object::field_expiry::FieldExpiry;
 use crate::domain::object::value::{Held, Value};
 use crate::domain::object::{Name, Register, Sibling};
 use crate::util::btree::{Entry, Key};
@@ -34,6 +37,7 @@ const OWN_WRITER: u8 = 2;
 const OWN_REGISTER: u8 = 4;
 const ADDED: u8 = 8;
 const COUNTER: u8 = 16;
+const FIELD_EXPIRY: u8 = 32;
 
 /// A member's sort key, which is the same on every node. Ordered types sort by name, and the others by its hash.
 pub(super) fn key(kind: Kind, name: &[u8]) -> Key<'_> {
@@ -107,13 +111,25 @@ pub(super) struct IndexEntry {
     pub(super) expiry: Register,
     /// The name and the value, excluding increments.
     pub(super) pair: Pair,
-    added: Option<Box<Added>>,
+    extras: Option<Box<Extras>>,
 }
 
-#[derive(Clone, Debug)]
-struct Added {
+#[derive(Clone, Debug, Default)]
+struct Extras {
     increments: Vec<(Actor, Hlc, i64)>,
     counter: bool,
+    field_expiry: FieldExpiry,
+}
+
+impl Extras {
+    fn is_counted(&self) -> bool {
+        self.counter || !self.increments.is_empty()
+    }
+
+    fn flags(&self) -> u8 {
+        let flag = |bit: u8, is_on: bool| if is_on { bit } else { 0 };
+        flag(ADDED, self.is_counted()) | flag(COUNTER, self.counter) | flag(FIELD_EXPIRY, self.field_expiry.is_set())
+    }
 }
 
 impl Entry for IndexEntry {
@@ -133,7 +149,7 @@ impl Entry for IndexEntry {
         let flags = flag(OWN_ACTOR, before.is_none_or(|before| before.dot.actor != self.dot.actor))
             | flag(OWN_WRITER, before.is_none_or(|before| before.writer != self.writer))
             | flag(OWN_REGISTER, before.is_none_or(|before| before.expiry != self.expiry))
-            | self.added.as_ref().map_or(0, |added| ADDED | flag(COUNTER, added.counter));
+            | self.extras.as_deref().map_or(0, Extras::flags);
         put_u8(out, flags);
         put_u64(out, self.dot.hlc.0);
         if flags & OWN_ACTOR != 0 {
@@ -148,6 +164,7 @@ impl Entry for IndexEntry {
         if flags & ADDED != 0 {
             put_increments(out, self.increments());
         }
+        self.field_expiry().encode(out);
         self.pair.encode(None, out);
     }
 
@@ -158,8 +175,11 @@ impl Entry for IndexEntry {
         let writer = if flags & OWN_WRITER != 0 { NodeTag(reader.u64()?) } else { before()?.writer };
         let expiry = if flags & OWN_REGISTER != 0 { read_register(reader)? } else { before()?.expiry };
         let increments = (flags & ADDED != 0).then(|| read_increments(reader)).transpose()?;
-        let added = increments.map(|increments| Box::new(Added { increments, counter: flags & COUNTER != 0 }));
-        Ok(IndexEntry { dot: Dot { hlc, actor }, writer, expiry, pair: Pair::read(reader, None)?, added })
+        let extras = increments
+            .map(|increments| Box::new(Extras { increments, counter: flags & COUNTER != 0, ..Extras::default() }));
+        let field_expiry = FieldExpiry::read(reader, flags & FIELD_EXPIRY != 0)?;
+        Ok(IndexEntry { dot: Dot { hlc, actor }, writer, expiry, pair: Pair::read(reader, None)?, extras }
+            .expiring(field_expiry))
     }
 
     #[inline]
@@ -170,6 +190,7 @@ impl Entry for IndexEntry {
             (flags & OWN_WRITER != 0).then(|| reader.u64()).transpose()?;
             (flags & OWN_REGISTER != 0).then(|| read_register(reader)).transpose()?;
             (flags & ADDED != 0).then(|| read_increments(reader)).transpose()?;
+            FieldExpiry::read(reader, flags & FIELD_EXPIRY != 0)?;
         }
         Ok((Pair::skip(reader)?.0, flags & (OWN_ACTOR | OWN_WRITER | OWN_REGISTER) != 0))
     }
@@ -178,16 +199,31 @@ impl Entry for IndexEntry {
 impl IndexEntry {
     /// A member that was just written.
     pub(super) fn new(dot: Dot, writer: NodeTag, expiry: Register, name: &[u8], value: &[u8]) -> IndexEntry {
-        IndexEntry { dot, writer, expiry, pair: Pair::new(name, value), added: None }
+        IndexEntry { dot, writer, expiry, pair: Pair::new(name, value), extras: None }
+    }
+
+    /// Gives a hash field this register, if it is set.
+    #[inline]
+    pub(super) fn expiring(mut self, field_expiry: FieldExpiry) -> IndexEntry {
+        if field_expiry.is_set() {
+            self.extras.get_or_insert_default().field_expiry = field_expiry;
+        }
+        self
+    }
+
+    #[inline]
+    pub(super) fn field_expiry(&self) -> FieldExpiry {
+        self.extras.as_ref().map_or_else(FieldExpiry::default, |extras| extras.field_expiry)
     }
 
     pub(super) fn of(sibling: &Sibling<Held>) -> IndexEntry {
-        let Sibling { dot, writer, value, name, expiry, increments, counter } = sibling;
+        let Sibling { dot, writer, value, name, expiry, field_expiry, increments, counter } = sibling;
         let name = name.as_ref().map_or(&[][..], |name| &name.name);
         let value = value.as_ref().and_then(Held::at_hand).unwrap_or_default();
-        let added = || Box::new(Added { increments: increments.clone(), counter: *counter });
+        let extras =
+            || Box::new(Extras { increments: increments.clone(), counter: *counter, field_expiry: *field_expiry });
         IndexEntry {
-            added: (*counter || !increments.is_empty()).then(added),
+            extras: (*counter || !increments.is_empty() || field_expiry.is_set()).then(extras),
             ..IndexEntry::new(*dot, *writer, *expiry, name, value)
         }
     }
@@ -200,8 +236,9 @@ impl IndexEntry {
             value: Some(Held::Here(value)),
             name: Some(Name { kind, name }),
             expiry: self.expiry,
+            field_expiry: self.field_expiry(),
             increments: self.increments().to_vec(),
-            counter: self.added.as_ref().is_some_and(|added| added.counter),
+            counter: self.extras.as_ref().is_some_and(|extras| extras.counter),
         }
     }
 
@@ -213,20 +250,25 @@ impl IndexEntry {
 
     /// Whether the member has no increments and is not a counter.
     pub(super) fn is_plain(&self) -> bool {
-        self.added.is_none()
+        !self.extras.as_deref().is_some_and(Extras::is_counted)
     }
 
     pub(super) fn increments(&self) -> &[(Actor, Hlc, i64)] {
-        self.added.as_ref().map_or(&[], |added| &added.increments)
+        self.extras.as_ref().map_or(&[], |extras| &extras.increments)
     }
 
     /// The digest of the equivalent sibling.
     pub(super) fn digest(&self) -> u128 {
-        of_sibling(self.dot, self.expiry, self.increments())
+        self.digest_with(self.expiry)
+    }
+
+    /// The digest that the sibling would have with another register for the key's expiry.
+    pub(super) fn digest_with(&self, expiry: Register) -> u128 {
+        of_sibling(self.dot, expiry, self.increments()).wrapping_add(self.field_expiry().digest(self.dot.hlc))
     }
 
     /// The estimated encoded length of the equivalent sibling.
     pub(super) fn encoded_bytes(&self) -> usize {
-        member_bytes(self.pair.bytes.len(), self.increments().len())
+        member_bytes(self.pair.bytes.len() + self.field_expiry().encoded_bytes(), self.increments().len())
     }
 }

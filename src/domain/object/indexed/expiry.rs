@@ -16,7 +16,6 @@ use super::expiry_bounds::{ExpiryBounds, end};
 use crate::domain::causality::Dot;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::object::delta::{Delta, Removed};
-use crate::domain::object::digest::of_sibling;
 use crate::domain::object::expiry_rewrite::ExpiryRewrite;
 use crate::domain::object::lifetime::Deadlines;
 use crate::domain::object::value::Held;
@@ -127,11 +126,7 @@ impl Indexed {
             let register = rewrite.applied_to(entry.expiry);
             bounds = bounds.with(register);
             if register != entry.expiry {
-                digests = digests.wrapping_sub(entry.digest()).wrapping_add(of_sibling(
-                    entry.dot,
-                    register,
-                    entry.increments(),
-                ));
+                digests = digests.wrapping_sub(entry.digest()).wrapping_add(entry.digest_with(register));
             }
         };
         self.members.transform(Arc::new(rewrite), &mut count)?;

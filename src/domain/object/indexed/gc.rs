@@ -1,4 +1,5 @@
-//! Garbage collection through the index: removes a causally stable tombstone without reading any member.
+//! Garbage collection through the index: removes causally stable tombstones and expired hash fields without reading
+//! any other member.
 //!
 //! # Contract
 //! The result equals that of [`Object::collect_garbage`], except that a short context keeps the entries that no sibling
@@ -14,13 +15,16 @@ use std::collections::BTreeSet;
 
 /// A context with at most this many entries is not pruned, because pruning has to read every member.
 const ENTRIES_KEPT: usize = 16;
+/// The most expired fields that one call removes, because the caller holds the key's lock.
+const FIELDS_AT_ONCE: usize = 512;
 
 impl Indexed {
     /// A lower bound on the GC watermark at which anything can be removed. Returns `None` if the collection has neither
     /// a tombstone nor an expiry.
     pub fn collectable_from(&self) -> Option<Hlc> {
-        let from = if self.tombstones.is_empty() { Hlc::from_ms(self.expiry()?) } else { Hlc(0) };
-        Some(self.highest().max(from))
+        let from = if self.tombstones.is_empty() { self.expiry().map(Hlc::from_ms) } else { Some(Hlc(0)) };
+        let whole = from.map(|from| self.highest().max(from));
+        whole.into_iter().chain(self.first_field_deadline().map(Hlc::from_ms)).min()
     }
 
     /// Whether [`Object::drop_stable`] would take out any sibling. Returns `None` if a page could not be read.
@@ -45,7 +49,7 @@ impl Indexed {
 
     /// The lowest GC watermark at which the members can be removed, or `None` if they never expire.
     pub fn removable_from(&self, below: &GcBounds<'_>) -> Option<Hlc> {
-        Some(self.highest().max(gone(self.expiry()?, below.drift_ms_max)))
+        Some(self.highest().max(gone(self.end()?, below.drift_ms_max)))
     }
 
     /// Removes causally stable garbage and returns the deltas. Returns `None` and changes nothing if the whole object
@@ -60,10 +64,29 @@ impl Indexed {
         if self.context.entries().len() > ENTRIES_KEPT {
             self.prune_actors(below)?;
         }
+        Some(vec![self.discard(self.tombstones.iter().map(Removed::of).collect())?])
+    }
+
+    /// Removes some of the fields whose deadlines are causally stable. Returns `None` if there are none, or if the whole
+    /// key has expired.
+    pub fn collect_fields(&mut self, below: &GcBounds<'_>) -> Option<Delta> {
+        let stable = self.expired_len(below.gc_watermark.ms().saturating_sub(below.drift_ms_max + 1));
+        if stable == 0 || self.is_over(below.gc_watermark.ms()) {
+            return None;
+        }
+        let mut removed = Vec::new();
+        self.visit_earliest(stable.min(FIELDS_AT_ONCE), |field| {
+            removed.extend(field.is_collectable_field(below).then(|| Removed::of(&field)))
+        });
+        if removed.is_empty() { None } else { self.discard(removed) }
+    }
+
+    /// Removes siblings without writing a new version.
+    fn discard(&mut self, garbage: Vec<Removed>) -> Option<Delta> {
         self.changes += 1;
-        let removed = self.exchange(self.tombstones.iter().map(Removed::of).collect(), &[])?;
+        let removed = self.exchange(garbage, &[])?;
         let written = Object { context: self.context.clone(), siblings: Vec::new(), lifetime: self.lifetime };
-        Some(vec![Delta { actor_epoch: self.actor_epoch.unwrap_or_default(), removed, written }])
+        Some(Delta { actor_epoch: self.actor_epoch.unwrap_or_default(), removed, written })
     }
 
     fn prune_actors(&mut self, below: &GcBounds<'_>) -> Option<()> {

@@ -1,5 +1,5 @@
-//! The fast path of an index: applies puts, pushes and removals in place, and combines all changes of a batch into one
-//! delta.
+//! The fast path of an index: applies puts, pushes, removals and field deadlines in place, and combines all changes of
+//! a batch into one delta.
 //!
 //! # Contract
 //! The resulting collection equals the one that [`Object::edit`] would produce. A sibling that is written and removed
@@ -9,11 +9,13 @@
 use super::Indexed;
 use super::entry::IndexEntry;
 use crate::domain::causality::{Dot, Hlc};
-use crate::domain::collection::{Change, Member, Write};
+use crate::domain::collection::{Change, Kind, Member, Write};
 use crate::domain::object::delta::{Delta, Removed};
 use crate::domain::object::edit::{Editor, MIDDLE, NotEdited, step};
+use crate::domain::object::field_expiry::FieldExpiry;
 use crate::domain::object::value::Held;
 use crate::domain::object::{Object, Sibling};
+use std::collections::BTreeMap;
 
 /// In-place changes that have not yet been turned into a delta.
 #[derive(Debug, Default)]
@@ -26,6 +28,8 @@ pub struct Unlogged {
     written: Vec<Sibling<Held>>,
     /// The timestamps of members that were written and then removed in this batch.
     undone: Vec<Hlc>,
+    /// The preexisting fields whose deadlines were changed.
+    rescheduled: BTreeMap<Dot, Sibling<Held>>,
 }
 
 impl Unlogged {
@@ -40,14 +44,24 @@ impl Unlogged {
 
     /// The number of siblings that were written or removed.
     pub fn siblings(&self) -> usize {
-        self.removed.len() + self.written.len()
+        self.removed.len() + self.written.len() + self.rescheduled.len()
     }
 
     fn has_written(&self, dot: Dot) -> bool {
         self.first.is_some_and(|first| dot.hlc >= first)
     }
 
+    fn note_rescheduled(&mut self, field: Sibling<Held>) {
+        match self.written.binary_search_by_key(&field.dot, |sibling| sibling.dot) {
+            Ok(at) => self.written[at] = field,
+            Err(_) => drop(self.rescheduled.insert(field.dot, field)),
+        }
+    }
+
     fn note_gone(&mut self, entry: IndexEntry) {
+        if entry.field_expiry().is_set() {
+            self.rescheduled.remove(&entry.dot);
+        }
         match self.has_written(entry.dot) {
             true => self.undone.push(entry.dot.hlc),
             false => self.removed.push(Removed { dot: entry.dot, name: Some(entry.into_name()) }),
@@ -67,7 +81,7 @@ fn is_ordered_mix(changes: &[Change]) -> bool {
 }
 
 impl Indexed {
-    /// Applies a simple write in place. It must consist of puts and pushes, of removals, or of a stream's mix of both.
+    /// Applies a simple write in place. It must consist of puts, pushes and deadlines, of removals, or of a stream's mix of both.
     /// It must name no member with rivals, and leave at least one member untouched. For any other write, this returns
     /// `false` and changes nothing.
     /// After an error, discard the index if it has [changed](Indexed::changes).
@@ -82,20 +96,39 @@ impl Indexed {
         let may_remove = removes || is_ordered_mix(changes);
         let is_simple = |change: &Change| match change {
             Change::Put(member) => !self.has_rival(&member.name),
+            Change::PutExpiring(Member { name, .. }, _) | Change::Expire(name, _) => {
+                self.kind == Kind::Hash && !self.has_rival(name)
+            }
             Change::Remove(name) => may_remove && !self.has_rival(name),
             Change::PushHead(_) | Change::PushTail(_) => true,
             Change::Add(..) | Change::Insert { .. } => false,
         };
-        if *kind != self.kind || changes.len() >= self.len() || !changes.iter().all(is_simple) {
+        let available = if removes { self.live_len(editor.now_ms) } else { self.len() };
+        if *kind != self.kind || changes.len() >= available || !changes.iter().all(is_simple) {
             return Ok(false);
         }
-        let length = self.len();
+        let (length, now_ms, mut deadlines_set) = (self.len(), editor.now_ms, None);
         for change in changes {
             let gone = match change {
                 Change::Remove(name) => self.rescored(name, |index| index.take_entry(name, |_| true)),
-                Change::Put(Member { name, value }) => {
+                Change::Put(Member { name, value }) | Change::PutExpiring(Member { name, value }, _) => {
                     let dot = self.begin_write(editor, unlogged)?;
-                    self.write_member(name, IndexEntry::new(dot, editor.writer, self.newest, name, value), unlogged)
+                    let entry = IndexEntry::new(dot, editor.writer, self.newest, name, value);
+                    self.write_member(name, entry.expiring(FieldExpiry::initial(dot.hlc, change.deadline())), unlogged)
+                }
+                Change::Expire(name, deadline) => {
+                    let field = self.entry(name).map(|entry| entry.sibling(self.kind));
+                    let Some(mut field) = field.filter(|field| !field.field_expiry.has_passed(now_ms)) else {
+                        continue;
+                    };
+                    let set = match deadlines_set {
+                        Some(set) => set,
+                        None => *deadlines_set.insert(self.begin_write(editor, unlogged)?.hlc),
+                    };
+                    field.field_expiry = FieldExpiry::new(set, *deadline);
+                    self.replace_entry(name, IndexEntry::of(&field));
+                    unlogged.note_rescheduled(field);
+                    None
                 }
                 Change::PushHead(value) | Change::PushTail(value) => {
                     let dot = self.begin_write(editor, unlogged)?;
@@ -135,15 +168,20 @@ impl Indexed {
     /// Writes a member and returns the entry that it replaced.
     fn write_member(&mut self, name: &[u8], entry: IndexEntry, unlogged: &mut Unlogged) -> Option<IndexEntry> {
         unlogged.written.push(entry.sibling(self.kind));
-        self.rescored(name, |index| index.put_entry(entry))
+        self.replace_entry(name, entry)
     }
 
     /// Combines all in-place changes into one delta, or returns `None` if there were none. Call this before changing
     /// the index in any other way.
-    pub fn delta_of(&self, Unlogged { first, removed, written: mut siblings, mut undone }: Unlogged) -> Option<Delta> {
+    pub fn delta_of(&self, unlogged: Unlogged) -> Option<Delta> {
+        let Unlogged { first, mut removed, written: mut siblings, mut undone, rescheduled } = unlogged;
         first?;
         undone.sort_unstable();
         siblings.retain(|sibling| undone.binary_search(&sibling.dot.hlc).is_err());
+        if !rescheduled.is_empty() {
+            removed.extend(rescheduled.values().map(Removed::of));
+            siblings.splice(0..0, rescheduled.into_values());
+        }
         // A remaining tombstone is the latest write, so appending it preserves dot order.
         siblings.extend(self.tombstones.iter().cloned());
         let written = Object { context: self.context.clone(), siblings, lifetime: self.lifetime };

@@ -90,24 +90,36 @@ impl Piece {
     }
 }
 
-/// The newest member of each writer.
+/// The newest member of each writer, and the hash fields that expire first and last.
 #[derive(Default)]
-pub(super) struct Writers(BTreeMap<NodeTag, IndexEntry>);
+pub(super) struct Writers {
+    newest: BTreeMap<NodeTag, IndexEntry>,
+    first_to_end: Option<IndexEntry>,
+    last_to_end: Option<IndexEntry>,
+}
 
 impl Writers {
     pub(super) fn note(&mut self, entry: &IndexEntry) {
-        if self.0.get(&entry.writer).is_none_or(|newest| newest.dot < entry.dot) {
-            self.0.insert(entry.writer, entry.clone());
+        if self.newest.get(&entry.writer).is_none_or(|newest| newest.dot < entry.dot) {
+            self.newest.insert(entry.writer, entry.clone());
+        }
+        let end = entry.field_expiry().end();
+        if end < self.first_to_end.as_ref().map_or(u64::MAX, |first| first.field_expiry().end()) {
+            self.first_to_end = Some(entry.clone());
+        }
+        if self.last_to_end.as_ref().is_none_or(|last| end > last.field_expiry().end()) {
+            self.last_to_end = Some(entry.clone());
         }
     }
 
     /// The [sample](Indexed::sample) of an index whose entries have all been noted.
     pub(super) fn sample(&self, indexed: &Indexed) -> Object<Held> {
         let mut sample = Object { lifetime: indexed.newest, ..indexed.past() };
-        sample
-            .siblings
-            .extend(self.0.values().map(|entry| entry.sibling(indexed.kind)).chain(indexed.rivals.iter().cloned()));
+        let ends = self.first_to_end.iter().zip(&self.last_to_end).flat_map(|(first, last)| [first, last]);
+        let entries = self.newest.values().chain(ends);
+        sample.siblings.extend(entries.map(|entry| entry.sibling(indexed.kind)).chain(indexed.rivals.iter().cloned()));
         sample.siblings.sort_unstable_by_key(|sibling| sibling.dot);
+        sample.siblings.dedup_by_key(|sibling| sibling.dot);
         sample
     }
 }

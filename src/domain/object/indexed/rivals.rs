@@ -27,6 +27,14 @@ impl Rivals {
         self.memory_bytes
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.by_name.is_empty()
+    }
+
+    pub(super) fn names(&self) -> impl Iterator<Item = &Bytes> {
+        self.by_name.keys()
+    }
+
     pub(super) fn iter(&self) -> impl Iterator<Item = &Sibling<Held>> {
         self.by_name.values().flatten()
     }

@@ -5,10 +5,9 @@ use super::Indexed;
 use super::entry;
 use crate::domain::allowance::{DECODED_MEMBER_BYTES, Meter};
 use crate::domain::collection::{
-    AccessPattern, Collection, Elements, Ends, Evaluation, Evaluator, FindRanges, Held, INTEGER_SET_MEMBERS_MAX, Kind,
-    Member, Ordered, Request, Rest, Selection, sort_integer_set,
+    AccessPattern, Collection, Elements, Ends, Evaluation, Evaluator, FieldDeadlines, FindRanges, Held,
+    INTEGER_SET_MEMBERS_MAX, Kind, Member, Ordered, Request, Rest, Selection, sort_integer_set,
 };
-use crate::util::btree::Entry;
 use crate::util::codec::integer::parse_integer;
 use bytes::Bytes;
 use std::collections::BTreeSet;
@@ -26,6 +25,8 @@ const SEARCHED_AT_ONCE: usize = 256;
 
 /// The pages of a random sample of up to this size stay in memory.
 const CACHED_SAMPLE_MAX: usize = 64;
+/// Reading a member at a random rank costs about as much as visiting this many in order.
+const DRAW_COST: usize = 64;
 
 /// A cursor of `HSCAN` and related commands is this many leading bits of a name's hash. Lua would round a whole hash when
 /// it prints it.
@@ -86,7 +87,7 @@ impl Indexed {
             return self.unless_failed((evaluator.evaluate_stream)(request, self, now_ms));
         }
         let mut meter = request.allowance.meter();
-        Some((evaluator.evaluate)(request, &self.select(request, &mut meter)?, now_ms))
+        Some((evaluator.evaluate)(request, &self.select(request, &mut meter, now_ms)?, now_ms))
     }
 
     /// The approximate memory use of a command that needs all members.
@@ -96,13 +97,13 @@ impl Indexed {
 
     /// Selects the members that a command needs, and adds a large selection to `meter`. Returns `None` if it needs all
     /// members, or does not get the memory.
-    pub fn select(&self, request: &Request, meter: &mut Meter) -> Option<Selection> {
+    pub fn select(&self, request: &Request, meter: &mut Meter, now_ms: u64) -> Option<Selection> {
         let (mut members, mut rest, mut arguments) = (Vec::new(), None, None);
         let is_scored = self.kind == Kind::SortedSet;
-        let length = self.len();
+        let (length, mut deadlines) = (self.live_len(now_ms), FieldDeadlines::default());
         let mut admit = |count: usize| {
             let fits =
-                count <= SHOWN_MAX || (count < length && meter.add(self.decoded_bytes() / length * count).is_ok());
+                count <= SHOWN_MAX || (count < length && meter.add(self.decoded_bytes() / self.len() * count).is_ok());
             fits.then_some(count)
         };
         match request.needs {
@@ -113,7 +114,12 @@ impl Indexed {
             | AccessPattern::AllIfSmall
             | AccessPattern::Siblings => return None,
             AccessPattern::Number => {}
-            AccessPattern::Named | AccessPattern::Paired { .. } => members = self.named(request.names()?),
+            AccessPattern::Named | AccessPattern::Paired { .. } | AccessPattern::Fields { .. } => {
+                match self.may_have_deadlines() {
+                    true => (members, deadlines) = self.live_named(request.names()?, now_ms),
+                    false => members = self.named(request.names()?),
+                }
+            }
             AccessPattern::First(count) => members.extend(self.members(0..admit(count.min(length))?)),
             AccessPattern::Last(count) => members.extend(self.members(length - admit(count.min(length))?..length)),
             AccessPattern::Ranks { start, end, is_reverse, arguments: naming } => {
@@ -146,15 +152,14 @@ impl Indexed {
                 None => (members, rest) = (self.members(0..1).collect(), Some(Rest::Count(0))),
             },
             AccessPattern::Repeated(count) => {
-                let mut random = random(request.seed);
-                members = self.members_at_ranks(std::iter::repeat_with(|| random(length)).take(admit(count)?))?;
+                members = self.random_members(request.seed, admit(count)?, false, now_ms)?;
                 let mut all = request.arguments.clone();
                 *all.get_mut(2)? = count.to_string().into();
                 arguments = Some(all);
             }
             AccessPattern::Drawn(count) if count >= length && self.is_integer_set() => members = self.integers(),
             AccessPattern::Drawn(count) => {
-                members = self.members_at_ranks(drawn(request.seed, admit(count.min(length))?, length).into_iter())?
+                members = self.random_members(request.seed, admit(count.min(length))?, true, now_ms)?
             }
             AccessPattern::Least(count) if is_scored => members = self.scored(0..admit(count.min(length))?),
             AccessPattern::Greatest(count) if is_scored => {
@@ -185,6 +190,9 @@ impl Indexed {
             AccessPattern::Page { from, count } => {
                 let next;
                 (members, next) = self.page(from, count.clamp(1, SHOWN_MAX));
+                if self.may_have_deadlines() {
+                    (members, deadlines) = self.live_fields(members.iter().map(|member| &member.name), now_ms);
+                }
                 rest = Some(Rest::Cursor(next));
             }
             // The command will fail with a type error, so it needs no members.
@@ -197,7 +205,7 @@ impl Indexed {
         }
         let rest = rest.unwrap_or(Rest::Count(length.saturating_sub(members.len())));
         self.unless_failed(Selection {
-            held: Held::Collection(Collection { kind: self.kind, members }),
+            held: Held::Collection(Collection { kind: self.kind, members, deadlines }),
             rest,
             arguments,
         })
@@ -220,11 +228,38 @@ impl Indexed {
         (members, 0)
     }
 
+    /// Draws `count` of the members that a reader sees, with repetition unless they must be distinct.
+    fn random_members(&self, seed: u64, count: usize, is_distinct: bool, now_ms: u64) -> Option<Vec<Member>> {
+        let (live, mut random) = (Some(self.live_len(now_ms)).filter(|live| *live > 0)?, random(seed));
+        let is_visible = |rank: usize| Some(self.is_visible(self.members.range(rank..rank + 1).next()?.1, now_ms));
+        let mut ranks = Vec::new();
+        if live < self.len() && count * DRAW_COST < live {
+            // Rejection sampling is cheaper than finding all live fields.
+            let mut taken = BTreeSet::new();
+            while ranks.len() < count {
+                let rank = random(self.len());
+                ranks.extend((is_visible(rank)? && (!is_distinct || taken.insert(rank))).then_some(rank));
+            }
+            return self.members_at_ranks(ranks, now_ms);
+        }
+        match is_distinct {
+            true => ranks.extend(drawn(seed, count, live)),
+            false => ranks.resize_with(count, || random(live)),
+        }
+        if live < self.len() {
+            let (mut all, mut visible) = (0usize.., Vec::with_capacity(live));
+            self.members.for_each(|entry| visible.extend(all.next().filter(|_| self.is_visible(entry, now_ms))))?;
+            ranks = ranks.into_iter().map(|offset| visible.get(offset).copied()).collect::<Option<_>>()?;
+        }
+        self.members_at_ranks(ranks, now_ms)
+    }
+
     /// The members at random ranks. A large sample touches most pages, so it does not cache them.
-    fn members_at_ranks(&self, ranks: impl Iterator<Item = usize>) -> Option<Vec<Member>> {
-        let mut ranks: Vec<(usize, usize)> = ranks.zip(0..).collect();
+    fn members_at_ranks(&self, ranks: Vec<usize>, now_ms: u64) -> Option<Vec<Member>> {
+        let shown = |entry: &entry::IndexEntry| self.shown_at(entry, now_ms).map(|(member, _)| member);
+        let mut ranks: Vec<(usize, usize)> = ranks.into_iter().zip(0..).collect();
         if ranks.len() <= CACHED_SAMPLE_MAX {
-            return Some(ranks.into_iter().flat_map(|(rank, _)| self.members(rank..rank + 1)).collect());
+            return ranks.into_iter().map(|(rank, _)| shown(self.members.range(rank..rank + 1).next()?.1)).collect();
         }
         ranks.sort_unstable();
         let mut members = vec![None; ranks.len()];
@@ -233,7 +268,7 @@ impl Indexed {
             self.members.visit(rank..run[run.len() - 1].0 + 1, |_, entry| {
                 while let Some((_, place)) = wanted.next_if(|(own, _)| *own == rank) {
                     // Copy the member, so that it does not keep its page in memory.
-                    members[*place] = Some(entry::Pair::new(entry.pair.name(), &self.shown(entry).value).member());
+                    members[*place] = shown(entry).map(|member| entry::Pair::new(&member.name, &member.value).member());
                 }
                 rank += 1;
             })?;
@@ -261,6 +296,30 @@ impl Indexed {
         let Some(second) = names.next() else { return self.member(first).into_iter().collect() };
         let names: BTreeSet<&Bytes> = [first, second].into_iter().chain(names).collect();
         names.into_iter().filter_map(|name| self.member(name)).collect()
+    }
+
+    /// Like [`Indexed::live_fields`], for names that may repeat.
+    fn live_named<'a>(
+        &self,
+        names: impl ExactSizeIterator<Item = &'a Bytes>,
+        now_ms: u64,
+    ) -> (Vec<Member>, FieldDeadlines) {
+        match names.len() {
+            1 => self.live_fields(names, now_ms),
+            _ => self.live_fields(names.collect::<BTreeSet<_>>().into_iter(), now_ms),
+        }
+    }
+
+    /// The named fields that have not expired, and their deadlines.
+    fn live_fields<'a>(&self, names: impl Iterator<Item = &'a Bytes>, now_ms: u64) -> (Vec<Member>, FieldDeadlines) {
+        let mut members = Vec::new();
+        let deadlines = names.filter_map(|name| {
+            let (member, deadline) = self.shown_at(&*self.entry(name)?, now_ms)?;
+            members.push(member);
+            deadline.map(|at| (name.clone(), at))
+        });
+        let deadlines = deadlines.collect();
+        (members, deadlines)
     }
 
     /// Finds at least the matches that [`AccessPattern::Equal`] needs, in list order. It searches in chunks from one

@@ -320,8 +320,8 @@ fn listing_is_unaffected_by_later_changes() {
     edit(&mut object, &put(0..5000));
     let mut indexed = Indexed::of(Record { actor_epoch: Some(ACTOR.actor_epoch), object }).unwrap();
     let ranks = |start, end, is_reverse| request(AccessPattern::Ranks { start, end, is_reverse, arguments: 2 });
-    assert!(indexed.listing(&ranks(0, 99, false)).is_none(), "a short range needs no listing");
-    let list = |request| indexed.listing(&request).unwrap();
+    assert!(indexed.listing(&ranks(0, 99, false), 0).is_none(), "a short range needs no listing");
+    let list = |request| indexed.listing(&request, 0).unwrap();
     let (each, rising, falling) =
         (list(request(AccessPattern::Each)), list(ranks(0, -1, false)), list(ranks(1, -1, true)));
     let change = Write::Change(
@@ -440,7 +440,7 @@ fn scan_returns_each_member_once_with_cursors_that_lua_prints_exactly() {
     let (mut from, mut returned) = (0, Vec::new());
     while from != 0 || returned.is_empty() {
         let request = request(AccessPattern::Page { from, count: 3 });
-        let selection = indexed.select(&request, &mut request.allowance.meter()).unwrap();
+        let selection = indexed.select(&request, &mut request.allowance.meter(), 0).unwrap();
         let collection::Held::Collection(page) = selection.held else { panic!("a hash") };
         returned.extend(page.members.into_iter().map(|member| member.name));
         let collection::Rest::Cursor(next) = selection.rest else { panic!("a page has a cursor") };
@@ -455,7 +455,7 @@ fn a_scan_continues_with_the_long_cursors_of_the_previous_release() {
     let indexed = Indexed::of(filled(Kind::Hash, 250)).unwrap();
     let hash = |rank: usize| entry::key(Kind::Hash, &names(&indexed)[rank]).0;
     let request = request(AccessPattern::Page { from: hash(7), count: 3 });
-    let selection = indexed.select(&request, &mut request.allowance.meter()).unwrap();
+    let selection = indexed.select(&request, &mut request.allowance.meter(), 0).unwrap();
     assert_eq!(selection.rest, collection::Rest::Cursor(hash(10)));
 }
 

@@ -24,9 +24,9 @@ impl Share {
         Share::with(object, object.digest(key))
     }
 
-    /// The contribution of a large collection with this expiry and digest.
-    pub fn living(until_ms: Option<u64>, digest: Digest) -> Share {
-        Share { weight: KeyState::until(until_ms), digest, is_tombstone: false }
+    /// The contribution of a large collection with this state and digest.
+    pub fn living(weight: KeyState, digest: Digest) -> Share {
+        Share { weight, digest, is_tombstone: false }
     }
 
     /// The contribution of an object with this digest. `part` must be enough to tell whether it is live, and until

@@ -2,8 +2,10 @@
 
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
+use crate::domain::object::field_expiry::NearestDeadlines;
+use crate::domain::object::indexed::Indexed;
 use crate::domain::object::value::Value;
-use crate::dynamo::expiry_events::Expiry;
+use crate::dynamo::expiry_events::{Expired, Expiry};
 use crate::replica::summary::slot_counter::KeyState;
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -49,11 +51,38 @@ impl ExpiredKeys {
     }
 
     /// Records an expired key.
-    pub(in crate::replica::summary) fn found(&self, key: StorageKey, at_ms: u64, is_replaced: bool) {
-        if at_ms >= self.from_ms() {
+    pub(in crate::replica::summary) fn found<V: Value>(
+        &self,
+        key: StorageKey,
+        object: &Object<V>,
+        at_ms: u64,
+        is_replaced: bool,
+    ) {
+        let what =
+            if object.nearest_deadlines(at_ms).passed == Some(at_ms) { Expired::LastField } else { Expired::Key };
+        self.record(Expiry { key, at_ms, what, is_replaced });
+    }
+
+    /// Records the field that has expired last, if any, in a hash that still exists.
+    pub(in crate::replica::summary) fn found_fields(&self, key: &StorageKey, nearest: NearestDeadlines) {
+        if let Some(at_ms) = nearest.passed {
+            self.record(Expiry { key: key.clone(), at_ms, what: Expired::Fields, is_replaced: false });
+        }
+    }
+
+    /// Records the expired fields of a large hash, before a change that may remove them.
+    #[inline]
+    pub(in crate::replica) fn note_index(&self, key: &StorageKey, indexed: &Indexed, now_ms: u64) {
+        if self.is_watched() && !indexed.is_over(now_ms) {
+            self.found_fields(key, indexed.nearest_deadlines(now_ms));
+        }
+    }
+
+    fn record(&self, expiry: Expiry) {
+        if expiry.at_ms >= self.from_ms() {
             let mut noted = self.noted.lock();
-            if noted.len() < NOTED_MAX {
-                noted.push(Expiry { key, at_ms, is_replaced });
+            if noted.len() < NOTED_MAX && noted.last() != Some(&expiry) {
+                noted.push(expiry);
             }
         }
     }
@@ -68,13 +97,13 @@ impl ExpiredKeys {
     ) {
         let at_ms = KeyState::of(before).until_ms();
         if at_ms == 0 || at_ms > now_ms {
-            return;
+            return self.found_fields(key, before.nearest_deadlines(now_ms));
         }
         // If one of the values remains, the change extended its expiry or affected something else.
         let stays = |dot| after.sibling(&dot).is_some_and(|sibling| sibling.value.is_some());
         let mut values = before.siblings.iter().filter(|sibling| sibling.value.is_some());
         if values.all(|sibling| !stays(sibling.dot)) {
-            self.found(key.clone(), at_ms, true);
+            self.found(key.clone(), before, at_ms, true);
         }
     }
 }

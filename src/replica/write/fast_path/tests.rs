@@ -226,7 +226,7 @@ proptest! {
             let Some(packed) = Packed::of(&bytes) else { continue };
             let (object, totals) = (Object::<Bytes>::decode(&bytes.clone().into()).unwrap(), packed.totals(&key));
             prop_assert_eq!((totals.digest, packed.highest()), (object.digest(&key), object.highest()));
-            if let (Some(pairs), Held::Collection(Collection { kind: Kind::Hash, members })) = (packed.pairs(), object.held(0)) {
+            if let (Some(pairs), Held::Collection(Collection { kind: Kind::Hash, members, .. })) = (packed.pairs(), object.held(0)) {
                 prop_assert!(members.iter().flat_map(|member| [&member.name[..], &member.value]).eq(pairs));
             }
             prop_assert_eq!(totals.may_have_garbage(), object.may_have_garbage());

@@ -107,7 +107,7 @@ proptest! {
         let (own, its) = if other_lags { (&now, &seen) } else { (&seen, &now) };
         let (writer, other) = (holding(own), holding(its));
         let members = (0..members).map(|number| Member { name: format!("{number:030}").into(), value: Bytes::new() });
-        let write = Write::Replace(collection::Held::Collection(Collection { kind: Kind::Set, members: members.collect() }));
+        let write = Write::Replace(collection::Held::Collection(Collection::new(Kind::Set, members.collect())));
         let expiry = new_expires.then(|| wall_ms() + 60_000);
         let work = Work::Write { writes: vec![write.clone()], expiry, if_absent: false };
         let edit = Edit { work, seen: None, is_atomic: false };

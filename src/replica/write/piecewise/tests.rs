@@ -67,7 +67,7 @@ fn stored_entries(replica: &Replica) -> usize {
 
 fn by_score(indexed: &Indexed) -> Vec<(Option<f64>, Bytes)> {
     let request = Request::excerpt(AccessPattern::Least(2 * MEMBERS), []);
-    let selected = indexed.select(&request, &mut request.allowance.meter()).unwrap();
+    let selected = indexed.select(&request, &mut request.allowance.meter(), 0).unwrap();
     let crate::domain::collection::Held::Collection(all) = selected.held else { panic!("no members") };
     all.members.iter().map(|member| (score(&member.value), member.name.slice(..4))).collect()
 }

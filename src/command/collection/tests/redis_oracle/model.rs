@@ -84,7 +84,7 @@ impl Model {
                 };
                 assert!(!changes.is_empty(), "a write must contain a change");
                 changes.into_iter().for_each(|change| self.change(kind, &mut members, change));
-                Held::Collection(Collection { kind, members })
+                Held::Collection(Collection::new(kind, members))
             }
         };
         match held {
@@ -104,6 +104,7 @@ impl Model {
     fn change(&mut self, kind: Kind, members: &mut Vec<Member>, change: Change) {
         let place = |members: &[Member], name: &Bytes| members.iter().position(|member| member.name == *name);
         match change {
+            Change::PutExpiring(..) | Change::Expire(..) => unreachable!("Redis 7 has no field expiry"),
             Change::Put(member) => match place(members, &member.name) {
                 Some(place) => members[place] = member,
                 None => {

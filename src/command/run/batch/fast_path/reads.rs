@@ -21,7 +21,9 @@ pub fn get(outcome: Outcome, now_ms: impl Fn() -> u64) -> Reply {
         return Reply::Bulk(record.slice_ref(string.value));
     }
     reply_or_error(
-        decoded(outcome).map(|object| value_or_null(&object, if object.has_expiry() { now_ms() } else { 0 })),
+        decoded(outcome).map(|object| {
+            value_or_null(&object, if object.has_expiry() || object.has_members() { now_ms() } else { 0 })
+        }),
     )
 }
 
@@ -42,10 +44,10 @@ pub fn hgetall(outcome: Outcome, protocol: Protocol, now_ms: impl Fn() -> u64) -
     reply_or_error(decoded(outcome).and_then(|object| Ok(hash::hgetall(&call, &[object.held(call.now_ms)])?.reply)))
 }
 
-/// The packed object in a record, if it has the given type and has not expired.
+/// The packed object in a record, if it has the given type and nothing in it has expired.
 #[inline]
 fn live(record: &[u8], kind: Option<Kind>, now_ms: impl Fn() -> u64) -> Option<Packed<'_>> {
-    packed_unchecked(record).filter(|held| held.kind() == kind && held.register().1.is_none_or(|at| at > now_ms()))
+    packed_unchecked(record).filter(|held| held.kind() == kind && held.first_deadline().is_none_or(|at| at > now_ms()))
 }
 
 fn decoded(outcome: Outcome) -> Result<Object, Reply> {

@@ -153,7 +153,7 @@ proptest! {
         let root = encoded.write_pages(&mut layout, &mut |page| pages.write(vec![page], &[])).unwrap();
         let paged = Indexed::read(&root, pages).unwrap();
         prop_assert_eq!((paged.record(), paged.bytes(), paged.lowest()), (fresh.record(), fresh.bytes(), fresh.lowest()));
-        prop_assert_eq!((paged.summary(&key), paged.held()), (fresh.summary(&key), fresh.held()));
+        prop_assert_eq!((paged.summary(&key), paged.held(0)), (fresh.summary(&key), fresh.held(0)));
         prop_assert!(paged.scores.range(0..usize::MAX).eq(fresh.scores.range(0..usize::MAX)));
         for gc_watermark in [Hlc(0), Hlc(5), Hlc(1200)] {
             let may = |dot: &Dot| dot.actor != ACTOR || dot.hlc == Hlc(3);
@@ -196,8 +196,8 @@ fn index_with_a_lost_page_refuses_to_return_its_contents() {
         &|indexed| indexed.difference(&key, &outline).is_some(),
         &|indexed| indexed.unseen_by(&Context::new()).is_some(),
         &|indexed| indexed.part(&removal).is_some(),
-        &|indexed| indexed.select(&asked, &mut asked.allowance.meter()).is_some(),
-        &|indexed| indexed.listing(&request(AccessPattern::Each)).and_then(|all| all.members(0, 300)).is_some(),
+        &|indexed| indexed.select(&asked, &mut asked.allowance.meter(), 0).is_some(),
+        &|indexed| indexed.listing(&request(AccessPattern::Each), 0).and_then(|all| all.members(0, 300)).is_some(),
     ];
     for (at, answers) in answers.into_iter().enumerate() {
         kept.reopen();
