@@ -94,7 +94,7 @@ pub async fn write(
             }
             out.digest = of_members(survey.digests.wrapping_add(object.digests()), object.lifetime, key);
             let extensions = if kind == Kind::Stream { stream_extensions(source).await? } else { Vec::new() };
-            let held = Held::Collection(Collection { kind, members: extensions.clone() });
+            let held = Held::Collection(Collection::new(kind, extensions.clone()));
             Record { key: name, held, expiry, older: survey.older, rest: Default::default() }
                 .encode_start(&mut out.bytes);
             match module::format_of(kind) {
