@@ -12,6 +12,7 @@ mod redis {
     mod clients;
     mod cluster_view;
     mod commands;
+    mod field_expiry;
     mod keyspace_events;
     mod protocol;
     mod pubsub;

@@ -25,6 +25,13 @@ COMMANDS = {
         """HGETALL hash; HKEYS hash; HVALS hash; HRANDFIELD hash {part} WITHVALUES; DUMP hash; RESTORE out 0 PAYLOAD;
         COPY hash out; EXPIRE hash {ttl}; EXPIRE hash 9999999 > PERSIST hash >""",
     ),
+    "expiring": (
+        """HLEN expiring; HTTL expiring FIELDS 1 m{i}; HPTTL expiring FIELDS 1 m{i}; HEXPIRETIME expiring FIELDS 1 m{i};
+        HPEXPIRETIME expiring FIELDS 1 m{i}; HEXPIRE expiring 99999 FIELDS 1 m{i}; HPEXPIRE expiring 99999999 FIELDS 1 m{i};
+        HEXPIREAT expiring 4000000000 FIELDS 1 m{i}; HPEXPIREAT expiring 4000000000000 FIELDS 1 m{i}; HPERSIST expiring FIELDS 1 m{i};
+        HGETEX expiring EX 99999 FIELDS 1 m{i}; HSETEX expiring EX 99999 FIELDS 1 m{i} 1; HGETDEL expiring FIELDS 1 m{i}""",
+        "HGETALL expiring; DUMP expiring; RESTORE out 0 PAYLOAD; COPY expiring out",
+    ),
     "set": (
         """SISMEMBER set m{i}; SMISMEMBER set m{i} m1; SCARD set; SRANDMEMBER set -5; SSCAN set 0; SINTER set few;
         SINTERCARD 2 set few; SDIFF few set; SINTERSTORE out set few; SADD set new{i}; SREM set m{i}; SMOVE set out m{i}; SPOP set""",

@@ -7,6 +7,7 @@ PER_REQUEST = 1000
 # The start of a request, and what each element adds to it. `names` is a sorted set with equal scores.
 ELEMENTS: dict[str, tuple[str, Callable[[int], str]]] = {
     "hash": ("HSET hash", lambda at: f" m{at} {at}"),
+    "expiring": ("", lambda at: f"HSETEX expiring EX {10**6 + at} FIELDS 1 m{at} {at}\r\n"),
     "set": ("SADD set", lambda at: f" m{at}"),
     "list": ("RPUSH list", lambda at: f" {at}"),
     "zset": ("ZADD zset", lambda at: f" {at} m{at}"),

@@ -2,6 +2,7 @@
 
 use super::side::Value;
 use crate::command::collection::stream::layout::{self, is_consumer, is_pending};
+use crate::command::rdb::expiring_hash::drop_expired;
 use crate::domain::collection::{Collection, Held, Kind, Member, score};
 use bytes::Bytes;
 use foldhash::HashMap;
@@ -53,11 +54,17 @@ pub fn between(first: &Value, second: &Value) -> Option<Difference> {
     }
 }
 
-/// Whether a key may have expired on one side only.
+/// Whether two values may differ only because a key, or some hash fields, have expired on one side.
 pub fn is_expiring(first: &Value, second: &Value, now_ms: u64) -> bool {
-    [first, second]
-        .iter()
-        .all(|value| !value.exists() || value.record.expiry.is_some_and(|at| at <= now_ms + TOLERANCE_MS))
+let soon = now_ms + TOLERANCE_MS;
+let lasting = |value: &Value| {
+let mut value = value.clone();
+drop_expired(&mut value.record.held, soon);
+if value.exists() { value } else { Value::absent(&value.record.key) }
+};
+let has_deadlines = first.record.field_deadlines() + second.record.field_deadlines() > 0;
+[first, second].iter().all(|value| !value.exists() || value.record.expiry.is_some_and(|at| at <= soon))
+|| (has_deadlines && between(&lasting(first), &lasting(second)).is_none())
 }
 
 /// Whether both values are streams that agree in everything that Redis replicates.
@@ -103,6 +110,6 @@ pub fn edits(wanted: &Collection, present: &Collection) -> (Vec<Member>, Vec<Byt
     let changed = wanted
         .members
         .iter()
-        .filter(|member| !others.remove(&member.name).is_some_and(|old| is_same(old, &member.value)));
+        .filter(|member| !others.remove(&member.name).is_some_and(|old| is_same(old, &member.value)) || wanted.deadlines.get(&member.name) != present.deadlines.get(&member.name));
     (changed.cloned().collect(), others.into_keys().cloned().collect())
 }

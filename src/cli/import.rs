@@ -11,12 +11,13 @@ use super::arguments;
 use super::loader::{Loader, interrupted, steps};
 use super::progress::{Progress, Summary, notice, seconds, shown};
 use super::selection::Selection;
-use super::skipped::{Skipped, drop_expired_fields};
+use super::skipped::Skipped;
 use crate::command::function::check_library;
-use crate::command::rdb::file_reader::{FileReader, Item, Unsupported};
+use crate::command::rdb::file_reader::{FileReader, Item};
 use crate::command::script::catalog;
 use crate::domain::collection::Held;
 use crate::domain::key::DATABASES;
+use crate::runtime::env::wall_ms;
 use aof::RedisFile;
 use clap::ArgMatches;
 use replay::Replayed;
@@ -229,17 +230,17 @@ fn load(loader: &mut Loader, item: Item, skipped: &Skipped<'_>) -> Result<(), St
         }
     };
     let database = database.ok_or("the file has changed since it was checked")?;
-    match (skipped.obstacle(&record, unsupported.as_ref()), unsupported) {
-        (Some(kind @ "field-expiry"), Some(Unsupported::FieldExpiry(times))) => {
+    match skipped.obstacle(&record, unsupported.as_ref()) {
+Some(kind @ "field-expiry") => {
             loader.skip(database, &record.key, kind)?;
-            drop_expired_fields(&mut record, &times);
+            record.drop_field_deadlines(wall_ms())?;
             // A key that holds nothing counts as expired, and keeps its place in the checkpoint's numbering.
             record.expiry = if record.held == Held::Nothing { Some(0) } else { record.expiry };
             loader.add(database, record)
         }
-        (Some(kind), _) => loader.skip(database, &record.key, kind),
-        (None, _) if record.held == Held::Nothing => Ok(()),
-        (None, _) => loader.add(database, record),
+        Some(kind) => loader.skip(database, &record.key, kind),
+        None if record.held == Held::Nothing => Ok(()),
+        None => loader.add(database, record),
     }
 }
 

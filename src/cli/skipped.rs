@@ -8,7 +8,6 @@ use crate::domain::key::KEY_BYTES_MAX;
 use crate::domain::object::edit::STEP_BYTES;
 use crate::domain::object::encode::member_bytes;
 use crate::replica::write::edit::{COLLECTION_BYTES_MAX, COLLECTION_MEMBERS_MAX};
-use crate::runtime::env::wall_ms;
 use clap::ArgMatches;
 
 /// The kinds that `--skip` names.
@@ -42,19 +41,9 @@ impl<'a> Skipped<'a> {
             Some(Unsupported::Oversized) => Some("oversized"),
             Some(Unsupported::Module) => Some("modules"),
             Some(Unsupported::Array) => Some("arrays"),
-            Some(Unsupported::FieldExpiry(_)) => Some("field-expiry"),
-            None => None,
+            None => (self.contains("field-expiry") && record.field_deadlines() > 0).then_some("field-expiry"),
         }
     }
 }
 
-/// Drops the fields of a hash that have expired.
-pub fn drop_expired_fields(record: &mut Record, times: &[Option<u64>]) {
-    if let Held::Collection(hash) = &mut record.held {
-        let (mut times, now_ms) = (times.iter(), wall_ms());
-        hash.members.retain(|_| times.next().copied().flatten().is_none_or(|at| at > now_ms));
-        if hash.members.is_empty() {
-            record.held = Held::Nothing;
-        }
-    }
-}
+

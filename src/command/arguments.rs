@@ -84,7 +84,8 @@ pub enum Form {
 }
 
 impl Form {
-    fn of(argument: &[u8]) -> Option<Form> {
+    /// The form that an option names.
+    pub fn of(argument: &[u8]) -> Option<Form> {
         let forms = [("EX", Form::Ex), ("PX", Form::Px), ("EXAT", Form::ExAt), ("PXAT", Form::PxAt)];
         forms.into_iter().find(|(name, _)| is(argument, name)).map(|(_, form)| form)
     }

@@ -11,6 +11,8 @@ pub mod held;
 pub mod listed;
 pub mod needs;
 pub mod hash;
+pub mod field_options;
+pub mod field_expiry;
 pub mod set;
 pub mod random;
 pub mod many;

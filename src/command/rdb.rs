@@ -6,6 +6,7 @@
 
 mod chunks;
 mod containers;
+pub mod expiring_hash;
 pub mod file_reader;
 pub mod file_writer;
 mod input;

@@ -28,6 +28,7 @@ mod cost;
 mod counters;
 mod dump;
 mod dynamis;
+mod field_expiry;
 mod geo;
 mod hash;
 mod hyperloglog;
@@ -109,6 +110,7 @@ const GROUPS: &[&[Command]] = &[
     scripting::COMMANDS,
     dynamis::COMMANDS,
     hash::COMMANDS,
+    field_expiry::COMMANDS,
     set::COMMANDS,
     sorted_set::COMMANDS,
     sorted_set_range::COMMANDS,

@@ -168,7 +168,9 @@ test("the siblings of a field can be resolved, and binary values survive the edi
   const binary = Buffer.concat([Buffer.from(range(256)), Buffer.from("\\x41 é\r\n\ufeff")]);
   await redis.hset("profile", "name", "Ada");
   for (const value of [binary, "text"]) await redis.call("DYN.SET", "profile", "FIELD", "photo", value, "W", 3);
+  await redis.call("HEXPIRE", "profile", 5 * 86_400, "FIELDS", 1, "photo");
   await openKey("profile");
+  await see(`${KEY} tr`, "in 5\u00a0days");
   await press("Resolve");
   await press("Copy to editor", page.locator(".siblings > *", { hasText: "\\x00\\x01" }));
   await look("field-siblings");
@@ -176,6 +178,7 @@ test("the siblings of a field can be resolved, and binary values survive the edi
   await see(".done", "Replaced 2 siblings");
   assert.deepEqual(await siblings("profile", "FIELD", "photo"), [binary]);
   assert.equal(await redis.hget("profile", "name"), "Ada");
+  assert.ok((await redis.call("HTTL", "profile", "FIELDS", 1, "photo"))[0] > 0, "the merged value keeps the deadline");
 });
 
 test("markup in keys and values stays text", async () => {

@@ -2,6 +2,7 @@
 
 from typing import NamedTuple
 
+from operations.client import Refused
 from operations.connection import Connection
 
 # The database number under which the function libraries are listed.
@@ -14,6 +15,7 @@ class Entry(NamedTuple):
     type: str
     value: object
     deadline: int = -1
+    field_deadlines: tuple[tuple[bytes, int], ...] = ()
 
 
 Contents = dict[tuple[int, bytes], Entry]
@@ -66,6 +68,26 @@ def with_siblings(connection: Connection, key: bytes, entry: Entry) -> Entry:
     return entry._replace(value=fields)
 
 
+def with_field_deadlines(connection: Connection, key: bytes, entry: Entry) -> Entry:
+    fields = sorted(entry.value)
+    try:
+        deadlines = connection("HPEXPIRETIME", key, "FIELDS", len(fields), *fields)
+    except Refused as error:
+        if "unknown command" not in str(error) and "older release" not in str(error):
+            raise
+        return entry
+    return entry._replace(field_deadlines=tuple((field, at) for field, at in zip(fields, deadlines, strict=True) if at > 0))
+
+
+def without_field_deadlines(contents: Contents) -> Contents:
+    return {key: entry._replace(field_deadlines=()) for key, entry in contents.items()}
+
+
+def is_for_redis_7(contents: Contents) -> bool:
+    """Whether Redis 7.0 and Valkey can load an export of these contents."""
+    return not any(entry.field_deadlines for entry in contents.values())
+
+
 def read(connection: Connection, siblings: bool = True, databases: int = 16) -> Contents:
     """Reads all databases and function libraries. Leaves the connection in database 0."""
     contents = {}
@@ -79,6 +101,7 @@ def read(connection: Connection, siblings: bool = True, databases: int = 16) -> 
             # Redis lists a hash whose fields have all expired until it has removed them.
             if value != []:
                 entry = Entry(kind, READERS[kind][2](value), deadline)
+                entry = with_field_deadlines(connection, key, entry) if kind == "hash" else entry
                 contents[database, key] = with_siblings(connection, key, entry) if siblings and key.startswith(SIBLINGS) else entry
     for library in map(pairs, connection("FUNCTION", "LIST", "WITHCODE")):
         contents[FUNCTIONS, library[b"library_name"]] = Entry("library", library[b"library_code"])

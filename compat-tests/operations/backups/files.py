@@ -13,13 +13,15 @@ from operations.stage import Skipped, Stage
 FOLDER = Path(__file__).resolve().parents[4] / "shared/rdb"
 # What the import must refuse in these files unless --skip names it.
 SKIPS = {
-    "own/redis-7.4-unsupported.rdb": ["field-expiry"],
-    "own/redis-8.8-unsupported.rdb": ["arrays", "field-expiry"],
-    "own/valkey-9.1-unsupported.rdb": ["field-expiry"],
-    "hdt3213-rdb/hash_as_listpack_with_hfe.rdb": ["field-expiry"],
-    "hdt3213-rdb/valkey_hash2_with_hfe.rdb": ["field-expiry"],
+    "own/redis-8.8-unsupported.rdb": ["arrays"],
     "redis-rdb-tools/redis_40_with_module.rdb": ["modules"],
 }
+# The short form takes these files in addition to those that Redis 7.0 loads.
+WITH_FIELD_EXPIRY = [
+    *(f"own/{server}-unsupported.rdb" for server in ("redis-7.4", "redis-8.8", "valkey-9.1")),
+    "hdt3213-rdb/hash_as_listpack_with_hfe.rdb",
+    "hdt3213-rdb/valkey_hash2_with_hfe.rdb",
+]
 # No server loads these files without their modules.
 WITH_MODULES = {
     "redis-rdb-tools/redis_40_with_module.rdb": {(0, b"simplekey"): contents.Entry("string", b"someval")},
@@ -47,7 +49,7 @@ def require_folder() -> None:
 def expected_contents(stage: Stage, name: str) -> contents.Contents:
     if name in WITH_MODULES:
         return WITH_MODULES[name]
-    for server in [REDIS_7] if stage.is_short else [REDIS_7, REDIS_8, VALKEY]:
+    for server in (REDIS_7, REDIS_8, VALKEY):
         if (loaded := real_servers.load(stage, server, FOLDER / name)) is not None:
             return {key: entry for key, entry in loaded.items() if entry.type != "array"}
     raise AssertionError(f"no real server loads {name}")
@@ -62,10 +64,11 @@ def batches(stage: Stage) -> list[Batch]:
     """Each run waits for the cluster for some seconds, so the short form combines files. The full form takes them one by one."""
     result: list[Batch] = []
     for name in sorted(str(path.relative_to(FOLDER)) for path in FOLDER.rglob("*.rdb")):
-        if name in (UNREADABLE, DATABASE_20) or (stage.is_short and not is_for_redis_7(name)):
+        if name in (UNREADABLE, DATABASE_20) or (stage.is_short and not is_for_redis_7(name) and name not in WITH_FIELD_EXPIRY):
             continue
         expected = expected_contents(stage, name)
-        batch = next((batch for batch in result if stage.is_short and not batch.expected.keys() & expected.keys()), None)
+        alike = [batch for batch in result if contents.is_for_redis_7(batch.expected) == contents.is_for_redis_7(expected)]
+        batch = next((batch for batch in alike if stage.is_short and not batch.expected.keys() & expected.keys()), None)
         if batch is None:
             result.append(batch := Batch([], {}))
         batch.names.append(name)
@@ -85,7 +88,8 @@ def round_trips(stage: Stage, share: list[Batch]) -> None:
         written = sum(each.summary()["written"] for each in imports)
         contents.assert_same(contents.read(connection), batch.expected, f"the import of {batch.names}")
         assert written == contents.count_keys(batch.expected), f"the summaries of {batch.names} count {written} keys"
-        real_servers.assert_loads(stage, export(cluster), batch.expected, f"the export of {batch.names}")
+        file = export(cluster, is_for_redis_7=contents.is_for_redis_7(batch.expected))
+        real_servers.assert_loads(stage, file, batch.expected, f"the export of {batch.names}")
         connection("FLUSHALL")
         connection("FUNCTION", "FLUSH")
 

@@ -42,7 +42,8 @@ def load(stage: Stage, server: str, file: Path) -> contents.Contents | None:
 
 
 def assert_loads(stage: Stage, file: Path, expected: contents.Contents, what: str) -> None:
-    for server in [REDIS_7] if stage.is_short else [REDIS_7, REDIS_8, VALKEY]:
+    servers = [REDIS_7] if stage.is_short else [REDIS_7, REDIS_8, VALKEY]
+    for server in servers if contents.is_for_redis_7(expected) else [REDIS_8]:
         loaded = load(stage, server, file)
         assert loaded is not None, f"{server} refuses {what} ({file})"
         contents.assert_same(loaded, expected, f"{what} in {server}")

@@ -67,11 +67,11 @@ def manage(stage: Stage, action: str, *options) -> Subcommand:
     return Subcommand(stage, "backup", action, stage.repository, *options)
 
 
-def export(cluster: Cluster, *options, status: int = 0) -> Path:
-    """Runs `redis-cli --rdb`, and `redis-check-rdb` on the file if the export should succeed."""
+def export(cluster: Cluster, *options, status: int = 0, is_for_redis_7: bool = True) -> Path:
+    """Runs `redis-cli --rdb`, and the `redis-check-rdb` of Redis 7.0 on the file if the export should succeed."""
     file = cluster.stage.path("export.rdb")
     cluster.stage.run(["redis-cli", "-h", "127.0.0.1", "-p", cluster.nodes[0].port, *options, "--rdb", file], status=status)
-    if status == 0:
+    if status == 0 and is_for_redis_7:
         assert "RDB looks OK" in cluster.stage.run(["redis-check-rdb", file])
     return file
 

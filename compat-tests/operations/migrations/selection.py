@@ -1,7 +1,7 @@
 """Migrations of a part of the data."""
 
 from operations.backups import contents
-from operations.backups.real_servers import VALKEY
+from operations.backups.real_servers import REDIS_8
 from operations.backups.subcommands import expect
 from operations.connection import Connection
 from operations.migrations.migration import (
@@ -42,20 +42,20 @@ def selected_keys(stage: Stage) -> None:
 
 
 def unsupported_key(stage: Stage) -> None:
-    """A hash gets a field with an expiry time, which Dynamis cannot store."""
-    source = Server(stage, VALKEY)
-    source("HSET", "session", "token", "secret", "user", "ada")
+    """The source gets an array, which Dynamis cannot store."""
+    source = Server(stage, REDIS_8)
     migration, writer = follow(source)
     target = migration.target
-    source("HEXPIRE", "session", 86_400, "FIELDS", 1, "token")
+    source("ARSET", "samples", 0, "first")
     for message in (migration.error(), Migration(source, target, "--mirror").error()):
-        assert "session" in message and "field-expiry" in message, message
+        assert "samples" in message and "arrays" in message, message
 
-    migration = Migration(source, target, "--follow", "--mirror", "--skip", "field-expiry")
+    migration = Migration(source, target, "--follow", "--mirror", "--skip", "arrays")
     migration.wait_until_ready()
-    source("HSET", "session", "user", "grace")
+    source("ARSET", "samples", 1, "second")
     writer.stop()
     expect(migration.cut_over(), repaired=0)
+    source("DEL", "samples")
     wait_until_expired(source)
     contents.assert_same(contents.read(target.connect()), source.read(), "the target")
 

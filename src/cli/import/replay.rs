@@ -50,7 +50,7 @@ impl Drop for Scratch {
 /// The result of a replay.
 pub struct Replayed {
     node: LocalNode,
-    /// The keys that the node could not store completely, each with the reason.
+    /// The keys that the node could not store, each with the reason.
     unsupported: BTreeMap<(u64, Bytes), Unsupported>,
     /// Declared after `node`, so that the node stops before its directory is deleted.
     _scratch: Scratch,
@@ -119,10 +119,8 @@ impl Replayed {
             let (database, mut cursor) = (u64::from(index), Cursor::default());
             while let Some(keys) = node.page(database, &mut cursor)? {
                 node.read_each_spooled(index, &keys, &mut |Value { record, unsupported, .. }| {
-                    let noted = lacking.remove(&(database, record.key.clone()));
                     // A key that the node could not store exists only if it has been written again since.
-                    let unsupported =
-                        unsupported.or(noted.filter(|noted| matches!(noted, Unsupported::FieldExpiry(_))));
+lacking.remove(&(database, record.key.clone()));
                     visit(Item::Key { database, record, unsupported })
                 })?;
             }
@@ -143,12 +141,8 @@ impl Replay<'_> {
                     unsupported = Some(Unsupported::Oversized);
                 }
                 if let Some(unsupported) = unsupported {
-                    let is_kept = matches!(unsupported, Unsupported::FieldExpiry(_));
-                    let unsupported = if is_kept { Unsupported::FieldExpiry(Vec::new()) } else { unsupported };
-                    self.unsupported.insert((database, record.key.clone()), unsupported);
-                    if !is_kept {
-                        return Ok(());
-                    }
+                    self.unsupported.insert((database, record.key), unsupported);
+return Ok(());
                 }
                 if database != self.database {
                     self.run(vec!["SELECT".into(), database.to_string().into()], offset)?;
@@ -173,12 +167,7 @@ impl Replay<'_> {
         } else if command[0].eq_ignore_ascii_case(b"SELECT") {
             self.database = command.get(1).and_then(|index| parse_integer(index)).unwrap_or(0).unsigned_abs();
         }
-        let translated = translate(command, wall_ms());
-        if let Some(key) = translated.field_expiry {
-            self.unsupported.insert((self.database, key), Unsupported::FieldExpiry(Vec::new()));
-        }
-        translated
-            .commands
+        translate(command, wall_ms())
             .iter()
             .try_for_each(|command| self.push(&command.iter().map(|word| &word[..]).collect::<Vec<_>>(), offset))
     }

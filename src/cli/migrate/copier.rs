@@ -12,10 +12,10 @@ use crate::cli::loader::{BATCH_KEYS_MAX, writer};
 use crate::cli::progress::{notice, shown};
 use crate::cli::selection::Selection;
 use crate::cli::side::{Side, Value, index};
-use crate::cli::skipped::{Skipped, drop_expired_fields};
+use crate::cli::skipped::Skipped;
 use crate::cli::source::Source;
 use crate::command::collection::stream::layout::is_group;
-use crate::command::rdb::file_reader::Unsupported;
+use crate::command::rdb::expiring_hash::drop_expired;
 use crate::command::rdb::libraries;
 use crate::command::rdb::record::Record;
 use crate::command::script::catalog;
@@ -117,14 +117,13 @@ impl Copier<'_> {
             if self.skipped.insert(xxh3_64_with_seed(&key, database)) && self.skipped.len() <= NOTICES_MAX {
                 notice(&format!("skipped {kind}: {place}"));
             }
-            match unsupported {
-                Some(Unsupported::FieldExpiry(times)) if kind == "field-expiry" => {
-                    drop_expired_fields(&mut value.record, &times)
-                }
+            match kind {
+"field-expiry" => value.record.drop_field_deadlines(wall_ms())?,
                 _ => value.record.held = Held::Nothing,
             }
         }
-        let is_live = value.exists() && value.record.expiry.is_none_or(|at| at > wall_ms());
+        drop_expired(&mut value.record.held, wall_ms());
+let is_live = value.exists() && value.record.expiry.is_none_or(|at| at > wall_ms());
         Ok(if is_live { value } else { Value::absent(&key) })
     }
 
@@ -136,7 +135,7 @@ impl Copier<'_> {
             {
                 let (changed, removed) = difference::edits(new, &old);
                 writer::write_each(&mut self.target, database, |send| {
-                    steps::edit(wanted, new.kind, &changed, &removed, send)
+                    steps::edit(wanted, new, &changed, &removed, send)
                 })
             }
             _ => writer::write_in_steps(&mut self.target, database, wanted, true),

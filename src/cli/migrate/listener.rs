@@ -178,7 +178,7 @@ impl Listener {
         for database in databases.into_iter().flatten().filter(|database| selection.target(*database).is_some()) {
             for key in keys.iter().filter(|key| selection.matches(key)) {
                 changes.add(database, key.clone(), now);
-                if !matches!(name, b"DEL" | b"UNLINK") {
+                if !matches!(name, b"DEL" | b"UNLINK" | b"HDEL") {
                     changes.written_at = Some(now);
                 }
             }

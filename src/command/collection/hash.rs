@@ -1,6 +1,6 @@
 //! The hash commands. A hash maps fields to values.
 
-use super::held::{bulks, change, members, number, remove, scan};
+use super::held::{bulks, change, field_deadline, members, number, remove, scan};
 use super::names::{Lookup, Names};
 use super::{Call, Effect};
 use crate::command::arguments::{integer, wrong_number_of_arguments};
@@ -128,7 +128,8 @@ pub fn hincrbyfloat(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     let before = value(call, keys)?.map_or(Ok(zero), |text| number(text, "ERR hash value is not a float"))?;
     let after = before.plus(amount).ok_or_else(|| Reply::error("ERR increment would produce NaN or Infinity"))?;
     let text = Bytes::from(after.text());
-    change(Reply::Bulk(text.clone()), HASH, vec![put(&call.arguments[2], text)])
+    let field = Member { name: call.arguments[2].clone(), value: text.clone() };
+    change(Reply::Bulk(text), HASH, vec![Change::put(field, field_deadline(keys, &call.arguments[2]))])
 }
 
 /// `HSCAN key cursor [MATCH pattern] [COUNT count]`

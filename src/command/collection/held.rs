@@ -24,6 +24,11 @@ pub fn members(keys: &[Held], place: usize, kind: Kind) -> Result<&[Member], Rep
     }
 }
 
+/// The deadline of a field of the first key, in Unix milliseconds.
+pub fn field_deadline(keys: &[Held], name: &[u8]) -> Option<u64> {
+    if let [Held::Collection(hash), ..] = keys { hash.deadlines.get(name) } else { None }
+}
+
 /// A count as an integer reply.
 pub fn number(count: usize) -> Reply {
     Reply::Integer(count as i64)

@@ -2,7 +2,7 @@
 //!
 //! # Contract
 //! - `DUMP` serializes the value that `GET` returns, without its siblings or expiry. Redis 7.0 and later can restore
-//!   it.
+//!   it, or Redis 7.4 and later if it is a hash whose fields have deadlines.
 //! - `RESTORE` accepts strings, hashes, sets, sorted sets, lists, streams, JSON documents and Bloom filters from Redis 5
 //!   to 8 and from Valkey. For any other type, the error names the type.
 //! - Without `REPLACE`, `RESTORE` is a transaction, like `SETNX`. With `REPLACE`, it writes like `SET`.
@@ -12,6 +12,7 @@
 use crate::command::CommandContext;
 use crate::command::arguments::target::{Target, or_reply, put, put_held};
 use crate::command::arguments::{Form, integer, is, syntax_error};
+use crate::command::rdb::expiring_hash::drop_expired;
 use crate::command::rdb::{module, payload};
 use crate::command::step::Step;
 use crate::command::string::substrings::value_bytes_max;
@@ -107,7 +108,8 @@ impl Restored {
         let mut meter = allowance.meter();
         let held = payload::open_metered(&arguments[3], limit, &mut meter);
         let claim = meter.finish()?;
-        let held = held.map_err(|error| Reply::error(format!("ERR {error}")))?;
+        let mut held = held.map_err(|error| Reply::error(format!("ERR {error}")))?;
+drop_expired(&mut held, now_ms);
         let form = if absolute { Form::PxAt } else { Form::Px };
         // An expiry that overflows counts as no expiry.
         let expiry = form.absolute_ms(amount, now_ms).filter(|_| amount > 0).and_then(|at| u64::try_from(at).ok());
@@ -124,7 +126,7 @@ impl Restored {
     }
 
     fn is_past(&self, now_ms: u64) -> bool {
-        self.expiry.is_some_and(|at| at <= now_ms)
+        self.held == Held::Nothing || self.expiry.is_some_and(|at| at <= now_ms)
     }
 }
 

@@ -151,7 +151,7 @@ fn inspect_with_read(read: Operation, what: impl FnOnce(&Excerpt) -> Reply + Sen
 
 /// The encoding that Redis 7.2 would use, if a collection has `omitted` members in addition to these.
 pub fn encoding_of(held: &Held, omitted: usize, config: &Config) -> &'static str {
-    let Collection { kind, members, .. } = match held {
+    let Collection { kind, members, deadlines } = match held {
         Held::Nothing => return "none",
         Held::String(value) => return encoding_of_string(value),
         Held::Collection(collection) => collection,
@@ -177,7 +177,7 @@ pub fn encoding_of(held: &Held, omitted: usize, config: &Config) -> &'static str
                 "hashtable"
             }
         }
-        Kind::Hash if is_small("hash-max-listpack-entries", "hash-max-listpack-value") => "listpack",
+        Kind::Hash if is_small("hash-max-listpack-entries", "hash-max-listpack-value") => if deadlines.is_empty() { "listpack" } else { "listpackex" },
         Kind::Hash => "hashtable",
         Kind::SortedSet if is_small("zset-max-listpack-entries", "zset-max-listpack-value") => "listpack",
         Kind::SortedSet => "skiplist",

@@ -7,8 +7,8 @@
 //!   value. No unmerged write is lost, and `GET` returns the same value for the new key as it did for the old one. The
 //!   copies are new writes, so a context read from the old key does not cover them.
 //! - The previous value of the new key is replaced as by `SET`, except where Redis would reject the command.
-//! - A collection is copied whole, with every live sibling of each member. This takes one write unless it is very
-//!   large.
+//! - A collection is copied whole, with every live sibling of each member and the deadlines of hash fields. This takes
+//!   one write unless it is very large.
 //! - Where a command cannot be isolated, other clients may briefly see both keys, but never neither. If the old key
 //!   changes meanwhile it is kept, and the error says how far the command got.
 
@@ -17,7 +17,7 @@ use crate::command::arguments::target::{Target, acknowledged, got, or_reply, put
 use crate::command::arguments::{database, is, syntax_error};
 use crate::command::failure;
 use crate::command::step::{Operations, Outcomes, Step, Then};
-use crate::domain::collection::{Collection, Held};
+use crate::domain::collection::{Collection, Held, Kind};
 use crate::domain::object::watch_version::WatchVersion;
 use crate::domain::object::{Object, paged_bytes_min};
 use crate::dynamo::message::operation::{Basis, Edit, OperationKind, Outcome, Work};
@@ -165,7 +165,8 @@ impl Carried {
     fn of(object: &Object, now_ms: u64) -> Option<Carried> {
         if let Some(kind) = object.shown(now_ms)?.kind() {
             let members = object.all_members(kind, now_ms);
-            return Some(Carried::Collection(Collection::new(kind, members), object.expiry(now_ms)));
+let deadlines = if kind == Kind::Hash { object.field_deadlines(now_ms) } else { Default::default() };
+return Some(Carried::Collection(Collection { kind, members, deadlines }, object.expiry(now_ms)));
         }
         let mut values = object.shown_siblings(now_ms).map(|(sibling, value)| (value, sibling.expiry.1));
         Some(Carried::Strings { oldest: values.next()?, others: values.collect() })

@@ -9,6 +9,7 @@
 //! [`crate::coordinator::expiry_events`] publishes the events for expired keys.
 
 pub mod switch;
+mod field_expiry;
 mod rules;
 mod trace;
 

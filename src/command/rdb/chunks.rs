@@ -1,6 +1,7 @@
 //! Decodes a large collection of an RDB file a few items at a time. Each chunk is decoded as a value of its own.
 
-use super::payload::{TYPE_EXPIRING_HASH, holds_stream, open_with_field_expiry};
+use super::expiring_hash;
+use super::payload::{holds_stream, open_value};
 use super::reader::{Limits, take_bytes, take_length};
 use super::spool::{Collector, Spool};
 use super::stream::Decoder;
@@ -17,21 +18,19 @@ pub(super) struct Chunks {
     kind: Kind,
     stream: Decoder,
     members: Collector,
-    /// Fields that have expired by this time are dropped.
-    now_ms: u64,
-    pub(super) has_field_expiry: bool,
+    
 }
 
 impl Chunks {
-    pub(super) fn new(number: u8, now_ms: u64) -> Chunks {
+    pub(super) fn new(number: u8) -> Chunks {
         let (stream, members) = Default::default();
-        Chunks { number, start: None, kind: Kind::Stream, stream, members, now_ms, has_field_expiry: false }
+        Chunks { number, start: None, kind: Kind::Stream, stream, members }
     }
 
     /// Decodes `count` items. The first chunk also contains the start of the value.
     pub(super) fn add(&mut self, count: u64, bytes: &mut Bytes, limits: &mut Limits<'_>) -> Option<()> {
         if self.start.is_none() {
-            self.start = take_bytes(bytes, if self.number == TYPE_EXPIRING_HASH { 8 } else { 0 });
+            self.start = take_bytes(bytes, if self.number == expiring_hash::TYPE { 8 } else { 0 });
             take_length(bytes)?;
         }
         let mut value = self.start.as_ref()?.to_vec();
@@ -41,14 +40,9 @@ impl Chunks {
         if holds_stream(&[self.number]) {
             return self.stream.nodes(&mut value, limits).map(|entries| self.members.extend(entries));
         }
-        let (Held::Collection(mut chunk), times) = open_with_field_expiry(self.number, &mut value, limits)? else {
-            return None;
-        };
-        self.has_field_expiry |= times.iter().any(Option::is_some);
-        let mut times = times.into_iter();
-        chunk.members.retain(|_| times.next().flatten().is_none_or(|at| at > self.now_ms));
+        let Held::Collection(chunk) = open_value(self.number, &mut value, limits)? else { return None };
         self.kind = chunk.kind;
-        self.members.extend(chunk.members);
+        self.members.extend_with_deadlines(chunk.members, &chunk.deadlines);
         Some(())
     }
 

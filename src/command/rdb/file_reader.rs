@@ -18,7 +18,6 @@ use super::record::{AUXILIARY, EXPIRY_MS, Older, Record, SIBLINGS, open_siblings
 use super::spool::Spool;
 use crate::domain::allowance::{Account, Allowance, Claim, Refused};
 use crate::domain::collection::Held;
-use crate::runtime::env::wall_ms;
 use bytes::Bytes;
 use std::io::{self, BufRead, ErrorKind};
 use std::sync::Arc;
@@ -46,7 +45,7 @@ pub struct Unreadable {
     pub problem: String,
 }
 
-/// Why Dynamis cannot store a key, or part of it.
+/// Why Dynamis cannot store a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Unsupported {
     /// The value belongs to a module, and its type or encoding is not built in.
@@ -55,9 +54,7 @@ pub enum Unsupported {
     Array,
     /// The value is too large to decode.
     Oversized,
-    /// The value is a hash whose fields expire at these times, in Unix milliseconds. A hash that was read in chunks has
-    /// no times here, and has already lost its expired fields.
-    FieldExpiry(Vec<Option<u64>>),
+    
 }
 
 /// One item of a file.
@@ -287,8 +284,8 @@ impl<R: BufRead> FileReader<R> {
         }
         let open = |bytes: &mut Bytes, limits: &mut Limits<'_>| match (number, &bytes[..]) {
             // Redis skips the empty collections that some of its releases have saved.
-            (1..=5 | 14 | 18, [0]) => Some((Held::Nothing, Vec::new())),
-            _ => payload::open_with_field_expiry(number, bytes, limits),
+            (1..=5 | 14 | 18, [0]) => Some(Held::Nothing),
+            _ => payload::open_value(number, bytes, limits),
         };
         let (held, unsupported) = match number {
             module::TYPE => match self.decode(what, |bytes, limits| Some(module::open(bytes, limits)))? {
@@ -299,8 +296,7 @@ impl<R: BufRead> FileReader<R> {
             },
             28 => (Held::Nothing, Some(Unsupported::Array)),
             _ => match self.decode(what, open)? {
-                Some((held, times)) if times.iter().all(Option::is_none) => (held, None),
-                Some((held, times)) => (held, Some(Unsupported::FieldExpiry(times))),
+                Some(held) => (held, None),
                 None => return Ok(None),
             },
         };
@@ -315,7 +311,7 @@ impl<R: BufRead> FileReader<R> {
         mut count: u64,
         what: &dyn Fn() -> String,
     ) -> io::Result<Option<Decoded>> {
-        let (mut chunks, mut fits) = (Chunks::new(number, wall_ms()), true);
+        let (mut chunks, mut fits) = (Chunks::new(number), true);
         loop {
             self.budget.0.store(0, Relaxed);
             fits = fits
@@ -332,9 +328,8 @@ impl<R: BufRead> FileReader<R> {
             self.input.stream_end(number)?;
             fits = fits && self.decode(what, |bytes, limits| chunks.end_stream(bytes, limits))?.is_some();
         }
-        let unsupported = chunks.has_field_expiry.then(|| Unsupported::FieldExpiry(Vec::new()));
         let (held, rest) = chunks.finish();
-        Ok(fits.then_some((held, rest, unsupported)))
+        Ok(fits.then_some((held, rest, None)))
     }
 }
 

@@ -9,6 +9,7 @@ pub(super) const SELECT: u8 = 254;
 pub(super) const END: u8 = 255;
 
 /// RDB version 9, the latest that Redis 6.2 accepts. Later servers also accept their newer types in such a file.
+/// An export sends its header before it knows which types it contains.
 const HEADER: &[u8] = b"REDIS0009";
 
 /// Whether a [`FileWriter`] wrote the file that starts with these bytes. Redis puts auxiliary fields after this header.

@@ -7,7 +7,8 @@ use super::module::{
     self,
     format::{END, Format, Section},
 };
-use super::payload::put_members;
+use super::expiring_hash;
+use super::payload::{put_members, type_of};
 use super::record::{Older, Record};
 use super::stream::{self, put_consumer_start, put_counters, put_group_start, put_nodes, put_pending};
 use super::stream_producers;
@@ -18,7 +19,7 @@ use crate::coordinator::Coordinator;
 use crate::coordinator::request::acks::AckLog;
 use crate::domain::allowance::Allowance;
 use crate::domain::causality::Dot;
-use crate::domain::collection::{AccessPattern, Collection, Held, Kind, Member, Request};
+use crate::domain::collection::{AccessPattern, Collection, FieldDeadlines, Held, Kind, Member, Request};
 use crate::domain::key::StorageKey;
 use crate::domain::object::digest::{Digest, of_members};
 use crate::domain::object::indexed::pieces::whole_bytes_max;
@@ -95,12 +96,13 @@ pub async fn write(
             out.digest = of_members(survey.digests.wrapping_add(object.digests()), object.lifetime, key);
             let extensions = if kind == Kind::Stream { stream_extensions(source).await? } else { Vec::new() };
             let held = Held::Collection(Collection::new(kind, extensions.clone()));
-            Record { key: name, held, expiry, older: survey.older, rest: Default::default() }
-                .encode_start(&mut out.bytes);
+            let number = if survey.earliest.is_some() { expiring_hash::TYPE } else { type_of(&held) };
+Record { key: name, held, expiry, older: survey.older, rest: Default::default() }
+                .encode_start(&mut out.bytes, number);
             match module::format_of(kind) {
                 Some(format) => write_module(source, format, &mut out).await?,
                 None if kind == Kind::Stream => write_stream(source, &extensions, &mut out).await?,
-                None => write_members(source, survey.count, &mut out).await?,
+                None => write_members(source, survey.count, survey.earliest, &mut out).await?,
             }
             return out.send(true).await;
         }
@@ -144,6 +146,9 @@ struct Survey {
     nodes: usize,
     digests: u128,
     older: Vec<Older>,
+/// The deadlines of the hash fields of one part. The survey of several parts keeps only the earliest one.
+deadlines: FieldDeadlines,
+earliest: Option<u64>,
     /// The dot, type and expiry time of the newest live member.
     newest: Option<(Dot, Kind, Option<u64>)>,
 }
@@ -179,7 +184,9 @@ fn shown(part: Object, kind: Kind, now_ms: u64) -> (Vec<Member>, Survey) {
         }
     }
     let count = members.len();
-    (members, Survey { count, nodes: count.div_ceil(NODE_ENTRIES), digests: part.digests(), older, newest })
+let deadlines = if kind == Kind::Hash { part.field_deadlines(now_ms) } else { FieldDeadlines::default() };
+let earliest = expiring_hash::earliest(&deadlines);
+    (members, Survey { count, nodes: count.div_ceil(NODE_ENTRIES), digests: part.digests(), older, deadlines, earliest, newest })
 }
 
 /// A collection as readers see it.
@@ -203,6 +210,7 @@ impl<'a> Source<'a> {
             all.nodes += part.nodes;
             all.digests = all.digests.wrapping_add(part.digests);
             all.older.extend(part.older);
+all.earliest = all.earliest.into_iter().chain(part.earliest).min();
             all.newest = all.newest.max(part.newest);
         }
         Ok(all)
@@ -235,12 +243,12 @@ impl List<'_> {
     }
 }
 
-async fn write_members(source: Source<'_>, count: usize, out: &mut Output) -> Result<(), Failed> {
-    put_length(&mut out.bytes, count as u64);
-    let mut parts = source.copies.parts(&[]);
-    while let Some((members, _)) = source.next(&mut parts).await? {
-        out.send_if_full().await?;
-        put_members(&mut out.bytes, source.kind, &members);
+async fn write_members(source: Source<'_>, count: usize, earliest: Option<u64>, out: &mut Output) -> Result<(), Failed> {
+match earliest { Some(earliest) => expiring_hash::put_start(&mut out.bytes, earliest, count), None => put_length(&mut out.bytes, count as u64), }
+let mut parts = source.copies.parts(&[]);
+while let Some((members, part)) = source.next(&mut parts).await? {
+out.send_if_full().await?;
+match earliest { Some(earliest) => expiring_hash::put_fields(&mut out.bytes, earliest, &members, &part.deadlines), None => put_members(&mut out.bytes, source.kind, &members), }
     }
     Ok(())
 }

@@ -21,19 +21,15 @@
 //!   0xc0 i8 · 0xc1 i16 · 0xc2 i32      a little-endian integer that stands for its decimal digits
 //!   0xc3 length length bytes           LZF: compressed length, uncompressed length, compressed bytes
 //! ```
-//! The hash types that support field expiry are accepted if no field has an expiry:
-//! ```text
-//! 24 (Redis)    u64 earliest expiry, a length, then for each field its expiry as a length (0: none), name and value
-//! 25 (Redis)    u64 earliest expiry, then a listpack with each field's name, value and expiry (0: none)
-//! 22 (Valkey)   a length, then for each field its name, value and expiry as an i64 (-1: none)
-//! ```
+//! A hash whose fields have deadlines has [a type of its own](super::expiring_hash), and version 12.
+//!
 //! As in Redis, extra bytes between the value and the version are ignored. The string encoding is the same in every RDB
 //! version; later versions only add other types and per-key module metadata.
 
 use super::module::{self, format::Problem};
 use super::reader::{INT8, INT16, INT32, Limits, open_string, take, take_bytes, take_length};
 use super::writer::{put_length, put_raw_string};
-use super::{containers, stream};
+use super::{containers, expiring_hash, stream};
 use crate::command::arguments::parse_integer;
 use crate::domain::allowance::{Allowance, Meter};
 use crate::domain::collection::{self, Collection, Held, Kind, Member};
@@ -56,11 +52,7 @@ const TYPE_SET: u8 = 2;
 const TYPE_HASH: u8 = 4;
 const TYPE_SORTED_SET: u8 = 5;
 const TYPE_SORTED_SET_OF_TEXT: u8 = 3;
-const TYPE_VALKEY_EXPIRING_HASH: u8 = 22;
-pub(super) const TYPE_EXPIRING_HASH: u8 = 24;
-const TYPE_EXPIRING_LISTPACK: u8 = 25;
 
-const EXPIRING_HASH: &str = "hash with field expiry";
 
 /// The size of the trailing version and checksum.
 pub const FOOTER_BYTES: usize = 10;
@@ -98,13 +90,13 @@ pub fn pack(value: &[u8]) -> Vec<u8> {
     sealed(out)
 }
 
-/// Encodes a collection in the plain encoding of its type, which every Redis reads.
+/// Encodes a collection in the oldest plain encoding that can hold it.
 pub fn pack_collection(collection: &Collection) -> Vec<u8> {
     let bytes: usize = collection.members.iter().map(|member| member.name.len() + member.value.len() + 18).sum();
     let mut out = Vec::with_capacity(bytes + 1 + 9 + FOOTER_BYTES);
     out.push(type_of_collection(collection));
     put_collection(&mut out, collection);
-    sealed(out)
+sealed_as(out, if collection.deadlines.is_empty() { RDB_VERSION } else { expiring_hash::VERSION })
 }
 
 /// The RDB type number for a value.
@@ -116,7 +108,8 @@ fn type_of_collection(collection: &Collection) -> u8 {
     match collection.kind {
         Kind::List => TYPE_LIST,
         Kind::Set => TYPE_SET,
-        Kind::Hash => TYPE_HASH,
+        Kind::Hash if collection.deadlines.is_empty() => TYPE_HASH,
+Kind::Hash => expiring_hash::TYPE,
         Kind::SortedSet => TYPE_SORTED_SET,
         Kind::Stream => stream::type_of(&collection.members),
         _ => module::TYPE,
@@ -131,7 +124,11 @@ pub(super) fn put_collection(out: &mut Vec<u8>, collection: &Collection) {
     if collection.kind == Kind::Stream {
         return stream::pack(out, &collection.members);
     }
-    put_length(out, collection.members.len() as u64);
+    if let Some(earliest) = expiring_hash::earliest(&collection.deadlines) {
+expiring_hash::put_start(out, earliest, collection.members.len());
+return expiring_hash::put_fields(out, earliest, &collection.members, &collection.deadlines);
+}
+put_length(out, collection.members.len() as u64);
     put_members(out, collection.kind, &collection.members);
 }
 
@@ -154,8 +151,9 @@ pub(super) fn put_members(out: &mut Vec<u8>, kind: Kind, members: &[Member]) {
 }
 
 /// Adds version and checksum.
-pub(super) fn sealed(mut out: Vec<u8>) -> Vec<u8> {
-    out.extend_from_slice(&RDB_VERSION.to_le_bytes());
+pub(super) fn sealed(out: Vec<u8>) -> Vec<u8> { sealed_as(out, RDB_VERSION) }
+
+fn sealed_as(mut out: Vec<u8>, version: u16) -> Vec<u8> { out.extend_from_slice(&version.to_le_bytes());
     let checksum = CRC.checksum(&out);
     out.extend_from_slice(&checksum.to_le_bytes());
     out
@@ -200,54 +198,19 @@ pub fn open_metered(payload: &Bytes, limit: u64, meter: &mut Meter) -> Result<He
         });
     }
     let fields_may_expire = match version {
-        VALKEY_VERSION => number == TYPE_VALKEY_EXPIRING_HASH,
-        _ => matches!(number, TYPE_EXPIRING_HASH | TYPE_EXPIRING_LISTPACK),
+        VALKEY_VERSION => number == expiring_hash::TYPE_VALKEY,
+        _ => matches!(number, expiring_hash::TYPE | expiring_hash::TYPE_LISTPACK),
     };
     if let Some(name) = unsupported_type(number).filter(|_| !fields_may_expire) {
         return Err(Unopened::Type(name));
     }
-    let (held, times) = open_with_field_expiry(number, &mut bytes, &mut limits).ok_or(Unopened::Content)?;
-    if times.iter().all(Option::is_none) { Ok(held) } else { Err(Unopened::Type(EXPIRING_HASH)) }
-}
-
-/// Reads a value of type `number`. If it is a hash whose fields may expire, also returns when each of them does.
-pub(super) fn open_with_field_expiry(
-    number: u8,
-    bytes: &mut Bytes,
-    limits: &mut Limits<'_>,
-) -> Option<(Held, Vec<Option<u64>>)> {
-    let (mut items, mut times) = (Vec::new(), Vec::new());
-    match number {
-        TYPE_EXPIRING_LISTPACK => {
-            take::<8>(bytes)?;
-            for field in containers::listpack(open_string(bytes, limits)?, limits)?.chunks(3) {
-                let [name, value, time] = field else { return None };
-                items.extend([name.clone(), value.clone()]);
-                times.push(Some(parse_integer(time)?.cast_unsigned()).filter(|time| *time != 0));
-            }
-        }
-        TYPE_EXPIRING_HASH => {
-            let earliest = u64::from_le_bytes(take(bytes)?);
-            for _ in 0..take_length(bytes)? {
-                times.push(take_length(bytes)?.checked_sub(1).map(|later| earliest.saturating_add(later)));
-                items.extend([open_string(bytes, limits)?, open_string(bytes, limits)?]);
-            }
-        }
-        TYPE_VALKEY_EXPIRING_HASH => {
-            for _ in 0..take_length(bytes)? {
-                items.extend([open_string(bytes, limits)?, open_string(bytes, limits)?]);
-                times.push(u64::try_from(i64::from_le_bytes(take(bytes)?)).ok());
-            }
-        }
-        _ => return open_value(number, bytes, limits).map(|held| (held, times)),
-    }
-    containers::collected(Kind::Hash, items).map(|hash| (Held::Collection(hash), times))
+    open_value(number, &mut bytes, &mut limits).ok_or(Unopened::Content)
 }
 
 /// The name of an unsupported RDB type, or `None` if the type is supported or unknown.
 fn unsupported_type(number: u8) -> Option<&'static str> {
     Some(match number {
-        22..=25 => EXPIRING_HASH,
+        22..=25 => "hash in the format of a release candidate",
         6 => "module's value",
         28 => "Redis array",
         243 => "key with module metadata",
@@ -290,14 +253,15 @@ pub fn holds_extended_stream(payload: &Bytes) -> bool {
 }
 
 /// Reads the value at the start of `bytes`, whose type has this number.
-fn open_value(number: u8, bytes: &mut Bytes, limits: &mut Limits<'_>) -> Option<Held> {
+pub(super) fn open_value(number: u8, bytes: &mut Bytes, limits: &mut Limits<'_>) -> Option<Held> {
     let (kind, items) = match number {
         TYPE_STRING => return open_string(bytes, limits).map(Held::String),
         TYPE_LIST => (Kind::List, open_strings(bytes, 1, limits)?),
         TYPE_SET => (Kind::Set, open_strings(bytes, 1, limits)?),
         TYPE_HASH => (Kind::Hash, open_strings(bytes, 2, limits)?),
         TYPE_SORTED_SET | TYPE_SORTED_SET_OF_TEXT => return open_scores(bytes, number, limits),
-        _ if holds_stream(&[number]) => return stream::open(number, bytes, limits).map(Held::Collection),
+        expiring_hash::TYPE | expiring_hash::TYPE_LISTPACK | expiring_hash::TYPE_VALKEY => return expiring_hash::open(number, bytes, limits).map(Held::Collection),
+_ if holds_stream(&[number]) => return stream::open(number, bytes, limits).map(Held::Collection),
         number => containers::open(number, bytes, limits)?,
     };
     containers::collected(kind, items).map(Held::Collection)

@@ -3,7 +3,7 @@
 //! A key is checked completely before any of it is written, and may have to be written twice. Both would otherwise need
 //! all members in memory. The file has no name, so it disappears with the process.
 
-use crate::domain::collection::{Collection, Kind, MEMBER_BYTES, Member};
+use crate::domain::collection::{Collection, FieldDeadlines, Kind, MEMBER_BYTES, Member};
 use crate::runtime::env::random_u64;
 use bytes::Bytes;
 use std::fs::File;
@@ -23,6 +23,9 @@ enum Piece {
     InMemory(Bytes),
 }
 
+/// Some members, and the deadlines of the hash fields among them.
+pub type Members = (Vec<Member>, FieldDeadlines);
+
 /// A sequence of members. Clones share the file.
 #[derive(Clone, Debug, Default)]
 pub struct Spool {
@@ -31,11 +34,13 @@ pub struct Spool {
     pub members: usize,
     /// The size of their names and values.
     pub bytes: usize,
+/// The number of hash fields that have a deadline.
+pub deadlines: usize,
 }
 
 impl Spool {
     /// Reads the members, one piece at a time.
-    pub fn pieces(&self) -> impl Iterator<Item = Result<Vec<Member>, String>> {
+    pub fn pieces(&self) -> impl Iterator<Item = Result<Members, String>> {
         let decode = |bytes: &[u8]| postcard::from_bytes(bytes).map_err(io::Error::other);
         let read = move |piece: &Piece| match piece {
             Piece::InMemory(bytes) => decode(bytes),
@@ -49,10 +54,10 @@ impl Spool {
             .map(move |piece| read(piece).map_err(|error| format!("cannot read a temporary file: {error}")))
     }
 
-    fn push(&mut self, members: &[Member]) {
-        let bytes = postcard::to_allocvec(members).expect("a slice of byte strings can be encoded");
+    fn push(&mut self, (members, deadlines): &Members) { let bytes = postcard::to_allocvec(&(members, deadlines)).expect("a slice of byte strings can be encoded");
         self.pieces.push(self.append(&bytes).unwrap_or_else(|| Piece::InMemory(bytes.into())));
         self.members += members.len();
+self.deadlines += deadlines.iter().len();
         self.bytes += members.iter().map(|member| member.name.len() + member.value.len()).sum::<usize>();
     }
 
@@ -84,21 +89,25 @@ impl Eq for Spool {}
 /// Gathers the members of one collection. It keeps the first piece in memory, and spools the others.
 #[derive(Default)]
 pub(super) struct Collector {
-    first: Option<Vec<Member>>,
+    first: Option<Members>,
     rest: Spool,
     /// The piece that is being filled, and its memory.
     piece: Vec<Member>,
+deadlines: Vec<(Bytes, u64)>,
     bytes: usize,
 }
 
 impl Collector {
-    pub(super) fn extend(&mut self, members: Vec<Member>) {
+    pub(super) fn extend(&mut self, members: Vec<Member>) { self.extend_with_deadlines(members, &FieldDeadlines::default()); }
+
+pub(super) fn extend_with_deadlines(&mut self, members: Vec<Member>, deadlines: &FieldDeadlines) {
         for member in members {
             if self.bytes >= PIECE_BYTES {
                 self.end_piece();
             }
             self.bytes += member.name.len() + member.value.len() + MEMBER_BYTES;
-            self.piece.push(member);
+            self.deadlines.extend(deadlines.get(&member.name).map(|at| (member.name.clone(), at)));
+self.piece.push(member);
         }
     }
 
@@ -108,7 +117,7 @@ impl Collector {
     }
 
     fn end_piece(&mut self) {
-        let piece = std::mem::take(&mut self.piece);
+        let piece: Members = (std::mem::take(&mut self.piece), self.deadlines.drain(..).collect());
         self.bytes = 0;
         match self.first {
             None => self.first = Some(piece),
@@ -119,10 +128,10 @@ impl Collector {
     /// Returns the first members and the others, or `None` if there are no members.
     pub(super) fn finish(mut self, kind: Kind) -> Option<(Collection, Spool)> {
         self.end_piece();
-        let mut members = self.first.filter(|first| !first.is_empty())?;
+        let (mut members, deadlines) = self.first.filter(|(first, _)| !first.is_empty())?;
         if kind == Kind::Stream {
             members.sort_by(|one, other| one.name.cmp(&other.name));
         }
-        Some((Collection::new(kind, members), self.rest))
+        Some((Collection { kind, members, deadlines }, self.rest))
     }
 }

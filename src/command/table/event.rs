@@ -12,6 +12,8 @@ pub enum Emits {
     Fixed(Event),
     /// An event that depends on the arguments, for each key that it changes.
     Chosen(fn(&[Bytes]) -> Option<Event>),
+    /// The events of a command that changes the deadlines of hash fields. They depend on what it finds.
+    FieldExpiry,
     /// The generic events of a command that copies a whole value to another key.
     Transfer {
         /// The event for the source, unless the source stays.
@@ -50,7 +52,7 @@ impl Emits {
         match self {
             Emits::Fixed(event) => Some(event),
             Emits::Chosen(choose) => choose(arguments),
-            Emits::Nothing | Emits::Transfer { .. } => None,
+            Emits::Nothing | Emits::FieldExpiry | Emits::Transfer { .. } => None,
         }
     }
 }

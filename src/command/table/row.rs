@@ -10,6 +10,7 @@ use super::place::Find;
 use super::place::Keys;
 use crate::command::arguments::{has_option, is};
 use crate::command::collection::blocking::FindBlock;
+use crate::command::collection::field_options;
 use crate::command::collection::in_place::InPlace;
 use crate::command::collection::needs::FindAccessPattern;
 use crate::command::collection::stream::layout::EvaluateStream;
@@ -165,7 +166,8 @@ impl Command {
         match self.name {
             _ if self.has_condition(arguments) => false,
             "set" => !["XX", "GET", "KEEPTTL"].iter().any(|option| has_option(arguments, 3, option)),
-            "zadd" | "geoadd" => {
+            "hsetex" => field_options::is_blind(arguments),
+"zadd" | "geoadd" => {
                 let first = arguments.iter().skip(2).find(|argument| !is(argument, "CH"));
                 first.is_none_or(|first| !["NX", "XX", "GT", "LT", "INCR"].iter().any(|option| is(first, option)))
             }

@@ -61,7 +61,7 @@ pub fn events(entry: &Entry, arguments: &[Bytes], reply: &Reply, trace: &Trace) 
     }
     misses(entry, arguments, trace, &mut events);
     for (key, reported) in &trace.reported {
-        reported.names().for_each(|(class, name)| events.add(class, name, key));
+        reported.iter().for_each(|(class, name)| events.add(*class, name, key));
     }
     match (command.emits, command.multi_key, &trace.keys[..]) {
         (Emits::Transfer { from: left, to: arrived }, _, [from, to]) if to.written.is_some() => {

@@ -6,6 +6,7 @@
 //! - If a command is evaluated on a node that stores its key, the members are counted before and after the command, in
 //!   the same step.
 
+use super::field_expiry::{self, Action, OWN_REQUEST};
 use crate::command::arguments::has_option;
 use crate::command::collection::stream::event::Events;
 use crate::command::run::collection;
@@ -13,6 +14,7 @@ use crate::command::run::collection::excerpt::Excerpt;
 use crate::command::run::collection::report::Report;
 use crate::command::run::update::Facts;
 use crate::command::step::{Operations, Outcomes, Step, Then};
+use crate::command::table::event::Emits;
 use crate::command::table::{Found, find};
 use crate::domain::collection::{Change, EncodedReply, Held, Kind, Query, Request, Write};
 use crate::domain::key::StorageKey;
@@ -70,8 +72,8 @@ pub struct Trace {
     pub positions: foldhash::HashMap<StorageKey, usize>,
     /// Every read, and whether it found anything.
     pub reads: Vec<(StorageKey, bool)>,
-    /// The events that a stream command has reported for its keys.
-    pub reported: Vec<(StorageKey, Events)>,
+    /// The class and name of the events that depend on what the command has found in a key.
+    pub reported: Vec<(StorageKey, Vec<(u8, &'static str)>)>,
     /// Whether the command may change collections based on the members that it has read.
     pub needs_names: bool,
 }
@@ -168,10 +170,15 @@ impl Trace {
                 }
                 edited.result = EditResult::Replies(vec![answer]);
             }
-            (What::Reports, Outcome::Edited(edited)) => {
+            (What::FieldExpiry(action), Outcome::Edited(edited)) => {
+let all = edited.result.replies();
+self.reported.push((key.clone(), action.events(all)));
+edited.result = EditResult::Replies(Vec::from_iter(all.get(OWN_REQUEST).cloned()));
+}
+(What::Reports, Outcome::Edited(edited)) => {
                 if let EditResult::Replies(replies) = &mut edited.result {
                     let reported = replies.iter_mut().flatten().filter_map(Events::take);
-                    self.reported.extend(reported.map(|events| (key.clone(), events)));
+                    self.reported.extend(reported.map(|events| (key.clone(), events.names().collect())));
                 }
             }
             (What::ReportsChange, Outcome::Edited(edited)) => {
@@ -245,6 +252,8 @@ enum What {
     Reports,
     /// The command was asked for a [`Report`].
     ReportsChange,
+    /// The command was surrounded by reads of its fields' deadlines.
+    FieldExpiry(Action),
     /// The command may have been surrounded by auxiliary commands.
     Counts {
         /// Whether the first and last commands are auxiliary ones that count the members.
@@ -344,7 +353,11 @@ fn surround(requests: &mut Vec<Request>) -> What {
         Report::ask_for(&mut request.arguments);
         return What::ReportsChange;
     }
-    let event = entry.command.emits.event(&arguments).map(|event| event.name);
+    if matches!(entry.command.emits, Emits::FieldExpiry) {
+*requests = field_expiry::surround(request);
+return What::FieldExpiry(Action::of(&arguments));
+}
+let event = entry.command.emits.event(&arguments).map(|event| event.name);
     let counting = match entry.command.group.kind() {
         Some(Kind::Hash) => "hlen",
         Some(Kind::Set) => "scard",

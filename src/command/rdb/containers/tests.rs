@@ -132,15 +132,18 @@ fn listpack_entries_decode_with_either_trailer() {
 }
 
 #[test]
-fn field_expiry_encodings_are_accepted_only_if_no_field_expires() {
-    let open = |parts: &[&[u8]], version| payload::open(&sealed(&parts.concat(), version), LIMIT);
-    let (hash, expiring) = (Ok(collection(Kind::Hash, &["f=v"])), Err(Unopened::Type("hash with field expiry")));
-    let (earliest, field) = (&[7; 8][..], &b"\x01f\x01v"[..]);
-    for (deadline, expected) in [(0, &hash), (9, &expiring)] {
-        assert_eq!(&open(&[b"\x18", earliest, &[1, deadline], field], 12), expected);
-        let listpack = b"\x0f\x0f\0\0\0\x03\0\x81f\x02\x81v\x02";
-        assert_eq!(&open(&[b"\x19", earliest, listpack, &[deadline, 1, 0xff]], 12), expected);
-    }
-    assert_eq!(open(&[b"\x16\x01", field, &[0xff; 8]], 80), hash);
-    assert_eq!(open(&[b"\x16\x01", field, earliest], 80), expiring);
+fn every_encoding_of_field_expiry_yields_the_deadline() {
+let deadline = |parts: &[&[u8]], version| match payload::open(&sealed(&parts.concat(), version), LIMIT) {
+Ok(Held::Collection(hash)) if hash.value(b"f").is_some_and(|value| value == "v") => hash.deadlines.get(b"f"),
+other => panic!("{other:?}"),
+};
+let (earliest, field) = (&7_u64.to_le_bytes()[..], &b"\x01f\x01v"[..]);
+let listpack = b"\x0f\x0f\0\0\0\x03\0\x81f\x02\x81v\x02";
+for (offset, absolute, expected) in [(0, 0, None), (3, 9, Some(9))] {
+assert_eq!(deadline(&[b"\x18", earliest, &[1, offset], field], 12), expected);
+assert_eq!(deadline(&[b"\x19", earliest, listpack, &[absolute, 1, 0xff]], 12), expected);
+}
+for (time, expected) in [(-1, None), (9, Some(9)), (i64::MAX, Some((1 << 46) - 1))] {
+assert_eq!(deadline(&[b"\x16\x01", field, &time.to_le_bytes()], 80), expected);
+}
 }

@@ -76,8 +76,8 @@ fn error_names_the_unsupported_type() {
         refused.to_string(),
         "Bad data format: the payload holds a module's value, which Dynamis does not support"
     );
-    let expiring = sealed(b"\x18\x01\0\0\0\0\0\0\0\x01\x01\x01f\x01v", 12);
-    assert_eq!(open(&expiring, LIMIT), Err(Unopened::Type("hash with field expiry")));
+    let candidate = sealed(b"\x16\x01\x01\x01f\x01v", 12);
+assert_eq!(open(&candidate, LIMIT), Err(Unopened::Type("hash in the format of a release candidate")));
 }
 
 #[test]

@@ -3,7 +3,7 @@
 import { abridged, boundary, readable, toBytes } from "./bytes.js";
 import { TooLargeError, attempt, run } from "./client.js";
 import { badge, button, html, note, table } from "./dom.js";
-import { counted, size } from "./format.js";
+import { counted, duration, size } from "./format.js";
 import { paged } from "./pages.js";
 import { asText } from "./resp.js";
 import { TEXT_PAGE_BYTES, bytesOf, resolver } from "./siblings.js";
@@ -71,6 +71,8 @@ async function collectionPage(key, cursor, count = PAGE_ROWS) {
     const { rows, next } = (await read?.(key, cursor, count)) ?? { rows: [], next: null };
     const names = hasSiblings ? rows.map(([name]) => toBytes(name)) : [];
     const versions = await attempt(names.map((name) => ["DYN.GET", key.name, "FIELD", name]), key.database);
+    const expiries = key.type === "hash" ? await fieldExpiries(key, names) : [];
+    const headings = [...columns, ...(expiries.length > 0 ? ["Expires"] : []), "Conflict"];
     const detail = html("div", { tabindex: -1 });
     const open = (/** @type {Node} */ content) => {
       detail.replaceChildren(content);
@@ -83,13 +85,26 @@ async function collectionPage(key, cursor, count = PAGE_ROWS) {
         " ",
         button("Resolve", () => open(resolver(key, names[index], context, values.map(toBytes)))),
       ];
-      return [...row.map((value) => cell(toBytes(value), open)), siblings];
+      return [...row.map((value) => cell(toBytes(value), open)), ...expiries.slice(index, index + 1), siblings];
     });
-    return { content: html("div", {}, table("Contents", [...columns, "Conflict"], cells), detail), next };
+    return { content: html("div", {}, table("Contents", headings, cells), detail), next };
   } catch (error) {
     if (error instanceof TooLargeError && count > 1) return collectionPage(key, cursor, Math.floor(count / 5) || 1);
     throw error;
   }
+}
+
+/**
+ * Says when each field expires. The list is empty if none does, or if the user or the cluster cannot run HPTTL.
+ * @param {OpenKey} key
+ * @param {Uint8Array[]} names
+ * @returns {Promise<string[]>}
+ */
+async function fieldExpiries(key, names) {
+  if (names.length === 0) return [];
+  const [leftMs] = await attempt([["HPTTL", key.name, "FIELDS", names.length, ...names]], key.database);
+  if (!Array.isArray(leftMs) || leftMs.every((ms) => ms < 0)) return [];
+  return leftMs.map((ms) => (ms < 0 ? "" : `in ${duration(ms / 1000)}`));
 }
 
 /**
