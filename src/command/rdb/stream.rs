@@ -167,7 +167,7 @@ pub fn open(number: u8, bytes: &mut Bytes, limits: &mut Limits<'_>) -> Option<Co
     let mut members = decoder.nodes(bytes, limits)?;
     decoder.finish(number, bytes, limits, &mut |more| members.extend(more))?;
     members.sort_by(|one, other| one.name.cmp(&other.name));
-    Some(Collection { kind: Kind::Stream, members })
+    Some(Collection::new(Kind::Stream, members))
 }
 
 /// Whether an encoded stream needs one of the [`LATER_TYPES`]. It decodes nothing, and so takes no memory.
