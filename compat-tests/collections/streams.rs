@@ -1,5 +1,8 @@
 //! Streams in a cluster, in pages and in `DUMP` payloads.
 
+mod idempotency;
+mod random;
+
 use crate::harness::cluster::Cluster;
 use crate::harness::resp::{Connection, Value, request};
 use crate::harness::table::{check, words};
@@ -166,4 +169,28 @@ fn all_blocked_consumers_get_an_error_when_their_stream_expires() {
     for mut consumer in consumers {
         assert!(consumer.receive().unwrap().error().starts_with("NOGROUP "));
     }
+}
+
+#[test]
+fn blocked_clients_get_released_idle_and_last_entries() {
+    let cluster = Cluster::start(5, &[]);
+    let [mut plain, mut claimer, mut reader, mut writer] = [0, 0, 0, 1].map(|at| cluster.connect(at));
+    let block = |client: &mut Connection, line: &str, count: usize| {
+        client.send_lines(&[line]);
+        let field = format!("\nblocked_clients:{count}");
+        wait::until("the client is blocked", 10, || cluster.connect(0).done("INFO clients").text().contains(&field));
+    };
+    let received = |client: &mut Connection| ids(&client.receive().unwrap().items()[0].items()[1]);
+    block(&mut reader, "XREAD BLOCK 0 STREAMS s +", 1);
+    writer.run_lines(["MULTI", "XADD s 1 f v", "XADD s 2 f v", "XGROUP CREATE s g 0", "EXEC"]);
+    assert_eq!(received(&mut reader), ["2-0"]);
+    writer.done("XREADGROUP GROUP g ann STREAMS s >");
+    // This client has waited longest, but cannot take pending entries.
+    block(&mut plain, "XREADGROUP GROUP g bob BLOCK 0 STREAMS s >", 1);
+    block(&mut claimer, "XREADGROUP GROUP g cy BLOCK 0 CLAIM 1000000 STREAMS s >", 2);
+    writer.done("XNACK s g FAIL IDS 1 2");
+    assert_eq!(received(&mut claimer), ["2-0"]);
+    writer.run_lines(["XACK s g 2", "XCLAIM s g ann 0 1"]);
+    claimer.send_lines(&["XREADGROUP GROUP g cy BLOCK 0 CLAIM 300 STREAMS s >"]);
+    assert_eq!(received(&mut claimer), ["1-0"]);
 }
