@@ -28,7 +28,8 @@ fn cluster_with_stream() -> (Cluster, Vec<usize>) {
 /// Sends an `XADD` whose entry is large enough to be recognized on the links, and returns once it is on its way.
 fn start_adding(cluster: &Cluster, connection: &mut Connection, number: i64) -> String {
     const BYTES: u64 = 60_000;
-    let (line, before) = (format!("XADD s IDMP p {number} * f {}", "v".repeat(BYTES as usize)), cluster.links().bytes());
+    let (line, before) =
+        (format!("XADD s IDMP p {number} * f {}", "v".repeat(BYTES as usize)), cluster.links().bytes());
     connection.send_lines(&[&line]);
     wait::until("the entry is sent to another node", 30, || cluster.links().bytes() >= before + BYTES);
     line
@@ -93,7 +94,9 @@ fn the_settings_apply_to_new_streams_on_every_node() {
     cluster.connect(0).done("XADD old * f v");
     cluster.connect(0).done("CONFIG SET stream-idmp-duration 500 stream-idmp-maxsize 2");
     for mut connection in (0..3).map(|node| cluster.connect(node)) {
-        wait::until("the settings arrive", 30, || !connection.done("CONFIG GET stream-idmp-*").to_string().contains("100"));
+        wait::until("the settings arrive", 30, || {
+            !connection.done("CONFIG GET stream-idmp-*").to_string().contains("100")
+        });
     }
     let mut connection = cluster.connect(1);
     connection.done("XGROUP CREATE grouped g $ MKSTREAM");
