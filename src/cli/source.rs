@@ -5,6 +5,7 @@
 //! - A failed read is retried or is an error. It never counts as an absent key.
 //! - With a [`History`], it reads only from primaries that continue that history, and checks this on every connection.
 
+mod documents;
 pub mod history;
 pub mod identity;
 mod topology;
@@ -13,8 +14,9 @@ use super::cluster::RetryBudget;
 use super::connection::{Connection, Endpoint, Shapes, encode, is_permanent};
 use super::progress::shown;
 use super::side::{Cursor, Side, Value, pipelines, runs};
-use crate::command::rdb::file_reader::read_payload;
-use crate::command::rdb::libraries;
+use crate::command::rdb::file_reader::{Unsupported, read_payload};
+use crate::command::rdb::{libraries, module};
+use crate::domain::collection::Kind;
 use crate::domain::key::{DATABASES, slot};
 use crate::resp::reply::Reply;
 use crate::runtime::env::wall_ms;
@@ -36,6 +38,9 @@ const BATCH_BYTES_MAX: usize = 1 << 20;
 
 /// After this many redirections of one key, the shards disagree, and it is retried later.
 const REDIRECTIONS_MAX: usize = 5;
+
+/// How often a key is read again because it changed its type between `DUMP` and `JSON.GET`.
+const REREADS_MAX: usize = 32;
 
 /// The most bytes of function libraries that are read from one server.
 const LIBRARY_BYTES_MAX: usize = 256 << 20;
@@ -355,6 +360,7 @@ impl Server {
                 (_, reply) if redirection(&reply).is_some() => Ok(reply),
                 // Hosted services often forbid `MEMORY USAGE`, and the size is only a hint.
                 ("MEMORY", Reply::Error(_)) => Ok(Reply::Null),
+                ("JSON.GET", Reply::Error(line)) if documents::is_other_type(&line) => Ok(Reply::Null),
                 ("PTTL", Reply::Integer(left @ 0..)) => Ok(Reply::Array(vec![Reply::Integer(wall_ms() as i64 + left)])),
                 (_, reply) => accepted(reply),
             }
@@ -388,9 +394,15 @@ impl Side for Source {
     }
 
     fn read(&mut self, database: u64, keys: &[Bytes]) -> Result<Vec<Value>, String> {
+        self.read_values(database, keys, REREADS_MAX)
+    }
+}
+
+impl Source {
+    fn read_values(&mut self, database: u64, keys: &[Bytes], rereads: usize) -> Result<Vec<Value>, String> {
         let commands: Commands =
             |server| if server.has_expiry_time { &[&["DUMP"], &["PEXPIRETIME"]] } else { &[&["DUMP"], &["PTTL"]] };
-        let value = |(key, replies): (&Bytes, Vec<Reply>)| {
+        let value = |(key, replies): (&Bytes, &Vec<Reply>)| {
             let [Reply::Bulk(payload), expiry] = &replies[..] else { return Ok(Value::absent(key)) };
             // A time that was computed from `PTTL` is wrapped in an array.
             let (expiry, is_approximate) =
@@ -402,6 +414,20 @@ impl Side for Source {
                 .map_err(|error| format!("cannot decode the key {} in database {database}: {error}", shown(key)))?;
             Ok(Value { record, unsupported, is_approximate })
         };
-        keys.iter().zip(self.exchange(database, keys, commands)?).map(value).collect()
+        let dumps = self.exchange(database, keys, commands)?;
+        let mut values = keys.iter().zip(&dumps).map(value).collect::<Result<Vec<Value>, String>>()?;
+        let is_unread_document = |at: &usize| {
+            values[*at].unsupported == Some(Unsupported::Module) && module::holds(&dumps[*at][0].bulk(), Kind::Json)
+        };
+        let (places, unread): (Vec<usize>, Vec<Bytes>) =
+            (0..values.len()).filter(is_unread_document).map(|at| (at, keys[at].clone())).unzip();
+        for (at, replies) in places.into_iter().zip(self.exchange(database, &unread, |_| &[&["JSON.GET"]])?) {
+            if !documents::complete(&mut values[at], &replies)? {
+                let unstable = || format!("the key {} keeps changing its type; try again", shown(&keys[at]));
+                let rereads = rereads.checked_sub(1).ok_or_else(unstable)?;
+                values[at] = self.read_values(database, &keys[at..=at], rereads)?.remove(0);
+            }
+        }
+        Ok(values)
     }
 }

@@ -22,6 +22,7 @@ pub mod sort;
 pub mod geo;
 pub mod hyperloglog;
 pub mod in_place;
+pub mod json;
 
 use crate::domain::allowance::Allowance;
 use crate::domain::collection::{Held, Ordered, Write};

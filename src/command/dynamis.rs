@@ -12,12 +12,13 @@
 //! - A context that cannot be decoded causes an error and changes nothing. These commands never guess what a client has
 //!   seen.
 //! - Options may appear in any order, and the last of a repeated option wins. A malformed command issues no operations.
-//! - Each member of a collection has its own siblings; see [`field`].
+//! - Each member of a collection has its own siblings; see [`field`]. For JSON, see [`document`].
 //! - [`policy`] implements `DYN.QUORUM` and `DYN.DATABASE`. [`cluster`] implements `DYN.RING`, `DYN.MEMBERS` and
 //!   `DYN.EXPLAIN`.
 
 pub mod backup;
 pub mod cluster;
+mod document;
 mod field;
 mod options;
 pub mod policy;
@@ -111,6 +112,9 @@ fn dynamo_target(context: &mut CommandContext, key: &Bytes) -> Result<Target, Re
 
 fn set_at(mut target: Target, arguments: &[Bytes], copies: u8, now_ms: u64) -> Result<Step, Reply> {
     let options = WriteOptions::read(&arguments[3..], copies)?;
+    if options.is_document {
+        return document::set(target, &arguments[2], options);
+    }
     let expiry = options.lifetime.moment(now_ms, "dyn.set")?;
     let basis = options.context.map_or(Basis::Nothing, Basis::given);
     let mut put = Put { value: Some(arguments[2].clone()), expiry, basis, id: options.id.map(Box::new) };
@@ -149,12 +153,17 @@ fn write(target: Target, put: Put) -> Step {
 
 fn got_siblings(outcomes: Outcomes, now_ms: u64) -> Reply {
     reply_or_error(got_one(outcomes).and_then(|object| {
-        string(&object, now_ms)?;
+        if !document::is_shown(&object, now_ms) {
+ string(&object, now_ms)?;
+}
         Ok(context_and_values(&object, now_ms))
     }))
 }
 
 fn context_and_values(object: &Object, now_ms: u64) -> Reply {
+    if document::is_shown(object, now_ms) {
+ return document::context_and_values(object, now_ms);
+}
     let context = match &object.context {
         context if context.is_empty() => Reply::Null,
         context => Reply::text(token::encode(context)),

@@ -31,6 +31,7 @@ mod dynamis;
 mod geo;
 mod hash;
 mod hyperloglog;
+mod json;
 mod keys;
 mod list;
 mod pubsub;
@@ -118,6 +119,7 @@ const GROUPS: &[&[Command]] = &[
     sort::COMMANDS,
     geo::COMMANDS,
     hyperloglog::COMMANDS,
+    json::COMMANDS,
 ];
 
 static TABLE: LazyLock<Table> = LazyLock::new(Table::build);

@@ -5,6 +5,7 @@
 //!   dot. For a set member, it returns 1 for each write that added the member.
 //! - `DYN.SET` replaces exactly the values that its context covers. Without a context, it adds a sibling. Other members
 //!   are not affected.
+//! - A JSON document is the member with the empty name. A restore adds its siblings in this way.
 //! - Lists are not supported. If the key does not exist, `DYN.SET` creates a hash field.
 //! - Some argument lists can also be read as the string value `FIELD` followed by options. That reading applies unless
 //!   the key holds a hash, a set or a sorted set.
@@ -13,6 +14,7 @@ use super::options::{WriteOptions, wrote};
 use crate::command::arguments::double::double;
 use crate::command::arguments::target::{Target, got_one, reply_or_error};
 use crate::command::arguments::{Lifetime, is, syntax_error};
+use crate::command::collection::json::normalize;
 use crate::command::failure;
 use crate::command::run::collection::excerpt;
 use crate::command::step::{Outcomes, Step, Then};
@@ -37,11 +39,12 @@ pub fn named(arguments: &[Bytes]) -> Option<(&Bytes, &[Bytes])> {
 /// The value that represents membership in a set.
 const IS_MEMBER: &[u8] = b"1";
 
-/// The key's collection type, or `None` if the key is missing. Fails unless it is a hash, a set or a sorted set.
-fn kind<V: Value>(object: &Object<V>, now_ms: u64) -> Result<Option<Kind>, Reply> {
+/// The key's collection type, or `None` if the key is missing. Fails unless that type can have such a member.
+fn kind<V: Value>(object: &Object<V>, name: &[u8], now_ms: u64) -> Result<Option<Kind>, Reply> {
     match object.shown(now_ms).map(|shown| shown.kind()) {
         None => Ok(None),
         Some(Some(kind @ (Kind::Hash | Kind::Set | Kind::SortedSet))) => Ok(Some(kind)),
+        Some(Some(Kind::Json)) if name.is_empty() => Ok(Some(Kind::Json)),
         Some(_) => Err(Reply::error(failure::WRONG_TYPE)),
     }
 }
@@ -73,7 +76,7 @@ pub fn context_and_values(object: &Object, name: &[u8], now_ms: u64) -> Result<R
         context if context.is_empty() => Reply::Null,
         context => Reply::text(token::encode(context)),
     };
-    let kind = kind(object, now_ms)?;
+    let kind = kind(object, name, now_ms)?;
     let siblings = kind.map(|kind| object.siblings_of(kind, name, now_ms)).unwrap_or_default();
     let shown = |value: Bytes| match kind {
         Some(Kind::SortedSet) => score(&value).map_or(Reply::Null, Reply::Double),
@@ -97,7 +100,7 @@ pub fn set(
     let (name, value, writer) = (name.clone(), value.clone(), target.clone());
     let seen = options.context.unwrap_or_default();
     Ok(target.probe(move |metadata, now_ms| {
-        let kind = match (kind(&metadata, now_ms), instead) {
+        let kind = match (kind(&metadata, &name, now_ms), instead) {
             (Ok(Some(kind)), _) => kind,
             (_, Some(instead)) => return Ok(instead),
             (kind, None) => kind?.unwrap_or(Kind::Hash),
@@ -110,6 +113,7 @@ pub fn set(
                 ));
             }
             Kind::Set => Bytes::new(),
+            Kind::Json => normalize(&value)?,
             _ => value,
         };
         let settle = Edit::kind(Work::Settle { kind, member: Member { name, value }, seen });

@@ -45,6 +45,8 @@ impl GetOptions {
 #[derive(Debug, Default)]
 pub(super) struct WriteOptions {
     pub(super) context: Option<Context>,
+    /// Whether the context was issued for a JSON document.
+    pub(super) is_document: bool,
     pub(super) w: Option<u8>,
     pub(super) lifetime: Lifetime,
     pub(super) id: Option<Bytes>,
@@ -57,6 +59,7 @@ impl WriteOptions {
             let argument = || arguments.get(at + 1).ok_or_else(syntax_error);
             if is(word, "CONTEXT") {
                 options.context = Some(context(argument()?)?);
+                options.is_document = token::is_of_document(argument()?);
                 at += 2;
             } else if is(word, "W") {
                 options.w = Some(quorum(argument()?, "W", copies)?);

@@ -8,6 +8,7 @@
 //! A type provides a [`Format`], and lists it in [`FORMATS`].
 
 pub mod format;
+pub mod json;
 
 use super::reader::{Limits, take_length};
 use super::writer::put_length;
@@ -18,7 +19,7 @@ use format::{END, Format, Items, Problem};
 /// The RDB type of all these values.
 pub const TYPE: u8 = 7;
 
-const FORMATS: &[Format] = &[];
+const FORMATS: &[Format] = &[json::FORMAT, ];
 
 const ENCODING_BITS: u32 = 10;
 const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
@@ -36,6 +37,12 @@ pub fn expanded_bytes(collection: &Collection) -> usize {
 fn name_bits(kind: Kind) -> u64 {
     let digit = |letter: u8| ALPHABET.iter().position(|own| *own == letter).unwrap_or(0) as u64;
     kind.name().bytes().fold(0, |bits, letter| bits << 6 | digit(letter))
+}
+
+/// Whether a `DUMP` payload holds this type, in any encoding.
+pub fn holds(payload: &Bytes, kind: Kind) -> bool {
+    payload.first() == Some(&TYPE)
+        && take_length(&mut payload.slice(1..)).is_some_and(|id| id >> ENCODING_BITS == name_bits(kind))
 }
 
 /// Reads a value without its type number.

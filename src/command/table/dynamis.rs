@@ -5,6 +5,8 @@ use super::build::command;
 use super::flag::{ADMIN, DENYOOM, FAST, LOADING, NO_MULTI, NOSCRIPT, READONLY, SKIP_SLOWLOG, WRITE};
 use super::{Command, Group};
 use crate::command::collection::stream::layout::is_extension;
+use crate::command::arguments::is;
+use crate::domain::causality::token::is_of_document;
 
 const KEY: Argument = key("key");
 const FIELD: Argument = string("field").after("FIELD").optional();
@@ -21,6 +23,9 @@ pub(super) const COMMANDS: &[Command] = &[
         .help(SINCE, "Returns all siblings of a key and their causal context.")
         .takes_arguments(&[KEY, FIELD, R, token("local", "LOCAL").optional()]),
     command("dyn.set", -3, WRITE | DENYOOM, Group::Dynamis)
+        .needs_upgrade_if(|arguments| {
+            arguments[3..].windows(2).any(|pair| is(&pair[0], "CONTEXT") && is_of_document(&pair[1]))
+        })
         .emits(b'$', "set")
         .one_key(&["OW", "update"])
         .help(

@@ -165,6 +165,7 @@ impl Command {
         match self.name {
             _ if self.has_condition(arguments) => false,
             "set" => !["XX", "GET", "KEEPTTL"].iter().any(|option| has_option(arguments, 3, option)),
+            "json.set" => matches!(arguments, [_, _, path, _] if path == "$" || path == "."),
             "zadd" | "geoadd" => {
                 let first = arguments.iter().skip(2).find(|argument| !is(argument, "CH"));
                 first.is_none_or(|first| !["NX", "XX", "GT", "LT", "INCR"].iter().any(|option| is(first, option)))

@@ -22,6 +22,9 @@ const ENTRY_BYTES: usize = 24;
 /// a request id cannot grow an object's context past this limit, so a client cannot grow a key without bound.
 pub const ENTRIES_MAX: usize = 4096;
 
+/// Precedes the token of a JSON document. Base64url has no dot, so no other token starts like this.
+pub const DOCUMENT_PREFIX: &str = "json.";
+
 /// Why a token could not be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
@@ -50,8 +53,14 @@ pub fn encode(context: &Context) -> String {
     URL_SAFE_NO_PAD.encode(bytes)
 }
 
+/// Whether a token was issued for a JSON document.
+pub fn is_of_document(text: &[u8]) -> bool {
+    text.starts_with(DOCUMENT_PREFIX.as_bytes())
+}
+
 /// Decodes a token.
 pub fn decode(text: &[u8]) -> Result<Context, TokenError> {
+    let text = text.strip_prefix(DOCUMENT_PREFIX.as_bytes()).unwrap_or(text);
     if text.len() > (1 + ENTRIES_MAX * ENTRY_BYTES + 4) * 4 / 3 + 4 {
         return Err(TokenError::Malformed);
     }

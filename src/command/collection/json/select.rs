@@ -1,0 +1,216 @@
+//! Finds the values that a path matches, in the order of RFC 9535, and charges all work to the command's budget.
+
+use super::limits::{Budget, VALUE_STEPS};
+use super::path::{Filter, Operand, Operator, Segment, Selector};
+use super::pattern::Pattern;
+use super::text::{Node, Type, inside, unquote};
+use crate::resp::reply::Reply;
+use smallvec::{SmallVec, smallvec};
+use std::cmp::Ordering;
+use std::collections::BTreeMap;
+
+pub type Matches<'a> = SmallVec<[Node<'a>; 1]>;
+
+/// Evaluates one path, on any number of documents.
+pub struct Search<'a> {
+    budget: &'a Budget<'a>,
+    root: Node<'a>,
+    /// The results of the `$` paths inside filters, which are the same for every candidate.
+    absolute: BTreeMap<usize, Matches<'a>>,
+    patterns: BTreeMap<Vec<u8>, Option<Pattern>>,
+}
+
+impl<'a> Search<'a> {
+    pub fn new(budget: &'a Budget<'a>) -> Search<'a> {
+        Search { budget, root: Node::root(&[]), absolute: BTreeMap::new(), patterns: BTreeMap::new() }
+    }
+
+    pub fn select(&mut self, root: Node<'a>, segments: &[Segment<'_>]) -> Result<Matches<'a>, Reply> {
+        self.root = root;
+        self.absolute.clear();
+        self.follow(root, segments)
+    }
+
+    fn follow(&mut self, from: Node<'a>, segments: &[Segment<'_>]) -> Result<Matches<'a>, Reply> {
+        let mut nodes: Matches<'a> = smallvec![from];
+        for segment in segments {
+            for node in std::mem::take(&mut nodes) {
+                if segment.descends {
+                    self.descend(node, segment, &mut nodes)?;
+                } else {
+                    self.apply(node, segment, &mut nodes)?;
+                }
+            }
+            if nodes.is_empty() {
+                break;
+            }
+        }
+        Ok(nodes)
+    }
+
+    /// This uses no recursion, because every nested filter may start another descent.
+    fn descend(&mut self, from: Node<'a>, segment: &Segment<'_>, found: &mut Matches<'a>) -> Result<(), Reply> {
+        let (mut open, mut next) = (Vec::new(), Some(from).filter(Node::is_container));
+        loop {
+            if let Some(node) = next {
+                self.apply(node, segment, found)?;
+                open.push(node.children(self.budget)?);
+            } else {
+                open.pop();
+            }
+            let Some(children) = open.last_mut() else { return Ok(()) };
+            next = children.find(Node::is_container);
+        }
+    }
+
+    fn apply(&mut self, node: Node<'a>, segment: &Segment<'_>, found: &mut Matches<'a>) -> Result<(), Reply> {
+        let budget = self.budget;
+        for selector in &segment.selectors {
+            match (selector, node.kind()) {
+                (Selector::Name(name), Type::Object) => {
+                    self.add(node.find(budget, |member| inside(member.name) == &name[..])?, found)?;
+                }
+                (Selector::Index(index), Type::Array) => {
+                    let index = if *index < 0 { index + node.children(budget)?.count() as i64 } else { *index };
+                    let mut indexes = 0..;
+                    self.add(node.find(budget, |_| indexes.next() == Some(index))?, found)?;
+                }
+                (Selector::Slice { start, end, step }, Type::Array) if *step != 0 => {
+                    self.slice(node, (*start, *end, *step), found)?;
+                }
+                (Selector::Wildcard, _) => self.add(node.children(budget)?, found)?,
+                (Selector::Filter(filter), _) => {
+                    // Unlike the RFC, RedisJSON tests a scalar itself.
+                    for candidate in node.children(budget)?.chain((!node.is_container()).then_some(node)) {
+                        if self.test(filter, candidate)? {
+                            self.add([candidate], found)?;
+                        }
+                    }
+                }
+                _ => budget.spend(VALUE_STEPS)?,
+            }
+        }
+        Ok(())
+    }
+
+    fn add(&self, nodes: impl IntoIterator<Item = Node<'a>>, found: &mut Matches<'a>) -> Result<(), Reply> {
+        for node in nodes {
+            self.budget.spend(VALUE_STEPS)?;
+            if found.len() == found.capacity() {
+                self.budget.reserve(found.len() * size_of::<Node>())?;
+            }
+            found.push(node);
+        }
+        Ok(())
+    }
+
+    fn slice(
+        &self,
+        array: Node<'a>,
+        (start, end, step): (Option<i64>, Option<i64>, i64),
+        found: &mut Matches<'a>,
+    ) -> Result<(), Reply> {
+        let length = array.children(self.budget)?.count() as i64;
+        let resolve = |index: i64| if index < 0 { index + length } else { index };
+        let (first, range) = if step > 0 {
+            let first = start.map_or(0, resolve).max(0);
+            (first, first..end.map_or(length, resolve))
+        } else {
+            let first = start.map_or(length, resolve).min(length - 1);
+            (first, end.map_or(-1, resolve).saturating_add(1)..first + 1)
+        };
+        let is_wanted = |index: i64| range.contains(&index) && (index - first) % step == 0;
+        let (elements, before) = (array.children(self.budget)?.zip(0..range.end), found.len());
+        self.add(elements.filter_map(|(element, index)| is_wanted(index).then_some(element)), found)?;
+        if step < 0 {
+            found[before..].reverse();
+        }
+        Ok(())
+    }
+
+    fn test(&mut self, filter: &Filter<'_>, candidate: Node<'a>) -> Result<bool, Reply> {
+        self.budget.spend(2 * VALUE_STEPS)?;
+        match filter {
+            Filter::Any(parts) | Filter::All(parts) => {
+                let decisive = matches!(filter, Filter::Any(_));
+                for part in parts {
+                    if self.test(part, candidate)? == decisive {
+                        return Ok(decisive);
+                    }
+                }
+                Ok(!decisive)
+            }
+            Filter::Not(inner) => Ok(!self.test(inner, candidate)?),
+            Filter::Exists(operand) => Ok(self.evaluate(operand, candidate)?.0 > 0),
+            Filter::Compare(left, operator, right) => {
+                match (self.evaluate(left, candidate)?, self.evaluate(right, candidate)?) {
+                    ((1, left), (1, right)) => self.compare(Node::root(left), *operator, Node::root(right)),
+                    _ => Ok(*operator == Operator::NotEqual),
+                }
+            }
+        }
+    }
+
+    /// The number of values that an operand has, and the text of the first.
+    fn evaluate<'b>(&mut self, operand: &'b Operand<'_>, candidate: Node<'a>) -> Result<(usize, &'b [u8]), Reply>
+    where
+        'a: 'b,
+    {
+        let summary = |nodes: &Matches<'a>| (nodes.len(), nodes.first().map(|node| node.text).unwrap_or_default());
+        Ok(match operand {
+            Operand::Literal(text) => (1, &text[..]),
+            Operand::Relative(segments) => summary(&self.follow(candidate, segments)?),
+            Operand::Absolute(offset, segments) => {
+                if !self.absolute.contains_key(offset) {
+                    let nodes = self.follow(self.root, segments)?;
+                    self.absolute.insert(*offset, nodes);
+                }
+                summary(&self.absolute[offset])
+            }
+        })
+    }
+
+    fn compare(&mut self, left: Node<'_>, operator: Operator, right: Node<'_>) -> Result<bool, Reply> {
+        if left.kind() != right.kind() {
+            return Ok(operator == Operator::NotEqual);
+        }
+        if !left.is_container() {
+            self.budget.spend(left.text.len() + right.text.len())?;
+        }
+        let is_equal = || match order(left, right) {
+            Some(order) => Ok(order.is_eq()),
+            None => left.equals(&right, self.budget),
+        };
+        Ok(match operator {
+            Operator::Equal => is_equal()?,
+            Operator::NotEqual => !is_equal()?,
+            Operator::Less => order(left, right).is_some_and(Ordering::is_lt),
+            Operator::LessOrEqual => order(left, right).is_some_and(Ordering::is_le),
+            Operator::Greater => order(left, right).is_some_and(Ordering::is_gt),
+            Operator::GreaterOrEqual => order(left, right).is_some_and(Ordering::is_ge),
+            Operator::Matches => left.kind() == Type::String && self.is_match(left.text, right.text)?,
+        })
+    }
+
+    fn is_match(&mut self, string: &[u8], pattern: &[u8]) -> Result<bool, Reply> {
+        if !self.patterns.contains_key(pattern) {
+            let compiled = Pattern::compile(&String::from_utf8_lossy(&unquote(pattern)), self.budget)?;
+            self.patterns.insert(pattern.to_vec(), compiled);
+        }
+        self.patterns[pattern].as_ref().map_or(Ok(false), |pattern| pattern.is_match(&unquote(string), self.budget))
+    }
+}
+
+/// Orders two values of the same type. Arrays and objects have no order.
+fn order(left: Node<'_>, right: Node<'_>) -> Option<Ordering> {
+    let integer = |text: &[u8]| str::from_utf8(text).ok()?.parse::<i128>().ok();
+    match left.kind() {
+        Type::Null | Type::Boolean => Some(left.text.cmp(right.text)),
+        Type::String => Some(unquote(left.text).cmp(&unquote(right.text))),
+        Type::Number => match integer(left.text).zip(integer(right.text)) {
+            Some((left, right)) => Some(left.cmp(&right)),
+            None => left.number().as_float().partial_cmp(&right.number().as_float()),
+        },
+        Type::Array | Type::Object => None,
+    }
+}

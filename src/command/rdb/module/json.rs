@@ -1,0 +1,42 @@
+//! A JSON document in RDB: one string of JSON text.
+
+use super::format::{Format, Items, Problem, begin_string};
+use crate::command::collection::json::limits::DOCUMENT_BYTES_MAX;
+use crate::command::collection::json::normalize;
+use crate::domain::collection::{Kind, Member};
+use bytes::Bytes;
+
+/// The encoding that every RedisJSON since 2.0 can read.
+const TEXT: u64 = 3;
+
+/// The binary encoding of recent releases of RedisJSON.
+const BINARY: u64 = 4;
+
+/// The format of JSON documents.
+pub const FORMAT: Format = Format { kind: Kind::Json, encoding: TEXT, read, write, large: None };
+
+fn read(encoding: u64, items: &mut Items<'_, '_>) -> Result<Vec<Member>, Problem> {
+    match encoding {
+        TEXT => members(&items.string()?),
+        BINARY => Err(Problem::Unsupported("JSON document in RedisJSON's binary encoding 4")),
+        _ => Err(Problem::Unsupported("JSON document in an encoding other than 3")),
+    }
+}
+
+/// The members of the document with this text.
+pub fn members(text: &[u8]) -> Result<Vec<Member>, Problem> {
+    match normalize(text) {
+        Ok(value) => Ok(vec![Member { name: Bytes::new(), value }]),
+        // Skipping a value checks its syntax at any depth.
+        Err(_) if text.len() > DOCUMENT_BYTES_MAX || serde_json::from_slice::<serde::de::IgnoredAny>(text).is_ok() => {
+            Err(Problem::Oversized("JSON document beyond the limits on size and depth"))
+        }
+        Err(_) => Err(Problem::Damaged),
+    }
+}
+
+fn write(out: &mut Vec<u8>, members: &[Member]) {
+    let text = members.first().map_or(&[][..], |member| &member.value[..]);
+    begin_string(out, text.len());
+    out.extend_from_slice(text);
+}
