@@ -154,16 +154,16 @@ fn write(target: Target, put: Put) -> Step {
 fn got_siblings(outcomes: Outcomes, now_ms: u64) -> Reply {
     reply_or_error(got_one(outcomes).and_then(|object| {
         if !document::is_shown(&object, now_ms) {
- string(&object, now_ms)?;
-}
+            string(&object, now_ms)?;
+        }
         Ok(context_and_values(&object, now_ms))
     }))
 }
 
 fn context_and_values(object: &Object, now_ms: u64) -> Reply {
     if document::is_shown(object, now_ms) {
- return document::context_and_values(object, now_ms);
-}
+        return document::context_and_values(object, now_ms);
+    }
     let context = match &object.context {
         context if context.is_empty() => Reply::Null,
         context => Reply::text(token::encode(context)),

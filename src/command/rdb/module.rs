@@ -19,7 +19,7 @@ use format::{END, Format, Items, Problem};
 /// The RDB type of all these values.
 pub const TYPE: u8 = 7;
 
-const FORMATS: &[Format] = &[json::FORMAT, ];
+const FORMATS: &[Format] = &[json::FORMAT];
 
 const ENCODING_BITS: u32 = 10;
 const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";

@@ -47,29 +47,100 @@ const DEBUG: &[Command] = &[
 ];
 
 pub(super) const COMMANDS: &[Command] = &[
-    edits("json.set", -4, |call, keys| run(call, keys, write::set)).conditional_if(|arguments| has_option(arguments, 4, "NX")).help("1.0.0", "Sets the JSON values at a path.").takes_arguments(&[KEY, PATH, VALUE, one_of("condition", &[token("nx", "NX"), token("xx", "XX")]).optional(), one_of("format", FLOAT_FORMATS).after("FPHA").optional()]),
-    reads("json.get", -2, |call, keys| run(call, keys, read::get)).help("1.0.0", "Returns the JSON values at one or more paths.").takes_arguments(&[KEY, string("indent").after("INDENT").optional(), string("newline").after("NEWLINE").optional(), string("space").after("SPACE").optional(), PATH.optional().multiple()]),
-    json("json.mset", -4, WRITE | DENYOOM, |call, keys| run(call, keys, write::mset)).keys(-1, 3, &["RW", "access", "update"]).emits(b'd', "json.mset").help("2.6.0", "Sets JSON values in several keys atomically.").takes_arguments(&[block("triplet", &[KEY, PATH, VALUE]).multiple()]),
-    json("json.mget", -3, READONLY, |call, keys| run(call, keys, read::mget)).multi_key(MultiKey::OneRound).keys(-2, 1, &["RO", "access"]).help("1.0.0", "Returns the JSON values at a path in several keys.").takes_arguments(&[KEY.multiple(), PATH]),
-    edits("json.merge", 4, |call, keys| run(call, keys, write::merge)).help("2.6.0", "Applies a merge patch to the JSON values at a path.").takes_arguments(&[KEY, PATH, VALUE]),
-    shrinks("json.del", -2, |call, keys| run(call, keys, write::del)).help("1.0.0", "Deletes the JSON values at a path.").takes_arguments(OPTIONAL_PATH),
-    shrinks("json.forget", -2, |call, keys| run(call, keys, write::del)).emits_removal(b'd', "json.del").help("1.0.0", "Deletes the JSON values at a path.").takes_arguments(OPTIONAL_PATH),
-    shrinks("json.clear", -2, |call, keys| run(call, keys, write::clear)).help("2.0.0", "Empties the arrays and objects at a path, and sets the numbers to 0.").takes_arguments(OPTIONAL_PATH),
-    reads("json.type", -2, |call, keys| run(call, keys, read::type_of)).help("1.0.0", "Returns the types of the JSON values at a path.").takes_arguments(OPTIONAL_PATH),
-    edits("json.toggle", 3, |call, keys| run(call, keys, scalars::toggle)).help("2.0.0", "Inverts the booleans at a path.").takes_arguments(&[KEY, PATH]),
-    edits("json.numincrby", 4, |call, keys| run(call, keys, scalars::increment)).help("1.0.0", "Adds to the numbers at a path.").takes_arguments(ARITHMETIC),
-    edits("json.nummultby", 4, |call, keys| run(call, keys, scalars::multiply)).help("1.0.0", "Multiplies the numbers at a path.").takes_arguments(ARITHMETIC),
-    edits("json.numpowby", 4, |call, keys| run(call, keys, scalars::power)).help("2.0.0", "Raises the numbers at a path to a power.").takes_arguments(ARITHMETIC),
-    edits("json.strappend", -3, |call, keys| run(call, keys, scalars::append)).help("1.0.0", "Appends to the strings at a path.").takes_arguments(&[KEY, PATH.optional(), VALUE]),
-    reads("json.strlen", -2, |call, keys| run(call, keys, read::strlen)).help("1.0.0", "Returns the lengths of the strings at a path.").takes_arguments(OPTIONAL_PATH),
-    edits("json.arrappend", -4, |call, keys| run(call, keys, arrays::append)).help("1.0.0", "Appends values to the arrays at a path.").takes_arguments(&[KEY, PATH, VALUE.multiple()]),
-    edits("json.arrinsert", -5, |call, keys| run(call, keys, arrays::insert)).help("1.0.0", "Inserts values into the arrays at a path.").takes_arguments(&[KEY, PATH, integer("index"), VALUE.multiple()]),
-    reads("json.arrindex", -4, |call, keys| run(call, keys, arrays::index)).help("1.0.0", "Finds a value in the arrays at a path.").takes_arguments(&[KEY, PATH, VALUE, block("range", &[integer("start"), integer("stop").optional()]).optional()]),
-    reads("json.arrlen", -2, |call, keys| run(call, keys, read::arrlen)).help("1.0.0", "Returns the lengths of the arrays at a path.").takes_arguments(OPTIONAL_PATH),
-    shrinks("json.arrpop", -2, |call, keys| run(call, keys, arrays::pop)).help("1.0.0", "Removes and returns an element of each array at a path.").takes_arguments(&[KEY, block("position", &[PATH, integer("index").optional()]).optional()]),
-    shrinks("json.arrtrim", 5, |call, keys| run(call, keys, arrays::trim)).help("1.0.0", "Trims the arrays at a path to a range.").takes_arguments(&[KEY, PATH, integer("start"), integer("stop")]),
-    reads("json.objkeys", -2, |call, keys| run(call, keys, read::objkeys)).help("1.0.0", "Returns the names in the objects at a path.").takes_arguments(OPTIONAL_PATH),
-    reads("json.objlen", -2, |call, keys| run(call, keys, read::objlen)).help("1.0.0", "Returns the number of members of each object at a path.").takes_arguments(OPTIONAL_PATH),
-    reads("json.resp", -2, |call, keys| run(call, keys, read::resp)).help("1.0.0", "Returns the JSON values at a path as nested replies.").takes_arguments(OPTIONAL_PATH),
+    edits("json.set", -4, |call, keys| run(call, keys, write::set))
+        .conditional_if(|arguments| has_option(arguments, 4, "NX"))
+        .help("1.0.0", "Sets the JSON values at a path.")
+        .takes_arguments(&[
+            KEY,
+            PATH,
+            VALUE,
+            one_of("condition", &[token("nx", "NX"), token("xx", "XX")]).optional(),
+            one_of("format", FLOAT_FORMATS).after("FPHA").optional(),
+        ]),
+    reads("json.get", -2, |call, keys| run(call, keys, read::get))
+        .help("1.0.0", "Returns the JSON values at one or more paths.")
+        .takes_arguments(&[
+            KEY,
+            string("indent").after("INDENT").optional(),
+            string("newline").after("NEWLINE").optional(),
+            string("space").after("SPACE").optional(),
+            PATH.optional().multiple(),
+        ]),
+    json("json.mset", -4, WRITE | DENYOOM, |call, keys| run(call, keys, write::mset))
+        .keys(-1, 3, &["RW", "access", "update"])
+        .emits(b'd', "json.mset")
+        .help("2.6.0", "Sets JSON values in several keys atomically.")
+        .takes_arguments(&[block("triplet", &[KEY, PATH, VALUE]).multiple()]),
+    json("json.mget", -3, READONLY, |call, keys| run(call, keys, read::mget))
+        .multi_key(MultiKey::OneRound)
+        .keys(-2, 1, &["RO", "access"])
+        .help("1.0.0", "Returns the JSON values at a path in several keys.")
+        .takes_arguments(&[KEY.multiple(), PATH]),
+    edits("json.merge", 4, |call, keys| run(call, keys, write::merge))
+        .help("2.6.0", "Applies a merge patch to the JSON values at a path.")
+        .takes_arguments(&[KEY, PATH, VALUE]),
+    shrinks("json.del", -2, |call, keys| run(call, keys, write::del))
+        .help("1.0.0", "Deletes the JSON values at a path.")
+        .takes_arguments(OPTIONAL_PATH),
+    shrinks("json.forget", -2, |call, keys| run(call, keys, write::del))
+        .emits_removal(b'd', "json.del")
+        .help("1.0.0", "Deletes the JSON values at a path.")
+        .takes_arguments(OPTIONAL_PATH),
+    shrinks("json.clear", -2, |call, keys| run(call, keys, write::clear))
+        .help("2.0.0", "Empties the arrays and objects at a path, and sets the numbers to 0.")
+        .takes_arguments(OPTIONAL_PATH),
+    reads("json.type", -2, |call, keys| run(call, keys, read::type_of))
+        .help("1.0.0", "Returns the types of the JSON values at a path.")
+        .takes_arguments(OPTIONAL_PATH),
+    edits("json.toggle", 3, |call, keys| run(call, keys, scalars::toggle))
+        .help("2.0.0", "Inverts the booleans at a path.")
+        .takes_arguments(&[KEY, PATH]),
+    edits("json.numincrby", 4, |call, keys| run(call, keys, scalars::increment))
+        .help("1.0.0", "Adds to the numbers at a path.")
+        .takes_arguments(ARITHMETIC),
+    edits("json.nummultby", 4, |call, keys| run(call, keys, scalars::multiply))
+        .help("1.0.0", "Multiplies the numbers at a path.")
+        .takes_arguments(ARITHMETIC),
+    edits("json.numpowby", 4, |call, keys| run(call, keys, scalars::power))
+        .help("2.0.0", "Raises the numbers at a path to a power.")
+        .takes_arguments(ARITHMETIC),
+    edits("json.strappend", -3, |call, keys| run(call, keys, scalars::append))
+        .help("1.0.0", "Appends to the strings at a path.")
+        .takes_arguments(&[KEY, PATH.optional(), VALUE]),
+    reads("json.strlen", -2, |call, keys| run(call, keys, read::strlen))
+        .help("1.0.0", "Returns the lengths of the strings at a path.")
+        .takes_arguments(OPTIONAL_PATH),
+    edits("json.arrappend", -4, |call, keys| run(call, keys, arrays::append))
+        .help("1.0.0", "Appends values to the arrays at a path.")
+        .takes_arguments(&[KEY, PATH, VALUE.multiple()]),
+    edits("json.arrinsert", -5, |call, keys| run(call, keys, arrays::insert))
+        .help("1.0.0", "Inserts values into the arrays at a path.")
+        .takes_arguments(&[KEY, PATH, integer("index"), VALUE.multiple()]),
+    reads("json.arrindex", -4, |call, keys| run(call, keys, arrays::index))
+        .help("1.0.0", "Finds a value in the arrays at a path.")
+        .takes_arguments(&[
+            KEY,
+            PATH,
+            VALUE,
+            block("range", &[integer("start"), integer("stop").optional()]).optional(),
+        ]),
+    reads("json.arrlen", -2, |call, keys| run(call, keys, read::arrlen))
+        .help("1.0.0", "Returns the lengths of the arrays at a path.")
+        .takes_arguments(OPTIONAL_PATH),
+    shrinks("json.arrpop", -2, |call, keys| run(call, keys, arrays::pop))
+        .help("1.0.0", "Removes and returns an element of each array at a path.")
+        .takes_arguments(&[KEY, block("position", &[PATH, integer("index").optional()]).optional()]),
+    shrinks("json.arrtrim", 5, |call, keys| run(call, keys, arrays::trim))
+        .help("1.0.0", "Trims the arrays at a path to a range.")
+        .takes_arguments(&[KEY, PATH, integer("start"), integer("stop")]),
+    reads("json.objkeys", -2, |call, keys| run(call, keys, read::objkeys))
+        .help("1.0.0", "Returns the names in the objects at a path.")
+        .takes_arguments(OPTIONAL_PATH),
+    reads("json.objlen", -2, |call, keys| run(call, keys, read::objlen))
+        .help("1.0.0", "Returns the number of members of each object at a path.")
+        .takes_arguments(OPTIONAL_PATH),
+    reads("json.resp", -2, |call, keys| run(call, keys, read::resp))
+        .help("1.0.0", "Returns the JSON values at a path as nested replies.")
+        .takes_arguments(OPTIONAL_PATH),
     container("json.debug", Group::Json, DEBUG).help("1.0.0", "A container for JSON debugging commands."),
 ];

@@ -110,7 +110,11 @@ impl<'a> Job<'a> {
         let matches = self.select(root, path)?;
         self.budget.reserve(matches.len() * size_of::<Reply>())?;
         let mut replies = matches.into_iter().map(describe);
-        if path.is_legacy { replies.next().transpose() } else { Ok(Some(Reply::Array(replies.collect::<Result<_, _>>()?))) }
+        if path.is_legacy {
+            replies.next().transpose()
+        } else {
+            Ok(Some(Reply::Array(replies.collect::<Result<_, _>>()?)))
+        }
     }
 
     /// Edits the matches of one type. Returns a result for each match, which is `None` if it has another type.
@@ -136,7 +140,9 @@ impl<'a> Job<'a> {
     ) -> Result<Effect, Reply> {
         let (results, edits) = self.edit_each(path, kind, edit)?;
         let reply = match path.is_legacy {
-            true => results.into_iter().flatten().next_back().ok_or_else(|| path.not_found(&format!(" or not {noun}")))?,
+            true => {
+                results.into_iter().flatten().next_back().ok_or_else(|| path.not_found(&format!(" or not {noun}")))?
+            }
             false => Reply::Array(results.into_iter().map(|result| result.unwrap_or(Reply::Null)).collect()),
         };
         finish(reply, edits.apply()?)

@@ -31,7 +31,11 @@ pub enum Selector<'a> {
     Name(Cow<'a, [u8]>),
     Wildcard,
     Index(i64),
-    Slice { start: Option<i64>, end: Option<i64>, step: i64 },
+    Slice {
+        start: Option<i64>,
+        end: Option<i64>,
+        step: i64,
+    },
     Filter(Box<Filter<'a>>),
 }
 

@@ -62,7 +62,10 @@ fn text_at(job: Job<'_>, root: Node<'_>, path: &[u8], only_first: bool) -> Resul
 /// The text of the first match, if there is one, or of an array of all matches.
 fn text_of(job: Job<'_>, matches: &[Node<'_>], only_first: bool) -> Result<Option<Vec<u8>>, Reply> {
     if only_first {
-        return matches.first().map(|node| job.budget.reserve(node.text.len()).map(|()| node.text.to_vec())).transpose();
+        return matches
+            .first()
+            .map(|node| job.budget.reserve(node.text.len()).map(|()| node.text.to_vec()))
+            .transpose();
     }
     let bytes = 1 + matches.iter().map(|node| node.text.len() + 1).sum::<usize>();
     job.budget.reserve(bytes)?;
@@ -176,7 +179,9 @@ fn as_resp(job: Job<'_>, node: Node<'_>) -> Result<Reply, Reply> {
 pub fn memory(job: Job<'_>) -> Result<Effect, Reply> {
     let path = job.at_most(4)?.path(3)?;
     Effect::reply(match job.document()? {
-        Some(root) => job.describe(root, &path, |node| Ok(number(node.text.len())))?.ok_or_else(|| path.not_found(""))?,
+        Some(root) => {
+            job.describe(root, &path, |node| Ok(number(node.text.len())))?.ok_or_else(|| path.not_found(""))?
+        }
         None if path.is_legacy => number(0),
         None => Reply::Array(Vec::new()),
     })

@@ -100,7 +100,8 @@ fn written(job: Job<'_>, root: Option<Node<'_>>, at: usize, mode: Mode) -> Resul
 
 /// Adds the member that the last segment of a path names, if the rest of the path leads to an object.
 fn with_new_member(job: Job<'_>, root: Node<'_>, path: &Path<'_>, value: &Value) -> Result<Option<Vec<u8>>, Reply> {
-    let Some((last, rest)) = path.segments.split_last().filter(|_| path.segments.iter().all(Segment::is_singular)) else {
+    let Some((last, rest)) = path.segments.split_last().filter(|_| path.segments.iter().all(Segment::is_singular))
+    else {
         return Err(Reply::error("ERR wrong static path"));
     };
     let Selector::Name(name) = &last.selectors[0] else { return Err(Reply::error("ERR array index out of range")) };
