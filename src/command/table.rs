@@ -32,6 +32,7 @@ mod field_expiry;
 mod geo;
 mod hash;
 mod hyperloglog;
+mod json;
 mod keys;
 mod list;
 mod pubsub;
@@ -120,6 +121,7 @@ const GROUPS: &[&[Command]] = &[
     sort::COMMANDS,
     geo::COMMANDS,
     hyperloglog::COMMANDS,
+    json::COMMANDS,
 ];
 
 static TABLE: LazyLock<Table> = LazyLock::new(Table::build);

@@ -167,7 +167,8 @@ impl Command {
             _ if self.has_condition(arguments) => false,
             "set" => !["XX", "GET", "KEEPTTL"].iter().any(|option| has_option(arguments, 3, option)),
             "hsetex" => field_options::is_blind(arguments),
-"zadd" | "geoadd" => {
+            "json.set" => matches!(arguments, [_, _, path, _] if path == "$" || path == "."),
+            "zadd" | "geoadd" => {
                 let first = arguments.iter().skip(2).find(|argument| !is(argument, "CH"));
                 first.is_none_or(|first| !["NX", "XX", "GT", "LT", "INCR"].iter().any(|option| is(first, option)))
             }
