@@ -34,7 +34,7 @@ const FRAME_BYTES_MAX: usize = 1 << 20;
 /// Client input must parse to the same requests and the same error, however the bytes are split.
 pub fn requests(bytes: &[u8]) {
     let whole = parsed(bytes, bytes.len().max(1));
-whole.0.iter().for_each(|arguments| field_lists(arguments));
+    whole.0.iter().for_each(|arguments| field_lists(arguments));
     for step in [1, 7] {
         assert_eq!(parsed(bytes, step), whole, "in steps of {step}");
     }
@@ -42,9 +42,15 @@ whole.0.iter().for_each(|arguments| field_lists(arguments));
 
 /// The fields that a hash command accepts must be among its arguments.
 fn field_lists(arguments: &[Bytes]) {
-let lists = [Fields::parse(arguments), ExpireOptions::parse(arguments, Form::Ex, 1).map(|options| options.fields),
-AccessOptions::of_hgetex(arguments, 1).map(|options| options.fields), AccessOptions::of_hsetex(arguments, 1).map(|options| options.fields)];
-for fields in lists.into_iter().flatten() { assert!((1..=arguments.len() - 4).contains(&fields.of(arguments).len())); }
+    let lists = [
+        Fields::parse(arguments),
+        ExpireOptions::parse(arguments, Form::Ex, 1).map(|options| options.fields),
+        AccessOptions::of_hgetex(arguments, 1).map(|options| options.fields),
+        AccessOptions::of_hsetex(arguments, 1).map(|options| options.fields),
+    ];
+    for fields in lists.into_iter().flatten() {
+        assert!((1..=arguments.len() - 4).contains(&fields.of(arguments).len()));
+    }
 }
 
 fn parsed(bytes: &[u8], step: usize) -> (Vec<Vec<Bytes>>, Option<String>) {

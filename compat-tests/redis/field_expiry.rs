@@ -111,7 +111,8 @@ fn only_one_client_creates_a_field_with_fnx() {
     let created: i64 = thread::scope(|scope| {
         let clients = [0, 1, 2].map(|node| {
             let mut connection = cluster.connect(node);
-            let create = move |field| connection.done(&format!("HSETEX h FNX EX 900 FIELDS 1 {field} {node}")).integer();
+            let create =
+                move |field| connection.done(&format!("HSETEX h FNX EX 900 FIELDS 1 {field} {node}")).integer();
             scope.spawn(move || (0..20).map(create).sum::<i64>())
         });
         clients.into_iter().map(|client| client.join().expect("no client panics")).sum()
@@ -176,7 +177,10 @@ fn a_new_deadline_invalidates_client_caches_and_aborts_a_watch() {
     let (mut reader, mut writer) = (cluster.connect(0), cluster.connect(0));
     writer.done("HSET h a 1");
     for line in ["HEXPIRE h 900 FIELDS 1 a", "HGETEX h PERSIST FIELDS 1 a"] {
-        check(&mut reader, &[("HELLO 3", "*"), ("CLIENT TRACKING ON", "+OK"), ("HTTL h FIELDS 1 a", "*"), ("WATCH h", "+OK")]);
+        check(
+            &mut reader,
+            &[("HELLO 3", "*"), ("CLIENT TRACKING ON", "+OK"), ("HTTL h FIELDS 1 a", "*"), ("WATCH h", "+OK")],
+        );
         writer.done(line);
         assert_eq!(reader.receive().expect("an invalidation").to_string(), r#">["invalidate", ["h"]]"#);
         check(&mut reader, &[("MULTI", "+OK"), ("PING", "+QUEUED"), ("EXEC", "nil")]);
@@ -207,7 +211,10 @@ fn dump_and_restore_exchange_deadlines_with_redis_and_valkey() {
         restore(&mut node, &dump(&mut source));
         assert_eq!(type_and_version(&dump(&mut node)), (24, 12));
         restore(&mut target, &dump(&mut node));
-        check(&mut target, &[("HPEXPIRETIME h FIELDS 3 a b c", "[:5000000000000, :-1, :4000000000000]"), ("HGET h b", r#""2""#)]);
+        check(
+            &mut target,
+            &[("HPEXPIRETIME h FIELDS 3 a b c", "[:5000000000000, :-1, :4000000000000]"), ("HGET h b", r#""2""#)],
+        );
     }
     node.done("HPERSIST h FIELDS 2 a c");
     assert_eq!(type_and_version(&dump(&mut node)), (4, 10), "older servers accept a hash without deadlines");

@@ -56,15 +56,15 @@ pub fn between(first: &Value, second: &Value) -> Option<Difference> {
 
 /// Whether two values may differ only because a key, or some hash fields, have expired on one side.
 pub fn is_expiring(first: &Value, second: &Value, now_ms: u64) -> bool {
-let soon = now_ms + TOLERANCE_MS;
-let lasting = |value: &Value| {
-let mut value = value.clone();
-drop_expired(&mut value.record.held, soon);
-if value.exists() { value } else { Value::absent(&value.record.key) }
-};
-let has_deadlines = first.record.field_deadlines() + second.record.field_deadlines() > 0;
-[first, second].iter().all(|value| !value.exists() || value.record.expiry.is_some_and(|at| at <= soon))
-|| (has_deadlines && between(&lasting(first), &lasting(second)).is_none())
+    let soon = now_ms + TOLERANCE_MS;
+    let lasting = |value: &Value| {
+        let mut value = value.clone();
+        drop_expired(&mut value.record.held, soon);
+        if value.exists() { value } else { Value::absent(&value.record.key) }
+    };
+    let has_deadlines = first.record.field_deadlines() + second.record.field_deadlines() > 0;
+    [first, second].iter().all(|value| !value.exists() || value.record.expiry.is_some_and(|at| at <= soon))
+        || (has_deadlines && between(&lasting(first), &lasting(second)).is_none())
 }
 
 /// Whether both values are streams that agree in everything that Redis replicates.
@@ -107,9 +107,9 @@ pub fn edits(wanted: &Collection, present: &Collection) -> (Vec<Member>, Vec<Byt
         present.members.iter().map(|member| (&member.name, &member.value)).collect();
     // The scores 0 and -0 are equal.
     let is_same = |a: &Bytes, b: &Bytes| a == b || (wanted.kind == Kind::SortedSet && score(a) == score(b));
-    let changed = wanted
-        .members
-        .iter()
-        .filter(|member| !others.remove(&member.name).is_some_and(|old| is_same(old, &member.value)) || wanted.deadlines.get(&member.name) != present.deadlines.get(&member.name));
+    let changed = wanted.members.iter().filter(|member| {
+        !others.remove(&member.name).is_some_and(|old| is_same(old, &member.value))
+            || wanted.deadlines.get(&member.name) != present.deadlines.get(&member.name)
+    });
     (changed.cloned().collect(), others.into_keys().cloned().collect())
 }

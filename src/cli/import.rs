@@ -231,7 +231,7 @@ fn load(loader: &mut Loader, item: Item, skipped: &Skipped<'_>) -> Result<(), St
     };
     let database = database.ok_or("the file has changed since it was checked")?;
     match skipped.obstacle(&record, unsupported.as_ref()) {
-Some(kind @ "field-expiry") => {
+        Some(kind @ "field-expiry") => {
             loader.skip(database, &record.key, kind)?;
             record.drop_field_deadlines(wall_ms())?;
             // A key that holds nothing counts as expired, and keeps its place in the checkpoint's numbering.

@@ -45,5 +45,3 @@ impl<'a> Skipped<'a> {
         }
     }
 }
-
-

@@ -120,7 +120,7 @@ impl Replayed {
             while let Some(keys) = node.page(database, &mut cursor)? {
                 node.read_each_spooled(index, &keys, &mut |Value { record, unsupported, .. }| {
                     // A key that the node could not store exists only if it has been written again since.
-lacking.remove(&(database, record.key.clone()));
+                    lacking.remove(&(database, record.key.clone()));
                     visit(Item::Key { database, record, unsupported })
                 })?;
             }
@@ -142,7 +142,7 @@ impl Replay<'_> {
                 }
                 if let Some(unsupported) = unsupported {
                     self.unsupported.insert((database, record.key), unsupported);
-return Ok(());
+                    return Ok(());
                 }
                 if database != self.database {
                     self.run(vec!["SELECT".into(), database.to_string().into()], offset)?;

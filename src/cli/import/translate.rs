@@ -3,9 +3,9 @@
 //!
 //! Redis logs a conditional command only if it has taken effect, so the conditions of newer commands can be dropped.
 
-use crate::command::collection::stream::entries::LOGGED_OPTION;
 use crate::command::arguments::{Form, is};
 use crate::command::collection::field_options::DEADLINE_MS_MAX;
+use crate::command::collection::stream::entries::LOGGED_OPTION;
 use crate::util::codec::integer::parse_integer;
 use bytes::Bytes;
 
@@ -37,31 +37,33 @@ fn set(key: &Bytes, value: &Bytes, mut options: &[Bytes], now_ms: u64) -> Vec<By
 
 /// Converts the time of a hash field to an absolute one. Valkey allows later deadlines than the node does.
 fn field_deadline(amount: &Bytes, form: Form, now_ms: u64) -> Bytes {
-let at = parse_integer(amount).and_then(|amount| form.absolute_ms(amount, now_ms));
-at.map_or_else(|| amount.clone(), |at| at.min(DEADLINE_MS_MAX.cast_signed()).to_string().into())
+    let at = parse_integer(amount).and_then(|amount| form.absolute_ms(amount, now_ms));
+    at.map_or_else(|| amount.clone(), |at| at.min(DEADLINE_MS_MAX.cast_signed()).to_string().into())
 }
 
 /// Translates the options that precede the fields of `HSETEX` or `HGETEX`.
 fn field_options(command: &[Bytes], now_ms: u64) -> Vec<Bytes> {
-let (mut translated, mut rest) = (command[..2].to_vec(), &command[2..]);
-while let [option, next, ..] = rest && !is(option, "FIELDS") {
-rest = &rest[1..];
-if let Some(form) = Form::of(option) {
-translated.extend([word("PXAT"), field_deadline(next, form, now_ms)]);
-rest = &rest[1..];
-} else if !["NX", "XX", "FNX", "FXX"].iter().any(|condition| is(option, condition)) {
-translated.push(option.clone());
-}
-}
-translated.extend_from_slice(rest);
-translated
+    let (mut translated, mut rest) = (command[..2].to_vec(), &command[2..]);
+    while let [option, next, ..] = rest
+        && !is(option, "FIELDS")
+    {
+        rest = &rest[1..];
+        if let Some(form) = Form::of(option) {
+            translated.extend([word("PXAT"), field_deadline(next, form, now_ms)]);
+            rest = &rest[1..];
+        } else if !["NX", "XX", "FNX", "FXX"].iter().any(|condition| is(option, condition)) {
+            translated.push(option.clone());
+        }
+    }
+    translated.extend_from_slice(rest);
+    translated
 }
 
 /// Returns the commands to run in place of a logged one. One that is malformed stays as it is.
 pub fn translate(command: Vec<Bytes>, now_ms: u64) -> Vec<Vec<Bytes>> {
     let is_any = |word: &Bytes, names: &[&str]| names.iter().any(|name| word.eq_ignore_ascii_case(name.as_bytes()));
     let name = command[0].to_ascii_uppercase();
- match (&name[..], &command[1..]) {
+    match (&name[..], &command[1..]) {
         (b"SET", [key, value, options @ ..]) => vec![set(key, value, options, now_ms)],
         (b"XADD" | b"XTRIM", [_, options @ ..]) => vec![[&command[..2], &[word(LOGGED_OPTION)], options].concat()],
         (b"SETEX" | b"PSETEX", [key, duration, value]) => {
@@ -88,10 +90,15 @@ pub fn translate(command: Vec<Bytes>, now_ms: u64) -> Vec<Vec<Bytes>> {
             }
         }
         (b"HSETEX" | b"HGETEX", [_, ..]) => vec![field_options(&command, now_ms)],
-(b"HEXPIRE" | b"HPEXPIRE" | b"HEXPIREAT" | b"HPEXPIREAT", [key, amount, rest @ ..]) => {
-let form = match &name[..] { b"HEXPIRE" => Form::Ex, b"HPEXPIRE" => Form::Px, b"HEXPIREAT" => Form::ExAt, _ => Form::PxAt, };
-vec![[&[word("HPEXPIREAT"), key.clone(), field_deadline(amount, form, now_ms)], rest].concat()]
-}
+        (b"HEXPIRE" | b"HPEXPIRE" | b"HEXPIREAT" | b"HPEXPIREAT", [key, amount, rest @ ..]) => {
+            let form = match &name[..] {
+                b"HEXPIRE" => Form::Ex,
+                b"HPEXPIRE" => Form::Px,
+                b"HEXPIREAT" => Form::ExAt,
+                _ => Form::PxAt,
+            };
+            vec![[&[word("HPEXPIREAT"), key.clone(), field_deadline(amount, form, now_ms)], rest].concat()]
+        }
         _ => vec![command],
     }
 }
@@ -111,12 +118,12 @@ mod tests {
             ("MSETEX 2 a 1 b 2 NX PXAT 7", &["SET a 1 PXAT 7", "SET b 2 PXAT 7"]),
             ("MSETEX 9 a 1", &["MSETEX 9 a 1"]),
             ("HSETEX h KEEPTTL FIELDS 1 EX 1", &["HSETEX h KEEPTTL FIELDS 1 EX 1"]),
-("HSETEX h FNX EX 7 FIELDS 1 f v", &["HSETEX h PXAT 8000 FIELDS 1 f v"]),
-("HPEXPIRE h 7 FIELDS 1 f", &["HPEXPIREAT h 1007 FIELDS 1 f"]),
-("HPEXPIREAT h 9000000000000000 FIELDS 1 f", &["HPEXPIREAT h 70368744177663 FIELDS 1 f"]),
-] {
-let commands: Vec<_> = run.iter().copied().map(words).collect();
-assert_eq!(translate(words(logged), 1000), commands, "{logged}");
+            ("HSETEX h FNX EX 7 FIELDS 1 f v", &["HSETEX h PXAT 8000 FIELDS 1 f v"]),
+            ("HPEXPIRE h 7 FIELDS 1 f", &["HPEXPIREAT h 1007 FIELDS 1 f"]),
+            ("HPEXPIREAT h 9000000000000000 FIELDS 1 f", &["HPEXPIREAT h 70368744177663 FIELDS 1 f"]),
+        ] {
+            let commands: Vec<_> = run.iter().copied().map(words).collect();
+            assert_eq!(translate(words(logged), 1000), commands, "{logged}");
         }
     }
 }

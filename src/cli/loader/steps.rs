@@ -7,8 +7,8 @@ use crate::cli::cluster::is_transient;
 use crate::cli::connection::encode;
 use crate::cli::side::runs;
 use crate::command::failure::is_in_doubt;
-use crate::command::rdb::module;
 use crate::command::rdb::expiring_hash::drop_expired;
+use crate::command::rdb::module;
 use crate::command::rdb::payload::pack_collection;
 use crate::command::rdb::record::{Older, Record};
 use crate::domain::collection::{Collection, FieldDeadlines, Held, Kind, Member, score};
@@ -59,11 +59,13 @@ pub fn unexpired(mut record: Record, now_ms: u64) -> Option<Record> {
     let is_live = |expiry: Option<u64>| expiry.is_none_or(|at| at > now_ms);
     record.older.retain(|older| is_live(older.expiry));
     // The node drops the expired fields of a spooled hash.
-if record.rest.members == 0 && record.field_deadlines() > 0 {
-drop_expired(&mut record.held, now_ms);
-if record.held == Held::Nothing { return None; }
-}
-match &record.held {
+    if record.rest.members == 0 && record.field_deadlines() > 0 {
+        drop_expired(&mut record.held, now_ms);
+        if record.held == Held::Nothing {
+            return None;
+        }
+    }
+    match &record.held {
         _ if is_live(record.expiry) => Some(record),
         Held::String(_) => {
             record.older.pop().map(|older| Record { held: Held::String(older.value), expiry: older.expiry, ..record })
@@ -180,16 +182,19 @@ fn collection_requests(
         return Ok(());
     }
     let with_older = |members: &[Member], deadlines: &FieldDeadlines| {
-let found = members.iter().filter(|member| older.contains_key(&member.name));
-found.map(|member| (member.clone(), deadlines.get(&member.name))).collect::<Vec<_>>()
-};
-let mut newest = with_older(first, &collection.deadlines);
-let spooled = record.rest.pieces().map(|piece| piece.map(|(members, deadlines)| (Cow::from(members), Cow::Owned(deadlines))));
-for piece in [Ok((Cow::from(rest), Cow::Borrowed(&collection.deadlines)))].into_iter().chain(spooled) {
-let (members, deadlines) = piece?;
-newest.extend(with_older(&members, &deadlines));
-let cost = |member: &Member| member_bytes(member) + PIECE_BYTES_MAX / ADDED_MEMBERS_MAX;
-        if !runs(&members, PIECE_BYTES_MAX, cost).all(|piece| send_piece(key, piece_of(kind, piece.iter().map(oldest), &deadlines), send)) {
+        let found = members.iter().filter(|member| older.contains_key(&member.name));
+        found.map(|member| (member.clone(), deadlines.get(&member.name))).collect::<Vec<_>>()
+    };
+    let mut newest = with_older(first, &collection.deadlines);
+    let spooled =
+        record.rest.pieces().map(|piece| piece.map(|(members, deadlines)| (Cow::from(members), Cow::Owned(deadlines))));
+    for piece in [Ok((Cow::from(rest), Cow::Borrowed(&collection.deadlines)))].into_iter().chain(spooled) {
+        let (members, deadlines) = piece?;
+        newest.extend(with_older(&members, &deadlines));
+        let cost = |member: &Member| member_bytes(member) + PIECE_BYTES_MAX / ADDED_MEMBERS_MAX;
+        if !runs(&members, PIECE_BYTES_MAX, cost)
+            .all(|piece| send_piece(key, piece_of(kind, piece.iter().map(oldest), &deadlines), send))
+        {
             return Ok(());
         }
     }
@@ -197,8 +202,9 @@ let cost = |member: &Member| member_bytes(member) + PIECE_BYTES_MAX / ADDED_MEMB
         older[&member.name][1..].iter().copied().chain([&member.value]).map(|value| (&member.name, value))
     });
     // A sibling that arrives after its field has expired creates the field again.
-let mut expiring = newest.iter().filter_map(|(member, deadline)| Some((&member.name, (*deadline)?.to_string())));
-if later.all(|(name, value)| send(&[b"DYN.SET", key, b"FIELD", name, &value_text(kind, value)])) && expiring.all(|(name, at)| send(&[b"HPEXPIREAT", key, at.as_bytes(), b"FIELDS", b"1", name]))
+    let mut expiring = newest.iter().filter_map(|(member, deadline)| Some((&member.name, (*deadline)?.to_string())));
+    if later.all(|(name, value)| send(&[b"DYN.SET", key, b"FIELD", name, &value_text(kind, value)]))
+        && expiring.all(|(name, at)| send(&[b"HPEXPIREAT", key, at.as_bytes(), b"FIELDS", b"1", name]))
         && record.expiry.is_some()
     {
         // If the key has expired meanwhile, the later requests have created it again.
@@ -210,7 +216,8 @@ if later.all(|(name, value)| send(&[b"DYN.SET", key, b"FIELD", name, &value_text
 /// Calls `send` with the requests that change and remove members of a hash, set or sorted set, and set its expiry time.
 pub fn edit(
     record: &Record,
-    wanted: &Collection, changed: &[Member],
+    wanted: &Collection,
+    changed: &[Member],
     removed: &[Bytes],
     send: &mut dyn FnMut(&[&[u8]]) -> bool,
 ) {
@@ -233,16 +240,19 @@ pub fn edit(
 
 /// Collects some members together with their deadlines.
 fn piece_of(kind: Kind, members: impl Iterator<Item = Member>, all: &FieldDeadlines) -> Collection {
-let members: Vec<Member> = members.collect();
-let deadlines = members.iter().filter_map(|member| all.get(&member.name).map(|at| (member.name.clone(), at))).collect();
-Collection { kind, members, deadlines }
+    let members: Vec<Member> = members.collect();
+    let deadlines =
+        members.iter().filter_map(|member| all.get(&member.name).map(|at| (member.name.clone(), at))).collect();
+    Collection { kind, members, deadlines }
 }
 
 /// Adds members to a hash, a set, a sorted set, a stream or the tail of a list.
 fn send_piece(key: &[u8], piece: Collection, send: &mut dyn FnMut(&[&[u8]]) -> bool) -> bool {
-if !piece.deadlines.is_empty() { return send(&[b"DYN.RESTORE", key, b"FIELDS", &pack_collection(&piece)]); }
-let (kind, mut items) = (piece.kind, Vec::new());
-for Member { name, value } in piece.members {
+    if !piece.deadlines.is_empty() {
+        return send(&[b"DYN.RESTORE", key, b"FIELDS", &pack_collection(&piece)]);
+    }
+    let (kind, mut items) = (piece.kind, Vec::new());
+    for Member { name, value } in piece.members {
         match kind {
             Kind::SortedSet => items.extend([value_text(kind, &value), name]),
             Kind::Set => items.push(name),

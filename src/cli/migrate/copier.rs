@@ -118,12 +118,12 @@ impl Copier<'_> {
                 notice(&format!("skipped {kind}: {place}"));
             }
             match kind {
-"field-expiry" => value.record.drop_field_deadlines(wall_ms())?,
+                "field-expiry" => value.record.drop_field_deadlines(wall_ms())?,
                 _ => value.record.held = Held::Nothing,
             }
         }
         drop_expired(&mut value.record.held, wall_ms());
-let is_live = value.exists() && value.record.expiry.is_none_or(|at| at > wall_ms());
+        let is_live = value.exists() && value.record.expiry.is_none_or(|at| at > wall_ms());
         Ok(if is_live { value } else { Value::absent(&key) })
     }
 

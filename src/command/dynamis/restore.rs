@@ -1,11 +1,11 @@
 //! The commands that `restore` and `import` need in addition to Redis's own.
 
-use crate::command::arguments::{is, syntax_error};
-use crate::command::rdb::payload;
-use crate::command::string::substrings::value_bytes_max;
 use crate::command::arguments::target::{Target, or_reply};
+use crate::command::arguments::{is, syntax_error};
 use crate::command::collection::stream::layout::is_record;
+use crate::command::rdb::payload;
 use crate::command::step::Step;
+use crate::command::string::substrings::value_bytes_max;
 use crate::command::{CommandContext, done, failure};
 use crate::domain::collection::{Change, Held, Kind, Member, Write};
 use crate::dynamo::message::operation::{Edit, Work};
@@ -19,8 +19,12 @@ const ID_BYTES_MAX: usize = 64;
 /// `DYN.RESTORE key name value [name value ...]`: adds records to a stream. Redis's commands cannot recreate all of a
 /// stream's state, such as a pending entry that was deleted, and `RESTORE` needs the whole stream at once.
 pub fn restore(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    if let [_, key, keyword, payload] = arguments && is(keyword, "FIELDS") { return or_reply(restore_fields(context, key, payload.clone())); }
-let record = |pair: &[Bytes]| Some(Member { name: pair[0].clone(), value: pair.get(1)?.clone() }).filter(is_record);
+    if let [_, key, keyword, payload] = arguments
+        && is(keyword, "FIELDS")
+    {
+        return or_reply(restore_fields(context, key, payload.clone()));
+    }
+    let record = |pair: &[Bytes]| Some(Member { name: pair[0].clone(), value: pair.get(1)?.clone() }).filter(is_record);
     let Some(changes) = arguments[2..].chunks(2).map(|pair| record(pair).map(Change::Put)).collect() else {
         return done(Reply::error("ERR Bad data format: the arguments are not the records of a stream"));
     };
@@ -36,23 +40,25 @@ let record = |pair: &[Bytes]| Some(Member { name: pair[0].clone(), value: pair.g
 /// `DYN.RESTORE key FIELDS payload`: adds the fields of a `DUMP` payload to a hash. `HSETEX` would need a request for each
 /// distinct deadline.
 fn restore_fields(context: &mut CommandContext, key: &Bytes, payload: Bytes) -> Result<Step, Reply> {
-let (target, limit) = (Target::named(context, key)?, value_bytes_max(context));
-Ok(target.clone().probe(move |found, now_ms| {
-if found.shown(now_ms).is_some_and(|shown| shown.kind() != Some(Kind::Hash)) { return Err(Reply::error(failure::WRONG_TYPE)); }
-let mut meter = target.allowance.meter();
-let opened = payload::open_metered(&payload, limit, &mut meter);
-let claim = meter.finish()?;
-let hash = match opened.map_err(|error| Reply::error(format!("ERR {error}")))? {
-Held::Collection(hash) if hash.kind == Kind::Hash => hash,
-_ => return Err(Reply::error("ERR Bad data format: the payload does not hold a hash")),
-};
-let changes = hash.into_puts().map(|change| match change {
-Change::PutExpiring(field, at) if at <= now_ms => Change::Remove(field.name),
-put => put,
-});
-let writes = vec![Write::Change(Kind::Hash, changes.collect())];
-Ok(target.change(Edit::kind(Work::Write { writes, expiry: None, if_absent: false }), Reply::Ok).holding(claim))
-}))
+    let (target, limit) = (Target::named(context, key)?, value_bytes_max(context));
+    Ok(target.clone().probe(move |found, now_ms| {
+        if found.shown(now_ms).is_some_and(|shown| shown.kind() != Some(Kind::Hash)) {
+            return Err(Reply::error(failure::WRONG_TYPE));
+        }
+        let mut meter = target.allowance.meter();
+        let opened = payload::open_metered(&payload, limit, &mut meter);
+        let claim = meter.finish()?;
+        let hash = match opened.map_err(|error| Reply::error(format!("ERR {error}")))? {
+            Held::Collection(hash) if hash.kind == Kind::Hash => hash,
+            _ => return Err(Reply::error("ERR Bad data format: the payload does not hold a hash")),
+        };
+        let changes = hash.into_puts().map(|change| match change {
+            Change::PutExpiring(field, at) if at <= now_ms => Change::Remove(field.name),
+            put => put,
+        });
+        let writes = vec![Write::Change(Kind::Hash, changes.collect())];
+        Ok(target.change(Edit::kind(Work::Write { writes, expiry: None, if_absent: false }), Reply::Ok).holding(claim))
+    }))
 }
 
 /// `DYN.RESTORING [backup-id]`: returns or sets the ID of an unfinished restore. An empty ID means that there is none.

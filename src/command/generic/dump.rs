@@ -109,7 +109,7 @@ impl Restored {
         let held = payload::open_metered(&arguments[3], limit, &mut meter);
         let claim = meter.finish()?;
         let mut held = held.map_err(|error| Reply::error(format!("ERR {error}")))?;
-drop_expired(&mut held, now_ms);
+        drop_expired(&mut held, now_ms);
         let form = if absolute { Form::PxAt } else { Form::Px };
         // An expiry that overflows counts as no expiry.
         let expiry = form.absolute_ms(amount, now_ms).filter(|_| amount > 0).and_then(|at| u64::try_from(at).ok());

@@ -177,7 +177,13 @@ pub fn encoding_of(held: &Held, omitted: usize, config: &Config) -> &'static str
                 "hashtable"
             }
         }
-        Kind::Hash if is_small("hash-max-listpack-entries", "hash-max-listpack-value") => if deadlines.is_empty() { "listpack" } else { "listpackex" },
+        Kind::Hash if is_small("hash-max-listpack-entries", "hash-max-listpack-value") => {
+            if deadlines.is_empty() {
+                "listpack"
+            } else {
+                "listpackex"
+            }
+        }
         Kind::Hash => "hashtable",
         Kind::SortedSet if is_small("zset-max-listpack-entries", "zset-max-listpack-value") => "listpack",
         Kind::SortedSet => "skiplist",

@@ -165,8 +165,8 @@ impl Carried {
     fn of(object: &Object, now_ms: u64) -> Option<Carried> {
         if let Some(kind) = object.shown(now_ms)?.kind() {
             let members = object.all_members(kind, now_ms);
-let deadlines = if kind == Kind::Hash { object.field_deadlines(now_ms) } else { Default::default() };
-return Some(Carried::Collection(Collection { kind, members, deadlines }, object.expiry(now_ms)));
+            let deadlines = if kind == Kind::Hash { object.field_deadlines(now_ms) } else { Default::default() };
+            return Some(Carried::Collection(Collection { kind, members, deadlines }, object.expiry(now_ms)));
         }
         let mut values = object.shown_siblings(now_ms).map(|(sibling, value)| (value, sibling.expiry.1));
         Some(Carried::Strings { oldest: values.next()?, others: values.collect() })

@@ -18,7 +18,6 @@ pub(super) struct Chunks {
     kind: Kind,
     stream: Decoder,
     members: Collector,
-    
 }
 
 impl Chunks {

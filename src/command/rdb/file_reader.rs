@@ -54,7 +54,6 @@ pub enum Unsupported {
     Array,
     /// The value is too large to decode.
     Oversized,
-    
 }
 
 /// One item of a file.

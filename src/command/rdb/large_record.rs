@@ -3,11 +3,11 @@
 //! RDB states each length before its items, and a merge of copies has no known length. The members are therefore read
 //! twice from the same snapshots: once to count them, and once to encode them.
 
+use super::expiring_hash;
 use super::module::{
     self,
     format::{END, Format, Section},
 };
-use super::expiring_hash;
 use super::payload::{put_members, type_of};
 use super::record::{Older, Record};
 use super::stream::{self, put_consumer_start, put_counters, put_group_start, put_nodes, put_pending};
@@ -97,7 +97,7 @@ pub async fn write(
             let extensions = if kind == Kind::Stream { stream_extensions(source).await? } else { Vec::new() };
             let held = Held::Collection(Collection::new(kind, extensions.clone()));
             let number = if survey.earliest.is_some() { expiring_hash::TYPE } else { type_of(&held) };
-Record { key: name, held, expiry, older: survey.older, rest: Default::default() }
+            Record { key: name, held, expiry, older: survey.older, rest: Default::default() }
                 .encode_start(&mut out.bytes, number);
             match module::format_of(kind) {
                 Some(format) => write_module(source, format, &mut out).await?,
@@ -146,9 +146,9 @@ struct Survey {
     nodes: usize,
     digests: u128,
     older: Vec<Older>,
-/// The deadlines of the hash fields of one part. The survey of several parts keeps only the earliest one.
-deadlines: FieldDeadlines,
-earliest: Option<u64>,
+    /// The deadlines of the hash fields of one part. The survey of several parts keeps only the earliest one.
+    deadlines: FieldDeadlines,
+    earliest: Option<u64>,
     /// The dot, type and expiry time of the newest live member.
     newest: Option<(Dot, Kind, Option<u64>)>,
 }
@@ -184,9 +184,20 @@ fn shown(part: Object, kind: Kind, now_ms: u64) -> (Vec<Member>, Survey) {
         }
     }
     let count = members.len();
-let deadlines = if kind == Kind::Hash { part.field_deadlines(now_ms) } else { FieldDeadlines::default() };
-let earliest = expiring_hash::earliest(&deadlines);
-    (members, Survey { count, nodes: count.div_ceil(NODE_ENTRIES), digests: part.digests(), older, deadlines, earliest, newest })
+    let deadlines = if kind == Kind::Hash { part.field_deadlines(now_ms) } else { FieldDeadlines::default() };
+    let earliest = expiring_hash::earliest(&deadlines);
+    (
+        members,
+        Survey {
+            count,
+            nodes: count.div_ceil(NODE_ENTRIES),
+            digests: part.digests(),
+            older,
+            deadlines,
+            earliest,
+            newest,
+        },
+    )
 }
 
 /// A collection as readers see it.
@@ -210,7 +221,7 @@ impl<'a> Source<'a> {
             all.nodes += part.nodes;
             all.digests = all.digests.wrapping_add(part.digests);
             all.older.extend(part.older);
-all.earliest = all.earliest.into_iter().chain(part.earliest).min();
+            all.earliest = all.earliest.into_iter().chain(part.earliest).min();
             all.newest = all.newest.max(part.newest);
         }
         Ok(all)
@@ -243,12 +254,23 @@ impl List<'_> {
     }
 }
 
-async fn write_members(source: Source<'_>, count: usize, earliest: Option<u64>, out: &mut Output) -> Result<(), Failed> {
-match earliest { Some(earliest) => expiring_hash::put_start(&mut out.bytes, earliest, count), None => put_length(&mut out.bytes, count as u64), }
-let mut parts = source.copies.parts(&[]);
-while let Some((members, part)) = source.next(&mut parts).await? {
-out.send_if_full().await?;
-match earliest { Some(earliest) => expiring_hash::put_fields(&mut out.bytes, earliest, &members, &part.deadlines), None => put_members(&mut out.bytes, source.kind, &members), }
+async fn write_members(
+    source: Source<'_>,
+    count: usize,
+    earliest: Option<u64>,
+    out: &mut Output,
+) -> Result<(), Failed> {
+    match earliest {
+        Some(earliest) => expiring_hash::put_start(&mut out.bytes, earliest, count),
+        None => put_length(&mut out.bytes, count as u64),
+    }
+    let mut parts = source.copies.parts(&[]);
+    while let Some((members, part)) = source.next(&mut parts).await? {
+        out.send_if_full().await?;
+        match earliest {
+            Some(earliest) => expiring_hash::put_fields(&mut out.bytes, earliest, &members, &part.deadlines),
+            None => put_members(&mut out.bytes, source.kind, &members),
+        }
     }
     Ok(())
 }

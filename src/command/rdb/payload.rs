@@ -53,7 +53,6 @@ const TYPE_HASH: u8 = 4;
 const TYPE_SORTED_SET: u8 = 5;
 const TYPE_SORTED_SET_OF_TEXT: u8 = 3;
 
-
 /// The size of the trailing version and checksum.
 pub const FOOTER_BYTES: usize = 10;
 
@@ -96,7 +95,7 @@ pub fn pack_collection(collection: &Collection) -> Vec<u8> {
     let mut out = Vec::with_capacity(bytes + 1 + 9 + FOOTER_BYTES);
     out.push(type_of_collection(collection));
     put_collection(&mut out, collection);
-sealed_as(out, if collection.deadlines.is_empty() { RDB_VERSION } else { expiring_hash::VERSION })
+    sealed_as(out, if collection.deadlines.is_empty() { RDB_VERSION } else { expiring_hash::VERSION })
 }
 
 /// The RDB type number for a value.
@@ -109,7 +108,7 @@ fn type_of_collection(collection: &Collection) -> u8 {
         Kind::List => TYPE_LIST,
         Kind::Set => TYPE_SET,
         Kind::Hash if collection.deadlines.is_empty() => TYPE_HASH,
-Kind::Hash => expiring_hash::TYPE,
+        Kind::Hash => expiring_hash::TYPE,
         Kind::SortedSet => TYPE_SORTED_SET,
         Kind::Stream => stream::type_of(&collection.members),
         _ => module::TYPE,
@@ -125,10 +124,10 @@ pub(super) fn put_collection(out: &mut Vec<u8>, collection: &Collection) {
         return stream::pack(out, &collection.members);
     }
     if let Some(earliest) = expiring_hash::earliest(&collection.deadlines) {
-expiring_hash::put_start(out, earliest, collection.members.len());
-return expiring_hash::put_fields(out, earliest, &collection.members, &collection.deadlines);
-}
-put_length(out, collection.members.len() as u64);
+        expiring_hash::put_start(out, earliest, collection.members.len());
+        return expiring_hash::put_fields(out, earliest, &collection.members, &collection.deadlines);
+    }
+    put_length(out, collection.members.len() as u64);
     put_members(out, collection.kind, &collection.members);
 }
 
@@ -151,9 +150,12 @@ pub(super) fn put_members(out: &mut Vec<u8>, kind: Kind, members: &[Member]) {
 }
 
 /// Adds version and checksum.
-pub(super) fn sealed(out: Vec<u8>) -> Vec<u8> { sealed_as(out, RDB_VERSION) }
+pub(super) fn sealed(out: Vec<u8>) -> Vec<u8> {
+    sealed_as(out, RDB_VERSION)
+}
 
-fn sealed_as(mut out: Vec<u8>, version: u16) -> Vec<u8> { out.extend_from_slice(&version.to_le_bytes());
+fn sealed_as(mut out: Vec<u8>, version: u16) -> Vec<u8> {
+    out.extend_from_slice(&version.to_le_bytes());
     let checksum = CRC.checksum(&out);
     out.extend_from_slice(&checksum.to_le_bytes());
     out
@@ -260,8 +262,10 @@ pub(super) fn open_value(number: u8, bytes: &mut Bytes, limits: &mut Limits<'_>)
         TYPE_SET => (Kind::Set, open_strings(bytes, 1, limits)?),
         TYPE_HASH => (Kind::Hash, open_strings(bytes, 2, limits)?),
         TYPE_SORTED_SET | TYPE_SORTED_SET_OF_TEXT => return open_scores(bytes, number, limits),
-        expiring_hash::TYPE | expiring_hash::TYPE_LISTPACK | expiring_hash::TYPE_VALKEY => return expiring_hash::open(number, bytes, limits).map(Held::Collection),
-_ if holds_stream(&[number]) => return stream::open(number, bytes, limits).map(Held::Collection),
+        expiring_hash::TYPE | expiring_hash::TYPE_LISTPACK | expiring_hash::TYPE_VALKEY => {
+            return expiring_hash::open(number, bytes, limits).map(Held::Collection);
+        }
+        _ if holds_stream(&[number]) => return stream::open(number, bytes, limits).map(Held::Collection),
         number => containers::open(number, bytes, limits)?,
     };
     containers::collected(kind, items).map(Held::Collection)

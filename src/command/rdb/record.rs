@@ -86,28 +86,32 @@ impl Record {
     }
 
     /// The number of hash fields that have a deadline.
-pub fn field_deadlines(&self) -> usize {
-self.rest.deadlines + if let Held::Collection(hash) = &self.held { hash.deadlines.iter().len() } else { 0 }
-}
+    pub fn field_deadlines(&self) -> usize {
+        self.rest.deadlines + if let Held::Collection(hash) = &self.held { hash.deadlines.iter().len() } else { 0 }
+    }
 
-/// Drops the hash fields that have expired, and makes the others permanent. It fails if the spool cannot be read.
-pub fn drop_field_deadlines(&mut self, now_ms: u64) -> Result<(), String> {
-if let (Held::Collection(hash), 1..) = (&mut self.held, self.rest.members) {
-let (first, mut live) = ((std::mem::take(&mut hash.members), std::mem::take(&mut hash.deadlines)), Collector::default());
-for piece in [Ok(first)].into_iter().chain(self.rest.pieces()) {
-let (mut members, deadlines) = piece?;
-members.retain(|member| deadlines.get(&member.name).is_none_or(|at| at > now_ms));
-live.extend(members);
-}
-(self.held, self.rest) = live.finish(hash.kind).map(|(first, rest)| (Held::Collection(first), rest)).unwrap_or_default();
-return Ok(());
-}
-drop_expired(&mut self.held, now_ms);
-if let Held::Collection(hash) = &mut self.held { hash.deadlines = Default::default(); }
-Ok(())
-}
+    /// Drops the hash fields that have expired, and makes the others permanent. It fails if the spool cannot be read.
+    pub fn drop_field_deadlines(&mut self, now_ms: u64) -> Result<(), String> {
+        if let (Held::Collection(hash), 1..) = (&mut self.held, self.rest.members) {
+            let (first, mut live) =
+                ((std::mem::take(&mut hash.members), std::mem::take(&mut hash.deadlines)), Collector::default());
+            for piece in [Ok(first)].into_iter().chain(self.rest.pieces()) {
+                let (mut members, deadlines) = piece?;
+                members.retain(|member| deadlines.get(&member.name).is_none_or(|at| at > now_ms));
+                live.extend(members);
+            }
+            (self.held, self.rest) =
+                live.finish(hash.kind).map(|(first, rest)| (Held::Collection(first), rest)).unwrap_or_default();
+            return Ok(());
+        }
+        drop_expired(&mut self.held, now_ms);
+        if let Held::Collection(hash) = &mut self.held {
+            hash.deadlines = Default::default();
+        }
+        Ok(())
+    }
 
-/// Appends the encoded record to `out`, without its [`rest`](Record::rest).
+    /// Appends the encoded record to `out`, without its [`rest`](Record::rest).
     pub fn encode(&self, out: &mut Vec<u8>) {
         self.encode_start(out, type_of(&self.held));
         match &self.held {
@@ -118,7 +122,7 @@ Ok(())
     }
 
     /// Appends everything that precedes a value of the RDB type `number`.
-pub(super) fn encode_start(&self, out: &mut Vec<u8>, number: u8) {
+    pub(super) fn encode_start(&self, out: &mut Vec<u8>, number: u8) {
         if !self.older.is_empty() {
             let mut siblings = vec![SIBLINGS_FORMAT];
             for Older { name, value, expiry } in &self.older {

@@ -34,8 +34,8 @@ pub struct Spool {
     pub members: usize,
     /// The size of their names and values.
     pub bytes: usize,
-/// The number of hash fields that have a deadline.
-pub deadlines: usize,
+    /// The number of hash fields that have a deadline.
+    pub deadlines: usize,
 }
 
 impl Spool {
@@ -54,10 +54,11 @@ impl Spool {
             .map(move |piece| read(piece).map_err(|error| format!("cannot read a temporary file: {error}")))
     }
 
-    fn push(&mut self, (members, deadlines): &Members) { let bytes = postcard::to_allocvec(&(members, deadlines)).expect("a slice of byte strings can be encoded");
+    fn push(&mut self, (members, deadlines): &Members) {
+        let bytes = postcard::to_allocvec(&(members, deadlines)).expect("a slice of byte strings can be encoded");
         self.pieces.push(self.append(&bytes).unwrap_or_else(|| Piece::InMemory(bytes.into())));
         self.members += members.len();
-self.deadlines += deadlines.iter().len();
+        self.deadlines += deadlines.iter().len();
         self.bytes += members.iter().map(|member| member.name.len() + member.value.len()).sum::<usize>();
     }
 
@@ -93,21 +94,23 @@ pub(super) struct Collector {
     rest: Spool,
     /// The piece that is being filled, and its memory.
     piece: Vec<Member>,
-deadlines: Vec<(Bytes, u64)>,
+    deadlines: Vec<(Bytes, u64)>,
     bytes: usize,
 }
 
 impl Collector {
-    pub(super) fn extend(&mut self, members: Vec<Member>) { self.extend_with_deadlines(members, &FieldDeadlines::default()); }
+    pub(super) fn extend(&mut self, members: Vec<Member>) {
+        self.extend_with_deadlines(members, &FieldDeadlines::default());
+    }
 
-pub(super) fn extend_with_deadlines(&mut self, members: Vec<Member>, deadlines: &FieldDeadlines) {
+    pub(super) fn extend_with_deadlines(&mut self, members: Vec<Member>, deadlines: &FieldDeadlines) {
         for member in members {
             if self.bytes >= PIECE_BYTES {
                 self.end_piece();
             }
             self.bytes += member.name.len() + member.value.len() + MEMBER_BYTES;
             self.deadlines.extend(deadlines.get(&member.name).map(|at| (member.name.clone(), at)));
-self.piece.push(member);
+            self.piece.push(member);
         }
     }
 

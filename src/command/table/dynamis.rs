@@ -77,12 +77,21 @@ pub(super) const COMMANDS: &[Command] = &[
             one_of("mode", &[token("small", "SMALL"), integer("cursor").after("CURSOR")]).optional(),
         ]),
     command("dyn.restore", -4, WRITE | DENYOOM, Group::Dynamis)
-        .needs_upgrade_if(|arguments| arguments[2].eq_ignore_ascii_case(b"FIELDS") || arguments[2..].iter().step_by(2).any(|name| is_extension(name)))
+        .needs_upgrade_if(|arguments| {
+            arguments[2].eq_ignore_ascii_case(b"FIELDS")
+                || arguments[2..].iter().step_by(2).any(|name| is_extension(name))
+        })
         .one_key(&["RW", "update"])
         .categories(&["dangerous"])
         .costs("O(N) in the number of records")
         .help(SINCE, "Adds a piece to a stream or a hash that is being restored.")
-        .takes_arguments(&[KEY, one_of("piece", &[block("record", &[string("name"), string("value")]).multiple(), string("payload").after("FIELDS")])]),
+        .takes_arguments(&[
+            KEY,
+            one_of(
+                "piece",
+                &[block("record", &[string("name"), string("value")]).multiple(), string("payload").after("FIELDS")],
+            ),
+        ]),
     command("dyn.restoring", -1, ADMIN, Group::Dynamis)
         .help(SINCE, "Returns or sets the ID of the backup that is being restored into an empty cluster.")
         .takes_arguments(&[string("backup-id").optional()]),

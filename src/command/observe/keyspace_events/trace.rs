@@ -171,11 +171,11 @@ impl Trace {
                 edited.result = EditResult::Replies(vec![answer]);
             }
             (What::FieldExpiry(action), Outcome::Edited(edited)) => {
-let all = edited.result.replies();
-self.reported.push((key.clone(), action.events(all)));
-edited.result = EditResult::Replies(Vec::from_iter(all.get(OWN_REQUEST).cloned()));
-}
-(What::Reports, Outcome::Edited(edited)) => {
+                let all = edited.result.replies();
+                self.reported.push((key.clone(), action.events(all)));
+                edited.result = EditResult::Replies(Vec::from_iter(all.get(OWN_REQUEST).cloned()));
+            }
+            (What::Reports, Outcome::Edited(edited)) => {
                 if let EditResult::Replies(replies) = &mut edited.result {
                     let reported = replies.iter_mut().flatten().filter_map(Events::take);
                     self.reported.extend(reported.map(|events| (key.clone(), events.names().collect())));
@@ -354,10 +354,10 @@ fn surround(requests: &mut Vec<Request>) -> What {
         return What::ReportsChange;
     }
     if matches!(entry.command.emits, Emits::FieldExpiry) {
-*requests = field_expiry::surround(request);
-return What::FieldExpiry(Action::of(&arguments));
-}
-let event = entry.command.emits.event(&arguments).map(|event| event.name);
+        *requests = field_expiry::surround(request);
+        return What::FieldExpiry(Action::of(&arguments));
+    }
+    let event = entry.command.emits.event(&arguments).map(|event| event.name);
     let counting = match entry.command.group.kind() {
         Some(Kind::Hash) => "hlen",
         Some(Kind::Set) => "scard",

@@ -133,17 +133,17 @@ fn listpack_entries_decode_with_either_trailer() {
 
 #[test]
 fn every_encoding_of_field_expiry_yields_the_deadline() {
-let deadline = |parts: &[&[u8]], version| match payload::open(&sealed(&parts.concat(), version), LIMIT) {
-Ok(Held::Collection(hash)) if hash.value(b"f").is_some_and(|value| value == "v") => hash.deadlines.get(b"f"),
-other => panic!("{other:?}"),
-};
-let (earliest, field) = (&7_u64.to_le_bytes()[..], &b"\x01f\x01v"[..]);
-let listpack = b"\x0f\x0f\0\0\0\x03\0\x81f\x02\x81v\x02";
-for (offset, absolute, expected) in [(0, 0, None), (3, 9, Some(9))] {
-assert_eq!(deadline(&[b"\x18", earliest, &[1, offset], field], 12), expected);
-assert_eq!(deadline(&[b"\x19", earliest, listpack, &[absolute, 1, 0xff]], 12), expected);
-}
-for (time, expected) in [(-1, None), (9, Some(9)), (i64::MAX, Some((1 << 46) - 1))] {
-assert_eq!(deadline(&[b"\x16\x01", field, &time.to_le_bytes()], 80), expected);
-}
+    let deadline = |parts: &[&[u8]], version| match payload::open(&sealed(&parts.concat(), version), LIMIT) {
+        Ok(Held::Collection(hash)) if hash.value(b"f").is_some_and(|value| value == "v") => hash.deadlines.get(b"f"),
+        other => panic!("{other:?}"),
+    };
+    let (earliest, field) = (&7_u64.to_le_bytes()[..], &b"\x01f\x01v"[..]);
+    let listpack = b"\x0f\x0f\0\0\0\x03\0\x81f\x02\x81v\x02";
+    for (offset, absolute, expected) in [(0, 0, None), (3, 9, Some(9))] {
+        assert_eq!(deadline(&[b"\x18", earliest, &[1, offset], field], 12), expected);
+        assert_eq!(deadline(&[b"\x19", earliest, listpack, &[absolute, 1, 0xff]], 12), expected);
+    }
+    for (time, expected) in [(-1, None), (9, Some(9)), (i64::MAX, Some((1 << 46) - 1))] {
+        assert_eq!(deadline(&[b"\x16\x01", field, &time.to_le_bytes()], 80), expected);
+    }
 }

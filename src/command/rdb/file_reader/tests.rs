@@ -81,6 +81,9 @@ fn a_large_collection_is_spooled_in_order() {
             panic!("no {kind:?}")
         };
         assert!(first.members.len() < rest.members);
-        assert!(first.members.iter().cloned().chain(rest.pieces().flat_map(|piece| piece.unwrap().0)).eq(members), "{kind:?}");
+        assert!(
+            first.members.iter().cloned().chain(rest.pieces().flat_map(|piece| piece.unwrap().0)).eq(members),
+            "{kind:?}"
+        );
     }
 }
