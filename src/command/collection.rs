@@ -11,6 +11,8 @@ pub mod held;
 pub mod listed;
 pub mod needs;
 pub mod hash;
+pub mod field_options;
+pub mod field_expiry;
 pub mod set;
 pub mod random;
 pub mod many;
@@ -22,6 +24,7 @@ pub mod sort;
 pub mod geo;
 pub mod hyperloglog;
 pub mod in_place;
+pub mod json;
 
 use crate::domain::allowance::Allowance;
 use crate::domain::collection::{Held, Ordered, Write};

@@ -28,9 +28,11 @@ mod cost;
 mod counters;
 mod dump;
 mod dynamis;
+mod field_expiry;
 mod geo;
 mod hash;
 mod hyperloglog;
+mod json;
 mod keys;
 mod list;
 mod pubsub;
@@ -109,6 +111,7 @@ const GROUPS: &[&[Command]] = &[
     scripting::COMMANDS,
     dynamis::COMMANDS,
     hash::COMMANDS,
+    field_expiry::COMMANDS,
     set::COMMANDS,
     sorted_set::COMMANDS,
     sorted_set_range::COMMANDS,
@@ -118,6 +121,7 @@ const GROUPS: &[&[Command]] = &[
     sort::COMMANDS,
     geo::COMMANDS,
     hyperloglog::COMMANDS,
+    json::COMMANDS,
 ];
 
 static TABLE: LazyLock<Table> = LazyLock::new(Table::build);

@@ -4,7 +4,9 @@ use super::argument::{Argument, block, integer, key, one_of, string, token, unix
 use super::build::command;
 use super::flag::{ADMIN, DENYOOM, FAST, LOADING, NO_MULTI, NOSCRIPT, READONLY, SKIP_SLOWLOG, WRITE};
 use super::{Command, Group};
+use crate::command::arguments::is;
 use crate::command::collection::stream::layout::is_extension;
+use crate::domain::causality::token::is_of_document;
 
 const KEY: Argument = key("key");
 const FIELD: Argument = string("field").after("FIELD").optional();
@@ -21,6 +23,9 @@ pub(super) const COMMANDS: &[Command] = &[
         .help(SINCE, "Returns all siblings of a key and their causal context.")
         .takes_arguments(&[KEY, FIELD, R, token("local", "LOCAL").optional()]),
     command("dyn.set", -3, WRITE | DENYOOM, Group::Dynamis)
+        .needs_upgrade_if(|arguments| {
+            arguments[3..].windows(2).any(|pair| is(&pair[0], "CONTEXT") && is_of_document(&pair[1]))
+        })
         .emits(b'$', "set")
         .one_key(&["OW", "update"])
         .help(
@@ -72,12 +77,21 @@ pub(super) const COMMANDS: &[Command] = &[
             one_of("mode", &[token("small", "SMALL"), integer("cursor").after("CURSOR")]).optional(),
         ]),
     command("dyn.restore", -4, WRITE | DENYOOM, Group::Dynamis)
-        .needs_upgrade_if(|arguments| arguments[2..].iter().step_by(2).any(|name| is_extension(name)))
+        .needs_upgrade_if(|arguments| {
+            arguments[2].eq_ignore_ascii_case(b"FIELDS")
+                || arguments[2..].iter().step_by(2).any(|name| is_extension(name))
+        })
         .one_key(&["RW", "update"])
         .categories(&["dangerous"])
         .costs("O(N) in the number of records")
-        .help(SINCE, "Adds a piece to a stream that is being restored.")
-        .takes_arguments(&[KEY, block("record", &[string("name"), string("value")]).multiple()]),
+        .help(SINCE, "Adds a piece to a stream or a hash that is being restored.")
+        .takes_arguments(&[
+            KEY,
+            one_of(
+                "piece",
+                &[block("record", &[string("name"), string("value")]).multiple(), string("payload").after("FIELDS")],
+            ),
+        ]),
     command("dyn.restoring", -1, ADMIN, Group::Dynamis)
         .help(SINCE, "Returns or sets the ID of the backup that is being restored into an empty cluster.")
         .takes_arguments(&[string("backup-id").optional()]),
