@@ -67,6 +67,7 @@ mod transactions {
 
 mod collections {
     mod basics;
+    mod bloom;
     mod lengths;
     mod long_collections;
     mod paged_collections;

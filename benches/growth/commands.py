@@ -75,6 +75,11 @@ COMMANDS = {
         XINFO STREAM stream FULL COUNT {part}; XREADGROUP GROUP g ann COUNT {part} STREAMS stream >>;
         XREADGROUP GROUP g cy COUNT {part} STREAMS stream >> > XGROUP DELCONSUMER stream g cy >; XTRIM stream MINID {high}""",
     ),
+    "bloom": (
+        """BF.EXISTS bloom m{i}; BF.MEXISTS bloom m{i} none; BF.CARD bloom; BF.INFO bloom; BF.DEBUG bloom; BF.SCANDUMP bloom 0;
+        BF.ADD bloom a{i}; BF.MADD bloom b{i} c{i}; BF.INSERT bloom ITEMS d{i}; BF.LOADCHUNK bloom 2 x""",
+        "DUMP bloom; RESTORE out 0 PAYLOAD; COPY bloom out; BF.RESERVE out 0.01 {half}",
+    ),
     "string": (
         "",
         """GET string; GETEX string; STRLEN string; GETRANGE string 0 9; GETBIT string {i}; BITCOUNT string; BITPOS string 1;

@@ -14,6 +14,7 @@ ELEMENTS: dict[str, tuple[str, Callable[[int], str]]] = {
     "names": ("ZADD names", lambda at: f" 0 {at:08}"),
     "geo": ("GEOADD geo", lambda at: f" {at % 1000 / 100} {at // 1000 / 100} m{at}"),
     "stream": ("", lambda at: f"XADD stream {at + 1} field value\r\n"),
+    "bloom": ("BF.INSERT bloom CAPACITY 10000 EXPANSION 8 ITEMS", lambda at: f" m{at}"),
     "keys": ("MSET", lambda at: f" job:{at} data"),
 }
 

@@ -11,11 +11,13 @@ use dynamis::cli::backup::index;
 use dynamis::command::acl::rules::{ParseOptions, Unknown, describe, read};
 use dynamis::command::arguments::Form;
 use dynamis::command::collection::field_options::{AccessOptions, ExpireOptions, Fields};
+use dynamis::command::collection::bloom::{chunks, filter::Filter, layer::Item as BloomItem};
 use dynamis::command::rdb::file_reader::{FileReader, Item};
 use dynamis::command::rdb::file_writer::FileWriter;
 use dynamis::command::rdb::payload;
 use dynamis::domain::causality::token;
 use dynamis::domain::collection::Held;
+use dynamis::domain::collection::Member;
 use dynamis::domain::object::Object;
 use dynamis::domain::object::record::Record;
 use dynamis::dynamo::gossip::registers::Registers;
@@ -143,6 +145,13 @@ pub fn files(bytes: &[u8]) {
         index::encode(&mut entries, &key, digest.as_ref());
     }
     assert!(bytes.starts_with(&entries));
+
+    let no_members: &[Member] = &[];
+    let (mut filter, item) = (Filter::open(&no_members), BloomItem::of(bytes));
+    if chunks::load_header(&mut filter, bytes).is_ok() {
+        assert_eq!(chunks::header(&filter).len(), bytes.len());
+        assert!(filter.add(item, 0).is_err() || filter.contains(item));
+    }
 
     assert!(aof::manifest(bytes).iter().flatten().all(|name| !name.contains('/')));
     let is_inside = |offset: u64| offset < bytes.len() as u64;

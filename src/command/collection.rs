@@ -21,6 +21,7 @@ pub mod sorted_set;
 pub mod list;
 pub mod stream;
 pub mod sort;
+pub mod bloom;
 pub mod geo;
 pub mod hyperloglog;
 pub mod in_place;

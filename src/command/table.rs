@@ -22,6 +22,7 @@ pub mod sort;
 mod acl;
 mod bitmap;
 mod blocking;
+mod bloom;
 mod cluster;
 mod connection;
 mod cost;
@@ -121,6 +122,7 @@ const GROUPS: &[&[Command]] = &[
     sort::COMMANDS,
     geo::COMMANDS,
     hyperloglog::COMMANDS,
+    bloom::COMMANDS,
     json::COMMANDS,
 ];
 

@@ -191,8 +191,10 @@ impl Export<'_> {
         let mut large = Vec::new();
         for (key, outcome) in keys.into_iter().zip(outcomes) {
             if let Outcome::Got(object) = outcome {
-                let record = Record::of(Bytes::copy_from_slice(key.user_key()), &object, now_ms);
-                record.iter().for_each(|record| record.encode(&mut self.file.out));
+                match Record::of(Bytes::copy_from_slice(key.user_key()), &object, now_ms) {
+                    Some(record) if large_record::expands_too_much(&record) => large.push(key),
+                    record => record.iter().for_each(|record| record.encode(&mut self.file.out)),
+                }
                 continue;
             } else if let Outcome::Edited(_) = outcome {
                 large.push(key);

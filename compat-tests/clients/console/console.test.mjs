@@ -201,6 +201,13 @@ test("markup in keys and values stays text", async () => {
   complaints.length = 0;
 });
 
+test("a Bloom filter shows its items and capacity", async () => {
+  await redis.call("BF.INSERT", "filter", "CAPACITY", 1234, "NONSCALING", "ITEMS", "a", "b");
+  await openKey("filter");
+  await see(KEY, "A Bloom filter of 2 items");
+  await see(`${KEY} [aria-label=Contents]`, "1234");
+});
+
 test("every type is paged without a gap or a repeat", async () => {
   const items = range(120).map((n) => `item-${n}-${"x".repeat(80)}`);
   await redis.rpush("list", items);

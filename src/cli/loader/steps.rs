@@ -85,6 +85,7 @@ pub fn bytes(record: &Record) -> usize {
         Held::String(value) => value.len(),
         Held::Collection(collection) => collection.members.iter().map(member_bytes).sum(),
     };
+    let value = module::expanded_bytes(&record.held).max(value);
     record.key.len() + value + record.rest.bytes + record.older.iter().map(|older| older.value.len()).sum::<usize>()
 }
 
@@ -102,7 +103,8 @@ fn piece_length(members: &[Member]) -> usize {
 pub fn is_atomic(record: &Record) -> bool {
     record.older.is_empty()
         && record.rest.members == 0
-        && !matches!(&record.held, Held::Collection(all) if piece_length(&all.members) < all.members.len() || module::expanded_bytes(all) > PIECE_BYTES_MAX)
+        && !matches!(&record.held, Held::Collection(all) if piece_length(&all.members) < all.members.len())
+ && module::expanded_bytes(&record.held) <= PIECE_BYTES_MAX
 }
 
 /// Passes each request to `send` until it returns false. Unless `replaces` is set, the first request fails if the key

@@ -8,7 +8,7 @@
 use crate::command::arguments::target::{Target, got_one, or_reply, reply_or_error};
 use crate::command::arguments::{integer, is, syntax_error};
 use crate::command::generic::scan::cover;
-use crate::command::rdb::large_record;
+use crate::command::rdb::{large_record, module};
 use crate::command::rdb::record::Record;
 use crate::command::step::{Outcomes, Step, Then};
 use crate::command::{CommandContext, Server, done, failure};
@@ -122,17 +122,17 @@ fn scan_from(context: &CommandContext, arguments: &[Bytes]) -> Result<Step, Repl
 /// `DYN.DUMP key [SMALL | CURSOR cursor]`: the key's digest and its [`Record`], from one read; or nil.
 pub fn dump(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     or_reply(Target::for_backup(context, &arguments[1]).and_then(|target| match &arguments[2..] {
-        [] => Ok(dump_whole(target, OperationKind::Get)),
+        [] => Ok(dump_whole(target, OperationKind::Get, false)),
         [option] if is(option, "SMALL") => {
             let read = large_record::read_if_small(&context.server.coordinator, &context.session.acks, target.key());
-            Ok(dump_whole(target, read))
+            Ok(dump_whole(target, read, true))
         }
         [option, cursor] if is(option, "CURSOR") => dump_piece(context, target.key(), integer(cursor)?),
         _ => Err(syntax_error()),
     }))
 }
 
-fn dump_whole(target: Target, read: OperationKind) -> Step {
+fn dump_whole(target: Target, read: OperationKind, only_if_small: bool) -> Step {
     let (key, allowance) = (target.key().clone(), target.allowance.clone());
     let reply = move |outcomes: Outcomes, now_ms| {
         if let [Outcome::Edited(_)] = outcomes[..] {
@@ -140,10 +140,14 @@ fn dump_whole(target: Target, read: OperationKind) -> Step {
         }
         let object = got_one(outcomes)?;
         let bytes = object.encoded_bytes();
-        let claim = allowance.claim(bytes)?;
+        let mut claim = allowance.claim(bytes)?;
         let Some(record) = Record::of(Bytes::copy_from_slice(key.user_key()), &object, now_ms) else {
             return Ok(Reply::Null);
         };
+        if only_if_small && large_record::expands_too_much(&record) {
+            return Ok(Reply::Status("LARGE".to_owned()));
+        }
+        claim.join(allowance.claim(module::expanded_bytes(&record.held).saturating_sub(bytes))?);
         let mut encoded = Vec::with_capacity(bytes + record.key.len());
         record.encode(&mut encoded);
         Ok(Reply::Array(vec![digest_reply(object.digest(&key)), Reply::Bulk(claim.cover(encoded.into()))]))

@@ -29,9 +29,7 @@ pub fn dump(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
         let allowance = target.allowance.clone();
         target.get(move |object, now_ms| {
             let held = object.held(now_ms);
-            let expanded =
-                if let Held::Collection(collection) = &held { module::expanded_bytes(collection) } else { 0 };
-            let claim = allowance.claim(object.encoded_bytes().max(expanded))?;
+            let claim = allowance.claim(object.encoded_bytes().max(module::expanded_bytes(&held)))?;
             let payload = match held {
                 Held::Nothing => return Ok(Step::Reply(Reply::Null)),
                 Held::String(value) => payload::pack(&value),

@@ -52,6 +52,11 @@ pub fn read_if_small(coordinator: &Coordinator, acks: &AckLog, key: &StorageKey)
     OperationKind::Ask(Box::new(Request::excerpt(AccessPattern::AllIfSmall, [])))
 }
 
+/// Whether a record has to be written in pieces however little is stored, as that of a large, empty Bloom filter does.
+pub fn expands_too_much(record: &Record) -> bool {
+    module::expanded_bytes(&record.held) > whole_bytes_max()
+}
+
 /// Starts to read a key from a majority of its home nodes, in the connection's snapshot if it has one.
 pub fn start(coordinator: &Arc<Coordinator>, acks: &AckLog, key: &StorageKey) -> RecordPieces {
     let (coordinator, key, (sender, receiver)) = (coordinator.clone(), key.clone(), mpsc::channel(1));
@@ -107,7 +112,15 @@ pub async fn write(
             return out.send(true).await;
         }
     }
-    Record::of(name, &object, now_ms).iter().for_each(|record| record.encode(&mut out.bytes));
+    let Some(record) = Record::of(name, &object, now_ms) else { return out.send(true).await };
+    if let Held::Collection(collection) = &record.held
+        && let Some(format) = module::format_of(collection.kind).filter(|_| expands_too_much(&record))
+    {
+        record.encode_start(&mut out.bytes);
+        write_module(Source { copies, kind: format.kind, now_ms }, format, &mut out).await?;
+    } else {
+        record.encode(&mut out.bytes);
+    }
     out.send(true).await
 }
 

@@ -7,19 +7,20 @@
 //! ```
 //! A type provides a [`Format`], and lists it in [`FORMATS`].
 
+mod bloom;
 pub mod format;
 pub mod json;
 
 use super::reader::{Limits, take_length};
 use super::writer::put_length;
-use crate::domain::collection::{Collection, Kind};
+use crate::domain::collection::{Collection, Held, Kind};
 use bytes::Bytes;
 use format::{END, Format, Items, Problem};
 
 /// The RDB type of all these values.
 pub const TYPE: u8 = 7;
 
-const FORMATS: &[Format] = &[json::FORMAT];
+const FORMATS: &[Format] = &[bloom::FORMAT, json::FORMAT];
 
 const ENCODING_BITS: u32 = 10;
 const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
@@ -30,7 +31,8 @@ pub fn format_of(kind: Kind) -> Option<&'static Format> {
 }
 
 /// The size of a value in RDB if its type can be much larger there than in storage, and otherwise 0.
-pub fn expanded_bytes(collection: &Collection) -> usize {
+pub fn expanded_bytes(held: &Held) -> usize {
+    let Held::Collection(collection) = held else { return 0 };
     format_of(collection.kind).and_then(|format| format.large).map_or(0, |large| (large.bytes)(&collection.members))
 }
 

@@ -11,6 +11,7 @@ use super::place::Keys;
 use crate::command::arguments::{has_option, is};
 use crate::command::collection::blocking::FindBlock;
 use crate::command::collection::field_options;
+use crate::command::collection::bloom::commands::insert_creates;
 use crate::command::collection::in_place::InPlace;
 use crate::command::collection::needs::FindAccessPattern;
 use crate::command::collection::stream::layout::EvaluateStream;
@@ -168,6 +169,8 @@ impl Command {
             "set" => !["XX", "GET", "KEEPTTL"].iter().any(|option| has_option(arguments, 3, option)),
             "hsetex" => field_options::is_blind(arguments),
             "json.set" => matches!(arguments, [_, _, path, _] if path == "$" || path == "."),
+            "bf.add" | "bf.madd" => true,
+            "bf.insert" => insert_creates(arguments),
             "zadd" | "geoadd" => {
                 let first = arguments.iter().skip(2).find(|argument| !is(argument, "CH"));
                 first.is_none_or(|first| !["NX", "XX", "GT", "LT", "INCR"].iter().any(|option| is(first, option)))

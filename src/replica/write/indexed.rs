@@ -372,6 +372,13 @@ impl IndexEdit<'_> {
                 // The index already has the earlier pieces, so it must not be used for further commands.
                 .map_err(|stop| if matches!(stop, Stop::Full) { Stop::NeedsAll } else { stop })
             }
+            // An increment cannot be applied in place, but the write that follows it may.
+            [first @ Write::Change(_, changes), second]
+                if matches!(changes[..], [Change::Add(..)]) && self.size().has_room(first.bytes() + second.bytes()) =>
+            {
+                self.write_piece(&writes[..1])?;
+                self.write(&writes[1..]).map_err(|stop| if matches!(stop, Stop::Full) { Stop::NeedsAll } else { stop })
+            }
             _ => self.write_piece(writes),
         }
     }

@@ -33,6 +33,7 @@ export const TYPES = {
   zset: { name: "A sorted set", length: "ZCARD", unit: ["member"], columns: ["Member", "Score"], read: readRanks, hasSiblings: true },
   list: { name: "A list", length: "LLEN", unit: ["element"], columns: ["Index", "Element"], read: readList },
   stream: { name: "A stream", length: "XLEN", unit: ["entry", "entries"], columns: ["ID", "Field", "Value"], read: readStream },
+  "MBbloom--": { name: "A Bloom filter", length: "BF.CARD", unit: ["item"], columns: ["Property", "Value"], read: readFilter },
 };
 
 /**
@@ -151,6 +152,12 @@ async function readList(key, cursor, count) {
   /** @type {Uint8Array[][]} */
   const [items] = await run([["LRANGE", key.name, cursor, end - 1]], key.database);
   return { rows: items.map((item, index) => [Number(cursor) + index, item]), next: end < key.length ? String(end) : null };
+}
+
+/** @type {NonNullable<Type["read"]>} */
+async function readFilter(key) {
+  const [info] = await run([["BF.INFO", key.name]], key.database);
+  return { rows: Object.entries(info).map(([name, value]) => [name, value ?? "None"]), next: null };
 }
 
 /** @type {NonNullable<Type["read"]>} */

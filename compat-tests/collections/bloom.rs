@@ -1,0 +1,127 @@
+//! Tests Bloom filters: their replies, their formats, and that no partition loses an item.
+
+mod recorded;
+
+use crate::harness::cluster::Cluster;
+use crate::harness::resp::{Connection, Value};
+use crate::harness::table::check;
+use crate::harness::wait;
+use std::ops::Range;
+
+fn bytes(value: &Value) -> Vec<u8> {
+    let Value::Bulk(bytes) = value else { panic!("not a string: {value}") };
+    bytes.clone()
+}
+
+/// Sends a command with numbers as its items, and counts the replies that are 1. Returns `None` after an error.
+fn ones(connection: &mut Connection, start: &str, items: Range<usize>) -> Option<usize> {
+    let reply = connection.run(&items.fold(start.to_owned(), |line, item| line + " " + &item.to_string()));
+    (!reply.is_error()).then(|| reply.items().iter().filter(|one| one.integer() == 1).count())
+}
+
+#[test]
+fn replies_and_formats_match_redisbloom() {
+    for cluster in [1, 3].into_iter().map(|nodes| Cluster::start(nodes, &[])) {
+        let mut connection = cluster.connect(0);
+        check(&mut connection, recorded::REPLIES);
+        let value_bytes = recorded::DUMP.len() - 10;
+        assert_eq!(connection.ask(&[&b"RESTORE"[..], b"restored", b"0", recorded::DUMP]).text(), "OK");
+        for key in ["g", "restored"] {
+            assert_eq!(bytes(&connection.done(&format!("DUMP {key}")))[..value_bytes], recorded::DUMP[..value_bytes]);
+            assert_eq!(bytes(&connection.done(&format!("BF.SCANDUMP {key} 0")).items()[1]), recorded::HEADER);
+        }
+    }
+}
+
+#[test]
+fn a_filter_works_with_the_generic_commands_and_respects_its_limit() {
+    let cluster = Cluster::single(&[]);
+    check(&mut cluster.connect(0), &[
+        ("BF.RESERVE f 0.01 98000000", "-ERR a Bloom filter cannot exceed 134217728 bytes…"),
+        ("BF.INSERT f CAPACITY 9223372036854775807 ERROR 1e-300 ITEMS a", "-ERR a Bloom filter cannot exceed…"),
+        ("EXISTS f", ":0"),
+        ("BF.INSERT f CAPACITY 1 EXPANSION 1000000000 ITEMS a b", "[:1, -ERR this Bloom filter cannot grow…"),
+        ("BF.CARD f", ":1"),
+        ("SET f string", "+OK"),
+        ("BF.RESERVE large 0.01 97000000", "+OK"),
+        ("DYN.DUMP large SMALL", "+LARGE"),
+        ("EXPIRE large 1000", ":1"),
+        ("BF.MADD large a b c d e f", "[:1, :1, :1, :1, :1, :1]"),
+        ("XLEN large", "-WRONGTYPE…"),
+        ("HSET large a 1", "-WRONGTYPE…"),
+        ("SCAN 0 TYPE mbbloom-- COUNT 1000", r#"["0", ["large"]]"#),
+        ("RENAME large renamed", "+OK"),
+        ("MULTI", "+OK"),
+        ("BF.ADD renamed g", "+QUEUED"),
+        ("BF.MEXISTS renamed a g h", "+QUEUED"),
+        ("EXEC", "[:1, [:1, :1, :0]]"),
+        (r#"EVAL "return redis.call('BF.ADD', KEYS[1], 'h') + redis.call('BF.CARD', KEYS[1])" 1 renamed"#, ":9"),
+        ("TTL renamed", "(:1..1000)"),
+        ("MODULE LIST", r#"[["name", "ReJSON", "ver", :20803, "path", "", "args", []], ["name", "bf", …"#),
+        ("ACL SETUSER filters on nopass ~* +@bloom -@write", "+OK"),
+        ("AUTH filters any", "+OK"),
+        ("BF.EXISTS renamed a", ":1"),
+        ("BF.ADD renamed a", "-NOPERM…"),
+    ]);
+}
+
+#[test]
+fn only_a_change_publishes_an_event() {
+    let cluster = Cluster::start(3, &[("notify-keyspace-events", "KAn")]);
+    let (mut listener, mut writer) = (cluster.connect(0), cluster.connect(0));
+    listener.done("SUBSCRIBE __keyspace@0__:f");
+    check(&mut writer, &[
+        ("BF.RESERVE f 0.01 1000000", "+OK"),
+        ("BF.MADD f a b c d e f", "[:1, :1, :1, :1, :1, :1]"),
+        ("BF.MADD f a b", "[:0, :0]"),
+        ("BF.ADD f g", ":1"),
+        ("DEL f", ":1"),
+    ]);
+    for event in ["new", "bf.reserve", "bf.add", "bf.add", "del"] {
+        assert_eq!(listener.receive().unwrap().items()[2].text(), event);
+    }
+}
+
+#[test]
+fn no_item_is_missing_after_both_sides_of_a_partition_have_filled_grown_and_created_filters() {
+    let cluster = Cluster::start_linked(5, &[], 10);
+    let homes = cluster.homes(0, 0, "{f}");
+    let fallbacks: Vec<usize> = (0..5).filter(|at| !homes.contains(at)).collect();
+    // The side with two nodes has one home node in the first round, and none in the second.
+    let splits = [(vec![homes[0], homes[1], fallbacks[0]], vec![homes[2], fallbacks[1]]), (homes.clone(), fallbacks)];
+    for (round, (majority, minority)) in splits.iter().enumerate() {
+        let keys = ["growing", "paged", "new"].map(|name| format!("{{f}}{name}{round}"));
+        let insert = |at: usize, key: &str, capacity: usize, items: Range<usize>| {
+            let (mut connection, start) = (cluster.connect(at), format!("BF.INSERT {key} CAPACITY {capacity} ITEMS"));
+            wait::found("the items are added", 60, || ones(&mut connection, &start, items.clone()))
+        };
+        insert(homes[0], &keys[0], 60, 0..50);
+        insert(homes[0], &keys[1], 20_000, 0..50);
+        cluster.links().cut(majority, minority);
+        for (side, capacity, items) in [(majority, 70, 0..300), (minority, 9000, 300..600)] {
+            side.iter().for_each(|at| cluster.wait_until_reachable(*at, side));
+            for key in &keys {
+                insert(side[0], key, capacity, items.clone());
+            }
+        }
+        cluster.links().heal(majority, minority);
+        (0..5).for_each(|at| cluster.wait_until_reachable(at, &[0, 1, 2, 3, 4]));
+        for key in &keys {
+            for home in &homes {
+                let mut own = cluster.connect(*home);
+                own.done("DYN.QUORUM R 1");
+                wait::until("the node has all items", 60, || ones(&mut own, &format!("BF.MEXISTS {key}"), 0..600) == Some(600));
+            }
+            let mut connection = cluster.connect(homes[0]);
+            let dump = bytes(&connection.done(&format!("DUMP {key}")));
+            assert_eq!(connection.ask(&[&b"RESTORE"[..], b"restored", b"0", &dump, b"REPLACE"]).text(), "OK");
+            connection.done(&format!("COPY {key} copied REPLACE"));
+            for key in [key.as_str(), "restored", "copied"] {
+                // An item that is a false positive when it is added does not count.
+                assert!(connection.done(&format!("BF.CARD {key}")).integer() > 570, "{key}");
+                insert(homes[0], key, 1, 600..700);
+                assert_eq!(ones(&mut connection, &format!("BF.MEXISTS {key}"), 0..700), Some(700), "{key}");
+            }
+        }
+    }
+}
