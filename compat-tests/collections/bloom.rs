@@ -36,33 +36,36 @@ fn replies_and_formats_match_redisbloom() {
 #[test]
 fn a_filter_works_with_the_generic_commands_and_respects_its_limit() {
     let cluster = Cluster::single(&[]);
-    check(&mut cluster.connect(0), &[
-        ("BF.RESERVE f 0.01 98000000", "-ERR a Bloom filter cannot exceed 134217728 bytes…"),
-        ("BF.INSERT f CAPACITY 9223372036854775807 ERROR 1e-300 ITEMS a", "-ERR a Bloom filter cannot exceed…"),
-        ("EXISTS f", ":0"),
-        ("BF.INSERT f CAPACITY 1 EXPANSION 1000000000 ITEMS a b", "[:1, -ERR this Bloom filter cannot grow…"),
-        ("BF.CARD f", ":1"),
-        ("SET f string", "+OK"),
-        ("BF.RESERVE large 0.01 97000000", "+OK"),
-        ("DYN.DUMP large SMALL", "+LARGE"),
-        ("EXPIRE large 1000", ":1"),
-        ("BF.MADD large a b c d e f", "[:1, :1, :1, :1, :1, :1]"),
-        ("XLEN large", "-WRONGTYPE…"),
-        ("HSET large a 1", "-WRONGTYPE…"),
-        ("SCAN 0 TYPE mbbloom-- COUNT 1000", r#"["0", ["large"]]"#),
-        ("RENAME large renamed", "+OK"),
-        ("MULTI", "+OK"),
-        ("BF.ADD renamed g", "+QUEUED"),
-        ("BF.MEXISTS renamed a g h", "+QUEUED"),
-        ("EXEC", "[:1, [:1, :1, :0]]"),
-        (r#"EVAL "return redis.call('BF.ADD', KEYS[1], 'h') + redis.call('BF.CARD', KEYS[1])" 1 renamed"#, ":9"),
-        ("TTL renamed", "(:1..1000)"),
-        ("MODULE LIST", r#"[["name", "ReJSON", "ver", :20803, "path", "", "args", []], ["name", "bf", …"#),
-        ("ACL SETUSER filters on nopass ~* +@bloom -@write", "+OK"),
-        ("AUTH filters any", "+OK"),
-        ("BF.EXISTS renamed a", ":1"),
-        ("BF.ADD renamed a", "-NOPERM…"),
-    ]);
+    check(
+        &mut cluster.connect(0),
+        &[
+            ("BF.RESERVE f 0.01 98000000", "-ERR a Bloom filter cannot exceed 134217728 bytes…"),
+            ("BF.INSERT f CAPACITY 9223372036854775807 ERROR 1e-300 ITEMS a", "-ERR a Bloom filter cannot exceed…"),
+            ("EXISTS f", ":0"),
+            ("BF.INSERT f CAPACITY 1 EXPANSION 1000000000 ITEMS a b", "[:1, -ERR this Bloom filter cannot grow…"),
+            ("BF.CARD f", ":1"),
+            ("SET f string", "+OK"),
+            ("BF.RESERVE large 0.01 97000000", "+OK"),
+            ("DYN.DUMP large SMALL", "+LARGE"),
+            ("EXPIRE large 1000", ":1"),
+            ("BF.MADD large a b c d e f", "[:1, :1, :1, :1, :1, :1]"),
+            ("XLEN large", "-WRONGTYPE…"),
+            ("HSET large a 1", "-WRONGTYPE…"),
+            ("SCAN 0 TYPE mbbloom-- COUNT 1000", r#"["0", ["large"]]"#),
+            ("RENAME large renamed", "+OK"),
+            ("MULTI", "+OK"),
+            ("BF.ADD renamed g", "+QUEUED"),
+            ("BF.MEXISTS renamed a g h", "+QUEUED"),
+            ("EXEC", "[:1, [:1, :1, :0]]"),
+            (r#"EVAL "return redis.call('BF.ADD', KEYS[1], 'h') + redis.call('BF.CARD', KEYS[1])" 1 renamed"#, ":9"),
+            ("TTL renamed", "(:1..1000)"),
+            ("MODULE LIST", r#"[["name", "ReJSON", "ver", :20803, "path", "", "args", []], ["name", "bf", …"#),
+            ("ACL SETUSER filters on nopass ~* +@bloom -@write", "+OK"),
+            ("AUTH filters any", "+OK"),
+            ("BF.EXISTS renamed a", ":1"),
+            ("BF.ADD renamed a", "-NOPERM…"),
+        ],
+    );
 }
 
 #[test]
@@ -70,13 +73,16 @@ fn only_a_change_publishes_an_event() {
     let cluster = Cluster::start(3, &[("notify-keyspace-events", "KAn")]);
     let (mut listener, mut writer) = (cluster.connect(0), cluster.connect(0));
     listener.done("SUBSCRIBE __keyspace@0__:f");
-    check(&mut writer, &[
-        ("BF.RESERVE f 0.01 1000000", "+OK"),
-        ("BF.MADD f a b c d e f", "[:1, :1, :1, :1, :1, :1]"),
-        ("BF.MADD f a b", "[:0, :0]"),
-        ("BF.ADD f g", ":1"),
-        ("DEL f", ":1"),
-    ]);
+    check(
+        &mut writer,
+        &[
+            ("BF.RESERVE f 0.01 1000000", "+OK"),
+            ("BF.MADD f a b c d e f", "[:1, :1, :1, :1, :1, :1]"),
+            ("BF.MADD f a b", "[:0, :0]"),
+            ("BF.ADD f g", ":1"),
+            ("DEL f", ":1"),
+        ],
+    );
     for event in ["new", "bf.reserve", "bf.add", "bf.add", "del"] {
         assert_eq!(listener.receive().unwrap().items()[2].text(), event);
     }
@@ -110,7 +116,9 @@ fn no_item_is_missing_after_both_sides_of_a_partition_have_filled_grown_and_crea
             for home in &homes {
                 let mut own = cluster.connect(*home);
                 own.done("DYN.QUORUM R 1");
-                wait::until("the node has all items", 60, || ones(&mut own, &format!("BF.MEXISTS {key}"), 0..600) == Some(600));
+                wait::until("the node has all items", 60, || {
+                    ones(&mut own, &format!("BF.MEXISTS {key}"), 0..600) == Some(600)
+                });
             }
             let mut connection = cluster.connect(homes[0]);
             let dump = bytes(&connection.done(&format!("DUMP {key}")));

@@ -104,7 +104,7 @@ pub fn is_atomic(record: &Record) -> bool {
     record.older.is_empty()
         && record.rest.members == 0
         && !matches!(&record.held, Held::Collection(all) if piece_length(&all.members) < all.members.len())
- && module::expanded_bytes(&record.held) <= PIECE_BYTES_MAX
+        && module::expanded_bytes(&record.held) <= PIECE_BYTES_MAX
 }
 
 /// Passes each request to `send` until it returns false. Unless `replaces` is set, the first request fails if the key

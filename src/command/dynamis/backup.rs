@@ -8,8 +8,8 @@
 use crate::command::arguments::target::{Target, got_one, or_reply, reply_or_error};
 use crate::command::arguments::{integer, is, syntax_error};
 use crate::command::generic::scan::cover;
-use crate::command::rdb::{large_record, module};
 use crate::command::rdb::record::Record;
+use crate::command::rdb::{large_record, module};
 use crate::command::step::{Outcomes, Step, Then};
 use crate::command::{CommandContext, Server, done, failure};
 use crate::coordinator::scan::Scan;

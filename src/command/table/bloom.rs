@@ -38,38 +38,76 @@ macro_rules! row {
 }
 
 pub(super) const COMMANDS: &[Command] = &[
-    row!("bf.reserve", -4, WRITE | DENYOOM | FAST, commands::reserve).conditional().emits(b'd', "bf.reserve").one_key(ADDS)
+    row!("bf.reserve", -4, WRITE | DENYOOM | FAST, commands::reserve)
+        .conditional()
+        .emits(b'd', "bf.reserve")
+        .one_key(ADDS)
         .help("1.0.0", "Creates an empty Bloom filter.")
         .takes_arguments(&[KEY, double("error_rate"), integer("capacity"), EXPANSION, NONSCALING]),
-    row!("bf.add", 3, WRITE | DENYOOM | FAST, commands::add).emits(b'd', "bf.add").one_key(ADDS).costs(PER_ITEM)
+    row!("bf.add", 3, WRITE | DENYOOM | FAST, commands::add)
+        .emits(b'd', "bf.add")
+        .one_key(ADDS)
+        .costs(PER_ITEM)
         .help("1.0.0", "Adds an item to a Bloom filter, and creates the filter if necessary.")
         .takes_arguments(&[KEY, ITEM]),
-    row!("bf.madd", -3, WRITE | DENYOOM, commands::madd).emits(b'd', "bf.add").one_key(ADDS).costs(PER_ITEM)
+    row!("bf.madd", -3, WRITE | DENYOOM, commands::madd)
+        .emits(b'd', "bf.add")
+        .one_key(ADDS)
+        .costs(PER_ITEM)
         .help("1.0.0", "Adds items to a Bloom filter, and creates the filter if necessary.")
         .takes_arguments(&[KEY, ITEM.multiple()]),
-    row!("bf.insert", -4, WRITE | DENYOOM, commands::insert).emits(b'd', "bf.add").one_key(ADDS).costs(PER_ITEM)
+    row!("bf.insert", -4, WRITE | DENYOOM, commands::insert)
+        .emits(b'd', "bf.add")
+        .one_key(ADDS)
+        .costs(PER_ITEM)
         .help("1.0.0", "Adds items to a Bloom filter, with the parameters for creating it.")
-        .takes_arguments(&[KEY, integer("capacity").after("CAPACITY").optional(), double("error").after("ERROR").optional(), EXPANSION,
-            token("nocreate", "NOCREATE").optional(), NONSCALING, token("items", "ITEMS"), ITEM.multiple()]),
+        .takes_arguments(&[
+            KEY,
+            integer("capacity").after("CAPACITY").optional(),
+            double("error").after("ERROR").optional(),
+            EXPANSION,
+            token("nocreate", "NOCREATE").optional(),
+            NONSCALING,
+            token("items", "ITEMS"),
+            ITEM.multiple(),
+        ]),
     // As in RedisBloom, these two treat a key of another type as an empty filter.
     row!("bf.exists", 3, READONLY | FAST, commands::exists)
         .evaluates(|call, keys| commands::exists(call, &members(keys, 0, Kind::Bloom).unwrap_or_default()))
-        .one_key(READS).costs(PER_ITEM)
+        .one_key(READS)
+        .costs(PER_ITEM)
         .help("1.0.0", "Checks whether an item may have been added to a Bloom filter.")
         .takes_arguments(&[KEY, ITEM]),
     row!("bf.mexists", -3, READONLY | FAST, commands::mexists)
         .evaluates(|call, keys| commands::mexists(call, &members(keys, 0, Kind::Bloom).unwrap_or_default()))
-        .one_key(READS).costs(PER_ITEM)
+        .one_key(READS)
+        .costs(PER_ITEM)
         .help("1.0.0", "Checks which items may have been added to a Bloom filter.")
         .takes_arguments(&[KEY, ITEM.multiple()]),
-    row!("bf.card", 2, READONLY | FAST, commands::card).one_key(READS).costs(PER_LAYER)
-        .help("2.4.4", "Returns the number of items in a Bloom filter.").takes_arguments(&[KEY]),
-    row!("bf.info", -2, READONLY | FAST, commands::info).one_key(READS).costs(PER_LAYER)
-        .help("1.0.0", "Describes a Bloom filter.").takes_arguments(&[KEY, one_of("property", PROPERTIES).optional()]),
-    row!("bf.debug", 2, READONLY | FAST, commands::debug).one_key(READS).costs(PER_LAYER)
-        .help("1.0.0", "Describes the layers of a Bloom filter.").takes_arguments(&[KEY]),
-    row!("bf.scandump", 3, READONLY, chunks::scandump).one_key(READS).costs(PER_BYTE)
-        .help("1.0.0", "Returns the next chunk of a Bloom filter.").takes_arguments(&[KEY, integer("iterator")]),
-    row!("bf.loadchunk", 4, WRITE | DENYOOM, chunks::loadchunk).emits(b'd', "bf.loadchunk").one_key(ADDS).costs(PER_BYTE)
-        .help("1.0.0", "Restores a chunk of a Bloom filter.").takes_arguments(&[KEY, integer("iterator"), string("data")]),
+    row!("bf.card", 2, READONLY | FAST, commands::card)
+        .one_key(READS)
+        .costs(PER_LAYER)
+        .help("2.4.4", "Returns the number of items in a Bloom filter.")
+        .takes_arguments(&[KEY]),
+    row!("bf.info", -2, READONLY | FAST, commands::info)
+        .one_key(READS)
+        .costs(PER_LAYER)
+        .help("1.0.0", "Describes a Bloom filter.")
+        .takes_arguments(&[KEY, one_of("property", PROPERTIES).optional()]),
+    row!("bf.debug", 2, READONLY | FAST, commands::debug)
+        .one_key(READS)
+        .costs(PER_LAYER)
+        .help("1.0.0", "Describes the layers of a Bloom filter.")
+        .takes_arguments(&[KEY]),
+    row!("bf.scandump", 3, READONLY, chunks::scandump)
+        .one_key(READS)
+        .costs(PER_BYTE)
+        .help("1.0.0", "Returns the next chunk of a Bloom filter.")
+        .takes_arguments(&[KEY, integer("iterator")]),
+    row!("bf.loadchunk", 4, WRITE | DENYOOM, chunks::loadchunk)
+        .emits(b'd', "bf.loadchunk")
+        .one_key(ADDS)
+        .costs(PER_BYTE)
+        .help("1.0.0", "Restores a chunk of a Bloom filter.")
+        .takes_arguments(&[KEY, integer("iterator"), string("data")]),
 ];

@@ -65,7 +65,9 @@ impl Loader {
         if !layer.is_valid() || !fits_exponent || layer.capacity < self.last_capacity || items > i64::MAX as u64 {
             return Err(Invalid::Damaged);
         }
-        if layer.bytes > BYTES_MAX.min(MERGED_FACTOR * BYTES_MAX - self.bytes) || self.layers >= MERGED_FACTOR * LAYERS_MAX {
+        if layer.bytes > BYTES_MAX.min(MERGED_FACTOR * BYTES_MAX - self.bytes)
+            || self.layers >= MERGED_FACTOR * LAYERS_MAX
+        {
             return Err(Invalid::TooLarge);
         }
         let layer = Layer { expansion: self.expansion, ..layer };
@@ -160,11 +162,13 @@ pub fn loadchunk(call: &Call<'_>, members: &dyn Ordered) -> Result<Effect, Reply
     let (chunk, bad_data) = (&call.arguments[3], || Reply::error("ERR received bad data"));
     let mut filter = if cursor == 1 { Filter::open(members) } else { existing(members)? };
     if filter.layers.is_empty() {
-        load_header(&mut filter, chunk).map_err(|why| if why == Invalid::TooLarge { Reply::error(TOO_LARGE) } else { bad_data() })?;
+        load_header(&mut filter, chunk)
+            .map_err(|why| if why == Invalid::TooLarge { Reply::error(TOO_LARGE) } else { bad_data() })?;
     } else if cursor < chunk.len().max(1) as i64 {
         return Err(bad_data());
     } else {
-        let (layer, start) = locate(&filter, cursor - chunk.len() as i64).ok_or_else(|| Reply::error("ERR invalid offset - no link found"))?;
+        let (layer, start) = locate(&filter, cursor - chunk.len() as i64)
+            .ok_or_else(|| Reply::error("ERR invalid offset - no link found"))?;
         if chunk.len() > layer.bytes - start {
             return Err(Reply::error("ERR invalid chunk - Too big for current filter"));
         }

@@ -28,7 +28,9 @@ impl Options {
     fn create(self, filter: &mut Filter<'_>, seed: u64) -> Result<(), Reply> {
         // The later layers get the other half of the error rate.
         let error = if self.expansion == 0 { self.error } else { self.error / 2.0 };
-        let layer = u32::try_from(self.expansion).ok().and_then(|expansion| Layer::new(self.capacity.unsigned_abs(), error, expansion));
+        let layer = u32::try_from(self.expansion)
+            .ok()
+            .and_then(|expansion| Layer::new(self.capacity.unsigned_abs(), error, expansion));
         filter.push(layer.ok_or_else(|| Reply::error(TOO_LARGE))?.at(0, seed), 0);
         Ok(())
     }
@@ -130,7 +132,8 @@ pub fn insert(call: &Call<'_>, members: &dyn Ordered) -> Result<Effect, Reply> {
     }
     require(capacity > 0 && error > 0.0 && error < 1.0 && expansion >= 0, "Bad argument received")?;
     let options = if scales { options } else { Options { expansion: 0, ..options } };
-    let filter = if insert_creates(call.arguments) { open_or_create(call, members, options) } else { existing(members) };
+    let filter =
+        if insert_creates(call.arguments) { open_or_create(call, members, options) } else { existing(members) };
     add_all(call, filter?, items)
 }
 
@@ -142,7 +145,9 @@ pub fn exists(call: &Call<'_>, members: &dyn Ordered) -> Result<Effect, Reply> {
 /// `BF.MEXISTS key item [item …]`
 pub fn mexists(call: &Call<'_>, members: &dyn Ordered) -> Result<Effect, Reply> {
     let filter = Filter::open(members);
-    Effect::reply(Reply::Array(call.arguments[2..].iter().map(|item| Reply::Boolean(filter.contains(Item::of(item)))).collect()))
+    Effect::reply(Reply::Array(
+        call.arguments[2..].iter().map(|item| Reply::Boolean(filter.contains(Item::of(item)))).collect(),
+    ))
 }
 
 /// `BF.CARD key`
@@ -170,7 +175,8 @@ pub fn info(call: &Call<'_>, members: &dyn Ordered) -> Result<Effect, Reply> {
     let Some(wanted) = call.arguments.get(2) else {
         return Effect::reply(Reply::Map(fields.map(|(_, name, value)| (Reply::Simple(name), value)).collect()));
     };
-    let (_, name, value) = fields.find(|(option, ..)| is(wanted, option)).ok_or_else(|| Reply::error("Invalid information value"))?;
+    let (_, name, value) =
+        fields.find(|(option, ..)| is(wanted, option)).ok_or_else(|| Reply::error("Invalid information value"))?;
     Effect::reply(if call.resp3 { Reply::Map(vec![(Reply::Simple(name), value)]) } else { Reply::Array(vec![value]) })
 }
 
@@ -181,7 +187,9 @@ pub fn debug(_call: &Call<'_>, members: &dyn Ordered) -> Result<Effect, Reply> {
     for layer in &filter.layers {
         let Layer { bytes, bits, hashes, capacity, error, .. } = *layer;
         let (items, ratio) = (filter.items_in(layer), six_digits(error));
-        let line = format!("bytes:{bytes} bits:{bits} hashes:{hashes} hashwidth:64 capacity:{capacity} size:{items} ratio:{ratio}");
+        let line = format!(
+            "bytes:{bytes} bits:{bits} hashes:{hashes} hashwidth:64 capacity:{capacity} size:{items} ratio:{ratio}"
+        );
         lines.push(Reply::text(line));
     }
     Effect::reply(Reply::Array(lines))

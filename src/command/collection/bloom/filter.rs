@@ -122,7 +122,8 @@ impl<'a> Filter<'a> {
     }
 
     fn block_mut(&mut self, layer: &Layer, index: usize) -> &mut [u8] {
-        let (name, length) = (layer.block_name(index), layer.block_bytes().min(layer.bytes - index * layer.block_bytes()));
+        let (name, length) =
+            (layer.block_name(index), layer.block_bytes().min(layer.bytes - index * layer.block_bytes()));
         let block = self.blocks.entry(name).or_insert_with(|| {
             self.allocated += length + MEMBER_BYTES;
             self.members.value(&name).map(|stored| stored.to_vec()).unwrap_or_default()
@@ -139,7 +140,8 @@ impl<'a> Filter<'a> {
     /// Appends a range of a layer's stored bitmap to `out`.
     pub fn read_bitmap(&self, layer: &Layer, range: Range<usize>, out: &mut Vec<u8>) {
         for (index, within) in blocks_of(layer, range) {
-            let (block, end) = (self.members.value(&layer.block_name(index)).unwrap_or_default(), out.len() + within.len());
+            let (block, end) =
+                (self.members.value(&layer.block_name(index)).unwrap_or_default(), out.len() + within.len());
             out.extend_from_slice(block.get(within.start..within.end.min(block.len())).unwrap_or_default());
             out.resize(end, 0);
         }
@@ -188,5 +190,6 @@ pub fn has_bits(bitmap: &[u8]) -> bool {
 /// The index of each block that a range of bytes touches, and the range within that block.
 fn blocks_of(layer: &Layer, Range { start, end }: Range<usize>) -> impl Iterator<Item = (usize, Range<usize>)> + use<> {
     let size = layer.block_bytes();
-    (start / size..end.div_ceil(size)).map(move |index| (index, start.saturating_sub(index * size)..size.min(end - index * size)))
+    (start / size..end.div_ceil(size))
+        .map(move |index| (index, start.saturating_sub(index * size)..size.min(end - index * size)))
 }

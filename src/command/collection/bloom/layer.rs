@@ -89,7 +89,8 @@ impl Layer {
     /// The member that describes the layer.
     pub fn description(&self) -> Member {
         let Layer { id, capacity, error, bits, bytes, hashes, expansion } = *self;
-        let words = [capacity, id, error.to_bits(), bits, bytes as u64, hashes, u64::from(expansion)].map(u64::to_be_bytes);
+        let words =
+            [capacity, id, error.to_bits(), bits, bytes as u64, hashes, u64::from(expansion)].map(u64::to_be_bytes);
         Member { name: [DESCRIPTION, words.as_flattened()].concat().into(), value: Bytes::new() }
     }
 

@@ -4,8 +4,8 @@
 //! estimate. The layout is `HYLL`, the encoding, eight bytes for the cached estimate, and the registers. The registers
 //! are run-length encoded while that takes less than 3,000 bytes, and otherwise take six bits each.
 
-use crate::util::murmur::murmur;
 use crate::resp::reply::Reply;
+use crate::util::murmur::murmur;
 use bytes::Bytes;
 
 const REGISTERS: usize = 1 << REGISTER_BITS;

@@ -34,14 +34,19 @@ fn read(encoding: u64, input: &mut Items<'_, '_>) -> Result<Vec<Member>, Problem
     let mut loader = Loader::new(layers, input.unsigned()?, input.unsigned()?).map_err(problem)?;
     let mut members = Vec::new();
     for _ in 0..layers {
-        let (capacity, error, hashes, _bits_per_item) = (input.unsigned()?, input.double()?, input.unsigned()?, input.double()?);
-        let (bits, exponent, bitmap, items) = (input.unsigned()?, input.unsigned()?, input.string()?, input.unsigned()?);
+        let (capacity, error, hashes, _bits_per_item) =
+            (input.unsigned()?, input.double()?, input.unsigned()?, input.double()?);
+        let (bits, exponent, bitmap, items) =
+            (input.unsigned()?, input.unsigned()?, input.string()?, input.unsigned()?);
         let layer = Layer { id: 0, capacity, error, bits, bytes: bitmap.len(), hashes, expansion: 0 };
         let layer = loader.admit(layer, exponent, items).map_err(problem)?;
         members.extend([layer.description(), layer.counter(items)]);
         for (index, block) in bitmap.chunks(layer.block_bytes()).enumerate().filter(|(_, block)| has_bits(block)) {
             input.count_members(1)?;
-            members.push(Member { name: Bytes::copy_from_slice(&layer.block_name(index)), value: bitmap.slice_ref(block) });
+            members.push(Member {
+                name: Bytes::copy_from_slice(&layer.block_name(index)),
+                value: bitmap.slice_ref(block),
+            });
         }
     }
     members.sort_by(|one, other| one.name.cmp(&other.name));
@@ -79,7 +84,11 @@ fn sections(header: &[Member]) -> Vec<Section> {
     let (mut sections, mut encoded) = (Vec::new(), Vec::new());
     put_around_bitmaps(&mut encoded, &Filter::open(&header), |encoded, layer| {
         sections.push(Section::Encoded(std::mem::take(encoded)));
-        sections.push(Section::Blocks { prefix: layer.prefix().to_vec(), block_bytes: layer.block_bytes(), bytes: layer.bytes });
+        sections.push(Section::Blocks {
+            prefix: layer.prefix().to_vec(),
+            block_bytes: layer.block_bytes(),
+            bytes: layer.bytes,
+        });
     });
     sections.push(Section::Encoded(encoded));
     sections
