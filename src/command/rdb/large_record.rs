@@ -116,7 +116,7 @@ pub async fn write(
     if let Held::Collection(collection) = &record.held
         && let Some(format) = module::format_of(collection.kind).filter(|_| expands_too_much(&record))
     {
-        record.encode_start(&mut out.bytes);
+        record.encode_start(&mut out.bytes, module::TYPE);
         write_module(Source { copies, kind: format.kind, now_ms }, format, &mut out).await?;
     } else {
         record.encode(&mut out.bytes);
