@@ -26,6 +26,7 @@ PLAIN = {
     "test_lock": 32,
     "test_hash": 45,
     "test_json": 53,
+    "test_json/resp2": 53,
     "test_bloom": 25,
 }
 # And how many by a cluster client, of so many nodes.
@@ -55,7 +56,8 @@ def run(files: list[str], subject, entries: list[Entry], clustered: bool, at_onc
 def run_one(folder: Path, file: str, port: int, not_run: list[str], clustered: bool, only: list[str]) -> list[Test]:
     """One file on the server at a port."""
     marks = [*OTHER_SERVERS, "onlynoncluster" if clustered else "onlycluster"]
-    if file in MODULE_FILES:
+    module, _, protocol = file.partition("/resp")
+    if module in MODULE_FILES:
         marks.remove("redismod")
     environment = {"PYTHONPATH": str(HERE)}
     with tempfile.NamedTemporaryFile(suffix=".xml") as report:
@@ -63,9 +65,10 @@ def run_one(folder: Path, file: str, port: int, not_run: list[str], clustered: b
         command += [f"--redis-url=redis://127.0.0.1:{port}/0", f"--redis-cluster-nodes={CLUSTER_NODES}", f"--junitxml={report.name}"]
         command += [f"--redis-mod-url=redis://127.0.0.1:{port}/0"]
         command += ["-m", " and ".join(f"not {mark}" for mark in marks)]
-        command += [f"--deselect=tests/{file}.py::{name}" for name in not_run]
+        command += [f"--deselect=tests/{module}.py::{name}" for name in not_run]
+        command += [f"--protocol={protocol}"] if protocol else []
         command += ["-k", " or ".join(only)] if only else []
-        ended = examination.program([*command, f"tests/{file}.py"], folder, environment, FILE_SECONDS)
+        ended = examination.program([*command, f"tests/{module}.py"], folder, environment, FILE_SECONDS)
         tests = parse(file, Path(report.name).read_text()) + [Test(file, name, SKIPPED) for name in not_run]
     if ended.status not in (0, 1):
         how = f"took more than {FILE_SECONDS} s" if ended.late else f"ended with {ended.status}"
