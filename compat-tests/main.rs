@@ -32,6 +32,7 @@ mod cluster {
     mod exchange;
     mod expiry;
     mod faults;
+    mod field_expiry;
     mod flush;
     mod handoff;
     mod hot_keys;

@@ -59,7 +59,7 @@ impl<V: Value> Object<V> {
         let waits_for_expiry = !spare && self.siblings.iter().any(|sibling| sibling.value.is_some());
         let expiry = self.expiries().map(|at| gone(at, drift_ms_max)).min();
         let whole = self.highest().max(expiry.filter(|_| waits_for_expiry).unwrap_or_default());
-        self.siblings.iter().filter_map(|field| field.field_collectable_from(drift_ms_max)).fold(whole, Hlc::min)
+        self.first_field_deadline().map_or(whole, |at| whole.min(gone(at, drift_ms_max)))
     }
 
     /// The next GC watermark at which something can be removed, given that garbage was collected at `gc_watermark`.
@@ -173,13 +173,9 @@ impl<V: Value> Object<V> {
 }
 
 impl<V> Sibling<V> {
-    /// The lowest GC watermark at which a hash field with its own deadline can be removed.
-    fn field_collectable_from(&self, drift_ms_max: u64) -> Option<Hlc> {
-        Some(gone(self.field_expiry.deadline()?, drift_ms_max).max(self.field_expiry.set))
-    }
-
-    pub(super) fn is_collectable_field(&self, below: &GcBounds<'_>) -> bool {
-        self.field_collectable_from(below.drift_ms_max).is_some_and(|from| from <= below.gc_watermark)
+    /// Whether this is a hash field whose register and deadline are both causally stable.
+pub(super) fn is_collectable_field(&self, below: &GcBounds<'_>) -> bool {
+        has_expired(self.field_expiry.deadline(), below.gc_watermark, below.drift_ms_max) && self.field_expiry.set <= below.gc_watermark
     }
 }
 

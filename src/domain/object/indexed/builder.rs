@@ -9,7 +9,6 @@ use super::expiry_bounds::ExpiryBounds;
 use super::pieces::{Head, Writers, whole_bytes_max};
 use super::root::Layout;
 use crate::domain::causality::Hlc;
-use crate::domain::collection::Kind;
 use crate::domain::key::StorageKey;
 use crate::domain::object::digest::Digest;
 use crate::domain::object::value::Held;

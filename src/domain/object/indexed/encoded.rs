@@ -12,7 +12,6 @@ use super::entry::{self, IndexEntry};
 use super::root::Layout;
 use super::{Indexed, name_of};
 use crate::domain::causality::{Dot, Hlc, NodeTag};
-use crate::domain::collection::Kind;
 use crate::domain::key::StorageKey;
 use crate::domain::object::encode::Siblings;
 use crate::domain::object::summary::Summary;

@@ -12,6 +12,7 @@ use crate::domain::policy::Conflict;
 use bytes::Bytes;
 use proptest::prelude::*;
 
+mod field_expiry;
 mod paged;
 
 const ACTOR: Actor = Actor { node: NodeTag(7), actor_epoch: Hlc(1) };

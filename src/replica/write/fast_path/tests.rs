@@ -36,6 +36,8 @@ fn states() -> impl Strategy<Value = Vec<Object>> {
     let step = prop_oneof![
         8 => name().prop_map(|name| Step::Write(test_support::put(name, "1"))),
         2 => name().prop_map(|name| Step::Write(test_support::remove(name))),
+        3 => (name(), select(&[None, Some(PAST_MS), Some(FUTURE_MS)][..]))
+            .prop_map(|(name, at)| Step::Write(Write::Change(Kind::Hash, vec![collection::Change::Expire(name.into(), at)]))),
         1 => name().prop_map(|name| Step::Write(Write::Change(Kind::Hash, vec![collection::Change::Add(name.into(), 1)]))),
         1 => Just(Step::Write(Write::Change(Kind::List, vec![collection::Change::PushTail("e".into())]))),
         3 => name().prop_map(|value| Step::Write(Write::Replace(Held::String(value.into())))),
@@ -56,16 +58,21 @@ fn states() -> impl Strategy<Value = Vec<Object>> {
     })
 }
 
-/// Evaluates `set key name value …`, and `add`, which keeps existing fields. Both return the previous values.
+/// Evaluates `set key name value …`, `add`, which keeps existing fields, `setex`, which also sets deadlines, and `expire`,
+/// which only sets deadlines. All return the previous values and deadlines.
 fn evaluate(request: &Request, selection: &Selection, _: u64) -> Evaluation {
     let hash = match &selection.held {
         Held::Collection(hash) if hash.kind == Kind::Hash => hash,
         _ => return Evaluation { reply: Err("WRONGTYPE".into()), writes: Vec::new() },
     };
     let pairs = request.arguments[2..].chunks(2).map(|pair| Member { name: pair[0].clone(), value: pair[1].clone() });
-    let before: Vec<_> = pairs.clone().map(|member| hash.value(&member.name)).collect();
-    let puts = pairs.filter(|member| request.arguments[0] == "set" || hash.value(&member.name).is_none());
-    let writes = vec![Write::Change(Kind::Hash, puts.map(collection::Change::Put).collect())];
+    let before: Vec<_> = pairs.clone().map(|member| (hash.value(&member.name), hash.deadlines.get(&member.name))).collect();
+    let changes = pairs.filter_map(|member| match (&request.arguments[0][..], hash.value(&member.name).is_some()) {
+(b"add", true) | (b"expire", false) => None,
+(b"expire", true) => Some(collection::Change::Expire(member.name, Some(FUTURE_MS + 1))),
+(name, _) => Some(collection::Change::put(member, (name == b"setex").then_some(FUTURE_MS + 2))),
+});
+    let writes = vec![Write::Change(Kind::Hash, changes.collect())];
     Evaluation { reply: Ok(format!("{before:?}").into()), writes }
 }
 
@@ -161,7 +168,7 @@ fn a_put_writes_the_same_bytes() {
 
 #[test]
 fn an_edit_writes_the_same_bytes() {
-    let batches = [&["set k a 2"][..], &["add k b 3"], &["set k ab 4 c 5 a 6", "add k c 7 b 8"]];
+    let batches = [&["set k a 2"][..], &["add k b 3"], &["set k ab 4 c 5 a 6", "add k c 7 b 8"], &["setex k a 9 d 9"], &["expire k a - b -", "add k a 1"]];
     on_histories(|twins, states| {
         let compare = |(state, lines): (_, &[&'static str])| {
             let (key, now_ms) = (twins.holding(state), wall_ms());
