@@ -13,6 +13,7 @@ mod redis {
     mod cluster_view;
     mod commands;
     mod field_expiry;
+    mod json;
     mod keyspace_events;
     mod protocol;
     mod pubsub;

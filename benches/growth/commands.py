@@ -86,11 +86,20 @@ COMMANDS = {
         BITFIELD_RO string GET u8 0; BITOP NOT out string; SETBIT string {i} 1; BITFIELD string INCRBY u8 0 1; APPEND string x;
         SETRANGE string {i} x; COPY string out > GETDEL out >; COPY string out > GETSET out x >; COPY string out > SET out x >""",
     ),
+    "json": (
+        "",
+        """JSON.GET json $.a[{i}]; JSON.GET json $..n; JSON.MGET json out $.n; JSON.TYPE json a; JSON.RESP json a[{i}];
+        JSON.STRLEN json s; JSON.ARRLEN json a; JSON.ARRINDEX json a 0; JSON.OBJLEN json; JSON.OBJKEYS json; JSON.DEBUG MEMORY json;
+        JSON.SET json a[{i}] 1; JSON.MSET json n 2 out $ 1; JSON.MERGE json $ {{"n":3}}; JSON.NUMINCRBY json n 1; JSON.TOGGLE json t;
+        JSON.STRAPPEND json s "x"; JSON.ARRAPPEND json a 1; JSON.ARRINSERT json a {i} 1; JSON.ARRPOP json a; JSON.CLEAR json a[{i}];
+        JSON.DEL json $.a[:{part}]; JSON.ARRTRIM json a {part} -1""",
+    ),
     "keys": ("SCAN 0; RANDOMKEY; DBSIZE", "KEYS *7"),
 }
 
 # These commands have no row: they share their code with one that has, or the size of the data cannot affect them.
 WITHOUT_ROW = """UNLINK RENAMENX PEXPIRE EXPIREAT PEXPIREAT SUBSTR SETEX PSETEX MSET INCR DECR INCRBY DECRBY INCRBYFLOAT
+    JSON.FORGET JSON.NUMMULTBY JSON.NUMPOWBY
     PFADD PFCOUNT PFMERGE PFDEBUG PFSELFTEST FLUSHALL FLUSHDB SWAPDB LOLWUT FUNCTION RESTORE-ASKING"""
 # The cost of this command is the product of two lengths, as in Redis.
 QUADRATIC = "LCS"

@@ -24,6 +24,10 @@ def requests(name: str, size: int) -> Iterator[bytes]:
     if name == "string":
         yield b"SETRANGE string %d x\r\n" % (12 * size)
         return
+    if name == "json":
+        text = b'{"n":1,"t":true,"s":"x","o":{},"a":[%s0]}' % (b"1234," * size)
+        yield b"*4\r\n$8\r\nJSON.SET\r\n$4\r\njson\r\n$1\r\n$\r\n$%d\r\n%s\r\n" % (len(text), text)
+        return
     start, element = ELEMENTS[name]
     for first in range(0, size, PER_REQUEST):
         yield (start + "".join(map(element, range(first, min(size, first + PER_REQUEST)))) + "\r\n").encode()

@@ -2,8 +2,9 @@
 //!
 //! `FUZZ_SEED` selects different mutations, and `FUZZ_ROUNDS` sets their number. `cargo test --test fuzz -- --ignored`
 //! generates the corpus from data that this release encodes and from a fixed list of requests. The corpus of `files` is not
-//! generated; most of it was saved by Redis.
+//! generated; most of it was saved by Redis. Nor is that of `json`, which is plain text.
 
+mod json;
 mod properties;
 
 use bytes::{Bytes, BytesMut};
@@ -107,6 +108,11 @@ fn cluster_state() {
 #[test]
 fn files() {
     check_property("files", properties::files);
+}
+
+#[test]
+fn json() {
+    check_property("json", json::commands);
 }
 
 #[test]

@@ -13,7 +13,7 @@ use super::progress::{Progress, Summary, notice, seconds, shown};
 use super::selection::Selection;
 use super::skipped::Skipped;
 use crate::command::function::check_library;
-use crate::command::rdb::file_reader::{FileReader, Item};
+use crate::command::rdb::file_reader::{Unsupported, FileReader, Item};
 use crate::command::script::catalog;
 use crate::domain::collection::Held;
 use crate::domain::key::DATABASES;
@@ -117,6 +117,13 @@ impl Findings {
             Item::Key { record, unsupported, .. } => match skipped.obstacle(&record, unsupported.as_ref()) {
                 None => return self.keys += 1,
                 Some(kind) if skipped.contains(kind) => return self.skipped += 1,
+                Some(kind) if unsupported == Some(Unsupported::JsonEncoding) => (
+                    format!(
+                        "JSON documents that are not stored as text, such as RedisJSON's encoding 4 (copy them from a \
+                         running Redis with `migrate`, or leave them out with --skip {kind})"
+                    ),
+                    shown(&record.key),
+                ),
                 Some(kind) => (format!("{kind} (leave them out with --skip {kind})"), shown(&record.key)),
             },
         };

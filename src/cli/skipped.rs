@@ -39,7 +39,7 @@ impl<'a> Skipped<'a> {
         match unsupported {
             _ if is_oversized || record.key.len() > KEY_BYTES_MAX => Some("oversized"),
             Some(Unsupported::Oversized) => Some("oversized"),
-            Some(Unsupported::Module) => Some("modules"),
+            Some(Unsupported::Module | Unsupported::JsonEncoding) => Some("modules"),
             Some(Unsupported::Array) => Some("arrays"),
             None => (self.contains("field-expiry") && record.field_deadlines() > 0).then_some("field-expiry"),
         }

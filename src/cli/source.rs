@@ -15,8 +15,7 @@ use super::connection::{Connection, Endpoint, Shapes, encode, is_permanent};
 use super::progress::shown;
 use super::side::{Cursor, Side, Value, pipelines, runs};
 use crate::command::rdb::file_reader::{Unsupported, read_payload};
-use crate::command::rdb::{libraries, module};
-use crate::domain::collection::Kind;
+use crate::command::rdb::libraries;
 use crate::domain::key::{DATABASES, slot};
 use crate::resp::reply::Reply;
 use crate::runtime::env::wall_ms;
@@ -402,7 +401,7 @@ impl Source {
     fn read_values(&mut self, database: u64, keys: &[Bytes], rereads: usize) -> Result<Vec<Value>, String> {
         let commands: Commands =
             |server| if server.has_expiry_time { &[&["DUMP"], &["PEXPIRETIME"]] } else { &[&["DUMP"], &["PTTL"]] };
-        let value = |(key, replies): (&Bytes, &Vec<Reply>)| {
+        let value = |(key, replies): (&Bytes, Vec<Reply>)| {
             let [Reply::Bulk(payload), expiry] = &replies[..] else { return Ok(Value::absent(key)) };
             // A time that was computed from `PTTL` is wrapped in an array.
             let (expiry, is_approximate) =
@@ -415,9 +414,9 @@ impl Source {
             Ok(Value { record, unsupported, is_approximate })
         };
         let dumps = self.exchange(database, keys, commands)?;
-        let mut values = keys.iter().zip(&dumps).map(value).collect::<Result<Vec<Value>, String>>()?;
+        let mut values = keys.iter().zip(dumps).map(value).collect::<Result<Vec<Value>, String>>()?;
         let is_unread_document = |at: &usize| {
-            values[*at].unsupported == Some(Unsupported::Module) && module::holds(&dumps[*at][0].bulk(), Kind::Json)
+            values[*at].unsupported == Some(Unsupported::JsonEncoding)
         };
         let (places, unread): (Vec<usize>, Vec<Bytes>) =
             (0..values.len()).filter(is_unread_document).map(|at| (at, keys[at].clone())).unzip();

@@ -181,6 +181,21 @@ test("the siblings of a field can be resolved, and binary values survive the edi
   assert.ok((await redis.call("HTTL", "profile", "FIELDS", 1, "photo"))[0] > 0, "the merged value keeps the deadline");
 });
 
+test("the siblings of a JSON document resolve to a document", async () => {
+  await redis.call("JSON.SET", "order", "$", '{"items":[1]}');
+  await redis.call("DYN.SET", "order", "FIELD", "", '{"items":[2]}', "W", 3);
+  await openKey("order");
+  await see(KEY, "A JSON document");
+  assert.deepEqual(await page.locator(".siblings pre").allTextContents(), ['{"items":[1]}', '{"items":[2]}']);
+  await page.getByLabel("Merged value").fill('{"items": [1, 2]');
+  await press("Write merged value");
+  await see(`${KEY} .error`, "EOF while parsing");
+  await page.getByLabel("Merged value").fill('{"items": [1, 2]}');
+  await press("Write merged value");
+  await see(".done", "Replaced 2 siblings");
+  assert.equal(await redis.call("JSON.GET", "order", "items"), "[1,2]");
+});
+
 test("markup in keys and values stays text", async () => {
   const markup = `<script>alert(1)</script><img src=x onerror="alert(2)">`;
   await redis.set(markup, markup);

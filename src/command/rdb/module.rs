@@ -41,12 +41,6 @@ fn name_bits(kind: Kind) -> u64 {
     kind.name().bytes().fold(0, |bits, letter| bits << 6 | digit(letter))
 }
 
-/// Whether a `DUMP` payload holds this type, in any encoding.
-pub fn holds(payload: &Bytes, kind: Kind) -> bool {
-    payload.first() == Some(&TYPE)
-        && take_length(&mut payload.slice(1..)).is_some_and(|id| id >> ENCODING_BITS == name_bits(kind))
-}
-
 /// Reads a value without its type number.
 pub(super) fn open(bytes: &mut Bytes, limits: &mut Limits<'_>) -> Result<Collection, Problem> {
     let id = take_length(bytes).ok_or(Problem::Damaged)?;

@@ -9,8 +9,8 @@ use bytes::Bytes;
 /// The encoding that every RedisJSON since 2.0 can read.
 const TEXT: u64 = 3;
 
-/// The binary encoding of recent releases of RedisJSON.
-const BINARY: u64 = 4;
+/// Names the documents that cannot be read.
+pub const OTHER_ENCODING: &str = "JSON document that is not stored as text (such as RedisJSON's encoding 4)";
 
 /// The format of JSON documents.
 pub const FORMAT: Format = Format { kind: Kind::Json, encoding: TEXT, read, write, large: None };
@@ -18,8 +18,7 @@ pub const FORMAT: Format = Format { kind: Kind::Json, encoding: TEXT, read, writ
 fn read(encoding: u64, items: &mut Items<'_, '_>) -> Result<Vec<Member>, Problem> {
     match encoding {
         TEXT => members(&items.string()?),
-        BINARY => Err(Problem::Unsupported("JSON document in RedisJSON's binary encoding 4")),
-        _ => Err(Problem::Unsupported("JSON document in an encoding other than 3")),
+        _ => Err(Problem::Unsupported(OTHER_ENCODING)),
     }
 }
 

@@ -39,7 +39,7 @@ async function details(key, reload) {
   let type, leftMs, length;
   try {
     [type, leftMs] = await run([["TYPE", key.name], ["PTTL", key.name]], key.database);
-    [length] = type in TYPES ? await run([[TYPES[type].length, key.name]], key.database) : [0];
+    [length] = type in TYPES ? await run([[...TYPES[type].length.split(" "), key.name]], key.database) : [0];
   } catch (error) {
     // Without a quorum there is no value, but the replicas that are up can still be inspected.
     return [failure(error), heading, replicas({ ...key, type: "unknown", length: Infinity, reload })];

@@ -23,7 +23,7 @@ const AUTOMATIC_MAX = { bytes: 1 << 20, elements: 1000 };
 export function replicas(key) {
   const element = html("div", { tabindex: -1 });
   const load = async () => element.replaceChildren(...(await explain(key).catch((error) => [failure(error)])));
-  if (key.length <= (key.type === "string" ? AUTOMATIC_MAX.bytes : AUTOMATIC_MAX.elements)) {
+  if (key.length <= (["string", "ReJSON-RL"].includes(key.type) ? AUTOMATIC_MAX.bytes : AUTOMATIC_MAX.elements)) {
     void load();
   } else {
     const compare = button("Compare the replicas", () => void load().then(() => element.focus()));
@@ -65,7 +65,7 @@ function version(sibling) {
   // Scores, list positions and stream entries are stored in binary forms that would mean nothing to the reader.
   const parts = [
     name && ["hash", "set", "zset"].includes(kind) && abridged(name),
-    value && [undefined, "hash", "list"].includes(kind) && abridged(value, bytes),
+    value && [undefined, "hash", "list", "ReJSON-RL"].includes(kind) && abridged(value, bytes),
   ].filter(Boolean);
   const facts = [
     parts.length === 0 && state === "live" && "a record",

@@ -33,6 +33,7 @@ export const TYPES = {
   zset: { name: "A sorted set", length: "ZCARD", unit: ["member"], columns: ["Member", "Score"], read: readRanks, hasSiblings: true },
   list: { name: "A list", length: "LLEN", unit: ["element"], columns: ["Index", "Element"], read: readList },
   stream: { name: "A stream", length: "XLEN", unit: ["entry", "entries"], columns: ["ID", "Field", "Value"], read: readStream },
+  "ReJSON-RL": { name: "A JSON document", length: "JSON.DEBUG MEMORY" },
   "MBbloom--": { name: "A Bloom filter", length: "BF.CARD", unit: ["item"], columns: ["Property", "Value"], read: readFilter },
 };
 
@@ -41,7 +42,10 @@ export const TYPES = {
  * @returns {Promise<Node>}
  */
 export async function valueOf(key) {
-  if (key.type !== "string") return paged("0", (cursor) => collectionPage(key, cursor));
+  if (TYPES[key.type].read) return paged("0", (cursor) => collectionPage(key, cursor));
+  if (key.length > WHOLE_BYTES_MAX && key.type === "ReJSON-RL") {
+    return note(`This document is larger than ${size(WHOLE_BYTES_MAX)}. Read it with JSON.GET. If it has siblings, merge them with DYN.GET and DYN.SET.`);
+  }
   if (key.length > WHOLE_BYTES_MAX) {
     const limit = note(`This string is larger than ${size(WHOLE_BYTES_MAX)}. If it has siblings, merge them with DYN.GET and DYN.SET.`);
     return html("div", {}, paged(0, (start) => stringPage(key, start)), limit);

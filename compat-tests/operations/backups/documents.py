@@ -1,0 +1,79 @@
+"""JSON documents in backups, exports, imports and migrations."""
+
+import json
+import socket
+from contextlib import suppress
+from pathlib import Path
+
+from operations.backups.relay import Relay
+from operations.backups.subcommands import (
+    Subcommand,
+    backup,
+    expect,
+    export,
+    import_files,
+    restore,
+)
+from operations.cluster import Cluster
+from operations.migrations.migration import compare
+from operations.migrations.sources import Server
+from operations.stage import Stage
+
+# RedisJSON 2.8.3 has saved one document in this file.
+SAVED = Path(__file__).parents[2] / "fuzz/corpus/files/json.rdb"
+DOCUMENT = '{"z":[1,2.5,1e21,null],"a":"é"}'.encode()
+
+# The module ID of ReJSON-RL in encoding 4, one opaque string, and the end of the value.
+BINARY_VALUE = bytes.fromhex("81 45e25238df912c04 0501ff 00")
+
+
+def versions(cluster: Cluster) -> dict[bytes, tuple[str, list[bytes], int]]:
+    call = cluster.connect()
+    return {key: (call("TYPE", key), call("DYN.GET", key)[1], call("PEXPIRETIME", key)) for key in call("KEYS", "*")}
+
+
+def json_documents(stage: Stage) -> None:
+    """Documents of every size keep their expiry, and a backup also keeps their siblings."""
+    source, restored, imported = Cluster(stage, 3), Cluster(stage, 1), Cluster(stage, 1)
+    connection = source.connect()
+    expect(import_files(source, [SAVED]).summary(), written=1)
+    assert connection("JSON.GET", "saved") == DOCUMENT
+    for size in (1, 20_000, 1_500_000):
+        for key in (f"single:{size}", f"siblings:{size}"):
+            connection("JSON.SET", key, "$", json.dumps(["x" * size]))
+            connection("PEXPIREAT", key, 1 << 42)
+        connection("DYN.SET", f"siblings:{size}", "FIELD", "", json.dumps(["y" * size]))
+    expected = versions(source)
+    assert sum(len(values) for _, values, _ in expected.values()) == 10
+    expect(backup(source).summary(), keys_written=7)
+    expect(restore(restored).summary(), written=7)
+    assert versions(restored) == expected, "the restored documents differ"
+    expect(import_files(imported, [export(source)]).summary(), written=7)
+    compare(stage, source.url(), imported.url()).summary()
+
+
+class RecentRedisJson(Relay):
+    """Makes the string `doc` of a plain Redis look like a document whose DUMP has the binary encoding."""
+
+    def forward(self, source: socket.socket, target: socket.socket) -> None:
+        payload = b"\x07" + BINARY_VALUE + b"\x0c\x00" + bytes(8)
+        with suppress(OSError):
+            while received := source.recv(1 << 16):
+                received = received.replace(b"DUMP\r\n$3\r\ndoc", b"ECHO\r\n$%d\r\n%s" % (len(payload), payload))
+                target.sendall(received.replace(b"$8\r\nJSON.GET", b"$3\r\nGET"))
+            target.shutdown(socket.SHUT_WR)
+
+
+def binary_json(stage: Stage) -> None:
+    """An import refuses the binary encoding by name, and a migration reads the text instead."""
+    source, target, file = Server(stage), Cluster(stage, 1), stage.path("binary.rdb")
+    file.write_bytes(b"REDIS0012\x07\x03doc" + BINARY_VALUE + b"\xff" + bytes(8))
+    message = import_files(target, [file]).error()
+    assert "encoding 4" in message and "migrate" in message, message
+    source("SET", "doc", DOCUMENT, "PXAT", 1 << 42)
+    relay = RecentRedisJson(stage, source.port)
+    expect(Subcommand(stage, "migrate", "--from", relay.url, *target.urls("--to")).summary(), written=1)
+    assert versions(target) == {b"doc": ("ReJSON-RL", [DOCUMENT], 1 << 42)}
+
+
+SCENARIOS = [json_documents, binary_json]
