@@ -211,7 +211,8 @@ fn edits_on_both_sides_of_a_partition_become_siblings_that_resolve_to_a_document
     let client = &mut cluster.connect(minority[1]);
     for (key, padding) in keys {
         let read = wait::found("both edits are visible", VIEW_SECONDS, || {
-            Some(client.ask(&["DYN.GET", key, "R", "3"])).filter(|read| !read.is_error() && read.items()[1].items().len() == 2)
+            Some(client.ask(&["DYN.GET", key, "R", "3"]))
+                .filter(|read| !read.is_error() && read.items()[1].items().len() == 2)
         });
         let context = read.items()[0].text();
         let mut siblings: Vec<String> = read.items()[1].items().iter().map(Value::text).collect();

@@ -13,7 +13,7 @@ use super::progress::{Progress, Summary, notice, seconds, shown};
 use super::selection::Selection;
 use super::skipped::Skipped;
 use crate::command::function::check_library;
-use crate::command::rdb::file_reader::{Unsupported, FileReader, Item};
+use crate::command::rdb::file_reader::{FileReader, Item, Unsupported};
 use crate::command::script::catalog;
 use crate::domain::collection::Held;
 use crate::domain::key::DATABASES;

@@ -415,9 +415,7 @@ impl Source {
         };
         let dumps = self.exchange(database, keys, commands)?;
         let mut values = keys.iter().zip(dumps).map(value).collect::<Result<Vec<Value>, String>>()?;
-        let is_unread_document = |at: &usize| {
-            values[*at].unsupported == Some(Unsupported::JsonEncoding)
-        };
+        let is_unread_document = |at: &usize| values[*at].unsupported == Some(Unsupported::JsonEncoding);
         let (places, unread): (Vec<usize>, Vec<Bytes>) =
             (0..values.len()).filter(is_unread_document).map(|at| (at, keys[at].clone())).unzip();
         for (at, replies) in places.into_iter().zip(self.exchange(database, &unread, |_| &[&["JSON.GET"]])?) {

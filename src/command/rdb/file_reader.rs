@@ -291,7 +291,9 @@ impl<R: BufRead> FileReader<R> {
         let (held, unsupported) = match number {
             module::TYPE => match self.decode(what, |bytes, limits| Some(module::open(bytes, limits)))? {
                 Some(Ok(collection)) => (Held::Collection(collection), None),
-                Some(Err(Problem::Unsupported(module::json::OTHER_ENCODING))) => (Held::Nothing, Some(Unsupported::JsonEncoding)),
+                Some(Err(Problem::Unsupported(module::json::OTHER_ENCODING))) => {
+                    (Held::Nothing, Some(Unsupported::JsonEncoding))
+                }
                 Some(Err(Problem::Unsupported(_))) => (Held::Nothing, Some(Unsupported::Module)),
                 Some(Err(Problem::Damaged)) => return Err(invalid(format!("{} is damaged", what()))),
                 Some(Err(Problem::Oversized(_))) | None => return Ok(None),
