@@ -35,12 +35,26 @@ fn expired_fields_are_hidden_until_they_are_collected() {
         client.done(&format!("HSETEX all PX 50 FIELDS {size} {}", pairs("gone", size)));
         wait_until_expired(&mut client, "all", "gone0");
         assert_eq!(client.done("HLEN h").integer(), size as i64);
-        for (read, count) in [("HGETALL h", size), ("HSCAN h 0 COUNT 4000", size), ("HRANDFIELD h 3", 3), ("HRANDFIELD h -900", 900)] {
+        for (read, count) in
+            [("HGETALL h", size), ("HSCAN h 0 COUNT 4000", size), ("HRANDFIELD h 3", 3), ("HRANDFIELD h -900", 900)]
+        {
             let reply = client.done(read).to_string();
             assert_eq!((reply.matches("kept").count(), reply.contains("gone")), (count, false), "{read}");
         }
-        check(&mut client, &[("DBSIZE", ":1"), ("KEYS *", r#"["h"]"#), ("EXISTS all h", ":1"), ("TYPE all", "+none"), ("GET all", "*"),
-            ("TTL h", ":-1"), ("EXPIRE h 1000", ":1"), ("HINCRBY h gone0 5", ":5"), ("HTTL h FIELDS 2 gone0 gone1", "[:-1, :-2]")]);
+        check(
+            &mut client,
+            &[
+                ("DBSIZE", ":1"),
+                ("KEYS *", r#"["h"]"#),
+                ("EXISTS all h", ":1"),
+                ("TYPE all", "+none"),
+                ("GET all", "*"),
+                ("TTL h", ":-1"),
+                ("EXPIRE h 1000", ":1"),
+                ("HINCRBY h gone0 5", ":5"),
+                ("HTTL h FIELDS 2 gone0 gone1", "[:-1, :-2]"),
+            ],
+        );
         // Removing the last live field deletes the key, so the next write starts without its expiry.
         let removal = format!("HDEL h gone0 {}", pairs("kept", size));
         let [.., replies] = client.run_lines(["MULTI", &removal, "EXISTS h", "HSET h new 1", "TTL h", "DEL h", "EXEC"]);
@@ -66,7 +80,10 @@ fn hash_stays_expired_after_a_restart() {
         }
         cluster.nodes[0].start();
         cluster.nodes[0].wait_until_serving();
-        check(&mut cluster.connect(0), &[("DBSIZE", ":2"), ("HEXPIRETIME kept700 FIELDS 2 f0 f1", "[:8000000000, :9000000000]")]);
+        check(
+            &mut cluster.connect(0),
+            &[("DBSIZE", ":2"), ("HEXPIRETIME kept700 FIELDS 2 f0 f1", "[:8000000000, :9000000000]")],
+        );
     }
 }
 
@@ -83,7 +100,8 @@ fn every_home_node_frees_expired_fields_while_the_hash_is_written() {
     wait::until("the fields are collected", 60, || {
         let is_collected = SIZES.map(|size| {
             client.done(&format!("HSET busy{size} kept 2"));
-            stored(&mut client, &format!("busy{size}")) == [1; 3] && stored(&mut client, &format!("idle{size}")) == [0; 3]
+            stored(&mut client, &format!("busy{size}")) == [1; 3]
+                && stored(&mut client, &format!("idle{size}")) == [0; 3]
         });
         is_collected == [true; 2]
     });
@@ -147,7 +165,9 @@ fn deadlines_merge_after_a_partition() {
     let (mut first, mut second) = (cluster.connect(homes[0]), cluster.connect(homes[2]));
     for size in SIZES {
         first.done(&format!("HSET {{k}}{size} later 1 written 1 added 1 removed 1 extended 1 {}", pairs("f", size)));
-        wait::until("all home nodes have the hash", VIEW_SECONDS, || stored(&mut first, &format!("{{k}}{size}")) == [size + 5; 3]);
+        wait::until("all home nodes have the hash", VIEW_SECONDS, || {
+            stored(&mut first, &format!("{{k}}{size}")) == [size + 5; 3]
+        });
     }
     cluster.links().cut(&minority, &majority);
     for side in [&minority, &majority] {

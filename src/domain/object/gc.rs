@@ -174,8 +174,9 @@ impl<V: Value> Object<V> {
 
 impl<V> Sibling<V> {
     /// Whether this is a hash field whose register and deadline are both causally stable.
-pub(super) fn is_collectable_field(&self, below: &GcBounds<'_>) -> bool {
-        has_expired(self.field_expiry.deadline(), below.gc_watermark, below.drift_ms_max) && self.field_expiry.set <= below.gc_watermark
+    pub(super) fn is_collectable_field(&self, below: &GcBounds<'_>) -> bool {
+        has_expired(self.field_expiry.deadline(), below.gc_watermark, below.drift_ms_max)
+            && self.field_expiry.set <= below.gc_watermark
     }
 }
 

@@ -136,7 +136,7 @@ impl Totals {
     pub fn collectable_from(&self, drift_ms_max: u64) -> Hlc {
         let expiry = earlier(self.expiry, self.first_field_deadline).filter(|_| self.spare_entries == 0);
         let whole = expiry.map_or(self.highest, |at| self.highest.max(gone(at, drift_ms_max)));
-self.first_field_deadline.map_or(whole, |at| whole.min(gone(at, drift_ms_max)))
+        self.first_field_deadline.map_or(whole, |at| whole.min(gone(at, drift_ms_max)))
     }
 
     /// The totals of an object that was just written, whose highest timestamp is therefore in its context.

@@ -66,12 +66,13 @@ fn evaluate(request: &Request, selection: &Selection, _: u64) -> Evaluation {
         _ => return Evaluation { reply: Err("WRONGTYPE".into()), writes: Vec::new() },
     };
     let pairs = request.arguments[2..].chunks(2).map(|pair| Member { name: pair[0].clone(), value: pair[1].clone() });
-    let before: Vec<_> = pairs.clone().map(|member| (hash.value(&member.name), hash.deadlines.get(&member.name))).collect();
+    let before: Vec<_> =
+        pairs.clone().map(|member| (hash.value(&member.name), hash.deadlines.get(&member.name))).collect();
     let changes = pairs.filter_map(|member| match (&request.arguments[0][..], hash.value(&member.name).is_some()) {
-(b"add", true) | (b"expire", false) => None,
-(b"expire", true) => Some(collection::Change::Expire(member.name, Some(FUTURE_MS + 1))),
-(name, _) => Some(collection::Change::put(member, (name == b"setex").then_some(FUTURE_MS + 2))),
-});
+        (b"add", true) | (b"expire", false) => None,
+        (b"expire", true) => Some(collection::Change::Expire(member.name, Some(FUTURE_MS + 1))),
+        (name, _) => Some(collection::Change::put(member, (name == b"setex").then_some(FUTURE_MS + 2))),
+    });
     let writes = vec![Write::Change(Kind::Hash, changes.collect())];
     Evaluation { reply: Ok(format!("{before:?}").into()), writes }
 }
@@ -168,7 +169,13 @@ fn a_put_writes_the_same_bytes() {
 
 #[test]
 fn an_edit_writes_the_same_bytes() {
-    let batches = [&["set k a 2"][..], &["add k b 3"], &["set k ab 4 c 5 a 6", "add k c 7 b 8"], &["setex k a 9 d 9"], &["expire k a - b -", "add k a 1"]];
+    let batches = [
+        &["set k a 2"][..],
+        &["add k b 3"],
+        &["set k ab 4 c 5 a 6", "add k c 7 b 8"],
+        &["setex k a 9 d 9"],
+        &["expire k a - b -", "add k a 1"],
+    ];
     on_histories(|twins, states| {
         let compare = |(state, lines): (_, &[&'static str])| {
             let (key, now_ms) = (twins.holding(state), wall_ms());

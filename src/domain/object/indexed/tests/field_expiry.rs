@@ -8,11 +8,13 @@ use proptest::collection::vec;
 const END_MS: u64 = 50;
 
 fn changes() -> impl Strategy<Value = Change> {
-    (0..8, (0u8..5).prop_map(bytes), proptest::option::weighted(0.8, 1..END_MS)).prop_map(|(what, name, deadline)| match what {
-        0 => Change::Remove(name),
-        1 => Change::Add(name, 1),
-        2..5 => Change::Expire(name, deadline),
-        _ => Change::put(Member { name, value: deadline.unwrap_or(0).to_string().into() }, deadline),
+    (0..8, (0u8..5).prop_map(bytes), proptest::option::weighted(0.8, 1..END_MS)).prop_map(|(what, name, deadline)| {
+        match what {
+            0 => Change::Remove(name),
+            1 => Change::Add(name, 1),
+            2..5 => Change::Expire(name, deadline),
+            _ => Change::put(Member { name, value: deadline.unwrap_or(0).to_string().into() }, deadline),
+        }
     })
 }
 

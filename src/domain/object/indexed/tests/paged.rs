@@ -80,9 +80,9 @@ fn change(indexed: &mut Indexed, (what, rank): (u8, usize), timestamp: Hlc) -> V
             let mut rival = indexed.siblings_of(&member.name).pop().unwrap();
             (rival.dot, rival.writer) = (Dot { hlc: timestamp, actor: other }, other.node);
             if kind == Kind::Hash {
-rival.field_expiry = FieldExpiry::initial(timestamp, (what == 2).then_some(1000 + rank as u64));
-}
-let context = [(other, timestamp)].into_iter().collect();
+                rival.field_expiry = FieldExpiry::initial(timestamp, (what == 2).then_some(1000 + rank as u64));
+            }
+            let context = [(other, timestamp)].into_iter().collect();
             let written = Object { context, siblings: vec![rival], lifetime: indexed.lifetime };
             return vec![indexed.apply_one(Delta { actor_epoch: Hlc(0), removed: Vec::new(), written }).unwrap()];
         }
@@ -90,7 +90,7 @@ let context = [(other, timestamp)].into_iter().collect();
         (8, Kind::List) => Change::PushHead(name(rank)),
         (_, Kind::List) => Change::PushTail(name(rank)),
         (8, _) => Change::Add(member.name, 3),
-(10, Kind::Hash) => Change::Expire(member.name, (rank % 3 > 0).then_some(1000 + rank as u64)),
+        (10, Kind::Hash) => Change::Expire(member.name, (rank % 3 > 0).then_some(1000 + rank as u64)),
         (9, _) => Change::Put(Member { name: name(1000 + rank), ..member }),
         (_, Kind::SortedSet) => Change::Put(Member { value: collection::score_bytes(rank as f64), ..member }),
         _ => Change::Put(Member { value: rank.to_string().into(), ..member }),
@@ -168,15 +168,18 @@ proptest! {
 
 #[test]
 fn deadline_tree_survives_being_emptied_and_refilled() {
-let mut kept = StoredIndex::of(long(Kind::Hash, 300));
-for (deadline, live) in [(Some(100), 50), (None, 300), (Some(200), 50), (Some(900), 300)] {
-edit_indexed(&mut kept.indexed, &Write::Change(Kind::Hash, (0..250).map(|number| Change::Expire(name(number), deadline)).collect()));
-kept.write_back();
-kept.reopen();
-kept.indexed.save_memory();
-assert_eq!((kept.indexed.first_field_deadline(), kept.indexed.live_len(500)), (deadline, live));
-assert!(!kept.indexed.has_failed());
-}
+    let mut kept = StoredIndex::of(long(Kind::Hash, 300));
+    for (deadline, live) in [(Some(100), 50), (None, 300), (Some(200), 50), (Some(900), 300)] {
+        edit_indexed(
+            &mut kept.indexed,
+            &Write::Change(Kind::Hash, (0..250).map(|number| Change::Expire(name(number), deadline)).collect()),
+        );
+        kept.write_back();
+        kept.reopen();
+        kept.indexed.save_memory();
+        assert_eq!((kept.indexed.first_field_deadline(), kept.indexed.live_len(500)), (deadline, live));
+        assert!(!kept.indexed.has_failed());
+    }
 }
 
 /// A removal survives a write-back. One replica removes members and writes its pages; another missed the removal and
