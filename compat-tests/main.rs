@@ -18,6 +18,7 @@ mod redis {
     mod protocol;
     mod pubsub;
     mod redis_7_2;
+    mod redis_8;
     mod rename;
     mod scan;
     mod sentinel;

@@ -196,6 +196,7 @@ pub struct Membership {
     leaving: AtomicBool,
     round_trip_ms: AtomicU64,
     has_outdated_node: AtomicBool,
+    is_upgrade_unconfirmed: AtomicBool,
 }
 
 #[derive(Default)]
@@ -389,6 +390,25 @@ impl Membership {
     /// Whether a node still runs the previous release.
     pub fn has_outdated_node(&self) -> bool {
         self.has_outdated_node.load(Ordering::Relaxed)
+    }
+
+    /// Sets whether unreachable nodes have to be treated as if they ran the previous release.
+    pub fn set_upgrade_unconfirmed(&self, is_unconfirmed: bool) {
+        self.is_upgrade_unconfirmed.store(is_unconfirmed, Ordering::Relaxed);
+    }
+
+    /// A cheap test for whether [`Membership::node_awaiting_upgrade`] can find a node.
+    pub fn may_be_upgrading(&self) -> bool {
+        self.has_outdated_node() || self.is_upgrade_unconfirmed.load(Ordering::Relaxed)
+    }
+
+    /// The client address of a node that runs the previous release, or may do so.
+    pub fn node_awaiting_upgrade(&self) -> Option<String> {
+        let (view, is_unconfirmed) = (self.view(), self.is_upgrade_unconfirmed.load(Ordering::Relaxed));
+        let node = view.nodes.iter().filter(|node| !node.is_dead).find(|node| {
+            node.link.as_ref().is_some_and(|link| (is_unconfirmed && !link.is_up()) || link.is_outdated())
+        })?;
+        Some(format!("{}:{}", node.host, node.port))
     }
 
     /// Notifies the other nodes, then stops the links and the driver.

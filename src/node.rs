@@ -26,6 +26,7 @@ mod protection;
 mod recovery;
 mod start;
 pub mod threads;
+mod upgrade;
 
 use crate::command::Server;
 use crate::coordinator::Coordinator;

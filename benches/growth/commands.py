@@ -21,7 +21,8 @@ COMMANDS = {
         """HGET hash m{i}; HMGET hash m{i} m1; HEXISTS hash m{i}; HSTRLEN hash m{i}; HLEN hash; HRANDFIELD hash 5; HSCAN hash 0;
         EXISTS hash; TOUCH hash; TYPE hash; TTL hash; PTTL hash; EXPIRETIME hash; PEXPIRETIME hash; OBJECT ENCODING hash;
         MEMORY USAGE hash; HSET hash m{i} 1; HMSET hash m{i} 1; HSETNX hash new{i} 1; HINCRBY hash m{i} 1;
-        HINCRBYFLOAT hash m{i} 0.5; HDEL hash m{i}; SETNX hash 1; MSETNX hash 1; MGET hash""",
+        HINCRBYFLOAT hash m{i} 0.5; HDEL hash m{i}; SETNX hash 1; MSETNX hash 1; MGET hash;
+        MSETEX 1 hash 1 NX; HSCAN hash 0 NOVALUES""",
         """HGETALL hash; HKEYS hash; HVALS hash; HRANDFIELD hash {part} WITHVALUES; DUMP hash; RESTORE out 0 PAYLOAD;
         COPY hash out; EXPIRE hash {ttl}; EXPIRE hash 9999999 > PERSIST hash >""",
     ),
@@ -84,7 +85,8 @@ COMMANDS = {
         "",
         """GET string; GETEX string; STRLEN string; GETRANGE string 0 9; GETBIT string {i}; BITCOUNT string; BITPOS string 1;
         BITFIELD_RO string GET u8 0; BITOP NOT out string; SETBIT string {i} 1; BITFIELD string INCRBY u8 0 1; APPEND string x;
-        SETRANGE string {i} x; COPY string out > GETDEL out >; COPY string out > GETSET out x >; COPY string out > SET out x >""",
+        SETRANGE string {i} x; COPY string out > GETDEL out >; COPY string out > GETSET out x >; COPY string out > SET out x >;
+        DIGEST string; SET string x IFEQ y; DELEX string IFEQ y; DELIFEQ string y; BITOP ONE out string string""",
     ),
     "json": (
         "",
@@ -98,7 +100,7 @@ COMMANDS = {
 }
 
 # These commands have no row: they share their code with one that has, or the size of the data cannot affect them.
-WITHOUT_ROW = """UNLINK RENAMENX PEXPIRE EXPIREAT PEXPIREAT SUBSTR SETEX PSETEX MSET INCR DECR INCRBY DECRBY INCRBYFLOAT
+WITHOUT_ROW = """UNLINK RENAMENX PEXPIRE EXPIREAT PEXPIREAT SUBSTR SETEX PSETEX MSET INCR DECR INCRBY DECRBY INCRBYFLOAT INCREX
     JSON.FORGET JSON.NUMMULTBY JSON.NUMPOWBY
     PFADD PFCOUNT PFMERGE PFDEBUG PFSELFTEST FLUSHALL FLUSHDB SWAPDB LOLWUT FUNCTION RESTORE-ASKING"""
 # The cost of this command is the product of two lengths, as in Redis.

@@ -3,6 +3,7 @@
 //! Each test stages one situation in which two writers could disagree. All nodes have default settings.
 //! `linearizable.rs` checks the same promises with random commands.
 
+mod conditions;
 mod failures;
 mod long_links;
 mod overwrites;

@@ -16,7 +16,7 @@ pub type SharedSettings = Rc<Cell<Settings>>;
 
 type Function = fn(&Call, &mut Settings) -> Result<MultiValue>;
 
-const FUNCTIONS: [(&str, Function); 10] = [
+const FUNCTIONS: [(&str, Function); 11] = [
     ("encode", |call, settings| one(encode::encode(call, only_argument(call)?, settings)?)),
     ("decode", |call, settings| {
         only_argument(call)?;
@@ -30,6 +30,7 @@ const FUNCTIONS: [(&str, Function); 10] = [
     ("encode_keep_buffer", settings::encode_keep_buffer),
     ("encode_invalid_numbers", settings::encode_invalid_numbers),
     ("decode_invalid_numbers", settings::decode_invalid_numbers),
+    ("decode_array_with_array_mt", settings::decode_array_with_array_mt),
 ];
 
 /// Creates a `cjson` table.

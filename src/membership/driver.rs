@@ -93,6 +93,7 @@ impl Membership {
             leaving: AtomicBool::new(false),
             round_trip_ms: Default::default(),
             has_outdated_node: AtomicBool::new(false),
+            is_upgrade_unconfirmed: AtomicBool::new(false),
         });
         start(membership.clone(), settings, hooks, saved, queue).await?;
         Ok(membership)

@@ -7,7 +7,7 @@ use super::logging::LogHandle;
 use super::notify;
 use super::protection::{self, Protection, is_exposed};
 use super::recovery::{engine, fsync, open_storage, restore_clock, take_gc_watermark, take_sums};
-use super::{Node, note_removal};
+use super::{Node, note_removal, upgrade};
 use crate::command::admin::shared_settings;
 use crate::command::cluster::tls_ports;
 use crate::command::connection::pubsub::local_subscribers::LocalSubscribers;
@@ -96,6 +96,7 @@ impl Node {
         let config = protection::effective_config(config, given, &data_dir, is_exposed)?;
         let replica = open_replica(&config, &opened, &checkpoint).await?;
         let newcomer = data_dir.read_checksummed(CLUSTER_FILE)?.is_none();
+        let is_upgrade_unconfirmed = upgrade::is_unconfirmed(&data_dir, newcomer)?;
         let sizes = Sizes::of(&config);
         let memory = Memory::with_request_limit(sizes.large_value_bytes, sizes.request_bytes());
         let peers = peer_settings(&config, &opened, memory.clone(), tls.clone());
@@ -108,6 +109,7 @@ impl Node {
         let stability = StabilityDriver::new(opened.node_id.tag(), peers.clone(), replica.clone());
         let protection = Protection::new(peers.clone(), data_dir.clone(), is_exposed);
         let membership = start_membership(&config, given, &opened, &replica, peers).await?;
+        tasks.extend(is_upgrade_unconfirmed.then(|| upgrade::confirm(membership.clone(), data_dir.clone())));
         let config = with_place(config, given, membership.view().own());
         let registers = shared_registers(&membership, &data_dir)?;
         let coordinator = Coordinator::new(

@@ -37,7 +37,7 @@ const PROTOCOL_LEVEL_MIN: u32 = (1 << 15) - 1;
 
 /// The protocol level of this release. It adds progress frames, [updates](crate::domain::update) and the requests of
 /// transactions that write in parts.
-const PROTOCOL_LEVEL: u32 = (1 << 16) - 1;
+pub const PROTOCOL_LEVEL: u32 = (1 << 16) - 1;
 
 type Seal = [u8; 32];
 

@@ -34,7 +34,7 @@ fn filled_cluster() -> (Cluster, Vec<usize>, Vec<usize>) {
 }
 
 /// Cuts some nodes off from the rest, and waits until every node has noticed.
-fn partition(cluster: &Cluster, side: &[usize]) {
+pub(super) fn partition(cluster: &Cluster, side: &[usize]) {
     let rest = others(cluster, side);
     cluster.links().cut(side, &rest);
     for side in [side, &rest] {
@@ -43,7 +43,7 @@ fn partition(cluster: &Cluster, side: &[usize]) {
 }
 
 /// Heals all partitions, and waits until the fallback nodes have handed over their writes.
-fn heal(cluster: &Cluster) {
+pub(super) fn heal(cluster: &Cluster) {
     let all = others(cluster, &[]);
     cluster.links().heal(&all, &all);
     all.iter().for_each(|node| cluster.wait_until_reachable(*node, &all));

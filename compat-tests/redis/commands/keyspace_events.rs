@@ -1,6 +1,8 @@
 //! Keyspace events, as Redis 7 publishes them; checked against 7.0.15.
 
 use super::Subject;
+use crate::harness::cluster::Cluster;
+use crate::harness::reference::Reference;
 use crate::harness::resp::Connection;
 
 /// The setup commands, the command under test, and its events in order. Events outside database 0 include the
@@ -256,7 +258,25 @@ const EVENTS: &[Row] = &[
     ("", "watch a", ""),
 ];
 
-/// Every key of the table.
+/// These rows are checked against Redis 8.8.
+const CONDITIONAL_EVENTS: &[Row] = &[
+    ("", "set a v ifeq v", ""),
+    ("", "set a v ifne keepttl ex 100", "new a, set a, expire a"),
+    ("set a v", "delex a ifeq v", "del a"),
+    ("set a v", "delex a ifne v", ""),
+    ("", "delex a ifeq v", "keymiss a"),
+    ("", "digest a", "keymiss a"),
+    ("set a v", "msetex 2 a 1 b 2 ex 100", "expire a, set a, new b, expire b, set b"),
+    ("set a v ex 100", "msetex 1 a 1 keepttl", "set a"),
+    ("", "increx a ex 100 enx", "new a, incrby a, expire a"),
+    ("set a 1 ex 100", "increx a ex 100 enx", "incrby a"),
+    ("set a 1 ex 100", "increx a byfloat 1 persist", "incrbyfloat a, persist a"),
+    ("set a 1", "increx a persist", "incrby a"),
+    ("set a 1", "increx a ubound 1", ""),
+    ("set a 1", "increx a pxat 1", "del a"),
+];
+
+/// Every key of the tables.
 const KEYS: &str = "DEL a b c d g h k l m s t x y z";
 
 /// Receives events until the marker arrives.
@@ -280,12 +300,24 @@ fn heard(listener: &mut Connection, mark: &str) -> String {
 #[test]
 fn every_command_publishes_the_same_events_as_redis() {
     let subject = Subject::start();
-    let (mut writer, mut listener) = (subject.connect(2), subject.connect(2));
+    check_events(subject.connect(2), subject.connect(2), EVENTS);
+}
+
+#[test]
+fn conditional_writes_publish_the_same_events_as_redis_8() {
+    if let Some(redis) = Reference::Redis8.start() {
+        check_events(redis.connect(), redis.connect(), CONDITIONAL_EVENTS);
+    }
+    let cluster = Cluster::single(&[]);
+    check_events(cluster.connect(0), cluster.connect(0), CONDITIONAL_EVENTS);
+}
+
+fn check_events(mut writer: Connection, mut listener: Connection, rows: &[Row]) {
     // All classes except expired keys, whose timing is unpredictable.
     writer.done("CONFIG SET notify-keyspace-events Eg$lshzetdnm");
     listener.done("PSUBSCRIBE __keyevent@*");
     let mut wrong = Vec::new();
-    for (before, line, expected) in EVENTS {
+    for (before, line, expected) in rows {
         writer.done(KEYS);
         before.split("; ").filter(|line| !line.is_empty()).for_each(|line| drop(writer.done(line)));
         writer.done("PUBLISH __keyevent@0__:begin x");
@@ -298,7 +330,7 @@ fn every_command_publishes_the_same_events_as_redis() {
         }
     }
     writer.done("CONFIG SET notify-keyspace-events \"\"");
-    assert!(wrong.is_empty(), "{} of {} are wrong:\n{}", wrong.len(), EVENTS.len(), wrong.join("\n"));
+    assert!(wrong.is_empty(), "{} of {} are wrong:\n{}", wrong.len(), rows.len(), wrong.join("\n"));
 }
 
 /// The class letters are parsed and reported as in Redis 7.0, and events reach both kinds of channels.

@@ -1,7 +1,7 @@
 //! `cjson.decode`. It accepts what Redis accepts, which is more than JSON, and reports errors in the same words.
 
-use super::settings::{DEPTH_MAX, Settings, Switch};
-use crate::lua::native::{string, until_nul};
+use super::settings::{ARRAY_MARK, DEPTH_MAX, Settings, Switch};
+use crate::lua::native::{set, string, until_nul};
 use crate::lua::number::{self, starts_with_word};
 use crate::lua::state::State;
 use mlua::{Error, LightUserData, Lua, Result, Value};
@@ -64,6 +64,11 @@ impl Decoder<'_> {
             return Err(Error::RuntimeError(problem));
         }
         let table = self.lua.create_table()?;
+        if closer == b']' && self.settings.marks_arrays == Switch::On {
+            let metatable = self.lua.create_table()?;
+            set(&metatable, ARRAY_MARK, Value::Boolean(true))?;
+            table.set_metatable(Some(metatable))?;
+        }
         let mut token = self.token();
         if token == Token::Punctuation(closer) {
             return Ok(Value::Table(table));

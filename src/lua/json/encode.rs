@@ -1,7 +1,7 @@
 //! `cjson.encode`
 
-use super::settings::{DEPTH_MAX, Settings, Switch};
-use crate::lua::native::{Call, for_each, string, type_name};
+use super::settings::{ARRAY_MARK, DEPTH_MAX, Settings, Switch};
+use crate::lua::native::{Call, for_each, get, string, type_name};
 use crate::lua::number;
 use crate::lua::state::State;
 use mlua::{Error, Result, Table, Value};
@@ -80,8 +80,9 @@ impl Encoder<'_> {
             return Err(Error::RuntimeError(format!("Cannot serialise, excessive nesting ({depth})")));
         }
         if let Some(length) = self.array_length(table)? {
+            self.put("[");
             for index in 1..=length {
-                self.put(if index == 1 { "[" } else { "," });
+                self.put(if index == 1 { "" } else { "," });
                 self.value(&table.raw_get(index)?, depth)?;
             }
             self.put("]");
@@ -106,8 +107,13 @@ impl Encoder<'_> {
         Ok(())
     }
 
-    /// The highest index, or `None` if the table is encoded as an object, as an empty table is.
+    /// The highest index, or `None` if the table is encoded as an object, as an unmarked empty table is.
     fn array_length(&self, table: &Table) -> Result<Option<usize>> {
+        if let Some(metatable) = table.metatable()
+            && !matches!(get(&metatable, ARRAY_MARK)?, Value::Nil | Value::Boolean(false))
+        {
+            return Ok(Some(table.raw_len()));
+        }
         let (mut count, mut highest) = (0, 0);
         for entry in table.pairs::<Value, Value>() {
             let (Value::Integer(index @ 1..), _) = entry? else { return Ok(None) };

@@ -6,6 +6,9 @@ use mlua::{MultiValue, Result, Value};
 /// The deepest nesting that is encoded or decoded, whatever the settings allow. It protects the thread's stack.
 pub const DEPTH_MAX: usize = 2000;
 
+/// The field of a metatable that makes its table encode as an array, even if that table is empty.
+pub const ARRAY_MARK: &str = "__is_cjson_array";
+
 const INTEGER_MAX: usize = i32::MAX as usize;
 
 /// The value of an option. Only `encode_invalid_numbers` can be `Null`.
@@ -29,6 +32,8 @@ pub struct Settings {
     pub precision: usize,
     pub encode_invalid: Switch,
     pub decode_invalid: Switch,
+    /// Whether decoded arrays get a metatable with the [`ARRAY_MARK`].
+    pub marks_arrays: Switch,
     /// This has no effect, but scripts can read it back.
     keep_buffer: Switch,
 }
@@ -44,6 +49,7 @@ impl Default for Settings {
             precision: 14,
             encode_invalid: Switch::Off,
             decode_invalid: Switch::On,
+            marks_arrays: Switch::Off,
             keep_buffer: Switch::On,
         }
     }
@@ -79,6 +85,10 @@ pub fn encode_invalid_numbers(call: &Call, settings: &mut Settings) -> Result<Mu
 
 pub fn decode_invalid_numbers(call: &Call, settings: &mut Settings) -> Result<MultiValue> {
     one(switch(at_most(call, 1)?, &mut settings.decode_invalid, false)?)
+}
+
+pub fn decode_array_with_array_mt(call: &Call, settings: &mut Settings) -> Result<MultiValue> {
+    one(switch(at_most(call, 1)?, &mut settings.marks_arrays, false)?)
 }
 
 fn at_most<'a>(call: &'a Call<'a>, count: usize) -> Result<&'a Call<'a>> {

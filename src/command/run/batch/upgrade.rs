@@ -13,13 +13,11 @@ use bytes::Bytes;
 /// Whether some requests of a command may be refused. They must then take the general path.
 #[inline]
 pub(super) fn concerns(server: &Server, entry: &Entry) -> bool {
-    entry.command.needs_upgrade.is_some() && server.coordinator.membership().has_outdated_node()
+    entry.command.needs_upgrade.is_some() && server.coordinator.membership().may_be_upgrading()
 }
 
 /// The error for a request that has to wait for the end of the upgrade.
 pub(super) fn refusal(server: &Server, Entry { command, .. }: &Entry, arguments: &[Bytes]) -> Option<Reply> {
     command.needs_upgrade.filter(|is_new| command.takes(arguments.len()) && is_new(arguments))?;
-    let view = server.coordinator.view();
-    let node = view.nodes.iter().find(|node| node.link.as_ref().is_some_and(|link| link.is_outdated()))?;
-    Some(failure::reply(Failure::OutdatedNode(format!("{}:{}", node.host, node.port))))
+    Some(failure::reply(Failure::OutdatedNode(server.coordinator.membership().node_awaiting_upgrade()?)))
 }
