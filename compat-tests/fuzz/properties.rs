@@ -15,17 +15,21 @@ use dynamis::command::collection::field_options::{AccessOptions, ExpireOptions, 
 use dynamis::command::rdb::file_reader::{FileReader, Item};
 use dynamis::command::rdb::file_writer::FileWriter;
 use dynamis::command::rdb::payload;
+use dynamis::command::run::update;
+use dynamis::command::update::strings::SetOptions;
 use dynamis::domain::causality::token;
 use dynamis::domain::collection::Held;
 use dynamis::domain::collection::Member;
 use dynamis::domain::object::Object;
 use dynamis::domain::object::record::Record;
+use dynamis::domain::update::{Content, KeyState, Request as UpdateRequest};
 use dynamis::dynamo::gossip::registers::Registers;
 use dynamis::dynamo::gossip::state::ClusterState;
 use dynamis::dynamo::message::control::Control;
 use dynamis::dynamo::message::{data, forward, reconcile};
 use dynamis::peer::frame::FrameReader;
 use dynamis::peer::seal::Opener;
+use dynamis::resp::decode::decode;
 use dynamis::resp::request::Request;
 use dynamis::resp::request_parser::{Limits, RequestParser};
 use dynamis::util::codec;
@@ -37,6 +41,7 @@ const FRAME_BYTES_MAX: usize = 1 << 20;
 pub fn requests(bytes: &[u8]) {
     let whole = parsed(bytes, bytes.len().max(1));
     whole.0.iter().for_each(|arguments| field_lists(arguments));
+    whole.0.iter().for_each(|arguments| string_options(arguments));
     for step in [1, 7] {
         assert_eq!(parsed(bytes, step), whole, "in steps of {step}");
     }
@@ -52,6 +57,20 @@ fn field_lists(arguments: &[Bytes]) {
     ];
     for fields in lists.into_iter().flatten() {
         assert!((1..=arguments.len() - 4).contains(&fields.of(arguments).len()));
+    }
+}
+
+/// A command that updates a string must return an error or a well-formed reply, and `MSETEX` must find whole pairs.
+fn string_options(arguments: &[Bytes]) {
+    let [_, key, ..] = arguments else { return };
+    if let Ok((pairs, _)) = SetOptions::of_msetex(arguments) {
+        assert!(!pairs.is_empty() && pairs.len().is_multiple_of(2));
+    }
+    let request = UpdateRequest { arguments: arguments.to_vec(), resp3: true, ..UpdateRequest::default() };
+    // The key also serves as the stored value, so that the input controls both.
+    let state = KeyState { content: Content::String(key.clone()), expiry: None };
+    if let Ok((result, _)) = update::evaluate(&request, &state, 1) {
+        assert!(decode(&result.slice(1..)).is_some());
     }
 }
 

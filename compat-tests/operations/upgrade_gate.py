@@ -51,6 +51,7 @@ def verify_closed(upgraded: Node, outdated: Node) -> None:
     for kind in NEW_PAYLOAD_TYPES:
         assert_refused(client, "RESTORE", KEYS[0], 0, bytes([kind]))
     assert client("EXISTS", *KEYS) == 0
+    assert "7.2.4" in client("HELLO") and "redis_version:7.2.4" in client("INFO", "server")
     for words in requests(OLD_REQUESTS):
         client(*words)
 
@@ -67,7 +68,7 @@ def verify_open(nodes: list[Node]) -> None:
 def wait_until_open(client: Client) -> None:
     def is_open() -> bool:
         client.send("DIGEST", "new:none")
-        return client.receive() is None
+        return client.receive() is None and "8.8.0" in client("HELLO")
 
     wait_until("new commands are accepted", is_open)
 

@@ -293,7 +293,7 @@ impl<'a, P> RequestBatch<'a, P> {
     /// Applies the [upgrade] gate. Only the client's node does so, before it queues or forwards a request.
     fn refuse_until_upgraded(&mut self) {
         for (pending, request) in self.pending.iter_mut().zip(&self.requests) {
-            if let Some(entry) = pending.found.filter(|entry| upgrade::concerns(self.server, entry))
+            if let Some(entry) = pending.found
                 && let Some(refusal) = upgrade::refusal(self.server, entry, &request.arguments)
             {
                 pending.refusal = Some(Box::new(refusal));

@@ -48,7 +48,7 @@ fn is_direct(
         && session.tracking.is_none()
         && !server.clients.is_watched()
         && !server.keyspace_events.concerns(entry)
-        && !upgrade::concerns(server, entry)
+        && upgrade::refusal(server, entry, arguments).is_none()
         && permission::refusal(entry, arguments, session, false, &mut None).is_none()
 }
 

@@ -10,14 +10,10 @@ use crate::dynamo::message::operation::Failure;
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 
-/// Whether some requests of a command may be refused. They must then take the general path.
-#[inline]
-pub(super) fn concerns(server: &Server, entry: &Entry) -> bool {
-    entry.command.needs_upgrade.is_some() && server.coordinator.membership().may_be_upgrading()
-}
-
 /// The error for a request that has to wait for the end of the upgrade.
+#[inline]
 pub(super) fn refusal(server: &Server, Entry { command, .. }: &Entry, arguments: &[Bytes]) -> Option<Reply> {
-    command.needs_upgrade.filter(|is_new| command.takes(arguments.len()) && is_new(arguments))?;
-    Some(failure::reply(Failure::OutdatedNode(server.coordinator.membership().node_awaiting_upgrade()?)))
+    let membership = server.coordinator.membership();
+    command.needs_upgrade.filter(|is_new| membership.may_be_upgrading() && command.takes(arguments.len()) && is_new(arguments))?;
+    Some(failure::reply(Failure::OutdatedNode(membership.node_awaiting_upgrade()?)))
 }
