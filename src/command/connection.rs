@@ -116,7 +116,8 @@ pub fn sentinel_auth(session: &mut Session, arguments: &[Bytes], users: &Users) 
 
 /// `HELLO` on the Sentinel port, which has its own `users`.
 pub fn sentinel_hello(session: &mut Session, arguments: &[Bytes], users: &Users) -> Reply {
-    greet(session, &arguments[1..], users).map_or_else(Refusal::into_reply, |()| properties(session, REDIS_VERSION, "sentinel", None))
+    greet(session, &arguments[1..], users)
+        .map_or_else(Refusal::into_reply, |()| properties(session, REDIS_VERSION, "sentinel", None))
 }
 
 /// Why AUTH or HELLO is refused.

@@ -55,8 +55,10 @@ pub fn only(server: &Server, session: &Session, requests: &[Request]) -> Option<
         FastPath::Script => !server.coordinator.is_single_node() || server.clients.is_watched(),
         _ => false,
     };
-    let is_refused = server.coordinator.membership().may_be_upgrading() && requests.iter().any(|request| upgrade::refusal(server, entry, &request.arguments).is_some());
-    (!needs_scheduler && !server.keyspace_events.concerns(entry) && !is_refused && !is_listed && !is_transaction).then_some((entry, path))
+    let is_refused = server.coordinator.membership().may_be_upgrading()
+        && requests.iter().any(|request| upgrade::refusal(server, entry, &request.arguments).is_some());
+    (!needs_scheduler && !server.keyspace_events.concerns(entry) && !is_refused && !is_listed && !is_transaction)
+        .then_some((entry, path))
 }
 
 /// The command that all requests repeat, if each has a form that its fast path supports.

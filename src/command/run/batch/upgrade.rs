@@ -14,6 +14,8 @@ use bytes::Bytes;
 #[inline]
 pub(super) fn refusal(server: &Server, Entry { command, .. }: &Entry, arguments: &[Bytes]) -> Option<Reply> {
     let membership = server.coordinator.membership();
-    command.needs_upgrade.filter(|is_new| membership.may_be_upgrading() && command.takes(arguments.len()) && is_new(arguments))?;
+    command
+        .needs_upgrade
+        .filter(|is_new| membership.may_be_upgrading() && command.takes(arguments.len()) && is_new(arguments))?;
     Some(failure::reply(Failure::OutdatedNode(membership.node_awaiting_upgrade()?)))
 }
