@@ -7,6 +7,7 @@ use crate::domain::collection::{Held, Kind};
 use crate::domain::key::KEY_BYTES_MAX;
 use crate::domain::object::edit::STEP_BYTES;
 use crate::domain::object::encode::member_bytes;
+use crate::domain::object::field_expiry::FieldExpiry;
 use crate::replica::write::edit::{COLLECTION_BYTES_MAX, COLLECTION_MEMBERS_MAX};
 use clap::ArgMatches;
 
@@ -32,7 +33,8 @@ impl<'a> Skipped<'a> {
             Held::Collection(all) => {
                 let count = all.members.len() + record.rest.members;
                 let bytes: usize = all.members.iter().map(|member| member.name.len() + member.value.len()).sum();
-                let overhead = member_bytes(if all.kind == Kind::List { STEP_BYTES } else { 0 }, 0);
+                let bytes = bytes + record.field_deadlines() * FieldExpiry::BYTES;
+let overhead = member_bytes(if all.kind == Kind::List { STEP_BYTES } else { 0 }, 0);
                 count > COLLECTION_MEMBERS_MAX || bytes + record.rest.bytes + count * overhead > COLLECTION_BYTES_MAX
             }
         };

@@ -22,17 +22,14 @@ pub const CHANGED: i64 = 1;
 /// The reply for a field that was deleted, because its new deadline had passed.
 const DELETED: i64 = 2;
 
-/// A deadline that has always passed.
-const PAST: Option<u64> = Some(0);
-
-/// Calls `visit` with the value and deadline of each named field, and writes the deadlines that it changes. A field that
+/// Calls `visit` with the value and deadline of each named field, and writes the deadlines that it returns. A field that
 /// is named twice has its new state the second time. A missing field gets the reply `missing`.
 fn visit_fields(
     call: &Call<'_>,
     keys: &[Held],
     fields: Fields,
     missing: Reply,
-    visit: impl Fn(&Bytes, &mut Option<u64>) -> Reply,
+    visit: impl Fn(&Bytes, Option<u64>) -> (Reply, NewDeadline),
 ) -> Result<Effect, Reply> {
     let names = fields.of(call.arguments);
     let lookup = Lookup::new(members(keys, 0, Kind::Hash)?, names.len());
@@ -40,14 +37,14 @@ fn visit_fields(
     let (mut changed, mut replies) = (Names::<Option<u64>>::with_capacity(0), Vec::with_capacity(names.len()));
     for name in names {
         let before = changed.get(name).copied().unwrap_or_else(|| field_deadline(keys, name));
-        let mut after = before;
-        replies.push(match lookup.get(name) {
-            Some(member) if !has_passed(before) => visit(&member.value, &mut after),
-            _ => missing.clone(),
-        });
-        if after != before {
-            changed.insert(name, after);
-        }
+        let (reply, new) = match lookup.get(name) { Some(member) if !has_passed(before) => visit(&member.value, before), _ => (missing.clone(), NewDeadline::Keep), };
+replies.push(reply);
+match new {
+// An equal deadline is written too, so that it wins over an earlier concurrent change.
+NewDeadline::At(at) => _ = changed.insert(name, Some(at)),
+NewDeadline::Clear if before.is_some() => _ = changed.insert(name, None),
+NewDeadline::Clear | NewDeadline::Keep => {}
+}
     }
     let changes = changed.into_entries().into_iter().map(|(name, deadline)| match has_passed(deadline) {
         true => Change::Remove(name.clone()),
@@ -85,11 +82,11 @@ fn expire(call: &Call<'_>, keys: &[Held], form: Form) -> Result<Effect, Reply> {
     check_type(keys)?;
     let ExpireOptions { fields, deadline: new, condition } = ExpireOptions::parse(call.arguments, form, call.now_ms)?;
     visit_fields(call, keys, fields, Reply::Integer(NO_FIELD), |_, deadline| {
-        if condition.is_some_and(|condition| !condition.allows(*deadline, new)) {
-            return Reply::Integer(UNCHANGED);
+        if condition.is_some_and(|condition| !condition.allows(deadline, new)) {
+            return (Reply::Integer(UNCHANGED), NewDeadline::Keep);
         }
-        *deadline = Some(new);
-        Reply::Integer(if new <= call.now_ms { DELETED } else { CHANGED })
+        
+        (Reply::Integer(if new <= call.now_ms { DELETED } else { CHANGED }), NewDeadline::At(new))
     })
 }
 
@@ -117,7 +114,7 @@ pub fn hpexpiretime(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
 fn times(call: &Call<'_>, keys: &[Held], since_ms: u64, unit_ms: u64) -> Result<Effect, Reply> {
     check_type(keys)?;
     visit_fields(call, keys, Fields::parse(call.arguments)?, Reply::Integer(NO_FIELD), |_, deadline| {
-        Reply::Integer(deadline.map_or(NO_DEADLINE, |at| (at - since_ms).div_ceil(unit_ms) as i64))
+        (Reply::Integer(deadline.map_or(NO_DEADLINE, |at| (at - since_ms).div_ceil(unit_ms) as i64)), NewDeadline::Keep)
     })
 }
 
@@ -125,31 +122,21 @@ fn times(call: &Call<'_>, keys: &[Held], since_ms: u64, unit_ms: u64) -> Result<
 pub fn hpersist(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     check_type(keys)?;
     visit_fields(call, keys, Fields::parse(call.arguments)?, Reply::Integer(NO_FIELD), |_, deadline| {
-        Reply::Integer(deadline.take().map_or(NO_DEADLINE, |_| CHANGED))
+        (Reply::Integer(deadline.map_or(NO_DEADLINE, |_| CHANGED)), NewDeadline::Clear)
     })
 }
 
 /// `HGETDEL key FIELDS numfields field …`: each value or nil.
 pub fn hgetdel(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     check_type(keys)?;
-    visit_fields(call, keys, Fields::parse(call.arguments)?, Reply::Null, |value, deadline| {
-        *deadline = PAST;
-        Reply::Bulk(value.clone())
-    })
+    visit_fields(call, keys, Fields::parse(call.arguments)?, Reply::Null, |value, _| (Reply::Bulk(value.clone()), NewDeadline::At(0)))
 }
 
 /// `HGETEX key [EX | PX | EXAT | PXAT time | PERSIST] FIELDS numfields field …`: each value or nil.
 pub fn hgetex(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     check_type(keys)?;
     let options = AccessOptions::of_hgetex(call.arguments, call.now_ms)?;
-    visit_fields(call, keys, options.fields, Reply::Null, |value, deadline| {
-        match options.deadline {
-            NewDeadline::Keep => {}
-            NewDeadline::Clear => *deadline = None,
-            NewDeadline::At(at) => *deadline = Some(at),
-        }
-        Reply::Bulk(value.clone())
-    })
+    visit_fields(call, keys, options.fields, Reply::Null, |value, _| (Reply::Bulk(value.clone()), options.deadline))
 }
 
 /// `HSETEX key [NX | XX] [FNX | FXX] [EX | PX | EXAT | PXAT time | KEEPTTL] FIELDS numfields field value …`: returns 1

@@ -23,7 +23,7 @@ pub struct FieldExpiry {
 
 impl FieldExpiry {
     /// The size of an encoded register.
-    pub(super) const BYTES: usize = 16;
+    pub const BYTES: usize = 16;
 
     /// A register that sets or clears the deadline.
     pub fn new(set: Hlc, deadline: Option<u64>) -> FieldExpiry {
