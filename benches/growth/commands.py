@@ -71,7 +71,9 @@ COMMANDS = {
         """XLEN stream; XRANGE stream {i} + COUNT 10; XREVRANGE stream + - COUNT 10; XREAD COUNT 10 STREAMS stream {i};
         XINFO STREAM stream; XINFO GROUPS stream; XINFO CONSUMERS stream g; XPENDING stream g; XPENDING stream g - + 10 ann;
         XAUTOCLAIM stream g bob 0 0 COUNT 5; XCLAIM stream g bob 0 7; XACK stream g {i}; XADD stream * field value;
-        XREADGROUP GROUP g bob COUNT 1 STREAMS stream >>; XDEL stream {i}; XSETID stream 9999999999999""",
+        XREADGROUP GROUP g bob COUNT 1 STREAMS stream >>; XDEL stream {i}; XREAD STREAMS stream +; XDELEX stream DELREF IDS 1 {i};
+        XNACK stream g FAIL IDS 1 {i} FORCE; XREADGROUP GROUP g bob COUNT 1 CLAIM 0 STREAMS stream >>; XACKDEL stream g ACKED IDS 1 {i};
+        XADD stream IDMP p {i} * field value; XIDMPRECORD stream q {i} {i}; XCFGSET stream IDMP-MAXSIZE 50; XSETID stream 9999999999999""",
         """XRANGE stream - {half}; XREAD COUNT {part} STREAMS stream 0; XPENDING stream g IDLE 999999 - + 10;
         XINFO STREAM stream FULL COUNT {part}; XREADGROUP GROUP g ann COUNT {part} STREAMS stream >>;
         XREADGROUP GROUP g cy COUNT {part} STREAMS stream >> > XGROUP DELCONSUMER stream g cy >; XTRIM stream MINID {high}""",

@@ -35,8 +35,6 @@ def stream(reply: list) -> dict:
     result["entries removed"] = info[b"entries-added"] - info[b"length"]
     for group in map(pairs, info[b"groups"]):
         consumers = {each[b"name"]: (each[b"seen-time"], each[b"pending"]) for each in map(pairs, group[b"consumers"])}
-        # Dynamis gives the entries that XNACK has released to a consumer with an empty name, which Redis does not list.
-        consumers.pop(b"", None)
         result["group", group[b"name"]] = (group[b"last-delivered-id"], group[b"entries-read"], group[b"pending"], consumers)
     return result
 
