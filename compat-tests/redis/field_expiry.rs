@@ -122,21 +122,23 @@ fn only_one_client_creates_a_field_with_fnx() {
 
 #[test]
 fn only_an_unconditional_hsetex_succeeds_without_a_home_node() {
-let cluster = Cluster::start_linked(5, &[], 2);
-let homes = cluster.homes(0, 0, "h");
-let others: Vec<usize> = (0..5).filter(|node| !homes.contains(node)).collect();
-let (mut home, mut isolated) = (cluster.connect(homes[0]), cluster.connect(others[0]));
-home.done("HSETEX h FNX EXAT 4000000000 FIELDS 1 lock first");
-cluster.links().cut(&homes, &others);
-others.iter().for_each(|node| cluster.wait_until_reachable(*node, &others));
-for option in ["FNX", "NX", "KEEPTTL"] {
-let reply = isolated.run(&format!("HSETEX h {option} FIELDS 1 lock second"));
-assert!(reply.is_error(), "{option}: {reply}");
-}
-isolated.done("HSETEX h EXAT 5000000000 FIELDS 1 added 1");
-cluster.links().heal(&homes, &others);
-wait::until("the home nodes have the added field", 60, || home.run("HEXPIRETIME h FIELDS 2 lock added").to_string() == "[:4000000000, :5000000000]");
-assert_eq!(home.done("HGET h lock").text(), "first");
+    let cluster = Cluster::start_linked(5, &[], 2);
+    let homes = cluster.homes(0, 0, "h");
+    let others: Vec<usize> = (0..5).filter(|node| !homes.contains(node)).collect();
+    let (mut home, mut isolated) = (cluster.connect(homes[0]), cluster.connect(others[0]));
+    home.done("HSETEX h FNX EXAT 4000000000 FIELDS 1 lock first");
+    cluster.links().cut(&homes, &others);
+    others.iter().for_each(|node| cluster.wait_until_reachable(*node, &others));
+    for option in ["FNX", "NX", "KEEPTTL"] {
+        let reply = isolated.run(&format!("HSETEX h {option} FIELDS 1 lock second"));
+        assert!(reply.is_error(), "{option}: {reply}");
+    }
+    isolated.done("HSETEX h EXAT 5000000000 FIELDS 1 added 1");
+    cluster.links().heal(&homes, &others);
+    wait::until("the home nodes have the added field", 60, || {
+        home.run("HEXPIRETIME h FIELDS 2 lock added").to_string() == "[:4000000000, :5000000000]"
+    });
+    assert_eq!(home.done("HGET h lock").text(), "first");
 }
 
 /// Each request and its events, when `h` has the permanent field `a` and the expiring field `b`.
@@ -195,7 +197,9 @@ fn a_new_deadline_invalidates_client_caches_and_aborts_a_watch() {
     let cluster = Cluster::single(&[]);
     let (mut reader, mut writer) = (cluster.connect(0), cluster.connect(0));
     writer.done("HSET h a 1");
-    for line in ["HEXPIREAT h 4000000000 FIELDS 1 a", "HGETEX h EXAT 4000000000 FIELDS 1 a", "HGETEX h PERSIST FIELDS 1 a"] {
+    for line in
+        ["HEXPIREAT h 4000000000 FIELDS 1 a", "HGETEX h EXAT 4000000000 FIELDS 1 a", "HGETEX h PERSIST FIELDS 1 a"]
+    {
         check(
             &mut reader,
             &[("HELLO 3", "*"), ("CLIENT TRACKING ON", "+OK"), ("HTTL h FIELDS 1 a", "*"), ("WATCH h", "+OK")],

@@ -37,14 +37,17 @@ fn visit_fields(
     let (mut changed, mut replies) = (Names::<Option<u64>>::with_capacity(0), Vec::with_capacity(names.len()));
     for name in names {
         let before = changed.get(name).copied().unwrap_or_else(|| field_deadline(keys, name));
-        let (reply, new) = match lookup.get(name) { Some(member) if !has_passed(before) => visit(&member.value, before), _ => (missing.clone(), NewDeadline::Keep), };
-replies.push(reply);
-match new {
-// An equal deadline is written too, so that it wins over an earlier concurrent change.
-NewDeadline::At(at) => _ = changed.insert(name, Some(at)),
-NewDeadline::Clear if before.is_some() => _ = changed.insert(name, None),
-NewDeadline::Clear | NewDeadline::Keep => {}
-}
+        let (reply, new) = match lookup.get(name) {
+            Some(member) if !has_passed(before) => visit(&member.value, before),
+            _ => (missing.clone(), NewDeadline::Keep),
+        };
+        replies.push(reply);
+        match new {
+            // An equal deadline is written too, so that it wins over an earlier concurrent change.
+            NewDeadline::At(at) => _ = changed.insert(name, Some(at)),
+            NewDeadline::Clear if before.is_some() => _ = changed.insert(name, None),
+            NewDeadline::Clear | NewDeadline::Keep => {}
+        }
     }
     let changes = changed.into_entries().into_iter().map(|(name, deadline)| match has_passed(deadline) {
         true => Change::Remove(name.clone()),
@@ -85,7 +88,7 @@ fn expire(call: &Call<'_>, keys: &[Held], form: Form) -> Result<Effect, Reply> {
         if condition.is_some_and(|condition| !condition.allows(deadline, new)) {
             return (Reply::Integer(UNCHANGED), NewDeadline::Keep);
         }
-        
+
         (Reply::Integer(if new <= call.now_ms { DELETED } else { CHANGED }), NewDeadline::At(new))
     })
 }
@@ -129,7 +132,9 @@ pub fn hpersist(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
 /// `HGETDEL key FIELDS numfields field …`: each value or nil.
 pub fn hgetdel(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     check_type(keys)?;
-    visit_fields(call, keys, Fields::parse(call.arguments)?, Reply::Null, |value, _| (Reply::Bulk(value.clone()), NewDeadline::At(0)))
+    visit_fields(call, keys, Fields::parse(call.arguments)?, Reply::Null, |value, _| {
+        (Reply::Bulk(value.clone()), NewDeadline::At(0))
+    })
 }
 
 /// `HGETEX key [EX | PX | EXAT | PXAT time | PERSIST] FIELDS numfields field …`: each value or nil.

@@ -229,8 +229,9 @@ impl AccessOptions {
 /// Whether an `HSETEX` request writes only under a condition.
 pub fn is_conditional(arguments: &[Bytes]) -> bool {
     // Most requests have no such word anywhere, which is cheaper to find out than parsing them.
-let may_be_condition = |argument: &Bytes| ["NX", "XX", "FNX", "FXX"].iter().any(|name| is(argument, name));
-arguments.iter().skip(2).any(may_be_condition) && AccessOptions::of_hsetex(arguments, 0).is_ok_and(|options| options.has_condition())
+    let may_be_condition = |argument: &Bytes| ["NX", "XX", "FNX", "FXX"].iter().any(|name| is(argument, name));
+    arguments.iter().skip(2).any(may_be_condition)
+        && AccessOptions::of_hsetex(arguments, 0).is_ok_and(|options| options.has_condition())
 }
 
 /// Whether the effect of an `HSETEX` request is independent of what the key holds.
