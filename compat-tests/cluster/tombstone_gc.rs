@@ -56,6 +56,28 @@ fn deleted_keys_are_collected_and_stay_deleted() {
     }
 }
 
+/// The old home nodes remember the expiry of a deleted collection, so a new one has to learn that it was deleted.
+#[test]
+fn a_collection_that_is_recreated_after_a_join_does_not_inherit_its_old_expiry() {
+    let mut cluster = Cluster::start(3, &[]);
+    // A node joins a cluster without keys before it has a GC watermark.
+    for_all_keys(&cluster, &[0], "SET live:KEY value");
+    for command in ["SADD KEY old", "EXPIRE KEY 10000", "DEL KEY", "SET later:KEY value", "DEL later:KEY"] {
+        for_all_keys(&cluster, &[0], command);
+    }
+    wait::until("the deletions are causally stable", SOON_SECONDS, || {
+        ALL.iter().all(|at| info::number(&cluster, *at, "tombstones_reaped") >= KEYS.len() as i64)
+    });
+    let seeds = cluster.nodes[0].bus.to_string();
+    cluster.add(&seeds, &[("weight", "8")]);
+    cluster.start_and_settle();
+    for key in KEYS {
+        let command = ["SADD KEY new", "XADD KEY * field new"][key % 2];
+        cluster.connect(3).done(&command.replace("KEY", &format!("key:{key}")));
+        assert_eq!(cluster.connect(0).done(&format!("TTL key:{key}")).integer(), -1, "after {command}");
+    }
+}
+
 /// A node that stores no key and sees no write does not delay garbage collection.
 #[test]
 fn a_tombstone_is_collected_even_if_one_node_never_saw_the_key() {

@@ -66,9 +66,16 @@ impl<V: Value> Object<V> {
         [first].into_iter().chain(later).filter(|collectable| *collectable > gc_watermark).min()
     }
 
-    /// Whether the object is causally stable and contains only tombstones.
-    pub fn is_garbage(&self, gc_watermark: Hlc) -> bool {
-        self.siblings.iter().all(|sibling| sibling.value.is_none()) && self.is_stable(gc_watermark)
+    /// Whether the object contains only tombstones that [garbage collection](Object::collect_garbage) would remove.
+    pub fn is_garbage(&self, gc_watermark: Hlc, drift_ms_max: u64) -> bool {
+        !self.has_value()
+            && (self.siblings.is_empty() || !self.holds_expiry(gc_watermark, drift_ms_max))
+            && self.is_stable(gc_watermark)
+    }
+
+    /// Whether the key has an expiry that may not have passed on every node yet.
+    fn holds_expiry(&self, gc_watermark: Hlc, drift_ms_max: u64) -> bool {
+        self.lifetime.1.is_some() && !has_expired(self.lifetime.1, gc_watermark, drift_ms_max)
     }
 
     /// Whether every timestamp in the object is at or below the GC watermark.
@@ -92,8 +99,7 @@ impl<V: Value> Object<V> {
         self.siblings.retain(|sibling| {
             sibling.value.is_none() || !has_expired(deadlines.of(sibling), below.gc_watermark, below.drift_ms_max)
         });
-        let holds_expiry =
-            self.lifetime.1.is_some() && !has_expired(self.lifetime.1, below.gc_watermark, below.drift_ms_max);
+        let holds_expiry = self.holds_expiry(below.gc_watermark, below.drift_ms_max);
         let has_value = self.has_value();
         if self.has_members() || (!has_value && !holds_expiry) {
             self.siblings.retain(|sibling| sibling.value.is_some());

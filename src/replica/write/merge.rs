@@ -420,7 +420,8 @@ impl Replica {
         if merged.may_have_garbage() {
             merged.drop_reaped(own_gc_watermark, self.clock.drift_ms_max(), stored);
         }
-        let brings_only_past = stored.siblings.is_empty() && merged.is_garbage(own_gc_watermark);
+        let brings_only_past =
+            stored.siblings.is_empty() && merged.is_garbage(own_gc_watermark, self.clock.drift_ms_max());
         if !damaged && ((merged == *stored && old.is_some()) || brings_only_past) {
             return Ok(None);
         }
