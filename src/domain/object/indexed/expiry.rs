@@ -78,6 +78,8 @@ impl Indexed {
                 delta.written.lifetime = lifetime;
                 delta.removed.push(Removed { dot: rewrite.marker(), name: None });
                 deltas.push(delta);
+                // If the new deadline has already passed, `merge_lifetime` would refuse the rewritten members as expired.
+                (self.lifetime, self.newest) = (lifetime, lifetime);
             }
         }
         self.merge_lifetime(lifetime)

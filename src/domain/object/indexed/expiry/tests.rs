@@ -60,6 +60,15 @@ fn by_index(
     Some(deltas)
 }
 
+#[test]
+fn a_deadline_before_its_own_timestamp_is_set_through_the_index() {
+    let mut object = Object::default();
+    let field = collection::Member { name: "field".into(), value: "value".into() };
+    edit(&mut object, &Write::Change(collection::Kind::Hash, vec![collection::Change::Put(field)]), dot(0, 10));
+    assert!(by_index(&mut object, 20, |indexed| indexed.expire(dot(0, 30), Some(21))).is_some());
+    assert_eq!([20, 21].map(|now_ms| fields(&object, now_ms).len()), [1, 0]);
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(1024))]
 
