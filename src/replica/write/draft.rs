@@ -19,7 +19,7 @@ use crate::domain::object::record::{Record, inline_collection_bytes_max, is_larg
 use crate::domain::object::value::Value;
 use crate::domain::policy::Policy;
 use crate::dynamo::message::data::Refusal;
-use crate::dynamo::message::operation::{Counted, Edited, Failure, Operation, OperationKind, Outcome};
+use crate::dynamo::message::operation::{Counted, Edited, Failure, Operation, OperationKind, Outcome, Work};
 use crate::dynamo::message::transaction::NewState;
 use crate::replica::Replica;
 use crate::runtime::memory_budget::BUDGETED_BYTES_MIN;
@@ -33,6 +33,10 @@ pub const DRAFT_BYTES_MAX: usize = BUDGETED_BYTES_MIN;
 
 /// The maximum size of a paged collection's changes, and of the members that a read may decode.
 const PAGED_BYTES_MAX: usize = 4 * DRAFT_BYTES_MAX;
+
+/// The most arguments of a command that edits a paged draft. The draft copies every page that it changes, which for a
+/// longer command takes more time than the round trip that it saves.
+const PAGED_ARGUMENTS_MAX: usize = 256;
 
 /// The draft of one key.
 pub struct Draft {
@@ -100,6 +104,7 @@ impl Draft {
         }
         let outcome = match &mut self.form {
             Form::Paged(workspace, _) if kind.is_read() => read_paged(replica, workspace, operation, now_ms)?,
+            Form::Paged(..) if is_bulk_edit(kind) => return None,
             Form::Paged(workspace, _) => workspace.write(replica, operation, self.policy, now_ms),
             _ => {
                 self.run_packed(replica, key, kind, now_ms).or_else(|| self.run_decoded(replica, key, kind, now_ms))?
@@ -269,6 +274,11 @@ impl Draft {
         });
         stored.is_ok()
     }
+}
+
+fn is_bulk_edit(kind: &OperationKind) -> bool {
+    let OperationKind::Edit(edit) = kind else { return false };
+    matches!(&edit.work, Work::Run(requests) if requests.iter().any(|one| one.arguments.len() > PAGED_ARGUMENTS_MAX))
 }
 
 /// The outcome of a write that has left the draft unchanged.
