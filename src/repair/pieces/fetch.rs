@@ -87,6 +87,14 @@ impl<'a> Fetch<'a> {
         if self.difference().await?.is_some() {
             return Ok(());
         }
+        match self.whole_or_in_pieces().await {
+            // The GC watermark has risen while the copy was in transit.
+            Err(failed) if failed.is_old() => self.whole_or_in_pieces().await,
+            ended => ended,
+        }
+    }
+
+    async fn whole_or_in_pieces(self) -> Result<(), Failed> {
         let (arrival, mut requests) = (self.arrival(), Requests::default());
         requests.read_small(self.key, Digest::default(), self.link.is_outdated());
         let body = self.link.ask(requests.into_body(), COPIES_TIMEOUT).await?;
