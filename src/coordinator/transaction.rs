@@ -144,8 +144,7 @@ impl Transaction {
         let is_visible = matches!(std::mem::replace(&mut *state, State::Ended), State::Alone(_));
         let mut messages = std::mem::take(&mut *self.open.messages.lock());
         let mut publish = move |coordinator: &Coordinator, acks: &AckLog| {
-            // The reply of an `EXEC` waits for the receivers of its `PUBLISH`, so that has to be sent from here.
-            if !messages.is_empty() && messages.iter().all(|(_, report)| report.is_closed()) {
+            if !messages.is_empty() {
                 acks.relay(&mut messages);
             }
             messages.drain(..).for_each(|(published, report)| drop(report.send(coordinator.publish(&published))));

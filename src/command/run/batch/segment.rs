@@ -133,7 +133,8 @@ impl<P> RequestBatch<'_, P> {
         }
         for Request { arguments } in queue {
             let Found::Command(entry) = table::find(arguments) else { return None };
-            let is_portable = uses_only_keys(entry) || entry.command.publishes() || entry.name == "ping";
+            // A `PUBLISH` on another node could overtake the connection's earlier messages.
+            let is_portable = uses_only_keys(entry) || entry.name == "ping";
             admit(Some(entry), arguments, session, true, &mut None).ok().filter(|_| is_portable)?;
             self.add_command(segment, entry, arguments)?;
         }
