@@ -54,7 +54,7 @@ def idempotent_streams(stage: Stage) -> None:
     compare(stage, source.url(), migrated.url()).summary()
     backup(migrated).summary()
     restore(restored).summary()
-    _, exported = real_servers.start(stage, real_servers.REDIS_8, export(migrated))
+    _, exported = real_servers.start(stage, real_servers.REDIS_8, export(migrated, is_for_redis_7=False))
     assert exported, "Redis refuses the export"
     source("SAVE")
     source("WAITAOF", 1, 0, 0)

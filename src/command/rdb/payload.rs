@@ -21,7 +21,8 @@
 //!   0xc0 i8 · 0xc1 i16 · 0xc2 i32      a little-endian integer that stands for its decimal digits
 //!   0xc3 length length bytes           LZF: compressed length, uncompressed length, compressed bytes
 //! ```
-//! A hash whose fields have deadlines has [a type of its own](super::expiring_hash), and version 12.
+//! A hash whose fields have deadlines has [a type of its own](super::expiring_hash), and version 12. The stream types
+//! 26 and 27 have the versions 13 and 14.
 //!
 //! As in Redis, extra bytes between the value and the version are ignored. The string encoding is the same in every RDB
 //! version; later versions only add other types and per-key module metadata.
@@ -95,7 +96,13 @@ pub fn pack_collection(collection: &Collection) -> Vec<u8> {
     let mut out = Vec::with_capacity(bytes + 1 + 9 + FOOTER_BYTES);
     out.push(type_of_collection(collection));
     put_collection(&mut out, collection);
-    sealed_as(out, if collection.deadlines.is_empty() { RDB_VERSION } else { expiring_hash::VERSION })
+    let version = match out[0] {
+expiring_hash::TYPE => expiring_hash::VERSION,
+stream::TYPE_WITH_PRODUCERS => 13,
+stream::TYPE_WITH_RELEASED => 14,
+_ => RDB_VERSION,
+};
+sealed_as(out, version)
 }
 
 /// The RDB type number for a value.

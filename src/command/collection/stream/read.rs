@@ -29,6 +29,8 @@ pub struct Read<'a> {
     pub block_ms: Option<u64>,
     /// The argument of `CLAIM`.
     pub min_idle_ms: Option<u64>,
+    /// As in Redis, `CLAIM` applies only to the streams before the first one whose history is read.
+    claiming_streams: usize,
     count: usize,
     /// The group and the consumer.
     pub reader: Option<(&'a Bytes, &'a Bytes)>,
@@ -79,7 +81,8 @@ impl<'a> Read<'a> {
             return Err(Reply::error("ERR Missing GROUP option for XREADGROUP"));
         }
         let (keys, ids) = streams.split_at(streams.len() / 2);
-        Ok(Read { command: &arguments[0], keys, ids, block_ms, min_idle_ms, count, reader, needs_ack })
+let claiming_streams = ids.iter().take_while(|id| **id == ">").count();
+        Ok(Read { command: &arguments[0], keys, ids, block_ms, min_idle_ms, claiming_streams, count, reader, needs_ack })
     }
 
     /// The arguments of the same request for only one of its streams, with additional options.
@@ -92,7 +95,7 @@ impl<'a> Read<'a> {
         if self.count != usize::MAX {
             arguments.extend(["COUNT".into(), self.count.to_string().into()]);
         }
-        if let Some(min_idle_ms) = self.min_idle_ms {
+        if let Some(min_idle_ms) = self.min_idle_ms.filter(|_| index < self.claiming_streams) {
             arguments.extend(["CLAIM".into(), min_idle_ms.to_string().into()]);
         }
         arguments.extend(self.block_ms.iter().flat_map(|_| ["BLOCK", "0"]).map(Bytes::from));
