@@ -97,12 +97,12 @@ pub fn pack_collection(collection: &Collection) -> Vec<u8> {
     out.push(type_of_collection(collection));
     put_collection(&mut out, collection);
     let version = match out[0] {
-expiring_hash::TYPE => expiring_hash::VERSION,
-stream::TYPE_WITH_PRODUCERS => 13,
-stream::TYPE_WITH_RELEASED => 14,
-_ => RDB_VERSION,
-};
-sealed_as(out, version)
+        expiring_hash::TYPE => expiring_hash::VERSION,
+        stream::TYPE_WITH_PRODUCERS => 13,
+        stream::TYPE_WITH_RELEASED => 14,
+        _ => RDB_VERSION,
+    };
+    sealed_as(out, version)
 }
 
 /// The RDB type number for a value.

@@ -113,7 +113,8 @@ fn evaluate_command(request: &Request, selection: &Selection, now_ms: u64) -> Re
         let evaluator = stream::evaluator(arguments).ok_or_else(|| {
             Reply::error("ERR the node that stores this key does not support this command; nothing was changed")
         })?;
-        let members = members(std::slice::from_ref(&selection.held), 0, Kind::Stream).map_err(|wrong_type| stream::argument_error(evaluator, request, now_ms).unwrap_or(wrong_type))?;
+        let members = members(std::slice::from_ref(&selection.held), 0, Kind::Stream)
+            .map_err(|wrong_type| stream::argument_error(evaluator, request, now_ms).unwrap_or(wrong_type))?;
         return stream::evaluate(evaluator, request, &members, now_ms);
     };
     let call = Call { arguments, now_ms, resp3: *resp3, seed: *seed, allowance };

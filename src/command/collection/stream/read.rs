@@ -81,8 +81,18 @@ impl<'a> Read<'a> {
             return Err(Reply::error("ERR Missing GROUP option for XREADGROUP"));
         }
         let (keys, ids) = streams.split_at(streams.len() / 2);
-let claiming_streams = ids.iter().take_while(|id| **id == ">").count();
-        Ok(Read { command: &arguments[0], keys, ids, block_ms, min_idle_ms, claiming_streams, count, reader, needs_ack })
+        let claiming_streams = ids.iter().take_while(|id| **id == ">").count();
+        Ok(Read {
+            command: &arguments[0],
+            keys,
+            ids,
+            block_ms,
+            min_idle_ms,
+            claiming_streams,
+            count,
+            reader,
+            needs_ack,
+        })
     }
 
     /// The arguments of the same request for only one of its streams, with additional options.

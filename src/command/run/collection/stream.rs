@@ -1,9 +1,9 @@
 //! Evaluates a request for one stream.
 
 use crate::command::arguments::is;
-use crate::command::collection::stream::id;
 use crate::command::collection::held::change;
 use crate::command::collection::stream::event::Events;
+use crate::command::collection::stream::id;
 use crate::command::collection::stream::layout::{EvaluateStream, Stream};
 use crate::command::collection::{Call, Effect};
 use crate::command::table::{Found, find};
@@ -38,12 +38,14 @@ pub(super) fn evaluate(
 
 /// The error in a request's arguments, if Redis reports it before it checks the type of the key.
 pub(super) fn argument_error(evaluator: EvaluateStream, request: &Request, now_ms: u64) -> Option<Reply> {
-    const PARSED_FIRST: [&str; 8] = ["XADD", "XTRIM", "XSETID", "XRANGE", "XREVRANGE", "XPENDING", "XAUTOCLAIM", "XIDMPRECORD"];
+    const PARSED_FIRST: [&str; 8] =
+        ["XADD", "XTRIM", "XSETID", "XRANGE", "XREVRANGE", "XPENDING", "XAUTOCLAIM", "XIDMPRECORD"];
     const MISSING_KEY: [&str; 3] = ["NOGROUP", "ERR no such key", "ERR The XGROUP subcommand requires the key"];
     const NO_MEMBERS: &[Member] = &[];
     let command = Events::command_of(&request.arguments).unwrap_or(&request.arguments).first()?;
     let error = evaluate(evaluator, request, &NO_MEMBERS, now_ms).err()?;
-    let comes_first = PARSED_FIRST.iter().any(|name| is(command, name)) || (is(command, "XGROUP") && error != id::invalid());
+    let comes_first =
+        PARSED_FIRST.iter().any(|name| is(command, name)) || (is(command, "XGROUP") && error != id::invalid());
     let is_about_key = matches!(&error, Reply::Error(line) if MISSING_KEY.iter().any(|start| line.starts_with(start)));
     (comes_first && !is_about_key).then_some(error)
 }
