@@ -65,7 +65,10 @@ impl Fields {
 fn unknown(argument: &[u8]) -> Reply {
     let shown = &argument[..argument.len().min(UNKNOWN_BYTES_MAX)];
     let shown = shown.split(|byte| *byte == 0).next().unwrap_or_default();
-    Reply::error(format!("ERR unknown argument: {}", String::from_utf8_lossy(shown).trim_end_matches(['\r', '\n']).replace(['\r', '\n'], " ")))
+    Reply::error(format!(
+        "ERR unknown argument: {}",
+        String::from_utf8_lossy(shown).trim_end_matches(['\r', '\n']).replace(['\r', '\n'], " ")
+    ))
 }
 
 /// Parses a time into Unix milliseconds. Unlike the expiry time of a key, it may be zero.
