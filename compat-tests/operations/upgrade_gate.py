@@ -34,12 +34,12 @@ def assert_refused(client: Client, *words: object, error: str = REFUSAL) -> None
 
 
 def verify_closed(upgraded: Node, outdated: Node) -> None:
-    """Covers every command on keys that only the upgraded node has, alone, in a transaction and in a script."""
+    """Covers every Redis command on keys that only the upgraded node has, alone, in a transaction and in a script."""
     client, known = upgraded.client(), set(outdated.client()("COMMAND", "LIST"))
     refused = requests(NEW_REQUESTS)
     for name in set(client("COMMAND", "LIST")) - known:
         [[_, arity, *_, key_specifications, _]] = client("COMMAND", "INFO", name)
-        if key_specifications:
+        if key_specifications and not name.startswith("dyn."):
             refused.append([*name.split("|"), *["1"] * abs(arity)][: abs(arity)])
     for words in refused:
         assert_refused(client, *words)
@@ -50,6 +50,8 @@ def verify_closed(upgraded: Node, outdated: Node) -> None:
         assert_refused(client, "EXEC", error="EXECABORT")
     for kind in NEW_PAYLOAD_TYPES:
         assert_refused(client, "RESTORE", KEYS[0], 0, bytes([kind]))
+    assert_refused(client, "DYN.RESTORE", KEYS[0], "FIELDS", "payload")
+    assert_refused(client, "DYN.SET", KEYS[0], "{}", "CONTEXT", "json.0")
     assert client("EXISTS", *KEYS) == 0
     assert "7.2.4" in client("HELLO") and "redis_version:7.2.4" in client("INFO", "server")
     for words in requests(OLD_REQUESTS):
