@@ -89,6 +89,47 @@ fn only_a_change_publishes_an_event() {
 }
 
 #[test]
+fn an_addition_invalidates_a_cached_lookup() {
+    let cluster = Cluster::single(&[]);
+    let mut reader = cluster.connect(0);
+    check(&mut reader, &[("HELLO 3", "*"), ("CLIENT TRACKING ON", "+OK"), ("BF.EXISTS f a", "#f")]);
+    cluster.connect(0).done("BF.ADD f a");
+    assert_eq!(reader.receive().unwrap().to_string(), r#">["invalidate", ["f"]]"#);
+}
+
+#[test]
+fn a_large_filter_merges_after_both_sides_have_written_every_block() {
+    const BYTES: usize = 2 << 20;
+    let cluster = Cluster::start_linked(3, &[], 0);
+    let alone = |at: usize| {
+        let mut connection = cluster.connect(at);
+        connection.done("DYN.QUORUM R 1 W 1");
+        connection
+    };
+    cluster.connect(0).done("BF.RESERVE f 0.01 1600000");
+    wait::until("every node has the filter", 60, || {
+        (0..3).all(|at| alone(at).done("INFO keyspace").text().contains("keys=1,"))
+    });
+    cluster.links().cut(&[0, 1], &[2]);
+    for (side, bit) in [(&[0, 1][..], 1u8), (&[2][..], 2)] {
+        cluster.wait_until_reachable(side[0], side);
+        let (cursor, bitmap) = ((BYTES + 1).to_string(), vec![bit; BYTES]);
+        let request = [&b"BF.LOADCHUNK"[..], b"f", cursor.as_bytes(), &bitmap];
+        wait::until("the bits are set", 60, || !alone(side[0]).ask(&request).is_error());
+    }
+    cluster.links().heal(&[0, 1], &[2]);
+    let has_both = |chunk: Value| !chunk.is_error() && bytes(&chunk.items()[1]).iter().all(|byte| *byte == 3);
+    for mut own in (0..3).map(alone) {
+        for cursor in (1..BYTES).step_by(256 << 10) {
+            wait::until("the node has both bits", 120, || has_both(own.run(&format!("BF.SCANDUMP f {cursor}"))));
+        }
+    }
+    let mut connection = cluster.connect(0);
+    wait::found("the items are added", 60, || ones(&mut connection, "BF.MADD f", 0..20));
+    assert_eq!(wait::found("a read succeeds", 60, || ones(&mut connection, "BF.MEXISTS f", 0..20)), 20);
+}
+
+#[test]
 fn no_item_is_missing_after_both_sides_of_a_partition_have_filled_grown_and_created_filters() {
     let cluster = Cluster::start_linked(5, &[], 10);
     let homes = cluster.homes(0, 0, "{f}");

@@ -9,7 +9,7 @@ use super::format::{Format, Items, Large, Problem, Section, SendRequest, begin_s
 use crate::command::collection::bloom::chunks::{self, Invalid, Loader};
 use crate::command::collection::bloom::filter::{Filter, has_bits};
 use crate::command::collection::bloom::layer::{HEADER, Layer, bits_per_item};
-use crate::domain::collection::{Kind, Member};
+use crate::domain::collection::{Kind, Member, Ordered};
 use bytes::Bytes;
 
 const ENCODING: u64 = 4;
@@ -53,6 +53,16 @@ fn read(encoding: u64, input: &mut Items<'_, '_>) -> Result<Vec<Member>, Problem
     Ok(members)
 }
 
+/// Opens a filter for encoding. If a key expires while it is written in chunks, blocks without a layer may remain. RDB
+/// needs a layer, so they become an empty filter.
+fn open(members: &dyn Ordered) -> Filter<'_> {
+    let mut filter = Filter::open(members);
+    if filter.layers.is_empty() {
+        filter.layers.extend(Layer::new(100, 0.005, 2));
+    }
+    filter
+}
+
 /// Appends a filter's items, and calls `put_bitmap` where the bytes of each bitmap belong.
 fn put_around_bitmaps(out: &mut Vec<u8>, filter: &Filter<'_>, mut put_bitmap: impl FnMut(&mut Vec<u8>, &Layer)) {
     put_unsigned(out, filter.items());
@@ -71,7 +81,7 @@ fn put_around_bitmaps(out: &mut Vec<u8>, filter: &Filter<'_>, mut put_bitmap: im
 }
 
 fn write(out: &mut Vec<u8>, members: &[Member]) {
-    let filter = Filter::open(&members);
+    let filter = open(&members);
     out.reserve(filter.bytes() + 128 * filter.layers.len());
     put_around_bitmaps(out, &filter, |out, layer| filter.read_bitmap(layer, 0..layer.bytes, out));
 }
@@ -82,7 +92,7 @@ fn bitmap_bytes(members: &[Member]) -> usize {
 
 fn sections(header: &[Member]) -> Vec<Section> {
     let (mut sections, mut encoded) = (Vec::new(), Vec::new());
-    put_around_bitmaps(&mut encoded, &Filter::open(&header), |encoded, layer| {
+    put_around_bitmaps(&mut encoded, &open(&header), |encoded, layer| {
         sections.push(Section::Encoded(std::mem::take(encoded)));
         sections.push(Section::Blocks {
             prefix: layer.prefix().to_vec(),

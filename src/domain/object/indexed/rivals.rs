@@ -8,13 +8,22 @@ use crate::domain::object::value::Held;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use xxhash_rust::xxh3::xxh3_64;
 
 type ByName = BTreeMap<Bytes, Vec<Sibling<Held>>>;
 
-/// Rivals by name. Clones share them until one is changed.
+/// After a network partition, every block of a Bloom filter may have a rival, and a write must not copy them all.
+const SHARDS: u64 = 2048;
+
+fn shard_of(name: &[u8]) -> u64 {
+    xxh3_64(name) % SHARDS
+}
+
+/// Rivals by name, in no particular order. Clones share each shard until it is changed.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Rivals {
-    by_name: Arc<ByName>,
+    /// No shard is empty.
+    shards: Arc<BTreeMap<u64, Arc<ByName>>>,
     memory_bytes: usize,
 }
 
@@ -28,34 +37,42 @@ impl Rivals {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.by_name.is_empty()
+        self.shards.is_empty()
     }
 
     pub(super) fn names(&self) -> impl Iterator<Item = &Bytes> {
-        self.by_name.keys()
+        self.shards.values().flat_map(|shard| shard.keys())
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &Sibling<Held>> {
-        self.by_name.values().flatten()
+        self.shards.values().flat_map(|shard| shard.values().flatten())
     }
 
     #[inline]
     pub(super) fn named(&self, name: &[u8]) -> &[Sibling<Held>] {
-        self.by_name.get(name).map_or(&[], Vec::as_slice)
+        if self.is_empty() {
+            return &[];
+        }
+        self.shards.get(&shard_of(name)).and_then(|shard| shard.get(name)).map_or(&[], Vec::as_slice)
     }
 
     pub(super) fn push(&mut self, rival: Sibling<Held>) {
         self.memory_bytes += memory_of(&rival);
         let name = rival.name.as_ref().map(|name| name.name.clone()).unwrap_or_default();
-        Arc::make_mut(&mut self.by_name).entry(name).or_insert_with(|| Vec::with_capacity(1)).push(rival);
+        let shard = Arc::make_mut(&mut self.shards).entry(shard_of(&name)).or_default();
+        Arc::make_mut(shard).entry(name).or_insert_with(|| Vec::with_capacity(1)).push(rival);
     }
 
     pub(super) fn remove(&mut self, name: &[u8], dot: Dot) -> Option<Sibling<Held>> {
         let at = self.named(name).iter().position(|rival| rival.dot == dot)?;
-        let by_name = Arc::make_mut(&mut self.by_name);
+        let (shards, shard) = (Arc::make_mut(&mut self.shards), shard_of(name));
+        let by_name = Arc::make_mut(shards.get_mut(&shard)?);
         let rival = by_name.get_mut(name)?.swap_remove(at);
         if by_name.get(name)?.is_empty() {
             by_name.remove(name);
+        }
+        if by_name.is_empty() {
+            shards.remove(&shard);
         }
         self.memory_bytes -= memory_of(&rival);
         Some(rival)
