@@ -404,6 +404,9 @@ impl Membership {
 
     /// The client address of a node that runs the previous release, or may do so.
     pub fn node_awaiting_upgrade(&self) -> Option<String> {
+        if !self.may_be_upgrading() {
+            return None;
+        }
         let (view, is_unconfirmed) = (self.view(), self.is_upgrade_unconfirmed.load(Ordering::Relaxed));
         let node = view.nodes.iter().filter(|node| !node.is_dead).find(|node| {
             node.link.as_ref().is_some_and(|link| (is_unconfirmed && !link.is_up()) || link.is_outdated())

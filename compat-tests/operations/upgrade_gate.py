@@ -96,7 +96,8 @@ def verify_with_a_node_down(old: str, new: str, folder: str) -> None:
         wait_until_met(nodes)
         assert_refused(restart_without_the_last(), "JSON.SET", "new:json", "$", "{}")
         nodes[2].start(new)
-        wait_until("the first node has recorded the upgrade", Path(nodes[0].folder, "upgraded").exists)
+        registers = Path(nodes[0].folder, "registers")
+        wait_until("the upgrade is recorded", lambda: registers.exists() and b"protocol-level" in registers.read_bytes())
         wait_until_open(restart_without_the_last())
     finally:
         for node in nodes:

@@ -162,7 +162,7 @@ fn known(failure: &Failure) -> String {
         Failure::Busy => "another transaction has held a key of this request for too long".to_owned(),
         Failure::Aborted => "the transaction was aborted because a node failed or was too slow".to_owned(),
         Failure::OutdatedNode(address) => {
-            format!("the node at {address} is not known to run a release that supports this command")
+            format!("the node at {address} runs an older release without this command, or cannot be reached to check")
         }
         Failure::ScriptStopped => "a script in this transaction was killed or exceeded a limit".to_owned(),
         Failure::InDoubt => "too few home nodes confirmed the transaction in time".to_owned(),

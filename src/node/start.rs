@@ -96,7 +96,6 @@ impl Node {
         let config = protection::effective_config(config, given, &data_dir, is_exposed)?;
         let replica = open_replica(&config, &opened, &checkpoint).await?;
         let newcomer = data_dir.read_checksummed(CLUSTER_FILE)?.is_none();
-        let is_upgrade_unconfirmed = upgrade::is_unconfirmed(&data_dir, newcomer)?;
         let sizes = Sizes::of(&config);
         let memory = Memory::with_request_limit(sizes.large_value_bytes, sizes.request_bytes());
         let peers = peer_settings(&config, &opened, memory.clone(), tls.clone());
@@ -109,7 +108,6 @@ impl Node {
         let stability = StabilityDriver::new(opened.node_id.tag(), peers.clone(), replica.clone());
         let protection = Protection::new(peers.clone(), data_dir.clone(), is_exposed);
         let membership = start_membership(&config, given, &opened, &replica, peers).await?;
-        tasks.extend(is_upgrade_unconfirmed.then(|| upgrade::confirm(membership.clone(), data_dir.clone())));
         let config = with_place(config, given, membership.view().own());
         let registers = shared_registers(&membership, &data_dir)?;
         let coordinator = Coordinator::new(
@@ -120,6 +118,10 @@ impl Node {
             config.request_timeout_ms,
             registers,
         );
+        // Simulated nodes all run the same release.
+        if !is_simulated() {
+            upgrade::follow(&coordinator);
+        }
         coordinator.set_hedge_percentile(config.hedge_percentile);
         coordinator.first_homes.set_timeout_ms(config.first_home_timeout_ms);
         // This must happen before peers are served, and before garbage collection or a ring change can proceed.
@@ -163,6 +165,8 @@ impl Node {
 
         if !is_simulated() {
             tasks.extend(disk_tasks(&server, &data_dir));
+            let watched = server.clone();
+            tasks.push(spawn_supervised("watching the upgrade", move || upgrade::watch(watched.clone())));
         }
         tasks.extend(repairs(&membership, &replica, &data_dir, stability.clone(), exchange_interval));
         tasks.extend(serving_tasks(&server, users, stability, &data_dir));
@@ -380,6 +384,7 @@ async fn find_cluster(
     }
     // If no other node responds in time, a restarted node continues with its saved state.
     let _ = tokio::join!(membership.caught_up(CATCH_UP), timeout(CATCH_UP, registers.caught_up()));
+    upgrade::confirm(&server.coordinator).await;
     acl::configured::apply(server, users, newcomer.is_some()).await;
     if let Err(why) = tls_ports::publish(&server.coordinator, &server.config.load()).await {
         tracing::info!("not all nodes know this node's TLS port yet: {why}");

@@ -1,46 +1,44 @@
-//! Remembers that every node has been upgraded.
+//! Records in a shared register that every node has been upgraded.
 //!
 //! A node learns a peer's release only from its handshake, so it cannot tell whether an unreachable peer still runs the
-//! previous one. After its own upgrade, it assumes so until it has been connected to all nodes at once.
+//! previous one. It assumes so until some node has been connected to all others and found them upgraded. In a new
+//! cluster, the founder records this, and the nodes that join inherit it.
 
-use super::error::StartError;
-use crate::membership::Membership;
+use crate::command::Server;
+use crate::coordinator::Coordinator;
 use crate::peer::handshake::PROTOCOL_LEVEL;
-use crate::runtime::env::{spawn, spawn_blocking};
-use crate::storage::data_dir::DataDir;
-use crate::storage::data_dir::checksummed_file::absent_if_damaged;
-use crate::util::simulated::is_simulated;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::task::JoinHandle;
 
-/// The file with the protocol level that unreachable nodes are assumed to have.
-const FILE: &str = "upgraded";
-const LEVEL: [u8; 4] = PROTOCOL_LEVEL.to_be_bytes();
+/// The register with the protocol level that every node has reached.
+const REGISTER: &str = "protocol-level";
 
-const POLL: Duration = Duration::from_millis(100);
+const POLL: Duration = Duration::from_secs(1);
 
-/// Whether this node was upgraded, and has not yet seen that all others were. Call it before the node joins a cluster.
-pub(super) fn is_unconfirmed(data_dir: &DataDir, is_newcomer: bool) -> Result<bool, StartError> {
-    if is_simulated() || absent_if_damaged(data_dir.read_checksummed(FILE))?.is_some_and(|level| level == LEVEL) {
-        return Ok(false);
-    }
-    if is_newcomer {
-        data_dir.write_checksummed(FILE, &LEVEL)?;
-    }
-    Ok(!is_newcomer)
+/// Keeps the membership informed of the register. Call it before clients or peers are served.
+pub(super) fn follow(coordinator: &Coordinator) {
+    let membership = coordinator.membership().clone();
+    coordinator.registers.follow(Box::new(move |registers| {
+        let level = registers.get(REGISTER).and_then(|level| level.parse::<u32>().ok());
+        membership.set_upgrade_unconfirmed(level.is_none_or(|level| level < PROTOCOL_LEVEL));
+    }));
 }
 
-/// Marks the upgrade as unconfirmed, and starts the task that confirms it.
-pub(super) fn confirm(membership: Arc<Membership>, data_dir: Arc<DataDir>) -> JoinHandle<()> {
-    membership.set_upgrade_unconfirmed(true);
-    spawn(async move {
-        while membership.node_awaiting_upgrade().is_some() {
-            tokio::time::sleep(POLL).await;
+/// Sets the register if the upgrade has just finished.
+pub(super) async fn confirm(coordinator: &Coordinator) {
+    let membership = coordinator.membership();
+    if membership.may_be_upgrading() && membership.is_formed() && membership.node_awaiting_upgrade().is_none() {
+        let (level, now_ms, by) = (PROTOCOL_LEVEL.to_string(), coordinator.now_ms(), coordinator.view().own().tag);
+        if let Err(why) = coordinator.registers.change(|registers| registers.set(REGISTER, Some(level), now_ms, by)).await {
+            tracing::debug!("not all nodes have recorded the end of the upgrade yet: {why}");
         }
-        membership.set_upgrade_unconfirmed(false);
-        if let Ok(Err(error)) = spawn_blocking(move || data_dir.write_checksummed(FILE, &LEVEL)).await {
-            tracing::warn!(%error, "could not record that every node is upgraded; will check again at the next start");
-        }
-    })
+    }
+}
+
+/// Calls [`confirm`] regularly. It never returns, because the node may move to another cluster.
+pub(super) async fn watch(server: Arc<Server>) {
+    loop {
+        tokio::time::sleep(POLL).await;
+        confirm(&server.coordinator).await;
+    }
 }
