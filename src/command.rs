@@ -266,7 +266,11 @@ impl Server {
     /// The version for `INFO` and `HELLO`. It rises only after an upgrade, so that libraries do not switch to commands
     /// that are still refused.
     pub fn redis_version(&self) -> &'static str {
-        if self.coordinator.membership().node_awaiting_upgrade().is_some() { PREVIOUS_REDIS_VERSION } else { REDIS_VERSION }
+        if self.coordinator.membership().node_awaiting_upgrade().is_some() {
+            PREVIOUS_REDIS_VERSION
+        } else {
+            REDIS_VERSION
+        }
     }
 
     /// Whether the node is not in its cluster yet.

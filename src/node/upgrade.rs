@@ -29,7 +29,9 @@ pub(super) async fn confirm(coordinator: &Coordinator) {
     let membership = coordinator.membership();
     if membership.may_be_upgrading() && membership.is_formed() && membership.node_awaiting_upgrade().is_none() {
         let (level, now_ms, by) = (PROTOCOL_LEVEL.to_string(), coordinator.now_ms(), coordinator.view().own().tag);
-        if let Err(why) = coordinator.registers.change(|registers| registers.set(REGISTER, Some(level), now_ms, by)).await {
+        if let Err(why) =
+            coordinator.registers.change(|registers| registers.set(REGISTER, Some(level), now_ms, by)).await
+        {
             tracing::debug!("not all nodes have recorded the end of the upgrade yet: {why}");
         }
     }
