@@ -28,7 +28,7 @@ fn indexed(held: Held) -> Option<Indexed> {
 /// Evaluates a request on the B+ tree, as a replica does. Returns `None` if it needs the whole collection.
 fn by_index(indexed: &Indexed, request: &Request) -> Option<Evaluation> {
     let reply = reply_in_place(request, indexed).map(|reply| Evaluation { reply: Ok(reply), writes: Vec::new() });
-    reply.or_else(|| Some(evaluate_request(request, &indexed.select(request, &mut request.allowance.meter())?, 0)))
+    reply.or_else(|| Some(evaluate_request(request, &indexed.select(request, &mut request.allowance.meter(), 0)?, 0)))
 }
 
 #[test]
@@ -51,8 +51,8 @@ fn partial_and_full_reads_give_the_same_results() {
                     let reply = reply.map(|reply| drawn.order.normal(Value::read(&mut &reply[..])));
                     (reply, if drawn.order == Order::Random { Vec::new() } else { writes })
                 };
-                let whole = evaluate_request(&request, &indexed.held().unwrap().into(), 0);
-                assert_eq!(normal(by_index), normal(whole), "seed {seed}: {drawn} of {:?}", indexed.held());
+                let whole = evaluate_request(&request, &indexed.held(0).unwrap().into(), 0);
+                assert_eq!(normal(by_index), normal(whole), "seed {seed}: {drawn} of {:?}", indexed.held(0));
                 evaluated.insert(entry.command.name);
             }
             model.run(&drawn.arguments, protocol, seed);
