@@ -47,6 +47,10 @@ fn compare_with_rfc(document: &Value, path: &str) {
     if path.contains('?') || !(path.starts_with("$.") || path.starts_with("$[")) {
         return;
     }
+    // The reference panics on a Unicode escape that is cut short.
+    if path.rfind(r"\u").is_some_and(|at| path[at..].chars().count() < 6) {
+        return;
+    }
     let Ok(reference) = JsonPath::parse(path) else { return };
     // The reference sorts members by name, so both sides start from its text.
     let text = normalize(document.to_string().as_bytes()).unwrap();

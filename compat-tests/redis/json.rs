@@ -64,7 +64,7 @@ fn the_documented_differences_from_redisjson_hold() {
             (r"JSON.STRLEN k $.é[?@=~'(?i)^X\d$']", "[:2]"),
             ("JSON.NUMINCRBY k $..* 1", "-ERR numeric overflow"),
             ("JSON.NUMINCRBY k $.a[0,0] 1", r#""[2,2]""#),
-            ("JSON.DEL k z", ":1"),
+            ("JSON.DEL k $[?@==0]", ":1"),
             ("JSON.OBJKEYS k", r#"["a", "\xc3\xa9", "n"]"#),
             ("JSON.GET k a[2] a[1]", r#""{\"a[2]\":3,\"a[1]\":2}""#),
             ("JSON.DEBUG MEMORY k $.a", "[:7]"),
@@ -73,6 +73,7 @@ fn the_documented_differences_from_redisjson_hold() {
             ("JSON.SET k $ 1]", "-ERR trailing characters…"),
             ("JSON.GET k", r#""[0.123456789]""#),
             ("JSON.GET k $[", "-ERR invalid JSON path…"),
+            ("JSON.GET k FORMAT EXPAND $", "-ERR FORMAT is not supported…"),
             ("JSON.MSET new $ {} new $.a 1", "+OK"),
             ("JSON.GET new a", r#""1""#),
         ],
@@ -147,6 +148,9 @@ fn small_and_paged_documents_work_with_the_generic_commands_on_every_node() {
                 ("JSON.MSET renamed n 7 restored n 8", "+OK"),
                 ("JSON.MGET k renamed string missing restored n", r#"["6", "7", nil, nil, "8"]"#),
                 ("JSON.DEBUG MEMORY k n", ":1"),
+                // A regular expression makes a command heavy, so it runs as a transaction.
+                ("JSON.TYPE k $[?@=~'x']", r#"["string"]"#),
+                ("JSON.DEL k $[?@=~'x']", ":1"),
                 ("JSON.SET k $ []", "+OK"),
                 ("TTL k", "(:1..1000)"),
                 ("JSON.DEL renamed", ":1"),
@@ -172,12 +176,13 @@ fn edits_publish_events_invalidate_caches_and_obey_acls() {
             ("JSON.SET k $ [1]", "+OK"),
             ("JSON.SET k $ 2 NX", "nil"),
             ("JSON.TOGGLE k $[0]", "[nil]"),
+("JSON.NUMINCRBY k $[?@==1||@=~'x'] 0", r#""[1]""#),
             ("JSON.ARRPOP k", r#""1""#),
             ("JSON.MSET k $ 1 k2 $ 2", "+OK"),
             ("JSON.FORGET k", ":1"),
         ],
     );
-    for event in ["json.set", "json.arrpop", "json.mset", "json.del"] {
+    for event in ["json.set", "json.numincrby", "json.arrpop", "json.mset", "json.del"] {
         assert_eq!(subscriber.receive().unwrap().items()[2].text(), event);
     }
     assert_eq!(cache.receive().unwrap().to_string(), r#">["invalidate", ["k"]]"#);

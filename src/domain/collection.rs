@@ -293,6 +293,12 @@ pub enum AccessPattern {
     /// Like [`AccessPattern::Ordered`], for a command that looks up a few members of this type for each argument.
     #[serde(skip)]
     Lookups(Kind),
+    /// JSON: the only member, which is the whole document.
+    #[serde(skip)]
+    Document {
+        /// An estimate of how often the command scans it.
+        passes: u32,
+    },
 }
 
 /// The bounds of a range in a sorted set.

@@ -10,6 +10,7 @@
 //! - Replies match RedisJSON 2.8, with the exceptions in `docs/json.md`.
 
 pub mod limits;
+pub mod estimate;
 mod text;
 mod parse;
 mod splice;

@@ -172,7 +172,7 @@ pub fn request(entry: &Entry, arguments: &[Bytes], needs: AccessPattern, protoco
         resp3: protocol == Protocol::Resp3,
         seed: random_u64(),
         merges: !entry.command.is(flag::WRITE) || entry.command.merges(arguments),
-        frees_space: !entry.command.is(flag::DENYOOM),
+        frees_space: entry.command.runs_on_full_disk(arguments),
         ..Request::new(arguments.to_vec(), needs)
     }
 }

@@ -6,8 +6,8 @@ use super::execution::MultiKey;
 use super::flag::{DENYOOM, LOADING, READONLY, STALE, WRITE};
 use super::{Command, Group};
 use crate::command::arguments::has_option;
-use crate::command::collection::json::{arrays, read, run, scalars, write};
-use crate::command::collection::{Evaluate, needs};
+use crate::command::collection::json::{arrays, estimate, read, run, scalars, write};
+use crate::command::collection::Evaluate;
 
 const KEY: Argument = key("key");
 const PATH: Argument = string("path");
@@ -20,8 +20,7 @@ const FLOAT_FORMATS: &[Argument] =
 const fn json(name: &'static str, arity: i8, flags: u16, evaluate: Evaluate) -> Command {
     command(name, arity, flags, Group::Json)
         .evaluates(evaluate)
-        // The one member that proves the key's existence is the whole document.
-        .needs(needs::existence)
+        .needs(if flags & WRITE == 0 { estimate::all_paths } else { estimate::one_path })
         .needs_upgrade()
         .costs("O(N) in the size of the document")
 }

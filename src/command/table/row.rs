@@ -182,6 +182,14 @@ impl Command {
         }
     }
 
+    /// Whether a collection command needs no disk space. Removing a part of a JSON document writes the rest again.
+    pub fn runs_on_full_disk(&self, arguments: &[Bytes]) -> bool {
+        if self.group != Group::Json || !self.is(flag::WRITE) {
+            return !self.is(flag::DENYOOM);
+        }
+        matches!(self.name, "json.del" | "json.forget") && arguments.get(2).is_none_or(|path| path == "$" || path == ".")
+    }
+
     /// Whether workers wait for this command's write, which therefore must not overtake earlier writes in its pipeline.
     pub fn is_signal(&self) -> bool {
         matches!(self.name, "lpush" | "rpush" | "lpushx" | "rpushx" | "zadd" | "xadd")

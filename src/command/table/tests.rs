@@ -157,3 +157,15 @@ fn only_unconditional_writes_merge() {
         }
     }
 }
+
+#[test]
+fn a_full_disk_allows_deleting_a_whole_document_but_not_a_part() {
+    for (requests, runs) in [
+        ("hdel a f|json.get a|json.del a|json.forget a $", true),
+        ("hset a f 1|json.del a $.b|json.arrpop a|json.clear a $", false),
+    ] {
+        for text in requests.split('|') {
+            assert_eq!(row(text).runs_on_full_disk(&arguments(text)), runs, "{text}");
+        }
+    }
+}

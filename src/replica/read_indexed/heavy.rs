@@ -1,8 +1,10 @@
-//! Recognizes heavy operations: those that process enough members of a collection to delay other clients.
+//! Recognizes heavy operations: those that process enough members of a collection, or enough JSON text, to
+//! delay other clients.
 
-use crate::domain::collection::MEMBER_BYTES;
+use crate::domain::collection::{AccessPattern, MEMBER_BYTES, Request};
 use crate::domain::key::StorageKey;
 use crate::domain::object::indexed::Indexed;
+use crate::domain::object::paged_bytes_min;
 use crate::domain::update::{Content, KeyState, Update, evaluate_all};
 use crate::dynamo::message::operation::{OperationKind, Work};
 use crate::replica::Replica;
@@ -17,6 +19,12 @@ const READ_MEMBERS_MIN: usize = 65_536;
 /// A command with this many arguments is heavy whatever its key holds.
 const ARGUMENTS_MIN: usize = 131_072;
 
+/// Scanning this much JSON text takes tens of milliseconds.
+const SCANNED_BYTES_MIN: usize = 16 << 20;
+
+/// Parsing JSON text takes about as long as scanning it this often.
+const PARSING_PASSES: usize = 8;
+
 impl Replica {
     /// Whether an operation is heavy, as far as its arguments and this node's cached index show.
     #[inline]
@@ -26,7 +34,11 @@ impl Replica {
         {
             return true;
         }
-        self.paged_bytes(key) >= CHANGED_MEMBERS_MIN * MEMBER_BYTES / 2
+        let paged_bytes = self.paged_bytes(key);
+        if scanned_bytes(kind, paged_bytes) >= SCANNED_BYTES_MIN {
+            return true;
+        }
+        paged_bytes >= CHANGED_MEMBERS_MIN * MEMBER_BYTES / 2
             && self.index_state(key) != IndexState::Cold
             && matches!(
                 self.store.read_indexed(key.as_bytes(), |index| self.is_heavy_on(key, index, kind)),
@@ -60,5 +72,27 @@ impl Replica {
             },
             _ => false,
         }
+    }
+}
+
+/// Estimates how much JSON text an operation scans while it holds a lock. A small document is read without one.
+#[inline]
+fn scanned_bytes(kind: &OperationKind, paged_bytes: usize) -> usize {
+    let of_request = |request: &Request, document_bytes: usize| {
+        let AccessPattern::Document { passes } = request.needs else { return 0 };
+        let parsed: usize = request.arguments.iter().map(|argument| argument.len()).sum();
+        document_bytes.saturating_mul(passes as usize).saturating_add(parsed * PARSING_PASSES)
+    };
+    match kind {
+        OperationKind::Ask(request) => of_request(request, paged_bytes),
+        OperationKind::Edit(edit) => {
+            let Work::Run(requests) = &edit.work else { return 0 };
+            let document_bytes = paged_bytes.max(paged_bytes_min());
+            requests.iter().map(|request| of_request(request, document_bytes)).fold(0, usize::saturating_add)
+        }
+        OperationKind::Sequence(steps) => {
+            steps.iter().map(|step| scanned_bytes(&step.kind, paged_bytes)).fold(0, usize::saturating_add)
+        }
+        _ => 0,
     }
 }

@@ -182,6 +182,8 @@ impl Replica {
         let mut editing =
             IndexEdit { replica: self, indexed, now_ms, first: None, deltas: Vec::new(), unlogged, entry: None };
         let replies: Result<Vec<EncodedReply>, Stop> = match work {
+            // Every edit replaces the only member, which an index cannot do, so it would be evaluated twice.
+            Work::Run(_) if editing.indexed.kind() == Kind::Json => Err(Stop::NeedsAll),
             Work::Run(requests) => requests.iter().map(|request| editing.run(request, evaluator)).collect(),
             Work::Write { writes, .. } => editing.write(writes).map(|()| Vec::new()),
             Work::Update(_) => Err(Stop::NeedsAll),

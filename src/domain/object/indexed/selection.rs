@@ -114,6 +114,7 @@ impl Indexed {
             | AccessPattern::AllIfSmall
             | AccessPattern::Siblings => return None,
             AccessPattern::Number => {}
+            AccessPattern::Document { .. } => members.extend(self.members(0..1)),
             AccessPattern::Named | AccessPattern::Paired { .. } | AccessPattern::Fields { .. } => {
                 match self.may_have_deadlines() {
                     true => (members, deadlines) = self.live_named(request.names()?, now_ms),
