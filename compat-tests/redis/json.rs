@@ -176,7 +176,7 @@ fn edits_publish_events_invalidate_caches_and_obey_acls() {
             ("JSON.SET k $ [1]", "+OK"),
             ("JSON.SET k $ 2 NX", "nil"),
             ("JSON.TOGGLE k $[0]", "[nil]"),
-("JSON.NUMINCRBY k $[?@==1||@=~'x'] 0", r#""[1]""#),
+            ("JSON.NUMINCRBY k $[?@==1||@=~'x'] 0", r#""[1]""#),
             ("JSON.ARRPOP k", r#""1""#),
             ("JSON.MSET k $ 1 k2 $ 2", "+OK"),
             ("JSON.FORGET k", ":1"),

@@ -187,7 +187,8 @@ impl Command {
         if self.group != Group::Json || !self.is(flag::WRITE) {
             return !self.is(flag::DENYOOM);
         }
-        matches!(self.name, "json.del" | "json.forget") && arguments.get(2).is_none_or(|path| path == "$" || path == ".")
+        matches!(self.name, "json.del" | "json.forget")
+            && arguments.get(2).is_none_or(|path| path == "$" || path == ".")
     }
 
     /// Whether workers wait for this command's write, which therefore must not overtake earlier writes in its pipeline.

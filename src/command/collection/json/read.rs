@@ -29,7 +29,9 @@ pub fn get(job: Job<'_>) -> Result<Effect, Reply> {
         } else if is(argument, "SPACE") {
             style.space = value()?;
         } else if is(argument, "FORMAT") {
-            return Err(Reply::error("ERR FORMAT is not supported; omit it, or write .FORMAT for a member with this name"));
+            return Err(Reply::error(
+                "ERR FORMAT is not supported; omit it, or write .FORMAT for a member with this name",
+            ));
         } else if !is(argument, "NOESCAPE") {
             paths.push(argument);
         }
