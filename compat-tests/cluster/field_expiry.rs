@@ -196,3 +196,23 @@ fn deadlines_merge_after_a_partition() {
         assert_eq!(client.done(&format!("HGET {key} added")).text(), "3");
     }
 }
+
+/// A script's clock stands still, so it can extend a field after the deadline has passed for everybody else.
+#[test]
+fn field_that_a_running_script_extends_never_appears_expired() {
+    const SCRIPT: &str = "for _ = 1, 30000000 do end return redis.call('HPERSIST', KEYS[1], 'FIELDS', 1, 'f0')[1]";
+    let cluster = Cluster::start(3, &[]);
+    let (mut writer, mut reader) = (cluster.connect(0), cluster.connect(1));
+    for size in SIZES {
+        writer.done(&format!("HSET h {}", pairs("f", size)));
+        writer.done("HPEXPIRE h 60 FIELDS 1 f0");
+        std::thread::scope(|scope| {
+            let (script, mut has_expired) = (scope.spawn(|| writer.ask(&["EVAL", SCRIPT, "1", "h"])), false);
+            while !script.is_finished() && !has_expired {
+                has_expired = matches!(reader.run("HEXISTS h f0"), Value::Integer(0));
+            }
+            let was_extended = script.join().unwrap().integer() == 1;
+            assert!(!(has_expired && was_extended), "the field came back in a hash of {size}");
+        });
+    }
+}

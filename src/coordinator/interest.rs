@@ -99,10 +99,10 @@ impl Coordinator {
         }
     }
 
-    /// Sets whether keyspace events need this node to look for expired keys.
-    pub fn set_publishes_expiry(&self, is_wanted: bool) {
+    /// Sets whether keyspace events need this node to look for expired keys and hash fields.
+pub fn set_publishes_expiry(&self, of_keys: bool, of_fields: bool) {
         let state = &mut *self.interests.state.lock();
-        state.publishes_expiry = is_wanted;
+        (state.publishes_expiry, state.publishes_field_expiry) = (of_keys, of_fields);
         self.follow_interests(state);
     }
 
@@ -113,9 +113,11 @@ impl Coordinator {
             self.interests.is_active.store(is_active, Relaxed);
             self.interests.activated.notify_one();
         }
-        let wants_expiry =
+        let wants_keys =
             state.publishes_expiry || state.subscriber.has(Topic::Expiry) || state.subscriptions.has(Topic::Expiry);
-        if wants_expiry != self.replica.expired.is_watched() {
+        self.replica.expired.watch_keys(wants_keys.then(|| self.now_ms()));
+let wants_expiry = wants_keys || state.publishes_field_expiry;
+if wants_expiry != self.replica.expired.is_watched() {
             self.replica.expired.watch(wants_expiry.then(|| self.now_ms()));
         }
     }

@@ -52,7 +52,8 @@ pub fn take(server: &Server, config: &Config) {
     let events = config.notify_keyspace_events;
     server.keyspace_events.set(events);
     // A field that expires publishes `hexpired`, and the last one also `del`.
-    server.coordinator.set_publishes_expiry(events.is_on() && b"xhg".iter().any(|class| events.has(*class)));
+    let wants = |class: u8| events.is_on() && events.has(class);
+server.coordinator.set_publishes_expiry(wants(b'x'), wants(b'h') || wants(b'g'));
     let measure = Measure::of(config.maxmemory_policy);
     server.coordinator.eviction.accesses.configure(measure, measure.map_or(0, |_| Sizes::access_table_bytes(config)));
 }

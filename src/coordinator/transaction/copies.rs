@@ -1,5 +1,7 @@
 //! Summarizes and lends a home node's copies for transactions, and brings them up to date with other nodes.
 
+use crate::domain::object::Object;
+use crate::domain::object::field_expiry::earlier;
 use super::calls::{Calls, homes_of};
 use crate::coordinator::Coordinator;
 use crate::coordinator::request::catch_up::{CaughtUp, Lagging, RETRY_DELAYS, Waiting};
@@ -25,46 +27,60 @@ const WAITS_MAX: u8 = 8;
 /// A lock response takes no further copies once they have this many bytes.
 const FETCHED_BYTES_MAX: usize = 256 << 10;
 
+/// The summary of a copy, and the next deadline of its hash fields.
+type Inspected = (Summary, Option<u64>);
+
+fn inspected<V: Value>(object: &Object<V>, key: &StorageKey, after_ms: u64) -> Inspected {
+(Summary::with_string_expiry(object, key), object.nearest_deadlines(after_ms).next)
+}
+
 impl Coordinator {
     /// Summarizes this node's copies.
     pub(super) async fn inspect(&self, keys: &[StorageKey]) -> Copies {
+self.inspect_with_deadline(keys, 0).await.0
+}
+
+/// Like [`Coordinator::inspect`], but also returns the earliest deadline of a key or hash field after `after_ms`.
+pub(super) async fn inspect_with_deadline(&self, keys: &[StorageKey], after_ms: u64) -> (Copies, Option<u64>) {
         offload::begin_if(offload::is_large(keys.len(), 0)).await;
         if let Some(reading) = self.replica.fetch_ahead(keys.iter()) {
             let _ = reading.await;
         }
-        let mut summaries = Vec::with_capacity(keys.len());
-        for key in keys {
-            summaries.push(match self.summarize_small(key) {
+        let (mut summaries, mut deadline) = (Vec::with_capacity(keys.len()), None);
+for key in keys {
+let found = match self.summarize_small(key, after_ms) {
                 None => {
                     self.replica.load_index(key).await;
-                    self.summarize(key)
-                }
-                summary => summary,
-            });
-        }
-        Copies { summaries, is_writable: self.replica.is_writable() }
+                    self.summarize(key, after_ms) } found => found, };
+if let Some((summary, of_field)) = &found {
+let of_key = summary.newest.1.filter(|at_ms| *at_ms > after_ms);
+deadline = earlier(deadline, earlier(of_key, *of_field));
+}
+summaries.push(found.map(|(summary, _)| summary));
+}
+(Copies { summaries, is_writable: self.replica.is_writable() }, deadline)
     }
 
     /// Returns `None` if this node's copy is incomplete or damaged.
-    fn summarize(&self, key: &StorageKey) -> Option<Summary> {
-        let whole = || Some(Summary::with_string_expiry(&self.replica.peek_as_home(key).ok()?.into_metadata(), key));
-        self.replica.summary_indexed(key, self.now_ms()).or_else(whole)
+    fn summarize(&self, key: &StorageKey, after_ms: u64) -> Option<Inspected> {
+        let whole = || Some(inspected(&self.replica.peek_as_home(key).ok()?.into_metadata(), key, after_ms));
+        self.replica.read_indexed(key, self.now_ms(), |index| (index.summary(key), index.nearest_deadlines(after_ms).next)).or_else(whole)
     }
 
     /// Summarizes a copy with a single lookup. Returns `None` if it has pages or blobs, or cannot be used.
-    fn summarize_small(&self, key: &StorageKey) -> Option<Summary> {
+    fn summarize_small(&self, key: &StorageKey, after_ms: u64) -> Option<Inspected> {
         if self.replica.has_index(key) || self.replica.is_incomplete(key) {
             return None;
         }
         let Some(stored) = self.replica.store().get_without_deltas(key.as_bytes()).ok()? else {
-            return Some(Summary::default());
+            return Some(Inspected::default());
         };
         if is_large_collection(&stored) || !is_whole(&stored) {
             return None;
         }
         let mut object = Record::decode_whole(&stored).ok()?;
         self.replica.drop_flushed_siblings(key.database(), &mut object);
-        Some(Summary::with_string_expiry(&object, key))
+        Some(inspected(&object, key, after_ms))
     }
 
     /// Responds with this node's copies of the keys that are small.
@@ -116,7 +132,7 @@ impl Coordinator {
         // Fetching a small copy is faster than waiting for a timer.
         let first = if self.replica.has_index(key) { 0 } else { RETRY_DELAYS.len() as u8 };
         for waited in first..WAITS_MAX {
-            if self.summarize(key).is_some_and(|own| own.includes(summary)) {
+            if self.summarize(key, 0).is_some_and(|(own, _)| own.includes(summary)) {
                 return true;
             }
             let Some(node) = view.index_of_tag(*node) else { return false };

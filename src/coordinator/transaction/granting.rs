@@ -6,7 +6,7 @@ use super::notes::{Note, note_key};
 use super::participant::{QUEUE_WAIT, tokens};
 use crate::coordinator::Coordinator;
 use crate::domain::key::StorageKey;
-use crate::dynamo::message::transaction::{Copies, GroupHeader, Response, encode};
+use crate::dynamo::message::transaction::{GroupHeader, Response, encode};
 use std::sync::Arc;
 use tokio::time::{Instant, timeout};
 
@@ -53,8 +53,11 @@ impl Coordinator {
             if timeout(QUEUE_WAIT, granted).await.is_err() {
                 return respond(Response::Queued);
             }
-            let copies = coordinator.inspect(&keys).await;
-            if let Some(at_ms) = next_expiry(&copies, coordinator.now_ms()) {
+            let after_ms = coordinator.now_ms().saturating_sub(CLOCK_SKEW_MS);
+let (copies, deadline) = coordinator.inspect_with_deadline(&keys, after_ms).await;
+// A transaction's clock is frozen, so it may still extend a key or a field after its deadline. No read may
+// see it as expired in the meantime.
+if let Some(at_ms) = deadline {
                 locks.iter().for_each(|lock| lock.fence(at_ms));
             }
             let response = coordinator.with_small_copies(copies, &keys, &fetched);
@@ -73,11 +76,4 @@ impl Coordinator {
             coordinator.log(key, note, sync, response, respond);
         });
     }
-}
-
-/// The earliest expiry among these copies. A transaction's clock is frozen, so it may still extend a key's TTL after
-/// that time. No read may see the key as expired in the meantime.
-fn next_expiry(copies: &Copies, now_ms: u64) -> Option<u64> {
-    let deadlines = copies.summaries.iter().flatten().filter_map(|summary| summary.newest.1);
-    deadlines.filter(|at_ms| *at_ms > now_ms.saturating_sub(CLOCK_SKEW_MS)).min()
 }

@@ -145,16 +145,16 @@ struct Session<'a, 'b, V> {
 impl<V: Value> Session<'_, '_, V> {
     fn change(&mut self, kind: Kind, changes: &[Change]) -> Result<(), NotEdited> {
         let now_ms = self.editor.now_ms;
-        let (names, expiring) = (Names::replaced_by(changes), Names::expired_by(changes));
+        let (names, rescheduled) = (Names::replaced_by(changes), Names::rescheduled_by(changes));
         let writes = changes.iter().any(|change| !matches!(change, Change::Remove(_) | Change::Expire(..)));
         let finds_any =
-            || self.object.live(now_ms).any(|sibling| names.has(kind, sibling) || expiring.has(Kind::Hash, sibling));
+            || self.object.live(now_ms).any(|sibling| names.has(kind, sibling) || rescheduled.has(Kind::Hash, sibling));
         if !writes && !finds_any() {
             return Ok(());
         }
         self.register = self.object.begin(now_ms);
         self.object.siblings.retain(|sibling| !names.has(kind, sibling));
-        let mut is_written = !expiring.is_empty() && self.expire_fields(&expiring, changes)?;
+        let mut is_written = !rescheduled.is_empty() && self.set_deadlines(&rescheduled, changes)?;
         for (at, change) in changes.iter().enumerate() {
             is_written |= match change {
                 Change::Remove(_) | Change::Expire(..) => continue,
@@ -181,9 +181,9 @@ impl<V: Value> Session<'_, '_, V> {
         self.leave_tombstone()
     }
 
-    /// Sets the deadline in every live sibling of the named fields, so that an older value cannot reappear when the
+    /// Sets or clears the deadline in every live sibling of the named fields, so that an older value cannot reappear when the
     /// newest expires. Returns whether there was any such sibling.
-    fn expire_fields(&mut self, names: &Names<'_>, changes: &[Change]) -> Result<bool, NotEdited> {
+    fn set_deadlines(&mut self, names: &Names<'_>, changes: &[Change]) -> Result<bool, NotEdited> {
         let now_ms = self.editor.now_ms;
         let change_of = |sibling: &Sibling<V>| {
             let name = sibling.name.as_ref().filter(|name| name.kind == Kind::Hash)?;
@@ -397,7 +397,7 @@ impl<'a> Names<'a> {
     }
 
     /// The names whose deadlines are set or cleared.
-    fn expired_by(changes: &'a [Change]) -> Names<'a> {
+    fn rescheduled_by(changes: &'a [Change]) -> Names<'a> {
         Names::of(changes, |change| if let Change::Expire(name, _) = change { Some(name) } else { None })
     }
 

@@ -4,6 +4,7 @@
 //! garbage-collected. [`crate::replica::Replica::count`] therefore scans the slots in which keys have expired since
 //! they were last scanned, and no others.
 
+use std::sync::atomic::Ordering;
 use super::slot_counter::{Found, SlotCounter};
 use crate::domain::key::{DATABASES, SLOTS, Slots, StorageKey};
 use crate::domain::object::indexed::Indexed;
@@ -109,7 +110,10 @@ impl Replica {
                     };
                     let nearest =
                         value.is_none().then(from_index).flatten().unwrap_or_else(|| object.nearest_deadlines(now_ms));
-                    found.soonest_ms = found.soonest_ms.min(nearest.next.unwrap_or(u64::MAX));
+                    if let Some(next_ms) = nearest.next {
+found.soonest_ms = found.soonest_ms.min(next_ms);
+self.counts.has_field_deadlines.store(true, Ordering::Relaxed);
+}
                     self.expired.found_fields(&key, nearest);
                 }
             }

@@ -18,7 +18,7 @@ use crate::domain::object::value::Value;
 use crate::dynamo::message::keys::State;
 use std::num::NonZeroU64;
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicI32, AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU32, AtomicU64, Ordering};
 
 /// An object's contribution to its slot counter.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -29,7 +29,7 @@ pub(in crate::replica) struct KeyState {
     expires: bool,
     /// When the key expires, in Unix milliseconds. It is 0 if the key has no value, and `u64::MAX` if it never expires.
     until_ms: u64,
-    /// The earliest deadline of any hash field. The slot is scanned from then on, so `until_ms` may ignore fields.
+    /// The earliest deadline of any hash field. It triggers a scan of the slot, which finds out when the hash ends.
     first_field_ms: Option<NonZeroU64>,
 }
 
@@ -226,12 +226,17 @@ impl SlotCounter {
 #[derive(Debug, Default)]
 pub struct SlotCounters {
     databases: [OnceLock<Vec<SlotCounter>>; DATABASES as usize],
+/// Whether a hash field with a deadline has been written or scanned since the node started.
+pub(super) has_field_deadlines: AtomicBool,
 }
 
 impl SlotCounters {
     /// Updates the counts when a record changes.
     pub(in crate::replica) fn change(&self, key: &StorageKey, before: KeyState, after: KeyState) {
-        if before != after || after.first_field_ms.is_some() {
+        if after.first_field_ms.is_some() && !self.has_field_deadlines.load(Ordering::Relaxed) {
+self.has_field_deadlines.store(true, Ordering::Relaxed);
+}
+if before != after || after.first_field_ms.is_some() {
             self.made(key.database())[usize::from(key.token().slot())].change(before, after);
         }
     }

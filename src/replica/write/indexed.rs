@@ -225,7 +225,9 @@ impl Replica {
             return Err(Refusal::Lacks);
         }
         let now_ms = self.clock.now_ms();
-        batch.removing(!deltas.iter().any(|delta| delta.written.has_value()));
+        // A field that only gets a new deadline takes no more space.
+let mut values = deltas.iter().flat_map(|delta| &delta.written.siblings).filter(|sibling| sibling.value.is_some());
+batch.removing(values.all(|field| before.seen.covers(&field.dot) && field.field_expiry.set > before.seen.highest()));
         let apply = |indexed: &mut Indexed| {
             if !self.is_current(key, indexed, now_ms) {
                 return None;

@@ -6,7 +6,7 @@
 use super::Indexed;
 use super::entry::{self, IndexEntry, Pair};
 use super::expiry_bounds::ExpiryBounds;
-use super::pieces::{Head, Writers, whole_bytes_max};
+use super::pieces::{Head, Sampler, whole_bytes_max};
 use super::root::Layout;
 use crate::domain::causality::Hlc;
 use crate::domain::key::StorageKey;
@@ -34,7 +34,7 @@ pub struct Builder {
     indexed: Indexed,
     members: BulkLoader<IndexEntry>,
     scores: ScoreSort,
-    writers: Writers,
+    sampler: Sampler,
     /// The newest register that was actually found in the key and in the members added so far.
     newest: Register,
     next_page: u64,
@@ -79,7 +79,7 @@ impl Builder {
             indexed,
             members: BulkLoader::default(),
             scores,
-            writers: Writers::default(),
+            sampler: Sampler::default(),
             newest: past.lifetime,
             next_page: 0,
         }
@@ -107,7 +107,7 @@ impl Builder {
             if let Some(secondary) = indexed.secondary_entry(&entry) {
                 self.scores.push(secondary, write);
             }
-            self.writers.note(&entry);
+            self.sampler.note(&entry);
             self.members.push((number, entry), &mut self.next_page, write);
         }
         Some(())
@@ -116,7 +116,7 @@ impl Builder {
     /// Writes the remaining pages of the collection `name`. `pages` must return each page as soon as it is written.
     /// Returns `None` if one cannot be read, or if the members do not have the expiry that the head announced.
     pub fn finish(self, key: &StorageKey, name: u64, pages: Arc<dyn Pages>, write: Write<'_>) -> Option<Built> {
-        let Builder { mut indexed, members, scores, writers, newest, mut next_page } = self;
+        let Builder { mut indexed, members, scores, sampler, newest, mut next_page } = self;
         if newest.1 != indexed.newest.1 {
             return None;
         }
@@ -124,7 +124,7 @@ impl Builder {
         indexed.scores = scores.finish(&pages, &mut next_page, write)?;
         let mut layout = Layout { name, first_block: 0, before: name, next_page, bytes: 0 };
         let root = indexed.write_back(&mut layout).root;
-        Some(Built { root, layout, digest: indexed.summary(key).digest, sample: writers.sample(&indexed) })
+        Some(Built { root, layout, digest: indexed.summary(key).digest, sample: sampler.sample(&indexed) })
     }
 }
 

@@ -65,7 +65,7 @@ impl Indexed {
     /// When the key ceases to exist, because it expires or the last of its fields does.
     #[inline]
     pub fn end(&self) -> Option<u64> {
-        // The tree has this rank only if every field expires.
+        // If any field has no deadline, the tree is shorter than the hash, and this lookup finds nothing.
         earlier(self.newest.1, self.deadline_at(self.len().saturating_sub(1)))
     }
 

@@ -92,13 +92,13 @@ impl Piece {
 
 /// The newest member of each writer, and the hash fields that expire first and last.
 #[derive(Default)]
-pub(super) struct Writers {
+pub(super) struct Sampler {
     newest: BTreeMap<NodeTag, IndexEntry>,
     first_to_end: Option<IndexEntry>,
     last_to_end: Option<IndexEntry>,
 }
 
-impl Writers {
+impl Sampler {
     pub(super) fn note(&mut self, entry: &IndexEntry) {
         if self.newest.get(&entry.writer).is_none_or(|newest| newest.dot < entry.dot) {
             self.newest.insert(entry.writer, entry.clone());
@@ -152,9 +152,9 @@ impl Indexed {
 
     /// An object with few members that has the same writers, tombstones and expiry as the whole. Visits every member.
     pub fn sample(&self) -> Option<Object<Held>> {
-        let mut writers = Writers::default();
-        self.members.for_each(|entry| writers.note(entry))?;
-        Some(writers.sample(self))
+        let mut sampler = Sampler::default();
+        self.members.for_each(|entry| sampler.note(entry))?;
+        Some(sampler.sample(self))
     }
 }
 

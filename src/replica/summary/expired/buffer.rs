@@ -18,12 +18,14 @@ const NOTED_MAX: usize = 1 << 18;
 pub struct ExpiredKeys {
     /// The earliest expiry time to record, in Unix milliseconds, or `u64::MAX` if recording is off.
     from_ms: AtomicU64,
+/// A further bound for the expiries of keys, which is `u64::MAX` while only those of hash fields are wanted.
+keys_from_ms: AtomicU64,
     pub(super) noted: Mutex<Vec<Expiry>>,
 }
 
 impl Default for ExpiredKeys {
     fn default() -> ExpiredKeys {
-        ExpiredKeys { from_ms: AtomicU64::new(u64::MAX), noted: Mutex::default() }
+        ExpiredKeys { from_ms: AtomicU64::new(u64::MAX), keys_from_ms: AtomicU64::new(0), noted: Mutex::default() }
     }
 }
 
@@ -50,7 +52,19 @@ impl ExpiredKeys {
         self.from_ms.store(from_ms.unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 
-    /// Records an expired key.
+    /// Includes the expiries of keys from `from_ms` on, unless they already are. With `None`, only fields are recorded.
+pub fn watch_keys(&self, from_ms: Option<u64>) {
+if from_ms.is_none() || !self.is_watched() || !self.watches_keys() {
+self.keys_from_ms.store(from_ms.unwrap_or(u64::MAX), Ordering::Relaxed);
+}
+}
+
+/// Whether the expiries of keys are wanted, and not only those of hash fields.
+pub fn watches_keys(&self) -> bool {
+self.keys_from_ms.load(Ordering::Relaxed) != u64::MAX
+}
+
+/// Records an expired key.
     pub(in crate::replica::summary) fn found<V: Value>(
         &self,
         key: StorageKey,
@@ -79,7 +93,8 @@ impl ExpiredKeys {
     }
 
     fn record(&self, expiry: Expiry) {
-        if expiry.at_ms >= self.from_ms() {
+        let is_wanted = expiry.what != Expired::Key || expiry.at_ms >= self.keys_from_ms.load(Ordering::Relaxed);
+if expiry.at_ms >= self.from_ms() && is_wanted {
             let mut noted = self.noted.lock();
             if noted.len() < NOTED_MAX && noted.last() != Some(&expiry) {
                 noted.push(expiry);
