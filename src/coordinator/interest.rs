@@ -100,7 +100,7 @@ impl Coordinator {
     }
 
     /// Sets whether keyspace events need this node to look for expired keys and hash fields.
-pub fn set_publishes_expiry(&self, of_keys: bool, of_fields: bool) {
+    pub fn set_publishes_expiry(&self, of_keys: bool, of_fields: bool) {
         let state = &mut *self.interests.state.lock();
         (state.publishes_expiry, state.publishes_field_expiry) = (of_keys, of_fields);
         self.follow_interests(state);
@@ -116,8 +116,8 @@ pub fn set_publishes_expiry(&self, of_keys: bool, of_fields: bool) {
         let wants_keys =
             state.publishes_expiry || state.subscriber.has(Topic::Expiry) || state.subscriptions.has(Topic::Expiry);
         self.replica.expired.watch_keys(wants_keys.then(|| self.now_ms()));
-let wants_expiry = wants_keys || state.publishes_field_expiry;
-if wants_expiry != self.replica.expired.is_watched() {
+        let wants_expiry = wants_keys || state.publishes_field_expiry;
+        if wants_expiry != self.replica.expired.is_watched() {
             self.replica.expired.watch(wants_expiry.then(|| self.now_ms()));
         }
     }

@@ -97,7 +97,7 @@ impl Replica {
     }
 
     /// Reads the index of a large collection, unless it is incomplete, has expired or was flushed.
-pub fn read_indexed<T>(&self, key: &StorageKey, now_ms: u64, read: impl FnOnce(&Indexed) -> T) -> Option<T> {
+    pub fn read_indexed<T>(&self, key: &StorageKey, now_ms: u64, read: impl FnOnce(&Indexed) -> T) -> Option<T> {
         if self.is_incomplete(key) || !self.has_index(key) {
             return None;
         }

@@ -45,5 +45,5 @@ pub(super) struct State {
     /// The flushes and swaps that have been reported.
     pub(super) databases: Option<(Databases, [u64; DATABASES as usize])>,
     pub(super) publishes_expiry: bool,
-pub(super) publishes_field_expiry: bool,
+    pub(super) publishes_field_expiry: bool,
 }

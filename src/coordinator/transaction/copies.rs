@@ -1,11 +1,11 @@
 //! Summarizes and lends a home node's copies for transactions, and brings them up to date with other nodes.
 
-use crate::domain::object::Object;
-use crate::domain::object::field_expiry::earlier;
 use super::calls::{Calls, homes_of};
 use crate::coordinator::Coordinator;
 use crate::coordinator::request::catch_up::{CaughtUp, Lagging, RETRY_DELAYS, Waiting};
 use crate::domain::key::StorageKey;
+use crate::domain::object::Object;
+use crate::domain::object::field_expiry::earlier;
 use crate::domain::object::paged_bytes_min;
 use crate::domain::object::record::{Record, is_large_collection, is_whole};
 use crate::domain::object::summary::Summary;
@@ -31,40 +31,45 @@ const FETCHED_BYTES_MAX: usize = 256 << 10;
 type Inspected = (Summary, Option<u64>);
 
 fn inspected<V: Value>(object: &Object<V>, key: &StorageKey, after_ms: u64) -> Inspected {
-(Summary::with_string_expiry(object, key), object.nearest_deadlines(after_ms).next)
+    (Summary::with_string_expiry(object, key), object.nearest_deadlines(after_ms).next)
 }
 
 impl Coordinator {
     /// Summarizes this node's copies.
     pub(super) async fn inspect(&self, keys: &[StorageKey]) -> Copies {
-self.inspect_with_deadline(keys, 0).await.0
-}
+        self.inspect_with_deadline(keys, 0).await.0
+    }
 
-/// Like [`Coordinator::inspect`], but also returns the earliest deadline of a key or hash field after `after_ms`.
-pub(super) async fn inspect_with_deadline(&self, keys: &[StorageKey], after_ms: u64) -> (Copies, Option<u64>) {
+    /// Like [`Coordinator::inspect`], but also returns the earliest deadline of a key or hash field after `after_ms`.
+    pub(super) async fn inspect_with_deadline(&self, keys: &[StorageKey], after_ms: u64) -> (Copies, Option<u64>) {
         offload::begin_if(offload::is_large(keys.len(), 0)).await;
         if let Some(reading) = self.replica.fetch_ahead(keys.iter()) {
             let _ = reading.await;
         }
         let (mut summaries, mut deadline) = (Vec::with_capacity(keys.len()), None);
-for key in keys {
-let found = match self.summarize_small(key, after_ms) {
+        for key in keys {
+            let found = match self.summarize_small(key, after_ms) {
                 None => {
                     self.replica.load_index(key).await;
-                    self.summarize(key, after_ms) } found => found, };
-if let Some((summary, of_field)) = &found {
-let of_key = summary.newest.1.filter(|at_ms| *at_ms > after_ms);
-deadline = earlier(deadline, earlier(of_key, *of_field));
-}
-summaries.push(found.map(|(summary, _)| summary));
-}
-(Copies { summaries, is_writable: self.replica.is_writable() }, deadline)
+                    self.summarize(key, after_ms)
+                }
+                found => found,
+            };
+            if let Some((summary, of_field)) = &found {
+                let of_key = summary.newest.1.filter(|at_ms| *at_ms > after_ms);
+                deadline = earlier(deadline, earlier(of_key, *of_field));
+            }
+            summaries.push(found.map(|(summary, _)| summary));
+        }
+        (Copies { summaries, is_writable: self.replica.is_writable() }, deadline)
     }
 
     /// Returns `None` if this node's copy is incomplete or damaged.
     fn summarize(&self, key: &StorageKey, after_ms: u64) -> Option<Inspected> {
         let whole = || Some(inspected(&self.replica.peek_as_home(key).ok()?.into_metadata(), key, after_ms));
-        self.replica.read_indexed(key, self.now_ms(), |index| (index.summary(key), index.nearest_deadlines(after_ms).next)).or_else(whole)
+        self.replica
+            .read_indexed(key, self.now_ms(), |index| (index.summary(key), index.nearest_deadlines(after_ms).next))
+            .or_else(whole)
     }
 
     /// Summarizes a copy with a single lookup. Returns `None` if it has pages or blobs, or cannot be used.

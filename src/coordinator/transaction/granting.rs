@@ -54,10 +54,10 @@ impl Coordinator {
                 return respond(Response::Queued);
             }
             let after_ms = coordinator.now_ms().saturating_sub(CLOCK_SKEW_MS);
-let (copies, deadline) = coordinator.inspect_with_deadline(&keys, after_ms).await;
-// A transaction's clock is frozen, so it may still extend a key or a field after its deadline. No read may
-// see it as expired in the meantime.
-if let Some(at_ms) = deadline {
+            let (copies, deadline) = coordinator.inspect_with_deadline(&keys, after_ms).await;
+            // A transaction's clock is frozen, so it may still extend a key or a field after its deadline. No read may
+            // see it as expired in the meantime.
+            if let Some(at_ms) = deadline {
                 locks.iter().for_each(|lock| lock.fence(at_ms));
             }
             let response = coordinator.with_small_copies(copies, &keys, &fetched);

@@ -4,7 +4,6 @@
 //! garbage-collected. [`crate::replica::Replica::count`] therefore scans the slots in which keys have expired since
 //! they were last scanned, and no others.
 
-use std::sync::atomic::Ordering;
 use super::slot_counter::{Found, SlotCounter};
 use crate::domain::key::{DATABASES, SLOTS, Slots, StorageKey};
 use crate::domain::object::indexed::Indexed;
@@ -19,6 +18,7 @@ use crate::util::codec::{self, Damaged, Reader, put_i64};
 use bytes::Bytes;
 use std::collections::HashSet;
 use std::ops::ControlFlow;
+use std::sync::atomic::Ordering;
 
 impl Replica {
     /// Encodes the counters for a clean shutdown: the numbers of keys and of expiring keys, ordered by slot and then by
@@ -111,9 +111,9 @@ impl Replica {
                     let nearest =
                         value.is_none().then(from_index).flatten().unwrap_or_else(|| object.nearest_deadlines(now_ms));
                     if let Some(next_ms) = nearest.next {
-found.soonest_ms = found.soonest_ms.min(next_ms);
-self.counts.has_field_deadlines.store(true, Ordering::Relaxed);
-}
+                        found.soonest_ms = found.soonest_ms.min(next_ms);
+                        self.counts.has_field_deadlines.store(true, Ordering::Relaxed);
+                    }
                     self.expired.found_fields(&key, nearest);
                 }
             }

@@ -13,11 +13,11 @@
 
 pub mod buffer;
 
-use std::sync::atomic::Ordering;
 use crate::domain::key::{DATABASES, SLOTS, Slots};
 use crate::dynamo::expiry_events::Expiry;
 use crate::replica::Replica;
 use crate::storage::error::StorageError;
+use std::sync::atomic::Ordering;
 
 /// The maximum number of consecutive slots in one scan.
 const SLOTS_AT_ONCE: u16 = 16;
@@ -26,9 +26,9 @@ impl Replica {
     /// Returns the databases and slots in which keys have expired since the last scan.
     pub fn slots_with_expired(&self, now_ms: u64) -> Vec<(u8, Slots)> {
         // If only fields are watched and none is known to expire, scan just the slots whose deadlines are unknown.
-let is_needed = self.expired.watches_keys() || self.counts.has_field_deadlines.load(Ordering::Relaxed);
-let due_ms = if is_needed { now_ms } else { 0 };
-let mut runs: Vec<(u8, Slots)> = Vec::new();
+        let is_needed = self.expired.watches_keys() || self.counts.has_field_deadlines.load(Ordering::Relaxed);
+        let due_ms = if is_needed { now_ms } else { 0 };
+        let mut runs: Vec<(u8, Slots)> = Vec::new();
         for database in 0..DATABASES {
             let counters = self.counts.slot_counters(database);
             for (slot, _) in (0..SLOTS).zip(counters).filter(|(_, counter)| counter.soonest_ms() <= due_ms) {
@@ -85,7 +85,7 @@ mod tests {
         assert!(noted(&object(5, Some(101)), &object(6, None)).is_empty(), "the value had not expired");
         assert!(noted(&object(5, Some(49)), &object(6, None)).is_empty(), "it expired before recording began");
         assert!(noted(&Object::default(), &object(6, Some(1))).is_empty(), "the key did not exist");
-expired.watch_keys(None);
-assert!(noted(&object(5, Some(60)), &object(6, None)).is_empty(), "only fields are watched");
+        expired.watch_keys(None);
+        assert!(noted(&object(5, Some(60)), &object(6, None)).is_empty(), "only fields are watched");
     }
 }

@@ -226,17 +226,17 @@ impl SlotCounter {
 #[derive(Debug, Default)]
 pub struct SlotCounters {
     databases: [OnceLock<Vec<SlotCounter>>; DATABASES as usize],
-/// Whether a hash field with a deadline has been written or scanned since the node started.
-pub(super) has_field_deadlines: AtomicBool,
+    /// Whether a hash field with a deadline has been written or scanned since the node started.
+    pub(super) has_field_deadlines: AtomicBool,
 }
 
 impl SlotCounters {
     /// Updates the counts when a record changes.
     pub(in crate::replica) fn change(&self, key: &StorageKey, before: KeyState, after: KeyState) {
         if after.first_field_ms.is_some() && !self.has_field_deadlines.load(Ordering::Relaxed) {
-self.has_field_deadlines.store(true, Ordering::Relaxed);
-}
-if before != after || after.first_field_ms.is_some() {
+            self.has_field_deadlines.store(true, Ordering::Relaxed);
+        }
+        if before != after || after.first_field_ms.is_some() {
             self.made(key.database())[usize::from(key.token().slot())].change(before, after);
         }
     }

@@ -226,8 +226,11 @@ impl Replica {
         }
         let now_ms = self.clock.now_ms();
         // A field that only gets a new deadline takes no more space.
-let mut values = deltas.iter().flat_map(|delta| &delta.written.siblings).filter(|sibling| sibling.value.is_some());
-batch.removing(values.all(|field| before.seen.covers(&field.dot) && field.field_expiry.set > before.seen.highest()));
+        let mut values =
+            deltas.iter().flat_map(|delta| &delta.written.siblings).filter(|sibling| sibling.value.is_some());
+        batch.removing(
+            values.all(|field| before.seen.covers(&field.dot) && field.field_expiry.set > before.seen.highest()),
+        );
         let apply = |indexed: &mut Indexed| {
             if !self.is_current(key, indexed, now_ms) {
                 return None;

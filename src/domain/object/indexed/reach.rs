@@ -13,9 +13,11 @@ impl Indexed {
     pub fn reach(&self, request: &Request, evaluator: Evaluator, now_ms: u64) -> usize {
         let (length, is_scored) = (self.len(), self.kind == Kind::SortedSet);
         match request.needs {
-// These may have to visit the expired fields of a hash.
-AccessPattern::Version => self.expired_len(now_ms),
-AccessPattern::Drawn(count) | AccessPattern::Repeated(count) if self.has_deadlines() => count.saturating_add(self.expired_len(now_ms)),
+            // These may have to visit the expired fields of a hash.
+            AccessPattern::Version => self.expired_len(now_ms),
+            AccessPattern::Drawn(count) | AccessPattern::Repeated(count) if self.has_deadlines() => {
+                count.saturating_add(self.expired_len(now_ms))
+            }
             AccessPattern::All | AccessPattern::Each | AccessPattern::Equal(0) => length,
             AccessPattern::First(count)
             | AccessPattern::Last(count)

@@ -18,8 +18,8 @@ const NOTED_MAX: usize = 1 << 18;
 pub struct ExpiredKeys {
     /// The earliest expiry time to record, in Unix milliseconds, or `u64::MAX` if recording is off.
     from_ms: AtomicU64,
-/// A further bound for the expiries of keys, which is `u64::MAX` while only those of hash fields are wanted.
-keys_from_ms: AtomicU64,
+    /// A further bound for the expiries of keys, which is `u64::MAX` while only those of hash fields are wanted.
+    keys_from_ms: AtomicU64,
     pub(super) noted: Mutex<Vec<Expiry>>,
 }
 
@@ -53,18 +53,18 @@ impl ExpiredKeys {
     }
 
     /// Includes the expiries of keys from `from_ms` on, unless they already are. With `None`, only fields are recorded.
-pub fn watch_keys(&self, from_ms: Option<u64>) {
-if from_ms.is_none() || !self.is_watched() || !self.watches_keys() {
-self.keys_from_ms.store(from_ms.unwrap_or(u64::MAX), Ordering::Relaxed);
-}
-}
+    pub fn watch_keys(&self, from_ms: Option<u64>) {
+        if from_ms.is_none() || !self.is_watched() || !self.watches_keys() {
+            self.keys_from_ms.store(from_ms.unwrap_or(u64::MAX), Ordering::Relaxed);
+        }
+    }
 
-/// Whether the expiries of keys are wanted, and not only those of hash fields.
-pub fn watches_keys(&self) -> bool {
-self.keys_from_ms.load(Ordering::Relaxed) != u64::MAX
-}
+    /// Whether the expiries of keys are wanted, and not only those of hash fields.
+    pub fn watches_keys(&self) -> bool {
+        self.keys_from_ms.load(Ordering::Relaxed) != u64::MAX
+    }
 
-/// Records an expired key.
+    /// Records an expired key.
     pub(in crate::replica::summary) fn found<V: Value>(
         &self,
         key: StorageKey,
@@ -94,7 +94,7 @@ self.keys_from_ms.load(Ordering::Relaxed) != u64::MAX
 
     fn record(&self, expiry: Expiry) {
         let is_wanted = expiry.what != Expired::Key || expiry.at_ms >= self.keys_from_ms.load(Ordering::Relaxed);
-if expiry.at_ms >= self.from_ms() && is_wanted {
+        if expiry.at_ms >= self.from_ms() && is_wanted {
             let mut noted = self.noted.lock();
             if noted.len() < NOTED_MAX && noted.last() != Some(&expiry) {
                 noted.push(expiry);
