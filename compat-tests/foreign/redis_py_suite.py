@@ -13,12 +13,12 @@ HERE = Path(__file__).resolve().parent
 PYTHON = HERE.parent / ".venv/bin/python"
 # How many tests of each file a Redis of the version in our INFO (redis_version) is asked, by a plain client, and of those that need a cluster.
 PLAIN = {
-    "test_commands": 436,
+    "test_commands": 625,
     "test_pipeline": 37,
     "test_pubsub": 111,
     "test_connect": 3,
     "test_connection": 91,
-    "test_connection_pool": 95,
+    "test_connection_pool": 96,
     "test_monitor": 6,
     "test_encoding": 11,
     "test_cluster": 28,
@@ -30,7 +30,7 @@ PLAIN = {
     "test_bloom": 25,
 }
 # And how many by a cluster client, of so many nodes.
-CLUSTER = {"test_cluster": 275, "test_scripting": 18, "test_lock": 32}
+CLUSTER = {"test_cluster": 280, "test_scripting": 18, "test_lock": 32}
 CLUSTER_NODES = 3
 # Marks of tests that need other servers than one Redis, or a cluster of them.
 OTHER_SERVERS = ["redismod", "ssl", "replica", "cp_integration", "multidb_integration"]

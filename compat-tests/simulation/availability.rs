@@ -48,8 +48,8 @@ pub struct MergingWrite {
 
 /// Whether a command must stay available during a network partition.
 pub fn merges(command: &[String]) -> bool {
-    ["SET", "DYN.SET", "SADD", "HSET", "ZADD", "RPUSH"].contains(&command[0].as_str())
-        && !command.iter().any(|argument| argument == "XX" || argument == "CONTEXT")
+    ["SET", "DYN.SET", "SADD", "HSET", "ZADD", "RPUSH", "HSETEX", "BF.ADD", "BF.INSERT"].contains(&command[0].as_str())
+        && !command.iter().any(|argument| ["XX", "CONTEXT", "KEEPTTL"].contains(&argument.as_str()))
 }
 
 /// Checks the reply to one of the [`PROBES`].

@@ -143,8 +143,12 @@ impl Run {
         self.sync_disks()
     }
 
-    fn store_documents(&mut self) -> Result<(), String> {
-        let stored = self.send_all(0, documents::names().map(|key| split(&format!("JSON.SET {key} $ []"))).collect());
+    /// Creates the documents and the checked hashes. A hash gets a permanent field, because recreating an expired hash
+    /// removes the fields that the other side of a network partition has extended.
+    fn store_redis_8_keys(&mut self) -> Result<(), String> {
+        let hashes = field_expiry::KEYS.into_iter().take(2).map(|key| format!("HSET {key} permanent 1"));
+        let lines = documents::names().map(|key| format!("JSON.SET {key} $ []")).chain(hashes);
+        let stored = self.send_all(0, lines.map(|line| split(&line)).collect());
         self.reply(&stored)?;
         self.sync_disks()
     }
@@ -168,7 +172,7 @@ impl Run {
             self.store_permanent_keys()?;
         }
         if self.plan.redis_8 > 0 {
-            self.store_documents()?;
+            self.store_redis_8_keys()?;
         }
         let (plan, history) = (self.plan.clone(), self.history.clone());
         self.sim.client(CLIENTS_NAME, clients::run(plan.clone(), history.clone()));

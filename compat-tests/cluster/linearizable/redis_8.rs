@@ -85,6 +85,7 @@ const IDEMPOTENT: &[&str] = &[
     "XADD $key NOMKSTREAM IDMP producer $member * field $value",
     "XADD $key NOMKSTREAM IDMP $member request * field $value",
     "XADD $key NOMKSTREAM IDMPAUTO producer * field $member",
+    "XIDMPRECORD $key producer $member 9999999999999-0",
     "XCFGSET $key IDMP-MAXSIZE $digit",
 ];
 const IDEMPOTENT_FILL: &str = "XADD filled 9999999999999-0 field a; XCFGSET filled IDMP-DURATION 86400";
@@ -104,6 +105,7 @@ const JSON: &[&str] = &[
     "JSON.CLEAR $key $.o",
     "JSON.TOGGLE $key $.t",
     "JSON.NUMINCRBY $key $.n $value",
+    "JSON.NUMPOWBY $key .o.a 0",
     "JSON.NUMMULTBY $key .n -1",
     r#"JSON.STRAPPEND $key $.s "x""#,
     "JSON.ARRAPPEND $key $.list $value",
@@ -128,6 +130,7 @@ const BLOOM: &[&str] = &[
     "BF.RESERVE $key 0.01 2",
     "BF.ADD $key $member",
     "BF.ADD $key $value",
+    "BF.LOADCHUNK $key 9 @@@@@@@@",
     "BF.MADD $key $member $digit",
     "BF.INSERT $key CAPACITY 3 NONSCALING ITEMS $digit",
     "BF.INSERT $key NOCREATE ITEMS $digit $value",

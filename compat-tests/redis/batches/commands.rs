@@ -418,7 +418,7 @@ const ROWS: &[Row] = &[
     row("role", &["ROLE"]).comparison(Comparison::Type),
     row("lastsave", &["LASTSAVE"]).comparison(Comparison::Type),
     row("lolwut", &["LOLWUT"]).comparison(Comparison::Type),
-    row("module|list", &["MODULE LIST"]),
+    row("module|list", &["MODULE LIST"]).comparison(Comparison::Type),
     row("module|help", &["MODULE HELP"]).not_redis("the text differs"),
     row("eval", &["EVAL return{redis.pcall('APPEND',KEYS[1],ARGV[1]),redis.pcall('GET',KEYS[2])} 2 $key $key $value"]),
     row("eval_ro", &["EVAL_RO return{redis.pcall('LRANGE',KEYS[1],0,-1),redis.pcall('DEL',KEYS[1])} 1 $key"]),

@@ -72,7 +72,8 @@ impl Topic {
             let row = if is_own { random.pick(self.rows) } else { *random.pick(&self.others) };
             let form = *random.pick(row.forms);
             let mut request = Request::new(row, form, random);
-            if is_own && has_malformed && random.below(2) == 0 {
+            // Dynamis accepts the same cursors as Redis 7.0, which is more lenient than Redis 8.
+            if is_own && has_malformed && row.comparison != Comparison::Scan && random.below(2) == 0 {
                 request.mangle(random);
             }
             sequence.push(request);

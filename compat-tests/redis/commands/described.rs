@@ -50,6 +50,8 @@ const DIFFERENT: &[(&str, &str, &str)] = &[
     ("zrank", "arity", "Redis 7.2 has WITHSCORE"),
     ("zrevrank", "arguments", "Redis 7.2 has WITHSCORE"),
     ("zrevrank", "arity", "Redis 7.2 has WITHSCORE"),
+    ("hgetex", "keys", "the note has its own wording"),
+    ("hsetex", "arguments", "it also has Valkey's NX and XX"),
     ("pfcount", "keys", "it writes nothing"),
 ];
 
