@@ -9,7 +9,16 @@ import random
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
-from .cpu_races import FIELD_BYTES, HASHES, PIPELINE, Load, System, cpu_us, seed, wait_until_idle
+from .cpu_races import (
+    FIELD_BYTES,
+    HASHES,
+    PIPELINE,
+    Load,
+    System,
+    cpu_us,
+    seed,
+    wait_until_idle,
+)
 
 RACES = ("expiry", "sizes", "modules", "plain")
 HEAD = [
