@@ -194,3 +194,21 @@ fn blocked_clients_get_released_idle_and_last_entries() {
     claimer.send_lines(&["XREADGROUP GROUP g cy BLOCK 0 CLAIM 300 STREAMS s >"]);
     assert_eq!(received(&mut claimer), ["1-0"]);
 }
+
+#[test]
+fn claims_take_the_longest_idle_entries_while_the_index_is_incomplete() {
+    let cluster = Cluster::single(PATIENT);
+    let mut connection = cluster.connect(0);
+    pipeline(&mut connection, (1..=300).map(|id| format!("XADD s {id} f v")));
+    connection.done("XGROUP CREATE s g 0");
+    // With such a long name, one claim indexes only about 50 entries.
+    connection.done(&format!("XREADGROUP GROUP g {} STREAMS s >", "c".repeat(10_000)));
+    let order = [290, 7, 150, 299, 8, 9, 220, 60, 280, 10, 270, 260, 11, 250, 240, 12];
+    pipeline(&mut connection, (1..).zip(order).map(|(time, id)| format!("XCLAIM s g ann 0 {id} TIME {time}")));
+    connection.run_lines(["XNACK s g FAIL IDS 1 1", "XCLAIM s g ann 0 2 300 TIME 0", "XDEL s 1 2 300"]);
+    for pair in order.chunks(2) {
+        let streams = connection.done("XREADGROUP GROUP g bob COUNT 2 CLAIM 1000000 STREAMS s >");
+        assert_eq!(ids(&streams.items()[0].items()[1]), [pair[0], pair[1]].map(|id| format!("{id}-0")));
+    }
+    check(&mut connection, &[("XREADGROUP GROUP g bob CLAIM 1000000 STREAMS s >", "nil"), ("XPENDING s g", "[:300, …")]);
+}

@@ -340,7 +340,7 @@ fn open_group(
     let (name, last_id) = (open_string(bytes, limits)?, take_id(bytes)?);
     let entries_read =
         if number >= TYPE_WITH_COUNTERS { known(take_length(bytes)?) } else { progress.added_up_to(last_id) };
-    let group = Group { last_id, entries_read, has_time_index: false };
+    let group = Group { last_id, entries_read, indexed_up_to: None };
     stream.group(&name).is_none().then(|| stream.put_group(&name, group))?;
     let mut unowned = BTreeMap::new();
     for _ in 0..take_length(bytes)? {
@@ -365,7 +365,7 @@ fn open_group(
         let id = Id(u128::from_be_bytes(take(bytes)?));
         let (_, deliveries) = unowned.remove(&id)?;
         limits.meter.add(2 * name.len()).ok()?;
-        emit(pending_members(&name, id, &Pending::released(position, deliveries))?);
+        emit(pending_members(&name, id, &Pending::released(position + 1, deliveries))?);
     }
     unowned.is_empty().then_some(())
 }

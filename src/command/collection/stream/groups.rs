@@ -112,7 +112,7 @@ pub fn create(call: &Call<'_>, stream: &mut Stream<'_>) -> Result<Reply, Reply> 
     }
     // A DEL that was concurrent with a delivery may have left pending entries without their group.
     stream.remove_group(group)?;
-    stream.put_group(group, Group { last_id, entries_read, has_time_index: false });
+    stream.put_group(group, Group { last_id, entries_read, indexed_up_to: None });
     stream.emit(Event::CreateGroup);
     Ok(Reply::Ok)
 }
@@ -122,8 +122,8 @@ pub fn set_id(call: &Call<'_>, stream: &mut Stream<'_>) -> Result<Reply, Reply> 
     let Options { entries_read, .. } = options(call.arguments, stream, false)?;
     let (group, id) = (named(call.arguments, stream)?, &call.arguments[4]);
     let last_id = if *id == "$" { stream.header.last_id } else { Id::parse_bound(id, 0)? };
-    let has_time_index = stream.group(group).is_some_and(|group| group.has_time_index);
-    stream.put_group(group, Group { last_id, entries_read, has_time_index });
+    let indexed_up_to = stream.group(group).and_then(|group| group.indexed_up_to);
+    stream.put_group(group, Group { last_id, entries_read, indexed_up_to });
     stream.emit(Event::SetGroupId);
     Ok(Reply::Ok)
 }

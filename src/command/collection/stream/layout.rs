@@ -9,7 +9,7 @@
 //! sent         0, 4, [producer], idempotent ID       ID
 //! released     0, 5, [group], u64 position, ID       nothing: it orders the pending entries without a consumer
 //! by time      0, 6, [group], u64 delivery time, ID  nothing: it orders the other pending entries
-//! group        1, group                              last delivered ID, u64 entries read, 1 if it indexes by time
+//! group        1, group                              last delivered ID, u64 entries read, optional last indexed ID
 //! consumer     2, [group], consumer                  u64 seen time, u64 active time
 //! pending      3, [group], ID                        u8 queue, u56 delivery time or position, u64 deliveries, consumer
 //! owned        4, [group], [consumer], ID            nothing: it indexes the pending entries by consumer
@@ -133,14 +133,14 @@ pub struct Group {
     pub last_id: Id,
     /// The number of entries ever added up to `last_id`, if it is known.
     pub entries_read: Option<u64>,
-    /// Whether its pending entries are indexed by their delivery time.
-    pub has_time_index: bool,
+    /// The ID up to which its pending entries are indexed by delivery time. Once this is set, so is every new delivery.
+    pub indexed_up_to: Option<Id>,
 }
 
 impl Group {
     /// A pending entry of one of the group's consumers.
     pub fn delivery(self, consumer: &Bytes, delivered_ms: u64, deliveries: u64) -> Pending {
-        let queue = if self.has_time_index { Queue::ByTime } else { Queue::None };
+        let queue = if self.indexed_up_to.is_some() { Queue::ByTime } else { Queue::None };
         Pending { delivered_ms, deliveries: deliveries.min(DELIVERIES_MAX), consumer: consumer.clone(), queue }
     }
 }
@@ -170,11 +170,12 @@ pub struct Pending {
 /// The index in which a pending entry waits to be claimed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Queue {
-    /// Its group has no index by time.
+    /// Its group has not indexed it, or its entry has been deleted.
     None,
     /// It is indexed by its delivery time.
     ByTime,
-    /// It has no consumer, and has this position among the entries that `XNACK` has released.
+    /// It has no consumer, and has this position among the entries that `XNACK` has released. Positions start at 1,
+    /// and `CLAIM` moves deleted entries to 0.
     Released(u64),
 }
 
@@ -392,9 +393,9 @@ impl<'a> Stream<'a> {
     }
 
     /// Creates or updates a group.
-    pub fn put_group(&mut self, group: &[u8], Group { last_id, entries_read, has_time_index }: Group) {
-        let flag: &[u8] = if has_time_index { &[1] } else { &[] };
-        let value = [&last_id.0.to_be_bytes()[..], &entries_read.unwrap_or(UNKNOWN).to_be_bytes(), flag].concat();
+    pub fn put_group(&mut self, group: &[u8], Group { last_id, entries_read, indexed_up_to }: Group) {
+        let mut value = [&last_id.0.to_be_bytes()[..], &entries_read.unwrap_or(UNKNOWN).to_be_bytes()].concat();
+value.extend(indexed_up_to.into_iter().flat_map(|id| id.0.to_be_bytes()));
         self.changes.insert([&[GROUP], group].concat().into(), Some(value.into()));
     }
 
@@ -588,7 +589,7 @@ pub(in crate::command) fn group_of(mut value: Bytes) -> Group {
     Group {
         last_id: take_id(&mut value),
         entries_read: known(take_number(&mut value)),
-        has_time_index: !value.is_empty(),
+        indexed_up_to: value.try_get_u128().ok().map(Id),
     }
 }
 

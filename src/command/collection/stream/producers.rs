@@ -2,7 +2,8 @@
 //!
 //! # Contract
 //! - An idempotent ID is stored in the same write as its entry, and outlives the entry's deletion.
-//! - As in Redis, its age is that of its entry's ID. Once expired, it is ignored until a later one removes it.
+//! - As in Redis, its age is that of its entry's ID. Once expired, it is ignored until a later idempotent
+//!   `XADD` removes it.
 //! - A stream without a record of its [`Idempotency`] has the default one, so other streams pay nothing.
 
 use super::id::Id;
