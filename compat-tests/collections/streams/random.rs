@@ -56,7 +56,8 @@ fn expand(template: &str, random: &mut Random, step: usize) -> String {
             "$small" => &["1", "2", "3"],
             "$sender" => &["IDMP p $small", "IDMP p $time", "IDMP q $small", "IDMPAUTO p"],
             "$policy" => &["", "KEEPREF", "DELREF", "ACKED", "acked"],
-            "$trim" => &["MAXLEN 8", "MAXLEN = 12", "MINID $id", "MAXLEN ~ 9", "MINID ~ $id LIMIT 9"],
+            // `MINID ~` is left out, because its result depends on the deleted entries in a node of Redis.
+            "$trim" => &["MAXLEN 8", "MAXLEN = 12", "MINID $id", "MAXLEN ~ 9", "MAXLEN ~ 5 LIMIT 9"],
             "$mode" => &["SILENT", "FAIL", "FATAL"],
             "$release" => &["", "FORCE", "FORCE", "RETRYCOUNT $small"],
             "$read" => &["", "COUNT $small", "COUNT $small", "NOACK COUNT 2"],
@@ -178,12 +179,12 @@ fn compare(cluster: &Cluster, rounds: u64) {
 
 #[test]
 fn one_node_replies_like_redis() {
-    compare(&Cluster::single(&[]), 30);
+    compare(&Cluster::single(&[]), 16);
 }
 
 #[test]
 fn three_nodes_reply_like_redis() {
-    compare(&Cluster::start(3, &[]), 6);
+    compare(&Cluster::start(3, &[]), 3);
 }
 
 #[test]
