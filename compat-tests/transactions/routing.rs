@@ -38,7 +38,7 @@ fn forwarded_transactions_reply_and_are_counted_as_on_a_single_node() {
     };
     compare("CONFIG RESETSTAT; CONFIG SET slowlog-log-slower-than 0; SELECT 3; RPUSH @l a b c");
     compare("SET @a 1 NX; GET @a; LMOVE @l @m LEFT LEFT; INCR @l; XADD @s 1-1 f v; XLEN @s; BLPOP @l 0; GET @a");
-    compare("WATCH @a; MULTI; INCR @a; LPOP @a; PUBLISH news x; EXEC; MULTI; EXEC; MULTI; GET @a; EXEC");
+    compare("WATCH @a; MULTI; INCR @a; LPOP @a; EXEC; MULTI; EXEC; MULTI; GET @a; EXEC");
     compare("WATCH @a; MSET @a 5 @b 6; MULTI; INCR @a; EXEC; MULTI; INCR @b; EXEC; MGET @a @b");
     compare("SETNX @c 1; MULTI; INCR @c; NONSENSE; EXEC; MULTI; INCR @c; DISCARD; SETNX @c 2; GET @c");
     compare("MULTI; INCR @a; SELECT 4; INCR @a; EXEC; SETNX @a 9; GET @a");
@@ -58,6 +58,18 @@ fn forwarded_transactions_reply_and_are_counted_as_on_a_single_node() {
     assert_eq!(calls[0], calls[1]);
     assert!(connections[0].done("SLOWLOG GET 200").to_string().contains("LMOVE"));
     assert!(!cluster.connect(1).done("INFO commandstats").text().contains("lmove"));
+}
+
+#[test]
+fn a_message_in_a_transaction_does_not_overtake_an_earlier_one() {
+    let (cluster, tag) = cluster_and_tag();
+    let mut subscriber = cluster.connect(2);
+    subscriber.done("SUBSCRIBE news");
+    cluster.links().set_round_trip(&[0], &[2], 200);
+    pipeline(&mut cluster.connect(0), &tag, "PUBLISH news first; MULTI; INCR @a; PUBLISH news second; EXEC");
+    for expected in ["first", "second"] {
+        assert_eq!(subscriber.receive().unwrap().items()[2].text(), expected);
+    }
 }
 
 #[test]
