@@ -113,7 +113,8 @@ fn evaluate_command(request: &Request, selection: &Selection, now_ms: u64) -> Re
         let evaluator = stream::evaluator(arguments).ok_or_else(|| {
             Reply::error("ERR the node that stores this key does not support this command; nothing was changed")
         })?;
-        let members = members(std::slice::from_ref(&selection.held), 0, Kind::Stream)?;
+        let members = members(std::slice::from_ref(&selection.held), 0, Kind::Stream)
+            .map_err(|wrong_type| stream::argument_error(evaluator, request, now_ms).unwrap_or(wrong_type))?;
         return stream::evaluate(evaluator, request, &members, now_ms);
     };
     let call = Call { arguments, now_ms, resp3: *resp3, seed: *seed, allowance };
@@ -171,7 +172,7 @@ pub fn request(entry: &Entry, arguments: &[Bytes], needs: AccessPattern, protoco
         resp3: protocol == Protocol::Resp3,
         seed: random_u64(),
         merges: !entry.command.is(flag::WRITE) || entry.command.merges(arguments),
-        frees_space: !entry.command.is(flag::DENYOOM),
+        frees_space: entry.command.runs_on_full_disk(arguments),
         ..Request::new(arguments.to_vec(), needs)
     }
 }

@@ -18,6 +18,7 @@ use crate::util::codec::{self, Damaged, Reader, put_i64};
 use bytes::Bytes;
 use std::collections::HashSet;
 use std::ops::ControlFlow;
+use std::sync::atomic::Ordering;
 
 impl Replica {
     /// Encodes the counters for a clean shutdown: the numbers of keys and of expiring keys, ordered by slot and then by
@@ -109,7 +110,10 @@ impl Replica {
                     };
                     let nearest =
                         value.is_none().then(from_index).flatten().unwrap_or_else(|| object.nearest_deadlines(now_ms));
-                    found.soonest_ms = found.soonest_ms.min(nearest.next.unwrap_or(u64::MAX));
+                    if let Some(next_ms) = nearest.next {
+                        found.soonest_ms = found.soonest_ms.min(next_ms);
+                        self.counts.has_field_deadlines.store(true, Ordering::Relaxed);
+                    }
                     self.expired.found_fields(&key, nearest);
                 }
             }

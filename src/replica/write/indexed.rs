@@ -182,6 +182,8 @@ impl Replica {
         let mut editing =
             IndexEdit { replica: self, indexed, now_ms, first: None, deltas: Vec::new(), unlogged, entry: None };
         let replies: Result<Vec<EncodedReply>, Stop> = match work {
+            // Every edit replaces the only member, which an index cannot do, so it would be evaluated twice.
+            Work::Run(_) if editing.indexed.kind() == Kind::Json => Err(Stop::NeedsAll),
             Work::Run(requests) => requests.iter().map(|request| editing.run(request, evaluator)).collect(),
             Work::Write { writes, .. } => editing.write(writes).map(|()| Vec::new()),
             Work::Update(_) => Err(Stop::NeedsAll),
@@ -223,7 +225,12 @@ impl Replica {
             return Err(Refusal::Lacks);
         }
         let now_ms = self.clock.now_ms();
-        batch.removing(!deltas.iter().any(|delta| delta.written.has_value()));
+        // A field that only gets a new deadline takes no more space.
+        let mut values =
+            deltas.iter().flat_map(|delta| &delta.written.siblings).filter(|sibling| sibling.value.is_some());
+        batch.removing(
+            values.all(|field| before.seen.covers(&field.dot) && field.field_expiry.set > before.seen.highest()),
+        );
         let apply = |indexed: &mut Indexed| {
             if !self.is_current(key, indexed, now_ms) {
                 return None;
