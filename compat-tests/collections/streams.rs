@@ -210,5 +210,8 @@ fn claims_take_the_longest_idle_entries_while_the_index_is_incomplete() {
         let streams = connection.done("XREADGROUP GROUP g bob COUNT 2 CLAIM 1000000 STREAMS s >");
         assert_eq!(ids(&streams.items()[0].items()[1]), [pair[0], pair[1]].map(|id| format!("{id}-0")));
     }
-    check(&mut connection, &[("XREADGROUP GROUP g bob CLAIM 1000000 STREAMS s >", "nil"), ("XPENDING s g", "[:300, …")]);
+    check(
+        &mut connection,
+        &[("XREADGROUP GROUP g bob CLAIM 1000000 STREAMS s >", "nil"), ("XPENDING s g", "[:300, …")],
+    );
 }

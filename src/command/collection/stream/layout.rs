@@ -395,7 +395,7 @@ impl<'a> Stream<'a> {
     /// Creates or updates a group.
     pub fn put_group(&mut self, group: &[u8], Group { last_id, entries_read, indexed_up_to }: Group) {
         let mut value = [&last_id.0.to_be_bytes()[..], &entries_read.unwrap_or(UNKNOWN).to_be_bytes()].concat();
-value.extend(indexed_up_to.into_iter().flat_map(|id| id.0.to_be_bytes()));
+        value.extend(indexed_up_to.into_iter().flat_map(|id| id.0.to_be_bytes()));
         self.changes.insert([&[GROUP], group].concat().into(), Some(value.into()));
     }
 

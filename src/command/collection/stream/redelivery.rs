@@ -76,7 +76,8 @@ pub fn claim(
     let Some(latest_ms) = now_ms.checked_sub(min_idle_ms) else { return Ok(Vec::new()) };
     // A node whose clock is ahead may have stored a later time, which counts as an idle time of 0.
     let latest_ms = if min_idle_ms == 0 { u64::MAX } else { latest_ms };
-    let mut search = Search { stream, group: name, latest_ms, count, found: BTreeSet::new(), bytes_left: MAINTENANCE_BYTES_MAX };
+    let mut search =
+        Search { stream, group: name, latest_ms, count, found: BTreeSet::new(), bytes_left: MAINTENANCE_BYTES_MAX };
     search.read_index()?;
     if group.indexed_up_to != Some(Id::MAX) {
         group.indexed_up_to = Some(search.read_unindexed(group.indexed_up_to.unwrap_or(Id::MIN))?);
