@@ -129,7 +129,7 @@ fn only_an_unconditional_hsetex_succeeds_without_a_home_node() {
     home.done("HSETEX h FNX EXAT 4000000000 FIELDS 1 lock first");
     cluster.links().cut(&homes, &others);
     others.iter().for_each(|node| cluster.wait_until_reachable(*node, &others));
-    for option in ["FNX", "NX", "KEEPTTL"] {
+    for option in ["FNX", "NX", "KEEPTTL", "PXAT 1"] {
         let reply = isolated.run(&format!("HSETEX h {option} FIELDS 1 lock second"));
         assert!(reply.is_error(), "{option}: {reply}");
     }

@@ -151,6 +151,8 @@ pub enum Change {
     PutExpiring(Member, u64),
     /// Hash: sets or clears the deadline of an existing field, which the same write must not otherwise change.
     Expire(Bytes, Option<u64>),
+/// Hash: adds a sibling with its own deadline to a field, and keeps the others. This recreates a copied conflict.
+PutSibling(Member, Option<u64>),
 }
 
 impl Change {
@@ -166,7 +168,7 @@ impl Change {
     pub fn deadline(&self) -> Option<u64> {
         match self {
             Change::PutExpiring(_, deadline) => Some(*deadline),
-            Change::Expire(_, deadline) => *deadline,
+            Change::Expire(_, deadline) | Change::PutSibling(_, deadline) => *deadline,
             _ => None,
         }
     }
@@ -495,7 +497,7 @@ impl Write {
             Write::Change(_, changes) => changes
                 .iter()
                 .map(|change| match change {
-                    Change::Put(put) | Change::PutExpiring(put, _) => member(put),
+                    Change::Put(put) | Change::PutExpiring(put, _) | Change::PutSibling(put, _) => member(put),
                     Change::Remove(_) | Change::Expire(..) => 0,
                     Change::Add(name, _) => name.len(),
                     Change::PushHead(value) | Change::PushTail(value) => value.len(),

@@ -20,8 +20,14 @@ def write_hashes(connection: Connection) -> None:
     connection("HSETEX", "small", "PXAT", FAR_MS, "FIELDS", 1, "token", 2)
 
 
+def assert_older_sibling(connection: Connection, key: str, value: bytes, deadline: int) -> None:
+    """Only the RDB record shows the deadline of a hidden sibling. It follows the value, encoded as a length."""
+    encoded = b"\x81" + deadline.to_bytes(8, "big") if deadline else b"\0"
+    assert value + encoded in connection("DYN.DUMP", key)[1], f"{key} lacks the sibling {value!r} with the deadline {deadline}"
+
+
 def field_deadlines(stage: Stage) -> None:
-    """The hashes go from Redis through an import, a copy, two backups, a restore and an export back to Redis."""
+    """The hashes go from Redis through an import, a rename, two backups, a restore and an export back to Redis."""
     _, redis = real_servers.start(stage, real_servers.REDIS_8)
     write_hashes(redis)
     redis("SAVE")
@@ -31,8 +37,12 @@ def field_deadlines(stage: Stage) -> None:
     contents.assert_same(contents.read(connection), contents.read(redis), "the imported file")
     connection("DYN.SET", "large", "FIELD", 7, "concurrent")
     redis("HSETEX", "large", "KEEPTTL", "FIELDS", 1, 7, "concurrent")
+    siblings = {b"lasting sibling": 0, b"expiring sibling": FAR_MS + 5}
+    for key in ("large", "small"):
+        connection.pipeline(("DYN.RESTORE", key, "SIBLING", "mixed", *sibling) for sibling in [*siblings.items(), ("shown", FAR_MS)])
+        redis("HSETEX", key, "PXAT", FAR_MS, "FIELDS", 1, "mixed", "shown")
     for server in (redis, connection):
-        server("RENAME", "large", "renamed")
+        server.pipeline([("RENAME", "large", "renamed"), ("RENAME", "small", "moved"), ("RENAME", "moved", "small")])
     backup(source).summary()
     for server in (redis, connection):
         server.pipeline([("HPERSIST", "renamed", "FIELDS", 1, 1), ("HPEXPIREAT", "small", FAR_MS + 1, "FIELDS", 1, "token")])
@@ -41,6 +51,10 @@ def field_deadlines(stage: Stage) -> None:
     target = Cluster(stage, 1)
     expect(restore(target).summary(), written=2)
     assert len(target.connect()("DYN.GET", "renamed", "FIELD", 7)[1]) == 2, "the field has lost a sibling"
+    for key in ("renamed", "small"):
+        assert target.connect()("DYN.GET", key, "FIELD", "mixed")[1] == [*siblings, b"shown"]
+        for value, deadline in siblings.items():
+            assert_older_sibling(target.connect(), key, value, deadline)
     real_servers.assert_loads(stage, export(target, is_for_redis_7=False), contents.read(redis), "the export")
 
 

@@ -1,7 +1,8 @@
 //! The commands that `restore` and `import` need in addition to Redis's own.
 
 use crate::command::arguments::target::{Target, or_reply};
-use crate::command::arguments::{is, syntax_error};
+use crate::command::arguments::{integer, invalid_expire_time, is, syntax_error};
+use crate::command::collection::field_options::DEADLINE_MS_MAX;
 use crate::command::collection::stream::layout::is_record;
 use crate::command::rdb::payload;
 use crate::command::step::Step;
@@ -24,7 +25,10 @@ pub fn restore(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     {
         return or_reply(restore_fields(context, key, payload.clone()));
     }
-    let record = |pair: &[Bytes]| Some(Member { name: pair[0].clone(), value: pair.get(1)?.clone() }).filter(is_record);
+    if let [_, key, keyword, name, value, deadline] = arguments && is(keyword, "SIBLING") {
+return or_reply(restore_sibling(context, key, Member { name: name.clone(), value: value.clone() }, deadline));
+}
+let record = |pair: &[Bytes]| Some(Member { name: pair[0].clone(), value: pair.get(1)?.clone() }).filter(is_record);
     let Some(changes) = arguments[2..].chunks(2).map(|pair| record(pair).map(Change::Put)).collect() else {
         return done(Reply::error("ERR Bad data format: the arguments are not the records of a stream"));
     };
@@ -59,6 +63,19 @@ fn restore_fields(context: &mut CommandContext, key: &Bytes, payload: Bytes) -> 
         let writes = vec![Write::Change(Kind::Hash, changes.collect())];
         Ok(target.change(Edit::kind(Work::Write { writes, expiry: None, if_absent: false }), Reply::Ok).holding(claim))
     }))
+}
+
+/// `DYN.RESTORE key SIBLING field value deadline`: adds a sibling to a hash field, unless its deadline has passed. The
+/// deadline is in Unix milliseconds, and 0 means none.
+fn restore_sibling(context: &mut CommandContext, key: &Bytes, field: Member, deadline: &[u8]) -> Result<Step, Reply> {
+let deadline = match u64::try_from(integer(deadline)?) { Ok(0) => None, Ok(at @ 1..=DEADLINE_MS_MAX) => Some(at), _ => return Err(invalid_expire_time("dyn.restore")), };
+let target = Target::named(context, key)?;
+let writes = vec![Write::Change(Kind::Hash, vec![Change::PutSibling(field, deadline)])];
+Ok(target.clone().probe(move |found, now_ms| match found.shown(now_ms) {
+Some(shown) if shown.kind() != Some(Kind::Hash) => Err(Reply::error(failure::WRONG_TYPE)),
+_ if deadline.is_some_and(|at| at <= now_ms) => Ok(done(Reply::Ok)),
+_ => Ok(target.change(Edit::kind(Work::Write { writes, expiry: None, if_absent: false }), Reply::Ok)),
+}))
 }
 
 /// `DYN.RESTORING [backup-id]`: returns or sets the ID of an unfinished restore. An empty ID means that there is none.

@@ -219,7 +219,7 @@ pub fn open_metered(payload: &Bytes, limit: u64, meter: &mut Meter) -> Result<He
 /// The name of an unsupported RDB type, or `None` if the type is supported or unknown.
 fn unsupported_type(number: u8) -> Option<&'static str> {
     Some(match number {
-        22..=25 => "hash in the format of a release candidate",
+        22..=25 => "hash from a release candidate of Redis 7.4",
         6 => "module's value",
         28 => "Redis array",
         243 => "key with module metadata",

@@ -16,7 +16,7 @@ use super::reader::{Limits, open_string, take, take_length};
 use super::spool::{Collector, Spool};
 use super::writer::{put_length, put_raw_string};
 use crate::domain::allowance::Allowance;
-use crate::domain::collection::Held;
+use crate::domain::collection::{Held, Kind};
 use crate::domain::kind::Siblings;
 use crate::domain::object::Object;
 use bytes::Bytes;
@@ -34,7 +34,7 @@ pub struct Older {
     pub name: Bytes,
     /// The string, the field's value, or the encoded score.
     pub value: Bytes,
-    /// When a string expires, in Unix milliseconds.
+    /// When a string or a hash field expires, in Unix milliseconds.
     pub expiry: Option<u64>,
 }
 
@@ -76,23 +76,28 @@ impl Record {
                 let newest: HashMap<&Bytes, &Bytes> =
                     shown.members.iter().map(|member| (&member.name, &member.value)).collect();
                 // The siblings of a counter all show the same sum, and must not be stored as conflicts.
-                let all = object.all_members(shown.kind, now_ms).into_iter();
-                let others = all.filter(|member| newest.get(&member.name).is_some_and(|value| **value != member.value));
-                older.extend(others.map(|member| Older { name: member.name, value: member.value, expiry: None }));
+                let all: Vec<_> = match shown.kind {
+Kind::Hash => object.all_fields(now_ms).collect(),
+kind => object.all_members(kind, now_ms).into_iter().map(|member| (member, None)).collect(),
+};
+let others = all.into_iter().filter(|(member, deadline)| newest.get(&member.name).is_some_and(|value| **value != member.value) || shown.deadlines.get(&member.name) != *deadline);
+older.extend(others.map(|(member, expiry)| Older { name: member.name, value: member.value, expiry }));
             }
             Held::Collection(_) => {}
         }
         Some(Record { key, held, expiry, older, rest: Spool::default() })
     }
 
-    /// The number of hash fields that have a deadline.
+    /// The number of hash fields and older siblings of them that have a deadline.
     pub fn field_deadlines(&self) -> usize {
-        self.rest.deadlines + if let Held::Collection(hash) = &self.held { hash.deadlines.iter().len() } else { 0 }
+        let Held::Collection(hash) = &self.held else { return 0 };
+hash.deadlines.iter().len() + self.rest.deadlines + self.older.iter().filter(|older| older.expiry.is_some()).count()
     }
 
     /// Drops the hash fields that have expired, and makes the others permanent. It fails if the spool cannot be read.
     pub fn drop_field_deadlines(&mut self, now_ms: u64) -> Result<(), String> {
-        if let (Held::Collection(hash), 1..) = (&mut self.held, self.rest.members) {
+        self.older.retain_mut(|older| older.expiry.take().is_none_or(|at| at > now_ms));
+if let (Held::Collection(hash), 1..) = (&mut self.held, self.rest.members) {
             let (first, mut live) =
                 ((std::mem::take(&mut hash.members), std::mem::take(&mut hash.deadlines)), Collector::default());
             for piece in [Ok(first)].into_iter().chain(self.rest.pieces()) {

@@ -19,6 +19,7 @@ use crate::command::collection::{Evaluate, EvaluateIndex, FurtherKeys};
 use crate::command::update::Updater;
 use crate::coordinator::transaction::mode::TransactionKind;
 use crate::resp::listed::Shape;
+use crate::runtime::env::wall_ms;
 use bytes::Bytes;
 use std::ops::Range;
 
@@ -167,7 +168,7 @@ impl Command {
         match self.name {
             _ if self.has_condition(arguments) => false,
             "set" => !["XX", "GET", "KEEPTTL"].iter().any(|option| has_option(arguments, 3, option)),
-            "hsetex" => field_options::is_blind(arguments),
+            "hsetex" => field_options::is_blind(arguments, wall_ms()),
             "json.set" => matches!(arguments, [_, _, path, _] if path == "$" || path == "."),
             "bf.add" | "bf.madd" => true,
             "bf.insert" => insert_creates(arguments),

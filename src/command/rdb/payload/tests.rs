@@ -77,7 +77,7 @@ fn error_names_the_unsupported_type() {
         "Bad data format: the payload holds a module's value, which Dynamis does not support"
     );
     let candidate = sealed(b"\x16\x01\x01\x01f\x01v", 12);
-    assert_eq!(open(&candidate, LIMIT), Err(Unopened::Type("hash in the format of a release candidate")));
+    assert_eq!(open(&candidate, LIMIT), Err(Unopened::Type("hash from a release candidate of Redis 7.4")));
 }
 
 #[test]

@@ -101,7 +101,7 @@ impl Indexed {
             }
             Change::Remove(name) => may_remove && !self.has_rival(name),
             Change::PushHead(_) | Change::PushTail(_) => true,
-            Change::Add(..) | Change::Insert { .. } => false,
+            Change::Add(..) | Change::Insert { .. } | Change::PutSibling(..) => false,
         };
         let available = if removes { self.live_len(editor.now_ms) } else { self.len() };
         if *kind != self.kind || changes.len() >= available || !changes.iter().all(is_simple) {
@@ -136,7 +136,7 @@ impl Indexed {
                     let name = step(if is_head { MIDDLE - dot.hlc.0 } else { MIDDLE + dot.hlc.0 }, editor.writer);
                     self.write_member(&name, IndexEntry::new(dot, editor.writer, self.newest, &name, value), unlogged)
                 }
-                Change::Add(..) | Change::Insert { .. } => None,
+                Change::Add(..) | Change::Insert { .. } | Change::PutSibling(..) => None,
             };
             gone.into_iter().for_each(|entry| unlogged.note_gone(entry));
         }
