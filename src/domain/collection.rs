@@ -151,8 +151,8 @@ pub enum Change {
     PutExpiring(Member, u64),
     /// Hash: sets or clears the deadline of an existing field, which the same write must not otherwise change.
     Expire(Bytes, Option<u64>),
-/// Hash: adds a sibling with its own deadline to a field, and keeps the others. This recreates a copied conflict.
-PutSibling(Member, Option<u64>),
+    /// Hash: adds a sibling with its own deadline to a field, and keeps the others. This recreates a copied conflict.
+    PutSibling(Member, Option<u64>),
 }
 
 impl Change {

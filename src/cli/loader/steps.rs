@@ -59,7 +59,7 @@ pub fn unexpired(mut record: Record, now_ms: u64) -> Option<Record> {
     let is_live = |expiry: Option<u64>| expiry.is_none_or(|at| at > now_ms);
     record.older.retain(|older| is_live(older.expiry));
     // The node drops the expired fields of a hash that is spooled or has siblings.
-if record.older.is_empty() && record.rest.members == 0 && record.field_deadlines() > 0 {
+    if record.older.is_empty() && record.rest.members == 0 && record.field_deadlines() > 0 {
         drop_expired(&mut record.held, now_ms);
         if record.held == Held::Nothing {
             return None;
@@ -172,15 +172,16 @@ fn collection_requests(
         return Ok(());
     }
     let mut older = HashMap::<&Bytes, Vec<(&Bytes, Option<u64>)>>::new();
-record.older.iter().for_each(|Older { name, value, expiry }| older.entry(name).or_default().push((value, *expiry)));
-let oldest = |members: &[Member], deadlines: &FieldDeadlines| {
-let members = members.iter().map(|Member { name, value }| {
-let (value, deadline) = older.get(name).map_or_else(|| (value, deadlines.get(name)), |siblings| siblings[0]);
-(Member { name: name.clone(), value: value.clone() }, deadline)
-});
-piece_of(kind, members)
-};
-// A part of a stream is not a valid stream, so a stream starts empty.
+    record.older.iter().for_each(|Older { name, value, expiry }| older.entry(name).or_default().push((value, *expiry)));
+    let oldest = |members: &[Member], deadlines: &FieldDeadlines| {
+        let members = members.iter().map(|Member { name, value }| {
+            let (value, deadline) =
+                older.get(name).map_or_else(|| (value, deadlines.get(name)), |siblings| siblings[0]);
+            (Member { name: name.clone(), value: value.clone() }, deadline)
+        });
+        piece_of(kind, members)
+    };
+    // A part of a stream is not a valid stream, so a stream starts empty.
     let (first, rest) =
         collection.members.split_at(if kind == Kind::Stream { 0 } else { piece_length(&collection.members) });
     if !restore(&oldest(first, &collection.deadlines)) {
@@ -197,24 +198,27 @@ piece_of(kind, members)
         let (members, deadlines) = piece?;
         newest.extend(with_older(&members, &deadlines));
         let cost = |member: &Member| member_bytes(member) + PIECE_BYTES_MAX / ADDED_MEMBERS_MAX;
-        if !runs(&members, PIECE_BYTES_MAX, cost)
-            .all(|piece| send_piece(key, oldest(piece, &deadlines), send))
-        {
+        if !runs(&members, PIECE_BYTES_MAX, cost).all(|piece| send_piece(key, oldest(piece, &deadlines), send)) {
             return Ok(());
         }
     }
     let send_later = |(member, deadline): &(Member, Option<u64>)| {
-let siblings = [&older[&member.name][..], &[(&member.value, *deadline)]].concat();
-// `DYN.SET` would give each sibling the deadline of the previous one.
-let expires = siblings.iter().any(|(_, deadline)| deadline.is_some());
-siblings[1..].iter().all(|&(value, deadline)| match expires {
-true => send(&[b"DYN.RESTORE", key, b"SIBLING", &member.name, value, deadline.unwrap_or(0).to_string().as_bytes()]),
-false => send(&[b"DYN.SET", key, b"FIELD", &member.name, &value_text(kind, value)]),
-})
-};
-if newest.iter().all(send_later)
-        && record.expiry.is_some()
-    {
+        let siblings = [&older[&member.name][..], &[(&member.value, *deadline)]].concat();
+        // `DYN.SET` would give each sibling the deadline of the previous one.
+        let expires = siblings.iter().any(|(_, deadline)| deadline.is_some());
+        siblings[1..].iter().all(|&(value, deadline)| match expires {
+            true => send(&[
+                b"DYN.RESTORE",
+                key,
+                b"SIBLING",
+                &member.name,
+                value,
+                deadline.unwrap_or(0).to_string().as_bytes(),
+            ]),
+            false => send(&[b"DYN.SET", key, b"FIELD", &member.name, &value_text(kind, value)]),
+        })
+    };
+    if newest.iter().all(send_later) && record.expiry.is_some() {
         // If the key has expired meanwhile, the later requests have created it again.
         send(&[b"PEXPIREAT", key, expiry.as_bytes()]);
     }
@@ -235,7 +239,7 @@ pub fn edit(
         _ => b"SREM",
     };
     let with_deadline = |member: &Member| (member.clone(), wanted.deadlines.get(&member.name));
-let cost = |bytes: usize| bytes + PIECE_BYTES_MAX / PIECE_MEMBERS_MAX;
+    let cost = |bytes: usize| bytes + PIECE_BYTES_MAX / PIECE_MEMBERS_MAX;
     let _ = runs(changed, PIECE_BYTES_MAX, |member| cost(member_bytes(member)))
         .all(|piece| send_piece(&record.key, piece_of(wanted.kind, piece.iter().map(with_deadline)), send))
         && runs(removed, PIECE_BYTES_MAX, |name| cost(name.len())).all(|names| {
@@ -249,9 +253,10 @@ let cost = |bytes: usize| bytes + PIECE_BYTES_MAX / PIECE_MEMBERS_MAX;
 
 /// Collects some members together with their deadlines.
 fn piece_of(kind: Kind, members: impl Iterator<Item = (Member, Option<u64>)>) -> Collection {
-let (members, deadlines): (Vec<Member>, Vec<Option<u64>>) = members.unzip();
-let deadlines = members.iter().zip(deadlines).filter_map(|(member, at)| at.map(|at| (member.name.clone(), at))).collect();
-Collection { kind, members, deadlines }
+    let (members, deadlines): (Vec<Member>, Vec<Option<u64>>) = members.unzip();
+    let deadlines =
+        members.iter().zip(deadlines).filter_map(|(member, at)| at.map(|at| (member.name.clone(), at))).collect();
+    Collection { kind, members, deadlines }
 }
 
 /// Adds members to a hash, a set, a sorted set, a stream or the tail of a list.

@@ -241,11 +241,11 @@ pub fn is_conditional(arguments: &[Bytes]) -> bool {
 /// Whether the effect of an `HSETEX` request is independent of what the key holds. With a deadline that has passed, it is
 /// a deletion, which must see the fields.
 pub fn is_blind(arguments: &[Bytes], now_ms: u64) -> bool {
-AccessOptions::of_hsetex(arguments, now_ms).is_ok_and(|options| match options.deadline {
-NewDeadline::Keep => false,
-NewDeadline::At(at) if at <= now_ms => false,
-NewDeadline::At(_) | NewDeadline::Clear => !options.has_condition(),
-})
+    AccessOptions::of_hsetex(arguments, now_ms).is_ok_and(|options| match options.deadline {
+        NewDeadline::Keep => false,
+        NewDeadline::At(at) if at <= now_ms => false,
+        NewDeadline::At(_) | NewDeadline::Clear => !options.has_condition(),
+    })
 }
 
 /// The error for invalid arguments depends only on the type of the key.

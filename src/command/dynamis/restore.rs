@@ -25,10 +25,12 @@ pub fn restore(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     {
         return or_reply(restore_fields(context, key, payload.clone()));
     }
-    if let [_, key, keyword, name, value, deadline] = arguments && is(keyword, "SIBLING") {
-return or_reply(restore_sibling(context, key, Member { name: name.clone(), value: value.clone() }, deadline));
-}
-let record = |pair: &[Bytes]| Some(Member { name: pair[0].clone(), value: pair.get(1)?.clone() }).filter(is_record);
+    if let [_, key, keyword, name, value, deadline] = arguments
+        && is(keyword, "SIBLING")
+    {
+        return or_reply(restore_sibling(context, key, Member { name: name.clone(), value: value.clone() }, deadline));
+    }
+    let record = |pair: &[Bytes]| Some(Member { name: pair[0].clone(), value: pair.get(1)?.clone() }).filter(is_record);
     let Some(changes) = arguments[2..].chunks(2).map(|pair| record(pair).map(Change::Put)).collect() else {
         return done(Reply::error("ERR Bad data format: the arguments are not the records of a stream"));
     };
@@ -68,14 +70,18 @@ fn restore_fields(context: &mut CommandContext, key: &Bytes, payload: Bytes) -> 
 /// `DYN.RESTORE key SIBLING field value deadline`: adds a sibling to a hash field, unless its deadline has passed. The
 /// deadline is in Unix milliseconds, and 0 means none.
 fn restore_sibling(context: &mut CommandContext, key: &Bytes, field: Member, deadline: &[u8]) -> Result<Step, Reply> {
-let deadline = match u64::try_from(integer(deadline)?) { Ok(0) => None, Ok(at @ 1..=DEADLINE_MS_MAX) => Some(at), _ => return Err(invalid_expire_time("dyn.restore")), };
-let target = Target::named(context, key)?;
-let writes = vec![Write::Change(Kind::Hash, vec![Change::PutSibling(field, deadline)])];
-Ok(target.clone().probe(move |found, now_ms| match found.shown(now_ms) {
-Some(shown) if shown.kind() != Some(Kind::Hash) => Err(Reply::error(failure::WRONG_TYPE)),
-_ if deadline.is_some_and(|at| at <= now_ms) => Ok(done(Reply::Ok)),
-_ => Ok(target.change(Edit::kind(Work::Write { writes, expiry: None, if_absent: false }), Reply::Ok)),
-}))
+    let deadline = match u64::try_from(integer(deadline)?) {
+        Ok(0) => None,
+        Ok(at @ 1..=DEADLINE_MS_MAX) => Some(at),
+        _ => return Err(invalid_expire_time("dyn.restore")),
+    };
+    let target = Target::named(context, key)?;
+    let writes = vec![Write::Change(Kind::Hash, vec![Change::PutSibling(field, deadline)])];
+    Ok(target.clone().probe(move |found, now_ms| match found.shown(now_ms) {
+        Some(shown) if shown.kind() != Some(Kind::Hash) => Err(Reply::error(failure::WRONG_TYPE)),
+        _ if deadline.is_some_and(|at| at <= now_ms) => Ok(done(Reply::Ok)),
+        _ => Ok(target.change(Edit::kind(Work::Write { writes, expiry: None, if_absent: false }), Reply::Ok)),
+    }))
 }
 
 /// `DYN.RESTORING [backup-id]`: returns or sets the ID of an unfinished restore. An empty ID means that there is none.

@@ -23,8 +23,8 @@ use crate::domain::object::{Object, paged_bytes_min};
 use crate::dynamo::message::operation::{Basis, Edit, OperationKind, Outcome, Work};
 use crate::resp::reply::Reply;
 use bytes::Bytes;
-use std::collections::BTreeSet;
 use smallvec::smallvec;
+use std::collections::BTreeSet;
 
 /// `RENAME key newkey`
 pub fn rename(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
@@ -158,7 +158,7 @@ enum Carried {
     /// The string siblings, each with its expiry: the oldest one, and then the others ordered by dot.
     Strings { oldest: (Bytes, Option<u64>), others: Vec<(Bytes, Option<u64>)> },
     /// A collection, its expiry, and the changes that [complete it](hash_deadlines).
-Collection(Collection, Option<u64>, Vec<Change>),
+    Collection(Collection, Option<u64>, Vec<Change>),
 }
 
 impl Carried {
@@ -166,8 +166,9 @@ impl Carried {
     fn of(object: &Object, now_ms: u64) -> Option<Carried> {
         if let Some(kind) = object.shown(now_ms)?.kind() {
             let members = object.all_members(kind, now_ms);
-            let (deadlines, changes) = if kind == Kind::Hash { hash_deadlines(object, now_ms) } else { Default::default() };
-return Some(Carried::Collection(Collection { kind, members, deadlines }, object.expiry(now_ms), changes));
+            let (deadlines, changes) =
+                if kind == Kind::Hash { hash_deadlines(object, now_ms) } else { Default::default() };
+            return Some(Carried::Collection(Collection { kind, members, deadlines }, object.expiry(now_ms), changes));
         }
         let mut values = object.shown_siblings(now_ms).map(|(sibling, value)| (value, sibling.expiry.1));
         Some(Carried::Strings { oldest: values.next()?, others: values.collect() })
@@ -177,16 +178,20 @@ return Some(Carried::Collection(Collection { kind, members, deadlines }, object.
 /// A [`Collection`] has one deadline for each field. Returns those on which a field's siblings agree, and the changes that
 /// write the other fields again with a deadline for each sibling.
 fn hash_deadlines(object: &Object, now_ms: u64) -> (FieldDeadlines, Vec<Change>) {
-if object.first_field_deadline().is_none() { return Default::default(); }
-let shown = object.field_deadlines(now_ms);
-let differing = object.all_fields(now_ms).filter(|(field, deadline)| shown.get(&field.name) != *deadline);
-let names: BTreeSet<Bytes> = differing.map(|(field, _)| field.name).collect();
-if names.is_empty() { return (shown, Vec::new()); }
-let mut changes: Vec<Change> = names.iter().cloned().map(Change::Remove).collect();
-let siblings = object.all_fields(now_ms).filter(|(field, _)| names.contains(&field.name));
-changes.extend(siblings.map(|(field, deadline)| Change::PutSibling(field, deadline)));
-let agreed = shown.iter().filter(|(name, _)| !names.contains(*name)).map(|(name, at)| (name.clone(), at)).collect();
-(agreed, changes)
+    if object.first_field_deadline().is_none() {
+        return Default::default();
+    }
+    let shown = object.field_deadlines(now_ms);
+    let differing = object.all_fields(now_ms).filter(|(field, deadline)| shown.get(&field.name) != *deadline);
+    let names: BTreeSet<Bytes> = differing.map(|(field, _)| field.name).collect();
+    if names.is_empty() {
+        return (shown, Vec::new());
+    }
+    let mut changes: Vec<Change> = names.iter().cloned().map(Change::Remove).collect();
+    let siblings = object.all_fields(now_ms).filter(|(field, _)| names.contains(&field.name));
+    changes.extend(siblings.map(|(field, deadline)| Change::PutSibling(field, deadline)));
+    let agreed = shown.iter().filter(|(name, _)| !names.contains(*name)).map(|(name, at)| (name.clone(), at)).collect();
+    (agreed, changes)
 }
 
 /// A transfer under way.
@@ -214,7 +219,9 @@ impl ActiveTransfer {
     fn carry(self, carried: Carried, removal: Option<OperationKind>) -> Step {
         let (oldest, others) = match carried {
             Carried::Strings { oldest, others } => (oldest, others),
-            Carried::Collection(collection, expiry, changes) => return self.write_collection(collection, expiry, changes, removal),
+            Carried::Collection(collection, expiry, changes) => {
+                return self.write_collection(collection, expiry, changes, removal);
+            }
         };
         let (value, expiry) = oldest;
         let first = self.to.clone().operation(put(Some(value), expiry, Basis::Local));
@@ -230,15 +237,22 @@ impl ActiveTransfer {
     }
 
     /// Replaces the new key's value with a collection.
-    fn write_collection(self, collection: Collection, expiry: Option<u64>, changes: Vec<Change>, removal: Option<OperationKind>) -> Step {
+    fn write_collection(
+        self,
+        collection: Collection,
+        expiry: Option<u64>,
+        changes: Vec<Change>,
+        removal: Option<OperationKind>,
+    ) -> Step {
         let whole = self.to.clone().operation(put_held(Held::Collection(collection), expiry, !self.replaces));
         let then = move |mut outcomes: Outcomes, _| match outcomes.pop() {
             Some(Outcome::Edited(_)) if changes.is_empty() => self.clear(removal),
-Some(Outcome::Edited(_)) => {
-let work = Work::Write { writes: vec![Write::Change(Kind::Hash, changes)], expiry: None, if_absent: false };
-let others = smallvec![self.to.clone().operation(Edit::kind(work))];
-self.write_other_siblings(others, removal)
-}
+            Some(Outcome::Edited(_)) => {
+                let work =
+                    Work::Write { writes: vec![Write::Change(Kind::Hash, changes)], expiry: None, if_absent: false };
+                let others = smallvec![self.to.clone().operation(Edit::kind(work))];
+                self.write_other_siblings(others, removal)
+            }
             Some(Outcome::Failed(failure)) => Step::Reply(self.failed_write_reply(failure::reply(failure))),
             _ => Step::Reply(failure::out_of_step()),
         };

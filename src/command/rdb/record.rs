@@ -77,11 +77,14 @@ impl Record {
                     shown.members.iter().map(|member| (&member.name, &member.value)).collect();
                 // The siblings of a counter all show the same sum, and must not be stored as conflicts.
                 let all: Vec<_> = match shown.kind {
-Kind::Hash => object.all_fields(now_ms).collect(),
-kind => object.all_members(kind, now_ms).into_iter().map(|member| (member, None)).collect(),
-};
-let others = all.into_iter().filter(|(member, deadline)| newest.get(&member.name).is_some_and(|value| **value != member.value) || shown.deadlines.get(&member.name) != *deadline);
-older.extend(others.map(|(member, expiry)| Older { name: member.name, value: member.value, expiry }));
+                    Kind::Hash => object.all_fields(now_ms).collect(),
+                    kind => object.all_members(kind, now_ms).into_iter().map(|member| (member, None)).collect(),
+                };
+                let others = all.into_iter().filter(|(member, deadline)| {
+                    newest.get(&member.name).is_some_and(|value| **value != member.value)
+                        || shown.deadlines.get(&member.name) != *deadline
+                });
+                older.extend(others.map(|(member, expiry)| Older { name: member.name, value: member.value, expiry }));
             }
             Held::Collection(_) => {}
         }
@@ -91,13 +94,15 @@ older.extend(others.map(|(member, expiry)| Older { name: member.name, value: mem
     /// The number of hash fields and older siblings of them that have a deadline.
     pub fn field_deadlines(&self) -> usize {
         let Held::Collection(hash) = &self.held else { return 0 };
-hash.deadlines.iter().len() + self.rest.deadlines + self.older.iter().filter(|older| older.expiry.is_some()).count()
+        hash.deadlines.iter().len()
+            + self.rest.deadlines
+            + self.older.iter().filter(|older| older.expiry.is_some()).count()
     }
 
     /// Drops the hash fields that have expired, and makes the others permanent. It fails if the spool cannot be read.
     pub fn drop_field_deadlines(&mut self, now_ms: u64) -> Result<(), String> {
         self.older.retain_mut(|older| older.expiry.take().is_none_or(|at| at > now_ms));
-if let (Held::Collection(hash), 1..) = (&mut self.held, self.rest.members) {
+        if let (Held::Collection(hash), 1..) = (&mut self.held, self.rest.members) {
             let (first, mut live) =
                 ((std::mem::take(&mut hash.members), std::mem::take(&mut hash.deadlines)), Collector::default());
             for piece in [Ok(first)].into_iter().chain(self.rest.pieces()) {

@@ -78,7 +78,8 @@ pub(super) const COMMANDS: &[Command] = &[
         ]),
     command("dyn.restore", -4, WRITE | DENYOOM, Group::Dynamis)
         .needs_upgrade_if(|arguments| {
-            arguments[2].eq_ignore_ascii_case(b"FIELDS") || arguments[2].eq_ignore_ascii_case(b"SIBLING")
+            arguments[2].eq_ignore_ascii_case(b"FIELDS")
+                || arguments[2].eq_ignore_ascii_case(b"SIBLING")
                 || arguments[2..].iter().step_by(2).any(|name| is_extension(name))
         })
         .one_key(&["RW", "update"])
@@ -89,7 +90,11 @@ pub(super) const COMMANDS: &[Command] = &[
             KEY,
             one_of(
                 "piece",
-                &[block("record", &[string("name"), string("value")]).multiple(), string("payload").after("FIELDS"), block("sibling", &[string("field"), string("value"), integer("deadline")]).after("SIBLING")],
+                &[
+                    block("record", &[string("name"), string("value")]).multiple(),
+                    string("payload").after("FIELDS"),
+                    block("sibling", &[string("field"), string("value"), integer("deadline")]).after("SIBLING"),
+                ],
             ),
         ]),
     command("dyn.restoring", -1, ADMIN, Group::Dynamis)

@@ -165,7 +165,7 @@ impl<V: Value> Session<'_, '_, V> {
                 Change::Put(Member { name, value }) => self.put(kind, name.clone(), value.clone())?,
                 Change::PutExpiring(member, deadline) => self.put_until(kind, member, Some(*deadline))?,
                 Change::PutSibling(member, deadline) => self.put_until(kind, member, *deadline)?,
-Change::Add(name, amount) => self.add(kind, name, *amount)?,
+                Change::Add(name, amount) => self.add(kind, name, *amount)?,
                 Change::PushHead(value) => self.push(value, |timestamp| MIDDLE - timestamp.0)?,
                 Change::PushTail(value) => self.push(value, |timestamp| MIDDLE + timestamp.0)?,
                 Change::Insert { after, before, value } => self.insert(after.as_ref(), before.as_ref(), value)?,

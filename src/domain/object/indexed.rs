@@ -361,7 +361,8 @@ impl Indexed {
                     | Change::Remove(name)
                     | Change::Add(name, _)
                     | Change::PutExpiring(Member { name, .. }, _)
-                    | Change::PutSibling(Member { name, .. }, _) | Change::Expire(name, _) => {
+                    | Change::PutSibling(Member { name, .. }, _)
+                    | Change::Expire(name, _) => {
                         names.insert(&name[..]);
                     }
                     Change::PushHead(_) | Change::PushTail(_) | Change::Insert { .. } => {}

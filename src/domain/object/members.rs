@@ -125,12 +125,12 @@ impl<V: Value> Object<V> {
     }
 
     /// Every live sibling of a hash's fields with its own deadline, sorted by dot.
-pub fn all_fields(&self, now_ms: u64) -> impl Iterator<Item = (Member, Option<u64>)> {
-let fields = self.live(now_ms).filter(|sibling| sibling.kind() == Some(Kind::Hash));
-fields.map(move |field| (self.member(field, now_ms), field.field_expiry.deadline()))
-}
+    pub fn all_fields(&self, now_ms: u64) -> impl Iterator<Item = (Member, Option<u64>)> {
+        let fields = self.live(now_ms).filter(|sibling| sibling.kind() == Some(Kind::Hash));
+        fields.map(move |field| (self.member(field, now_ms), field.field_expiry.deadline()))
+    }
 
-/// The live siblings of one member, with their values. Counter siblings, and those that the type merges, are
+    /// The live siblings of one member, with their values. Counter siblings, and those that the type merges, are
     /// combined into the last of them.
     pub fn siblings_of(&self, kind: Kind, name: &[u8], now_ms: u64) -> Vec<(&Sibling<V>, Bytes)> {
         let own: Vec<&Sibling<V>> = self.live(now_ms).filter(|sibling| sibling.is_named(kind, name)).collect();

@@ -394,7 +394,9 @@ impl IndexEdit<'_> {
     fn can_split(&self, changes: &[Change]) -> bool {
         let removals = changes.iter().filter(|change| matches!(change, Change::Remove(_))).count();
         removals < self.indexed.live_len(self.now_ms)
-            && !changes.iter().any(|change| matches!(change, Change::Add(..) | Change::Insert { .. } | Change::PutSibling(..)))
+            && !changes
+                .iter()
+                .any(|change| matches!(change, Change::Add(..) | Change::Insert { .. } | Change::PutSibling(..)))
     }
 
     fn write_piece(&mut self, writes: &[Write]) -> Result<(), Stop> {

@@ -226,7 +226,9 @@ fn left(names: &mut HashSet<Bytes>, writes: &[Write]) -> usize {
             Write::Change(_, changes) => {
                 for change in changes {
                     match change {
-                        Change::Put(member) | Change::PutExpiring(member, _) | Change::PutSibling(member, _) => drop(names.insert(member.name.clone())),
+                        Change::Put(member) | Change::PutExpiring(member, _) | Change::PutSibling(member, _) => {
+                            drop(names.insert(member.name.clone()))
+                        }
                         Change::Expire(..) => {}
                         Change::Add(name, _) => drop(names.insert(name.clone())),
                         Change::Remove(name) => drop(names.remove(name)),
