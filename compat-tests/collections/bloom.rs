@@ -89,6 +89,20 @@ fn only_a_change_publishes_an_event() {
 }
 
 #[test]
+fn a_command_takes_thousands_of_items_unless_they_need_too_many_bits() {
+    let cluster = Cluster::start(3, &[]);
+    let mut connection = cluster.connect(0);
+    let refused = connection.run(&format!("BF.INSERT f ERROR 1e-300 ITEMS{}", " a".repeat(17_000)));
+    assert!(refused.error().contains("more than 16777216 bits"), "{refused}");
+    check(&mut connection, &[("EXISTS f", ":0"), ("BF.RESERVE f 0.01 300000", "+OK")]);
+    for items in [0..3500, 3500..7000] {
+        assert_eq!(ones(&mut connection, "BF.MADD f", items), Some(3500));
+    }
+    assert_eq!(ones(&mut cluster.connect(1), "BF.MEXISTS f", 0..8000), Some(7000));
+    check(&mut cluster.connect(2), &[("BF.CARD f", ":7000")]);
+}
+
+#[test]
 fn an_addition_invalidates_a_cached_lookup() {
     let cluster = Cluster::single(&[]);
     let mut reader = cluster.connect(0);

@@ -28,7 +28,7 @@ pub enum Kind {
 /// How readers see the siblings of one member.
 #[derive(Clone, Copy, Debug)]
 pub enum Siblings {
-    /// They see the newest, and nothing keeps the others.
+    /// They see the newest. Backups leave the others out.
     Newest,
     /// They see the newest. Backups keep the others, so that a client can resolve the conflict.
     Conflict,

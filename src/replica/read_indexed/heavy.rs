@@ -8,6 +8,7 @@ use crate::domain::object::paged_bytes_min;
 use crate::domain::update::{Content, KeyState, Update, evaluate_all};
 use crate::dynamo::message::operation::{OperationKind, Work};
 use crate::replica::Replica;
+use crate::runtime::offload::SLOW_COPY_BYTES;
 use crate::storage::commit::paged::deltas::IndexState;
 
 /// Changing this many members takes tens of milliseconds.
@@ -18,6 +19,9 @@ const READ_MEMBERS_MIN: usize = 65_536;
 
 /// A command with this many arguments is heavy whatever its key holds.
 const ARGUMENTS_MIN: usize = 131_072;
+
+/// A typical item of a Bloom filter touches this many members.
+const LOOKUPS_PER_ARGUMENT: usize = 8;
 
 /// Scanning this much JSON text takes tens of milliseconds.
 const SCANNED_BYTES_MIN: usize = 16 << 20;
@@ -32,6 +36,9 @@ impl Replica {
         if let OperationKind::Edit(edit) = kind
             && matches!(&edit.work, Work::Run(requests) if requests.iter().any(|one| one.arguments.len() >= ARGUMENTS_MIN))
         {
+            return true;
+        }
+        if kind.requests().iter().any(looks_up_many) {
             return true;
         }
         let paged_bytes = self.paged_bytes(key);
@@ -73,6 +80,14 @@ impl Replica {
             _ => false,
         }
     }
+}
+
+/// Whether a request has many items or a large chunk for a Bloom filter. That is heavy even if the filter is still empty.
+#[inline]
+fn looks_up_many(Request { needs, arguments, .. }: &Request) -> bool {
+    matches!(needs, AccessPattern::Lookups(_))
+        && (arguments.len() * LOOKUPS_PER_ARGUMENT >= CHANGED_MEMBERS_MIN
+            || arguments.last().is_some_and(|chunk| chunk.len() >= SLOW_COPY_BYTES))
 }
 
 /// Estimates how much JSON text an operation scans while it holds a lock. A small document is read without one.

@@ -25,9 +25,8 @@ const EXACT_SIZE: u32 = 1;
 const WIDE_HASHES: u32 = 4;
 const NON_SCALING: u32 = 8;
 
-/// The error for a filter that would exceed a limit.
-pub const TOO_LARGE: &str = "ERR a Bloom filter cannot exceed 134217728 bytes or 1024 layers; nothing was changed; \
-    use a lower capacity, a higher error rate or several keys";
+const TOO_LARGE: &str = "ERR a Bloom filter cannot exceed 134217728 bytes per layer, 536870912 bytes in total or 4096 layers \
+    when it is loaded; nothing was changed; spread its items over several keys";
 
 /// Why a filter cannot be loaded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

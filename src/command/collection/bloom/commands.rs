@@ -1,6 +1,6 @@
 //! The commands that create, fill and query a Bloom filter. Replies and errors match RedisBloom 2.8.
 
-use super::chunks::{TOO_LARGE, existing};
+use super::chunks::existing;
 use super::filter::{Filter, Full};
 use super::layer::{Item, Layer};
 use crate::command::arguments::double::double_or;
@@ -8,7 +8,19 @@ use crate::command::arguments::{has_option, integer_from, is, wrong_number_of_ar
 use crate::command::collection::{Call, Effect};
 use crate::domain::collection::Ordered;
 use crate::resp::reply::Reply;
+use crate::runtime::offload;
 use bytes::Bytes;
+
+/// The most bits that one command may test or set.
+const PROBES_MAX: u64 = 1 << 24;
+/// This many probes take some milliseconds.
+const SLOW_PROBES: u64 = 1 << 15;
+
+const TOO_MANY_ITEMS: &str = "ERR this command would test or set more than 16777216 bits of a Bloom filter; nothing was \
+    changed; send fewer items at a time";
+
+const TOO_LARGE: &str = "ERR a Bloom filter cannot exceed 134217728 bytes or 1024 layers; nothing was changed; \
+    use a lower capacity, a higher error rate or several keys";
 
 const AT_LIMIT: &str = "ERR this Bloom filter cannot grow beyond 134217728 bytes or 1024 layers; the item was not added; \
     add further items to another key";
@@ -83,17 +95,27 @@ fn add_one(call: &Call<'_>, filter: &mut Filter<'_>, item: &[u8]) -> Result<Repl
     })
 }
 
-/// Adds items until one fails, in which case its error ends the reply.
-fn add_all(call: &Call<'_>, mut filter: Filter<'_>, items: &[Bytes]) -> Result<Effect, Reply> {
-    let (mut replies, mut meter) = (Vec::with_capacity(items.len()), call.allowance.meter());
-    for item in items {
-        replies.push(add_one(call, &mut filter, item).unwrap_or_else(|error| error));
-        meter.add(filter.take_allocated())?;
-        if matches!(replies.last(), Some(Reply::Error(_))) {
-            break;
+/// Collects a reply for each item until one fails, in which case its error ends the array.
+fn for_each_item(
+    call: &Call<'_>,
+    mut filter: Filter<'_>,
+    items: &[Bytes],
+    reply_to: fn(&Call<'_>, &mut Filter<'_>, &[u8]) -> Result<Reply, Reply>,
+) -> Result<Effect, Reply> {
+    let expected = filter.probes_per_item().saturating_mul(items.len() as u64);
+    require(expected <= PROBES_MAX, TOO_MANY_ITEMS)?;
+    offload::run_if(expected >= SLOW_PROBES, move || -> Result<Effect, Reply> {
+        let (mut replies, mut meter) = (Vec::with_capacity(items.len()), call.allowance.meter());
+        for item in items {
+            replies.push(reply_to(call, &mut filter, item).unwrap_or_else(|error| error));
+            meter.add(filter.take_allocated())?;
+            require(filter.probes() <= PROBES_MAX, TOO_MANY_ITEMS)?;
+            if matches!(replies.last(), Some(Reply::Error(_))) {
+                break;
+            }
         }
-    }
-    Ok(Effect { reply: Reply::Array(replies), writes: filter.finish() })
+        Ok(Effect { reply: Reply::Array(replies), writes: filter.finish() })
+    })
 }
 
 /// `BF.ADD key item`
@@ -104,7 +126,7 @@ pub fn add(call: &Call<'_>, members: &dyn Ordered) -> Result<Effect, Reply> {
 
 /// `BF.MADD key item [item …]`
 pub fn madd(call: &Call<'_>, members: &dyn Ordered) -> Result<Effect, Reply> {
-    add_all(call, open_or_create(call, members, DEFAULTS)?, &call.arguments[2..])
+    for_each_item(call, open_or_create(call, members, DEFAULTS)?, &call.arguments[2..], add_one)
 }
 
 /// Whether a `BF.INSERT` creates a missing filter.
@@ -134,7 +156,7 @@ pub fn insert(call: &Call<'_>, members: &dyn Ordered) -> Result<Effect, Reply> {
     let options = if scales { options } else { Options { expansion: 0, ..options } };
     let filter =
         if insert_creates(call.arguments) { open_or_create(call, members, options) } else { existing(members) };
-    add_all(call, filter?, items)
+    for_each_item(call, filter?, items, add_one)
 }
 
 /// `BF.EXISTS key item`
@@ -144,10 +166,7 @@ pub fn exists(call: &Call<'_>, members: &dyn Ordered) -> Result<Effect, Reply> {
 
 /// `BF.MEXISTS key item [item …]`
 pub fn mexists(call: &Call<'_>, members: &dyn Ordered) -> Result<Effect, Reply> {
-    let filter = Filter::open(members);
-    Effect::reply(Reply::Array(
-        call.arguments[2..].iter().map(|item| Reply::Boolean(filter.contains(Item::of(item)))).collect(),
-    ))
+    for_each_item(call, Filter::open(members), &call.arguments[2..], |_, filter, item| Ok(Reply::Boolean(filter.contains(Item::of(item)))))
 }
 
 /// `BF.CARD key`

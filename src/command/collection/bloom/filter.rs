@@ -5,6 +5,7 @@ use crate::domain::collection::{Change, Kind, MEMBER_BYTES, Member, Ordered, Wri
 use crate::util::codec::integer::parse_integer;
 use bytes::Bytes;
 use smallvec::SmallVec;
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
@@ -28,6 +29,8 @@ pub struct Filter<'a> {
     blocks: BTreeMap<[u8; 8], Vec<u8>>,
     /// The memory of `blocks` that has not been [reported](Filter::take_allocated).
     allocated: usize,
+    /// The number of bits that were tested or set.
+    probes: Cell<u64>,
 }
 
 struct Written {
@@ -42,7 +45,7 @@ impl<'a> Filter<'a> {
     pub fn open(members: &'a dyn Ordered) -> Filter<'a> {
         let descriptions = members.members_at(0..members.rank(COUNTER));
         let layers = descriptions.filter_map(|member| Layer::described_by(&member.name)).collect();
-        Filter { members, layers, written: SmallVec::new(), blocks: BTreeMap::new(), allocated: 0 }
+        Filter { members, layers, written: SmallVec::new(), blocks: BTreeMap::new(), allocated: 0, probes: Cell::new(0) }
     }
 
     /// The size of all bitmaps.
@@ -66,6 +69,7 @@ impl<'a> Filter<'a> {
         self.layers.iter().rev().any(|layer| {
             let mut last: (usize, Option<Bytes>) = (usize::MAX, None);
             layer.positions(item).all(|(index, byte, mask)| {
+                self.probes.set(self.probes.get() + 1);
                 let name = layer.block_name(index);
                 let is_set = |block: &[u8]| block.get(byte).is_some_and(|byte| byte & mask != 0);
                 if let Some(block) = self.blocks.get(&name) {
@@ -77,6 +81,16 @@ impl<'a> Filter<'a> {
                 last.1.as_deref().is_some_and(is_set)
             })
         })
+    }
+
+    /// The number of bits that were tested or set so far.
+    pub fn probes(&self) -> u64 {
+        self.probes.get()
+    }
+
+    /// The number of bits that a typical item tests or sets. A layer without the item rejects it after about two.
+    pub fn probes_per_item(&self) -> u64 {
+        self.layers.last().map_or(0, |last| last.hashes) + 2 * self.layers.len() as u64
     }
 
     /// Appends a layer that has its ID.
@@ -97,6 +111,7 @@ impl<'a> Filter<'a> {
             self.push(layer, 0);
         }
         self.begin_write(layer).added += 1;
+        *self.probes.get_mut() += layer.hashes;
         for (index, byte, mask) in layer.positions(item) {
             self.block_mut(&layer, index)[byte] |= mask;
         }
