@@ -34,9 +34,9 @@ pub const DRAFT_BYTES_MAX: usize = BUDGETED_BYTES_MIN;
 /// The maximum size of a paged collection's changes, and of the members that a read may decode.
 const PAGED_BYTES_MAX: usize = 4 * DRAFT_BYTES_MAX;
 
-/// The most arguments of a command that edits a paged draft. The draft copies every page that it changes, which for a
-/// longer command takes more time than the round trip that it saves.
-const PAGED_ARGUMENTS_MAX: usize = 256;
+/// The most arguments that the commands of one edit to a paged draft may have together. The draft copies every page that
+/// it changes, which for a longer edit takes more time than the round trip that it saves.
+const PAGED_ARGUMENTS_MAX: usize = 128;
 
 /// The draft of one key.
 pub struct Draft {
@@ -278,7 +278,8 @@ impl Draft {
 
 fn is_bulk_edit(kind: &OperationKind) -> bool {
     let OperationKind::Edit(edit) = kind else { return false };
-    matches!(&edit.work, Work::Run(requests) if requests.iter().any(|one| one.arguments.len() > PAGED_ARGUMENTS_MAX))
+    let Work::Run(requests) = &edit.work else { return false };
+    requests.iter().map(|request| request.arguments.len()).sum::<usize>() > PAGED_ARGUMENTS_MAX
 }
 
 /// The outcome of a write that has left the draft unchanged.
