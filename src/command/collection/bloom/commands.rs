@@ -166,7 +166,9 @@ pub fn exists(call: &Call<'_>, members: &dyn Ordered) -> Result<Effect, Reply> {
 
 /// `BF.MEXISTS key item [item …]`
 pub fn mexists(call: &Call<'_>, members: &dyn Ordered) -> Result<Effect, Reply> {
-    for_each_item(call, Filter::open(members), &call.arguments[2..], |_, filter, item| Ok(Reply::Boolean(filter.contains(Item::of(item)))))
+    for_each_item(call, Filter::open(members), &call.arguments[2..], |_, filter, item| {
+        Ok(Reply::Boolean(filter.contains(Item::of(item))))
+    })
 }
 
 /// `BF.CARD key`

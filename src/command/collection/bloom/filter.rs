@@ -45,7 +45,14 @@ impl<'a> Filter<'a> {
     pub fn open(members: &'a dyn Ordered) -> Filter<'a> {
         let descriptions = members.members_at(0..members.rank(COUNTER));
         let layers = descriptions.filter_map(|member| Layer::described_by(&member.name)).collect();
-        Filter { members, layers, written: SmallVec::new(), blocks: BTreeMap::new(), allocated: 0, probes: Cell::new(0) }
+        Filter {
+            members,
+            layers,
+            written: SmallVec::new(),
+            blocks: BTreeMap::new(),
+            allocated: 0,
+            probes: Cell::new(0),
+        }
     }
 
     /// The size of all bitmaps.

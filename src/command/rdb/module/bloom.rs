@@ -21,7 +21,9 @@ const LARGE: Large = Large { bytes: bitmap_bytes, header: HEADER, sections, rebu
 fn problem(invalid: Invalid) -> Problem {
     match invalid {
         Invalid::Damaged => Problem::Damaged,
-        Invalid::TooLarge => Problem::Oversized("Bloom filter of more than 128 MiB per layer, 512 MiB in total or 4096 layers"),
+        Invalid::TooLarge => {
+            Problem::Oversized("Bloom filter of more than 128 MiB per layer, 512 MiB in total or 4096 layers")
+        }
         Invalid::NarrowHashes => Problem::Unsupported("Bloom filter with 32-bit hashes"),
     }
 }
