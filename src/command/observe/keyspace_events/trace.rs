@@ -227,7 +227,7 @@ fn left(names: &mut HashSet<Bytes>, writes: &[Write]) -> usize {
                 for change in changes {
                     match change {
                         Change::Put(member) | Change::PutExpiring(member, _) | Change::PutSibling(member, _) => {
-                            drop(names.insert(member.name.clone()))
+                            names.insert(member.name.clone());
                         }
                         Change::Expire(..) => {}
                         Change::Add(name, _) => drop(names.insert(name.clone())),
