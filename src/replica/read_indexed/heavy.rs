@@ -34,11 +34,11 @@ impl Replica {
     #[inline]
     pub fn is_heavy(&self, key: &StorageKey, kind: &OperationKind) -> bool {
         if let OperationKind::Edit(edit) = kind
-            && matches!(&edit.work, Work::Run(requests) if requests.iter().any(|one| one.arguments.len() >= ARGUMENTS_MIN))
+            && matches!(&edit.work, Work::Run(requests) if requests.iter().any(|one| one.arguments.len() >= ARGUMENTS_MIN || looks_up_many(one)))
         {
             return true;
         }
-        if kind.requests().iter().any(looks_up_many) {
+        if matches!(kind, OperationKind::Ask(request) if looks_up_many(request)) {
             return true;
         }
         let paged_bytes = self.paged_bytes(key);
