@@ -10,14 +10,15 @@ const INTERVAL_MS: u64 = 1_000;
 
 /// Draws a key, and a command that adds the item to it.
 pub fn draw(random: &mut StdRng, item: &str, elapsed_ms: u64) -> (String, String) {
-    let (key, capacity) = match random.random_range(0..4) {
-        0 => ("growing-filter".to_owned(), 2),
-        1 => ("large-filter".to_owned(), 20_000),
-        _ => (format!("filter{}", elapsed_ms / INTERVAL_MS), random.random_range(2..50)),
+    let (key, capacity, error_rate) = match random.random_range(0..4) {
+        0 => ("growing-filter".to_owned(), 2, 0.0001),
+        // Each hash function changes another block here, and the simulation's tiny chunks limit a link to about 30 kB/s.
+        1 => ("large-filter".to_owned(), 20_000, 0.25),
+        _ => (format!("filter{}", elapsed_ms / INTERVAL_MS), random.random_range(2..50), 0.0001),
     };
     let line = match key.starts_with("filter") && random.random_bool(0.5) {
         true => format!("BF.ADD {key} {item}"),
-        false => format!("BF.INSERT {key} CAPACITY {capacity} ERROR 0.0001 ITEMS {item}"),
+        false => format!("BF.INSERT {key} CAPACITY {capacity} ERROR {error_rate} ITEMS {item}"),
     };
     (key, line)
 }
