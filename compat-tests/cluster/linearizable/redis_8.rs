@@ -85,7 +85,7 @@ const IDEMPOTENT: &[&str] = &[
     "XADD $key NOMKSTREAM IDMP producer $member * field $value",
     "XADD $key NOMKSTREAM IDMP $member request * field $value",
     "XADD $key NOMKSTREAM IDMPAUTO producer * field $member",
-    "XIDMPRECORD $key producer $member 9999999999999-0",
+    "XIDMPRECORD $key $member request 9999999999999-0",
     "XCFGSET $key IDMP-MAXSIZE $digit",
 ];
 const IDEMPOTENT_FILL: &str = "XADD filled 9999999999999-0 field a; XCFGSET filled IDMP-DURATION 86400";
