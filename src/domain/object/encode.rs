@@ -19,7 +19,8 @@
 //!         u64   (flag 8) the writer's tag; default: the actor's node
 //!         list  (flag 32) increments of 32 bytes: node tag u64, epoch u64, HLC u64, sum i64
 //!         u64×2 (fourth bit) the HLC of the field's register, and its absolute Unix milliseconds; 0: no deadline
-//!         u8    (members) kind: 1 hash field, 2 set member, 3 sorted-set member, 4 list element, 5 stream record; then a piece, its name
+//!         u8    (members) kind: 1 hash field, 2 set member, 3 sorted-set member, 4 list element, 5 stream record,
+//!               6 JSON document, 7 part of a Bloom filter; then a piece, its name
 //!         piece (flag 1) the value; with flag 64: u64 file number, u64 offset in that file, u32 length, u32 CRC32 of
 //!               the value; with flag 128: u32 length; with both (an edited value in blob files): the fields of flag 64, a
 //!               list of the same fields for each diff in a blob, a piece with one more diff, and the u32 final length
