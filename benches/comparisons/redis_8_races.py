@@ -6,13 +6,15 @@ pipelining, because system calls dominate the cost of a single command.
 
 import json
 import random
+import time
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from .cpu_races import (
     FIELD_BYTES,
     HASHES,
     PIPELINE,
+    TURNS,
     Load,
     System,
     cpu_us,
@@ -27,7 +29,10 @@ HEAD = [
 ]
 DOCUMENTS = 1_000
 DOCUMENT_BYTES = 2_000
-FILTER_CAPACITY = 1_000_000
+# Kvrocks rewrites a whole filter for each new item, so a larger one would take it many minutes.
+FILTER_CAPACITY = 100_000
+# Dynamis writes the pages of a large collection once it has been idle for up to two seconds.
+WRITE_BACK_S = 2.2
 TEN_FIELDS = " ".join(f"field:{digit} {{value}}" for digit in range(10))
 
 
@@ -53,15 +58,18 @@ class Race:
         """Sends a command once for each value of `{key}`. `keys` gives the number of values for each server."""
         for system, count in zip(self.systems, keys, strict=True):
             self.load(system, "fill", PIPELINE, count, ["--command", command], FIELD_BYTES, count)
+        time.sleep(WRITE_BACK_S)
         wait_until_idle(self.systems)
 
-    def row(self, name: str, command: str, keys: Sequence[int]) -> str:
+    def row(self, name: str, command: str, keys: Sequence[int], writes_pages: bool = False) -> str:
         """Measures a command with random values of `{key}`, and returns its row of the table."""
 
         def cells(pipeline: int, requests: int) -> str:
             def send(system: System, turn: int, count: int) -> None:
                 more = ["--command", command, *seed(1000 * pipeline + turn)]
                 self.load(system, "set", pipeline, count, more, FIELD_BYTES, keys[self.systems.index(system)])
+                if writes_pages and turn == TURNS - 1 and system is self.systems[-1]:
+                    time.sleep(WRITE_BACK_S)
 
             theirs, ours = cpu_us(self.systems, name, send, requests)
             return f"{theirs:.1f} / {ours:.1f} | {ours / theirs:.2f}"
@@ -79,7 +87,9 @@ class Race:
         """Gives the first server a hash of a thousand fields, and the second a larger one. All have deadlines."""
         keys = [1_000, fields]
         self.fill("HSETEX hash EX 3600 FIELDS 1 field:{key} {score}", keys)
-        yield self.row(f"`HEXPIRE`, {fields:,} fields", "HEXPIRE hash 3600 FIELDS 1 field:{key}", keys)
+        # In a short run, the one write-back at its end would outweigh the commands.
+        longer = replace(self, requests=10 * self.requests)
+        yield longer.row(f"`HEXPIRE`, {fields:,} fields", "HEXPIRE hash 3600 FIELDS 1 field:{key}", keys, writes_pages=True)
         yield self.row(f"`HLEN`, {fields:,} fields", "HLEN hash", keys)
 
     def modules(self) -> Iterator[str]:
@@ -89,7 +99,7 @@ class Race:
         yield self.row("`JSON.GET`, one path in 2 kB", "JSON.GET order:{key} $.customer.visits", keys)
         yield self.row("`JSON.SET`, one path in 2 kB", "JSON.SET order:{key} $.customer.visits 1{score}", keys)
         self.fill(f"BF.RESERVE filter 0.01 {FILTER_CAPACITY}", [1, 1])
-        yield self.row("`BF.ADD`", "BF.ADD filter item:{key}", [FILTER_CAPACITY] * 2)
+        yield self.row("`BF.ADD`", "BF.ADD filter item:{key}", [FILTER_CAPACITY] * 2, writes_pages=True)
         # This row draws the same items as the one above, so the filter has to test all of their bits.
         yield self.row("`BF.EXISTS`", "BF.EXISTS filter item:{key}", [FILTER_CAPACITY] * 2)
 
