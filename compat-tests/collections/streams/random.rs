@@ -115,11 +115,20 @@ fn normalized(reply: &Value) -> Value {
                 }
                 _ => (name.clone(), normalized(value)),
             };
-            let mut fields: Vec<_> = fields.iter().map(field).collect();
+            let mut fields: Vec<_> = fields.iter().filter(|field| !is_unused(field)).map(field).collect();
             fields.sort_by_key(|(name, _)| name.text());
             Value::Map(fields)
         }
         other => other.clone(),
+    }
+}
+
+/// Whether a field that Redis 8 has added to `XINFO` has its initial value, so that Dynamis may omit it.
+fn is_unused((name, value): &(Value, Value)) -> bool {
+    match name.text().as_str() {
+        "idmp-duration" | "idmp-maxsize" => value.integer() == 100,
+        "pids-tracked" | "iids-tracked" | "iids-added" | "iids-duplicates" | "nacked-count" => value.integer() == 0,
+        _ => false,
     }
 }
 

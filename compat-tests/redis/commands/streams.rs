@@ -143,10 +143,9 @@ pub const GROUPS: &[Row] = &[
         r#"[["name", "g", "consumers", :0, "pending", :0, "last-delivered-id", "3-0", "entries-read", nil, "lag", :0]]"#,
     ),
     ("XINFO CONSUMERS s g", "[]"),
-    // The fields of Redis 8 follow these, which must keep their positions.
     (
         "XINFO STREAM s",
-        r#"["length", :2, "radix-tree-keys", :1, "radix-tree-nodes", :2, "last-generated-id", "3-0", "max-deleted-entry-id", "3-0", "entries-added", :3, "recorded-first-entry-id", "1-0", "groups", :1, "first-entry", ["1-0", ["a", "1"]], "last-entry", ["2-0", ["a", "2"]]…"#,
+        r#"["length", :2, "radix-tree-keys", :1, "radix-tree-nodes", :2, "last-generated-id", "3-0", "max-deleted-entry-id", "3-0", "entries-added", :3, "recorded-first-entry-id", "1-0", "groups", :1, "first-entry", ["1-0", ["a", "1"]], "last-entry", ["2-0", ["a", "2"]]]"#,
     ),
     ("XINFO STREAM s X", "-ERR unknown subcommand or wrong number of arguments for 'STREAM'. Try XINFO HELP."),
     ("XINFO STREAM none", "-ERR no such key"),

@@ -1,6 +1,7 @@
 //! `XINFO`, which describes a stream, its groups and their consumers.
 //!
-//! The fields that Redis 8 has added come last, so that the others keep their positions in a RESP2 reply.
+//! The fields that Redis 8 has added appear only if the stream uses their feature, because older libraries such as
+//! go-redis reject unknown fields. They come last, so that the others keep their positions in a RESP2 reply.
 
 use super::groups::{named, subcommand_syntax_error};
 use super::lag::Progress;
@@ -65,10 +66,13 @@ pub fn stream(call: &Call<'_>, stream: &mut Stream<'_>) -> Result<Reply, Reply> 
     Ok(map(fields))
 }
 
-fn idempotency(stream: &Stream<'_>, now_ms: u64) -> [Field; 6] {
-    let Idempotency { duration_s, max_size, added, duplicates } = Idempotency::of(stream);
+fn idempotency(stream: &Stream<'_>, now_ms: u64) -> Vec<Field> {
+    let state @ Idempotency { duration_s, max_size, added, duplicates } = Idempotency::of(stream);
     let (producers, ids) = producers::tracked(stream, now_ms);
-    [
+    if state == Idempotency::default() && producers == 0 {
+        return Vec::new();
+    }
+    vec![
         ("idmp-duration", Reply::Integer(duration_s as i64)),
         ("idmp-maxsize", Reply::Integer(max_size as i64)),
         ("pids-tracked", number(producers)),
@@ -101,7 +105,8 @@ fn full_group(stream: &mut Stream<'_>, name: &Bytes, group: Group, count: usize)
     fields.extend(position(stream, group));
     fields.extend(full_pending(stream, name, None, count)?);
     fields.push(("consumers", Reply::Array(consumers)));
-    fields.push(("nacked-count", number(stream.released_ranks(name).len())));
+    let released = stream.released_ranks(name).len();
+    fields.extend((released > 0).then(|| ("nacked-count", number(released))));
     Ok(map(fields))
 }
 
