@@ -114,7 +114,7 @@ impl Command {
     /// The transaction that a request needs outside `MULTI`. Without one, a write runs at its key's first home.
     #[inline]
     pub fn transaction_kind(&self, arguments: &[Bytes], is_single_node: impl Fn() -> bool) -> Option<TransactionKind> {
-        if (arguments.len() < 3 && self.conditional.is_none())
+        if (arguments.len() < 3 && self.conditional.is_none() && !self.needs_majority())
             || !self.is(flag::WRITE | flag::READONLY)
             || matches!(self.group, Group::Scripting | Group::Dynamis)
             || !self.takes(arguments.len())
