@@ -122,7 +122,7 @@ fn expiry_publishes_each_event_once() {
         client.done(&format!("HSET h{size} {}", pairs("f", size)));
         client.done(&format!("HPEXPIRE h{size} 300 FIELDS 1 f0"));
         expect("hexpired");
-        client.done(&format!("HSETEX h{size} PX 300 FIELDS {size} {}", pairs("f", size)));
+        client.done(&format!("HSETEX h{size} PX 2000 FIELDS {size} {}", pairs("f", size)));
         expect("hexpired");
         expect("del");
     }
