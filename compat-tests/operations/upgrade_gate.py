@@ -54,6 +54,7 @@ def verify_closed(upgraded: Node, outdated: Node) -> None:
     assert_refused(client, "DYN.SET", KEYS[0], "{}", "CONTEXT", "json.0")
     assert client("EXISTS", *KEYS) == 0
     assert "7.2.4" in client("HELLO") and "redis_version:7.2.4" in client("INFO", "server")
+    assert client("MODULE", "LIST") == []
     for words in requests(OLD_REQUESTS):
         client(*words)
 

@@ -7,7 +7,11 @@ use crate::resp::reply::Reply;
 use bytes::Bytes;
 
 /// `MODULE LIST`
-pub fn list(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
+pub fn list(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
+    // Libraries that detect a module would switch to commands that are refused until the upgrade ends.
+    if context.server.coordinator.membership().node_awaiting_upgrade().is_some() {
+        return done(Reply::Array(Vec::new()));
+    }
     let modules = MODULES.iter().map(|(_, name, version)| {
         Reply::Map(vec![
             (Reply::text("name"), Reply::text(*name)),
