@@ -28,7 +28,7 @@
 //! - Between 1 and 16 batches that write more than 64 KiB run at a time, and the others wait for them.
 //! - A writer waits for capacity in the store's queue until the store fails, and in a link's queue until the link
 //!   closes or its peer is marked as unreachable. It waits 1 s for a timestamp within the clock lease.
-//! - A request for a key that a transaction holds gets `BUSY` after 5 s plus 50 round trips.
+//! - A request for a key that a transaction holds gets `BUSY` after at most 5 s plus 50 round trips.
 //! - A node that holds a lock or a vote asks the executor after 400 ms of silence, or 100 ms if it is down. It recovers
 //!   the group unless that is still running, which needs a majority of the home nodes.
 //! - A forwarded transaction gets `NOQUORUM` once its executor has reported no progress for `request-timeout-ms`. The

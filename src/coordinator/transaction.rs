@@ -84,6 +84,8 @@ pub struct TransactionOptions {
     pub writes: bool,
     /// Which other transactions may join the same group.
     pub sharing: Sharing,
+    /// The start of the first attempt, with which a transaction that starts again keeps its place in a cluster's queue.
+    pub first_attempt: Option<Instant>,
     /// The client's memory account.
     pub holder: Arc<Holder>,
 }
@@ -106,6 +108,13 @@ impl Transaction {
         match &mut *self.open.state.lock().await {
             State::Member(turn, _) => turn.group().is_shared,
             _ => false,
+        }
+    }
+
+    /// Ends the transaction's group after this turn. The members that have not run return to the queue.
+    pub async fn close_group(&self) {
+        if let State::Member(turn, _) = &mut *self.open.state.lock().await {
+            turn.group().is_closed = true;
         }
     }
 
@@ -243,7 +252,7 @@ impl Coordinator {
         }
         let declared = self
             .locks
-            .acquire(Owner::Transaction, options.keys.iter().map(StorageKey::token).collect(), self.lock_wait_max())
+            .acquire(Owner::Transaction, options.keys.iter().map(StorageKey::token).collect(), self.queue_wait_max())
             .await?;
         // The order matters: a ring change waits only for the epochs that were entered before it.
         let epoch = self.replica.in_flight.enter();
@@ -253,7 +262,7 @@ impl Coordinator {
 
     async fn join_cluster_group(
         self: &Arc<Self>,
-        TransactionOptions { keys, kind, quorums, writes, mut sharing, .. }: TransactionOptions,
+        TransactionOptions { keys, kind, quorums, writes, mut sharing, first_attempt, .. }: TransactionOptions,
     ) -> Result<Option<(State, Mode)>, Failure> {
         if offload::is_large(keys.len(), 0) {
             sharing = Sharing::Never;
@@ -295,7 +304,7 @@ impl Coordinator {
             mode(kind, facts)
         };
         let chosen = match choose(no_majority, can_lock, false) {
-            chosen @ (Mode::Isolated | Mode::InPlace) => match self.take_turn(keys, sharing).await {
+            chosen @ (Mode::Isolated | Mode::InPlace) => match self.take_turn(keys, sharing, first_attempt).await {
                 Ok(turn) => return Ok(Some((State::Member(turn, Vec::new()), chosen))),
                 Err(NotLocked::TooFew(failure @ Failure::NoReplicas { .. }, has_lost_data)) => {
                     choose(Some(failure), false, has_lost_data)
@@ -327,6 +336,7 @@ impl Coordinator {
             quorums: operations.first().map_or((None, None), |first| (first.r, first.w)),
             writes: operations.iter().any(|operation| !operation.kind.is_read()),
             sharing: Sharing::SameKeys,
+            first_attempt: None,
             holder: asker.read_budget.map_or_else(|| self.memory.holder(Lane::Client), |budget| budget.holder.clone()),
         };
         let (acks, count) = (Arc::new(AckLog::default()), operations.len());

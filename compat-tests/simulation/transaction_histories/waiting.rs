@@ -125,11 +125,9 @@ fn latency_is_back_to_normal_within_five_seconds_after_an_overload() {
             });
         }
         script.until("the overload", |_| is_overloaded.get())?;
-        // The overload lasts until the queued requests have run or timed out. Each client holds a reference until then.
-        let queued_ms = script.node(0).ok_or("n0 is down")?.lock_wait_max().as_millis() as u64;
-        let is_drained = script.run.wait(queued_ms + 1_000, |_| Rc::strong_count(&is_overloaded) == 1)?;
-        assert!(is_drained, "a request has outlasted the longest wait for a lock");
-        script.pass(1_000)?;
+        script.pass(5_000)?;
+        // Each client holds a reference until it has its last reply.
+        assert_eq!(Rc::strong_count(&is_overloaded), 1, "requests are still queued");
         for node in 0..5 {
             for command in COMMANDS {
                 let reply = script.run.attempt(node, command, NORMAL_MS)?;

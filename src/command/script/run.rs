@@ -113,7 +113,7 @@ impl Supervisor<'_> {
     pub async fn run_together(self) -> Vec<Reply> {
         let keys = self.declared_keys();
         let sharing = sharing_for(&keys);
-        let Ok((transaction, open)) = self.begin(keys, TransactionKind::OptimisticScripts, sharing).await else {
+        let Ok((transaction, open)) = self.begin(keys, TransactionKind::OptimisticScripts, sharing, None).await else {
             return Vec::new();
         };
         let Ok(replies) = self.run_once(&open, SHORT).await else {
@@ -132,7 +132,7 @@ impl Supervisor<'_> {
     /// of the commit.
     pub async fn run_without_waiting(self) -> Option<(Vec<Reply>, Option<usize>)> {
         let (transaction, open) =
-            poll_once(self.begin(self.declared_keys(), TransactionKind::Script, Sharing::Never))?.ok()?;
+            poll_once(self.begin(self.declared_keys(), TransactionKind::Script, Sharing::Never, None))?.ok()?;
         let replies = self.run_inline(&open, SHORT).await?;
         Some(match transaction.commit().await.await {
             Ok(replicas) => (replies, replicas),
@@ -185,6 +185,7 @@ impl Supervisor<'_> {
         keys: Vec<StorageKey>,
         kind: TransactionKind,
         sharing: Sharing,
+        first_attempt: Option<Instant>,
     ) -> Result<(Transaction, Arc<Open>), Reply> {
         let Session { acks, r, w, .. } = self.session;
         let options = TransactionOptions {
@@ -193,6 +194,7 @@ impl Supervisor<'_> {
             quorums: (*r, *w),
             writes: true,
             sharing,
+            first_attempt,
             holder: self.session.read_budget.holder.clone(),
         };
         let transaction = self.server.coordinator.begin(acks, options).await.map_err(failure::reply)?;
@@ -206,9 +208,10 @@ impl Supervisor<'_> {
         let mut kind =
             if coordinator.is_single_node() { TransactionKind::Script } else { TransactionKind::OptimisticScripts };
         let (mut growth, mut failures) = (Growth::Gradual, 0);
-        let mut deadline = Instant::now() + coordinator.lock_wait_max();
+        let first_attempt = Instant::now();
+        let mut deadline = first_attempt + coordinator.lock_wait_max();
         loop {
-            let (transaction, open) = self.begin(keys.clone(), kind, sharing).await?;
+            let (transaction, open) = self.begin(keys.clone(), kind, sharing, Some(first_attempt)).await?;
             let (is_optimistic, started) = (kind == TransactionKind::OptimisticScripts, Instant::now());
             let must_be_short = !coordinator.is_single_node() && transaction.shares_group().await;
             let ran = self.run_once(&open, Attempt { must_be_short, growth, ..SHORT }).await;
@@ -221,6 +224,8 @@ impl Supervisor<'_> {
                     Err(failed) => return Err(failure::reply(failed)),
                 },
                 Err(Interrupted::TooLong) => {
+                    // The later members may be just as long, and would all have their first attempt before any finished.
+                    transaction.close_group().await;
                     transaction.discard().await;
                     sharing = Sharing::Never;
                     None

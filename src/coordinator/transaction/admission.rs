@@ -22,6 +22,9 @@ use tokio::time::{Instant, timeout};
 /// The longest wait for a lock on a network without delay.
 const WAIT_MAX: Duration = Duration::from_secs(5);
 
+/// The longest that a transaction queues. A backlog of transactions therefore drains within five seconds.
+const QUEUE_WAIT_MAX: Duration = Duration::from_millis(4500);
+
 /// How often a waiting command checks whether the transactions before it can still be decided.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -32,6 +35,11 @@ impl Coordinator {
     /// The longest wait for a lock. Each transaction in the queue needs several round trips.
     pub fn lock_wait_max(&self) -> Duration {
         WAIT_MAX + 50 * self.membership.round_trip()
+    }
+
+    /// The longest wait of a transaction for its keys. Only a very slow network extends it.
+    pub(super) fn queue_wait_max(&self) -> Duration {
+        QUEUE_WAIT_MAX.max(50 * self.membership.round_trip())
     }
 
     /// Waits until a batch may use its keys.

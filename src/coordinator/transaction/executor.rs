@@ -35,6 +35,8 @@ impl Executor {
 
 pub(super) struct Member {
     pub(super) keys: Vec<StorageKey>,
+    /// The start of the transaction's first attempt, by which the queue is ordered.
+    pub(super) arrived: Instant,
     pub(super) turn: oneshot::Sender<Result<GroupTurn, NotLocked>>,
 }
 

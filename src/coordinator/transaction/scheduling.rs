@@ -48,11 +48,13 @@ impl Coordinator {
         self: &Arc<Self>,
         keys: Vec<StorageKey>,
         sharing: Sharing,
+        first_attempt: Option<Instant>,
     ) -> Result<GroupTurn, NotLocked> {
         let (turn, taken) = oneshot::channel();
-        let wait = self.lock_wait_max() + 3 * TIME_PER_KEY * keys.len() as u32;
+        let wait = self.queue_wait_max() + 3 * TIME_PER_KEY * keys.len() as u32;
         let tokens = keys.iter().map(StorageKey::token).collect();
-        self.executor.queue.lock().waiting.push_back(Waiting { keys: tokens, sharing, member: Member { keys, turn } });
+        let member = Member { keys, arrived: first_attempt.unwrap_or_else(Instant::now), turn };
+        self.executor.queue.lock().waiting.push_back(Waiting { keys: tokens, sharing, member });
         if !self.executor.is_scheduled.swap(true, SeqCst) {
             let coordinator = self.clone();
             spawn(async move {
@@ -98,6 +100,7 @@ impl Coordinator {
         let groups = {
             let mut queue = self.executor.queue.lock();
             queue.waiting.retain(|waiting| !waiting.member.turn.is_closed());
+            queue.waiting.make_contiguous().sort_by_key(|waiting| waiting.member.arrived);
             let groups = queue.start();
             if !groups.is_empty() {
                 *self.executor.last_start.lock() = Some((Instant::now(), false));

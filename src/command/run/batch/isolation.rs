@@ -114,6 +114,7 @@ pub fn options(
         quorums: (session.r, session.w),
         writes: writes || has_script,
         sharing,
+        first_attempt: None,
         holder: session.read_budget.holder.clone(),
     })
 }
