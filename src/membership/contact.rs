@@ -113,7 +113,7 @@ impl Membership {
             let count = if asks_all { links.len() } else { HEARTBEATS_PER_TICK.min(links.len()) };
             for _ in 0..count {
                 turn = (turn + 1) % links.len();
-                links[turn].1.call(Control::Ping.encode(), HEARTBEAT_TIME_MAX, Box::new(drop));
+                links[turn].1.call(Control::Ping.encode_probe(), HEARTBEAT_TIME_MAX, Box::new(drop));
             }
             self.publish_cut_off(view.is_cut_off());
         }
@@ -148,7 +148,7 @@ impl Membership {
         for (at, node) in view.nodes.iter().enumerate().filter(|(_, node)| node.responds() && node.is_reachable()) {
             let (Some(link), sender) = (&node.link, sender.clone()) else { continue };
             let done = move |response: Result<_, _>| _ = sender.send((at, response.is_ok()));
-            link.call(Control::Ping.encode(), self.silence_max(), Box::new(done));
+            link.call(Control::Ping.encode_probe(), self.silence_max(), Box::new(done));
         }
         drop(sender);
         let mut responded: Vec<bool> = (0..view.nodes.len()).map(|at| at == view.me).collect();

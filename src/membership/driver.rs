@@ -272,7 +272,7 @@ impl Driver {
             match effect {
                 Effect::SendTo(id, packet) => {
                     if let Some(peer) = self.peers.get(&id) {
-                        peer.link.tell(Control::Swim(packet).encode());
+                        peer.link.tell(Control::Swim(packet).encode_probe());
                     }
                 }
                 Effect::Timer(after, token) => {

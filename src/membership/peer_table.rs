@@ -90,7 +90,7 @@ impl PeerTable {
         for peer in self.all.values().filter(|peer| peer.health.wants_ping()) {
             let health = peer.health.clone();
             let done = Box::new(move |outcome: Result<_, _>| health.pinged(outcome.is_ok()));
-            peer.link.call(Control::Ping.encode(), PING_TIMEOUT + 2 * peer.link.round_trip(), done);
+            peer.link.call(Control::Ping.encode_probe(), PING_TIMEOUT + 2 * peer.link.round_trip(), done);
         }
     }
 

@@ -15,6 +15,7 @@ use crate::domain::causality::{Hlc, NodeId, NodeTag};
 use crate::dynamo::message::change::{ChangeReport, VoteRequest, VoteResponse};
 use crate::dynamo::message::data_plane::CONTROL;
 use crate::dynamo::message::stability::Report;
+use crate::util::codec::body::Body;
 use crate::util::codec::patch::{self, Piece};
 use serde::{Deserialize, Serialize};
 
@@ -303,6 +304,11 @@ pub enum ControlError {
 }
 
 impl Control {
+    /// Encodes a liveness probe. It overtakes large frames, which may wait for memory on a healthy node.
+    pub fn encode_probe(&self) -> Body {
+        Body::from(self.encode()).unordered()
+    }
+
     /// Encodes the message in the layout that the module describes.
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = vec![CONTROL, VERSION];
