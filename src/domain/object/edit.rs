@@ -227,7 +227,7 @@ impl<V: Value> Session<'_, '_, V> {
         // The new members must not inherit an expiry from the old contents.
         let passed = self.object.siblings.iter().filter_map(|sibling| sibling.expiry.1).chain(self.object.lifetime.1);
         let passed = passed.filter(|at| *at <= self.editor.now_ms).max().map(Hlc::from_ms).unwrap_or_default();
-        let is_new = self.object.is_empty() && expiry.is_none();
+        let is_new = self.object.is_empty() && self.object.lifetime == Register::default() && expiry.is_none();
         let highest = self.object.highest().max(passed);
         self.object.siblings.clear();
         self.register = match expiry {

@@ -22,7 +22,7 @@ use crate::domain::object::patch::{is_worth_patching, patched_bytes_min};
 use crate::domain::object::record::Record;
 use crate::domain::object::summary::Summary;
 use crate::domain::object::value::Held;
-use crate::domain::object::{Object, Sibling, paged_bytes_min};
+use crate::domain::object::{Object, Register, Sibling, paged_bytes_min};
 use crate::domain::policy::Conflict;
 use crate::domain::update::Evaluated;
 use crate::dynamo::message::operation::{self, Edit, EditResult, Failure, NewExpiry, Work};
@@ -83,6 +83,9 @@ struct RecordEdit<'a> {
     object: Object<Held>,
     actor: Actor,
     now_ms: u64,
+    /// A new collection supersedes the expiries up to this timestamp. This node may have garbage-collected the key's
+    /// previous contents, while another replica still has them and their expiry.
+    collected_up_to: Hlc,
     doubtful: &'a dyn Fn(&Sibling<Held>) -> bool,
     /// The first timestamp that the edit has used.
     first: Option<Hlc>,
@@ -198,6 +201,8 @@ impl Replica {
             object,
             actor,
             now_ms,
+            // Any other node may lack a live collection, whose expiry must stay.
+            collected_up_to: if doubts.is_none() { self.gc_watermark() } else { Hlc(0) },
             doubtful: &doubtful,
             first: None,
             is_changed: false,
@@ -355,7 +360,15 @@ impl RecordEdit<'_> {
             timestamp: &mut timestamp,
             doubtful: self.doubtful,
         };
-        let full = match change(&mut self.object, &mut editor) {
+        let is_new = self.object.siblings.is_empty() && self.object.lifetime == Register::default();
+        if is_new {
+            self.object.lifetime.0 = self.collected_up_to;
+        }
+        let changed = change(&mut self.object, &mut editor);
+        if is_new && !self.object.has_members() {
+            self.object.lifetime = Register::default();
+        }
+        let full = match changed {
             Err(NotEdited::ClockSpent) => return Err(Failure::ClockSpent),
             Err(NotEdited::PositionFull) => Full::Position,
             Ok(edited) => {
