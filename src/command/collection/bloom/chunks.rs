@@ -12,6 +12,7 @@ use super::layer::{BYTES_MAX, LAYERS_MAX, Layer, MERGED_FACTOR, bits_per_item};
 use crate::command::arguments::integer_from;
 use crate::command::collection::{Call, Effect};
 use crate::domain::collection::Ordered;
+use crate::replica::write::edit::COLLECTION_BYTES_MAX;
 use crate::resp::reply::Reply;
 use bytes::{Buf, BufMut, Bytes};
 use xxhash_rust::xxh3::xxh3_64;
@@ -20,13 +21,16 @@ const CHUNK_BYTES: usize = 256 << 10;
 const HEADER_BYTES: usize = 20;
 const LAYER_BYTES: usize = 53;
 
+/// A lower bound on what a stored block takes besides its bits.
+const BLOCK_OVERHEAD_BYTES: usize = 22;
+
 /// RedisBloom's options.
 const EXACT_SIZE: u32 = 1;
 const WIDE_HASHES: u32 = 4;
 const NON_SCALING: u32 = 8;
 
-const TOO_LARGE: &str = "ERR a Bloom filter cannot exceed 134217728 bytes per layer, 536870912 bytes in total or 4096 layers \
-    when it is loaded; nothing was changed; spread its items over several keys";
+const TOO_LARGE: &str = "ERR a Bloom filter cannot exceed 134217728 bytes per layer, 536870912 bytes in total, \
+    268435456 bytes in use or 4096 layers when it is loaded; nothing was changed; spread its items over several keys";
 
 /// Why a filter cannot be loaded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -110,14 +114,24 @@ pub fn load_header(filter: &mut Filter<'_>, header: &[u8]) -> Result<(), Invalid
         return Err(Invalid::Damaged);
     }
     let mut loader = Loader::new(count, start.get_u32_le().into(), start.get_u32_le().into())?;
+    let mut stored_bytes = 0;
     for mut fields in layers.chunks(LAYER_BYTES) {
         let (bytes, bits, items) = (fields.get_u64_le() as usize, fields.get_u64_le(), fields.get_u64_le());
         let (error, _bits_per_item) = (fields.get_f64_le(), fields.get_f64_le());
         let (hashes, capacity) = (u64::from(fields.get_u32_le()), fields.get_u64_le());
         let layer = Layer { id: 0, capacity, error, bits, bytes, hashes, expansion: 0 };
         filter.push(loader.admit(layer, fields.get_u8().into(), items)?, items);
+        stored_bytes += expected_bytes(&layer, items);
     }
-    Ok(())
+    // Refusing a later chunk would leave a filter that misses items.
+    if stored_bytes > COLLECTION_BYTES_MAX { Err(Invalid::TooLarge) } else { Ok(()) }
+}
+
+/// The expected stored size of a layer with this many items. Empty blocks take no space.
+fn expected_bytes(layer: &Layer, items: u64) -> usize {
+    let blocks = layer.bytes.div_ceil(layer.block_bytes());
+    let used_share = 1.0 - (-(items as f64) * layer.hashes as f64 / blocks as f64).exp();
+    (used_share * (layer.bytes + blocks * BLOCK_OVERHEAD_BYTES) as f64) as usize
 }
 
 /// The layer and the offset in it at which the chunk after this cursor starts.
