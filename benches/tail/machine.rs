@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-/// Describes the cores, processor, kernel, date and load average in sentences.
+/// Describes the cores, processor, kernel, date and load average.
 pub fn about() -> String {
     let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
     let cores = std::thread::available_parallelism().map_or(0, usize::from);
@@ -12,8 +12,7 @@ pub fn about() -> String {
     let kernel = read("/proc/sys/kernel/osrelease");
     let busy = read("/proc/loadavg");
     format!(
-        "{cores} cores of {}, Linux {}, {}. The servers and the load generator share these cores. The machine was not \
-         isolated from other work (load average at the start: {}).",
+        "{cores} cores of {}, Linux {}, {}, load average {}.",
         processor.unwrap_or(std::env::consts::ARCH),
         kernel.trim(),
         output_of("date", &["+%F"]),

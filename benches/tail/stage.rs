@@ -199,16 +199,23 @@ impl Stage {
         Ok(())
     }
 
+    fn has_stepped_back(&self) -> bool {
+        info::text(&self.cluster, VICTIM, "first_home_stepped_back").is_some_and(|flag| flag == "1")
+    }
+
     /// Repeats `step` during two phases: while the slow node may still be a first home, and afterwards.
     fn slow_node(&mut self, state: &str, step: fn(&mut Stage)) {
+        // The node may still be without its role because of an earlier phase.
+        let deadline = self.now() + self.seconds(60.0);
+        while self.has_stepped_back() && self.now() < deadline {
+            self.look_for_tables();
+        }
         let (since, mut stepped_back) = (self.now(), None);
         for (part, duration) in [("the first 10 s", STEP_BACK_TIME), ("afterwards", self.seconds(10.0))] {
             let begun = self.begin(&format!("the third node is {state}: {part}"));
             while self.now() < begun + duration {
                 step(self);
-                if stepped_back.is_none()
-                    && info::text(&self.cluster, VICTIM, "first_home_stepped_back").is_some_and(|flag| flag == "1")
-                {
+                if stepped_back.is_none() && self.has_stepped_back() {
                     stepped_back = Some(self.now() - since);
                     self.mark("steps back");
                 }

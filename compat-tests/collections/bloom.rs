@@ -188,3 +188,18 @@ fn no_item_is_missing_after_both_sides_of_a_partition_have_filled_grown_and_crea
         }
     }
 }
+
+#[test]
+fn the_header_of_a_filter_that_cannot_be_stored_is_refused() {
+    let cluster = Cluster::single(&[]);
+    let mut connection = cluster.connect(0);
+    connection.done("BF.RESERVE model 0.01 97000000");
+    let model = bytes(&connection.done("BF.SCANDUMP model 0").items()[1]);
+    for (items, is_accepted) in [(97_000_000u64, false), (10, true)] {
+        let layer = [&model[20..36], &items.to_le_bytes(), &model[44..]].concat();
+        let header = [&model[..8], &3u32.to_le_bytes(), &model[12..20], &layer.repeat(3)].concat();
+        let reply = connection.ask(&[&b"BF.LOADCHUNK"[..], b"f", b"1", &header]);
+        assert_eq!(!reply.is_error(), is_accepted, "{reply}");
+        assert_eq!(connection.done("EXISTS f").integer(), i64::from(is_accepted));
+    }
+}

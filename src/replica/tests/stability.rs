@@ -3,18 +3,21 @@
 
 use super::{key, put, replica, replica_over, value, values};
 use crate::domain::causality::{Actor, Dot, Hlc, NodeTag};
+use crate::domain::collection;
 use crate::domain::key::{Slots, StorageKey};
 use crate::domain::object::gc::GcBounds;
+use crate::domain::object::test_support::{self, Home};
 use crate::domain::object::{Object, Sibling};
 use crate::domain::policy::{Conflict, Policy};
 use crate::dynamo::merkle::tree::Run;
 use crate::dynamo::message::data::{Refusal, Request, Response};
-use crate::dynamo::message::operation::{Basis, Put};
+use crate::dynamo::message::operation::{Basis, Edit, Put, Work};
 use crate::replica::Replica;
 use crate::replica::clock::wall_ms;
 use crate::replica::gc::candidates::Reaped;
 use crate::replica::serve::{OldCopy, Terms};
 use crate::replica::write::NotStored;
+use crate::replica::write::edit::Change;
 use crate::storage::commit::batch::Batch;
 use crate::storage::engine::{Engine, Keyspace, Write};
 use crate::storage::memory::MemoryEngine;
@@ -358,4 +361,36 @@ fn a_dropped_stable_sibling_does_not_return_after_a_crash() {
     assert_eq!(replica.forget_stable(vec![key()], WATERMARK, &|_, _| true).unwrap(), 1);
     engine.crash(0);
     assert!(!is_stored(&replica_over(engine, Hlc(0))), "the removal must be durable");
+}
+
+/// Sets a hash field on a replica that lacks the key, and returns its copy.
+fn create_hash(replica: &Arc<Replica>, home: Option<NodeTag>) -> Object {
+    let work = Work::Write { writes: vec![test_support::put("new", "v")], expiry: None, if_absent: false };
+    let change = Change { edit: &Edit { work, seen: None, is_atomic: false }, reading: Default::default() };
+    let mut batch = Batch::new();
+    replica.edit(&mut batch, &key(), change, Conflict::Siblings, home, wall_ms()).unwrap();
+    replica.submit(batch, false, |result| assert!(result.is_ok()));
+    replica.read(&key()).unwrap()
+}
+
+#[test]
+fn a_new_collection_does_not_inherit_an_expiry_that_another_replica_has_yet_to_collect() {
+    let (mut other, expiry, gc_watermark) = (Home::new(2), Some(wall_ms() + 3_600_000), Hlc::from_ms(10_000));
+    other.edit(&[], &test_support::put("old", "v"), 1);
+    other.expire(expiry, 2);
+
+    // A fallback node cannot know that the collection is gone.
+    let fallback = replica();
+    fallback.raise_gc_watermark(gc_watermark);
+    assert_eq!(other.object.merged(create_hash(&fallback, Some(HOME)), Conflict::Siblings).expiry(wall_ms()), expiry);
+
+    let expire_field = collection::Change::Expire("old".into(), Some(10));
+    other.edit(&[], &collection::Write::Change(collection::Kind::Hash, vec![expire_field]), 3);
+    let home = replica();
+    merge(&home, &other.object, Hlc(1), None).unwrap();
+    home.raise_gc_watermark(gc_watermark);
+    reap(&home, gc_watermark, true);
+    assert!(!is_stored(&home));
+    other.take(&create_hash(&home, None), wall_ms());
+    assert_eq!((other.fields(wall_ms()), other.object.expiry(wall_ms())), (vec!["new".to_owned()], None));
 }
