@@ -39,7 +39,7 @@ pub enum FreedMemory {
 /// Below this memory limit, the freed memory that the allocator keeps could push a busy node over the limit.
 const KEEPS_FREED_MEMORY_FROM_BYTES: u64 = 1 << 30;
 
-/// Runs the program. `leave_memory` is called by a thread that is about to stand by, so that others can reuse its
+/// Runs the program. `leave_memory` is called by a thread that is about to go idle, so that others can reuse its
 /// memory. `set_freed_memory` changes the allocator's policy.
 pub fn run(leave_memory: fn(), set_freed_memory: fn(FreedMemory)) -> ExitCode {
     if let Some(status) = cli::run(&std::env::args_os().collect::<Vec<_>>()) {
@@ -66,6 +66,7 @@ pub fn run(leave_memory: fn(), set_freed_memory: fn(FreedMemory)) -> ExitCode {
     choose_page_size(sizes);
     if sizes.allowed_bytes < KEEPS_FREED_MEMORY_FROM_BYTES {
         set_freed_memory(FreedMemory::Return);
+        crate::runtime::heap::set_release(leave_memory);
     }
     let log = logging::start(loaded.config.loglevel, loaded.config.log_format);
     if let Err(error) = replace_redis(&mut loaded) {

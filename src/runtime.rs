@@ -1,5 +1,6 @@
 //! The process and its resources: clocks, randomness, sockets, TLS, the memory budget and the background throttle.
 
+pub mod heap;
 pub mod env;
 pub mod offload;
 pub mod tls;

@@ -42,7 +42,11 @@ pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'stat
             work()
         });
     }
-    tokio::task::spawn_blocking(work)
+    tokio::task::spawn_blocking(|| {
+        let result = work();
+        crate::runtime::heap::release();
+        result
+    })
 }
 
 /// The wall clock, in Unix milliseconds.

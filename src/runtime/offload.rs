@@ -5,6 +5,7 @@
 //! microseconds, so it is only for work that [is large](is_large).
 
 use crate::runtime::env::yield_to_ready;
+use crate::runtime::heap;
 use std::cell::Cell;
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -42,7 +43,10 @@ pub fn run_if<T>(is_large: bool, work: impl FnOnce() -> T) -> T {
 
 fn run(work: &mut dyn FnMut()) {
     match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
-        Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
+        Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(|| {
+            work();
+            heap::release();
+        }),
         _ => work(),
     }
 }
