@@ -258,10 +258,9 @@ fn anti_entropy_overlaps_its_round_trips_on_a_long_link() {
 fn nodes_that_send_each_other_large_values_slowly_are_not_marked_as_down() {
     check(|| {
         let mut run = cluster(3, 10)?;
-        let value = "v".repeat(300_000);
         for at in 0..3 {
             let key = (0..).map(|number| format!("k{number}")).find(|key| run.preference_list(key)[0] == at);
-            run.send(at, &["SET", &key.expect("a key"), &value]);
+            run.send(at, &["SETRANGE", &key.expect("a key"), "2000000", "v"]);
         }
         run.pass(8_000)?;
         assert_eq!([0, 1, 2].map(|at| node(&run, at).membership().stats().downs), [0; 3]);
