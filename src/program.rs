@@ -8,6 +8,7 @@ use crate::node::logging::LogHandle;
 use crate::node::threads::Threads;
 use crate::node::{Node, StartError, dev_cluster, hidden_flags, logging, notify};
 use crate::runtime::env::spawn;
+use crate::runtime::heap;
 use crate::runtime::memory_budget::sizes::Sizes;
 use std::ffi::OsString;
 use std::io::Write;
@@ -66,7 +67,7 @@ pub fn run(leave_memory: fn(), set_freed_memory: fn(FreedMemory)) -> ExitCode {
     choose_page_size(sizes);
     if sizes.allowed_bytes < KEEPS_FREED_MEMORY_FROM_BYTES {
         set_freed_memory(FreedMemory::Return);
-        crate::runtime::heap::set_release(leave_memory);
+        heap::set_release(leave_memory);
     }
     let log = logging::start(loaded.config.loglevel, loaded.config.log_format);
     if let Err(error) = replace_redis(&mut loaded) {

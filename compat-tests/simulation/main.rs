@@ -283,7 +283,7 @@ fn check_history(mutation: Mutation, history: histories::History) -> Result<Stri
 
 /// Each scripted history must pass without its mutation and fail with it. `DYNAMIS_MUTATION` selects one mutation.
 #[test]
-fn histories_written_by_hand_need_their_rules() {
+fn each_scripted_history_detects_its_mutation() {
     let only = mutation();
     let wanted: Vec<_> = scripted_histories().filter(|(rule, _)| only.is_none_or(|only| only == *rule)).collect();
     let (next, faults) = (AtomicUsize::new(0), Mutex::new(Vec::new()));

@@ -121,7 +121,7 @@ mod tests {
         }
 
         #[test]
-        fn a_word_is_read_only_if_it_is_a_permutation(word: u64) {
+        fn decoding_accepts_only_permutations(word: u64) {
             let targets: std::collections::BTreeSet<u64> = (0..16).map(|index| word >> (index * 4) & 15).collect();
             prop_assert_eq!(Databases::try_from(word).is_ok(), targets.len() == 16);
         }

@@ -398,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn needs_only_agrees_with_the_quorum_machine() {
+    fn the_local_read_shortcut_agrees_with_the_quorum_machine() {
         let homes =
             |spec| candidates(spec).into_iter().filter(|candidate| candidate.home).map(|candidate| candidate.node);
         for (me, spec, r) in [(0, "HHHF", 1), (2, "HhH", 1), (1, "HH", 2), (3, "HHHF", 1), (3, "hhhF", 1), (0, "H", 1)]

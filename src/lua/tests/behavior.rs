@@ -118,7 +118,7 @@ fn shebangs_are_parsed() {
 }
 
 #[test]
-fn keys_and_arguments_of_any_number_arrive() {
+fn a_script_receives_any_number_of_keys_and_arguments() {
     let mut interpreter = interpreter();
     let array = |items: &[Bytes]| Reply::Array(items.iter().cloned().map(Reply::Bulk).collect());
     for (key_count, count) in [(0, 0), (0, 2), (2, 2), (1, 3), (500, 1000), (1, 9000)] {
