@@ -176,6 +176,8 @@ fn a_node_killed_by_hand_does_not_stop_the_others() {
     for node in [0, 2] {
         let mut connection = Connection::open(cluster.nodes[node].address).unwrap();
         assert_eq!(connection.run("GET k").text(), "v");
+        // A write that is forwarded to a node while it dies returns NOQUORUM.
+        wait::until("the node is down", 20, || connection.done("INFO dynamo").text().contains("members_down:1"));
         connection.done("SET k v");
     }
     assert!(cluster.parent.try_wait().unwrap().is_none(), "the parent keeps running");
