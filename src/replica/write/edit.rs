@@ -201,7 +201,7 @@ impl Replica {
             object,
             actor,
             now_ms,
-            // Any other node may lack a live collection, whose expiry must stay.
+            // A fallback or incomplete node may lack a live collection, whose expiry must stay.
             collected_up_to: if doubts.is_none() { self.gc_watermark() } else { Hlc(0) },
             doubtful: &doubtful,
             first: None,
