@@ -12,7 +12,8 @@
 //! - A panic in the I/O worker ends its task but not its thread, and one during an fsync counts as a failed fsync. A
 //!   caller that requests an fsync sets its own deadline.
 //! - Startup waits 100 ms for the count of hints, which then continues in the background.
-//! - Reopening waits 5 s for the readers of the old store. It then leaves that store open, and is retried.
+//! - Reopening waits 5 s for the readers of the old store. If they have not finished by then, that store stays open and
+//!   the reopen is retried later.
 
 pub mod settings;
 mod key_mutex;

@@ -210,8 +210,8 @@ impl Committer {
                     }
                 }
                 Next::Blobs(submission) => {
-                    // Panics can be ignored here. One in the blob write recurs in the commit, which reports it. One in
-                    // `enqueue` comes from the callback of a refused submission.
+                    // Panics can be ignored here. A panic in the blob write happens again in the commit, which reports
+                    // it. A panic in `enqueue` comes from the callback of a refused submission.
                     let _ = catch_unwind(AssertUnwindSafe(|| io_worker::write_blobs_ahead(&self.shared, &submission)));
                     let _ = catch_unwind(AssertUnwindSafe(|| self.enqueue(submission)));
                     if self.io_worker.blobs_written() {
@@ -260,7 +260,7 @@ impl Committer {
             group.push(submission);
             if bytes > GROUP_BYTES_MAX {
                 group_commit.commit(&self.shared, group);
-                // A group's submitters do not wait for the next group.
+                // Deliver the outcomes now, so that this group's submitters do not wait for the next group.
                 self.shared.outcomes.deliver();
                 bytes = 0;
             }
@@ -280,7 +280,8 @@ impl Committer {
     /// Runs the final fsync if the store was asked to stop. Only the first call has an effect.
     pub(super) fn finish(&self) {
         if !self.finished.swap(true, Ordering::AcqRel) && self.shared.is_stopping() {
-            // Pending writes will never be committed, although they may have been read or sent to other nodes.
+            // The stop is not clean if writes are still pending: they will never be committed, although they may have
+            // been read or sent to other nodes.
             let failures = self.shared.counters.failures.load(Ordering::Acquire);
             let clean = failures == 0 && self.shared.pending_writes.len() == 0;
             self.group_commit.lock().finish(&self.shared, clean);

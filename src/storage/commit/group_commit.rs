@@ -1,8 +1,8 @@
 //! Group commit: writes several submitted batches to the engine as one batch, and fsyncs it.
 //!
 //! # Contract
-//! - For each touched key, the *newest* pending value is written, whichever batch pinned it. Changes to one key are
-//!   therefore committed in edit order, however batches interleave. A batch that only read an uncommitted value
+//! - For each touched key, the *newest* pending value is written, whichever batch touched the key. Changes to one key
+//!   are therefore committed in edit order, however batches interleave. A batch that only read an uncommitted value
 //!   completes after that value is in the engine, even if the batch that wrote it has not been submitted yet.
 //! - If a group fails, its entries are removed from the pending writes. Every batch started before the failure fails
 //!   too, because it may depend on a value that is now gone.
@@ -127,7 +127,7 @@ impl GroupCommit {
         self.recovery.on_reopened(callback);
     }
 
-    /// Whether a group waits for its sync.
+    /// Whether a group is waiting for its fsync.
     pub(super) fn holds_group(&self) -> bool {
         self.held.is_some()
     }
@@ -179,7 +179,8 @@ impl GroupCommit {
         }));
     }
 
-    /// Collects the group's writes: objects first (their versions alongside), then the rest; each key once.
+    /// Collects the group's writes, one per key: first the objects, whose versions go into `versions`, then the hints
+    /// and metadata.
     fn gather(&mut self, shared: &Shared, group: &[Submission]) {
         self.group += 1;
         let mut gone = Vec::new();
@@ -254,7 +255,7 @@ impl GroupCommit {
         Ok(())
     }
 
-    /// Gives the writes to the engine.
+    /// Commits the gathered writes to the engine, first waiting for any write stall to end.
     fn enter(&mut self, shared: &Shared, sync: bool) -> Result<(), StorageError> {
         if shared.broken.load(Ordering::Relaxed) {
             return Err(StorageError::Poisoned);
@@ -383,7 +384,7 @@ impl GroupCommit {
         }
     }
 
-    /// Waits until no task is under way.
+    /// Waits for the running I/O task, if there is one, and handles its result.
     pub(super) fn end_io_task(&mut self, shared: &Shared) {
         if self.io_task.is_some() {
             self.io_task_ended(shared, self.io_worker.wait());
@@ -434,11 +435,12 @@ impl GroupCommit {
             return;
         }
         let Some(data_dir) = &shared.data_dir else { return };
-        // Save only an id that this incarnation fsynced. If the file was ahead of the engine, the next start must
-        // detect that too.
+        // Save only an id that this incarnation fsynced. If the commit id file was ahead of the engine at startup, it
+        // must stay ahead, so that the next start also detects the missing data.
         let marked = self.unsaved.take().map_or(Ok(()), |commit_id| data_dir.write_commit_id(commit_id));
         let synced = marked.and_then(|()| data_dir.sync_commit_id());
-        // After a loss the next start must void the actors too, which it does only after an unclean stop.
+        // If this incarnation lost writes, the next start must retire its actors, as it would after a crash. A start
+        // retires actors only after an unclean stop, so do not record a clean one.
         let clean = clean && shared.counters.losses.load(Ordering::Acquire) == 0;
         let noted = if clean { synced.and_then(|()| data_dir.write_clean(self.last.number)) } else { synced };
         if let Err(error) = noted {
@@ -447,7 +449,8 @@ impl GroupCommit {
         }
     }
 
-    /// Writes the commit id file right after an fsync. An I/O task makes it durable later; it is safe for it to lag.
+    /// Writes the commit id file right after an fsync. An I/O task fsyncs the file later, which is safe because the
+    /// file may lag behind the engine.
     pub(super) fn write_commit_id(&mut self, shared: &Shared) {
         let Some(data_dir) = &shared.data_dir else { return };
         if let Some(commit_id) = self.unsaved.take()

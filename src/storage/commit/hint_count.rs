@@ -21,7 +21,7 @@ use crate::storage::error::StorageError;
 /// How long startup waits for the count, so that a small count is available immediately.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// The thread that counts.
+/// Owns the thread that counts the hints, and stops it when dropped.
 pub(super) struct HintCount {
     ended: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,

@@ -25,7 +25,7 @@ use super::committer::Committer;
 use super::queue::Submission;
 use super::settings::Fsync;
 
-/// Longer than a commit takes, even on a busy machine.
+/// A commit that takes this long was blocked by the disk. Other commits are faster, even on a busy machine.
 const SLOW: Duration = Duration::from_millis(20);
 
 /// How long the inline committer pauses after a slow commit.
@@ -131,7 +131,8 @@ impl Committer {
         }
         let due = group_commit.wake_at(&self.shared);
         group_commit.commit(&self.shared, group);
-        // The commit thread is sleeping until the old deadline, so it must be woken if that changed.
+        // The commit thread is sleeping until the old deadline, so it must be woken if this commit changed the
+        // deadline.
         group_commit.wake_at(&self.shared) == due
     }
 }

@@ -24,7 +24,7 @@ use super::shared::Shared;
 use crate::storage::data_dir::commit_id::CommitId;
 use crate::storage::error::StorageError;
 
-/// How many threads there are: one for each kind of work.
+/// The number of I/O threads: one for each kind of work.
 pub(super) const THREADS: usize = 2;
 
 /// A request to fsync the log, to do the periodic disk work, or both.
@@ -172,7 +172,8 @@ impl IoWorker {
         }
     }
 
-    /// Takes a submission that has large values or must stay behind one that does. Returns any other to the caller.
+    /// Keeps a submission that has large values, or that must wait behind such a submission. Returns any other
+    /// submission to the caller.
     pub(super) fn keep(&self, submission: Submission) -> Option<Submission> {
         let has_to_wait = submission.is_large() || self.waiting.load(Ordering::Acquire) > 0;
         if !self.has_threads || !has_to_wait {
@@ -189,8 +190,8 @@ impl IoWorker {
         None
     }
 
-    /// Refuses new submissions, and returns whether none is left. If some are, [`IoWorker::blobs_written`] reports the
-    /// last.
+    /// Refuses new submissions, and returns whether the worker is drained. If it still holds submissions,
+    /// [`IoWorker::blobs_written`] returns true after the last one.
     pub(super) fn refuse_blobs(&self) -> bool {
         let mut state = self.state.lock();
         state.refuses_blobs = true;

@@ -48,7 +48,7 @@ impl KeyMutex {
 }
 
 impl KeyGuard<'_> {
-    /// Unlocks the other keys of the mutex.
+    /// Releases the shared mutex, and keeps only this guard's key locked.
     pub(super) fn narrow(&mut self) {
         if let Some(mut held) = self.shared.take() {
             held.push(self.hash);

@@ -13,8 +13,8 @@ use crate::storage::error::StorageError;
 use bytes::Bytes;
 use std::ops::ControlFlow;
 
-/// A scan reads a collection of up to this size whole. Indexing each one would fill the index cache with unused
-/// entries.
+/// A scan reads a collection of up to this size as one record. Indexing every such collection would fill the index
+/// cache with unused entries.
 fn read_whole_bytes_max() -> usize {
     2 * paged_bytes_min()
 }
@@ -70,7 +70,7 @@ impl Store {
         }
     }
 
-    /// Whether a scan skips the value of a large collection. `layout` is `None` if it would be slow to read.
+    /// Whether a scan skips the value of a large collection. `layout` is `None` if reading the layout would be slow.
     fn skips(&self, skip: Skip, key: &[u8], layout: Option<Layout>) -> Result<bool, StorageError> {
         let shared = &*self.shared;
         if skip == Skip::Nothing || skip == Skip::All || shared.indexes.is_open(key) {

@@ -44,7 +44,7 @@ struct Entries {
 struct Entry {
     hash: u64,
     keyed: KeyValue,
-    /// The version that the entry began with.
+    /// The entry's first version, which its [`EntryId`] refers to.
     first: u64,
     version: u64,
     taken: Place,
@@ -70,7 +70,8 @@ pub(super) struct Place {
 
 /// An entry as the committer takes it.
 pub(super) struct Taken {
-    /// The index in the group's writes: the offered one, unless the group already contains the key.
+    /// The index in the group's writes. It is the index offered to [`PendingWrites::take`], unless the group already
+    /// contains the key.
     pub index: usize,
     /// The version to pass to [`PendingWrites::remove`] after the commit.
     pub version: Version,
@@ -183,7 +184,7 @@ impl PendingWrites {
         self.stripe(hash).entries.lock().put(hash, keyed, Vec::new())
     }
 
-    /// The entry of a key, and how many bytes it has; `None` if there is none.
+    /// Returns the id and size of a key's entry, or `None` if the key has no pending write.
     pub(super) fn entry_of(&self, key: &[u8]) -> Option<(EntryId, usize)> {
         let hash = hash(key);
         let entries = self.stripe(hash).entries.lock();
@@ -251,7 +252,7 @@ impl PendingWrites {
         self.stripes.iter().flat_map(of_stripe).collect()
     }
 
-    /// How many entries there are. Looks at every stripe.
+    /// Returns the number of entries. Locks each stripe in turn.
     pub(super) fn len(&self) -> usize {
         self.stripes.iter().map(|stripe| stripe.entries.lock().entries.len()).sum()
     }

@@ -63,7 +63,7 @@ impl Drop for Completion {
 
 impl Submission {
     /// Whether the submission can be committed in microseconds: it is small and needs neither an fsync nor an engine
-    /// lookup, as a hint does. An empty submission is not light, because its submitter may be blocking on it.
+    /// lookup (a hint needs a lookup). An empty submission is not light, because its submitter may be blocking on it.
     pub(super) fn is_light(&self) -> bool {
         let Parts { touched, meta, bytes, .. } = &self.parts;
         !self.sync && !touched.is_empty() && meta.is_empty() && *bytes <= LIGHT_BYTES_MAX
@@ -155,7 +155,7 @@ impl Queue {
         state.nudged = false;
     }
 
-    /// How many submissions there are.
+    /// Returns the number of queued submissions.
     pub(super) fn waiting(&self) -> usize {
         self.state.lock().waiting.len()
     }
@@ -205,7 +205,7 @@ mod tests {
 
         queue.push_light(bytes(2));
         queue.push_light(bytes(LIGHT_BYTES_MAX - 1));
-        assert!(!queue.take_light(&mut taken) && taken.is_empty(), "too much");
+        assert!(!queue.take_light(&mut taken) && taken.is_empty(), "the total is too large");
         assert!(queue.take(&mut taken));
         assert_eq!(sizes(&mut taken), [2, LIGHT_BYTES_MAX - 1]);
 

@@ -25,7 +25,7 @@ use crate::storage::reopen::count_hints;
 /// Reopening requires this much free space, whatever the configured minimum, because replaying the log writes tables.
 const FREE_BYTES_MIN: u64 = 8 << 20;
 
-/// The first and the longest pause before the next try.
+/// The initial and maximum delay between attempts to reopen the engine.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(10));
 
 /// Reports that the engine was reopened after a disk error, before it serves any read.
@@ -88,7 +88,7 @@ impl Recovery {
         self.due = Some(Instant::now() + self.pause);
     }
 
-    /// When the next try is due; `None` if nothing is broken.
+    /// Returns when the next attempt to reopen is due, or `None` if the engine has not failed.
     pub(super) fn due(&self) -> Option<Instant> {
         self.due
     }

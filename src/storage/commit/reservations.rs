@@ -1,7 +1,7 @@
 //! The keys of the large atomic batches that are being edited.
 //!
-//! No group may commit part of an atomic batch. A small batch ensures that by blocking all groups while it is edited. A
-//! large one reserves its keys instead, so that only a group that has one of them waits.
+//! No group may commit part of an atomic batch. A small batch guarantees this by blocking all groups while it is
+//! edited. A large batch reserves its keys instead, so a group waits only if it contains one of those keys.
 
 use super::paged::delta_chain::record_of;
 use super::pending_writes::{EntryId, PendingWrites};

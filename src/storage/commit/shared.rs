@@ -42,7 +42,7 @@ pub(super) struct Shared {
     /// Notified when the number of queued bytes falls.
     pub room: Notify,
     pub disk_full: AtomicBool,
-    /// The engine failed and has not been opened again.
+    /// Whether the engine has failed and has not been reopened yet.
     pub broken: AtomicBool,
     /// The error with which the engine last failed.
     pub last_failure: Mutex<Option<StorageError>>,
@@ -119,7 +119,8 @@ impl Shared {
         self.clean_stop.store(true, Ordering::Release);
     }
 
-    /// Whether a stop was announced. Dropping the store without one counts as a crash, as the simulation requires.
+    /// Whether a stop was announced. Dropping the store without announcing a stop counts as a crash, as the simulation
+    /// requires.
     pub(super) fn is_stopping(&self) -> bool {
         self.clean_stop.load(Ordering::Acquire)
     }
@@ -141,7 +142,7 @@ impl Shared {
         if self.clean_stop.load(Ordering::Relaxed) { Err(StorageError::Stopped) } else { Ok(()) }
     }
 
-    /// Notes the engine's size and whether the disk still has room.
+    /// Records the engine's size and the free disk space, and updates `disk_full`.
     pub(super) fn check_disk(&self) {
         self.counters.note_disk_bytes(self.engine.disk_bytes());
         let Some(free) = self.data_dir.as_ref().and_then(|data_dir| data_dir.free_bytes()) else { return };

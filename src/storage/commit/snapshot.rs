@@ -10,7 +10,8 @@ use crate::storage::data_dir::commit_id::CommitId;
 use crate::storage::engine::{Engine, Keyspace, ObjectSnapshot, Visit, Write};
 use crate::storage::error::StorageError;
 
-/// A snapshot gets this fraction of the live store's memory for indexes, because it reads each collection only once.
+/// A snapshot gets `1 / INDEX_SHARE` of the live store's memory for indexes, because it reads each collection only
+/// once.
 const INDEX_SHARE: u64 = 8;
 
 impl Store {

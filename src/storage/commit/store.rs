@@ -182,7 +182,7 @@ impl Store {
             None => (old, Vec::new()),
         };
         let stored = stored.flatten();
-        // Keep the old record only if it refers to blobs. Such records are rare and small.
+        // Keep a copy of the old record only if it refers to blobs. Such records are rare and small.
         let head = old.as_ref().filter(|old| !record::is_whole(old)).cloned();
         let (answer, edit) = change(old);
         let keyed = match edit {
@@ -261,7 +261,8 @@ impl Store {
         self.shared.counters.losses.load(Ordering::Acquire)
     }
 
-    /// Like [`Store::losses`], but a commit is counted only after its writes can no longer be read.
+    /// Returns the number of failed groups. Unlike [`Store::losses`], this counts a group only after its writes can no
+    /// longer be read.
     pub fn failures(&self) -> u64 {
         self.shared.counters.failures.load(Ordering::Acquire)
     }
@@ -417,7 +418,8 @@ impl Store {
     /// The size of the store's files, without the data that only snapshots keep. Eviction cannot free that data.
     pub fn disk_bytes(&self) -> u64 {
         let engine = &self.shared.engine;
-        // A file may be retired or deleted between two readings, and must not count as live data then.
+        // Read the retained size twice. A file may become obsolete or be deleted between the readings, and it must not
+        // count as live data in either case.
         let (retained_before, all) = (engine.retained_bytes(), engine.disk_bytes());
         all.saturating_sub(retained_before.max(engine.retained_bytes()))
     }
@@ -427,7 +429,7 @@ impl Store {
         self.shared.is_low_on_space()
     }
 
-    /// Replaces an error that only reports an earlier failure of the engine with that failure.
+    /// Returns the engine's original failure if `error` is only a consequence of it. Otherwise returns `error`.
     pub fn cause_of(&self, error: StorageError) -> StorageError {
         match error {
             StorageError::Closed | StorageError::Poisoned => self.shared.last_failure.lock().clone().unwrap_or(error),
@@ -483,7 +485,7 @@ impl Drop for Store {
     }
 }
 
-/// Starts the commit thread, and those of the background I/O worker, which end with it.
+/// Starts the commit thread and the threads of the background I/O worker, which exit when the commit thread does.
 fn start_committing(committer: &Arc<Committer>) -> std::io::Result<Threads> {
     let spawn_io = || {
         let committer = committer.clone();

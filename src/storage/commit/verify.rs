@@ -20,7 +20,7 @@ use crate::storage::reopen::count_hints;
 use crate::util::btree::Pages;
 
 impl Store {
-    /// The engine, for checks that only read.
+    /// Returns the engine, for read-only checks.
     pub fn engine(&self) -> &dyn Engine {
         &*self.shared.engine
     }
@@ -45,7 +45,7 @@ impl Store {
     }
 
     /// Reads the pages of a paged collection one at a time and returns their total size, or `None` if one is missing.
-    /// Any other key has no pages.
+    /// Returns zero for a key that holds no paged collection.
     pub fn verify_pages(&self, key: &[u8]) -> Result<Option<u64>, StorageError> {
         let shared = &*self.shared;
         let unchanged = shared.pending_writes.lock(key);

@@ -37,7 +37,7 @@ fn wait_for_inline_committer(engine: &GatedEngine, store: &Store) -> Duration {
 fn until_committed(engine: &GatedEngine, count: usize) {
     let begun = Instant::now();
     while engine.threads.lock().len() < count {
-        assert!(begun.elapsed() < Duration::from_secs(5), "nothing is committed");
+        assert!(begun.elapsed() < Duration::from_secs(5), "the commit did not start");
         std::thread::yield_now();
     }
 }
@@ -54,7 +54,7 @@ fn only_light_work_is_committed_inline() {
 
     let mut batch = one(&store);
     store.put_meta(&mut batch, Keyspace::Hints, "h".into(), Some("1".into()));
-    assert_eq!(by(batch, false), "commit", "hints are looked up");
+    assert_eq!(by(batch, false), "commit", "a hint needs an engine lookup");
 
     let mut batch = Batch::new();
     for at in 0..1100 {
@@ -66,7 +66,7 @@ fn only_light_work_is_committed_inline() {
             })
             .unwrap();
     }
-    assert_eq!(by(batch, false), "commit", "it is more than a mebibyte");
+    assert_eq!(by(batch, false), "commit", "the batch is larger than 1 MiB");
 
     engine.commits_inline.store(false, Ordering::Relaxed);
     assert_eq!(by(one(&store), false), "commit", "the engine cannot commit inline");
@@ -128,7 +128,7 @@ fn batches_submitted_during_an_fsync_form_the_next_group() {
     let first = submit(&store, one(&store), false);
     until_committed(&engine, before + 1);
     let [second, third] = [submit(&store, one(&store), false), submit(&store, one(&store), false)];
-    assert!(first.recv_timeout(Duration::from_millis(50)).is_err(), "it is not synced");
+    assert!(first.recv_timeout(Duration::from_millis(50)).is_err(), "the fsync has not finished");
     drop(held_up);
     let numbers = [first, second, third].map(|receiver| {
         let committed = outcome_of(&receiver).unwrap();

@@ -9,9 +9,9 @@
 //! The [name](Layout::name) identifies the collection, and both integers are big-endian. Numbers only increase; the
 //! bits of a number above the lowest 32 are added to the name field.
 //!
-//! A *note* lists obsolete blocks and pages that are still stored. After a root record, the note is the block with the
-//! highest possible number. It contains that root's first block number and next page number (a little-endian u64 each),
-//! then the last 12 bytes of each obsolete key. After a record that contains all its members, the note has name 0 and
+//! A *note* lists obsolete blocks and pages that are still stored. If the record is a root, the note is the block with
+//! the highest possible number. It contains that root's first block number and next page number (a little-endian u64
+//! each), then the last 12 bytes of each obsolete key. If the record contains all its members, the note has name 0 and
 //! number 0, and it contains the name of the obsolete blocks.
 
 use crate::domain::key::StorageKey;
@@ -83,7 +83,8 @@ pub(in crate::storage::commit) fn note_key(key: &[u8], layout: &Layout) -> Bytes
     block_key(key, layout.name, u64::MAX)
 }
 
-/// Identifies the root that a note belongs to. The keys in the note were still needed by the previous root.
+/// Identifies the root that a note belongs to. This matters because the previous root still needs the keys that the
+/// note lists.
 fn note_header(layout: &Layout) -> Vec<u8> {
     [layout.first_block.to_le_bytes(), layout.next_page.to_le_bytes()].concat()
 }

@@ -32,7 +32,7 @@ fn logged_bytes_min() -> usize {
     4 * paged_bytes_min()
 }
 
-/// The size of the pages that are written at once. Deltas of this size are also quick to replay.
+/// The total size of the pages that one step of a write-back writes. Deltas of this size are also quick to replay.
 #[inline]
 pub(in crate::storage::commit) fn piece_bytes() -> usize {
     8 * paged_bytes_min()
@@ -44,7 +44,7 @@ const WRITTEN_PER_LOGGED: usize = 8;
 /// Under memory pressure, a write-back frees memory this many times as fast as changes use it.
 const FREED_PER_DIRTIED: usize = 8;
 
-/// The most that memory pressure adds to the pages that one batch writes.
+/// The maximum number of extra page bytes that one batch writes under memory pressure.
 const HURRIED_BYTES_MAX: usize = 4 << 20;
 
 /// The number of obsolete blocks and pages that are removed in one step.
@@ -52,7 +52,8 @@ fn removed_at_once() -> usize {
     if cfg!(test) || is_simulated() { 8 } else { 128 }
 }
 
-/// The most obsolete blocks and pages that stay on disk for the sake of a transfer.
+/// The maximum number of obsolete blocks and pages that are kept on disk because a transfer is still reading the
+/// collection.
 const SPARED_MAX: usize = 1 << 18;
 
 /// A collection is quiet, and can be written back, if it had fewer changes than this since the last check.
@@ -86,8 +87,8 @@ pub(in crate::storage::commit) struct Open {
     changes_seen: u64,
     /// Keys to remove when the record is replaced.
     strays: Vec<Bytes>,
-    /// Keys to remove gradually, from the end. The first is the note that lists the others. `removed` is the latest one
-    /// removed.
+    /// Keys to remove gradually, from the end. The first is the key of the note that lists the others. `removed` is the
+    /// key that was removed most recently.
     obsolete: Vec<Bytes>,
     removed: Option<Bytes>,
     write_back: Option<WriteBack>,
@@ -304,8 +305,8 @@ impl Open {
         bytes: usize,
         is_committed: IsCommitted<'_>,
     ) -> Written {
-        // Committing a record also removes its obsolete keys. While the current record is pending, an older batch could
-        // commit the next root too early.
+        // Committing a record also removes its obsolete keys. Wait until the current record is committed, because an
+        // older batch that touched it could otherwise commit the next root too early.
         if !is_committed(key) {
             return Written::default();
         }

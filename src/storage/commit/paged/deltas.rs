@@ -12,7 +12,7 @@
 //!   lists them until they have been removed.
 //! - A change never waits for pages to be written; they are written [incrementally](super::write_back).
 //! - An index is only a cache. It is dropped if the record is changed by other means, if a commit has failed since the
-//!   index was built, or if one of its pages fails.
+//!   index was built, or if one of its pages cannot be read.
 
 use super::catalog;
 use super::delta_chain::{note_key, page_key};
@@ -40,7 +40,7 @@ impl Shared {
     /// Takes or loads a collection's index. Returns `None` if it is small or cannot be indexed. Requires the key's
     /// lock.
     pub(super) fn open(&self, key: &[u8]) -> Result<Option<Box<Open>>, StorageError> {
-        // Read the count first, because a commit that fails later may roll back data that the index is built from.
+        // Read the loss count first, because a commit that fails later may roll back data that the index is built from.
         let losses = self.counters.losses.load(Ordering::Acquire);
         match self.indexes.take(key) {
             Some(Slot::Open(open)) if matches!(open.pages.failure(), Some(Failure::Damaged)) => {
@@ -96,8 +96,8 @@ impl Shared {
         }
     }
 
-    /// Makes a batch wait for the pending writes of `keys`. Stops at the first committed key, because all the keys
-    /// after it must be committed too.
+    /// Makes a batch wait for the pending writes of `keys`. `keys` are ordered newest first, so this stops at the first
+    /// committed key: all the keys after it are committed too.
     pub(in crate::storage::commit) fn wait_for(
         &self,
         batch: &mut Batch,
@@ -131,7 +131,7 @@ impl Shared {
 }
 
 impl Store {
-    /// Whether [`Store::read_indexed`] and [`Store::edit_indexed`] may be worth a try.
+    /// Whether [`Store::read_indexed`] and [`Store::edit_indexed`] may find an index for this key.
     pub fn has_index(&self, key: &[u8]) -> bool {
         self.shared.indexes.has(key)
     }
@@ -236,9 +236,9 @@ impl Store {
         Ok(Some(answer))
     }
 
-    /// Stores a collection directly as pages under a root, if the key's record is still `old`, which holds no value.
-    /// `name` must differ between collections with different pages. `stored` is called under the key's lock.
-    /// Returns false if nothing was changed.
+    /// Stores a collection directly as pages under a root, provided that the key's record is still `old`. That record
+    /// must hold no value. `name` must differ between collections with different pages. `stored` is called under the
+    /// key's lock. Returns false if nothing was changed.
     pub fn put_paged(
         &self,
         batch: &mut Batch,

@@ -38,7 +38,7 @@ pub(in crate::storage::commit) const CHANGES_UNFIT: u8 = 64;
 /// A collection of up to this size can be indexed in a few milliseconds.
 pub(in crate::storage::commit) const QUICK_BYTES_MAX: usize = 256 << 10;
 
-/// The number of loading locks, and of bits in the filter.
+/// The number of locks in [`Indexes::loading`], which is also the number of bits in [`Slots::filter`].
 const LANES: usize = u64::BITS as usize;
 
 /// How soon a key's index can be used.
@@ -79,8 +79,8 @@ pub(in crate::storage::commit) enum Slot {
 }
 
 impl Slot {
-    /// The slot of a damaged collection. It forces a full read, which detects the damage. Its countdown is zero, so the
-    /// repaired copy can be indexed immediately.
+    /// The slot of a damaged collection. It forces a full read, which detects the damage. Its number of changes until
+    /// the next attempt is zero, so the repaired copy can be indexed immediately.
     pub(in crate::storage::commit) const DAMAGED: Slot = Slot::Unfit(0);
 
     fn memory_bytes(&self) -> usize {
@@ -154,8 +154,8 @@ impl Slots {
             return Some(before);
         }
         self.key_bytes += SLOT_BYTES + key.len();
-        // Evict the keys of small collections first, because a forgotten large one has to be read in full. Keys with an
-        // open index go last, since indexes have their own budget.
+        // Evict the keys of small collections first, because a large collection whose key was evicted has to be read in
+        // full. Keys with an open index go last, since indexes have their own budget.
         let is_cheap = |_: &[u8], slot: &Slot| matches!(slot, Slot::Known(..=QUICK_BYTES_MAX) | Slot::Unfit(_));
         let is_shut = |_: &[u8], slot: &Slot| !matches!(slot, Slot::Open(_) | Slot::Loading(_));
         while self.key_bytes > self.budget / KEYS_SHARE
@@ -331,8 +331,8 @@ impl Indexes {
         }
     }
 
-    /// Serializes the loading of an index. Take it before the key's lock. Without it, a second loader would cancel the
-    /// first one's ticket, and the first would have to rebuild the index under the key's lock.
+    /// Serializes the loading of an index. Take it before the key's lock. Without this lock, a second loader would
+    /// cancel the first one's ticket, and the first would have to rebuild the index under the key's lock.
     pub(in crate::storage::commit) fn turn_to_load(&self, key: &[u8]) -> MutexGuard<'_, ()> {
         self.loading[lane(key)].lock()
     }
@@ -354,7 +354,7 @@ impl Indexes {
         matches!(self.slots.lock().get(key), Some(Slot::Loading(own)) if *own == ticket)
     }
 
-    /// Whether a collection has an index now.
+    /// Whether a collection's index is in the cache now.
     pub(in crate::storage::commit) fn is_open(&self, key: &[u8]) -> bool {
         self.may_have(key) && matches!(self.slots.lock().get(key), Some(Slot::Open(_)))
     }

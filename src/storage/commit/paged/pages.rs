@@ -4,8 +4,8 @@
 //! - A reader takes a [pin](Pages::pin) under the key's lock. A writer calls [`PageStore::keep_for_readers`] under the
 //!   same lock before it removes pages.
 //! - The data retained for one reader never exceeds the size of the collection when that reader started.
-//! - A [transfer](PagesOf::pin_for_transfer) may take minutes, so write-backs leave its pages on disk. If the collection
-//!   is replaced meanwhile, the transfer retains only a bounded part of it, and fails when it needs more.
+//! - A [transfer](PagesOf::pin_for_transfer) may take minutes, so write-backs leave its pages on disk. If the
+//!   collection is replaced meanwhile, the transfer retains only a bounded part of it, and fails when it needs more.
 
 use super::delta_chain::{page_key, page_number};
 use crate::storage::commit::pending_writes::PendingWrites;
@@ -20,7 +20,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock, Weak};
 
-/// The most memory that the removed pages of one transfer may take.
+/// The maximum size of the removed pages that are retained for one transfer.
 const TRANSFER_BYTES_MAX: u64 = 16 << 20;
 
 /// The pages of all collections.
@@ -161,7 +161,7 @@ impl PagesOf {
 impl Pages for PagesOf {
     fn read(&self, number: u64) -> Option<Bytes> {
         self.store.read.fetch_add(1, Relaxed);
-        // Check the store first, because a page is added to `kept` before it is removed there.
+        // Check the store first, because a page is added to `kept` before it is removed from the store.
         let stored = self.store.get(&self.key(number));
         let page = self.kept.lock().get(&number).cloned().unwrap_or(stored);
         if matches!(page, Ok(None)) && self.has_overflowed() {

@@ -2,8 +2,8 @@
 //! One last commit [installs](Staging::install) the root, so readers and crash recovery see either copy as a whole.
 //!
 //! # Contract
-//! A marker in [`Keyspace::Meta`] is committed before the first page, and is removed with the last commit. Pages that
-//! an error or a crash has left behind are found through it, and [removed](Store::remove_abandoned_pages).
+//! A marker in [`Keyspace::Meta`] is committed before the first page, and is removed with the last commit. The store
+//! uses the marker to find and [remove](Store::remove_abandoned_pages) pages that an error or a crash has left behind.
 //!
 //! ```text
 //! marker   "staged:" | the record's key | the collection's name (u64, big-endian)
@@ -189,7 +189,8 @@ impl Store {
 
     fn remove_staged(&self, key: &[u8], name: u64) -> Result<(), StorageError> {
         self.commit_barrier()?;
-        // Another batch may have committed the root before the marker was removed.
+        // The copy may be installed although its marker exists, because another batch can commit the root before the
+        // marker's removal is committed.
         let is_its_root = |record: Bytes| is_root(&record) && Layout::of(&record).is_ok_and(|own| own.name == name);
         if !self.shared.newest(key)?.is_some_and(is_its_root) && !self.shared.committed(key)?.is_some_and(is_its_root) {
             self.remove_pages(key, name, 0)?;
@@ -199,7 +200,7 @@ impl Store {
         self.wait(batch, false)
     }
 
-    /// Removes the committed pages of a staged copy from the number `first` on.
+    /// Removes the committed pages of a staged copy whose numbers are `first` or higher.
     fn remove_pages(&self, key: &[u8], name: u64, first: u64) -> Result<(), StorageError> {
         let (mut from, to) = (page_key(key, name, first), page_key(key, name, u32::MAX.into()));
         loop {

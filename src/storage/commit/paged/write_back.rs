@@ -23,7 +23,7 @@ pub(in crate::storage::commit) struct WriteBack {
     pages: VecDeque<Unwritten>,
     /// The memory that the unwritten pages hold.
     memory_bytes: usize,
-    /// The unused part of the write allowance that changes have earned.
+    /// The bytes of pages that may still be written. Each call of [`WriteBack::write`] adds to this allowance.
     owed_bytes: usize,
 }
 
@@ -46,7 +46,7 @@ impl WriteBack {
         }
     }
 
-    /// The number of the first page that is not written.
+    /// Returns the number of the first page that has not been written yet.
     pub(in crate::storage::commit) fn written(&self) -> u64 {
         self.layout.next_page - self.pages.len() as u64
     }

@@ -100,15 +100,15 @@ fn a_disk_error_makes_the_store_read_only_until_it_reopens() {
     let bench = bench(Fsync::Always, false, None);
     put(&bench.store, "a").unwrap();
     bench.disk.refuse_writes(true);
-    assert!(matches!(put(&bench.store, "b"), Err(StorageError::Write { .. })), "in doubt");
+    assert!(matches!(put(&bench.store, "b"), Err(StorageError::Write { .. })), "the outcome is unknown");
     assert_eq!(put(&bench.store, "c"), Err(StorageError::Poisoned), "refused before anything is changed");
     assert!(!bench.store.is_writable());
     assert_eq!(bench.store.get(b"a").unwrap(), Some("v".into()));
     std::thread::sleep(Duration::from_millis(400));
-    assert_eq!(bench.opened.load(Ordering::Relaxed), 0, "it is not closed before the disk has all that it holds");
+    assert_eq!(bench.opened.load(Ordering::Relaxed), 0, "the engine stays open until its data is durable");
     assert_eq!(bench.store.get(b"a").unwrap(), Some("v".into()));
     bench.disk.refuse_writes(false);
-    until("it takes writes again", || bench.store.is_writable());
+    until("the store accepts writes again", || bench.store.is_writable());
     put(&bench.store, "d").unwrap();
     assert_eq!((bench.store.get(b"a").unwrap(), bench.store.get(b"b").unwrap()), (Some("v".into()), None));
     assert!(bench.notifications.lock().iter().all(|reopened| !reopened.lost));
@@ -125,7 +125,7 @@ fn reopening_detects_and_records_a_lost_acknowledged_write() {
     bench.disk.refuse_writes(true);
     put(&bench.store, "failed").unwrap_err();
     bench.disk.refuse_writes(false);
-    until("it takes writes again", || bench.store.is_writable());
+    until("the store accepts writes again", || bench.store.is_writable());
     assert_eq!(bench.notifications.lock().as_slice(), [Reopened { lost: true }]);
     assert!(data_dir.loss_found().unwrap());
     assert_eq!(bench.store.get(b"a").unwrap(), None, "the write is really lost");
@@ -138,7 +138,7 @@ fn data_from_a_failed_fsync_is_durable_before_writes_resume() {
     bench.disk.refuse_writes(true);
     bench.store.sync().unwrap_err();
     bench.disk.refuse_writes(false);
-    until("it takes writes again", || bench.store.is_writable());
+    until("the store accepts writes again", || bench.store.is_writable());
     assert_eq!(bench.disk.crash(0), 0, "every write was reported as durable");
     assert_eq!(bench.disk.get(Keyspace::Objects, b"acknowledged").unwrap(), Some("v".into()));
 }
@@ -165,7 +165,7 @@ fn reopening_detects_an_outdated_commit_id() {
     // Keep the record, but replace the engine's commit id with an older one.
     let older = CommitId { number: 0, checksum: 7 }.write();
     bench.disk.commit(&[older], true).unwrap();
-    until("it takes writes again", || bench.store.is_writable());
+    until("the store accepts writes again", || bench.store.is_writable());
     assert_eq!(bench.notifications.lock().as_slice(), [Reopened { lost: true }]);
     put(&bench.store, "c").unwrap();
 }
@@ -178,15 +178,15 @@ fn reads_fail_immediately_until_the_engine_reopens() {
     bench.disk.refuse_writes(true);
     put(&bench.store, "b").unwrap_err();
     bench.disk.refuse_writes(false);
-    until("it is closed", || bench.store.get(b"a") == Err(StorageError::Closed));
+    until("the engine is closed", || bench.store.get(b"a") == Err(StorageError::Closed));
     bench.refuses_to_open.store(false, Ordering::Relaxed);
-    until("it takes writes again", || bench.store.is_writable());
+    until("the store accepts writes again", || bench.store.is_writable());
     assert_eq!(bench.store.get(b"a").unwrap(), Some("v".into()));
     assert_eq!(bench.notifications.lock().as_slice(), [Reopened { lost: false }]);
 }
 
 #[test]
-fn an_engine_in_use_is_not_closed_under_its_reader() {
+fn reopening_waits_for_a_running_scan() {
     let disk = Arc::new(MemoryEngine::new());
     let again = disk.clone();
     let open = move || Ok(Box::new(Disk(again.clone())) as Box<dyn Engine>);
@@ -204,7 +204,7 @@ fn an_engine_in_use_is_not_closed_under_its_reader() {
             })
         })
     };
-    until("it reads", || reads.load(Ordering::Acquire));
+    until("the scan has started", || reads.load(Ordering::Acquire));
     engine.reopen(&mut |_| if read.load(Ordering::Acquire) { Ok(()) } else { Err(StorageError::Stopped) }).unwrap();
     reader.join().unwrap().unwrap();
     assert_eq!(engine.get(Keyspace::Objects, b"a").unwrap(), Some("1".into()));
@@ -224,7 +224,7 @@ fn a_full_disk_allows_only_edits_that_free_space() {
     outcome_of(&submit(&bench.store, batch, false)).unwrap();
     assert_eq!(bench.store.get(b"a").unwrap(), None);
     bench.store.set_free_bytes_min(0);
-    until("there is room", || bench.store.is_writable());
+    until("the store accepts writes again", || bench.store.is_writable());
     put(&bench.store, "b").unwrap();
     assert!(bench.store.stats().free_bytes < u64::MAX);
 }

@@ -195,7 +195,7 @@ fn a_batch_that_reads_an_unsubmitted_value_commits_it() {
 }
 
 #[test]
-fn commits_of_a_key_follow_its_edits_however_batches_are_submitted() {
+fn a_key_is_committed_in_edit_order_regardless_of_submission_order() {
     let engine = GatedEngine::new();
     let store = store(engine.clone(), Fsync::No, false);
     let (mut first, mut second) = (Batch::new(), Batch::new());
@@ -253,7 +253,7 @@ fn a_commit_is_reported_as_durable_only_after_an_fsync() {
     assert!(!outcome_of(&submit(&store, batch, false)).unwrap().durable);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
     let waited = runtime.block_on(async { tokio::time::timeout(Duration::from_secs(5), store.durable(3)).await });
-    assert!(waited.is_ok(), "everysec syncs by itself");
+    assert!(waited.is_ok(), "everysec fsyncs without a request");
     assert_eq!(engine.crash(0), 0);
 }
 
@@ -288,7 +288,7 @@ fn commits_continue_during_a_periodic_fsync_unless_it_hangs() {
     outcome_of(&waiting).unwrap();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
     let waited = runtime.block_on(async { tokio::time::timeout(Duration::from_secs(5), store.durable(number)).await });
-    assert!(waited.is_ok(), "what was committed meanwhile is synced as well");
+    assert!(waited.is_ok(), "commits made during the fsync are fsynced too");
     store.stop();
     assert_eq!(engine.memory.crash(0), 0);
 }
@@ -355,7 +355,7 @@ fn a_panic_on_the_commit_thread_releases_all_waiters() {
 }
 
 #[test]
-fn a_dropped_batch_is_committed_and_a_stopped_store_refuses() {
+fn a_dropped_batch_is_committed_and_a_stopped_store_refuses_writes() {
     let engine = Arc::new(MemoryEngine::with_crashes());
     let store = store(engine.clone(), Fsync::No, false);
     let mut batch = Batch::new();
@@ -364,7 +364,7 @@ fn a_dropped_batch_is_committed_and_a_stopped_store_refuses() {
     let mut late = Batch::new();
     put(&store, &mut late, "b", "1");
     store.stop();
-    assert_eq!(engine.crash(0), 0, "a stop syncs");
+    assert_eq!(engine.crash(0), 0, "stopping fsyncs all commits");
     assert_eq!(engine.get(Keyspace::Objects, b"a").unwrap(), Some("1".into()));
     assert_eq!(outcome_of(&submit(&store, late, false)), Err(StorageError::Stopped));
     assert_eq!(store.commit_barrier(), Err(StorageError::Stopped));
@@ -388,7 +388,7 @@ fn a_panic_in_a_completion_does_not_end_the_thread_and_a_bad_key_fails_only_its_
     assert_eq!(edited, Err(StorageError::KeyLength { bytes: 0 }));
 }
 
-/// An inline committer with a runtime of its own, until it is dropped.
+/// Runs an inline committer on its own runtime, until the returned runtime is dropped.
 pub(in crate::storage) fn spawn_inline_committer(store: &Store) -> tokio::runtime::Runtime {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     let runtime = builder.worker_threads(1).thread_name("runtime").enable_time().build().unwrap();
@@ -439,7 +439,7 @@ fn count_up(with_inline_committer: bool) {
 }
 
 #[test]
-fn light_work_overtakes_a_large_record_and_nothing_else_does() {
+fn only_light_work_overtakes_a_large_record() {
     let engine = GatedEngine::new();
     let store = store(engine.clone(), Fsync::No, false);
     store.commit_barrier().unwrap();

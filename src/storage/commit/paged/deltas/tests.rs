@@ -115,13 +115,13 @@ fn a_record_and_its_deltas_are_read_as_one_everywhere() {
         let mut batch = Batch::new();
         push_indexed(&store_before, &mut batch, number);
         if number % 500 == 7 {
-            assert_eq!(numbers(&store_before), (0..=number).collect::<Vec<_>>(), "before it is committed");
+            assert_eq!(numbers(&store_before), (0..=number).collect::<Vec<_>>(), "before the batch is committed");
             assert!(store_before.has_index(key().as_bytes()));
         }
         assert!(submit(&store_before, batch));
         most = most.max(kept(&engine));
     }
-    assert!((4..80).contains(&most), "several blocks, and pages now and then: {most}");
+    assert!((4..80).contains(&most), "expected several blocks and occasional pages: {most}");
     let all: Vec<usize> = (0..FIRST + 2000).collect();
     for store in [&store_before, &store(&engine)] {
         assert_eq!(numbers(store), all);
@@ -163,7 +163,7 @@ fn a_crash_leaves_a_prefix_of_the_changes() {
 }
 
 #[test]
-fn a_change_is_never_committed_without_those_before_it() {
+fn committing_a_change_also_commits_all_earlier_changes() {
     let engine = Arc::new(MemoryEngine::new());
     let first = store(&engine);
     put_list(&first);
@@ -176,7 +176,7 @@ fn a_change_is_never_committed_without_those_before_it() {
     }
     assert!(submit(&first, batches.pop().unwrap()));
     assert!(kept(&engine) > 3);
-    assert_eq!(numbers(&store(&engine)), (0..FIRST + 150).collect::<Vec<_>>(), "what another process would find");
+    assert_eq!(numbers(&store(&engine)), (0..FIRST + 150).collect::<Vec<_>>(), "as a restarted store reads it");
 }
 
 #[test]
@@ -313,7 +313,7 @@ fn a_collection_stays_consistent_during_an_incremental_write_back() {
             assert!(at.is_some_and(|at| at >= acknowledged), "after change {number}: {at:?}");
         }
     }
-    assert!(records.len() > 2, "it was written back {} times", records.len() - 1);
+    assert!(records.len() > 2, "only {} write-backs finished", records.len() - 1);
     open.into_iter().for_each(|(_, batch)| assert!(submit(&store, batch)));
     assert_eq!(committed_fields(&engine), fields);
     put_record(&store, &Record::default());
@@ -321,7 +321,7 @@ fn a_collection_stays_consistent_during_an_incremental_write_back() {
 }
 
 #[test]
-fn an_index_is_loaded_ahead_unless_its_collection_changes_meanwhile() {
+fn preloading_an_index_is_cancelled_if_its_collection_changes() {
     let (engine, key) = (Arc::new(MemoryEngine::new()), key());
     put_list(&store(&engine));
     let (store, key) = (store(&engine), key.as_bytes());

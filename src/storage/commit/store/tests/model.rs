@@ -60,7 +60,7 @@ fn set(map: &mut BTreeMap<Vec<u8>, Vec<u8>>, key: u8, value: Option<u8>) {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
     #[test]
-    fn the_store_is_a_map(steps in steps(), inline: bool, with_inline_committer: bool) {
+    fn the_store_behaves_like_a_map(steps in steps(), inline: bool, with_inline_committer: bool) {
         let engine = Arc::new(MemoryEngine::with_crashes());
         let store = store(engine.clone(), Fsync::No, inline);
         let _inline_committer = with_inline_committer.then(|| spawn_inline_committer(&store));

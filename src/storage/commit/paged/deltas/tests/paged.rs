@@ -73,7 +73,7 @@ fn page_key(number: u64) -> Bytes {
 #[test]
 fn after_a_start_a_change_reads_a_few_pages_and_writes_none() {
     let store = store(&paged());
-    assert!(store.has_index(key().as_bytes()), "the catalog names it");
+    assert!(store.has_index(key().as_bytes()), "the catalog lists the key");
     assert_eq!(element(&store, 12_345).unwrap().value, "12345");
     rewrite(&store, 777);
     let stats = store.stats();
@@ -182,7 +182,7 @@ fn a_note_without_its_root_is_ignored() {
 }
 
 #[test]
-fn no_root_is_written_above_pages_whose_commit_has_failed() {
+fn a_root_is_not_written_if_the_commit_of_its_pages_failed() {
     let engine = paged();
     let (store, key) = (store(&engine), key());
     (0..ELEMENTS).step_by(1000).for_each(|rank| rewrite(&store, rank));
@@ -211,7 +211,7 @@ fn a_lost_page_invalidates_the_collection_until_it_is_replaced() {
         let engine = paged();
         engine.commit(&[engine::Write::remove(Keyspace::Objects, page_key(lost))], false).unwrap();
         let (store, key) = (store(&engine), key());
-        assert_eq!(element(&store, ELEMENTS - 1).is_some(), lost == 0, "other pages are read");
+        assert_eq!(element(&store, ELEMENTS - 1).is_some(), lost == 0, "the other pages stay readable");
         assert!(element(&store, 0).is_none() && !store.has_index(key.as_bytes()));
         assert!(Record::decode(&store.get(key.as_bytes()).unwrap().unwrap()).is_err());
         put_record(&store, &list(ELEMENTS));
