@@ -90,7 +90,8 @@ use wal::{Unsynced, Wal};
 use wal_replay::Found;
 use wal_salvage::Salvager;
 
-/// How long an unreferenced blob waits for a flush before the memtable is flushed early.
+/// If an unreferenced blob has waited this long for a flush, the memtable is flushed early so that the blob can be
+/// deleted.
 const RECLAIM_AFTER: Duration = Duration::from_secs(10);
 
 /// The bytes of large values to move per call from an older release's tables to blob files.
@@ -110,18 +111,19 @@ pub struct DiskEngine {
     /// Whether commits of an earlier incarnation were missing at open.
     lacks_commits: bool,
     log_damage: LogDamage,
-    /// The log has a damaged record whose effect is in memory. A flush makes that part of the log unnecessary.
+    /// Whether the log has a damaged record whose changes are still in the memtables. After a flush, that part of the
+    /// log is no longer needed.
     is_log_damaged: AtomicBool,
 }
 
 impl DiskEngine {
-    /// Opens or creates the engine in `folder`. May take a second: it reads the log.
+    /// Opens or creates the engine in `folder`. This may take a second, because it replays the log.
     pub fn open(folder: &Path, settings: &DiskSettings) -> Result<DiskEngine, OpenError> {
         DiskEngine::open_after(folder, settings, None)
     }
 
-    /// As [`DiskEngine::open`], given the last commit that is known to be fsynced. That lets the engine work around
-    /// damage in its log and its metadata; see [`Engine::log_damage`].
+    /// Like [`DiskEngine::open`], but takes the last commit that is known to be fsynced. Knowing that commit lets the
+    /// engine work around damage in its log and its metadata; see [`Engine::log_damage`].
     pub fn open_after(
         folder: &Path,
         settings: &DiskSettings,
@@ -137,7 +139,8 @@ impl DiskEngine {
         settings.checkpoint.iter().for_each(|checkpoint| checkpoint.found(in_tables));
         let flushed = in_tables.max(wal::outdated(&log_folder)?);
         let meta = |key: Bytes| tables.get(Keyspace::Meta, &key).map_err(|error| OpenError::of_engine(folder, error));
-        // Recreated metadata has the newest commit id, which does not say how far the log was fsynced.
+        // Recreated metadata holds the newest commit id instead of the last flushed one, so it cannot show which log
+        // records were fsynced.
         let commit_id = if meta(HINTS_LOST_KEY)?.is_some() { None } else { meta(COMMIT_ID_KEY)? };
         let mut salvager = Salvager::new(synced, commit_id.and_then(|id| CommitId::decode(&id)));
         let blobs = Blobs::open(folder.join("blobs"), settings.value_bytes)?;
@@ -442,7 +445,8 @@ impl Engine for DiskEngine {
     }
 
     fn replaced(&self, key: &[u8], old: &Bytes, new: Option<&Bytes>) {
-        // The commit of an edit decides which blobs stay, and the memtable then reports the others.
+        // If the new record may be stored as a diff, only its commit decides which old blobs it keeps. The memtable
+        // then reports the others as replaced.
         if !new.is_some_and(|new| blob_edits::is_edit(&self.state, key, new)) {
             self.state.blobs.replaced(key, old, new, self.state.newest_segment());
         }

@@ -1,7 +1,7 @@
 //! Stores a small change to a large string as a diff against the blobs that the key already has ([`BlobValue`]).
 //!
-//! Changes first accumulate in one diff inside the record. When that grows too large, it moves to a blob of its own.
-//! When there are too many such blobs, the whole value is written again.
+//! Changes first accumulate in one diff inside the record. When that diff grows too large, it moves to a blob of its
+//! own. When there are too many such blobs, the whole value is written again.
 //!
 //! # Contract
 //! A new record refers only to new blobs and to those of the committed record that it replaces, so garbage collection
@@ -23,8 +23,8 @@ use crate::util::codec::diff;
 /// The maximum number of diffs in blobs. A read that misses the cache needs one disk access for each.
 const DIFFS_MAX: usize = 64;
 
-/// The range of the size limit for the diff in a record, which grows with the value. The record has to stay small enough
-/// for the log to store only its changes.
+/// The lower and upper bounds of the size limit for a record's inline diff. Within them, the limit grows with the
+/// value. The record has to stay small enough for the log to store only its changes.
 const INLINE_BYTES: (usize, usize) = (2 << 10, 48 << 10);
 
 /// A record whose only string has been compared with the stored blobs.
@@ -100,7 +100,7 @@ fn stored_value(state: &EngineState, keyed: &KeyValue) -> Option<BlobValue> {
     }
 }
 
-/// Returns `None` if the new value should be written whole.
+/// Computes the diff from the stored blobs to the new value. Returns `None` if the new value should be written whole.
 fn compare(state: &EngineState, keyed: &KeyValue, old: BlobValue) -> Option<Compared> {
     let mut record = Record::decode_unchecked(&keyed.shared_value()?).ok()?;
     let [sibling] = &mut record.object.siblings[..] else { return None };

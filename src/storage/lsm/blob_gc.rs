@@ -234,7 +234,7 @@ mod tests {
     }
 
     proptest! {
-        /// No crash finds a value missing, and only referenced blobs remain once the store is idle.
+        /// A crash never leaves a record without its value, and only referenced blobs remain once the store is idle.
         #[test]
         fn blobs_are_neither_deleted_early_nor_leaked(steps in proptest::collection::vec(step(), 0..200)) {
             let (mut blob_gc, mut model) = (BlobGc::default(), Model { segment: 1, needed_from: 1, file: 1, ..Model::default() });
@@ -311,7 +311,7 @@ mod tests {
         assert_eq!(blob_gc.closed(1), None);
         blob_gc.add_candidate(Bytes::from_static(b"k"), blob(1, 0), 5);
         assert_eq!(blob_gc.settle(6, blob(1, 0), Named::ByNewest), None);
-        assert_eq!(blob_gc.settle(6, blob(1, 0), Named::Nowhere), None, "the log may have it still");
+        assert_eq!(blob_gc.settle(6, blob(1, 0), Named::Nowhere), None, "the log may still refer to the blob");
         assert_eq!(blob_gc.settle(7, blob(1, 0), Named::Nowhere), Some(Gone::File(1)));
     }
 }

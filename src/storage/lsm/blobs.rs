@@ -97,7 +97,7 @@ impl Weighter<BlobRef, Bytes> for Weight {
     }
 }
 
-/// Keeps the contents of the files that existed when it was created.
+/// A guard that prevents deletions in the blob files that existed when the guard was created.
 pub(super) struct BlobPin {
     files_below: u64,
 }
@@ -126,7 +126,8 @@ pub(super) struct Blobs {
     /// Files from earlier incarnations that have not been scanned yet.
     found: Mutex<Vec<u64>>,
     scanning: Mutex<Option<Found>>,
-    /// Recently written or read values. The entry of a diff holds the value that results from it.
+    /// Recently written or read values. The cache entry of a diff's blob holds the whole value after that diff is
+    /// applied.
     cache: Cache<BlobRef, Bytes, Weight>,
     bytes: AtomicU64,
     /// When `bytes` is next recomputed.
@@ -175,7 +176,6 @@ impl Blobs {
         pin
     }
 
-    /// The directory of the files.
     pub(super) fn folder(&self) -> &Path {
         &self.folder
     }
@@ -359,8 +359,9 @@ impl Blobs {
         synced.inspect_err(|_| self.unsynced.lock().extend(files))
     }
 
-    /// Whether all blobs of a replayed record are intact. Also marks their files for the next fsync, because the writer
-    /// may have crashed before its own. `sound` holds the blobs that are already verified.
+    /// Whether all blobs of a replayed record are intact. Also marks their files for the next fsync, because the
+    /// process that wrote them may have crashed before it fsynced them. `sound` holds the blobs that are already
+    /// verified.
     pub(super) fn has_all_of(&self, write: &Write, sound: &mut HashSet<BlobRef>) -> Result<bool, FileError> {
         let record =
             write.keyed.shared_value().filter(|record| write.space == Keyspace::Objects && !record::is_whole(record));
@@ -373,7 +374,8 @@ impl Blobs {
             let path = path(&self.folder, blob.file);
             let crc = match File::open(&path).and_then(|file| sum(&file, blob)) {
                 Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof) => None,
-                // Any other error says nothing about the value, and must not end the log here.
+                // Any other error does not prove that the value is damaged, so the replay must fail instead of
+                // truncating the log here.
                 crc => Some(crc.at(&path)?),
             };
             if crc != Some(blob.crc) {
@@ -503,8 +505,8 @@ impl Blobs {
         Ok(collectable.len() == GONE_PER_ROUND)
     }
 
-    /// Corrects `bytes`, using at most a hundredth of the time. It drifts, because a file's size on disk is inexact
-    /// during writeback.
+    /// Recomputes `bytes` from the files, spending at most 1% of the elapsed time on it. The counter drifts because a
+    /// file's size on disk is inexact during the kernel's writeback.
     fn recount(&self) {
         let (mut due, started) = (self.recount_at.lock(), Instant::now());
         if started >= *due
@@ -588,7 +590,7 @@ impl Blobs {
     }
 }
 
-/// What comes next in a file.
+/// The next item that the scan of a blob file finds.
 enum Next {
     /// A blob and the storage key of its record.
     Blob(Bytes, Blob),

@@ -50,13 +50,14 @@ pub(super) const OBJECTS_FOLDER: &str = "sstables";
 /// The key in [`Keyspace::Meta`] that holds the last log record flushed to the tables on disk.
 pub(super) const FLUSHED_KEY: Bytes = Bytes::from_static(b"flushed");
 
-/// The metadata that a start needs.
+/// The metadata keys that the engine needs in order to open.
 const ESSENTIAL_KEYS: [Bytes; 2] = [COMMIT_ID_KEY, FLUSHED_KEY];
 
 /// Bytes for cached blocks of hints and metadata.
 const CACHE_BYTES: u64 = 4 << 20;
 
-/// More runs of hints or metadata than this mean that fjall's compaction has stopped. Only reopening restarts it.
+/// More runs of hints or metadata than this mean that fjall's compaction has stopped. Only reopening the engine
+/// restarts that compaction.
 const RUNS_MAX: usize = 64;
 
 /// The tables of all keyspaces.
@@ -65,7 +66,8 @@ pub(super) struct DiskTables {
     hints: Views,
     meta: Views,
     objects: Arc<SsTables>,
-    /// A copy of the entries under [`ESSENTIAL_KEYS`], for [`DiskTables::reset`]. Locked while hints or metadata are ingested.
+    /// A copy of the entries under [`ESSENTIAL_KEYS`], for [`DiskTables::reset`]. Locked while hints or metadata are
+    /// ingested.
     essential: Mutex<BTreeMap<Bytes, Bytes>>,
     /// Set when the tables of hints or metadata may be damaged.
     is_suspect: Arc<AtomicBool>,
@@ -78,7 +80,7 @@ struct Views {
     shown: ReadView,
 }
 
-/// Hints or metadata at one moment.
+/// A point-in-time view of the hints or the metadata.
 pub(super) struct Snapshot {
     snapshot: ::fjall::Snapshot,
     keyspace: FjallKeyspace,
@@ -128,7 +130,7 @@ impl DiskTables {
         self.is_suspect.load(Ordering::Relaxed)
     }
 
-    /// Requests a check of the hint and metadata tables, or records that it has begun.
+    /// Requests a check of the hint and metadata tables, or clears the request when the check starts.
     pub(super) fn set_suspect(&self, is_suspect: bool) {
         self.is_suspect.store(is_suspect, Ordering::Relaxed);
     }
@@ -144,7 +146,8 @@ impl DiskTables {
         self.hints.keyspace.disk_space() + self.meta.keyspace.disk_space()
     }
 
-    /// Drops all tables of hints or metadata. Of the metadata, the essential entries and [`HINTS_LOST_KEY`] remain.
+    /// Drops all tables of hints or metadata. A reset of the metadata keeps the entries under [`ESSENTIAL_KEYS`] and
+    /// sets [`HINTS_LOST_KEY`].
     pub(super) fn reset(&self, space: Keyspace) -> Result<(), StorageError> {
         let Some(views) = self.views(space) else { return Ok(()) };
         let essential = self.essential.lock();
@@ -156,7 +159,8 @@ impl DiskTables {
             let mut kept: BTreeMap<_, _> =
                 essential.iter().map(|(key, value)| (key.clone(), Some(value.clone()))).collect();
             kept.insert(HINTS_LOST_KEY, Some(Bytes::new()));
-            // fjall drops the tables that lie wholly inside a range. This key makes the new table reach beyond it.
+            // fjall drops only the tables that are entirely inside a range. This extra key extends the new table beyond
+            // the range, so that the new table is kept.
             kept.insert([&last[..], &[0]].concat().into(), Some(Bytes::new()));
             views.ingest(kept.iter(), |(key, value)| (key, value.as_deref()))?;
         }

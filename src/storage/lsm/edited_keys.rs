@@ -1,7 +1,9 @@
-//! Remembers which strings are being edited rather than replaced, so that only those are compared with their old values.
+//! Remembers which strings are being edited rather than replaced, so that the engine compares only those with their old
+//! values.
 //!
 //! # Contract
-//! The set has a fixed size and may forget any key. That only causes the key's next value to be written whole.
+//! The set has a fixed size and may forget any key. Forgetting a key only causes the key's next value to be written
+//! whole.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 

@@ -1,4 +1,4 @@
-//! Opens fjall's database, and finds out why it does not open.
+//! Opens fjall's database, and diagnoses the cause if that fails.
 //!
 //! fjall's errors name no file, and it panics on some damage, so this module examines fjall's files itself. It relies
 //! on their layout, which is one reason why Cargo.toml pins fjall:
@@ -73,7 +73,8 @@ pub(super) fn open_error(folder: &Path, error: ::fjall::Error) -> OpenError {
     }
 }
 
-/// Clears two obstacles that fjall would fail on forever, although neither affects any data.
+/// Fixes two conditions that affect no data but would make every open fail: a partly created database and a missing
+/// lock file.
 fn prepare(folder: &Path) -> Result<(), OpenError> {
     let (keyspaces, version) = (folder.join(KEYSPACES), folder.join(VERSION));
     if entries(&keyspaces)?.is_empty() {

@@ -58,7 +58,8 @@ impl FsyncFailure {
 
     /// Checks that the result of an fsync made outside [`FsyncFailure::force`] can be trusted.
     pub(super) fn confirm(&self, synced: io::Result<()>) -> io::Result<()> {
-        // Wait for any concurrent fsync, because the kernel may report this one's error to it instead.
+        // Wait for any concurrent fsync, because the kernel may have reported this fsync's error to that thread
+        // instead.
         let _alone = self.forcing.lock();
         synced.inspect_err(|_| self.raise())?;
         self.check()
@@ -87,7 +88,7 @@ impl FsyncFailure {
         let committed = match checksummed_file::read(&self.folder, NAME) {
             Ok(None) => return Ok(false),
             Ok(Some(body)) => body.try_into().ok().map(u64::from_be_bytes),
-            // A damaged note does not say how far the log should go.
+            // If the file is damaged, the last committed record is unknown, so assume that commits are missing.
             Err(FileError::Damaged { .. }) => None,
             Err(error) => return Err(error),
         };

@@ -130,13 +130,15 @@ impl Memtable {
         Ok(entry.record())
     }
 
-    /// Returns a key's record if it belongs to the active table. After the replay, it is then in the newest log segment.
+    /// Returns a key's record if it belongs to the active table. Once the replay has ended, such a record is always in
+    /// the newest log segment.
     pub(super) fn logged(&self, key: &[u8]) -> Option<Bytes> {
         let (head, active) = (head(key), self.active.load(Ordering::Relaxed));
         self.shard(head).lock().find(head, key).filter(|entry| entry.table == active)?.record()
     }
 
-    /// Stops returning the replayed entries as [logged](Memtable::logged). They are still flushed with the active table.
+    /// Stops returning the replayed entries as [logged](Memtable::logged). They are still flushed with the active
+    /// table.
     pub(super) fn end_replay(&self) {
         self.active.fetch_add(1, Ordering::Relaxed);
     }
@@ -302,7 +304,7 @@ impl Memtable {
         self.make_room(self.bytes_max - self.spare_bytes, 2 * buckets_most * self.shards.len());
     }
 
-    /// Evicts all clean entries, and keeps reads that are under way from adding theirs.
+    /// Evicts all clean entries, and prevents reads in progress from caching the records that they find.
     pub(super) fn forget_clean(&self) {
         for Shard(buckets) in &self.shards {
             let mut buckets = buckets.lock();
@@ -331,7 +333,7 @@ impl Memtable {
 /// The entries that were unflushed at one moment, by shard.
 pub(super) struct MemtableSnapshot(Box<[ShardCopy]>);
 
-/// A writer only copies a shard's entries. The first reader sorts them.
+/// A snapshot's copy of one shard. A writer only copies the entries, and the first reader sorts them.
 #[derive(Default)]
 struct ShardCopy {
     /// `None` until the shard is copied, and empty once the entries have moved to `sorted`.
@@ -406,7 +408,7 @@ mod tests {
         assert_eq!(entries.bytes(), held(&entries, |_| true));
     }
 
-    /// Bytes of some entries, counted one by one.
+    /// Sums the sizes of the entries that `which` selects.
     fn held(entries: &Memtable, which: impl Fn(&MemtableEntry) -> bool) -> u64 {
         let buckets = entries.shards.iter().map(|Shard(buckets)| buckets.lock());
         buckets
@@ -420,7 +422,7 @@ mod tests {
         (entry.shared_key(), entry.shared_value())
     }
 
-    /// Everything that is not clean, page by page.
+    /// Collects the unflushed entries of a range, page by page.
     fn unflushed(entries: &Memtable, from: &[u8], to: Option<&[u8]>) -> Vec<(Bytes, Option<Bytes>)> {
         let (mut all, mut next) = (Vec::new(), Some(Bytes::copy_from_slice(from)));
         while let Some(from) = next {
@@ -484,7 +486,7 @@ mod tests {
                         let written: Vec<_> = entries.of_table(full).map(|entry| pair(&entry)).collect();
                         prop_assert!(written.is_sorted());
                         for (key, record) in written {
-                            prop_assert!(changed[&key] <= full, "it belongs to a later table");
+                            prop_assert!(changed[&key] <= full, "the key belongs to a later table");
                             prop_assert_eq!(&model[&key], &record);
                             match record {
                                 Some(record) => drop(tables.insert(key, record)),
@@ -552,7 +554,7 @@ mod tests {
     }
 
     #[test]
-    fn buckets_whose_entries_come_and_go_stay_small() {
+    fn buckets_stay_small_under_churn() {
         let entries = Memtable::new(20_000 * (ENTRY_BYTES + 9), 0);
         for number in 0..400_000u64 {
             let key = number.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes();

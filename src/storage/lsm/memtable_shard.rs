@@ -46,7 +46,7 @@ pub(super) struct MemtableEntry {
     pub(super) head: u64,
     /// The key, followed by the record.
     pub(super) whole: Bytes,
-    /// The table that it belongs to, or [`CLEAN`].
+    /// The table that the entry belongs to, or [`CLEAN`].
     pub(super) table: u32,
     key_bytes: u16,
     kind: Kind,
@@ -54,7 +54,7 @@ pub(super) struct MemtableEntry {
     pub(super) wanted: bool,
 }
 
-/// Whether an entry is a record or a tombstone, and whether it is a [block or page](lies_behind), which hashes
+/// Whether an entry is a record or a tombstone, and whether it is a [block or page](is_block_or_page), which hashes
 /// differently.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Kind {
@@ -192,7 +192,8 @@ impl Buckets {
             Entry::Vacant(place) => drop(place.insert(entry)),
         }
         self.entries += 1;
-        // The pages of a collection share their head, so splitting for them would only add empty buckets for eviction to visit.
+        // The pages of a collection all have the same head, so a split cannot separate them. It would only add empty
+        // buckets for eviction to visit.
         let records = || self.buckets[bucket].iter().filter(|entry| !is_block_or_page(entry.key()));
         if self.buckets[bucket].len() > BUCKET_ENTRIES_MAX
             && adds_record

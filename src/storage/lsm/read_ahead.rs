@@ -7,7 +7,7 @@
 //! # Contract
 //! - Read-ahead affects only timing. A record that was not read ahead is read on demand.
 //! - A [`Pending`] completes when all its keys have been read, a reader panics, or the engine closes.
-//! - There are never more batches than callers waiting for one.
+//! - The queue is bounded, because each batch in it has a caller that is waiting for that batch.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -27,7 +27,7 @@ pub(super) const READERS: usize = 8;
 /// The number of keys that a reader takes at a time.
 pub(super) const KEYS_PER_TURN: usize = 4;
 
-/// A read of the tables that took longer came from the disk, or waited for a CPU core.
+/// A read of the SSTables that takes longer than this has waited either for the disk or for a CPU core.
 const SLOW: Duration = Duration::from_micros(50);
 
 /// Read-ahead is on while more than one in this many of the last [`REMEMBERED`] reads came from the disk.
@@ -46,8 +46,8 @@ const CHECK_EVERY: u32 = 8;
 /// slow and read-ahead on.
 pub(super) fn was_from_disk(took: Duration) -> bool {
     thread_local! {
-        /// The thread's slow reads, the bytes that it had read from disks at the last check, and whether those had
-        /// grown.
+        /// The number of slow reads on this thread, the bytes that the thread had read from disks at the last check,
+        /// and whether that byte count had grown since the check before.
         static CHECKED: Cell<(u32, u64, bool)> = const { Cell::new((0, 0, false)) };
     }
     if took <= SLOW {

@@ -7,7 +7,7 @@ use std::thread::JoinHandle;
 use super::read_ahead::{KEYS_PER_TURN, READERS};
 use super::state::EngineState;
 
-/// The threads that read, for as long as the engine is open.
+/// Owns the read-ahead threads, and stops them when dropped.
 pub(super) struct Readers {
     state: Arc<EngineState>,
     threads: Vec<JoinHandle<()>>,

@@ -32,13 +32,14 @@ pub(super) const PARTITION_TABLES: u64 = 16;
 /// doubles its size.
 const LIMITED_PARTITIONS: u64 = 8;
 
-/// A memtable is not cut into parts smaller than this.
+/// The minimum average share of a flushed memtable per partition. It limits the number of partitions.
 pub(super) const PART_BYTES_MIN: u64 = MIB;
 
 /// Large values get `1 / VALUE_SHARE` of the record cache.
 pub(super) const VALUE_SHARE: u64 = 8;
 
-/// The memory for the maximum number of minimum-size memtables, in addition to the record cache.
+/// The memory reserved for memtables in addition to the record cache. It is enough for the active memtable and all full
+/// ones at their minimum size.
 pub(super) const UNFLUSHED_BYTES: u64 = (FULL_TABLES_MAX as u64 + 1) * MEMTABLE_BYTES.0;
 
 /// How much memory the engine may use.
@@ -70,7 +71,8 @@ impl DiskSettings {
         DiskSettings::sized(cache_bytes, record_cache_bytes, UNFLUSHED_BYTES)
     }
 
-    /// As [`DiskSettings::caching`], with at most `unflushed_bytes` reserved for memtables beside the cached records.
+    /// Like [`DiskSettings::caching`], but reserves at most `unflushed_bytes` for memtables in addition to the record
+    /// cache.
     pub fn sized(cache_bytes: u64, record_cache_bytes: u64, unflushed_bytes: u64) -> DiskSettings {
         let unflushed_bytes = unflushed_bytes.min(UNFLUSHED_BYTES);
         let value_bytes = record_cache_bytes / VALUE_SHARE;

@@ -65,7 +65,8 @@ pub(super) struct EngineState {
     pub(super) read_ahead: ReadAhead,
     /// Keys of records with large values that an older release left in its tables.
     misplaced: Mutex<BTreeSet<Bytes>>,
-    /// Whether the log has been replayed. Blobs that are replaced earlier are found by the scan of the blob files.
+    /// Whether the log has been replayed. Blobs that are replaced during the replay are found by the scan of the blob
+    /// files.
     pub(super) is_replayed: AtomicBool,
     write_delay: Mutex<WriteDelay>,
     opened: Instant,
@@ -78,7 +79,7 @@ pub(super) struct EngineState {
     log_bytes: AtomicU64,
 }
 
-/// A memtable, and the segments of the log it was made from.
+/// A full memtable, and the log segments that hold its writes.
 #[derive(Default)]
 struct LoggedTable {
     /// The table number that its objects have in the [`Memtable`].
@@ -209,7 +210,7 @@ impl EngineState {
         &self.log_folder
     }
 
-    /// Objects that no table on disk has yet, in key order.
+    /// Iterates over the unflushed objects in key order.
     pub(super) fn unflushed(&self) -> impl Iterator<Item = KeyValue> {
         self.memtable.of_table(u32::MAX)
     }

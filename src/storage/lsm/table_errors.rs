@@ -10,7 +10,8 @@ use crate::storage::error::{OpenError, StorageError};
 pub(super) fn is_corruption(error: &lsm_tree::Error) -> bool {
     use lsm_tree::Error::*;
     match error {
-        // The file is missing, is cut short, or holds an offset that lies before its start (lseek answers EINVAL).
+        // The file is missing, is cut short, or holds an offset that points before the start of the file (lseek returns
+        // EINVAL).
         Io(error) => matches!(
             error.kind(),
             ErrorKind::NotFound | ErrorKind::UnexpectedEof | ErrorKind::InvalidData | ErrorKind::InvalidInput

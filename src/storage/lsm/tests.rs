@@ -9,7 +9,7 @@ use proptest::prelude::*;
 use super::settings::{FULL_TABLES_MAX, LOG_SHARE, MIB};
 use super::*;
 
-/// Tables so small that a handful of commits fill one.
+/// Returns settings with memtables so small that a few commits fill one.
 fn small() -> DiskSettings {
     DiskSettings {
         cache_bytes: 1 << 20,
@@ -165,7 +165,7 @@ fn a_kill_at_any_moment_loses_nothing() {
                         .and_then(|()| DiskEngine::open(killed.path(), &small()).ok())
                         .map(|engine| (engine, killed))
                 })
-                .expect("some copy is whole");
+                .expect("at least one copy is complete");
             assert_eq!(listing(&killed.0, Keyspace::Objects).len(), usize::from(round) + 1);
             let hint = Bytes::from(vec![round % 9; 50 * usize::from(round % 9) + 1]);
             assert_eq!(killed.0.get(Keyspace::Hints, &[1, 1]).unwrap(), Some(hint));
@@ -200,7 +200,7 @@ fn a_value_file_exists_until_its_memtable_is_flushed() {
     engine.write_blobs_ahead(&large(3, 3).keyed, true);
     assert_eq!(files(folder.path(), ".value").len(), 2);
     engine.write_blobs_ahead(&large(4, 4).keyed, true);
-    assert_eq!(files(folder.path(), ".value").len(), 2, "the one before was replaced");
+    assert_eq!(files(folder.path(), ".value").len(), 2, "the previous unused file is deleted");
     (0..30).for_each(|key| engine.commit(&[large(key + 10, key)], false).unwrap());
     rest(&engine);
     let begun = Instant::now();
@@ -235,7 +235,7 @@ fn replaced_value_files_do_not_accumulate_across_restarts() {
 }
 
 #[test]
-fn the_log_ends_where_a_large_value_is_damaged_or_gone() {
+fn replay_stops_at_a_missing_or_corrupted_value_file() {
     for is_gone in [true, false] {
         let folder = tempfile::tempdir().unwrap();
         let engine = DiskEngine::open(folder.path(), &DiskSettings::default()).unwrap();
@@ -323,7 +323,8 @@ fn a_failed_flush_blocks_writes_until_the_engine_is_reopened() {
     assert_eq!(listing(&engine, Keyspace::Objects).len(), 2);
 }
 
-/// Returns an engine with every kind of write in memory, whose log has kept only the first two commits.
+/// Returns an engine after a failed fsync. Its memtables hold every kind of write, but its log holds only the first two
+/// commits.
 fn forgotten(folder: &Path) -> DiskEngine {
     let engine = DiskEngine::open(folder, &DiskSettings::default()).unwrap();
     engine.commit(&[write(Keyspace::Objects, 1, Some(1)), write(Keyspace::Hints, 1, Some(1))], true).unwrap();
@@ -349,7 +350,7 @@ fn the_log_is_rewritten_from_memory_after_a_failed_fsync() {
     let folder = tempfile::tempdir().unwrap();
     let engine = forgotten(folder.path());
     assert_eq!(engine.commit(&[write(Keyspace::Objects, 9, Some(1))], false), Err(StorageError::Poisoned));
-    assert_eq!(engine.sync(), Err(StorageError::Poisoned), "another sync would succeed, and write nothing");
+    assert_eq!(engine.sync(), Err(StorageError::Poisoned), "a retried fsync would write nothing");
     assert_has_all_writes(&engine);
     engine.secure().unwrap();
     drop(engine);
@@ -367,7 +368,7 @@ fn a_failed_fsync_is_remembered_across_restarts() {
     drop(forgotten(folder.path()));
     for _ in 0..2 {
         let engine = DiskEngine::open(folder.path(), &DiskSettings::default()).unwrap();
-        assert!(engine.is_in_doubt() && engine.lacks_commits(), "the engine is not secured yet");
+        assert!(engine.is_in_doubt() && engine.lacks_commits(), "the log is not rewritten yet");
         assert_eq!(listing(&engine, Keyspace::Objects).len(), 2, "earlier commits survive");
     }
     DiskEngine::open(folder.path(), &DiskSettings::default()).unwrap().secure().unwrap();
@@ -377,7 +378,7 @@ fn a_failed_fsync_is_remembered_across_restarts() {
 }
 
 #[test]
-fn a_secured_engine_no_longer_needs_its_old_segments() {
+fn after_the_log_is_rewritten_losing_the_old_segments_loses_no_data() {
     let folder = tempfile::tempdir().unwrap();
     let engine = DiskEngine::open(folder.path(), &DiskSettings::default()).unwrap();
     (0..20).for_each(|key| engine.commit(&[write(Keyspace::Objects, key, Some(8))], false).unwrap());
@@ -388,14 +389,14 @@ fn a_secured_engine_no_longer_needs_its_old_segments() {
     assert!(engine.is_in_doubt() && !engine.lacks_commits(), "the page cache still has the data");
     engine.secure().unwrap();
     drop(engine);
-    // The power fails.
+    // Simulate a power failure that destroys the old segments.
     before.iter().for_each(|segment| std::fs::write(segment, [0; 4096]).unwrap());
     let engine = DiskEngine::open(folder.path(), &DiskSettings::default()).unwrap();
     assert_eq!(listing(&engine, Keyspace::Objects).len(), 20);
 }
 
 #[test]
-fn on_a_slow_disk_a_batch_finds_its_records_in_memory() {
+fn on_a_slow_disk_read_ahead_loads_the_records_of_a_batch() {
     let folder = tempfile::tempdir().unwrap();
     let open = || DiskEngine::open(folder.path(), &DiskSettings::default()).unwrap();
     let engine = open();

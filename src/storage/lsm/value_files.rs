@@ -10,8 +10,8 @@
 //! - [`ValueFiles::write`] blocks on the disk, but commits continue in the meantime.
 //! - A file belongs to the segment whose record refers to it ([`ValueFiles::claim`]). It is fsynced before that segment
 //!   and deleted after it.
-//! - A file that no record will ever refer to is deleted at the next start. It is deleted earlier if another file is
-//!   written and its value is no longer held in memory.
+//! - A file that no record will ever refer to is deleted at the next start. If its own value is no longer held in
+//!   memory, it is deleted earlier, when the next value file is written.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -121,8 +121,8 @@ impl ValueFiles {
         Some((value_ref, file))
     }
 
-    /// Opens the value files of `segments`, followed by their directory, for an fsync. Returns nothing if they have
-    /// none.
+    /// Opens the value files of `segments`, followed by their directory, for an fsync. Returns an empty list if the
+    /// segments have no value files.
     pub(super) fn reopened(&self, segments: &[u64]) -> io::Result<Vec<Arc<File>>> {
         let open = |number: &u64| File::options().write(true).open(path(&self.folder, *number)).map(Arc::new);
         let claimed = self.claimed.lock();
@@ -134,7 +134,7 @@ impl ValueFiles {
         Ok(files)
     }
 
-    /// Deletes the files of segments that are deleted.
+    /// Deletes the value files that belong to these deleted segments.
     pub(super) fn delete(&self, segments: &[u64]) -> io::Result<()> {
         let numbers: Vec<u64> = {
             let mut claimed = self.claimed.lock();

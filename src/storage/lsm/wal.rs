@@ -55,7 +55,8 @@ pub(super) struct Wal {
     record: Vec<u8>,
 }
 
-/// The record buffer is freed after a larger commit. A busy node's group commits fit, so they reuse it.
+/// The record buffer is freed if a commit grows it beyond this size. The group commits of a busy node are smaller, so
+/// they reuse the buffer.
 const KEPT_RECORD_BYTES: usize = 2 << 20;
 
 /// A segment or value file that needs an fsync, with its segment number.
@@ -351,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn large_values_are_found_between_small_ones() {
+    fn a_record_with_large_and_small_values_is_replayed_intact() {
         let folder = tempfile::tempdir().unwrap();
         let mut log = logged(folder.path(), &[0]);
         let large = |byte: u8, bytes: usize| Write::put(Keyspace::Objects, "large", vec![byte; bytes]);
@@ -380,7 +381,7 @@ mod tests {
         append(&mut log);
         rotate(folder.path(), &mut log, 0);
         log.synced(&taken);
-        assert_eq!(numbers(&log), [2, 3], "the second grew after it was taken");
+        assert_eq!(numbers(&log), [2, 3], "segment 2 grew after it was listed for the fsync");
         rotate(folder.path(), &mut log, 3);
         assert_eq!(numbers(&log), [3, 4]);
         log.all_synced();
@@ -423,7 +424,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_byte_ends_the_log_there() {
+    fn replay_stops_at_the_record_with_a_flipped_bit() {
         let folder = tempfile::tempdir().unwrap();
         let log = logged(folder.path(), &[3]);
         let record = encode(1, &[write(1), write(1001)]).len();
@@ -458,7 +459,7 @@ mod tests {
         log.rotate(PreallocatedSegment::make_one(folder.path(), 2).unwrap(), 0).unwrap();
         append(&mut log);
         log.rotate(PreallocatedSegment::make_one(folder.path(), 2).unwrap(), 0).unwrap();
-        assert_eq!(log.number(), 3, "the name was taken");
+        assert_eq!(log.number(), 3, "segment 2 already exists");
         append(&mut log);
         let found = replay(folder.path(), 0).unwrap();
         assert_eq!((sequences(&found, 0).len(), found.next_number), (3, 4));

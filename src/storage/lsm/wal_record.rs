@@ -22,8 +22,8 @@
 //! …      the value; or the number of its value file (8 bytes) and the value's CRC32
 //! ```
 //!
-//! A diff consists of the new value's xxh3_64, followed by a [`diff`] from the key's previous value. That value is always
-//! in an earlier record of the same segment, so a replay does not depend on what has been flushed.
+//! A diff consists of the new value's xxh3_64, followed by a [`diff`] from the key's previous value. That value is
+//! always in an earlier record of the same segment, so a replay does not depend on what has been flushed.
 //!
 //! # Contract
 //! A record is invalid if its lengths or checksum do not match, or if it refers to a missing [value
@@ -200,7 +200,7 @@ mod tests {
         let mut record = Vec::new();
         let mut elsewhere = |write: &Write| (*write == large(1)).then_some(value_ref);
         let apart = encode(7, &written, &mut record, &mut elsewhere, &|_| None);
-        let [(place, value)] = apart[..] else { panic!("the other large value is given back") };
+        let [(place, value)] = apart[..] else { panic!("expected one large value for the caller to write") };
         let record = [&record[..place], value, &record[place..]].concat();
         let mut found = |wanted: ValueRef, bytes| (wanted == value_ref).then(|| Bytes::from(vec![1; bytes]));
         assert_eq!((bytes(&record), first(&record, 7)), (Some(record.len()), Some(&record[..])));

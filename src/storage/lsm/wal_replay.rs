@@ -42,7 +42,7 @@ pub(super) struct Segment {
     pub bytes: u64,
     /// The numbers of the value files that its records refer to.
     pub values: Vec<u64>,
-    /// A handle for an fsync, because the writer may have crashed before its own.
+    /// A handle for an fsync, because the process that wrote the segment may have crashed before it fsynced it.
     pub reopened: Unsynced,
 }
 
@@ -71,8 +71,8 @@ pub(super) fn replay(
     while let Some(number) = numbers.next() {
         let mut records = Records::open(&path(folder, number))?;
         let Some(first) = records.first_sequence()? else {
-            // The segment was preallocated but never used, or its first page was lost. In that case the next one shows
-            // a gap.
+            // The segment was preallocated but never used, or its first page was lost. If the page was lost, the next
+            // segment reveals the gap.
             remove(number)?;
             continue;
         };
@@ -151,7 +151,7 @@ pub(super) fn numbers(folder: &Path) -> io::Result<Vec<u64>> {
     Ok(numbers)
 }
 
-/// The format and the first sequence number of a segment whose header is sound.
+/// The format and the first sequence number of a segment whose header is intact.
 fn header(segment: &[u8]) -> Option<(u8, u64)> {
     let (header, _) = segment.split_first_chunk::<HEADER_BYTES>()?;
     let crc = u32::from_be_bytes([header[16], header[17], header[18], header[19]]);
@@ -249,8 +249,8 @@ fn writes_of(
     failure.map_or(Ok(writes), Err)
 }
 
-/// Whether the blobs of a record reached the disk. Those of an fsynced record did, so a mismatch there is damage to one
-/// key.
+/// Whether the blobs of a record reached the disk. The blobs of an fsynced record always did, so a missing or corrupted
+/// one counts as damage to that key and does not end the replay.
 fn has_blobs(writes: &[Write], sequence: u64, segment: &Path, checks: &mut Checks<'_>) -> Result<bool, FileError> {
     for write in writes {
         if !(checks.whole)(write)? {
@@ -322,7 +322,8 @@ impl Records {
         self.left == 0 && self.next == self.piece.len()
     }
 
-    /// The bytes that the next record claims to have, if the file has that many.
+    /// Returns the next record without verifying it. Returns `None` if the file is shorter than the record's header
+    /// claims.
     fn peek(&mut self) -> Result<Option<&[u8]>, FileError> {
         let Some(bytes) = wal_record::bytes(self.ahead(RECORD_HEAD_BYTES)?) else { return Ok(None) };
         // A damaged record can claim any length.
@@ -332,8 +333,8 @@ impl Records {
         Ok(Some(&self.ahead(bytes)?[..bytes]))
     }
 
-    /// Returns the next record, which is damaged, provided that its length is right: the segment ends after it, or
-    /// continues with the following sequence number.
+    /// Skips the next record, which is damaged, and returns its bytes if its length field can be trusted. The length is
+    /// trusted if the segment ends after the record, or continues with the following sequence number.
     fn skip_damaged(&mut self, sequence: u64) -> Result<Option<Vec<u8>>, FileError> {
         let Some(record) = self.peek()?.map(<[u8]>::to_vec) else { return Ok(None) };
         self.next += record.len();
@@ -341,7 +342,7 @@ impl Records {
         Ok((continues || self.is_at_end()).then_some(record))
     }
 
-    /// The next record, if it is sound and has this number.
+    /// The next record, if it is intact and has this sequence number.
     fn next(&mut self, sequence: u64) -> Result<Option<&[u8]>, FileError> {
         if self.peek()?.is_none() {
             return Ok(None);

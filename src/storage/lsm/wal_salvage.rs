@@ -1,4 +1,5 @@
-//! Finds out which keys a damaged log record changed, so that a start loses their slots and not the rest of the log.
+//! Finds out which keys a damaged log record changed, so that the replay loses only the slots of those keys instead of
+//! the rest of the log.
 //!
 //! The record's checksum has failed, so no value in it is trusted. Its keys can be checked on their own, because a
 //! storage key starts with the hash of the user's key.
@@ -20,7 +21,7 @@ pub(super) struct Salvager {
     /// The number of the last commit whose id has been replayed.
     replayed: u64,
     pub damage: LogDamage,
-    /// Whether a segment is damaged, and should be flushed soon.
+    /// Whether a segment is damaged, in which case the memtables should be flushed soon.
     pub has_found_damage: bool,
     /// Whether the replay ended at an fsynced record, so that later commits are missing.
     pub has_cut_log: bool,
@@ -82,12 +83,13 @@ fn salvage(record: &[u8], synced_id: &[u8]) -> Option<Salvaged> {
         let key = StorageKey::from_bytes(Bytes::copy_from_slice(write.key()));
         let tokens = key.map(|key| (key.token(), Token::of(key.user_key())));
         match (write.space, tokens) {
-            // Such a key belongs to an object, regardless of the keyspace byte.
+            // A key whose token matches its hash belongs to an object, regardless of the keyspace byte.
             (_, Some((stored, computed))) if stored == computed => {
                 salvaged.writes.push(Write::remove(Keyspace::Objects, write.key()));
                 salvaged.lost.push(only(stored));
             }
-            // One of the two tokens is right, unless the damage is widespread.
+            // Either the stored token or the user's key is damaged. Unless both are, one of the two tokens gives the
+            // right slot.
             (Keyspace::Objects, Some((stored, computed))) if damaged_keys == 0 => {
                 damaged_keys += 1;
                 salvaged.lost.extend([only(stored), only(computed)]);
@@ -111,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_flipped_bit_never_hides_a_slot_or_keeps_a_value() {
+    fn salvage_after_a_bit_flip_reports_every_slot_and_keeps_no_value() {
         let keys = ["first", "second"].map(|key| StorageKey::any(0, key.as_bytes()));
         let writes = keys.each_ref().map(|key| Write::put(Keyspace::Objects, key.as_bytes(), [7; 100]));
         let mut record = Vec::new();
@@ -125,6 +127,6 @@ mod tests {
             assert!(writes.iter().all(|write| write.space != Keyspace::Objects || write.value().is_none()));
             salvaged += 1;
         }
-        assert!(salvaged > record.len() * 7, "only the few bytes of structure hide the keys: {salvaged}");
+        assert!(salvaged > record.len() * 7, "too few damaged records were salvaged: {salvaged}");
     }
 }

@@ -51,7 +51,7 @@ impl WriteDelay {
             return Duration::ZERO;
         };
         let percent = PERCENT[step.min(PERCENT.len() - 1)];
-        // A running flush that has already exceeded the estimate counts before it finishes.
+        // If the running flush has already taken longer than the estimate, use its duration so far.
         let took = self.begun.map_or(self.took, |begun| self.took.max(now.saturating_sub(begun)));
         let worth_us = took.as_micros() * u128::from(bytes) * 100 / u128::from(self.table_bytes.max(1) * percent);
         let pause = self.next.saturating_sub(now).min(PAUSE_MAX);
@@ -71,7 +71,7 @@ mod tests {
     #[test]
     fn writes_are_not_delayed_while_flushes_keep_up() {
         let mut pace = WriteDelay::new(64 * MIB);
-        assert_eq!(pace.pause(MIB, 4, MS(0)), MS(0), "nothing is known yet");
+        assert_eq!(pace.pause(MIB, 4, MS(0)), MS(0), "no flush has finished yet");
         pace.begin(MS(0));
         pace.flush_finished(MS(640));
         for full_tables in [0, 1] {

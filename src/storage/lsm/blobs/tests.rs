@@ -17,7 +17,7 @@ use crate::storage::lsm::*;
 
 const KEYS: u8 = 5;
 
-/// Tables of a few hundred bytes.
+/// Returns settings with memtables of a few hundred bytes.
 fn small() -> DiskSettings {
     DiskSettings {
         cache_bytes: 1 << 20,
@@ -60,7 +60,7 @@ fn seen(engine: &DiskEngine, record: &Bytes) -> Seen {
     let sibling = Record::decode(record).unwrap().object.siblings.remove(0);
     let value = match sibling.value.unwrap() {
         Held::Here(value) => value,
-        Held::BlobRef(apart) => engine.value(&apart).unwrap().expect("the value is there"),
+        Held::BlobRef(apart) => engine.value(&apart).unwrap().expect("the blob must be readable"),
     };
     (sibling.dot.hlc.0, sibling.expiry.1, value)
 }
@@ -68,7 +68,7 @@ fn seen(engine: &DiskEngine, record: &Bytes) -> Seen {
 fn listing(engine: &DiskEngine) -> BTreeMap<u8, Seen> {
     let mut found = Vec::new();
     let mut note = |key: &[u8], value: &[u8]| {
-        assert!(value.len() < BLOB_BYTES_MIN, "a scan reads a large value");
+        assert!(value.len() < BLOB_BYTES_MIN, "a scan returned a large value inline");
         found.push((key[0], Bytes::copy_from_slice(value)));
         ControlFlow::Continue(())
     };

@@ -23,7 +23,7 @@ pub(super) type Entry = (UserKey, Option<Stored>);
 /// The entries of one block, in key order.
 type BlockEntries = Vec<Entry>;
 
-/// The value of an entry of this type.
+/// Converts an entry's type and bytes to its stored value, or to `None` for a tombstone.
 pub(super) fn stored(kind: ValueType, value: UserValue) -> Option<Stored> {
     match kind {
         ValueType::Value => Some(Stored::Plain(value)),
@@ -92,7 +92,7 @@ fn header_at(file: &File, offset: u64) -> Result<Header, Error> {
     Header::decode_from(&mut io::Cursor::new(header))
 }
 
-/// The data blocks according to the index, which has one level or two.
+/// Lists the data blocks from the table's index, which has one or two levels.
 fn indexed(file: &File, table: &Table) -> Result<Vec<BlockHandle>, Error> {
     let children = |handle: BlockHandle| -> Result<Vec<BlockHandle>, Error> {
         let block = IndexBlock::new(Block::from_file(file, handle, table.metadata.index_block_compression)?);

@@ -9,7 +9,8 @@
 //!   its newest runs as fit.
 //! - While paused by an operator, the thread merges only partitions with enough runs that writes would soon stall. The
 //!   rate limit does not apply to those partitions either.
-//! - A compaction of everything visits each partition once, even during a pause, and skips one whose merge fails.
+//! - A full compaction visits each partition once, even during a pause. If a partition's merge fails, it continues with
+//!   the next partition.
 //! - When the [`Compactor`] is dropped, a merge in progress is abandoned within a thousand entries.
 
 use std::collections::HashMap;
@@ -80,7 +81,7 @@ impl Drop for Compactor {
 enum Job {
     /// Merge the newest runs of a partition.
     Merge { partition: usize, runs: usize },
-    /// Merge all runs of a partition, as part of a compaction of everything.
+    /// Merge all runs of a partition, as part of a full compaction.
     Sweep { partition: usize },
     /// Cut a partition in two.
     Split { partition: usize },
@@ -129,7 +130,7 @@ impl Worker {
         }
     }
 
-    /// Waits until something may be due.
+    /// Sleeps until the tree changes, a failed merge can be retried, or it is time to poll again.
     fn rest(&self) {
         let pause = if self.tree.remove_obsolete() > 0 { ROUND } else { IDLE };
         let again = self.failed.values().map(|(at, _)| at.saturating_duration_since(Instant::now())).min();

@@ -29,7 +29,7 @@ const SAMPLE_PIECES: usize = 256;
 const PIECE_BYTES_MAX: usize = 512;
 const STRIDE_BYTES: usize = 8 << 10;
 
-/// The plain bytes between two samples. Training takes several milliseconds.
+/// The number of uncompressed bytes to skip between two samples, because training takes several milliseconds.
 const PAUSE_BYTES: usize = 32 << 20;
 
 /// A value as a table stores it.
@@ -52,7 +52,8 @@ impl Stored {
 pub(super) struct Dictionaries {
     /// The dictionaries, in the order in which they were added.
     all: [OnceLock<Box<Compressor>>; DICTIONARIES_MAX],
-    /// The choice for the latest sample, with which the next writer starts. Locked while a dictionary is added.
+    /// The dictionary that was chosen for the latest sample. The next writer starts with it. Locked while a dictionary
+    /// is added.
     chosen: Mutex<Option<u8>>,
 }
 
@@ -122,7 +123,7 @@ fn symbols(dictionary: &Compressor) -> Vec<Vec<u8>> {
     pairs.map(|(symbol, length)| symbol.to_u64().to_le_bytes()[..usize::from(*length)].to_vec()).collect()
 }
 
-/// The dictionary with these symbols, unless FSST cannot use them.
+/// Builds a dictionary from these symbols. Returns `None` if FSST cannot use them.
 fn build(symbols: &[impl AsRef<[u8]>]) -> Option<Compressor> {
     let padded = |symbol: &[u8]| {
         let mut word = [0; 8];
@@ -185,7 +186,7 @@ mod tests {
     use proptest::prelude::*;
     use rand::{RngExt, SeedableRng, rngs::StdRng};
 
-    /// Pieces made of the words of one vocabulary.
+    /// Generates a sample from 20 random words. `vocabulary` seeds the choice of words.
     fn sample(vocabulary: u64) -> Vec<Vec<u8>> {
         let mut random = StdRng::seed_from_u64(vocabulary);
         let words: Vec<[u8; 6]> = (0..20).map(|_| random.random()).collect();

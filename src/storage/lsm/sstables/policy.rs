@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn partitions_that_fill_at_one_pace_are_not_all_due_at_once() {
+    fn partitions_that_fill_at_the_same_rate_are_not_all_merged_at_once() {
         let due = |runs| (0..60).filter_map(|from| super::choose(&[from], &vec![run(1); runs])).count();
         assert_eq!((RUNS_MAX - STAGGER_RUNS..=RUNS_MAX + 1).map(due).collect::<Vec<_>>(), [0, 10, 20, 30, 40, 50, 60]);
     }
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_of_about_the_size_of_all_newer_ones_is_left_alone() {
+    fn a_run_about_as_large_as_all_newer_runs_together_is_not_merged() {
         let sizes = [[100; RUNS_MAX - 1].as_slice(), &[100 * RUNS_MAX as u64 - 150; 2]].concat();
         let runs: Vec<RunSize> = sizes.into_iter().map(run).collect();
         assert_eq!(choose(&runs), Some(RUNS_MAX - 1));

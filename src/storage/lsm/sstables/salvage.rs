@@ -45,7 +45,8 @@ impl SsTables {
         self.current().tables().get(&id).map(|table| table.check()).transpose()
     }
 
-    /// Replaces the tables that are known to be damaged. Compaction yields and waits until this returns.
+    /// Replaces the tables that are known to be damaged. A running merge is interrupted, and compaction waits while
+    /// each table is replaced.
     pub(in crate::storage) fn repair(&self, report: &mut ReportLoss<'_>) -> Result<(), StorageError> {
         let mut result = Ok(());
         for id in self.folder.damaged().ids() {
@@ -131,7 +132,7 @@ impl Salvage<'_> {
         let (from, to) = (self.last.as_deref().unwrap_or(table.first()).to_vec(), [until, &[0]].concat());
         for at in version.partition_of(&from)..=version.partition_of(until) {
             let partition = &version.partitions[at];
-            // Partitions share tables. One that has merged its part of this table has lost nothing.
+            // Partitions share tables. A partition that has already merged its part of this table has lost nothing.
             let has_table = |tables: &[Arc<SsTable>]| tables.iter().any(|other| Arc::ptr_eq(other, table));
             let Some(run) = partition.runs.iter().position(|run| has_table(&run.tables)) else { continue };
             let from = from.as_slice().max(&partition.from[..]);

@@ -85,7 +85,7 @@ impl DamagedTables {
     }
 }
 
-/// The memory that one table's Bloom filter takes up, counted among all of them while the table is open.
+/// A guard that adds the memory of one table's Bloom filter to the total for as long as the table is open.
 struct FilterMemory {
     bytes: u64,
     all: Arc<AtomicU64>,
@@ -163,7 +163,7 @@ impl TableFolder {
         &self.damaged
     }
 
-    /// New tables get greater ids than this.
+    /// Ensures that new tables get ids greater than `id`.
     pub(super) fn continue_after(&self, id: u64) {
         self.next_id.fetch_max(id + 1, Ordering::Relaxed);
     }
@@ -376,7 +376,7 @@ impl SsTable {
         TableCheck::open(&self.path, self.facts.checksum)
     }
 
-    /// Reads the data blocks from the file, past any that are damaged.
+    /// Reads the data blocks from the file, and continues after any that are damaged.
     pub(super) fn blocks(&self) -> Result<Blocks, lsm_tree::Error> {
         Blocks::open(&self.path, Some(&self.table))
     }

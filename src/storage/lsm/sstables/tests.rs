@@ -24,7 +24,7 @@ fn create(folder: &Path) -> Arc<SsTables> {
 }
 
 fn reopen(folder: &Path) -> Arc<SsTables> {
-    Arc::new(SsTables::open(folder, TINY).unwrap().expect("it was created"))
+    Arc::new(SsTables::open(folder, TINY).unwrap().expect("the tree exists"))
 }
 
 fn ingest(tree: &SsTables, model: &mut Model, batch: &BTreeMap<Vec<u8>, Option<Vec<u8>>>) {
@@ -104,18 +104,18 @@ fn numbered(from: u32, count: u32, value: Option<usize>) -> BTreeMap<Vec<u8>, Op
 }
 
 #[test]
-fn bloom_filters_stay_in_memory_up_to_the_bytes_of_the_cache() {
+fn bloom_filters_are_pinned_in_memory_up_to_the_cache_size() {
     let folder = tempfile::tempdir().unwrap();
     let settings = Settings { cache_bytes: 1_000, ..TINY };
     let (tree, mut model) = (SsTables::create(folder.path(), settings, &[]).unwrap(), Model::new());
     (0..10).for_each(|batch| ingest(&tree, &mut model, &numbered(batch * 1_000, 1_000, Some(10))));
     let held = tree.folder.filter_bytes();
-    assert!((1_000..2_000).contains(&held), "{held} bytes: as many as fit, and one more");
+    assert!((1_000..2_000).contains(&held), "{held} bytes; expected at most one filter too many");
     let is_there = |key: u32| tree.get(&key.to_be_bytes()).unwrap().is_some();
     assert!((0..10_000).all(is_there) && !(10_000..11_000).any(is_there));
     drop(tree);
-    let tree = SsTables::open(folder.path(), settings).unwrap().expect("it was created");
-    assert_eq!(tree.folder.filter_bytes(), held, "the same after a start");
+    let tree = SsTables::open(folder.path(), settings).unwrap().expect("the tree exists");
+    assert_eq!(tree.folder.filter_bytes(), held, "a restart pins the same filters");
 }
 
 #[test]
@@ -161,7 +161,7 @@ fn a_failed_merge_loses_nothing_and_is_retried() {
     let next = folder.path().join(format!("{}.sst", tree.folder.next_id()));
     std::fs::write(&next, "in the way").unwrap();
     let _compactor = Compactor::start(tree.clone(), Box::new(|| None)).unwrap();
-    wait_until("it failed", || tree.background().compaction_failures > 0);
+    wait_until("a merge fails", || tree.background().compaction_failures > 0);
     assert_eq!(listing(&tree, &[], None), model.clone().into_iter().collect::<Vec<_>>());
     wait_until("the retry succeeds", || tree.background().compactions > 0 && tree.background().runs_most <= 20);
     wait_until("old files are gone", || files(folder.path()) < stored);

@@ -38,7 +38,7 @@ pub(in crate::storage) struct Settings {
     pub table_bytes: u64,
     /// A larger partition is split, up to `partitions_max`.
     pub partition_bytes: u64,
-    /// The most partitions that splitting by size creates.
+    /// The number of partitions at which splitting by size stops.
     pub partitions_max: usize,
 }
 
@@ -49,7 +49,8 @@ pub(in crate::storage) struct SsTables {
     current: ArcSwap<Version>,
     /// Locked while the version is replaced. It lists the tables that no version names but a reader may still use.
     obsolete: Mutex<Vec<Arc<SsTable>>>,
-    /// Tables of a manifest whose write failed. A crash may still bring that manifest back.
+    /// The new tables of a manifest whose write failed. That manifest may have reached the disk anyway, so a restart
+    /// after a crash may need them.
     in_doubt: Mutex<Vec<Arc<SsTable>>>,
     pub(super) counters: Counters,
     /// The mutex for `changed`, on which the compaction thread waits. It guards no data.
@@ -62,7 +63,7 @@ pub(in crate::storage) struct SsTables {
     pub(super) bytes_per_s_max: AtomicU64,
     /// The first keys of the partitions whose merges fail, for example because of a damaged block.
     pub(super) stuck: Mutex<HashSet<Bytes>>,
-    /// During a compaction of everything, the first key that it has not reached.
+    /// The first key that a running full compaction has not reached yet, or `None` if no full compaction is running.
     pub(super) sweep: Mutex<Option<Bytes>>,
     /// Held by a merge and by the repair of a table, because each replaces runs that the other may be reading.
     pub(super) merging: Mutex<()>,
@@ -224,8 +225,8 @@ impl SsTables {
         left
     }
 
-    /// Whether flushes should wait for compaction. They never wait for a partition whose merges fail; its reads only
-    /// get slower.
+    /// Whether flushes should wait for compaction. Flushes never wait for a partition whose merges fail. Reads of that
+    /// partition only get slower.
     pub(in crate::storage) fn is_behind(&self) -> bool {
         let version = self.current.load();
         if version.most_runs() <= RUNS_BEHIND {
@@ -392,7 +393,6 @@ impl Drop for RunWriter<'_> {
     }
 }
 
-/// The size of a table.
 pub(super) fn size_of(table: &SsTable) -> RunSize {
     let (entries, removed) = table.counts();
     RunSize { bytes: table.bytes(), entries, removed }

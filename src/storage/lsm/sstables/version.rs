@@ -134,7 +134,7 @@ impl Version {
         runs.flat_map(|run| run.tables.iter()).map(|table| (table.facts().id, table.clone())).collect()
     }
 
-    /// The most runs that a read may have to look through.
+    /// Returns the maximum number of runs that a read may have to search.
     pub(super) fn most_runs(&self) -> usize {
         self.partitions.iter().map(|partition| partition.runs.len()).max().unwrap_or_default()
     }
