@@ -10,7 +10,7 @@ use super::error::StorageError;
 use super::uncached_file::UncachedFile;
 use crate::domain::key::{Slots, Token};
 
-/// The step of a repair that drops damaged data for good.
+/// The step of a repair that permanently drops the damaged data.
 pub type Discard<'a> = dyn FnMut() -> Result<(), StorageError> + 'a;
 
 /// Durably records that this node's copies of some slots are incomplete, and only then runs the step that drops them.
@@ -33,8 +33,8 @@ pub(super) fn slot_of(key: &[u8]) -> u16 {
     Token(u64::from_be_bytes(token)).slot()
 }
 
-/// The key in the metadata keyspace that says that hints were lost. It stays until the replica has scheduled a search
-/// for the copies that those hints named.
+/// The metadata key that records that hints were lost. It stays until the replica has scheduled a search for the copies
+/// that those hints referred to.
 pub const HINTS_LOST_KEY: Bytes = Bytes::from_static(b"hints-lost");
 
 /// Compares a table file with the checksum of its whole content, one chunk at a time.

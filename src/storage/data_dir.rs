@@ -119,7 +119,8 @@ impl DataDir {
         dir.join(IDENTITY).metadata().and_then(|facts| facts.modified()).ok()
     }
 
-    /// Waits while a node is running in a directory, and returns whether it has ended in time. Blocks.
+    /// Blocks until no node is running in a directory, for at most `limit`. Returns whether the directory is now
+    /// unlocked.
     pub fn wait_until_unlocked(dir: &Path, limit: Duration) -> bool {
         let is_locked =
             || File::open(dir.join(LOCK)).is_ok_and(|file| matches!(file.try_lock(), Err(TryLockError::WouldBlock)));
@@ -147,7 +148,7 @@ impl DataDir {
         self.node_id
     }
 
-    /// The number of this incarnation of the node; the first has 1.
+    /// The number of this incarnation of the node, starting at 1.
     pub fn start_number(&self) -> u64 {
         self.start_number
     }
@@ -338,7 +339,8 @@ fn open_lease(dir: &Path) -> Result<(DoubleBufferedFile<8>, Hlc), OpenError> {
     Ok((lease, Hlc(u64::from_be_bytes(body))))
 }
 
-/// A missing or damaged file is left alone until there is a new id to write, so that the next start detects it too.
+/// Opens the commit id file. A missing or damaged file is left unchanged until there is a new id to write, so that the
+/// next start also detects the problem.
 fn open_commit_id(dir: &Path) -> Result<(Option<DoubleBufferedFile<12>>, Option<CommitId>), OpenError> {
     match DoubleBufferedFile::open(dir, COMMIT_ID) {
         Ok(Some((commit_id, body))) => Ok((Some(commit_id), CommitId::decode(&body))),
@@ -373,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flipped_bit_never_takes_the_lease_back() {
+    fn a_flipped_bit_never_lowers_the_lease() {
         let dir = tempfile::tempdir().unwrap();
         let data_dir = DataDir::open(dir.path(), "north", None).unwrap();
         data_dir.write_lease(Hlc(77)).unwrap();

@@ -112,7 +112,7 @@ pub struct Background {
     pub compaction_bytes: u64,
     /// Bytes of keys and values flushed from memtables.
     pub flushed_bytes: u64,
-    /// The most sorted runs that a read may have to look through.
+    /// The maximum number of sorted runs that a read may have to search.
     pub runs_most: u64,
     /// Bytes of sorted runs that are due to be merged.
     pub compaction_backlog_bytes: u64,
@@ -214,7 +214,8 @@ pub trait Engine: Send + Sync + 'static {
     /// Visits the entries in `from..to` (unbounded if `to` is `None`) in key order, until the visitor stops.
     fn scan(&self, space: Keyspace, from: &[u8], to: Option<&[u8]>, visit: &mut Visit<'_>) -> Result<(), StorageError>;
 
-    /// Takes a snapshot of the objects, in a time that does not depend on their number. Reopening the engine ends it.
+    /// Takes a snapshot of the objects, in a time that does not depend on their number. Reopening the engine
+    /// invalidates the snapshot.
     fn snapshot(&self) -> Result<Box<dyn ObjectSnapshot>, StorageError> {
         Err(StorageError::Read { why: "this storage engine has no snapshots".to_owned() })
     }
@@ -225,8 +226,8 @@ pub trait Engine: Send + Sync + 'static {
         Ok(None)
     }
 
-    /// Announces that a key's next string probably differs little from its current one, so that the engine can write only
-    /// the difference. This affects nothing but performance.
+    /// Announces that a key's next string probably differs little from its current one, so that the engine can write
+    /// only the difference. This affects only performance.
     fn expect_edit(&self, _key: &[u8]) {}
 
     /// Whether an edit of this key has been [announced](Engine::expect_edit) recently.
@@ -234,8 +235,8 @@ pub trait Engine: Send + Sync + 'static {
         false
     }
 
-    /// Announces that a record with blobs will be replaced or removed. Without this call, they stay until the next
-    /// start.
+    /// Announces that a record with blobs will be replaced or removed. Without this call, the blobs stay on disk until
+    /// the next start.
     fn replaced(&self, _key: &[u8], _old: &Bytes, _new: Option<&Bytes>) {}
 
     /// Reclaims the space of replaced values. Called periodically, even when the store is idle.
@@ -258,7 +259,7 @@ pub trait Engine: Send + Sync + 'static {
         false
     }
 
-    /// Replaces the damaged files with what is intact in them. Objects are dropped only through `report`.
+    /// Replaces the damaged files with copies of their intact parts. Objects are dropped only through `report`.
     fn repair(&self, _report: &mut ReportLoss<'_>) -> Result<(), StorageError> {
         Ok(())
     }
@@ -282,7 +283,7 @@ pub trait Engine: Send + Sync + 'static {
         Ok(0)
     }
 
-    /// Whether a value that is stored apart from its record is intact on the disk, whatever the caches hold.
+    /// Whether a value in a blob file is intact on disk. The check bypasses the caches.
     fn is_value_intact(&self, apart: &BlobRef) -> Result<bool, StorageError> {
         Ok(self.value(&BlobValue::from(*apart))?.is_some())
     }

@@ -19,7 +19,7 @@ pub enum StorageError {
         /// The check that failed.
         why: String,
     },
-    /// A group of writes failed; it may or may not be there after a restart.
+    /// A group of writes failed. The writes may or may not be present after a restart.
     #[error("writing to the storage engine failed: {why}; the write may still appear after a restart")]
     Write {
         /// The engine's error message.
@@ -61,7 +61,7 @@ pub enum StorageError {
         /// The length of the wait.
         waited_ms: u64,
     },
-    /// The key is empty or longer than an engine holds.
+    /// The key is empty or exceeds the engine's maximum key length.
     #[error("a storage key must have between 1 and 65535 bytes, not {bytes}; nothing was changed")]
     KeyLength {
         /// The key's length.
@@ -120,7 +120,7 @@ pub enum OpenError {
         /// What an operator can do about it.
         remedy: &'static str,
     },
-    /// A file without which the node cannot run under its identity is missing or damaged.
+    /// A file that the node needs in order to keep its identity is missing or damaged.
     #[error(
         "{} cannot be used: {why}; no data was discarded; keep this directory, and see \"When a node does not start\" in docs/recovery.md",
         path.display()

@@ -50,7 +50,8 @@ impl MemoryEngine {
         MemoryEngine::default()
     }
 
-    /// An engine that remembers which commits are not synced. Without a sync now and then it grows with every commit.
+    /// An engine that remembers which commits are not synced. Its memory use grows with every commit until the next
+    /// sync.
     pub fn with_crashes() -> MemoryEngine {
         let state = State { undo: Some(VecDeque::new()), ..State::default() };
         MemoryEngine { state: Arc::new(RwLock::new(state)) }
@@ -210,7 +211,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_crash_leaves_a_prefix_that_holds_all_that_was_synced(
+        fn a_crash_keeps_a_prefix_of_the_commits_including_all_synced_ones(
             commits in proptest::collection::vec(
                 (proptest::collection::vec((0u8..6, proptest::option::of(0u8..9)), 1..4), any::<bool>()), 1..20),
             kept in 0usize..6,

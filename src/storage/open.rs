@@ -3,9 +3,9 @@
 //! # Contract
 //! - A failed [`open`] discards nothing that a later attempt needs. An I/O error is returned as [`OpenError::Io`] and
 //!   is never mistaken for a missing or damaged file.
-//! - The condition is reported once, and the evidence for it stays on disk until the new incarnation's first fsync. A
-//!   caller that must act on `fresh`, `truncated` or not `clean`, by restoring data from other nodes, records that in
-//!   its first batch. That record is durable before the evidence disappears.
+//! - The condition is reported once, and the evidence for it stays on disk until the new incarnation's first fsync. If
+//!   the storage is `fresh`, `truncated` or not `clean`, and the caller must therefore restore data from other nodes,
+//!   the caller records this need in its first batch. That record is durable before the evidence disappears.
 //!
 //! This module does not repair storage. After an [`OpenError::Corrupt`], and only then, the caller may call
 //! [`set_aside`] and open the storage again.
@@ -55,7 +55,7 @@ pub struct Settings {
     pub dir: PathBuf,
     /// The cluster the node belongs to.
     pub cluster: String,
-    /// The id for a new identity; `None`: a random one.
+    /// The id for a new node, or `None` for a random id.
     pub node_id: Option<NodeId>,
     /// The engine.
     pub engine: EngineChoice,
@@ -79,7 +79,7 @@ pub struct Opened {
     pub clean: bool,
     /// Whether the engine lacks fsynced data, or that cannot be ruled out.
     pub truncated: bool,
-    /// The engine is empty.
+    /// Whether the engine is empty.
     pub fresh: bool,
     /// Whether data was lost: the engine is incomplete, or empty after a restart. This stays true on later starts until
     /// [`Opened::refilled`] is called.
@@ -93,7 +93,7 @@ impl Opened {
     }
 }
 
-/// Opens or creates a node's storage. Blocks, perhaps for seconds: the engine reads its log.
+/// Opens or creates a node's storage. This may block for seconds while the engine replays its log.
 pub fn open(settings: Settings) -> Result<Opened, OpenError> {
     let data_dir = Arc::new(DataDir::open(&settings.dir, &settings.cluster, settings.node_id)?);
     let failed = |error: StorageError| OpenError::of_engine(&data_dir.engine_folder(), error);
@@ -155,12 +155,13 @@ pub fn open(settings: Settings) -> Result<Opened, OpenError> {
     })
 }
 
-/// As [`DataDir::set_aside`], for a directory that could not be opened because its engine is corrupted.
+/// Like [`DataDir::set_aside`], but for a directory that could not be opened because its engine is corrupted.
 pub fn set_aside(settings: &Settings, now_ms: u64) -> Result<Option<PathBuf>, OpenError> {
     Ok(DataDir::open(&settings.dir, &settings.cluster, settings.node_id)?.set_aside(now_ms)?)
 }
 
-/// A panic may be a bug in this program, which would strike every node alike, so it does not count as corruption.
+/// Opens the on-disk engine. A panic does not count as corruption, because it may come from a bug in this program that
+/// would affect every node.
 fn open_disk(folder: &Path, settings: &DiskSettings, synced: Option<CommitId>) -> Result<Box<dyn Engine>, OpenError> {
     match catch_unwind(AssertUnwindSafe(|| DiskEngine::open_after(folder, settings, synced))) {
         Ok(opened) => Ok(Box::new(opened?)),

@@ -4,8 +4,8 @@
 //! - Every call goes to the currently open engine, or fails immediately with [`StorageError::Closed`]. No call waits
 //!   for a reopen.
 //! - [`Engine::reopen`] closes the old engine only after it has [secured](Engine::secure) its contents and is no longer
-//!   in use. Until then, its memory may hold the only copy of some data. If a caller keeps using the old engine, it
-//!   stays open.
+//!   in use. Until then, the old engine's memory may hold the only copy of some data. If a caller keeps using the old
+//!   engine, that engine stays open.
 //! - The new engine becomes visible only after `admit` accepts it. If opening or `admit` fails, the engine stays closed
 //!   and the caller may retry.
 

@@ -90,7 +90,8 @@ pub(super) struct Counters {
 }
 
 impl Counters {
-    /// Counters of a store whose engine ended with batch `number`, which may be `dirty`.
+    /// Creates the counters for an engine whose last batch is `number`. `dirty` means that this batch may not be
+    /// fsynced.
     pub(super) fn starting_at(number: u64, dirty: bool) -> Counters {
         Counters {
             number: AtomicU64::new(number),

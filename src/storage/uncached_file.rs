@@ -45,7 +45,8 @@ impl UncachedFile {
     }
 }
 
-/// Asks the kernel to drop its cached pages of a file, so that ordinary reads go to the disk. It may keep them.
+/// Asks the kernel to drop its cached pages of a file, so that ordinary reads go to the disk. The kernel may ignore the
+/// request.
 pub(super) fn evict_from_page_cache(file: &File) {
     #[cfg(target_os = "linux")]
     let _ = rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed);

@@ -30,10 +30,11 @@ const MAGIC: &[u8; 8] = b"dynfile\n";
 const FORMAT: u16 = 1;
 const HEADER_BYTES: usize = 14;
 
-/// The longest body, in bytes: a file read into memory must have a bound.
+/// The maximum size of a body in bytes. The limit exists because the whole file is read into memory.
 pub const BODY_BYTES_MAX: usize = 64 << 20;
 
-/// A file that could not be read or written. After a failed write the old content is still there.
+/// A file that could not be read or written. After a failed write, the file still has its old content, unless only the
+/// final fsync of the directory failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FileError {
     /// An I/O operation failed.
@@ -135,7 +136,7 @@ pub fn read(dir: &Path, name: &str) -> Result<Option<Vec<u8>>, FileError> {
     unseal(&path, name, bytes).map(Some)
 }
 
-/// Writes into the file that was `read`, unless a writer has put a new file at `path` since.
+/// Overwrites part of the open file `read`, unless a writer has replaced the file at `path` since it was opened.
 fn overwrite(path: &Path, read: &File, bytes: &[u8], offset: u64) -> io::Result<()> {
     let file = File::options().write(true).open(path)?;
     if file.metadata()?.ino() != read.metadata()?.ino() {
@@ -145,8 +146,8 @@ fn overwrite(path: &Path, read: &File, bytes: &[u8], offset: u64) -> io::Result<
     file.sync_data()
 }
 
-/// Reads every checksummed file in `dir` from the disk, which repairs those that have an intact copy, and counts the
-/// others.
+/// Reads every checksummed file in `dir` from the disk. A damaged file is repaired if it has an intact copy, and is
+/// otherwise only counted and logged.
 pub fn check_all(dir: &Path) -> Result<(), FileError> {
     for entry in fs::read_dir(dir).at(dir)? {
         let (path, mut start) = (entry.at(dir)?.path(), [0; MAGIC.len()]);
@@ -250,7 +251,7 @@ fn unseal(path: &Path, name: &str, mut bytes: Vec<u8>) -> Result<Vec<u8>, FileEr
     if bytes.len() < HEADER_BYTES + 4 || !bytes.starts_with(MAGIC) {
         return Err(damaged());
     }
-    // Check the format first, because a later one may store the checksum elsewhere.
+    // Check the format first, because a later format may store the checksum elsewhere.
     let found = u16::from_be_bytes([bytes[8], bytes[9]]);
     if found > FORMAT {
         return Err(FileError::Newer { path: path.to_path_buf(), found });
@@ -299,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_format_is_told_apart_from_damage() {
+    fn a_newer_format_is_not_reported_as_damage() {
         let mut bytes = seal("a", b"body");
         bytes[9] = 2;
         assert_eq!(unseal(Path::new("a"), "a", bytes), Err(FileError::Newer { path: "a".into(), found: 2 }));

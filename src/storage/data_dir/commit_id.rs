@@ -6,7 +6,7 @@ use bytes::Bytes;
 /// The checksum covers this many bytes at the end of a value.
 const END_BYTES: usize = 64;
 
-/// The key in [`Keyspace::Meta`] under which every synced commit leaves its number and checksum.
+/// The key in [`Keyspace::Meta`] under which every fsynced commit stores its number and checksum.
 pub const COMMIT_ID_KEY: Bytes = Bytes::from_static(b"batch");
 
 /// Whether the engine lacks a batch that `commit_id` says was fsynced. Also true if either id is unknown.
@@ -22,7 +22,7 @@ pub(in crate::storage) fn is_truncated(engine: Option<CommitId>, commit_id: Opti
 /// The last batch of an engine: its number, and a checksum that depends on it and all batches before.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CommitId {
-    /// The batch's number; the first has 1.
+    /// The batch's number, starting at 1.
     pub number: u64,
     /// A running CRC32 of each batch's number and last write.
     pub checksum: u32,

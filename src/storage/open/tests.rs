@@ -81,7 +81,7 @@ fn a_stop_with_an_unsubmitted_batch_is_not_clean() {
 }
 
 #[test]
-fn a_killed_node_has_what_it_acknowledged_and_is_not_clean() {
+fn a_killed_node_keeps_acknowledged_writes_and_reports_an_unclean_stop() {
     let (dir, killed) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let opened = open(settings(dir.path())).unwrap();
     put(&opened.store, "a", "1");
@@ -121,11 +121,11 @@ fn a_truncated_engine_is_reported_as_lost_until_it_is_rebuilt() {
     let data_dir = DataDir::open(dir.path(), "north", None).unwrap();
     data_dir.write_commit_id(CommitId { checksum: 1, ..data_dir.commit_id_found().unwrap() }).unwrap();
     drop(data_dir);
-    assert!(open(settings(dir.path())).unwrap().truncated, "same number, other history");
+    assert!(open(settings(dir.path())).unwrap().truncated, "same number, different history");
 }
 
 #[test]
-fn a_node_killed_before_its_first_sync_has_lost_nothing_and_a_wiped_one_has() {
+fn a_wiped_engine_counts_as_lost_but_a_kill_before_the_first_fsync_does_not() {
     let (dir, killed) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let settings_at =
         |dir: &Path| Settings { store: StoreSettings { fsync: Fsync::No, ..settings(dir).store }, ..settings(dir) };
@@ -220,7 +220,7 @@ fn open_errors_identify_the_unreadable_file() {
 }
 
 #[test]
-fn a_page_lost_in_the_middle_of_the_journal_never_goes_unnoticed() {
+fn a_lost_page_in_the_middle_of_the_log_is_always_detected() {
     use std::os::unix::fs::FileExt;
     let (dir, damaged) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let store = StoreSettings { fsync: Fsync::No, ..StoreSettings::default() };
