@@ -101,7 +101,7 @@ impl Log {
         }
     }
 
-    /// The batches with writes that another coordinator ran.
+    /// The open batches with writes that were forwarded to another coordinator.
     fn away(&self) -> Vec<Arc<InFlightBatch>> {
         self.open.iter().filter(|in_flight| in_flight.has_forwarded_writes()).cloned().collect()
     }
@@ -201,7 +201,8 @@ impl AckLog {
         *self.relayed.lock() = Some(Vec::new());
     }
 
-    /// Takes messages if they have to be published by the client's node.
+    /// If the client is connected to another node, moves the messages into the log so that the client's node publishes
+    /// them.
     pub(in crate::coordinator) fn relay<T>(&self, messages: &mut Vec<(Published, T)>) {
         if let Some(relayed) = &mut *self.relayed.lock() {
             relayed.extend(messages.drain(..).map(|(published, _)| published));

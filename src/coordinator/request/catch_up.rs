@@ -5,8 +5,9 @@
 //! # Contract
 //! - A missing change is nearly always in transit, because writes to one key can overtake each other. Catch-up
 //!   therefore waits briefly for it first, up to three times.
-//! - At most one transfer runs per key and home node, and at most [`TRANSFERS_MAX`] start at a time. A slow one
-//!   stops counting, unless it is with a node of the previous release and therefore holds the whole collection.
+//! - At most one transfer runs per key and home node, and at most [`TRANSFERS_MAX`] start at a time. A slow transfer
+//!   stops counting toward that limit, unless the other node runs the previous release, in which case the transfer
+//!   holds the whole collection in memory.
 //! - The operation that starts a transfer learns that it is complete. An operation that joins later learns only that a
 //!   transfer has ended, which may have started before its own request.
 
@@ -179,7 +180,7 @@ mod tests {
         assert!(!waiting.is_closed());
         assert!(catch_ups.join(transfer(2)).is_ok(), "another home node has its own transfer");
         drop(leader);
-        assert!(waiting.is_closed(), "it has ended");
+        assert!(waiting.is_closed(), "the transfer has ended");
         assert!(catch_ups.join(transfer(1)).is_ok());
     }
 }

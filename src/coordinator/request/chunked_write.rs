@@ -37,13 +37,13 @@ struct Rest {
     kind: Kind,
     members: std::vec::IntoIter<Member>,
     deadlines: FieldDeadlines,
-    /// The expiry is set again at the end. If it passes during the write, the next chunk creates a collection without
-    /// one.
+    /// The key's expiry. It is set again after the last chunk, because if the key expires during the write, the next
+    /// chunk creates a collection without an expiry.
     expiry: Option<u64>,
 }
 
-/// Whether an operation must be split into chunks. One that exceeds the limits is not split, so that all of it is
-/// refused.
+/// Whether an operation must be split into chunks. An operation that exceeds the size limits of a collection is not
+/// split, so that it is refused as a whole.
 pub fn needs_chunks(operation: &Operation) -> bool {
     let OperationKind::Edit(edit) = &operation.kind else { return false };
     let Edit { work: Work::Write { writes, .. }, is_atomic: false, .. } = &**edit else { return false };

@@ -99,8 +99,8 @@ impl Coordinator {
             }
             kind => matches!(kind, OperationKind::Increment(_)),
         };
-        // On a single node, most rounds are cheaper than joining a group. Those of a paged collection or a long string
-        // are not.
+        // On a single node, a separate round is cheaper than joining a group, except for a paged collection or a long
+        // string.
         let is_long =
             || operation.kind.updates().is_some() && self.replica.store().expects_edit(operation.key.as_bytes());
         is_small && (self.glance().nodes.len() > 1 || self.replica.has_index(&operation.key) || is_long())

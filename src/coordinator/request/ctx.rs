@@ -40,8 +40,8 @@ impl Ctx<'_> {
         policy.r > 1 && policy.quorums_overlap() && own().is_ok_and(|own| Some(own.digest) != agreed)
     }
 
-    /// Answers a read from this node's copy, in its cheapest form, merged with what `others` hold. `None` if the copy
-    /// is incomplete or cannot be read.
+    /// Answers a read from this node's copy, merged with `others` if given, and decodes no more of the copy than
+    /// necessary. Returns `None` if the copy is incomplete or cannot be read.
     pub fn read_local(&self, key: &StorageKey, kind: &OperationKind, others: Option<Object>) -> Option<Outcome> {
         let replica = &self.coordinator.replica;
         let is_metadata = matches!(kind, OperationKind::GetMetadata | OperationKind::Probe);

@@ -60,7 +60,7 @@ pub struct Dispatch<'a> {
     pub batch: Batch,
     /// The positions of those writes among the batch's operations.
     pub own_puts: Vec<u32>,
-    /// Whether one of them must be fsynced.
+    /// Whether any of this node's own writes must be fsynced.
     pub sync: bool,
     /// When to hedge the reads that are still unanswered; `None` if no read can be hedged.
     pub hedge_after: Option<Duration>,
@@ -82,7 +82,8 @@ pub struct Dispatch<'a> {
     pub stored_bytes_max: usize,
     /// Whether operations may run on drafts.
     pub may_draft: bool,
-    /// The keys whose writes have met an open draft. Later operations on them are postponed too, to keep their order.
+    /// The keys with a write that was postponed because of an open draft. Later operations on them are postponed too,
+    /// to keep their order.
     blocked: foldhash::HashSet<Token>,
 }
 
@@ -100,8 +101,8 @@ pub struct Unreplicated {
     pub is_unchecked: bool,
 }
 
-/// For each key whose `SET` is still reading, the positions of the later operations on that key. They start directly after
-/// its write, which keeps them in order and lets them share its read.
+/// For each key whose `SET` is still reading, the positions of the later operations on that key. These operations start
+/// directly after the `SET` has written, which keeps them in order and lets them share its quorum read.
 pub type Followers = foldhash::HashMap<StorageKey, SmallVec<[u32; 2]>>;
 
 impl<'a> Dispatch<'a> {
@@ -205,7 +206,8 @@ impl<'a> Dispatch<'a> {
             Plan::WriteAlone(candidates) => self.begin_put(at, operation, OtherCopies::None, policy, candidates),
             Plan::ReadThenWrite(candidates) => self.read_first(at, operation, policy, candidates),
             Plan::Forward(node) => {
-                // Any other node has missed the changes to a paged collection that are in transit, and would need all of it.
+                // A read of a paged collection is not hedged. Any other node lacks the changes that are in transit, and
+                // would need the whole collection.
                 let hedges = operation.kind.is_read() && policy.n > 1 && !facts.uses_index;
                 if hedges {
                     // Two round trips: to that node, and from there to the others.
@@ -513,7 +515,8 @@ impl<'a> Dispatch<'a> {
         let key = operation.key.clone();
         let is_home = candidates.iter().any(|candidate| candidate.node == me && candidate.home);
         if !candidates.iter().any(|candidate| candidate.node == me) {
-            // This node is in no ring and would take the write with it when it leaves. The sender tries another node.
+            // This node is in no ring, so a write stored here would be lost when the node leaves. The sender tries
+            // another node.
             return Op::over(key, Outcome::Failed(Failure::NotHome));
         }
         let among_homes = (is_home && self.spares_fallbacks(&key, &operation.kind))
@@ -557,7 +560,8 @@ impl<'a> Dispatch<'a> {
         op
     }
 
-    /// Continues a stored draft as an ordinary write, which the nodes that accepted it have already acknowledged.
+    /// Continues a stored draft as an ordinary write. The nodes that accepted the draft count as having acknowledged
+    /// the write.
     pub fn replicate(&mut self, at: u32, write: Unreplicated, gc_watermark: Hlc) -> Op {
         let (Unreplicated { key, state, policy, votes, is_unchecked }, Ctx { coordinator, view, .. }) =
             (write, self.ctx);

@@ -32,7 +32,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// How long a key gets no draft after a refusal, in addition to a few round trips. A replica that has missed one draft
-/// refuses all later ones, so it needs a pause to catch up.
+/// refuses all later ones, so drafting has to pause until that replica has caught up.
 const SUSPENSION: Duration = Duration::from_millis(100);
 
 /// The operations that wait for a draft.

@@ -65,7 +65,7 @@ mod tests {
     use bytes::Bytes;
 
     #[test]
-    fn a_copy_has_an_expiry_write_once_its_register_is_newer() {
+    fn a_copy_contains_an_expiry_change_once_its_expiry_timestamp_is_newer() {
         let dot = Dot { hlc: Hlc(5), actor: Actor { node: NodeTag(1), actor_epoch: Hlc(1) } };
         let mut before = Object::default();
         before.overwrite(Sibling::new(dot, NodeTag(1), Some(Bytes::from_static(b"v")), None));
@@ -79,7 +79,7 @@ mod tests {
             Operation { key: StorageKey::new(0, b"key").unwrap(), kind, r: None, w: None, local: Default::default() };
         let outcome = Outcome::Written(after.context.clone());
         let evidence = Evidence::of(Some(&operation), &outcome, 0).unwrap();
-        assert_eq!(before.context, after.context, "the context does not show it");
+        assert_eq!(before.context, after.context, "an expiry change leaves the context unchanged");
         assert_eq!([&before, &after, &replaced].map(|object| evidence.is_in(object)), [false, true, true]);
         assert!(!evidence.is_in(&Object::default()));
     }

@@ -45,7 +45,7 @@ pub fn read(
     let view = coordinator.glance();
     let ctx = Ctx { coordinator, view: &view, read_budget, takes_packed };
     let was_over = ctx.is_over();
-    // `collect` would not know the length.
+    // The vector is allocated here because `collect` would not know the final length.
     let mut shown = Vec::with_capacity(operations.len());
     for operation in operations {
         let read = || ctx.read_local(&operation.key, &operation.kind, None);

@@ -28,7 +28,7 @@ impl Coordinator {
             && !self.membership.has_outdated_node()
     }
 
-    /// The future is boxed because it is recursive.
+    /// Runs a batch as a transaction. The future is boxed because it is recursive.
     pub(super) fn run_heavy<'a>(
         self: &'a Arc<Self>,
         mut operations: Vec<Operation>,
@@ -38,7 +38,7 @@ impl Coordinator {
         Box::pin(async move {
             let sequences: Vec<usize> = (0..operations.len()).filter(|at| is_sequence(&operations[*at])).collect();
             if !sequences.is_empty() {
-                // A transaction takes no sequences, so their steps have to be sent again separately.
+                // A transaction cannot run sequences, so their steps have to be sent again separately.
                 operations.retain(|operation| !is_sequence(operation));
                 let (mut outcomes, waits) = self.run_placed(operations, asker, forwarding, deadline).await;
                 sequences.into_iter().for_each(|at| outcomes.insert(at, Outcome::Raced));
@@ -48,7 +48,8 @@ impl Coordinator {
         })
     }
 
-    /// The caller's task has to stay free, because it may be reporting progress to the node that forwarded the batch.
+    /// Runs the transaction on a separate task. The caller's task has to stay free, because it may be reporting
+    /// progress to the node that forwarded the batch.
     async fn run_on_own_task(self: &Arc<Self>, operations: Vec<Operation>, asker: Asker<'_>) -> Attempt {
         let (coordinator, read_budget, acks) = (self.clone(), asker.read_budget.cloned(), AckLog::default());
         acks.set_writer(asker.acks.map_or(0, AckLog::writer));
@@ -71,7 +72,8 @@ fn is_sequence(operation: &Operation) -> bool {
     matches!(operation.kind, OperationKind::Sequence(_))
 }
 
-/// Backups and `DYN.*` commands choose their own quorums and versions.
+/// Whether an operation may run in a transaction. Those of backups and `DYN.*` commands may not, because they choose
+/// their own quorums and versions.
 fn may_be_isolated(operation: &Operation) -> bool {
     match operation.kind.is_read() {
         true => !operation.is_backup_read() && !operation.local.allows_fallbacks,

@@ -34,7 +34,7 @@ use tokio::time::Instant;
 /// How much longer a byte of a collection takes to process than a byte of a string.
 const MEMBERS_COST: u64 = 4;
 
-/// The operations of a batch. See the module.
+/// The operations of a batch and their outstanding responses. See the module documentation.
 pub struct InFlightBatch {
     coordinator: Arc<Coordinator>,
     view: Arc<View>,
@@ -91,7 +91,8 @@ impl State {
         State { operations: ops.len(), undecided, ops, ..State::default() }
     }
 
-    /// Ends the turn once no write is waiting for its quorum here. Returns the waiter once the batch has finished.
+    /// Releases the takeover guard once no write is waiting for its quorum here. Returns the waiter once the batch has
+    /// finished.
     fn settle(&mut self) -> Option<oneshot::Sender<()>> {
         if self.turn.is_some() && !self.ops.iter().any(Op::is_writing) {
             self.turn = None;
@@ -202,7 +203,7 @@ impl InFlightBatch {
     pub async fn ended(self: &Arc<Self>) {
         if let Some(finished) = self.finished() {
             let _awaited = self.coordinator.overdue.watch_batch(self);
-            // The sender lives in the batch, which we hold: this cannot fail.
+            // This cannot fail, because the sender lives in `self`.
             let _ = finished.await;
         }
     }
@@ -224,7 +225,8 @@ impl InFlightBatch {
         self.unanswered.load(Ordering::Acquire) == 0 && self.state.lock().ops.iter().any(is_writing)
     }
 
-    /// Leaves time for one more step that moves this many bytes. The previous step may have waited for a transaction.
+    /// Extends the deadline to allow one more step that transfers this many bytes. The previous step may have waited
+    /// for a transaction.
     fn extend_deadline(&self, now: Instant, bytes: usize) {
         let mut deadline = self.deadline.lock();
         *deadline = (*deadline).max(now + self.coordinator.request_timeout() / 2 + time_to_move(bytes as u64));

@@ -136,7 +136,7 @@ mod tests {
         }
         assert_eq!(all(&limiter).len(), 1, "the limit never falls below 1");
         all(&limiter).into_iter().for_each(|turn| turn.ended(TIMEOUT / 6, TIMEOUT));
-        assert_eq!(all(&limiter).len(), 1, "neither slow nor quick");
+        assert_eq!(all(&limiter).len(), 1, "a batch of medium duration keeps the limit");
         for _ in 0..6 {
             all(&limiter).into_iter().for_each(|turn| turn.ended(TIMEOUT / 10, TIMEOUT));
         }

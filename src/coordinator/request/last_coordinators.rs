@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_write_is_followed_for_a_second_unless_this_node_writes_itself() {
+    fn an_entry_lasts_a_second_unless_it_is_evicted_or_removed() {
         let (last, now_ms) = (LastCoordinators::default(), 1_766_000_000_000);
         let (token, other) = (Token(0x1234_5678_9abc_def0), Token(0x1234_5679_9abc_def0));
         assert_eq!(last.of(token, now_ms), None);

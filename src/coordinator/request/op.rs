@@ -303,7 +303,7 @@ impl Op {
         }
     }
 
-    /// Takes the outcome from another coordinator. It is ignored if a hedged read has made it useless. That node may
+    /// Takes the outcome from another coordinator, unless a hedged read has made it useless. The other coordinator may
     /// not know of a recent flush, so flushed siblings are dropped here.
     pub fn end(&mut self, mut outcome: Outcome, ctx: &Ctx<'_>) {
         let is_shown = matches!(outcome, Outcome::Got(_) | Outcome::GotMetadata(_));
@@ -338,7 +338,8 @@ impl Op {
         let OpState::Drafting { w } = std::mem::replace(&mut self.state, OpState::Over) else { return };
         match result {
             Ok(outcome) => {
-                // WAIT learns about further replicas as it does for a forwarded write. Only an expiry needs the time.
+                // WAIT learns about further replicas as it does for a forwarded write. The time can be 0, because only
+                // the evidence of an expiry change uses it.
                 if w > 0
                     && let written @ Some(_) = Evidence::of(None, &outcome, 0)
                 {
@@ -352,8 +353,8 @@ impl Op {
         }
     }
 
-    /// Records the outcome. A read drops its copies and ignores late answers: the batch may be remembered for WAIT indefinitely, and must not hold
-    /// memory for large values meanwhile.
+    /// Records the outcome. A read drops its copies and ignores late responses, because the batch may be kept for WAIT
+    /// indefinitely and must not hold memory for large values meanwhile.
     fn conclude(&mut self, outcome: Outcome) {
         if matches!(self.state, OpState::Get(_) | OpState::GetMetadata(_)) {
             self.state = OpState::Over;

@@ -95,7 +95,8 @@ pub fn plan(operation: &Operation, facts: KeyFacts, view: &View, forwarding: For
     }
     let has_quorum = is_read && reaches(view, key, policy, avoid);
     // Home nodes may have refused a forwarded read only for lack of memory. Avoiding too many of them would leave the
-    // read to fallback nodes, which do not have the key, so they are asked for their copies instead.
+    // read to fallback nodes, which do not have the key. This node therefore asks those home nodes for their copies
+    // instead.
     let asks_all_homes = is_read && !has_quorum && !avoid.is_empty();
     // Any node can coordinate a read, which takes fewer messages than a second coordinator would.
     let counts_here = has_quorum && !facts.is_unable;
@@ -117,7 +118,8 @@ pub fn plan(operation: &Operation, facts: KeyFacts, view: &View, forwarding: For
         }),
         // The command may have read while another node was the first home, so this node can lack a later write.
         kind if kind.is_conditional() && first.is_some() => Plan::ReadThenWrite(candidates),
-        // Timestamps cannot order a `SET` after the acknowledged writes that this node has missed, so it looks for them.
+        // Timestamps cannot order a `SET` after acknowledged writes that this node has missed, so the `SET` first reads
+        // a quorum to find them.
         kind if kind.overwrites() && first.is_some() && policy.r > 1 && !facts.is_current => {
             Plan::ReadThenWrite(candidates)
         }
@@ -197,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn routes() {
+    fn operations_are_planned_by_kind_node_and_key_state() {
         use Forwarding::{Never, Once};
         type Facts = fn(&[u16]) -> KeyFacts;
         let plain: Facts = |_| KeyFacts::default();

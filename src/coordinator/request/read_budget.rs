@@ -8,7 +8,7 @@
 //! - After [`ReadBudget::widen`], deferred values can be requested again. No request has to wait for them while holding
 //!   memory that others need: see the memory [`policy`](crate::runtime::memory_budget::policy).
 //! - The first [`SMALL_BYTES_FREE`] of small values in a batch are neither counted nor deferred, unless they are read
-//!   after a large value that was.
+//!   after a large value that was deferred.
 //! - A collection counts with its decoded size, which can be ten times its stored size.
 //! - A client never gets more than [`Holder::request_bytes_max`].
 
@@ -183,7 +183,7 @@ impl ReadBudget {
         has_room
     }
 
-    /// Charges an object that another node has sent, which it is too late to defer.
+    /// Charges an object that another node has sent. It has already arrived, so it cannot be deferred.
     pub(super) fn take_in(&self, object: Object) -> Object {
         match self.arrived(object.decoded_bytes()) {
             None => object,
@@ -256,13 +256,14 @@ impl Account for ReadBudget {
         }
         let take = || self.is_within_limit(bytes).then(|| self.holder.try_overdraw(bytes)).flatten();
         if !may_defer || self.is_last_try.load(Relaxed) {
-            // This claim cannot wait for other clients, so a client that holds little memory gets it regardless of
-            // them.
+            // This claim cannot wait for other clients to free memory, so it is always granted if the client holds
+            // little memory.
             let holds_little = self.holder.used_bytes() + bytes <= FIRST_BYTES.min(self.holder.request_bytes_max());
             let share = if holds_little { Some(self.holder.take(bytes)) } else { take() };
             return share.map(Claim::of).ok_or(Refused::NoMemory);
         }
-        // A deferred read does not defer this claim: answering the commands that have read is what frees memory for it.
+        // A deferred read does not defer this claim, because the memory for that read is freed only by answering the
+        // commands whose reads have finished.
         let claimed = self.claimed_bytes.load(Relaxed);
         let fits = claimed == 0 || claimed + bytes <= self.most_bytes.load(Relaxed);
         let share = if fits { take() } else { None };

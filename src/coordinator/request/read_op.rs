@@ -88,7 +88,7 @@ impl Purpose {
 pub trait ReadValue: Value + Sized {
     /// Whether the read can use [`ReadOp::known`] or [`ReadOp::record`] instead of a decoded copy.
     const MAY_COMPARE: bool;
-    /// The digest to send, given that of this node's copy.
+    /// The digest to send to the replicas, given the digest of this node's copy.
     fn known(own: Digest) -> Digest;
 
     /// The part of a copy that the read needs.
@@ -272,7 +272,7 @@ impl<V: ReadValue> ReadOp<V> {
         asked
     }
 
-    /// Asks another replica in place of one that has not returned its copy. `refusal` is absent if it has not
+    /// Asks another replica in place of `node`, which has not returned its copy. `refusal` is `None` if `node` has not
     /// responded.
     pub fn failed(
         &mut self,
@@ -400,7 +400,7 @@ impl ReadOp {
                 outbound.continue_with(*operation, Next::Write { reading, agreed });
                 return None;
             }
-            // The changes went out on each link before this read did.
+            // No repair is needed, because the changes were sent on each link before this read.
             Purpose::Confirm(outcome) => return Some(*outcome),
             Purpose::Read(kind) => kind,
         };
@@ -459,7 +459,7 @@ impl ReadOp {
     }
 
     /// The watermark of the result. Home nodes were asked after the watermark was taken, so their copies are no older
-    /// than it. A fallback node's copy may be.
+    /// than it. A fallback node's copy may be older.
     fn gc_watermark_of(&self) -> Hlc {
         if self.machine.has_fallback_copies() { Hlc(0) } else { self.gc_watermark.max(Hlc(1)) }
     }

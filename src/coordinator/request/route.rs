@@ -99,8 +99,8 @@ pub fn typical_us(view: &View, node: u16) -> u32 {
     if health.is_slow() { u32::MAX } else { health.typical_us() }
 }
 
-/// The fastest of the key's other home nodes that are reachable. One that is about to stop comes last, because it may cut
-/// the request off. `avoid`: as in [`candidates`].
+/// The fastest of the key's other reachable home nodes. A node that is about to stop comes last, because it may exit
+/// before it responds. `avoid`: as in [`candidates`].
 pub fn fastest_other_home(view: &View, key: &StorageKey, n: u8, avoid: &[u16]) -> Option<u16> {
     let serves = |node: &u16| usize::from(*node) != view.me && is_reachable(view, *node, avoid);
     let others = || homes(view, key, n).filter(serves);

@@ -178,7 +178,7 @@ impl Coordinator {
             let waits = Waits { turn_us: (ended - now).as_micros() as u64, ..Waits::default() };
             return (vec![Outcome::Failed(Failure::NoMemory); operations.len()], Times { begun: now, ended, waits });
         }
-        // The batches that hold the permits may be waiting for this transaction.
+        // A transaction takes no permit, because the batches that hold the permits may be waiting for it.
         let turn = if transaction.is_some() { None } else { self.large_writes.take(written).await };
         let mut begun = now;
         if turn.is_some() {
@@ -186,7 +186,7 @@ impl Coordinator {
             self.writable(Size::Long).await;
             begun = Instant::now();
         }
-        // A transaction passes the gate when it commits.
+        // A transaction passes the write gate later, when it commits.
         let (mut _write, mut _commit) = (None, None);
         if transaction.is_none() && operations.iter().any(|operation| !operation.kind.is_read()) {
             if self.needs_exclusion(operations.iter()) {
@@ -240,7 +240,7 @@ impl Coordinator {
         let asker = Asker { read_budget: Some(&read_budget), holds_locks, ..Asker::default() };
         let (mut outcomes, _) =
             self.run_placed(operations, asker, Forwarding::Never, Instant::now() + self.time_for(written)).await;
-        // Any node can repeat a read, but a write has to come back here.
+        // Any node can repeat a deferred read, but a deferred write has to be sent to this node again.
         for (outcome, is_read) in outcomes.iter_mut().zip(is_read) {
             if matches!(outcome, Outcome::Deferred) && !is_read {
                 *outcome = Outcome::Failed(Failure::Deferred);
@@ -301,7 +301,8 @@ impl Coordinator {
         }
     }
 
-    /// Runs further rounds for the operations that have not started. Each has the outcome that applies if it never does.
+    /// Runs further rounds for the operations that have not started. Each of them has a provisional outcome, which is
+    /// returned if the operation never starts.
     async fn plan_again(
         self: &Arc<Self>,
         (mut outcomes, mut unplaced, mut waits): Written,
@@ -343,7 +344,8 @@ impl Coordinator {
 
     pub(in crate::coordinator) fn needs_loading(&self, operation: &Operation) -> bool {
         let has_index = || self.replica.has_index(&operation.key);
-        // In a cluster it pays to check the record, except for commands that nearly always find a string.
+        // In a cluster, it is worth checking whether the record is a paged collection, except for commands that nearly
+        // always find a string.
         let may_be_long = || has_index() || self.glance().nodes.len() > 1;
         let uses_index = match &operation.kind {
             kind if kind.overwrites() => has_index() && !self.is_single_node(),

@@ -76,7 +76,7 @@ impl Replies {
                 Some(batch) => {
                     batch.drafted(own.map(|queued| (queued.at, queued.outcome.ok_or(queued.operation))), causes)
                 }
-                // The connection has closed; its writes stand.
+                // The connection has closed, but what it wrote remains in effect.
                 None => own.for_each(drop),
             }
         }
@@ -225,7 +225,7 @@ impl Proposal {
         }
     }
 
-    /// Ends a write that this node lacks. Anti-entropy spreads it from any node that has stored it.
+    /// Fails a write that this node has not stored. Anti-entropy spreads the write from any node that has stored it.
     fn fail(&mut self, (coordinator, view): (&Coordinator, &View), actions: &mut Actions) {
         view.nodes.iter().for_each(|node| coordinator.replica.in_flight.miss(node.tag));
         coordinator.stats.quorums_missed.fetch_add(self.operations.len() as u64, Relaxed);

@@ -223,7 +223,8 @@ impl Drop for Round {
     }
 }
 
-/// Whether to offer drafts to a node. A silent node would leave every draft that the others refuse in doubt.
+/// Whether to offer drafts to a node. A silent node gets none, because its missing vote would leave a draft in doubt
+/// whenever the other nodes refuse it.
 fn can_vote(coordinator: &Coordinator, view: &View, node: u16) -> bool {
     let peer = &view.nodes[usize::from(node)];
     peer.link.as_ref().is_some_and(|link| !link.is_outdated())

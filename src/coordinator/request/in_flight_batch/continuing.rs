@@ -45,7 +45,8 @@ impl InFlightBatch {
         });
     }
 
-    /// Continues the operations whose reads have finished. A transaction may have locked their keys during those reads.
+    /// Continues the operations whose reads have finished, after waiting for any transaction that has locked their keys
+    /// during those reads.
     pub(super) fn resume_when_unlocked(self: &Arc<Self>, ready: Vec<Ready>) {
         if ready.is_empty() {
             return;
@@ -67,7 +68,8 @@ impl InFlightBatch {
         });
     }
 
-    /// Continues the operations whose reads have finished, or fails them, and the writes that need a new timestamp.
+    /// Continues the `ready` operations, whose reads have finished. If `failure` is given, they fail with it instead.
+    /// Also retries the writes in `behind` with new timestamps.
     fn resume(self: &Arc<Self>, ready: Vec<Ready>, behind: Vec<Behind>, failure: Option<&Failure>) {
         let turn = self.generation.and_then(|generation| self.coordinator.first_homes.resume(generation));
         let is_first_home = turn.is_some() || self.generation.is_none();

@@ -230,7 +230,8 @@ impl InFlightBatch {
         }
     }
 
-    /// Whether to ask a peer not to wait for locks. The previous release has no such request, but waits only briefly.
+    /// Whether to ask a peer not to wait for locks. A peer that runs the previous release cannot be asked that, but it
+    /// waits only briefly.
     fn bypasses_locks_at(&self, node: u16) -> bool {
         self.holds_locks && self.view.nodes[usize::from(node)].link.as_ref().is_some_and(|link| !link.is_outdated())
     }

@@ -24,8 +24,9 @@ impl Op {
         self.send_copies(sends, false, at, ctx, outbound);
     }
 
-    /// Asks the home nodes, just before a `SET`, whether they hold a version that it does not replace. A node that was too
-    /// late for the read may still acknowledge the write, and its version could then hide the new value.
+    /// Asks the home nodes, just before they receive a `SET`, whether they hold a version that the `SET` does not
+    /// replace. A node that was too late for the read may still acknowledge the write, and its version could then hide
+    /// the new value.
     pub fn check_homes(&mut self, sends: &[put::Send], at: u32, ctx: &Ctx<'_>, outbound: &mut Outbound) {
         let Ok(written) = ctx.coordinator.replica.summary_as_home(&self.key) else { return };
         for send in sends.iter().filter(|send| send.home.is_none()) {
@@ -36,7 +37,8 @@ impl Op {
         }
     }
 
-    /// `again` means that the replicas could not apply metadata, a delta or a patch, and need the whole object.
+    /// Adds writes to the frames. `again` means that the replicas could not apply metadata, a delta or a patch, and
+    /// need the whole object.
     fn send_copies(&self, sends: &[put::Send], again: bool, at: u32, ctx: &Ctx<'_>, outbound: &mut Outbound) {
         let OpState::Put { machine, stored: Some(stored), .. } = &self.state else { return };
         let replica = &ctx.coordinator.replica;
@@ -194,9 +196,9 @@ impl Op {
                 self.forward(node, at, ctx, outbound);
             }
             (OpState::Put { .. }, Response::Behind(settled)) => self.fell_behind(node, settled, at, ctx, outbound),
-            // Its store failed: the copy may be there after a restart.
+            // The replica's store has failed, but may have the copy after a restart.
             (OpState::Put { .. }, Response::Refused(Refusal::Storage)) => self.failed(node, true, at, ctx, outbound),
-            // The replica may have stopped reading because of what it has sent already.
+            // The replica may have refused only because its response was already too large.
             (OpState::Get(read_op), Response::Refused(refusal))
                 if refusal != Refusal::Damaged && !self.decided && read_op.purpose.only_reads() && ctx.is_over() =>
             {
