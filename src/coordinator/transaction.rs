@@ -69,7 +69,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use tokio::time::Instant;
 
-/// The number of times that commands have to repeat keys before it pays to borrow the copies of those keys.
+/// A transaction borrows the copies of its keys from other nodes if its commands repeat keys at least this many times
+/// in total.
 const MANY_REPEATS: usize = 1024;
 
 /// The keys and options with which a transaction begins.
@@ -84,7 +85,7 @@ pub struct TransactionOptions {
     pub writes: bool,
     /// Which other transactions may join the same group.
     pub sharing: Sharing,
-    /// The start of the first attempt, with which a transaction that starts again keeps its place in a cluster's queue.
+    /// When the first attempt started. In a cluster, this lets a restarted transaction keep its place in the queue.
     pub first_attempt: Option<Instant>,
     /// The client's memory account.
     pub holder: Arc<Holder>,
@@ -280,8 +281,9 @@ impl Coordinator {
                 no_majority = Some(too_few(homes.count(is_reachable), needed));
             }
             if !homes.read.contains(&(view.me as u16)) {
-                // Each of its steps takes a round trip, for which the rest of its group would wait.
-                // A script can speculate after such a step only if no other transaction has run in its group.
+                // This node has no copy of the key, so each step of the transaction takes a round trip, for which the
+                // rest of its group would wait. A script can speculate after such a step only if no other transaction
+                // has run in its group.
                 let has_script = kind == TransactionKind::CommandsWithScript;
                 sharing = sharing.min(if has_script { Sharing::Never } else { Sharing::SameKeys });
             }

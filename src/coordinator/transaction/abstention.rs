@@ -1,9 +1,9 @@
 //! Decides when a node that has lost data may take part in transactions again.
 //!
 //! The node may have lost locks and votes, so it abstains until every group from before the loss has ended. A round of
-//! [causal stability](crate::dynamo::stability) proves that, but needs every node for as long as the rebuild takes. The
-//! node therefore also asks the others directly. They have to respond only just after its start, and may fail
-//! afterwards.
+//! [causal stability](crate::dynamo::stability) proves that they have, but needs every node to stay up until the
+//! rebuild has finished. The node therefore also asks the others directly. For that, they only have to be up shortly
+//! after it starts, and may fail afterwards.
 //!
 //! Until the round completes, the node still abstains from the earlier groups, whose messages may be in transit.
 
@@ -23,7 +23,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const CLEAN_SURVEYS: usize = 2;
 
 impl Coordinator {
-    /// The horizons after which this node takes part in groups, if it has rebuilt its lost data and may do so.
+    /// For each executor, the timestamp after which this node takes part in that executor's groups. Returns `None`
+    /// until the earlier groups have ended and this node has rebuilt its lost data.
     pub(super) fn horizons(&self) -> Option<&BTreeMap<NodeTag, Hlc>> {
         self.participant.horizons.get().filter(|_| !self.replica.is_rebuilding())
     }
@@ -34,7 +35,8 @@ impl Coordinator {
 
     pub(super) fn list_groups(&self) -> Response {
         let Ok(now) = self.replica.clock.timestamp(self.now_ms(), Hlc(0)) else { return Response::Refused };
-        // The order matters: an executor opens a group that is in doubt before it stops running it.
+        // The running groups must be read first, because an executor adds a group that is in doubt to its participant
+        // state before it removes the group from `running`.
         let mut groups: Vec<GroupId> = self.executor.running.lock().iter().copied().collect();
         groups.extend(self.participant.state.lock().groups.keys());
         groups.sort_unstable();

@@ -41,7 +41,8 @@ impl Coordinator {
             return respond(response);
         }
         entry.memory.extend(memory.filter(|_| !had_accepted));
-        // A late commit without writes may continue in place, so it needs its fences too.
+        // A group that does not reply early may continue in place, so it needs its fences even if its commit has no
+        // writes.
         if let Some(Decision::Commit(writes)) = &decision
             && !(replies_early && writes.is_empty())
             && !entry.is_unlocked

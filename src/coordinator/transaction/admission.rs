@@ -3,7 +3,8 @@
 //! # Contract
 //! - A plain command never overtakes a transaction that is running, or that a majority can still decide. It fails with
 //!   `BUSY` after [`Coordinator::lock_wait_max`].
-//! - If no majority is left to decide, it goes ahead, so that a network partition does not block writes.
+//! - If no majority is left to decide the transaction, the command goes ahead, so that a network partition does not
+//!   block writes.
 //! - In a cluster, a batch that only reads waits only for [fenced](crate::dynamo::transaction) locks.
 //! - On a single node, a batch with a command on several keys has those keys to itself.
 
@@ -22,13 +23,15 @@ use tokio::time::{Instant, timeout};
 /// The longest wait for a lock on a network without delay.
 const WAIT_MAX: Duration = Duration::from_secs(5);
 
-/// The longest that a transaction queues. A backlog of transactions therefore drains within five seconds.
+/// The longest time that a transaction waits in the queue. A backlog of transactions therefore drains within five
+/// seconds.
 const QUEUE_WAIT_MAX: Duration = Duration::from_millis(4500);
 
 /// How often a waiting command checks whether the transactions before it can still be decided.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// A read checks for expiry when it ends, possibly on another node's clock, so it respects a fence this much earlier.
+/// Reads start to wait for a fence this long before it takes effect, because a read checks for expiry only when it
+/// ends, and possibly on another node's clock.
 const FENCE_MARGIN_MS: u64 = 1000;
 
 impl Coordinator {
@@ -147,7 +150,8 @@ impl Coordinator {
         Ok(Pass::default())
     }
 
-    /// Whether some of the keys are locked, and all of those by transactions that no majority is left to decide.
+    /// Whether at least one of the keys is locked, and every locked key is held by a transaction that cannot be decided
+    /// for lack of a majority.
     fn are_undecidable(&self, keys: &[StorageKey]) -> bool {
         let view = self.view();
         let has_majority = |key| homes_of(&view, key).has_majority(|node| view.nodes[usize::from(node)].is_reachable());

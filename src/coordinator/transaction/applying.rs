@@ -3,7 +3,7 @@
 //! # Contract
 //! - The writes are stored in slices, so neither a key's mutex nor the log is held for long. The group's locks hide the
 //!   intermediate states, and a recovery repeats the writes after a crash.
-//! - A request that repeats a large one joins it if that is still running.
+//! - If a large request is repeated while the original is still running, the repeat waits for the original's result.
 
 use super::calls::homes_of;
 use crate::coordinator::Coordinator;
@@ -52,7 +52,7 @@ impl Coordinator {
         let mut slices = Slices { coordinator: self, view: &view, batch: Batch::new(), bytes: 0, has_failed: false };
         let mut refused = slices.merge_each(writes).await;
         if !refused.is_empty() {
-            // Other writes of these keys would wait for the batch meanwhile.
+            // The batch is stored first, because other writes of these keys would wait for it during the catch-up.
             if !slices.store(false).await || !self.replica.is_writable() {
                 return Response::Refused;
             }
@@ -110,7 +110,8 @@ impl Slices<'_> {
         Some(())
     }
 
-    /// Returns whether the write was merged. `reads_whole` says that this may visit every member of the stored copy.
+    /// Returns whether the write was merged. `reads_whole` says that the merge may visit every member of the stored
+    /// copy.
     async fn merge(&mut self, write: &Write, merge: Merge, reads_whole: bool) -> bool {
         if self.has_failed || (self.bytes >= SLICE_BYTES && !self.store(false).await) {
             return false;

@@ -57,8 +57,8 @@ impl Coordinator {
         !is_open
     }
 
-    /// Asks the executors of a connection's transactions how many replicas have applied them. It skips that if
-    /// `wanted` replicas besides the first have already confirmed them. Returns the remaining time.
+    /// Asks the executors of a connection's transactions how many replicas have applied them. An executor is not asked
+    /// if `wanted` replicas besides the first have already confirmed its transactions. Returns the remaining time.
     pub async fn confirm_receipts(
         self: &Arc<Self>,
         acks: &AckLog,

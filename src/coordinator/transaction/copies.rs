@@ -96,7 +96,8 @@ impl Coordinator {
         Response::Objects(keys.iter().map(|key| self.small_copy(key)).collect())
     }
 
-    /// The response to a lock request that also asks for the small copies at some positions. An absent key has no bytes.
+    /// The response to a lock request that also asks for the small copies at some positions. The copy of an absent key
+    /// is empty.
     pub(super) fn with_small_copies(&self, copies: Copies, keys: &[StorageKey], positions: &[u32]) -> Response {
         if positions.is_empty() {
             return Response::Copies(copies);
@@ -121,7 +122,8 @@ impl Coordinator {
         Some(encoded.into())
     }
 
-    /// Responds [`Response::Done`] once this node has logged all that these copies had.
+    /// Catches up with these copies, and responds with [`Response::Done`] once this node has logged everything that
+    /// they contain.
     pub(super) async fn catch_up_with(&self, sources: Vec<Source>) -> Response {
         offload::begin_if(offload::is_large(sources.len(), 0)).await;
         let (_epoch, view) = (self.replica.in_flight.enter(), self.view());

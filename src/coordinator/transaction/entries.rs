@@ -76,7 +76,8 @@ impl Coordinator {
             }
         };
         let Some(entry) = state.groups.get_mut(&group.id) else { return };
-        // Drafts carry this node's timestamps, so its watermark must not pass them before the others have compared.
+        // Drafts carry this node's timestamps, so its watermark must not pass them before it has compared its copies
+        // with the nodes that missed the writes.
         missed.iter().for_each(|node| self.replica.in_flight.miss(*node));
         entry.has_ended = true;
         if !missed.contains(&view.own().tag) || entry.keys.is_empty() || is_broken(Mutation::UnlocksWithoutCatchUp) {

@@ -23,7 +23,7 @@ impl Coordinator {
         fetched: Vec<u32>,
         respond: Respond,
     ) {
-        // The queues are joined before this returns, because the release may be the next frame.
+        // The request joins the lock queues before this returns, because the next frame may release the group.
         let locks = {
             let tokens = tokens(&keys);
             let mut state = self.participant.state.lock();

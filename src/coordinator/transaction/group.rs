@@ -24,7 +24,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long a group stays in one node's queue before it tries to do without that node.
+/// How long a group stays in one node's queue before it tries to reach a majority without that node.
 const QUEUED_MAX: Duration = Duration::from_millis(300);
 
 /// The time allowed for locking one key, in addition to the request timeout.
@@ -76,9 +76,9 @@ pub struct RunningGroup {
     /// The view that determines the home nodes. A ring change waits for the group's epoch.
     pub view: Arc<View>,
     _epoch: EpochGuard,
-    /// Prevents snapshots from the start of its commit until it has ended, which includes any writes in place.
+    /// Blocks snapshots from the time the group starts to commit until it ends, so any writes in place are covered too.
     commit_guard: Option<CommitGuard>,
-    /// The acceptors are empty until the first key is locked.
+    /// The group's header. Its list of acceptors is empty until the first key is locked.
     header: GroupHeader,
     keys: LockedKeys,
     /// The keys that the current transaction uses without a lock, with this node's copies from before their first use.
@@ -94,7 +94,7 @@ pub struct RunningGroup {
     /// The position of the transaction whose turn it is.
     member: u16,
     discarded: Vec<u16>,
-    /// The last position that has sent a write to another host.
+    /// The position of the last transaction that has sent a write to another host.
     hosted_writer: Option<u16>,
     /// Whether an earlier transaction is waiting for its commit.
     has_kept_turn: bool,

@@ -109,8 +109,8 @@ impl Locks {
         })
     }
 
-    /// Returns a pass for all keys, if nothing else is using any. With one serving thread that is nearly always so, and it
-    /// makes a command on several keys atomic at no cost per key.
+    /// Returns a pass for all keys if no key is in use, which is nearly always the case with one serving thread. The
+    /// pass makes a command on several keys atomic at no cost per key.
     pub fn try_exclusive(&self) -> Option<Pass<'_>> {
         let pass = (!self.is_exclusive.swap(true, SeqCst)).then(|| Pass {
             _section: None,
@@ -175,7 +175,7 @@ impl Lock {
         self.request.as_ref().is_some_and(|request| request.keys.contains(&key))
     }
 
-    /// Makes reads of its keys wait from the given Unix time on.
+    /// Makes reads of the lock's keys wait from the given Unix time on.
     pub fn fence(&self, from_ms: u64) {
         if let Some(request) = &self.request {
             self.locks.state.lock().table.fence(request, from_ms);
@@ -274,7 +274,7 @@ impl LockSet {
         lock
     }
 
-    /// Makes reads wait for all its locks, including those that it requests later.
+    /// Makes reads wait for all locks in the set, including those that are requested later.
     pub fn fence(&mut self) {
         if !std::mem::replace(&mut self.is_fenced, true) {
             self.unindexed.iter().map(|(_, lock)| lock).chain(self.by_key.values()).for_each(|lock| lock.fence(0));

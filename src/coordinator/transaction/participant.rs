@@ -61,8 +61,8 @@ impl Participant {
 pub(super) struct State {
     pub(super) groups: BTreeMap<GroupId, Entry>,
     pub(super) votes: Votes,
-    /// The groups that were released last. A release can overtake a large request, which would open its group again and
-    /// leave it to a recovery.
+    /// The most recently released groups. A release can overtake a large request, which would otherwise reopen the
+    /// group and leave it open until a recovery.
     pub(super) released: VecDeque<GroupId>,
 }
 

@@ -4,8 +4,8 @@
 //! - A node that holds a lock or a vote asks the executor about the group after [`SILENCE_MAX`], and recovers the group
 //!   unless the executor says that it is still running. A false suspicion only aborts the group.
 //! - A recovery unlocks no key before every write is on a majority of its home nodes.
-//! - A failed recovery is repeated until the group has ended. A node leaves the group to another one that is already
-//!   recovering it.
+//! - A failed recovery is repeated until the group has ended. A node does not interfere if another node is already
+//!   recovering the group.
 
 use super::calls::homes_of;
 use super::distribution::Distribution;
@@ -205,7 +205,8 @@ impl Coordinator {
         let (deadline, mut tally) = (Instant::now() + self.request_timeout(), Tally::Failed(Ballot::default()));
         for _ in 0..BALLOTS_MAX {
             let Tally::Failed(highest) = tally else { break };
-            // Outbidding a running recovery would make it send the writes again. Only the executor needs the outcome itself.
+            // Outbidding a running recovery would make it send the writes again, so this node yields. The executor does
+            // not, because it needs to know the outcome.
             let may_yield = highest.round > 0 && highest.by != view.own().tag && !self.executor.is_running(group.id);
             if may_yield && self.is_running_at(view, highest.by, group).await {
                 break;

@@ -1,9 +1,10 @@
 //! Chooses the executor of a transaction, and carries the transaction there.
 //!
 //! A transaction executes at the first home of its lowest declared key. All transactions on a busy key then meet in one
-//! queue, and share their rounds. A later home node of that key is preferred if only it stores all the keys, and a
-//! [detour](crate::dynamo::transaction::detours) overrides both. The choice is only a hint, because majority locks
-//! isolate a transaction on any node. A busy home node therefore keeps the transactions whose keys are not locked.
+//! queue, and share their rounds. A later home node of that key is preferred if it stores all the keys and the earlier
+//! ones do not. A [detour](crate::dynamo::transaction::detours) overrides both rules. The choice is only a hint,
+//! because majority locks isolate a transaction on any node. A home node that is already running transactions therefore
+//! does not forward those whose keys are not locked.
 
 pub mod state;
 

@@ -28,13 +28,14 @@ const GROUP_BYTES_MAX: usize = 1 << 20;
 /// A group takes no further transactions once it has this many keys.
 const GROUP_KEYS_MAX: usize = 10_000;
 
-/// A group on a busy key waits for further transactions for a round trip divided by this.
+/// A group on a busy key waits for more transactions to join. The wait is the round-trip time divided by this number.
 const LINGER_DIVISOR: u32 = 4;
 
-/// The resolution of timers. A group does not linger on a network that is too fast for it.
+/// The resolution of timers. A group does not wait for more transactions if the wait would be shorter than this.
 const LINGER_MIN: Duration = Duration::from_millis(1);
 
-/// If a round trip takes less than a millisecond, new transactions wait for the running group until it is this old.
+/// If a round trip takes less than a millisecond, new transactions wait for the running group until it has run for this
+/// long.
 const BATCHING_MAX: Duration = Duration::from_millis(3);
 
 type Members = VecDeque<Waiting<Member>>;
@@ -73,8 +74,9 @@ impl Coordinator {
         }
     }
 
-    /// Starts the next groups, unless the running one is about to end and start them itself. On a fast network, its rounds
-    /// cost more CPU than time. Waiting makes the next group larger, and lets the two share their frames and log writes.
+    /// Starts the next groups, unless the running one is about to end and start them itself. On a fast network, the
+    /// main cost of a group's rounds is CPU rather than latency. Waiting makes the next group larger, and lets the two
+    /// groups share their frames and log writes.
     async fn start_groups_when_due(self: &Arc<Self>) {
         let executor = &self.executor;
         let is_busy = self.membership.round_trip().is_zero() && !executor.queue.lock().is_idle();
@@ -126,7 +128,8 @@ impl Coordinator {
         }
     }
 
-    /// Runs a group to its end. It takes `started` if it lets the next groups start before that.
+    /// Runs a group to its end. If the next groups may start earlier, it frees the group's keys and sets `started` to
+    /// `None`.
     async fn execute_group(self: &Arc<Self>, started: &mut Option<Started>) {
         let Some((_, members)) = started.as_mut() else { return };
         let Some((group, count)) = self.lock_and_fill(members).await else { return };
@@ -173,8 +176,8 @@ impl Coordinator {
                 members.extend(self.executor.queue.lock().fill(MEMBERS_MAX.saturating_sub(members.len()), is_locked));
             };
             fill(members);
-            // The clients of other nodes return one round trip after their replies, just as the locks arrive. Without a short
-            // wait, they would miss every other group.
+            // The next transactions from clients of other nodes arrive one round trip after the replies were sent, just
+            // as the locks are granted. Without a short wait, they would miss every other group.
             let linger = asked_at.elapsed().min(self.membership.round_trip()) / LINGER_DIVISOR;
             if linger >= LINGER_MIN && members.len() < MEMBERS_MAX && has_busy_key(members) {
                 sleep(linger).await;

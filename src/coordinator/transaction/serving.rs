@@ -1,5 +1,5 @@
-//! Serves the transaction requests of executors and recoveries. Another node is sent progress reports until it has its
-//! response.
+//! Serves the transaction requests of executors and recoveries. A caller on another node receives progress reports
+//! until the response is ready.
 
 use super::calls::{Respond, frame_body, spawn_work};
 use super::participant::tokens;

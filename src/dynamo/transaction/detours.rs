@@ -2,8 +2,8 @@
 //!
 //! Transactions with different lowest keys run on different nodes, even if they share another key. Their groups then
 //! take turns at its lock instead of sharing commits. After a few such collisions the key gets a *detour*, which names
-//! the executor for every transaction that declares the key. The lowest node wins wherever detours disagree, so the
-//! scripts of one job queue end up together although each declares other keys.
+//! the executor for every transaction that declares the key. If detours disagree, the node with the lowest tag wins, so
+//! the scripts of one job queue run at one executor even though they declare different keys.
 //!
 //! Times are measured from an arbitrary origin.
 

@@ -1,8 +1,8 @@
 //! The executor's queue, which forms groups of the waiting transactions (group commit).
 //!
-//! A transaction waits while a running group of this node has one of its keys. All that have waited for the same key
-//! then run as one group, so a busy key costs no more rounds than a quiet one. Those that arrive while the group
-//! waits for its locks [join it](Queue::fill) too.
+//! A transaction waits while a running group of this node has one of its keys. All transactions that have waited for
+//! the same key then run as one group, so a busy key costs no more rounds than a quiet one. Those that arrive while the
+//! group waits for its locks [join it](Queue::fill) too.
 //!
 //! # Contract
 //! - No two running groups share a key.
@@ -94,7 +94,7 @@ impl<T> Queue<T> {
         self.running == 0
     }
 
-    /// Takes up to `room` waiting transactions that need no other keys than those of a running group. `is_locked` says
+    /// Takes up to `room` waiting transactions that need only keys which a running group has locked. `is_locked` says
     /// whether the group has locked all keys of a transaction.
     pub fn fill(&mut self, room: usize, is_locked: impl Fn(&T) -> bool) -> Vec<Waiting<T>> {
         let (mut joined, mut passed_over) = (Vec::new(), HashSet::<Token>::default());

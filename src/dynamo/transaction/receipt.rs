@@ -48,7 +48,8 @@ impl Receipt {
         }
     }
 
-    /// The number of replicas besides the first that had logged each write before the reply. Together they are a majority.
+    /// The number of replicas besides the first that had logged each write before the reply. With the first replica,
+    /// they form a majority.
     pub fn replicas_at_reply(&self) -> usize {
         self.copies / 2
     }

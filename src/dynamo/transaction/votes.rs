@@ -155,7 +155,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn all_proposers_decide_the_same(count in 1..6usize, phases in prop::collection::vec((0..4usize, any::<u8>()), 1..20)) {
+        fn all_proposers_reach_one_decision(
+            count in 1..6usize, phases in prop::collection::vec((0..4usize, any::<u8>()), 1..20)
+        ) {
             let mut acceptors: Vec<Votes> = (0..count).map(|_| Votes::default()).collect();
             let (mut proposals, mut decided) = ([Some(commit()), None, None, None], Vec::new());
             for (proposer, reached) in phases {

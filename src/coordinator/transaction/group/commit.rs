@@ -21,8 +21,8 @@ use std::sync::Arc;
 /// The most groups that a node may have acknowledged but not yet applied. Further clients wait for their writes.
 const BACKLOG_MAX: usize = 4096;
 
-/// The most keys of a group that replies early. Applying more takes longer than the client's next script would wait for an
-/// undeclared key.
+/// The most keys of a group that replies early. Applying more keys would take longer than the client's next script
+/// waits for an undeclared key.
 const EARLY_KEYS_MAX: usize = 1024;
 
 type Report<'a> = &'a mut (dyn FnMut(Committed) + Send);
@@ -79,7 +79,8 @@ impl RunningGroup {
         self.outcome.insert(outcome.map(|missed| Replication::Applied(missed.into()))).clone()
     }
 
-    /// Whether no recovery has released the locks since the commit. A recovery would have outbid the same proposal.
+    /// Whether the group has kept its locks since the commit. This repeats the proposal, which is outbid if a recovery
+    /// has released them.
     pub async fn has_kept_locks(&self, coordinator: &Arc<Coordinator>) -> bool {
         let repeat = || coordinator.poll(&self.view, &self.header, Ballot::default(), self.decision.clone());
         self.holds_locks() && (self.keys.is_empty() || matches!(repeat().await, Tally::Agreed(_)))
@@ -134,8 +135,8 @@ impl RunningGroup {
         if is_broken(Mutation::RepliesBeforeDecision) {
             report_early(Ok(Replication::Logged(header.id)));
         }
-        // From here on, only a decision may release the locks. Even a group that has only read needs one, because it
-        // proves that no recovery has released them.
+        // From here on, only a decision may release the locks. Even a read-only group needs a decision, as proof that
+        // no recovery has released its locks.
         let (tally, is_fenced) = coordinator.propose(&view, &header, Ballot::default(), &proposal).await;
         if !matches!(tally, Tally::Agreed(_)) {
             return self.recover_own(coordinator).await;
@@ -190,8 +191,8 @@ impl RunningGroup {
         proposal
     }
 
-    /// Whether the votes of a majority satisfy W and meet every read quorum. A large group replies late in any case, because
-    /// its client's account holds its memory, and because scans would wait for it too long.
+    /// Whether the votes of a majority satisfy W and meet every read quorum. A large group never replies early, because
+    /// its memory is charged to its client, and because scans would wait too long for its writes to be applied.
     fn may_reply_early(&self, coordinator: &Coordinator, writes: &[Write]) -> bool {
         let is_majority_enough = |write: &Write| {
             let policy = self.view.policies[usize::from(write.key.database())];
@@ -208,7 +209,7 @@ impl RunningGroup {
 
     /// Finds out what has become of a proposal that too few acceptors have confirmed.
     async fn recover_own(&self, coordinator: &Arc<Coordinator>) -> Result<Vec<NodeTag>, Failure> {
-        // A recovery promises no more than a majority.
+        // A recovery only guarantees that the writes are on a majority, which may be fewer than W nodes.
         let needs_more =
             |locked: &LockedKey| locked.homes.read.len().min(usize::from(self.w)) > majority(locked.homes.read.len());
         match coordinator.recover(&self.header).await {

@@ -30,8 +30,9 @@ use std::sync::Arc;
 const BORROWED_AT_ONCE: usize = 512;
 
 impl RunningGroup {
-    /// Gives each key a host, which catches up with the other copies. So do enough other nodes to make a majority, because
-    /// the group may read a plain write that is still in flight, and no later read may miss that.
+    /// Chooses a host for each key, and has it catch up with the other copies. Enough other nodes catch up to make a
+    /// majority, because the group may read a plain write that is still in flight, and no later read may miss that
+    /// write.
     pub(super) async fn choose_hosts(
         &self,
         coordinator: &Arc<Coordinator>,
@@ -174,7 +175,7 @@ impl RunningGroup {
         if kind.overwrites() {
             self.hosted_bytes -= std::mem::take(bytes);
         }
-        // Only a key without a draft has no bytes.
+        // Every write counts at least one byte, because zero means that the key has no draft.
         let added = kind.written_bytes().max(1);
         *bytes += added;
         self.hosted_bytes += added;
@@ -189,7 +190,8 @@ impl RunningGroup {
         )
     }
 
-    /// Borrows the small copies of its keys that have no drafts yet, until it holds `bytes_max`.
+    /// Borrows the small copies of the group's keys that have no drafts yet, until the workspace has reached
+    /// `bytes_max`.
     pub async fn borrow_copies(&mut self, coordinator: &Arc<Coordinator>, bytes_max: usize) {
         let mut shares: BTreeMap<u16, Vec<StorageKey>> = BTreeMap::new();
         for (key, locked) in &self.keys {

@@ -24,7 +24,7 @@ pub(super) fn share(summary: Summary, known: Option<&SharedSummary>) -> SharedSu
 pub(super) struct LockedKey {
     pub(super) homes: Arc<Homes>,
     pub(super) host: u16,
-    /// An estimate of the size of its draft, if that is at another node.
+    /// The estimated size of the key's draft, if another node hosts it.
     pub(super) hosted_bytes: usize,
     /// The home nodes that have granted the lock, with their copies if those may be read.
     pub(super) grants: SmallVec<[(u16, Option<SharedSummary>); 3]>,

@@ -5,7 +5,7 @@
 //! discovered later break that order, so the wait for them is bounded.
 //!
 //! A majority must include the node that runs the key's plain writes, so the group waits for any node that may be the
-//! first home until that node is silent. It does not usually wait for the remaining nodes.
+//! first home, until that node responds or counts as silent. It does not usually wait for the remaining nodes.
 
 use super::locked_key::{LockedKey, LockedKeys, share};
 use super::{Locking, NotLocked, QUEUED_MAX, RunningGroup, TIME_PER_KEY, too_few};
@@ -37,9 +37,9 @@ const FETCHED_KEYS_MAX: usize = 512;
 struct Round {
     wanted: LockedKeys,
     placement: Placement,
-    /// The nodes that have granted the locks or abstained. Plain writes wait at both.
+    /// The nodes that have granted the locks or abstained. In either case, plain writes wait at that node.
     locked_at: Nodes,
-    /// For each node, the positions in its share of the keys whose copies it is asked for.
+    /// For each node, the keys whose copies are requested from it, as positions in that node's share.
     fetches: BTreeMap<u16, Vec<u32>>,
     /// The fetched copies, each with its node and its position in `wanted`.
     fetched: Vec<(u16, usize, Bytes)>,

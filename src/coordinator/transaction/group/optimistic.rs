@@ -1,8 +1,9 @@
 //! Optimistic keys, which save a script one round trip for each key that it has not declared.
 //!
 //! A transaction may use this node's copy of a key without a lock. Before its turn ends, all such keys are locked in
-//! batches. It may commit only if no copy has changed or was out of date, because then it read what it would have read
-//! with the locks. Where this node has no copy, the transaction may guess that the key is absent.
+//! batches. The transaction may commit only if none of those copies has changed or was out of date, which means that it
+//! has read the same values as it would have with the locks. Where this node has no copy, the transaction may guess
+//! that the key is absent.
 
 use super::locked_key::share;
 use super::{Locking, NotLocked, QUEUED_MAX, RunningGroup, TIME_PER_KEY};
@@ -17,7 +18,8 @@ use std::time::Duration;
 /// The most optimistic keys that are locked in one round.
 const VALIDATED_AT_ONCE: usize = 32_768;
 
-/// Each speculation may take up a position in the group, and the rest are left for its transactions.
+/// No speculation begins from this position in the group on. Each one may use up a position, and the remaining
+/// positions are reserved for transactions.
 const POSITIONS_MAX: u16 = u16::MAX / 2;
 
 impl RunningGroup {
@@ -65,7 +67,7 @@ impl RunningGroup {
         let is_local = |key: &StorageKey| homes_of(&self.view, key).read.contains(&(self.view.me as u16));
         let (local, mut others): (Vec<_>, Vec<_>) = keys.into_iter().partition(is_local);
         for key in others.extract_if(.., |_| may_guess) {
-            // A wrong guess stays in the workspace, where no later transaction may see it.
+            // The group is closed because a wrong guess stays in the workspace, and no later transaction may see it.
             self.is_closed = true;
             self.workspace.borrow(key.clone(), Bytes::new());
             self.optimistic.insert(key, share(Summary::default(), None));
