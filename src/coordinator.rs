@@ -6,8 +6,8 @@
 //!   one frame to each peer and makes one storage batch. Operations on one key take effect in order, so a read sees the
 //!   writes before it. It may also see the writes after it, because a home node that is asked late has already received
 //!   them. A caller that must not see them runs them in a later batch, as is done for the commands of a connection.
-//! - [`request::plan`] decides where each operation runs. Every Redis write runs at its key's
-//!   [first home](first_homes), and those of different connections [share rounds](request::combine).
+//! - [`request::plan`] decides where each operation runs. Every Redis write runs at its key's [first
+//!   home](first_homes), and writes from different connections [share rounds](request::combine).
 //! - A read is also forwarded if it finds a large value ([`Refusal::Long`](crate::dynamo::message::data::Refusal::Long)).
 //! - When any home node will do, a read prefers one that is already being sent a frame.
 //! - The counting rules are in `quorum` and the merge rules in `object`. This module only drives them and performs the
@@ -22,17 +22,19 @@
 //! # Waits
 //! - A batch waits for its operations for `request-timeout-ms`, plus 6 s if only this node's disk is outstanding. A
 //!   watchdog abandons a request that nothing else ends. With N = 1, a write waits for as long as the disk takes.
-//! - Each step of a scan has `request-timeout-ms`, after which another node is asked. So do `PUBLISH`, `DYN.EXPLAIN`,
-//!   `DYN.STATUS`, and the check of a frame's copies that may predate garbage collection. Four scans of all keys run at
-//!   a time.
+//! - Each step of a scan has `request-timeout-ms`, after which another node is asked. The same timeout applies to
+//!   `PUBLISH`, `DYN.EXPLAIN`, `DYN.STATUS`, and the check of a frame's copies that may predate garbage collection.
+//!   Four scans of all keys run at a time.
 //! - Between 1 and 16 batches that write more than 64 KiB run at a time, and the others wait for them.
 //! - A writer waits for capacity in the store's queue until the store fails, and in a link's queue until the link
 //!   closes or its peer is marked as unreachable. It waits 1 s for a timestamp within the clock lease.
 //! - A request for a key that a transaction holds gets `BUSY` after at most 5 s plus 50 round trips.
-//! - A node that holds a lock or a vote asks the executor after 400 ms of silence, or 100 ms if it is down. It recovers
-//!   the group unless that is still running, which needs a majority of the home nodes.
+//! - A node that holds a lock or a vote asks the executor about the group after 400 ms of silence, or after 100 ms if
+//!   the executor is down. Unless the group is still running, the node recovers it, which needs a majority of the home
+//!   nodes.
 //! - A forwarded transaction gets `NOQUORUM` once its executor has reported no progress for `request-timeout-ms`. The
-//!   executor of a blocking pop waits as long as for a lock until the client's node has logged the elements.
+//!   executor of a blocking pop waits until the client's node has logged the elements, with the same time limit as for
+//!   a lock.
 //! - A snapshot pauses writes for at most 900 ms, or eight round trips if that is longer, and is then retried.
 
 pub mod request;
@@ -147,7 +149,7 @@ pub struct CoordinatorStats {
     pub locks_overtaken: AtomicU64,
 }
 
-/// Serves another node's request about scripts. It is called on the links' tasks, and must not block.
+/// A handler for another node's request about scripts. It is called on the links' tasks, and must not block.
 pub type ServeScripts = Box<dyn Fn(ScriptRequest) -> Vec<u8> + Send + Sync>;
 
 /// Reports this node's status to itself or to another node.

@@ -1,10 +1,10 @@
 //! The journal of elements that a blocking pop has removed but not yet sent to its client.
 //!
-//! A job must not be lost because its worker's node fails between the commit and the reply. That node therefore logs
-//! the elements before the commit, and puts them back unless it has written them to the socket.
+//! A job must not be lost because its worker's node fails between the commit and the reply. The worker's node therefore
+//! logs the elements before the commit, and puts them back unless it has written them to the socket.
 //!
 //! If another node executes the pop, that node logs the elements. It keeps them until the client's node has logged them
-//! too, and puts them back if that is not confirmed within a few seconds.
+//! too, and puts them back if it gets no confirmation within a few seconds.
 //!
 //! # Contract
 //! - Elements are put back if the client has gone, if the commit is in doubt, or if the node restarts. In the last two
@@ -78,7 +78,8 @@ pub struct Delivery {
 }
 
 impl Delivery {
-    /// Offers the entry to the client's node, and keeps it until that node confirms. A stopping node waits for that.
+    /// Offers the entry to the client's node, and keeps it until that node confirms. A shutdown waits for the handover
+    /// to end.
     pub fn hand_over(self) -> Option<Handover> {
         let handover = Handover { name: self.name.clone(), popped: self.popped.clone()? };
         let (confirm, mut confirmed) = oneshot::channel();
@@ -119,7 +120,8 @@ impl std::fmt::Debug for Delivery {
 }
 
 impl Coordinator {
-    /// Logs a pop that is about to commit. If the disk refuses that, the pop goes ahead, because it may free space.
+    /// Logs a pop that is about to commit. If the entry cannot be written, the pop goes ahead anyway, because it may
+    /// free disk space.
     pub async fn begin_delivery(self: &Arc<Self>, popped: Popped) -> Delivery {
         let number = self.deliveries.count.fetch_add(1, Relaxed);
         let name = Bytes::from([self.deliveries.prefix(), &number.to_be_bytes()].concat());

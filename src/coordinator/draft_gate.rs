@@ -1,7 +1,7 @@
 //! Tracks the keys that have an open [draft](super::request::drafting) at this node.
 //!
-//! Other nodes may store a draft before this one does. Until it is closed, a transaction here would miss it, and another
-//! write under this node's actor would supersede its dots without having seen them.
+//! Other nodes may store a draft before this one does. While the draft is open, a transaction on this node would miss
+//! its writes, and another write under this node's actor would supersede its dots without having seen them.
 //!
 //! # Contract
 //! - A key has one open draft or any number of direct writers, never both.

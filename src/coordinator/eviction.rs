@@ -2,8 +2,10 @@
 //!
 //! # Contract
 //! - An eviction is an ordinary delete at W. Anti-entropy would undo a local removal.
-//! - It deletes only the version that was chosen, so a fresh write survives, and a collection goes whole or not at all.
-//! - It never refuses a write. While a round is behind, it delays each batch of writes for at most a second.
+//! - It deletes only the version that was chosen, so a fresh write survives, and a collection is evicted completely or
+//!   not at all.
+//! - It never refuses a write. While eviction is not keeping up with the writes, it delays each batch of writes for at
+//!   most a second.
 
 use super::Coordinator;
 use super::request::acks::AckLog;
@@ -170,7 +172,8 @@ impl Round<'_> {
         for (Candidate { key, context, .. }, usage) in candidates {
             match context {
                 _ if !is_chosen(&usage) => self.kept = (self.kept.0 + 1, self.kept.1 + usage.bytes),
-                // A context does not cover the expiry time, so it could not spare a key that has just been made permanent.
+                // A context does not cover the expiry time, so a delete by context would also remove a key whose expiry
+                // has just been cleared.
                 Some(context) if !policy.is_volatile() => {
                     deletes.push(operation(
                         key,

@@ -3,10 +3,11 @@
 //!
 //! # Contract
 //! - [`crate::dynamo::expiry_events`] decides which home node publishes an event: the first reachable one.
-//! - A key that has expired only on this node is not published. R home nodes are read first, because its expiry may
-//!   have been extended elsewhere. `hexpired` events for a hash that still exists rely on this node's copy, because
-//!   confirming each would read the whole hash.
-//! - The task runs only while these events or [reports](super::interest) are wanted, and sleeps for as long as it has worked.
+//! - No event is published for a key that has expired only on this node. R home nodes are read first, because the key's
+//!   expiry may have been extended elsewhere. `hexpired` events for a hash that still exists rely on this node's copy,
+//!   because confirming each would read the whole hash.
+//! - The task runs only while these events or [reports](super::interest) are wanted, and after each step of a search it
+//!   sleeps for as long as that step took.
 
 use super::Coordinator;
 use super::request::acks::AckLog;

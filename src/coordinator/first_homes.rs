@@ -3,9 +3,9 @@
 //!
 //! # Contract
 //! - [`FirstHomes::assign`] waits for at most half of the batch's remaining time.
-//! - A batch holds a [`TakeoverGuard`] from storing its writes here until they have their outcomes. It holds none while it reads,
-//!   waits for a lock or waits for a forwarded operation, because another node may be waiting to take over. It
-//!   [resumes](FirstHomes::resume) before it writes.
+//! - A batch holds a [`TakeoverGuard`] from the time it stores its writes on this node until they have their outcomes.
+//!   It holds none while it reads, waits for a lock or waits for a forwarded operation, because another node may be
+//!   waiting to take over. It [resumes](FirstHomes::resume) before it writes.
 
 mod executor;
 
@@ -83,7 +83,7 @@ impl Drop for TakeoverGuard {
 }
 
 impl Assignment {
-    /// The first home of a key, if the batch needs one and one responds.
+    /// The first home of a key. Returns `None` if the batch needs none for this key, or if no home node responds.
     pub fn of(&self, key: &StorageKey, view: &View) -> Option<u16> {
         Some(view.index_of_tag(*self.keys.get(&(key.token(), key.database()))?)? as u16)
     }
@@ -213,12 +213,13 @@ impl FirstHomes {
         })
     }
 
-    /// Whether a node is unreachable or silent. This probes the node, so ask repeatedly.
+    /// Whether a node is unreachable or silent. Each call may start a probe, whose result only a later call sees.
     pub(super) fn is_skipped(self: &Arc<Self>, view: &View, node: u16) -> bool {
         self.with_leases(|leases, now| leases.is_skipped(&home(view, node, &[]), now))
     }
 
-    /// Sets whether this node abstains from transactions. They then do not read its copies, so it must not be a first home.
+    /// Sets whether this node abstains from transactions. Transactions do not read the copies of an abstaining node, so
+    /// it must not be a first home.
     pub(super) fn set_abstains(&self, abstains: bool) {
         self.state.lock().abstains = abstains;
     }
@@ -330,7 +331,8 @@ impl FirstHomes {
                 self.set_round_trip(to, link.round_trip());
                 return ProbeReply::read(&response);
             }
-            // A much longer tick means that this node was not running, which says nothing about the peer.
+            // A tick that takes much longer than planned means that this node was not running, which says nothing about
+            // the peer.
             if self.state.lock().leases.waited(to, since.elapsed().min(2 * TICK)) {
                 self.changed.notify_waiters();
             }

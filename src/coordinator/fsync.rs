@@ -1,8 +1,8 @@
 //! Makes a connection's writes durable, for `WAITAOF`.
 //!
 //! A connection records how many replicas have acknowledged its writes, but not which. The coordinator therefore asks
-//! every node to fsync, and assumes that each one that does not confirm it was among those replicas. The result is a
-//! lower bound.
+//! every node to fsync, and assumes that every node that fails to confirm the fsync was one of those replicas. The
+//! result is a lower bound.
 
 use super::Coordinator;
 use super::request::acks::AckLog;

@@ -92,8 +92,8 @@ impl PeerService {
     }
 }
 
-/// Responds before the coordinator exists, so that the other node need not wait: no copy is read or stored, and a forwarded
-/// request was not started and can go elsewhere.
+/// Refuses a request that arrives before the coordinator exists, so that the sender need not wait for a timeout. No
+/// copy is read or stored. A forwarded request is reported as not started, so the sender can try another node.
 fn not_yet(body: &Bytes, answer: Responder) {
     if let Ok(Control::Join(_) | Control::TakePlace(_)) = Control::decode(body) {
         // This node may be about to load a saved cluster. `NoClusterYet` would let the first seed create a second
@@ -217,7 +217,8 @@ fn replicate(coordinator: &Arc<Coordinator>, requests: Vec<data::Request>, are_p
     replicate_except(coordinator, requests, Vec::new(), are_puts, answer);
 }
 
-/// Serves a frame from which the requests at the `locked` positions have been removed, and refuses those.
+/// Serves a frame whose requests for locked keys have been removed. The response has a refusal at each of the `locked`
+/// positions.
 fn replicate_except(
     coordinator: &Arc<Coordinator>,
     requests: Vec<data::Request>,

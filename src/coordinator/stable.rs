@@ -1,7 +1,7 @@
 //! Waits until all earlier writes are on the disks of all their home nodes.
 //!
-//! Each node is asked for its latest timestamp. Its [watermark](crate::dynamo::stability) passes that timestamp once every
-//! write that it had started is durable everywhere.
+//! Each node is asked for its latest timestamp. The node's [watermark](crate::dynamo::stability) passes that timestamp
+//! once every write that the node had started is durable everywhere.
 
 use super::Coordinator;
 use crate::domain::causality::{Hlc, NodeTag};

@@ -72,7 +72,8 @@ impl WriteGate {
         .await
     }
 
-    /// The guard exists before the check, so a pause that the check misses sees the guard.
+    /// Returns the guard unless the gate is closed. The guard is created before this check, so a pause that begins just
+    /// after the check sees it.
     #[inline]
     fn admit<T>(&self, guard: T) -> Option<T> {
         (!self.is_closed.load(SeqCst)).then_some(guard)
@@ -112,7 +113,8 @@ impl WriteGate {
         true
     }
 
-    /// Records that a node has sent a request which may write. That invalidates a pause in which it takes no part.
+    /// Records that a node has sent a request which may write. This invalidates the current pause if that node does not
+    /// take part in it.
     #[inline]
     pub fn note_writer(&self, node: NodeTag) {
         if self.is_closed.load(SeqCst)

@@ -38,7 +38,7 @@ const RENEW_FOR: Duration = Duration::from_secs(60);
 /// Detecting slow nodes needs frequent probes, even if the leases are long.
 const RENEWAL_INTERVAL_MAX: Duration = Duration::from_millis(50);
 
-/// How long after a request the probes say that the leases are in use, which makes their receivers send probes too.
+/// For this long after a request, probes report that the leases are in use. That makes their receivers send probes too.
 const IN_USE_FOR: Duration = Duration::from_secs(1);
 
 /// A node that renews any lease also probes this many peers, so that it has response times to compare.
@@ -103,7 +103,7 @@ struct Peer {
     renew_until: Duration,
     feedback: Feedback,
     /// When the outstanding probe was sent, this node's serial at that time, and the duration of the requested lease.
-    /// There is at most one.
+    /// At most one probe is outstanding for each peer.
     probe: Option<(Duration, u64, Duration)>,
     round_trip: Duration,
     /// The duration of the last lease that the peer asked for.
@@ -448,7 +448,7 @@ impl Leases {
         if !home.is_reachable {
             return if home.is_connecting && now < peer.connects_by { Standing::Unknown } else { Standing::Skipped };
         }
-        // A node that has announced its stop has a newer status, unless it is already unavailable.
+        // If a node has announced that it is stopping, a status that still shows it as available is out of date.
         let status = peer.status.filter(|status| !(status.is_available && home.is_leaving));
         let standing = match status.zip(peer.lease.filter(|lease| now < lease.until)) {
             _ if peer.is_silent || peer.is_overruled => Standing::Skipped,

@@ -8,8 +8,8 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
 impl FirstHomes {
-    /// The first candidate that is available. A request to a node that has failed would end in doubt, so this waits
-    /// for a probe if the node has not responded recently, for at most `wait_max`.
+    /// Returns the first available candidate. If a candidate has not responded recently, this waits up to `wait_max`
+    /// for a probe, because a transaction that is sent to a failed node would end in doubt.
     pub(in crate::coordinator) async fn executor(
         self: &Arc<Self>,
         view: &View,

@@ -7,7 +7,8 @@
 //! - A sibling is ignored only if *every* other home node has responded and none has it. If one cannot be asked, the
 //!   whole copy is refused ([`Refusal::Old`]) and nothing of it is stored; the sender keeps it and retries.
 //! - A copy from hinted handoff or anti-entropy is acknowledged even if part of it was ignored, because it has nothing
-//!   more to contribute. A put is not, because it would count towards W without having been stored.
+//!   more to contribute. A put whose newest version was ignored is refused, because it would count towards W without
+//!   having been stored.
 //! - The sender waits for at most the request timeout, so the check of a frame has the same limit.
 
 use crate::coordinator::Coordinator;

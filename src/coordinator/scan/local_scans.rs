@@ -51,9 +51,9 @@ mod tests {
         for _ in 0..LOCAL_SCANS_MAX {
             let (end, ended) = channel::<()>();
             ends.push(end);
-            assert!(timeout(soon, local_scans.run(move || ended.recv())).await.is_err(), "the client goes away");
+            assert!(timeout(soon, local_scans.run(move || ended.recv())).await.is_err(), "the caller times out");
         }
-        assert!(timeout(soon, local_scans.run(|| ())).await.is_err(), "all places are taken");
+        assert!(timeout(soon, local_scans.run(|| ())).await.is_err(), "all slots are taken");
         drop(ends.pop());
         assert!(timeout(Duration::from_secs(10), local_scans.run(|| ())).await.is_ok());
     }

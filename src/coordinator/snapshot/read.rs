@@ -36,8 +36,8 @@ const READ_WAIT_MAX: Duration = Duration::from_secs(30);
 /// One round fetches copies until they reach this size.
 const ROUND_BYTES: u64 = 1 << 20;
 
-/// Listing or reading this many keys is offloaded. A backup sends such batches continuously on several connections, so the
-/// serving thread would otherwise always have some of them queued.
+/// A batch that lists or reads at least this many keys is offloaded. A backup sends such batches continuously on
+/// several connections, so the serving thread would otherwise always have some of them queued.
 const OFFLOADED_KEYS_MIN: usize = 256;
 
 /// The read of one key.
@@ -189,7 +189,7 @@ impl Coordinator {
         let others: Vec<Operation> = others.map(|(operation, _)| operation).collect();
         let mut unread = self.inspect_copies(snapshot, &others).await.into_iter();
         let (mut outcomes, mut merged) = (Vec::with_capacity(agreed.len()), Vec::new().into_iter());
-        // The budget must go to the keys in order, so that the first one always gets its reply.
+        // The keys are charged to the budget in order, so that the first key always gets its reply.
         for object in agreed {
             if read_budget.is_over() {
                 outcomes.push(Outcome::Deferred);

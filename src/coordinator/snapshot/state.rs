@@ -20,7 +20,7 @@ const SNAPSHOTS_MAX: usize = 4;
 /// How often readers renew a snapshot's lease, and how often its holders check it.
 pub(super) const RENEW_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A snapshot whose lease has not been renewed for this long gives way to a new one.
+/// A snapshot whose lease has not been renewed for this long may be dropped so that a new one fits.
 const ABANDONED_AFTER: Duration = Duration::from_secs(3);
 
 /// A reader's handle on a cluster snapshot. The lease is renewed while the handle exists and is used.
@@ -54,7 +54,7 @@ impl Snapshot {
         })
     }
 
-    /// Records that its reader is still active.
+    /// Records that the snapshot's reader is still active.
     pub fn note_use(&self) {
         *self.used_at.lock() = Instant::now();
     }

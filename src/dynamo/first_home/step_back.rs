@@ -1,6 +1,7 @@
 //! Decides when a slow node gives up its role as first home, and when it takes the role back.
 //!
-//! A node announces each change for one lease duration before it, and for another one after it. This has two purposes:
+//! A node announces each change of its role from one lease duration before the change until one lease duration after
+//! it. This has two purposes:
 //!
 //! - A transaction locks its keys at both the old and the new first home, even if its executor has not yet heard of the
 //!   change or the old first home is still finishing writes.
@@ -10,7 +11,7 @@
 use crate::dynamo::message::probe::Role;
 use std::time::Duration;
 
-/// The least time for which a node steps back, because it may seem fast only as long as it has less work.
+/// The minimum time for which a node steps back. It may seem fast again only because it has less work.
 const STEPPED_BACK_MIN: Duration = Duration::from_secs(30);
 
 /// A summary of the peers' latest responses.

@@ -298,7 +298,7 @@ fn any_node_may_be_first_until_an_earlier_one_responds() {
 }
 
 #[test]
-fn each_takeover_is_reported_once_and_cannot_be_reentered_after_it_ends() {
+fn each_takeover_is_reported_once_and_its_generation_ends_with_it() {
     let mut world = World::new(0);
     for _ in 0..2 {
         world.stopped = Some(0);
