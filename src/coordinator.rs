@@ -8,7 +8,8 @@
 //!   them. A caller that must not see them runs them in a later batch, as is done for the commands of a connection.
 //! - [`request::plan`] decides where each operation runs. Every Redis write runs at its key's [first
 //!   home](first_homes), and writes from different connections [share rounds](request::combine).
-//! - A read is also forwarded if it finds a large value ([`Refusal::Long`](crate::dynamo::message::data::Refusal::Long)).
+//! - A read is also forwarded if it finds a large value
+//!   ([`Refusal::Long`](crate::dynamo::message::data::Refusal::Long)).
 //! - When any home node will do, a read prefers one that is already being sent a frame.
 //! - The counting rules are in `quorum` and the merge rules in `object`. This module only drives them and performs the
 //!   I/O.

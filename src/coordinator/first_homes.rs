@@ -34,8 +34,8 @@ use tokio::time::{Instant, sleep_until, timeout};
 /// How long the link keeps a probe. A peer counts as silent much earlier, unless `first-home-timeout-ms` is very high.
 const PROBE_TIME_MAX: Duration = Duration::from_secs(60);
 
-/// How long a restarted node waits before it acts as a first home, in addition to a few round trips. Until the other nodes
-/// have reconnected, their transactions do not lock keys here.
+/// How long a restarted node waits before it acts as a first home, in addition to a few round trips. Until the other
+/// nodes have reconnected, their transactions do not lock keys here.
 const RETURN_DELAY: Duration = Duration::from_millis(300);
 
 /// This node's part in choosing first homes.
@@ -62,7 +62,8 @@ struct State {
 /// The first homes of the keys of a batch.
 #[derive(Default)]
 pub struct Assignment {
-    /// The first home of each key that the batch writes. All operations on that key run there, which keeps them in order.
+    /// The first home of each key that the batch writes. All operations on that key run there, which keeps them in
+    /// order.
     keys: foldhash::HashMap<(Token, u8), NodeTag>,
     /// Present if some of the writes run here.
     pub turn: Option<TakeoverGuard>,
@@ -286,7 +287,8 @@ impl FirstHomes {
         result
     }
 
-    /// Updates this node's status. The view is loaded under the lock, so that the status never returns to an older ring.
+    /// Updates this node's status. The view is loaded under the lock, so that the status never returns to an older
+    /// ring.
     fn observe(&self, state: &mut State) -> Arc<View> {
         let view = self.membership.view();
         if !Arc::ptr_eq(&state.configuration, &view.configuration) {

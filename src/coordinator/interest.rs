@@ -3,8 +3,8 @@
 //! # Contract
 //! - A change is reported after its write has ended or its transaction has committed, and before its client gets a
 //!   reply. By then, local waiters have been notified, but the reports to other nodes may still be in transit.
-//! - A write that has failed, or whose quorums do not overlap, may become visible later, so it is reported again after a
-//!   second or two. A copy that arrives even later, by repair or handoff, is reported by the node that receives it.
+//! - A write that has failed, or whose quorums do not overlap, may become visible later, so it is reported again after
+//!   a second or two. A copy that arrives even later, by repair or handoff, is reported by the node that receives it.
 //! - A key may be reported although it has not changed, but a pop that finds nothing is never reported.
 //! - While no node is interested, a batch of writes costs two relaxed loads, and no timer runs.
 

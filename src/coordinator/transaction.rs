@@ -5,14 +5,16 @@
 //!
 //! - A single node takes its own [locks], and applies the workspace in one atomic batch. It releases the locks as soon
 //!   as the batch is submitted, so transactions on one key share commits. The store keeps their order.
-//! - A cluster follows the protocol in [`crate::dynamo::transaction`]. The node that [routing] chooses keeps its
-//!   groups in the [executor], and drives them in `scheduling`, `group`, `voting` and `distribution`. Each home node keeps
-//!   its locks and votes in the [participant], and handles requests in `serving` and the modules that it calls.
+//! - A cluster follows the protocol in [`crate::dynamo::transaction`]. The node that [routing] chooses keeps its groups
+//!   in the [executor], and drives them in `scheduling`, `group`, `voting` and `distribution`. Each home node keeps its
+//!   locks and votes in the [participant], and handles requests in `serving` and the modules that it calls.
 //!
 //! # Contract
-//! - No other command changes a locked key, or reads part of a commit. Scans, flushes and background work take no locks.
+//! - No other command changes a locked key, or reads part of a commit. Scans, flushes and background work take no
+//!   locks.
 //! - A transaction that is dropped discards its workspace.
-//! - A transaction is isolated or refused, apart from the downgrades that [`mode`](mod@mode) lists. Each of those is counted.
+//! - A transaction is isolated or refused, apart from the downgrades that [`mode`](mod@mode) lists. Each of those is
+//!   counted.
 
 pub mod mode;
 pub mod locks;

@@ -9,10 +9,11 @@
 //! - Two nodes never run writes of one key at the same time, as long as they answer each other's probes in time.
 //! - A node that is unreachable, or silent for the timeout, is skipped. Writes then continue without mutual exclusion,
 //!   and merge like any concurrent writes.
-//! - Leases are requested on demand and renewed for a minute after their last use. An idle cluster then sends no probes.
+//! - Leases are requested on demand and renewed for a minute after their last use. An idle cluster then sends no
+//!   probes.
 //! - The probes also find slow nodes (`slow_peers`), which then report themselves as unavailable (`step_back`).
-//! - Each node measures only durations on its own clock. The timeout grows with a link's round trip, and a probe carries
-//!   the duration of its lease, so a node never skips a peer that still relies on one.
+//! - Each node measures only durations on its own clock. The timeout grows with a link's round trip, and a probe
+//!   carries the duration of its lease, so a node never skips a peer that still relies on one.
 
 mod executor;
 mod slow_peers;
@@ -275,9 +276,9 @@ impl Leases {
         self.slow_peers.contains(tag) && self.peers.get(&tag).is_some_and(|peer| peer.is_probed(now))
     }
 
-    /// Renews the leases that were used recently, and reconsiders this node's role. `peers` are all other nodes, starting
-    /// with those that follow this one. `lag` is how late this call is. Returns the time until the next call, or `None` if
-    /// there is nothing to do before another probe ends.
+    /// Renews the leases that were used recently, and reconsiders this node's role. `peers` are all other nodes,
+    /// starting with those that follow this one. `lag` is how late this call is. Returns the time until the next call,
+    /// or `None` if there is nothing to do before another probe ends.
     pub fn renew(&mut self, peers: &[Home], lag: Duration, now: Duration) -> Option<Duration> {
         let role = self.step_back.role();
         if now >= self.renew_until && !role.is_changing {

@@ -140,7 +140,8 @@ impl AckLog {
         self.writer.load(Ordering::Relaxed)
     }
 
-    /// Sets the [writer](AckLog::writer). The writes of a connection that has one are not combined with those of others.
+    /// Sets the [writer](AckLog::writer). The writes of a connection that has one are not combined with those of
+    /// others.
     pub fn set_writer(&self, writer: u64) {
         self.writer.store(writer, Ordering::Relaxed);
     }

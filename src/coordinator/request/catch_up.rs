@@ -139,7 +139,8 @@ impl Coordinator {
         let transferred = match tokio::time::timeout(self.request_timeout() / 2, &mut transfer).await {
             Ok(transferred) => transferred,
             Err(_) => {
-                // A transfer in pieces may take minutes, and its receiver bounds its memory. Other keys must not wait for it.
+                // A transfer in pieces may take minutes, and its receiver bounds its memory. Other keys must not wait
+                // for it.
                 let _permit = link.is_outdated().then_some(permit);
                 transfer.await
             }

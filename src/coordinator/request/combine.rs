@@ -1,7 +1,7 @@
 //! Request combining: writes of different connections to one busy key share a quorum round.
 //!
-//! While a small increment or edit of a key is in flight from this node, later ones gather in a group. The group runs as
-//! one operation, with one read, one stored record and one frame per replica, as a pipeline of one connection does.
+//! While a small increment or edit of a key is in flight from this node, later ones gather in a group. The group runs
+//! as one operation, with one read, one stored record and one frame per replica, as a pipeline of one connection does.
 //!
 //! # Contract
 //! - A write to a key that is not busy starts at once.
@@ -106,8 +106,8 @@ impl Coordinator {
         is_small && (self.glance().nodes.len() > 1 || self.replica.has_index(&operation.key) || is_long())
     }
 
-    /// Adds a [combinable](Coordinator::is_combinable) operation to its key's group. If it has to run by itself, returns
-    /// it together with its round.
+    /// Adds a [combinable](Coordinator::is_combinable) operation to its key's group. If it has to run by itself,
+    /// returns it together with its round.
     #[expect(clippy::result_large_err, reason = "boxing it would cost an allocation per write")]
     pub(super) fn join_group(self: &Arc<Self>, mut operation: Operation) -> Result<Member, (Operation, Round<'_>)> {
         let mut keys = self.busy_keys.0.lock();

@@ -30,7 +30,8 @@ pub enum Ended {
     Unleased(Box<Operation>),
     /// The operation could not run on a draft. Plan it again with a quorum read.
     Declined(Box<Operation>),
-    /// Nothing was done, and no node is at fault. Plan it again, or return this failure if that has gone on for too long.
+    /// Nothing was done, and no node is at fault. Plan it again, or return this failure if that has gone on for too
+    /// long.
     Postponed(Box<Operation>, Failure),
 }
 

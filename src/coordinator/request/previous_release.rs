@@ -1,4 +1,5 @@
-//! Runs [updates](crate::domain::update) during a rolling upgrade from release 0bff53c1, whose nodes cannot evaluate them.
+//! Runs [updates](crate::domain::update) during a rolling upgrade from release 0bff53c1, whose nodes cannot evaluate
+//! them.
 //!
 //! The client's node reads the key, evaluates the commands itself, and sends an edit that applies only if the key is
 //! unchanged. Otherwise the outcome is [`Outcome::Raced`], and the commands start again.

@@ -1,9 +1,10 @@
 //! A read operation: its quorum machine, the handling of its responses, and read repair.
 //!
 //! # Contract
-//! - A reply is based only on a state that a quorum has, so no later read returns an older one. If the copies differ, the
-//!   batch waits for the repair, like the write-back phase of the ABD register. If this node's copy has changed during
-//!   the read, a second read [confirms](Purpose::Confirm) it. A probe does not transfer a large value for this purpose.
+//! - A reply is based only on a state that a quorum has, so no later read returns an older one. If the copies differ,
+//!   the batch waits for the repair, like the write-back phase of the ABD register. If this node's copy has changed
+//!   during the read, a second read [confirms](Purpose::Confirm) it. A probe does not transfer a large value for this
+//!   purpose.
 //! - Fallback nodes alone never make a key look absent to a Redis command, unless the database is best-effort.
 
 use super::catch_up::CaughtUp;
@@ -256,7 +257,8 @@ impl<V: ReadValue> ReadOp<V> {
         self.decode_own(key, ctx);
         let shown = self.machine.merged().shown(ctx.coordinator.now_ms());
         let is_known = match self.purpose {
-            // One home node may have missed the key. A value that is computed from nothing would then hide the real one.
+            // One home node may have missed the key. A value that is computed from nothing would then hide the real
+            // one.
             Purpose::Write(_) => homes > 0 && shown.is_some(),
             Purpose::Read(OperationKind::GetString) => homes > 0 || shown.is_some_and(|shown| shown.kind().is_none()),
             _ => homes > 0,

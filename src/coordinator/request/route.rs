@@ -79,8 +79,8 @@ pub fn reaches(view: &View, key: &StorageKey, policy: Policy, avoid: &[u16]) -> 
     homes(view, key, policy.n).filter(|node| is_reachable(view, *node, avoid)).count() >= usize::from(policy.r)
 }
 
-/// The first home node that is reachable and not about to stop. Without a lease, this is a good guess at the first home,
-/// which is enough for reads. `avoid`: as in [`candidates`].
+/// The first home node that is reachable and not about to stop. Without a lease, this is a good guess at the first
+/// home, which is enough for reads. `avoid`: as in [`candidates`].
 pub fn first_reachable_home(view: &View, key: &StorageKey, n: u8, avoid: &[u16]) -> Option<u16> {
     let serves = |node: u16| is_reachable(view, node, avoid) && !view.nodes[usize::from(node)].is_leaving();
     homes(view, key, n).find(|node| usize::from(*node) == view.me || serves(*node))

@@ -160,7 +160,8 @@ impl Coordinator {
         Ok(MergedCopies::new(key, opened, snapshot.view.policies[usize::from(key.database())].conflict))
     }
 
-    /// Runs a batch whose [backup reads](Operation::is_backup_read) use a snapshot. Its other operations use the live data.
+    /// Runs a batch whose [backup reads](Operation::is_backup_read) use a snapshot. Its other operations use the live
+    /// data.
     pub(in crate::coordinator) async fn run_with_backup_reads(
         self: &Arc<Self>,
         snapshot: &Snapshot,

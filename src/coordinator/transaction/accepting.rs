@@ -14,7 +14,8 @@ use crate::runtime::offload;
 use std::sync::Arc;
 
 impl Coordinator {
-    /// Votes as an acceptor or a witness. `replies_early` says that the writes may be acknowledged before they are applied.
+    /// Votes as an acceptor or a witness. `replies_early` says that the writes may be acknowledged before they are
+    /// applied.
     pub(super) fn vote(
         &self,
         group: GroupHeader,
@@ -57,8 +58,8 @@ impl Coordinator {
         self.log(note_key(group.id, 0), note.unwrap_or_else(promise), group.needs_fsync, response, respond);
     }
 
-    /// Makes reads wait for a group, and locks the written keys whose lock request has not arrived. A large group is never
-    /// acknowledged early, so its keys are not checked.
+    /// Makes reads wait for a group, and locks the written keys whose lock request has not arrived. A large group is
+    /// never acknowledged early, so its keys are not checked.
     pub(super) fn fence(&self, entry: &mut Entry, writes: &[Write]) {
         if !offload::is_large(writes.len(), 0) {
             let view = self.glance();

@@ -17,8 +17,8 @@ use tokio::time::{Instant, timeout, timeout_at};
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Coordinator {
-    /// Waits until this node has applied or discarded the proposals that are open now. Like a plain command, it does not wait
-    /// for one that no majority is left to decide. Returns false if it has timed out.
+    /// Waits until this node has applied or discarded the proposals that are open now. Like a plain command, it does
+    /// not wait for one that no majority is left to decide. Returns false if it has timed out.
     pub(in crate::coordinator) async fn await_proposals(&self) -> bool {
         let (mut awaited, deadline) = (self.open_proposals(), Instant::now() + self.lock_wait_max());
         loop {
@@ -38,8 +38,9 @@ impl Coordinator {
         open.map(|entry| entry.group.id).collect()
     }
 
-    /// Waits for the open proposals at a majority of every key's home nodes, or else at all nodes that respond. A flush would
-    /// otherwise miss the last writes of an executor that has just failed. Returns false if a proposal is still open.
+    /// Waits for the open proposals at a majority of every key's home nodes, or else at all nodes that respond. A flush
+    /// would otherwise miss the last writes of an executor that has just failed. Returns false if a proposal is still
+    /// open.
     pub(in crate::coordinator) async fn await_proposals_in_cluster(self: &Arc<Self>) -> bool {
         if self.is_single_node() || self.membership.has_outdated_node() || is_broken(Mutation::FlushIgnoresVotes) {
             return true;

@@ -43,8 +43,8 @@ pub fn frame_body(encoded: Vec<u8>) -> Body {
     body.overtakable()
 }
 
-/// Starts work that may turn out to be large. It runs on the caller's task until it has to wait, which keeps the requests
-/// of one link in order, and often saves a task.
+/// Starts work that may turn out to be large. It runs on the caller's task until it has to wait, which keeps the
+/// requests of one link in order, and often saves a task.
 pub(super) fn spawn_work(work: impl Future<Output = ()> + Send + 'static) {
     let mut work = boxed(async move { offload::scope(pin!(work)).await });
     if poll_once(&mut work).is_none() {

@@ -47,7 +47,8 @@ impl<'a> Distribution<'a> {
         self.calls.send(node, Request::Apply(self.proposal.writes_of(node), self.group.needs_fsync));
     }
 
-    /// Tells the nodes to apply the writes that they have accepted from the executor, and optionally to unlock the keys.
+    /// Tells the nodes to apply the writes that they have accepted from the executor, and optionally to unlock the
+    /// keys.
     pub fn refer_to_votes(&mut self, unlocks: bool) {
         let (view, proposal) = (self.view, self.proposal);
         for (at, node) in (0..).zip(&view.nodes) {
@@ -65,8 +66,8 @@ impl<'a> Distribution<'a> {
         }
     }
 
-    /// Waits for a majority and at least `w` of each key's home nodes, and then briefly for the others. Returns the nodes
-    /// that have missed their writes, and whether every write is on a majority.
+    /// Waits for a majority and at least `w` of each key's home nodes, and then briefly for the others. Returns the
+    /// nodes that have missed their writes, and whether every write is on a majority.
     pub async fn finish(mut self, w: u8) -> (Vec<NodeTag>, bool) {
         let processing_time = time_to_process(size_of_writes(&self.proposal.writes));
         while let Some((from, response)) = self.calls.next().await {

@@ -164,7 +164,8 @@ impl Drop for RunningGroup {
     }
 }
 
-/// The failure of a transaction that has too few home nodes. During a ring change, the missing ones may be in the other ring.
+/// The failure of a transaction that has too few home nodes. During a ring change, the missing ones may be in the other
+/// ring.
 pub fn too_few(reachable: usize, needed: usize) -> Failure {
     Failure::NoReplicas { reachable: reachable.min(needed - 1) as u8, needed: needed as u8 }
 }

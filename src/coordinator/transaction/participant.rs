@@ -2,7 +2,8 @@
 //!
 //! # Contract
 //! - A lock or vote is logged before the response is sent, and restored after a restart.
-//! - Every group that is open here holds an epoch guard, so garbage collection and ring changes wait until it has ended.
+//! - Every group that is open here holds an epoch guard, so garbage collection and ring changes wait until it has
+//!   ended.
 //! - A vote for writes locks and fences their keys, even if the lock request was lost.
 //! - A node that has missed a group's writes keeps the lock until it has [caught up](super::recovery).
 //! - A node that has lost data may have lost locks and votes too. It [abstains](super::abstention) until all earlier
@@ -67,9 +68,9 @@ pub(super) struct State {
 }
 
 impl State {
-    /// Whether a group that asks all nodes at once could deadlock by waiting for these keys. It may wait for groups that have
-    /// voted, because those have all their locks, and for younger groups that follow the same rule (wait-die). `id` is `None`
-    /// for a group that has not started yet.
+    /// Whether a group that asks all nodes at once could deadlock by waiting for these keys. It may wait for groups
+    /// that have voted, because those have all their locks, and for younger groups that follow the same rule
+    /// (wait-die). `id` is `None` for a group that has not started yet.
     pub(super) fn could_deadlock(&self, id: Option<GroupId>, keys: &Keys) -> bool {
         self.groups.iter().any(|(other, entry)| {
             let gives_way = id.is_some_and(|id| *other >= id) && !entry.waits_for_any;

@@ -1,5 +1,5 @@
-//! The driver of the executor's [queue](crate::dynamo::transaction::queue): starts a task for each group, which locks the
-//! keys, gives each transaction its [`GroupTurn`], and commits.
+//! The driver of the executor's [queue](crate::dynamo::transaction::queue): starts a task for each group, which locks
+//! the keys, gives each transaction its [`GroupTurn`], and commits.
 //!
 //! A group whose keys cannot be locked has not run anything yet. Its transactions return to the queue and form
 //! smaller groups, so one busy or unavailable key does not fail the others.
@@ -145,8 +145,8 @@ impl Coordinator {
         group.finish(self, report).await;
     }
 
-    /// Locks the keys of the first members, and adds the transactions that have arrived for those keys meanwhile. Returns
-    /// the group and the number of members that it covers.
+    /// Locks the keys of the first members, and adds the transactions that have arrived for those keys meanwhile.
+    /// Returns the group and the number of members that it covers.
     async fn lock_and_fill(self: &Arc<Self>, members: &mut Members) -> Option<(Box<RunningGroup>, usize)> {
         let (mut keys, mut count) = (Vec::new(), 0);
         while count < members.len() && keys.len() < GROUP_KEYS_MAX {

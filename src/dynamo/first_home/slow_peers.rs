@@ -1,8 +1,8 @@
 //! Outlier detection: finds the peers that keep responding much more slowly than the others.
 //!
 //! Each second, a peer's second-longest response time is compared with that of the median peer. This detects a node
-//! that is distant or pauses often, and ignores a single pause. Load that affects all peers, or this node itself, raises
-//! the threshold instead.
+//! that is distant or pauses often, and ignores a single pause. Load that affects all peers, or this node itself,
+//! raises the threshold instead.
 
 use crate::domain::causality::NodeTag;
 use std::collections::BTreeMap;

@@ -5,8 +5,8 @@
 //!
 //! - A transaction locks its keys at both the old and the new first home, even if its executor has not yet heard of the
 //!   change or the old first home is still finishing writes.
-//! - A node steps back only if a majority has confirmed, after the announcement, that they keep their roles. Among nodes
-//!   that try at the same time, the last to announce sees all the others, so only a minority can succeed.
+//! - A node steps back only if a majority has confirmed, after the announcement, that they keep their roles. Among
+//!   nodes that try at the same time, the last to announce sees all the others, so only a minority can succeed.
 
 use crate::dynamo::message::probe::Role;
 use std::time::Duration;

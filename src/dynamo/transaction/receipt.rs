@@ -28,7 +28,8 @@ pub struct Receipt {
 }
 
 impl Receipt {
-    /// The receipt for one transaction of a group, given the home nodes of its writes. Returns `None` if it has no writes.
+    /// The receipt for one transaction of a group, given the home nodes of its writes. Returns `None` if it has no
+    /// writes.
     pub fn new<'a>(id: GroupId, written: impl Iterator<Item = &'a [NodeTag]> + Clone) -> Option<Receipt> {
         let copies = written.clone().map(<[NodeTag]>::len).min()?;
         let mut homes: Vec<NodeTag> = written.flatten().copied().collect();

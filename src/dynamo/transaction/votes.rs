@@ -6,8 +6,8 @@
 //! # Contract
 //! - When the executor ends a group by itself, the acceptors forget it. A late recovery then either applies the same
 //!   writes again or aborts a group that has nothing left to do, and both are harmless.
-//! - When a recovery ends a group, the executor's proposal may still be on its way. The acceptors therefore remember the
-//!   outcome until their GC watermark passes the group, and refuse all votes below that watermark.
+//! - When a recovery ends a group, the executor's proposal may still be on its way. The acceptors therefore remember
+//!   the outcome until their GC watermark passes the group, and refuse all votes below that watermark.
 
 use super::homes::majority;
 use crate::domain::causality::Hlc;
@@ -34,7 +34,8 @@ impl Votes {
         self.recovered.get(&id).copied().or((id.timestamp <= gc_watermark).then_some(false))
     }
 
-    /// Votes on a group that has not [ended](Votes::ended). Its entry in `open` must be logged before the response is sent.
+    /// Votes on a group that has not [ended](Votes::ended). Its entry in `open` must be logged before the response is
+    /// sent.
     pub fn vote(&mut self, id: GroupId, ballot: Ballot, decision: Option<Decision>) -> Response {
         let (acceptor, is_prepare) = (self.open.entry(id).or_default(), decision.is_none());
         if is_prepare && ballot == acceptor.promised {

@@ -111,8 +111,8 @@ pub struct Proposal {
 }
 
 impl Proposal {
-    /// Runs the operations on a draft, and subtracts the size of their replies from `budget`. Declines them if they need
-    /// the general path.
+    /// Runs the operations on a draft, and subtracts the size of their replies from `budget`. Declines them if they
+    /// need the general path.
     pub fn evaluate(
         (coordinator, view): (&Coordinator, &View),
         KeyQueue { open, mut operations }: KeyQueue,

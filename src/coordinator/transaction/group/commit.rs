@@ -49,8 +49,8 @@ impl RunningGroup {
         self.commit_once(coordinator, true, &mut |_| {}).await
     }
 
-    /// Commits the group unless that has been attempted before, and releases it. Calls `report` once, as soon as the clients
-    /// may have their replies and the next group may ask for the locks.
+    /// Commits the group unless that has been attempted before, and releases it. Calls `report` once, as soon as the
+    /// clients may have their replies and the next group may ask for the locks.
     pub async fn finish(&mut self, coordinator: &Arc<Coordinator>, report: impl FnOnce(Committed) + Send) {
         let mut report = Some(report);
         let mut report_once = |committed: Committed| {

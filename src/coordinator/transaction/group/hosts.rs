@@ -1,8 +1,8 @@
 //! Runs a group's operations on the drafts of their keys.
 //!
-//! The draft of a key lives at one of its home nodes, the key's *host*. That is the executor whenever possible. The host
-//! first catches up with the other nodes that have granted the lock, so it has every committed write. Each operation
-//! at another host costs a round trip, so the executor *borrows* small copies and hosts them itself.
+//! The draft of a key lives at one of its home nodes, the key's *host*. That is the executor whenever possible. The
+//! host first catches up with the other nodes that have granted the lock, so it has every committed write. Each
+//! operation at another host costs a round trip, so the executor *borrows* small copies and hosts them itself.
 
 use super::RunningGroup;
 use super::locked_key::LockedKey;

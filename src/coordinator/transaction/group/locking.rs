@@ -1,8 +1,8 @@
 //! Locks a group's keys at their home nodes.
 //!
-//! A group first asks all home nodes at once. If one of them reports a queue, a new group asks the nodes one after another
-//! in the order of their ids, and waits at each. Groups that wait in the same order cannot deadlock. Keys that are
-//! discovered later break that order, so the wait for them is bounded.
+//! A group first asks all home nodes at once. If one of them reports a queue, a new group asks the nodes one after
+//! another in the order of their ids, and waits at each. Groups that wait in the same order cannot deadlock. Keys that
+//! are discovered later break that order, so the wait for them is bounded.
 //!
 //! A majority must include the node that runs the key's plain writes, so the group waits for any node that may be the
 //! first home, until that node responds or counts as silent. It does not usually wait for the remaining nodes.

@@ -26,7 +26,8 @@ impl RunningGroup {
     /// Makes the other hosts treat the next writes like those of a new transaction, so that they can be undone by
     /// themselves. Returns whether that is possible.
     pub fn begin_speculation(&mut self) -> bool {
-        // The hosts can then no longer undo the transaction's earlier writes, so its failure must abort the whole group.
+        // The hosts can then no longer undo the transaction's earlier writes, so its failure must abort the whole
+        // group.
         let splits = self.hosted_writer == Some(self.member);
         if (splits && self.has_kept_turn) || self.member >= POSITIONS_MAX || !self.full.is_empty() {
             return false;
