@@ -2,9 +2,9 @@
 //!
 //! # Contract
 //! - `DUMP` serializes the value that `GET` returns, without its siblings or expiry. Redis 7.0 and later can restore
-//!   it, or Redis 7.4 and later if it is a hash whose fields have deadlines.
-//! - `RESTORE` accepts strings, hashes, sets, sorted sets, lists, streams, JSON documents and Bloom filters from Redis 5
-//!   to 8 and from Valkey. For any other type, the error names the type.
+//!   the payload. A hash whose fields have deadlines requires Redis 7.4 or later.
+//! - `RESTORE` accepts strings, hashes, sets, sorted sets, lists, streams, JSON documents and Bloom filters from Redis
+//!   5 to 8 and from Valkey. For any other type, the error names the type.
 //! - Without `REPLACE`, `RESTORE` is a transaction, like `SETNX`. With `REPLACE`, it writes like `SET`.
 //! - `IDLETIME` and `FREQ` are parsed but ignored, so a restored key counts as just used.
 //! - Replies, errors and the order of error checks match Redis 7.0.
@@ -87,7 +87,7 @@ struct Restored {
     held: Held,
     /// Absolute Unix milliseconds.
     expiry: Option<u64>,
-    /// The memory of `held`.
+    /// The memory reserved for `held`.
     claim: Claim,
 }
 
@@ -114,7 +114,6 @@ impl Restored {
         Ok(Restored { held, expiry, claim })
     }
 
-    /// Writes the value.
     fn put(self, writer: Target, if_absent: bool) -> Step {
         let kind = match self.held {
             Held::String(value) if !if_absent => put(Some(value), self.expiry, Basis::Local),
@@ -151,7 +150,6 @@ fn restore_at(target: Target, arguments: &[Bytes], now_ms: u64, limit: u64) -> R
     }
 }
 
-/// RESTORE with REPLACE.
 fn replace(writer: Target, restored: Restored, now_ms: u64) -> Result<Step, Reply> {
     if !restored.is_past(now_ms) {
         return Ok(restored.put(writer, false));

@@ -29,7 +29,8 @@ pub fn touch(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     exists(context, arguments)
 }
 
-/// `TYPE key`: `string`, `hash`, `set`, `zset`, `list`, or `none`.
+/// `TYPE key`: the name of the key's type, such as `string`, `hash`, `set`, `zset` or `list`, or `none` if the key does
+/// not exist.
 pub fn type_of(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     match context.operation(&arguments[1], OperationKind::Probe) {
         Ok(operation) => Step::Ask(smallvec![operation], Then::Plain(name_type)),
@@ -69,13 +70,13 @@ mod tests {
     }
 
     #[test]
-    fn every_mention_of_a_live_key_counts_for_exists() {
+    fn exists_counts_a_repeated_key_each_time() {
         let outcomes: Outcomes = smallvec![seen(one("v")), seen(Object::default()), seen(one("v"))];
         assert_eq!(count_live(outcomes, NOW_MS), Reply::Integer(2));
     }
 
     #[test]
-    fn types_are_string_or_none() {
+    fn type_returns_string_for_a_string_and_none_for_a_missing_key() {
         assert_eq!(name_type(smallvec![seen(one("v"))], NOW_MS), Reply::Simple("string"));
         assert_eq!(name_type(smallvec![seen(Object::default())], NOW_MS), Reply::Simple("none"));
     }

@@ -21,7 +21,7 @@ use crate::resp::reply::Reply;
 use bytes::Bytes;
 use smallvec::smallvec;
 
-/// The number of members sampled from a large collection. By default, Redis keeps fewer in a compact encoding.
+/// The number of members sampled from a large collection. This is more than Redis's compact encodings hold by default.
 const SAMPLES: usize = 1024;
 
 /// The longest string for which Redis uses the `embstr` encoding, in bytes.
@@ -72,8 +72,8 @@ pub fn freq(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     }
 }
 
-/// Returns the typical value of Redis's counter after this many accesses. It starts at 5, and with the default
-/// `lfu-log-factor`, raising it by k takes 5k² − 4k more accesses.
+/// Returns the typical value of Redis's LFU counter after `accesses` accesses. The counter starts at 5, and with the
+/// default `lfu-log-factor`, raising it by k takes 5k² − 4k more accesses.
 fn logarithmic_counter(accesses: f64) -> u8 {
     match accesses.round() - 1.0 {
         further @ 0.0.. => (5.0 + (4.0 + (16.0 + 20.0 * further).sqrt()) / 10.0) as u8,
@@ -149,7 +149,8 @@ fn inspect_with_read(read: Operation, what: impl FnOnce(&Excerpt) -> Reply + Sen
     Step::Ask(smallvec![read], Then::Answer(Box::new(then)))
 }
 
-/// The encoding that Redis 7.2 would use, if a collection has `omitted` members in addition to these.
+/// Returns the encoding that Redis 7.2 would use. If `held` is a sample of a collection, `omitted` is the number of
+/// members that the sample leaves out.
 pub fn encoding_of(held: &Held, omitted: usize, config: &Config) -> &'static str {
     let Collection { kind, members, deadlines } = match held {
         Held::Nothing => return "none",
@@ -236,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_key_is_nil_before_anything_else() {
+    fn a_missing_key_returns_nil_before_any_other_check() {
         let step = inspect_with_read(target().operation(OperationKind::Get), |_| Reply::error("not reached"));
         assert_eq!(replies(after_get(step, Object::default())), Reply::Null);
     }

@@ -157,7 +157,7 @@ impl Transfer {
 enum Carried {
     /// The string siblings, each with its expiry: the oldest one, and then the others ordered by dot.
     Strings { oldest: (Bytes, Option<u64>), others: Vec<(Bytes, Option<u64>)> },
-    /// A collection, its expiry, and the changes that [complete it](hash_deadlines).
+    /// A collection, its expiry, and the changes that restore [per-sibling field deadlines](hash_deadlines).
     Collection(Collection, Option<u64>, Vec<Change>),
 }
 
@@ -175,8 +175,9 @@ impl Carried {
     }
 }
 
-/// A [`Collection`] has one deadline for each field. Returns those on which a field's siblings agree, and the changes that
-/// write the other fields again with a deadline for each sibling.
+/// Splits a hash's field deadlines into two groups, because a [`Collection`] holds only one deadline per field. Returns
+/// the deadlines of the fields whose siblings all agree, and changes that rewrite the remaining fields with a separate
+/// deadline for each sibling.
 fn hash_deadlines(object: &Object, now_ms: u64) -> (FieldDeadlines, Vec<Change>) {
     if object.first_field_deadline().is_none() {
         return Default::default();
@@ -194,7 +195,6 @@ fn hash_deadlines(object: &Object, now_ms: u64) -> (FieldDeadlines, Vec<Change>)
     (agreed, changes)
 }
 
-/// A transfer under way.
 struct ActiveTransfer {
     from: Target,
     to: Target,

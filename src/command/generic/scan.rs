@@ -33,10 +33,12 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use std::sync::Arc;
 
-/// The lowest limit on the keys that one SCAN examines, which matters if most of them are deleted or expired.
+/// The lower bound for the limit on how many keys one SCAN call examines. That limit matters when most keys are deleted
+/// or expired.
 const LOOKED_MIN: usize = 1_000;
 
-/// Each step doubles its width, so an empty database with the maximum number of partitions takes 15 steps.
+/// The maximum number of steps in one SCAN call. Each step covers twice the range of the previous one, so an empty
+/// database with the maximum number of partitions takes 15 steps.
 const STEPS_MAX: usize = 16;
 
 /// The number of keys whose types are read in one batch.
@@ -53,8 +55,8 @@ pub fn cover(context: &CommandContext) -> SlotRanges {
     }
 }
 
-/// Like [`cover`]. In the cluster view it adds the slots that may have been handed back during this SCAN, because the
-/// client will not ask the node that has returned. Their keys may be returned twice.
+/// Like [`cover`], but in the cluster view it adds the slots that may have moved back to a recovered node during this
+/// SCAN, because the client will not scan that node. The keys of those slots may be returned twice.
 fn cover_of_scan(context: &CommandContext) -> SlotRanges {
     let cover = cover(context);
     match context.session.port_kind {

@@ -115,7 +115,7 @@ fn an_error_says_how_far_the_transfer_got() {
 }
 
 #[test]
-fn options_of_copy() {
+fn copy_parses_its_db_and_replace_options() {
     let read = |text: &str| CopyOptions::read(&arguments(text), 3).map(|options| (options.database, options.replaces));
     assert_eq!(read("replace DB 5 db 6"), Ok((6, true)));
     assert_eq!(CopyOptions::read(&[], 3).map(|options| (options.database, options.replaces)), Ok((3, false)));
