@@ -6,7 +6,8 @@
 //! - [`handoff`] delivers the copies that this node accepted for unreachable home nodes, and then deletes them.
 //! - [`hint_limits`] bounds the hints for such copies, and finds the copies whose hints were dropped.
 //! - [`exchange`] is anti-entropy: home nodes continuously compare their replicas and repair the differences.
-//! - [`reconcile`] does so within one large collection, and [`pieces`] transfers all of one.
+//! - [`reconcile`] repairs the differences within one large collection, and [`pieces`] transfers an entire large
+//!   collection.
 //! - [`flush_purge`] reclaims the space of flushed databases.
 //! - [`backfill`] recounts the records after an unclean shutdown, while the node serves clients.
 //! - [`transfer`] copies partitions to this node, or hands them over, when the ring changes.
@@ -60,6 +61,6 @@ const fn time_to_merge(bytes: usize) -> Duration {
 const COPIES_TIMEOUT: Duration = Duration::from_secs(30).saturating_add(time_to_merge(COLLECTION_BYTES_MAX));
 
 /// How many times copies are requested within one [epoch](crate::replica::gc::in_flight) if the GC watermark rises
-/// while they are in transit. Holding an epoch soon stops the watermark. If each attempt used a new epoch, a large
-/// collection could be too old every time it arrived.
+/// while they are in transit. The watermark stops rising soon after a task enters an epoch and stays in it. If each
+/// attempt used a new epoch, a large collection could be refused as too old every time it arrived.
 const ASKED_MAX: usize = 4;

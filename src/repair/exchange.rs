@@ -16,12 +16,13 @@
 //! - A node repairs a difference only when neither node is in a repair with a third
 //!   ([`RepairLock`](crate::replica::repair_lock::RepairLock)), so that two nodes do not both send a third the same
 //!   data.
-//! - No comparison runs while either node is rebuilding (a rebuild copies everything anyway), is refusing writes (they
-//!   are compared immediately afterwards), is purging flushed data (which is not worth comparing), or is recomputing
-//!   its sums after an unclean shutdown (they are not valid yet).
+//! - No comparison runs while either node is in one of these states: rebuilding, which copies everything anyway;
+//!   refusing writes, in which case the nodes are compared as soon as that ends; purging flushed data, which is not
+//!   worth comparing; or recomputing its Merkle sums after an unclean shutdown, because the sums are not valid yet.
 //!
-//! During a ring change, comparisons use the ring that serves reads. New home nodes copy, and former ones hand over,
-//! with the same mechanism in one direction ([`super::transfer`], [`super::transfer::hand_over`]).
+//! During a ring change, comparisons use the ring that serves reads. New home nodes copy their partitions, and former
+//! home nodes hand theirs over, by running the same mechanism in one direction only ([`super::transfer`],
+//! [`super::transfer::hand_over`]).
 //!
 //! # Out of scope
 //! Anti-entropy never deletes and never picks a winner. It merges the two copies by the database's own conflict rule.

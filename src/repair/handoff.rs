@@ -7,8 +7,7 @@
 //!   longer a home node of the key, the copy goes to all of the key's home nodes instead, and is deleted when all of
 //!   them have it.
 //! - Nothing is deleted if the membership changed while a page was in flight, because the home nodes may have changed
-//!   too. Nothing is deleted either until more than half of the voters have confirmed that this node's ring is the
-//!   latest.
+//!   too. Deletion also waits until more than half of the voters have confirmed that this node's ring is the latest.
 //! - Reads and deletes run on threads that may block, one page at a time per home node; see [`crate::dynamo::handoff`].
 
 use crate::domain::causality::{Hlc, NodeTag};

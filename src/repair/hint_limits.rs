@@ -3,9 +3,9 @@
 //!
 //! # Contract
 //! - The current ring determines which copies are orphans: every copy of a key of which this node is not a home node.
-//!   If the membership changes during a search, it is abandoned and restarted later. The orphan marker stays until a
-//!   search has finished.
-//! - A search runs no faster than the background budget allows, or than the home node accepts the copies that it finds.
+//!   If the membership changes during a search, the search is abandoned and restarted later. The orphan marker stays
+//!   until a search has finished.
+//! - A search is limited both by the background budget and by the rate at which the home node accepts the copies found.
 
 use crate::domain::causality::NodeTag;
 use crate::domain::key::StorageKey;

@@ -2,16 +2,16 @@
 //!
 //! # Contract
 //! - An incomplete slot accepts writes but serves no reads ([`Replica::is_incomplete`]). Coordinators use the other
-//!   home nodes, and this node coordinates only what no other home node can.
+//!   home nodes, and this node coordinates a request only if no other home node can.
 //! - The rebuild runs in passes. A pass first asks the other home nodes of each partition whether their copies are
 //!   complete, and reaches a verdict for each database. Then it copies what can be restored.
 //! - Slots that cannot be restored stay incomplete, and the [`report`] makes every node refuse requests for them. Once
 //!   an operator accepts the loss, this node copies whatever the others still have. A node that keeps its data in
 //!   memory needs no operator, because it is expected to start empty.
-//! - Completeness is exchanged per partition: a node with one incomplete slot counts as incomplete for all of that
+//! - Nodes report completeness per partition: a node with one incomplete slot counts as incomplete for all of that
 //!   partition.
-//! - A page is requested by its partition number, which has the same meaning only on nodes that use the same ring.
-//!   Other nodes are not asked, and do not respond.
+//! - A page is requested by its partition number, which has the same meaning only on nodes that use the same ring. A
+//!   node neither sends such requests to a node with a different ring, nor serves them.
 
 mod copy;
 pub mod report;
@@ -170,8 +170,8 @@ impl Rebuilder {
         }
     }
 
-    /// Returns once this node is in its cluster, or has left the ring. A node that has left owns no partitions, so its
-    /// rebuild ends at once, but it cannot start its handover before that.
+    /// Waits until this node has joined its cluster or has left the ring. A node that has left owns no partitions, so
+    /// its rebuild ends at once. That rebuild must still run, because the handover cannot start until it has ended.
     async fn knows_its_place(&self) {
         let has_left = |view: &View| view.epoch > 0 && !view.is_in_ring(view.me);
         let left = async {
@@ -187,8 +187,8 @@ impl Rebuilder {
         }
     }
 
-    /// Waits briefly until a node that is alone has either finished its rebuild or reported the loss. It needs no other node for
-    /// that, so its first client can get the final answer.
+    /// In a single-node cluster, waits briefly until the node has either finished its rebuild or reported the loss.
+    /// Neither needs another node, so even the first client can get a definitive reply.
     pub async fn decided_if_alone(&self) {
         let begun = Instant::now();
         let is_open = || self.replica.is_rebuilding() && self.replica.fenced_slots() == 0;
@@ -257,7 +257,7 @@ impl Rebuilder {
         outcome
     }
 
-    /// The link to a node, if it can be asked about partitions of this view.
+    /// Returns the link to a node, provided that the node is reachable and uses the same ring as this view.
     fn link<'a>(&self, view: &'a View, home: u16) -> Option<&'a Link> {
         let node = &view.nodes[usize::from(home)];
         node.link.as_deref().filter(|_| node.is_reachable() && self.membership.is_in_step(view, &node.id))
@@ -310,7 +310,8 @@ impl Rebuilder {
         let mut given = Given::new(self.replica.gc_watermark());
         for (home, source) in &mut survey.sources {
             let node = &view.nodes[usize::from(*home)];
-            // While the partition cannot be finished, a complete node is copied once, so that its data gains a second copy.
+            // Even if the partition cannot be finished yet, copy once from each complete node, so that its data has a
+            // second replica.
             let is_useful = finishable != 0 || (*source == Source::Complete && !salvaged.contains(&node.id));
             if !is_useful || node.is_dead || *source == Source::Down {
                 continue;

@@ -4,8 +4,8 @@
 //! # Contract
 //! - When [`pull`] succeeds, this node has committed everything that the other node held when it started. [`push`]
 //!   gives the same guarantee in the other direction.
-//! - If a difference cannot be used (there is no index, the key has expired, the copies differ too much, or no home node
-//!   is complete), the caller is notified and [transfers](super::pieces) all members.
+//! - If a difference cannot be used (there is no index, the key has expired, the copies differ too much, or no home
+//!   node is complete), the caller is notified and [transfers](super::pieces) all members.
 //! - Work that visits every member of the collection runs on a thread that serves no clients.
 
 use crate::domain::causality::{Context, Hlc, NodeId};
@@ -30,7 +30,8 @@ use tokio::sync::oneshot;
 /// The response timeout. The other node may have to read the collection from its disk first.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A difference that would take more memory is not sent to a node that can fetch the collection in pieces.
+/// The memory limit for a difference. A larger one is not sent if the requester can fetch the collection in pieces
+/// instead.
 fn difference_bytes_max() -> usize {
     16 * whole_bytes_max()
 }
@@ -52,7 +53,8 @@ pub struct Pulled {
     pub is_changed: bool,
     /// Whether the local copy now equals the other node's.
     pub is_same: bool,
-    /// The context of the other node's copy. That copy held every sibling that this context covers and that remains here.
+    /// The context of the other node's copy. If this context covers a sibling that remains in the local copy, the other
+    /// node held that sibling too.
     pub context: Context,
 }
 

@@ -1,8 +1,8 @@
 //! The scrub: reads all stored data once per `scrub-interval-ms`, to find damage in data that no client reads.
 //!
 //! # Contract
-//! - A pass checks the small files, the log and the metadata, then every table against the checksum of its file, and then every
-//!   record with its blobs and pages. [`damage`](super::damage) repairs what it finds.
+//! - A pass checks the small files, the log and the metadata, then every table against the checksum of its file, and
+//!   then every record with its blobs and pages. [`damage`](super::damage) repairs what it finds.
 //! - It waits for its share of the background budget after each step, and an operator can pause it between steps.
 //! - Its position is saved every second, so a restart continues the pass.
 //! - A step that keeps failing is skipped, so that one unreadable sector does not hide the rest.
@@ -43,7 +43,7 @@ struct Progress {
 enum Step {
     Done,
     SmallFiles,
-    /// The tables with these ids, inclusive. Those that are written during the pass are left to the next one.
+    /// The tables whose ids are in `from..=last`. Tables written during this pass are left to the next pass.
     Tables {
         from: u64,
         last: u64,
@@ -117,7 +117,7 @@ struct Scrub {
     progress: Progress,
     /// The ids of the tables when this process began to check them.
     tables: Vec<u64>,
-    /// The check of the table that [`Step::Tables`] begins with.
+    /// The check in progress for the first table of [`Step::Tables`].
     table: Option<TableCheck>,
     failures: u32,
     saved: Instant,

@@ -6,8 +6,8 @@
 //! - A node that lost copies adopts the highest GC watermark of all nodes before it accepts copies that may be old. A
 //!   new node moves its timestamps above that watermark before it serves clients.
 //! - When another node asks whether this node has everything on disk, the confirmation also waits for the requests that
-//!   were running when it first asked. One of them may hold a copy that is older than a deletion, and would otherwise
-//!   find no tombstone.
+//!   were running when it first asked. Such a request may hold a copy that predates a deletion. If the tombstone were
+//!   collected first, nothing would supersede that copy.
 //! - The cost is one report per second to each node, and about one fsync per second on each, which `appendfsync
 //!   everysec` performs anyway.
 
@@ -119,9 +119,9 @@ impl StabilityDriver {
         StabilityStatus { cluster_watermark, holder, in_round: machine.in_round() }
     }
 
-    /// Confirms that everything `from` has sent so far is applied and fsynced here, and that all requests that may not
-    /// have seen it have ended. Returns false while an older connection from that node is open, because it may still
-    /// deliver writes.
+    /// Confirms that everything `from` has sent so far is applied and fsynced here, and that all requests that may have
+    /// missed those writes have ended. Returns false while an older connection from that node is open, because it may
+    /// still deliver writes.
     pub async fn make_durable(&self, from: NodeId) -> bool {
         self.peers.inbound.count(from) == 1 && self.confirms(from).await
     }
@@ -306,7 +306,8 @@ impl Driver {
             Action::ReadClock | Action::Nothing => {}
         }
         let report = machine.report(replica.gc_watermark());
-        // Raise this bound before another node can receive the report and garbage-collect because of it.
+        // Raise this bound before sending the report, because another node may garbage-collect as soon as it receives
+        // it.
         replica.raise_gc_watermark_max(machine.cluster_watermark_max());
         // From now on, this node's timestamps are above everything that other nodes consider stable.
         replica.raise_cluster_watermark(machine.cluster_watermark().0);
@@ -330,7 +331,8 @@ impl Driver {
         Inputs {
             tag: view.membership_fingerprint,
             others: others().map(|(node, _)| node.tag).collect(),
-            // Watermarks are frozen during a ring change. A round counts only once there is a single ring again.
+            // Watermarks are frozen during a ring change. A comparison round counts only when there is a single ring
+            // again.
             closed: closed && view.phase == Phase::Stable,
             drained,
             missed: replica.in_flight.take_missed(),

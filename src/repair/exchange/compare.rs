@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use tokio::sync::Mutex;
 
-/// A comparison runs one more concurrent walk for each multiple of this round-trip time.
+/// A comparison adds one concurrent walk for each multiple of this duration in the round-trip time to the peer.
 const ROUND_TRIP_MS_PER_WALK: usize = 10;
 const WALKS_MAX: usize = 8;
 

@@ -26,7 +26,8 @@ struct Differing {
     key: StorageKey,
     /// The peer's copy, or `None` if its record is damaged and the local copy should replace it.
     theirs: Option<Object>,
-    /// This node's GC watermark before it sent the request. A complete home node's response is at least that recent.
+    /// This node's GC watermark before it sent the request. If the peer is a complete home node, its copy reflects
+    /// every write up to this watermark.
     gc_watermark: Hlc,
 }
 
@@ -136,8 +137,9 @@ pub(super) async fn give_keys(peer: &Peer<'_>, keys: Vec<StorageKey>) -> Result<
     give(peer, held, Hlc(0), true).await
 }
 
-/// Filters out large collections that are being modified, because each comparison would visit every member. This is
-/// safe: a node that applies a change either has everything that the writer had, or requests it.
+/// Filters out large collections that are being modified, because each comparison would visit every member. Skipping
+/// them is safe: a node that applies a change to such a collection either already has all of the writer's earlier
+/// state, or requests that state.
 async fn without_busy_collections(peer: &Peer<'_>, keys: Vec<StorageKey>) -> Vec<StorageKey> {
     for key in &keys {
         peer.replica.load_index(key).await;
@@ -185,7 +187,8 @@ async fn reread(peer: &Peer<'_>, keys: Vec<StorageKey>) -> Result<(Vec<Differing
     Ok((differing, large))
 }
 
-/// The digest of this node's copy, and whether the copy is empty; `None` if it is damaged. A large collection is not read for this.
+/// Returns the digest of this node's copy and whether the copy is empty, or `None` if the copy is damaged. Does not
+/// read the members of a large collection.
 fn own_digest(replica: &Replica, key: &StorageKey) -> Option<(Digest, bool)> {
     replica.describe(key).ok().map(|(summary, past)| (summary.digest, past.is_empty()))
 }

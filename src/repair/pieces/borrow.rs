@@ -18,7 +18,7 @@ use std::time::Duration;
 /// How long the other node may stay silent. It reports progress while it works on a request.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(10);
 
-/// Why a transfer has failed. The receiver's copy is unchanged, or has all of the other copy.
+/// Why a transfer has failed. The receiver's copy is either unchanged or fully merged with the sender's.
 #[derive(Debug, thiserror::Error)]
 pub enum Failed {
     /// The link failed.
@@ -81,7 +81,7 @@ pub async fn open_here(
     opening.await?
 }
 
-/// Like [`open_here`], on another node of this release.
+/// Like [`open_here`], but opens the copy on another node, which must not run an older release.
 pub async fn open_at<'a>(link: &'a Link, key: &StorageKey, is_whole: bool) -> Result<(Lent<Loan<'a>>, bool), Failed> {
     let body = link.ask(PiecesRequest::Open { key: key.clone(), is_whole }.body(), COPIES_TIMEOUT).await?;
     let (lent, is_complete) = spawn_blocking(move || read_opened(&body)).await??;

@@ -28,7 +28,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::oneshot;
 
-/// What to do with causally stable siblings that this node has never seen. It may have garbage-collected their removal.
+/// How to treat incoming siblings that are causally stable but unknown to this node. They may have been deleted, and
+/// this node may already have garbage-collected the tombstone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Trust {
     /// Accept such siblings if the source is a complete home node.
@@ -56,8 +57,8 @@ pub struct Fetch<'a> {
     pub trust: Trust,
     /// The home node for which this node keeps the copy as a fallback node.
     pub home: Option<NodeTag>,
-    /// Whether the local copy may have missed removals that the source has garbage-collected. The summaries then cannot
-    /// show that a merge is unnecessary.
+    /// Whether the local copy may have missed removals that the source has garbage-collected. If so, the copies are
+    /// merged even when the local summary is ahead of the source's.
     pub doubts_own: bool,
     /// The background task whose budget is charged for the pieces, if no client is waiting for them.
     pub task: Option<Task>,
@@ -127,7 +128,8 @@ impl<'a> Fetch<'a> {
             match self.attempt(is_whole, attempts).await {
                 Err(Failed::Local(NotMerged::NeedsWhole)) if !is_whole => is_whole = true,
                 Err(Failed::Local(NotMerged::Raced)) if attempts < ASKED_MAX => {}
-                // Changes cannot be applied to a small copy that clients keep writing, so it is merged under its lock.
+                // Clients keep writing the local copy, and deltas cannot be applied to a small collection. Fetch the
+                // source's copy whole, so that it is merged under the key's lock.
                 Err(Failed::Local(NotMerged::Raced)) if !is_whole && !self.replica.has_index(self.key) => {
                     is_whole = true
                 }
@@ -151,14 +153,15 @@ impl<'a> Fetch<'a> {
         Ok(spawn_blocking(move || replica.describe(&key).ok().map(|(summary, _)| summary.digest)).await?)
     }
 
-    /// Call this before the source reads its copy, so that the copy is at least as recent as the watermark.
+    /// Returns the parameters for merging the incoming copy, including the current GC watermark. Call this before the
+    /// source reads its copy, so that the copy is at least as recent as that watermark.
     fn arrival(self) -> Arrival {
         let gc_watermark =
             if self.trust == Trust::Unchecked { Hlc(0) } else { self.replica.gc_watermark().max(Hlc(1)) };
         Arrival { gc_watermark, drops_forgotten: self.trust == Trust::Stale, conflict: self.conflict, home: self.home }
     }
 
-    /// Returns the digest and the context of the copy that it has merged.
+    /// Makes one attempt to fetch and merge the source's copy. Returns that copy's digest and context.
     async fn attempt(self, is_whole: bool, attempts: usize) -> Result<(Digest, Context), Failed> {
         let arrival = self.arrival();
         match open_at(self.link, self.key, is_whole).await? {
@@ -196,7 +199,8 @@ impl<'a> Fetch<'a> {
         let mut merge =
             spawn_blocking(move || PiecewiseMerge::begin(&replica, &key, head, arrival).map(Box::new)).await??;
         if attempts == ASKED_MAX {
-            // The local copy keeps changing, and the other copy's writes must not stay invisible for that reason.
+            // This is the last attempt. Lift the size limit on deltas, so that constant writes to the local copy cannot
+            // keep the source's writes from being merged.
             merge.changes_bytes_max = usize::MAX;
         }
         let mut next = Some(0);

@@ -1,4 +1,5 @@
-//! Reads the merge of several copies of a key in pieces, without changing any of them. Backups and exports use this.
+//! Merges several copies of a key on the fly and returns the result in pieces, without changing any copy. Backups and
+//! exports use this.
 
 use super::borrow::{Failed, Loan, open_at, open_here};
 use crate::domain::collection::Kind;
@@ -81,7 +82,7 @@ impl<'a> MergedCopies<'a> {
         merge(objects, self.conflict)
     }
 
-    /// Starts to read the members whose names have a prefix.
+    /// Starts reading the members whose names begin with `prefix`.
     pub fn parts(&self, prefix: &[u8]) -> Parts<'_> {
         let inputs = self.copies.iter().map(|(summary, copy)| match copy {
             Lent::Whole(object) => Input::whole(object.clone().into_held(), summary.newest, prefix),

@@ -1,4 +1,4 @@
-//! Serves another node's requests to borrow a collection, or to fetch one from it.
+//! Serves another node's requests: either to borrow a collection from this node, or to have this node fetch one.
 
 use super::borrow::{Failed, open_here};
 use super::fetch::{Fetch, Trust, from_all_homes};
@@ -46,7 +46,7 @@ pub async fn serve(replica: &Arc<Replica>, view: &View, from: NodeId, request: P
 
 async fn accept(fetch: Fetch<'_>, view: &View, offer: Offer) -> Result<(), Failed> {
     match offer {
-        // A node that has left the ring would take the hinted copy with it.
+        // This node has left the ring, so a hinted copy would be lost when the node is removed.
         Offer::CatchUp(Some(_)) if !view.is_in_ring(view.me) => Err(Refusal::Unwritable.into()),
         Offer::CatchUp(home) => Fetch { home, ..fetch }.large().await.map(drop),
         Offer::HandOver => {

@@ -2,10 +2,10 @@
 //!
 //! # Contract
 //! - Pages are bounded, and requested one at a time.
-//! - Suppose that a local sibling is at or below the highest GC watermark of the complete home nodes, and none of them
-//!   has it. Then they have garbage-collected it, and this node has lost the write that superseded it. It is dropped
-//!   ([`Replica::forget_stable`]) once all home nodes have responded. Until then it can be neither trusted nor dropped,
-//!   and the partition is not rebuilt.
+//! - If a local sibling is at or below the highest GC watermark of the complete home nodes and none of them has it,
+//!   they have garbage-collected it, and this node has lost the write that superseded it. The sibling is dropped
+//!   ([`Replica::forget_stable`]) once all home nodes have responded. Until then, it can be neither trusted nor
+//!   dropped, and the partition stays incomplete.
 //! - Finding the *key* on the other nodes is not enough to keep a sibling. Once its context has been pruned, a value no
 //!   longer records which siblings it overwrote.
 //! - If no home node is complete, nothing proves that a value was deleted, so everything that any of them holds is
@@ -64,8 +64,8 @@ pub struct Given {
     by: Vec<u16>,
     /// Hashes of the siblings, each with its key.
     siblings: HashSet<u128>,
-    /// The joined contexts of each large collection. Merging has already removed the covered siblings that the home
-    /// nodes no longer hold.
+    /// The joined contexts of each large collection. If a context covers a sibling that the home nodes no longer hold,
+    /// the merge has already removed that sibling.
     contexts: HashMap<StorageKey, Context>,
     /// The keys of damaged records, whose siblings are unknown.
     damaged: HashSet<StorageKey>,
@@ -92,7 +92,8 @@ async fn request_page(link: &Link, partition: Partition, after: Option<StorageKe
     Some((Page::read(&answer).ok()?, answer.len()))
 }
 
-/// Finds out whether a node's copy of a partition is complete, by requesting the empty page behind its last token.
+/// Finds out whether a node's copy of a partition is complete, by requesting the empty page after the partition's last
+/// token.
 pub async fn probe(link: &Link, view: &View, partition: Partition) -> Source {
     let last_token = Token::first_of(view.ring.partitions().run(partition).last).0 | ((1 << Token::SLOT_SHIFT) - 1);
     let last_key = StorageKey::from_bytes([&last_token.to_be_bytes()[..], &[DATABASES - 1, 0, 0]].concat().into());
@@ -149,8 +150,8 @@ pub async fn copy(
         *given = noted;
         commit(replica, batch?).await?;
         if replica.gc_watermark() > gc_watermark {
-            // The watermark rises once, when this node adopts the cluster's. Copies may have been refused as too old,
-            // so repeat the page.
+            // The GC watermark rises once during a rebuild, when this node adopts the cluster's watermark. Copies may
+            // have been refused as too old because of that, so repeat the page.
             continue;
         }
         if next.is_none() {
@@ -214,7 +215,8 @@ pub async fn drop_forgotten(
         let Wanted { view, partition, slots, .. } = wanted;
         let (from, to) = view.ring.partitions().range(partition);
         let is_rebuilt = |key: &StorageKey| slots.contains(key) && databases & (1 << key.database()) != 0;
-        // A missing sibling is only evidence on a complete home node of that key, and some databases have a smaller N.
+        // A sibling's absence proves something only on a complete home node of that key. Check this per key, because
+        // some databases have a smaller N.
         let is_shared = |key: &StorageKey| {
             let homes = view.ring.homes(partition, usize::from(view.policies[usize::from(key.database())].n));
             homes.iter().any(|home| usize::from(*home) == view.me) && homes.iter().any(|home| given.by.contains(home))

@@ -9,8 +9,8 @@
 //! | none | the node | nothing is waiting for an operator |
 //!
 //! # Contract
-//! The id is random, and new for every report. An acceptance therefore covers the slots of one report of one incarnation, and
-//! never a loss that is found later.
+//! Every report has a new random id. An acceptance therefore covers only the slots of that report, from that
+//! incarnation, and never a loss that is found later.
 
 use crate::domain::causality::{NodeId, NodeTag};
 use crate::domain::key::slot_set::SlotSet;
@@ -29,7 +29,8 @@ const PREFIX: &str = "loss/";
 /// How long [`accept`] waits at most for the nodes to serve the slots again.
 const ACCEPT_WAIT_MAX: Duration = Duration::from_secs(10);
 
-/// How long [`accept`] watches for further reports, because nodes that lost data together report it one after the other.
+/// How long [`accept`] watches for further reports, because nodes that lost data together report it one after the
+/// other.
 const STRAGGLER_WAIT: Duration = Duration::from_secs(1);
 
 const POLL_EVERY: Duration = Duration::from_millis(50);
@@ -44,7 +45,7 @@ fn register_of(node: NodeId) -> String {
     format!("{PREFIX}{node}")
 }
 
-/// Keeps the replica's fence equal to the slots of all pending reports.
+/// Keeps the replica's fenced slots, for which requests are refused, equal to the slots of all pending reports.
 pub fn follow(registers: &SharedRegisters, replica: Arc<Replica>) {
     registers.follow(Box::new(move |registers| {
         let mut fenced = SlotSet::default();
@@ -62,7 +63,8 @@ pub(super) struct Report<'a> {
     replica: &'a Replica,
     name: String,
     tag: NodeTag,
-    /// Slots that were found unrecoverable and are still incomplete. They stay reported while another home node is down.
+    /// Slots that were found unrecoverable and are still incomplete. They stay reported while another home node is
+    /// down.
     slots: SlotSet,
     published: Option<Published>,
 }
@@ -82,8 +84,8 @@ impl<'a> Report<'a> {
         Report { registers, replica, name, tag: node.tag(), slots, published: None }
     }
 
-    /// Adds `unrecoverable` to the report, drops what is no longer `incomplete`, and publishes the result. Returns the slots whose
-    /// loss an operator has accepted.
+    /// Adds `unrecoverable` to the report, drops what is no longer `incomplete`, and publishes the result. Returns the
+    /// slots whose loss an operator has accepted.
     pub async fn update(&mut self, incomplete: &SlotSet, unrecoverable: &SlotSet) -> Result<SlotSet, String> {
         self.slots.add(unrecoverable);
         self.slots.retain(incomplete);
@@ -121,8 +123,8 @@ impl<'a> Report<'a> {
     }
 }
 
-/// Accepts every reported loss, and waits a few seconds at most until the nodes serve those slots again. Returns how many nodes
-/// had reported a loss.
+/// Accepts every reported loss, and waits a few seconds at most until the nodes serve those slots again. Returns how
+/// many nodes had reported a loss.
 pub async fn accept(membership: &Membership, replica: &Replica, registers: &SharedRegisters) -> Result<usize, NotDone> {
     let (mut accepted, begun) = (BTreeSet::new(), Instant::now());
     let mut last_accepted = begun;

@@ -1,9 +1,10 @@
 //! Decides whether the other home nodes of a partition can restore what this node has lost.
 //!
-//! A write that W nodes acknowledged is on at least W−1 other home nodes, so any N−W+1 complete ones hold all such writes
-//! between them. With fewer, the rebuild waits for every home node that is down. Once all are accounted for, one complete
-//! replica is enough: it lacks at most the latest writes, which only nodes with lost data had stored, and waiting cannot bring
-//! those back. Only when no replica is complete does an operator have to decide.
+//! A write that W nodes acknowledged is on at least W−1 other home nodes, so any N−W+1 complete home nodes together
+//! hold all such writes. If fewer are complete, the rebuild waits for every home node that is down. Once the state of
+//! every home node is known, one complete replica is enough. That replica can lack only recent writes that were stored
+//! solely on the nodes that lost data, and waiting cannot bring those back. Only when no replica is complete does an
+//! operator have to decide.
 
 use crate::domain::policy::Policy;
 
@@ -52,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_loss_is_restorable_from_a_complete_node_unless_one_that_is_down_may_know_more() {
+    fn one_complete_node_restores_a_loss_unless_a_down_node_may_hold_more_writes() {
         let cases: [(u8, &[Source], Verdict); 11] = [
             (2, &[Complete, Complete], Restorable),
             (2, &[Complete, Down], Undecided),

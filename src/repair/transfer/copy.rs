@@ -256,7 +256,7 @@ async fn stream(
             }
             let (last, more) = (page.objects.last().map(|(key, _)| key.clone()), page.more);
             let answer_bytes = answer.len() as u64;
-            // The page then holds the last reference to the buffer, which is therefore freed before the commit.
+            // Leave the page with the last reference to the buffer, so that the buffer is freed before the commit.
             drop(answer);
             let large = page.take_large();
             if store(ctx, &view, share.databases, page, gc_watermark).await? {

@@ -1,9 +1,9 @@
 //! Prevents resurrection on a new home node: drops its old copies of values that all the old home nodes have
 //! garbage-collected.
 //!
-//! A node may have held a hinted copy for a long time. If that value has since been deleted or overwritten, the
-//! evidence is garbage-collected once it is causally stable. On becoming a home node, this node would bring the value
-//! back.
+//! A node may have held a hinted copy for a long time. If that value has since been deleted or overwritten, the record
+//! of that change is garbage-collected once it is causally stable. On becoming a home node, this node would bring the
+//! value back.
 //!
 //! # Contract
 //! - Every local value that is causally stable, and that no old home node has, is dropped.
@@ -71,7 +71,8 @@ struct Known {
     /// Keys for which an old home node has an identical copy, or a damaged one.
     whole: BTreeSet<StorageKey>,
     siblings: BTreeSet<(StorageKey, Dot)>,
-    /// The joined contexts of each large collection. A merge has removed every sibling that they cover and that was not held.
+    /// The joined contexts of each large collection. If a context covers a sibling that the old home nodes no longer
+    /// hold, the merge has already removed that sibling.
     contexts: BTreeMap<StorageKey, Context>,
 }
 
