@@ -123,7 +123,7 @@ pub struct Replica {
     actor_epochs_valid_from: AtomicU64,
     /// The number of the store's lost batches that `actor_epochs_valid_from` accounts for.
     losses_seen: AtomicU64,
-    /// The store's count of failed commits when they last triggered a backfill.
+    /// The store's count of failed commits at the time when a failure last triggered a backfill.
     failures_recounted: AtomicU64,
     siblings_max: AtomicU32,
     rebuild: Rebuild,
@@ -250,8 +250,8 @@ impl Replica {
         self.gc_watermark.fetch_max(gc_watermark.0, Ordering::AcqRel);
     }
 
-    /// Raises the cluster watermark. Any node may raise its GC watermark that far as soon as it has something to
-    /// collect.
+    /// Raises the cluster watermark. Any node may raise its GC watermark to this value as soon as that node has garbage
+    /// to collect.
     pub fn raise_cluster_watermark(&self, cluster_watermark: Hlc) {
         self.pass(cluster_watermark);
         self.cluster_watermark.fetch_max(cluster_watermark.0, Ordering::AcqRel);
@@ -272,7 +272,8 @@ impl Replica {
         self.clock.pass(settled);
     }
 
-    /// An upper bound on the GC watermark that any home node had when it read a copy that has arrived here.
+    /// An upper bound on the GC watermark of any home node, at the time that node read a copy that this node has
+    /// received.
     pub fn gc_watermark_max(&self) -> Hlc {
         Hlc(self.gc_watermark_max.load(Ordering::Acquire)).max(self.gc_watermark())
     }
@@ -283,7 +284,7 @@ impl Replica {
         self.gc_watermark_max.fetch_max(gc_watermark.0, Ordering::AcqRel);
     }
 
-    /// Records that copies were lost, possibly including those that superseded older ones. Until
+    /// Records that this node has lost copies, possibly including writes that superseded older values. Until
     /// [`Replica::gc_watermark_known`] is called, only copies from complete home nodes are accepted.
     pub fn gc_watermark_unknown(&self) {
         self.gc_watermark_unknown.store(true, Ordering::Release);
@@ -299,7 +300,7 @@ impl Replica {
         !self.gc_watermark_unknown.load(Ordering::Acquire)
     }
 
-    /// Whether this node can check a copy with this GC watermark for garbage-collected siblings.
+    /// Whether this node can tell if a copy that was sent with `gc_watermark` contains garbage-collected siblings.
     fn can_evaluate(&self, gc_watermark: Hlc) -> bool {
         gc_watermark > Hlc(0) || self.knows_gc_watermark()
     }
@@ -400,6 +401,7 @@ fn refusal(what: &str, error: &StorageError) -> Refusal {
 
 /// Whether an injected fault allows writes with timestamps that are already causally stable.
 fn accepts_stable_timestamps() -> bool {
-    // A new node's low timestamps would normally be refused and replaced, which would hide the second mutation.
+    // `NewcomerTimestampsLow` needs this too. Otherwise the new node's low timestamps would be refused and replaced,
+    // which would hide that fault.
     is_broken(Mutation::StableTimestampsAccepted) || is_broken(Mutation::NewcomerTimestampsLow)
 }

@@ -98,16 +98,16 @@ impl NodeClock {
         self.time.now_ms()
     }
 
-    /// Observes a timestamp from elsewhere. Returns whether to log that it was too far ahead, which is true the first
-    /// time and then once in a thousand times.
+    /// Observes another node's timestamp. Returns true if the caller should log that the timestamp is too far ahead,
+    /// which happens on the first such timestamp and on every thousandth after it.
     pub fn hear(&self, now_ms: u64, heard: Hlc) -> bool {
         let mut clock = self.timestamps.lock();
         heard > clock.last() && clock.hear(now_ms, heard) && clock.drifts() % 1000 == 1
     }
 
-    /// Advances the clock to the present. It stays where it is if the cluster is large enough to have a cluster time
-    /// but that is still unknown, because the local clock may be wrong. All later timestamps are greater than the
-    /// result.
+    /// Advances the clock to the present. If the cluster is large enough to have a cluster time but that time is still
+    /// unknown, the clock does not move, because the local wall clock may be wrong. All later timestamps are greater
+    /// than the result.
     pub fn advance(&self, members: usize) -> Hlc {
         let now_ms = if self.time.is_known() || members < MEMBERS_LEAST { self.now_ms() } else { 0 };
         self.timestamps.lock().advance(now_ms)
@@ -184,8 +184,8 @@ impl NodeClock {
         self.time.set_drift_ms_max(drift_ms_max);
     }
 
-    /// The largest drift observed, in milliseconds: either of a received timestamp ahead of this node's time, or of any
-    /// node's clock from the cluster time.
+    /// The largest drift observed, in milliseconds. This covers both how far a received timestamp was ahead of this
+    /// node's time, and how far any node's clock was from the cluster time.
     pub fn drift_ms_seen(&self) -> u64 {
         self.timestamps.lock().drift_ms_seen().max(self.time.drift_ms_seen())
     }
@@ -196,7 +196,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_clock_that_turns_out_to_be_slow_asks_for_a_lease_and_writes_wait_for_it() {
+    async fn writes_wait_for_a_lease_renewal_when_the_local_clock_is_found_to_be_slow() {
         let (now_ms, hour_ms) = (wall_ms(), 3_600_000);
         let clock = NodeClock::new(Hlc(0), Hlc::from_ms(now_ms + LEASE_AHEAD_MS), 500);
         clock.leased().await;

@@ -39,7 +39,8 @@ pub struct CheckedPage {
 }
 
 impl Replica {
-    /// Records the losses that the engine found in its log. Call it before the node serves and before the engine may flush.
+    /// Records the losses that the engine found in its log. Call this before the node serves requests, and before the
+    /// engine is allowed to flush a memtable.
     pub fn report_log_damage(&self) -> Result<(), FileError> {
         let LogDamage { lost, suspects } = self.store.engine().log_damage();
         if !lost.is_empty() {
@@ -101,7 +102,8 @@ impl Replica {
         self.commit_now(batch, false).and(removed)
     }
 
-    /// Checks the records from `from` on, with their blobs and pages. [`Replica::repair_damage`] handles those that fail.
+    /// Checks the records from `from` on, with their blobs and pages. [`Replica::repair_damage`] handles those that
+    /// fail.
     pub fn check_page(&self, from: &[u8], to: Option<&[u8]>) -> Result<CheckedPage, StorageError> {
         let (mut page, mut to_read) = (CheckedPage { next: None, bytes: 0 }, Vec::new());
         self.store.scan_objects(from, to, Skip::All, &mut |key, value| {
@@ -120,7 +122,7 @@ impl Replica {
                     to_read.extend((!is_whole(value)).then_some(key));
                 }
                 Some((_, Err(_))) => self.found_damaged(&key),
-                // The visitor of a large collection may call the store.
+                // The scan allows this callback to call the store when it visits a large collection.
                 None => match self.check_collection(&key) {
                     Ok(Some(bytes)) => page.bytes += bytes,
                     Ok(None) | Err(_) => to_read.push(key),
@@ -136,7 +138,8 @@ impl Replica {
         Ok(page)
     }
 
-    /// The size of a large collection, or `None` if it seems damaged. A paged one is never held in memory as a whole.
+    /// Checks a large collection, and returns its size, or `None` if it seems damaged. A paged collection is never
+    /// loaded into memory all at once.
     fn check_collection(&self, key: &StorageKey) -> Result<Option<u64>, StorageError> {
         match self.store.get_without_deltas(key.as_bytes())? {
             Some(record) if is_root(&record) => self.store.verify_pages(key.as_bytes()),

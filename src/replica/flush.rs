@@ -204,7 +204,8 @@ impl Replica {
         Ok(purge.from.is_some().then_some(bytes))
     }
 
-    /// Ends a purge whose pages are all committed. Any flush since it began stays pending.
+    /// Ends a purge whose pages are all committed. If another flush has arrived since the purge began, a purge remains
+    /// pending.
     pub fn end_purge(&self, purge: &Purge) {
         let mut purged = self.flushes.purged.lock();
         if self.flushes.version() != purge.version {
@@ -216,8 +217,9 @@ impl Replica {
         self.flushes.pending.send_modify(|pending| *pending &= !purge.databases);
     }
 
-    /// Purges a record that a writer changed under `version` of the flush vectors, if newer vectors exist. Both the
-    /// writer and the purge may have missed those. On failure, schedules another purge.
+    /// Removes the flushed siblings from a record that was just written, if new flush vectors were installed during the
+    /// write. `version` is the version of the vectors when the write began. This is needed because the writer may have
+    /// used the old vectors, and the purge may have missed the new record. On failure, schedules another purge.
     pub(super) fn drop_flushed_since(&self, version: u64, batch: &mut Batch, key: &StorageKey) {
         if self.flushes.version() != version && self.drop_flushed_in(batch, key).is_err() {
             self.flushes.purge_again(1 << key.database());
@@ -226,7 +228,8 @@ impl Replica {
 
     /// Removes the flushed siblings from one record.
     fn drop_flushed_in(&self, batch: &mut Batch, key: &StorageKey) -> Result<(), StorageError> {
-        // Another database may have been flushed, and a large collection need not be read to find that out.
+        // The flush may not affect this key, for example if it was for another database. The index shows that without
+        // reading the whole collection.
         let is_spared = |indexed: &Indexed| self.flushes.spares(key.database(), indexed.lowest());
         if self.has_index(key) && self.store.read_indexed(key.as_bytes(), is_spared)? == Some(true) {
             return Ok(());

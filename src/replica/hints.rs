@@ -260,10 +260,10 @@ impl Replica {
         Ok(names)
     }
 
-    /// Deletes a hint whose copy is on the home node's disk, provided that the object has not changed since. `stays`
-    /// receives the home nodes that have orphans, and returns true to keep the object, because this node is itself a
-    /// home node or one of those may need it. Returns whether the hint was deleted; `done` is called after the commit.
-    /// May read the disk.
+    /// Deletes a hint whose copy is on the home node's disk, provided that the object has not changed since. `stays` is
+    /// called with the home nodes that have orphans. `stays` returns true to keep the object, either because this
+    /// node is itself a home node or because one of those nodes may need the object. Returns whether the hint was
+    /// deleted; `done` is called after the commit. May read the disk.
     pub fn ack_hint(
         self: &Arc<Self>,
         kept: &HintedCopy,

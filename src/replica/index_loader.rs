@@ -26,7 +26,8 @@ impl Replica {
         self.store.paged_bytes(key.as_bytes())
     }
 
-    /// About how much memory a large collection takes when it is read whole; 0 for other keys, and if this node does not know yet.
+    /// Estimates the memory needed to read a large collection whole. Returns 0 for other keys, and if this node does
+    /// not know the size yet.
     pub fn decoded_bytes(&self, key: &StorageKey) -> usize {
         let is_loaded = self.has_index(key) && self.index_state(key) != IndexState::Cold;
         let by_index = || self.store.read_indexed(key.as_bytes(), |indexed| indexed.decoded_bytes()).ok().flatten();

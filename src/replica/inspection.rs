@@ -11,7 +11,7 @@ use crate::dynamo::merkle::tree::Run;
 use crate::dynamo::message::operation::Put;
 use crate::runtime::env::simulation::{Minted, minted};
 
-/// Records a write. `object` is the local copy that it found, and `given` is the context that came with it.
+/// Records a write. `object` is the local copy before the write, and `given` is the context that came with the write.
 pub(super) fn note_minted(key: &StorageKey, sibling: &Sibling<Held>, object: &Object<Held>, given: Option<&Context>) {
     let replaced = |dot: &Dot| given.is_none_or(|given| given.covers(dot));
     minted(Minted {

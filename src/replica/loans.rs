@@ -25,7 +25,7 @@ const LANES: usize = 32;
 pub struct Loans {
     /// Each snapshot, and when it was last read.
     lent: Mutex<BTreeMap<u64, (Arc<Indexed>, Instant)>>,
-    /// Striped locks against receiving one key twice at the same time.
+    /// Striped locks that prevent two concurrent transfers of the same key to this node.
     lanes: [tokio::sync::Mutex<()>; LANES],
     borrowed: Semaphore,
     /// Each collection that a backup or an export reads holds one permit.
@@ -44,7 +44,7 @@ impl Default for Loans {
 }
 
 impl Loans {
-    /// Starts a loan. Its ID is random, so that it means nothing to this node after a restart.
+    /// Starts a loan. The loan ID is random, so that an ID from before a restart does not match a new loan.
     pub fn begin(&self, snapshot: Arc<Indexed>) -> u64 {
         let (id, mut lent) = (random_u64(), self.lent.lock());
         if lent.len() >= LOANS_MAX

@@ -9,7 +9,8 @@ use crate::domain::object::summary::Summary;
 use bytes::Bytes;
 
 impl Replica {
-    /// The patch that turns the object in `base_record` into the encoded `object`, or `None` if that should be sent whole.
+    /// The patch that turns the object in `base_record` into the encoded `object`, or `None` if that should be sent
+    /// whole.
     pub fn patch(&self, key: &StorageKey, base_record: &Bytes, object: &Bytes) -> Option<Bytes> {
         if object.len() < patched_bytes_min() || self.damaged_values.has(key) {
             return None;
@@ -25,8 +26,9 @@ impl Replica {
         patch::apply(&self.patch_base(&record)?, patch)
     }
 
-    /// This node's copy, if later writes have built on the encoded `object`. A replica that has refused a patch needs
-    /// that copy, or it would refuse every patch for as long as the key stays busy.
+    /// Returns this node's current copy if it is a later version of the encoded `object`. A replica that has refused a
+    /// patch needs the current copy. Without it, that replica would refuse every further patch while the key keeps
+    /// changing.
     pub fn successor_of(&self, key: &StorageKey, object: &Bytes) -> Option<Bytes> {
         if self.has_index(key) {
             return None;

@@ -78,8 +78,8 @@ impl Replica {
         self.read_indexed(key, self.clock.now_ms(), Indexed::snapshot)
     }
 
-    /// Tells a node that is reading or about to write whether its copy, `known`, includes this node's. If not, it must
-    /// read this node's copy too.
+    /// Checks whether the requester's copy, summarized by `known`, includes this node's copy. If it does not, the
+    /// requester must also read this node's copy before it completes its read or write.
     pub fn compare(&self, key: &StorageKey, known: &Summary) -> Response {
         match self.summary_as_home(key) {
             Ok(own) if known.includes(&own) => Response::Same,
@@ -111,7 +111,7 @@ impl Replica {
     }
 }
 
-/// Evaluates a read on an index. `None` if it needs the whole collection.
+/// Evaluates a read on an index. Returns `None` if the read needs the whole collection.
 pub(super) fn answer(
     indexed: &Indexed,
     key: &StorageKey,

@@ -87,8 +87,8 @@ impl Replica {
         Ok(())
     }
 
-    /// Records durably that this node's copies of some slots are incomplete, in every database. Blocks for a few fsyncs, and
-    /// does not call the store. After an error the slots are marked in memory only.
+    /// Records durably that this node's copies of some slots are incomplete, in every database. Blocks for a few
+    /// fsyncs, and does not call the store. After an error the slots are marked in memory only.
     pub fn report_loss(&self, runs: &[Slots]) -> Result<(), FileError> {
         let reported = self.report_loss_while(runs, || ());
         if reported.is_err() {
@@ -97,8 +97,9 @@ impl Replica {
         reported
     }
 
-    /// Records a loss as [`Replica::report_loss`] does, and then runs `discard`, which removes the damaged data. A rebuild pass
-    /// that began before `discard` returned does not count. If the loss cannot be recorded, `discard` does not run.
+    /// Records a loss as [`Replica::report_loss`] does, and then runs `discard`, which removes the damaged data. A
+    /// rebuild pass that began before `discard` returned cannot mark these slots as complete. If the loss cannot be
+    /// recorded, `discard` does not run.
     pub fn report_loss_while<T>(&self, runs: &[Slots], discard: impl FnOnce() -> T) -> Result<T, FileError> {
         let discarding = Discarding::begin(self, SlotSet::of(runs));
         self.record_losses()?;
@@ -139,8 +140,8 @@ impl Replica {
         self.rebuild.incomplete.read(SlotSet::clone).unwrap_or_default()
     }
 
-    /// Ends a rebuild pass: the slots in `rebuilt` answer reads again, unless they were lost again during the pass. Blocks for a
-    /// few fsyncs. After an error the next start rebuilds them once more.
+    /// Ends a rebuild pass: the slots in `rebuilt` answer reads again, unless they were lost again during the pass.
+    /// Blocks for a few fsyncs. After an error the next start rebuilds them once more.
     pub fn end_rebuild_pass(&self, mut rebuilt: SlotSet) -> Result<(), FileError> {
         {
             let pass = self.rebuild.pass.lock();
@@ -151,7 +152,7 @@ impl Replica {
             self.rebuild.incomplete.change(|slots| slots.remove(&rebuilt));
         }
         self.record_losses()?;
-        // The list that was just written replaces the storage layer's note, which means all slots.
+        // The list that was just written replaces the storage layer's `lost` file, which marks all slots as lost.
         self.rebuild.data_dir.lock().as_deref().map_or(Ok(()), Opened::refilled)
     }
 
@@ -198,8 +199,8 @@ impl Replica {
     }
 
     /// Registers a handler that runs when the storage engine is reopened after a disk error. It invalidates the actors,
-    /// because a failed write may have been stored anyway. It also recomputes the summaries and has any lost data
-    /// rebuilt.
+    /// because a failed write may have been stored anyway. It also recomputes the summaries, and triggers a rebuild of
+    /// any lost data.
     pub fn watch_reopening(self: &Arc<Self>) {
         let replica = Arc::downgrade(self);
         self.store.on_reopened(Box::new(move |Reopened { lost }| {
@@ -208,7 +209,8 @@ impl Replica {
                 // Failed writes were counted, but may or may not have been stored.
                 return replica.distrust_records();
             }
-            // The store has written its own note, but a rebuild pass that ends right now may remove that one.
+            // The store has written its own `lost` file, but a rebuild pass that ends at this moment may remove that
+            // file.
             if let Err(error) = replica.report_loss(&[Slots::ALL]) {
                 tracing::error!(%error, "could not record which slots were lost; check this node's disk");
             }
@@ -299,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pass_that_began_before_the_damaged_data_was_discarded_does_not_count() {
+    fn a_pass_started_before_damaged_data_is_discarded_leaves_the_slots_incomplete() {
         let replica = replica();
         let discard = || {
             replica.end_rebuild_pass(replica.begin_rebuild_pass()).unwrap();

@@ -2,8 +2,8 @@
 //! needed.
 //!
 //! # Contract
-//! - [`Replica::peek`] reads no large value. [`Replica::complete`] loads the values of the copy that was peeked at, or
-//!   of the copy that has replaced it since.
+//! - [`Replica::peek`] reads no large value. [`Replica::complete`] loads the values of the copy that `peek` returned
+//!   or, if that copy has since been replaced, the values of the new copy.
 //! - A lost or damaged value makes its whole copy damaged. Reads of that copy fail, and anti-entropy treats it as
 //!   absent, until a peer's copy replaces it.
 

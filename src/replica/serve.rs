@@ -46,7 +46,7 @@ pub struct Terms<'a> {
     pub is_copying: Option<&'a dyn Fn(&StorageKey) -> bool>,
     /// The memory that the copies read for one frame may take. Further reads of the frame are refused.
     pub read_bytes_max: u64,
-    /// Whether a collection that exceeds that limit on its own gets [`Refusal::Large`].
+    /// Whether to refuse a read with [`Refusal::Large`] if one collection alone exceeds `read_bytes_max`.
     pub refuses_large: bool,
     /// Whether there is memory for the objects that the frame's patches yield.
     pub takes_patches: bool,
@@ -68,8 +68,8 @@ impl<'a> Terms<'a> {
 
 impl Replica {
     /// Serves one frame. Once its writes are committed, `reply` receives the responses and the old copies that still
-    /// need checking. It runs on the store's thread, or on the caller's if nothing was written. `are_puts` means that
-    /// the sender has just made these writes.
+    /// need checking. `reply` runs on the store's thread, or on the caller's if nothing was written. `are_puts` means
+    /// that the sender has just made these writes.
     pub fn serve(
         self: &Arc<Self>,
         mut requests: Vec<Request>,
@@ -139,7 +139,8 @@ impl Replica {
         self.submit(batch, sync, done);
     }
 
-    /// Whether a request may need all members of a [slow](inline_collection_bytes_max) collection, its own or this node's.
+    /// Whether a request may need all members of a collection that is [slow](inline_collection_bytes_max) to process.
+    /// The collection may be in the request, or stored on this node.
     pub fn is_slow(&self, request: &Request) -> bool {
         match request {
             Request::Write { key, object, .. } => {
@@ -224,7 +225,8 @@ impl Replica {
             && self.decoded_bytes(key) as u64 > bytes_max
     }
 
-    /// Whether a node without a copy asks for a large collection. That is refused without reading its members.
+    /// Whether the requester has no copy and is reading a large collection from several replicas. Such a read is
+    /// refused without reading the collection's members.
     fn refuses_paged_copy(&self, key: &StorageKey, known: Digest) -> bool {
         (known == ONE_OF_SEVERAL || known == looking(ONE_OF_SEVERAL))
             && !self.is_incomplete(key)

@@ -109,7 +109,7 @@ fn a_key_keeps_its_actor_until_an_unclean_shutdown() {
     assert_eq!(put(&unclean, &value("d", Basis::Local)).unwrap().entries().len(), 2);
 }
 
-/// A replica that holds "a", and a write that its engine will refuse.
+/// Returns a replica that holds "a", and an unsubmitted batch that its engine will refuse.
 fn about_to_lose() -> (Arc<MemoryEngine>, Arc<Replica>, Batch) {
     let engine = Arc::new(MemoryEngine::new());
     let replica = replica_over(engine.clone(), Hlc(0));
@@ -190,7 +190,7 @@ fn siblings_are_bounded_and_a_context_from_the_far_future_is_refused() {
 }
 
 #[test]
-fn a_request_id_makes_one_sibling_however_often_it_is_tried() {
+fn retries_with_the_same_request_id_create_only_one_sibling() {
     let replica = replica();
     let tried = Put { id: Some(Box::new(Bytes::from_static(b"id"))), ..value("a", Basis::Nothing) };
     let first = put(&replica, &tried).unwrap();
@@ -207,7 +207,7 @@ fn a_damaged_record_is_an_error_until_a_copy_replaces_it() {
     let damaged = Write::put(Keyspace::Objects, key().as_bytes(), b"not a record");
     engine.commit(&[damaged], false).unwrap();
     let noted = || replica.stats.damaged.load(std::sync::atomic::Ordering::Relaxed);
-    assert_eq!((replica.glance_as_home(&key()), noted()), (None, 0), "a glance does not report damage");
+    assert_eq!((replica.glance_as_home(&key()), noted()), (None, 0), "glance_as_home does not report damage");
     assert_eq!((replica.read(&key()), noted()), (Err(Refusal::Damaged), 1));
     assert_eq!(put(&replica, &value("b", Basis::Local)), Err(NotStored::Failed(Failure::Damaged)));
     let mut batch = Batch::new();
@@ -217,7 +217,7 @@ fn a_damaged_record_is_an_error_until_a_copy_replaces_it() {
 }
 
 #[test]
-fn keys_are_counted_as_they_come_go_and_expire() {
+fn key_counts_follow_writes_deletes_and_expiries() {
     let engine = Arc::new(MemoryEngine::new());
     let replica = replica_over(engine.clone(), Hlc(0));
     let count = |replica: &Replica| replica.count(Slots::ALL, 0).unwrap();

@@ -43,13 +43,14 @@ use std::sync::atomic::Ordering;
 pub struct Stored {
     /// The encoded object; `None` if it has values in blob files (see [`Replica::object_now`]).
     pub object: Option<Bytes>,
-    /// The object's metadata, if the write has only set registers. That is enough for replicas that have the values.
+    /// The object's metadata, if the write changed only expiry registers. Replicas that already have the values need
+    /// nothing else.
     pub head: Option<Bytes>,
-    /// The deltas of a large collection, for replicas that have the state before them.
+    /// The deltas of a large collection, for replicas that have the previous state.
     pub changes: Option<Bytes>,
     /// The record that an edit has replaced, if it is worth sending a [patch](Replica::patch) against it.
     pub base: Option<Bytes>,
-    /// The highest timestamp of its siblings, if `object` is absent.
+    /// The highest timestamp of the object's siblings. It is set only if `object` is `None`.
     pub newest: Hlc,
     /// The approximate size of the whole object.
     pub bytes: usize,
@@ -78,10 +79,10 @@ impl Stored {
 /// The result of a write, and the key's new record if it has one.
 type Written = (Result<Stored, NotStored>, Option<KeyValue>);
 
-/// What an expiry command sets.
+/// The parameters of a write that changes a key's expiry.
 #[derive(Clone, Copy, Debug)]
 pub struct Expiry<'a> {
-    /// What the command has read.
+    /// The metadata that the command has read.
     pub seen: &'a Metadata,
     /// The home nodes' merged copies, if they were read because values were missing here.
     pub reading: Option<&'a Object>,
@@ -89,7 +90,7 @@ pub struct Expiry<'a> {
     pub at: Option<u64>,
 }
 
-/// Why a write was not made here.
+/// Why a write was not stored on this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NotStored {
     /// This node has a version that the writer's read did not return ([`Basis::Seen`]).
@@ -353,7 +354,8 @@ impl Replica {
         Ok(Some(Record { actor_epoch: Some(actor_epoch), object }))
     }
 
-    /// Like [`Replica::take_unraced`], for a write that replaces all values, which are therefore left empty.
+    /// Like [`Replica::take_unraced`], for a write that replaces all values. The returned object has empty values,
+    /// because they are about to be overwritten.
     fn take_overwritten(
         &self,
         record: &Record,
@@ -398,8 +400,8 @@ impl Replica {
         if digest == whole.digest(key) && is_known { Ok(whole) } else { Err(NotStored::Raced) }
     }
 
-    /// Returns a new timestamp and the actor epoch to write under. The epoch is new unless the record has `kept` a
-    /// valid one.
+    /// Returns a new timestamp and the actor epoch to write under. The epoch is `kept`, the one stored in the record,
+    /// if that is still valid. Otherwise it is a new epoch.
     pub(super) fn name(&self, kept: Option<Hlc>, now_ms: u64, above: Hlc) -> Result<(Hlc, Hlc), Failure> {
         let valid_from = self.actor_epochs_valid_from();
         let timestamp = self.timestamp(now_ms, above)?;

@@ -7,7 +7,7 @@
 //! # Invariants
 //! - Every dot passed to [`HighestSeen::note`] is covered from then on. A mark never decreases.
 //! - A dot that this node has only heard of, and never stored in a copy, is not covered. A flush must not delete a
-//!   write that exists only on its unreachable writer.
+//!   write that exists only on the unreachable node that made it.
 
 use crate::domain::causality::{Hlc, NodeTag};
 use crate::domain::key::DATABASES;

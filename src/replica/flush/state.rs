@@ -76,8 +76,8 @@ impl Flushes {
         highest == 0 || object.siblings.iter().all(|sibling| sibling.dot.hlc.0 > highest)
     }
 
-    /// The lower bound for this node's new timestamps. Its clock is already above it, unless it was set back
-    /// externally.
+    /// The lower bound for this node's new timestamps. The node's clock is already above this bound, unless the clock
+    /// was set back externally.
     pub(in crate::replica) fn own(&self) -> Hlc {
         Hlc(self.own.load(Ordering::Relaxed))
     }

@@ -25,12 +25,13 @@ use bytes::Bytes;
 use std::ops::ControlFlow;
 use std::sync::atomic::Ordering;
 
-/// The most records that one scan changes.
+/// The maximum number of records that one scan changes.
 const REAPED_MAX: usize = 512;
-/// The most [steps](Indexed::collect_fields) in which one pass removes expired fields from a hash.
+/// The maximum number of [steps](Indexed::collect_fields) that one pass spends on removing a hash's expired fields.
 const FIELD_STEPS_MAX: usize = 512;
 
-/// Starting a scan costs about as much as reading this many records, so a scan continues across a gap that holds fewer.
+/// Starting a scan costs about as much as reading this many records. A scan therefore continues across a gap between
+/// marked leaves if the gap holds fewer records.
 const GAP_RECORDS_MAX: u64 = 16;
 
 /// The result of reaping some leaves.
@@ -51,8 +52,9 @@ impl Replica {
         }
     }
 
-    /// Collects the garbage in some marked leaves, in ascending order, from the keys that `may` be reaped: those of which this
-    /// node is a complete home node. A leaf stays marked if it still holds garbage. Reads the disk.
+    /// Collects the garbage in the given marked leaves, which must be in ascending order. `may` selects the keys that
+    /// may be reaped, namely those of which this node is a complete home node. A leaf stays marked if it still holds
+    /// garbage. Reads the disk.
     pub fn reap(
         &self,
         database: u8,
@@ -80,8 +82,8 @@ impl Replica {
         result.map(|()| (batch, reaped))
     }
 
-    /// Reaps some ascending leaves with one scan, and marks those that still hold garbage. Returns the leaves that the
-    /// scan has not reached.
+    /// Reaps the given leaves, which are in ascending order, with one scan, and marks those that still hold garbage.
+    /// Returns the leaves that the scan has not reached.
     fn reap_range<'a>(
         &self,
         batch: &mut Batch,
@@ -145,8 +147,8 @@ impl Replica {
         self.store.read_indexed(key.as_bytes(), Indexed::collectable_from).ok().flatten().unwrap_or(Some(Hlc(0)))
     }
 
-    /// Returns the keys in a range that have siblings which are stable under `gc_watermark` and which `may` allows to
-    /// be dropped. Reads the disk.
+    /// Returns the keys in a range that have a droppable sibling: one that is stable under `gc_watermark` and that
+    /// `may` selects. Reads the disk.
     pub fn settled(
         &self,
         from: &[u8],
@@ -220,7 +222,8 @@ impl Replica {
         Ok(forgotten)
     }
 
-    /// Removes the expired fields of a large hash, releasing the key's lock between steps. Returns whether there were any.
+    /// Removes the expired fields of a large hash, releasing the key's lock between steps. Returns whether there were
+    /// any.
     fn collect_fields(&self, batch: &mut Batch, key: &StorageKey, below: &GcBounds<'_>) -> Result<bool, StorageError> {
         let step = |indexed: &mut Indexed| {
             self.expired.note_index(key, indexed, self.clock.now_ms());

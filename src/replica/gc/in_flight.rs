@@ -1,12 +1,12 @@
-//! Epoch-based tracking of requests in flight. It detects when every request has finished that could still deliver an
-//! earlier timestamp, or an older copy, to any replica.
+//! Epoch-based tracking of requests in flight. It detects when no running request can still deliver an earlier
+//! timestamp or an older copy to any replica.
 //!
 //! Each request holds a guard for the epoch in which it started. To wait for all requests that started before some
 //! moment, a task advances the epoch and waits until the last guard of the earlier epochs is dropped.
 //!
 //! # Contract
-//! - A task that coordinates a request, or transfers copies between nodes, holds an [`EpochGuard`] from before it takes
-//!   a timestamp or reads until nothing that it sent can receive a response any more.
+//! - A task that coordinates a request, or transfers copies between nodes, holds an [`EpochGuard`]. It takes the guard
+//!   before it takes a timestamp or reads, and keeps the guard until no more responses to its requests can arrive.
 //! - [`InFlightEpochs::advance`] returns [`EarlierEpochs`], which reports whether all previously issued guards have
 //!   been dropped. Later advances of the epoch, by any task, do not affect it.
 //! - Every guard is eventually dropped, because every wait under a guard has a deadline.

@@ -71,7 +71,7 @@ fn delivery_deletes_the_hint_the_record_and_the_actor() {
     let after = replica.read(&key()).unwrap();
     assert!(after.siblings.iter().all(|new| before.siblings.iter().all(|old| new.dot.actor != old.dot.actor)));
     let merged = before.merge(after, Conflict::Siblings);
-    assert_eq!(merged.siblings.len(), 3, "nothing that was handed off is covered");
+    assert_eq!(merged.siblings.len(), 3, "the new write supersedes none of the handed-off values");
 }
 
 #[test]
@@ -130,7 +130,7 @@ fn deleting_the_last_two_hints_concurrently_still_deletes_the_record() {
     let mut batch = Batch::new();
     let name = [&A.0.to_be_bytes()[..], key().as_bytes()].concat();
     replica.store().put_meta(&mut batch, Keyspace::Hints, name.into(), None);
-    assert!(!ack_hint(&replica, &b, false), "whether it is the last is not known yet");
+    assert!(!ack_hint(&replica, &b, false), "B's hint is not yet known to be the last one");
     replica.submit(batch, false, |_| {});
     assert!(ack_hint(&replica, &b, false));
     assert_eq!((hints(&replica), holds(&replica)), (0, false), "a copy without a hint would leak");

@@ -26,7 +26,7 @@ const LOOKUPS_PER_ARGUMENT: usize = 8;
 /// Scanning this much JSON text takes tens of milliseconds.
 const SCANNED_BYTES_MIN: usize = 16 << 20;
 
-/// Parsing JSON text takes about as long as scanning it this often.
+/// Parsing JSON text takes about as long as scanning it this many times.
 const PARSING_PASSES: usize = 8;
 
 impl Replica {
@@ -82,7 +82,8 @@ impl Replica {
     }
 }
 
-/// Whether a request has many items or a large chunk for a Bloom filter. That is heavy even if the filter is still empty.
+/// Whether a request has many items or a large chunk for a Bloom filter. That is heavy even if the filter is still
+/// empty.
 #[inline]
 fn looks_up_many(Request { needs, arguments, .. }: &Request) -> bool {
     matches!(needs, AccessPattern::Lookups(_))

@@ -50,7 +50,8 @@ impl Replica {
         Ok(Some(KeysPage { flush_digest, until, keys: page.into_keys() }))
     }
 
-    /// Lists a large collection from its index. If the index has no immediate answer, the caller must read the key.
+    /// Lists a large collection from its index. If the index cannot provide the key's state immediately, the entry has
+    /// no state, and the caller must read the key.
     fn listed_by_index(&self, key: &[u8]) -> Option<Listed> {
         let key = key_of(key)?;
         let is_warm = matches!(self.index_state(&key), IndexState::Warm(_));

@@ -10,8 +10,9 @@ use bytes::Bytes;
 use std::ops::ControlFlow;
 
 impl Replica {
-    /// Reads the records in `from..to` until the page is full. A damaged record is listed without its object, so that the
-    /// other node does not take it for garbage-collected. With `knows_pieces`, a large collection is listed as [`IN_PIECES`].
+    /// Reads the records in `from..to` until the page is full. A damaged record is listed without its object, so that
+    /// the other node does not assume that it was garbage-collected. With `knows_pieces`, a large collection is listed
+    /// as [`IN_PIECES`].
     pub fn page(&self, from: &[u8], to: Option<&[u8]>, knows_pieces: bool) -> Result<Page, StorageError> {
         self.store.commit_barrier()?;
         let (mut page, mut bytes) = (Page { gc_watermark: self.gc_watermark(), ..Page::default() }, 0);
@@ -26,7 +27,8 @@ impl Replica {
                 let record = match value {
                     Some(value) => Bytes::copy_from_slice(value),
                     None if knows_pieces && self.moves_in_pieces(&key) => {
-                        // The page ends here, so that an interruption does not repeat many such collections.
+                        // End the page here, so that a retry after an interruption does not transfer many large
+                        // collections again.
                         bytes = PAGE_BYTES;
                         page.objects.push((key, IN_PIECES));
                         return ControlFlow::Continue(());

@@ -3,9 +3,9 @@
 //! # Contract
 //! - While nothing watches for expiries, overwriting a key that has an expiry costs one check of a number, and other
 //!   operations cost nothing.
-//! - Only slots in which a key has expired are scanned; the [slot counters](super::slot_counter) know when that
-//!   happens. Any scan of a slot, whatever its purpose, records the expired keys that it finds, because the counter
-//!   afterwards reports nothing new.
+//! - Only slots in which a key has expired are scanned; the [slot counters](super::slot_counter) identify those slots.
+//!   Any scan of a slot, whatever its purpose, records the expired keys that it finds, because the slot's counter does
+//!   not report those expiries again after the scan.
 //! - If an expired key is overwritten or garbage-collected before a scan finds it, that operation records it.
 //! - Memory is bounded: at most [`NOTED_MAX`] keys are recorded between two calls of [`Replica::take_expired`].
 //!

@@ -74,8 +74,8 @@ impl Replica {
         if all_new { Ok(()) } else { Err(Damaged::Malformed("duplicate database")) }
     }
 
-    /// Recomputes dirty leaves and corrects the trees. A leaf that was written since it was taken stays dirty, and an
-    /// error marks all leaves dirty. Reads the disk.
+    /// Recomputes dirty leaves and corrects the trees. A leaf stays dirty if it was written after `take_dirty` returned
+    /// it, and an error marks all leaves dirty. Reads the disk.
     pub fn recount(&self, leaves: Vec<DirtyLeaf>) -> Result<(), StorageError> {
         let recounted =
             self.store.commit_barrier().and_then(|()| leaves.into_iter().try_for_each(|leaf| self.count_leaf(leaf)));

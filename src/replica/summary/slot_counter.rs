@@ -29,7 +29,8 @@ pub(in crate::replica) struct KeyState {
     expires: bool,
     /// When the key expires, in Unix milliseconds. It is 0 if the key has no value, and `u64::MAX` if it never expires.
     until_ms: u64,
-    /// The earliest deadline of any hash field. It triggers a scan of the slot, which finds out when the hash ends.
+    /// The earliest deadline of any hash field. When it passes, the slot is scanned to find out when the whole hash
+    /// expires.
     first_field_ms: Option<NonZeroU64>,
 }
 
@@ -142,7 +143,8 @@ impl SlotCounter {
             self.expires.fetch_add(i32::from(after.expires) - i32::from(before.expires), Ordering::Relaxed);
         }
         if before.lapses() || after.lapses() {
-            // The order matters: if a scan misses the increment, the `fetch_min` still lowers the time that it stored.
+            // Increment before lowering `soonest_ms`. If a concurrent scan misses the increment, the `fetch_min` below
+            // still lowers the time that the scan stored.
             self.changes.fetch_add(1, Ordering::AcqRel);
             if after.lapses() {
                 let first_ms = after.first_field_ms.map_or(u64::MAX, NonZeroU64::get);

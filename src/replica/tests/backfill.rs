@@ -131,8 +131,8 @@ fn open(folder: &Path) -> (Arc<Replica>, Checkpoint) {
     (busy_replica(Arc::new(DiskEngine::open(folder, &settings).unwrap())), checkpoint)
 }
 
-/// A flush needs these timestamps to cover an unreachable node's writes. They are available at once, although the log
-/// is gone and no backfill has run.
+/// A flush needs these timestamps to cover an unreachable node's writes. They must be available right after a restart,
+/// even though the log has been deleted and no backfill has run.
 #[test]
 fn the_highest_timestamp_of_each_writer_survives_a_crash() {
     let folder = tempfile::tempdir().unwrap();

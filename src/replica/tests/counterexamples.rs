@@ -1,6 +1,5 @@
 //! Counterexamples that show how an almost correct rule would lose or resurrect data. Each test covers one rule from
-//! "The object" or "Causal stability" in docs/design.md, with a history that fails without that rule. The tests follow
-//! the order of the list in which they were collected.
+//! "The object" or "Causal stability" in docs/design.md, with a history that fails without that rule.
 
 use super::stability::{merge, reap, sibling, with_gc_watermark, written};
 use super::{key, put, replica, replica_behind, replica_over, value, values};
@@ -83,7 +82,7 @@ fn the_actor_is_discarded_with_the_record() {
     assert_eq!(reap(&f, gc_watermark, true).records, 1);
     put(&f, &value("v2", Basis::Nothing)).unwrap();
     merge(&home, &held(&f), Hlc(1), None).unwrap();
-    assert_eq!(values(&held(&home)), ["v1", "v2"], "v2 covers nothing that F forgot");
+    assert_eq!(values(&held(&home)), ["v1", "v2"], "v2 does not supersede the value that F handed off");
 }
 
 #[test]
@@ -159,7 +158,8 @@ fn the_watermark_rises_only_after_every_node_has_fsynced() {
 
 #[test]
 fn after_an_unclean_shutdown_watermarks_wait_for_a_comparison_round() {
-    // B came back in a new incarnation: until everyone has closed the old links, a frame with an old dot may still arrive.
+    // B has restarted with a new incarnation. Until all nodes have closed the old links, a frame with an old dot may
+    // still arrive.
     let mut a = settled();
     let all = Inputs { closed: false, ..inputs(8) };
     a.step(all.clone());
@@ -169,7 +169,7 @@ fn after_an_unclean_shutdown_watermarks_wait_for_a_comparison_round() {
     a.step(all.clone());
     a.clock_read(Hlc(50));
     finish(&mut a, &all, &[]);
-    assert_eq!(watermark(&a), Hlc(10), "B and C have not closed theirs");
+    assert_eq!(watermark(&a), Hlc(10), "B and C have not closed their old links");
     [B, C].iter().for_each(|other| a.heard(*other, report(8, Stage::Closed, 10)));
     finish(&mut a, &all, &[]);
     assert_eq!(watermark(&a), Hlc(10), "B and C have not compared with each other");
@@ -228,7 +228,7 @@ fn a_flush_covers_the_writes_of_removed_and_unreachable_nodes() {
 }
 
 #[test]
-fn a_new_node_holds_back_the_watermark_and_adopts_none_until_all_know_it() {
+fn a_new_node_blocks_the_watermark_and_adopts_it_only_after_all_nodes_see_the_join() {
     // Some nodes do not know the new node yet. The watermark must not rise past its first dots.
     let mut newcomer = StabilityTracker::new(A);
     newcomer.step(inputs(9));
@@ -236,15 +236,16 @@ fn a_new_node_holds_back_the_watermark_and_adopts_none_until_all_know_it() {
     newcomer.heard(C, Report { gc_watermark: Hlc(40), ..report(8, Stage::Compared, 40) });
     assert_eq!(newcomer.gc_watermark_of_all(), None, "C does not know the new node");
     newcomer.heard(C, Report { gc_watermark: Hlc(40), ..report(9, Stage::Draining, 40) });
-    assert_eq!(newcomer.gc_watermark_of_all(), Some(Hlc(40)), "its timestamps start above this");
+    assert_eq!(newcomer.gc_watermark_of_all(), Some(Hlc(40)), "the new node's timestamps start above this watermark");
     let mut c = settled();
     c.step(Inputs { others: BTreeSet::from([B, C, NodeTag(9)]), ..inputs(10) });
     assert_eq!(c.cluster_watermark(), (Hlc(0), NodeTag(9)));
 }
 
 #[test]
-fn an_old_copy_is_recognised_by_its_senders_watermark_and_not_by_its_clock() {
-    // Read at 1000, before the sender applied the tombstone 500; the receiver's GC watermark is 600.
+fn an_old_copy_is_detected_by_the_senders_watermark_rather_than_its_clock() {
+    // The sender read the copy at time 1000, before it applied a tombstone with timestamp 500. The receiver's GC
+    // watermark is 600.
     let home = replica();
     home.raise_gc_watermark(Hlc(600));
     assert_eq!(merge(&home, &written([sibling(2, 400, Some("x"))]), Hlc(599), None), Err(Refusal::Old));
@@ -290,7 +291,7 @@ fn a_possibly_stale_copy_is_not_merged_until_all_home_nodes_are_asked() {
     let doubtful = written([sibling(2, 50, Some("x")), sibling(2, 200, Some("y"))]);
     let mut doubtful = doubtful.merge(written([sibling(4, 60, Some("z"))]), Conflict::Siblings);
     assert_eq!(merge(&home, &doubtful, Hlc(0), None), Err(Refusal::Old));
-    assert!(held(&home).is_empty(), "neither siblings nor context");
+    assert!(held(&home).is_empty(), "neither the siblings nor the context were merged");
     // Once all home nodes have responded without that sibling, it is dropped and the new one is kept.
     assert_eq!(doubtful.drop_forgotten(home.gc_watermark(), &held(&home)), 1);
     assert_eq!(merge(&home, &doubtful, home.gc_watermark(), None), Ok(()));
@@ -308,15 +309,15 @@ fn a_missed_write_holds_the_watermark_until_a_later_comparison_completes() {
     assert_eq!(nodes, BTreeSet::from([B]));
     a.compared(generation - 1, B);
     finish(&mut a, &all, &[B]);
-    assert_eq!(watermark(&a), Hlc(10), "an exchange that had begun before proves nothing");
+    assert_eq!(watermark(&a), Hlc(10), "an exchange that began before the missed write does not count");
     finish(&mut a, &all, &[]);
     assert_eq!(watermark(&a), Hlc(40));
 }
 
 #[test]
 fn a_write_below_the_watermark_is_refused_and_gets_a_new_timestamp() {
-    // X is a new node whose clock is behind. If its timestamp were accepted, a node that lacks the value would treat it
-    // as old, ignore it and still acknowledge it.
+    // X is a new node whose clock is behind. Without this rule, a node that lacks X's value would ignore the write as
+    // too old, but still acknowledge it.
     let x = replica_behind();
     let (home, fallback) = (with_gc_watermark(), with_gc_watermark());
     let mut batch = Batch::new();
@@ -326,13 +327,13 @@ fn a_write_below_the_watermark_is_refused_and_gets_a_new_timestamp() {
         to.merge_put(&mut batch, &key(), object, Hlc(0), Conflict::Siblings, hinted_copies)
     };
     assert_eq!(send(&home, &first, None), Err(Refusal::Behind));
-    assert_eq!(send(&fallback, &first, Some(C)), Err(Refusal::Behind), "its home would ignore it later");
+    assert_eq!(send(&fallback, &first, Some(C)), Err(Refusal::Behind), "the home node would ignore the hinted copy");
     assert!(held(&home).is_empty() && held(&fallback).is_empty());
     // After the refusal, X moves its clock past the watermark and writes the same value with a new dot.
     x.pass(home.gc_watermark());
     let second = x.restamp(&mut batch, &key(), first, None, 0).unwrap();
     assert_eq!((send(&home, &second, None), send(&fallback, &second, Some(C))), (Ok(()), Ok(())));
-    assert_eq!([&x, &home, &fallback].map(|node| values(&held(node))), [["v"]; 3], "once");
+    assert_eq!([&x, &home, &fallback].map(|node| values(&held(node))), [["v"]; 3], "no duplicates");
     assert_eq!(send(&home, &second, None), Ok(()), "a repeated write is accepted");
 }
 

@@ -69,8 +69,8 @@ fn engine_state(engine: &Arc<MemoryEngine>) -> Arc<MemoryEngine> {
     Arc::new(copy)
 }
 
-/// F hands off its entry (timestamp 6, sum 3) and deletes it. Its next entry (timestamp 9, sum 1) must not replace
-/// that.
+/// F hands off its entry (timestamp 6, sum 3) and deletes it. Its next entry (timestamp 9, sum 1) must not replace the
+/// first one.
 #[test]
 fn increments_that_were_handed_off_still_count() {
     let fallback = replica();

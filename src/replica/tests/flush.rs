@@ -215,7 +215,7 @@ fn flush_state_is_restored_after_a_clean_shutdown_and_recomputed_after_a_crash()
     assert!(crashed.purged_restored(&saved).is_err());
     crashed.purged_restored(&first.purged_saved().unwrap()).unwrap();
     crashed.apply_flush(&flushed);
-    assert!(!crashed.is_purging(), "a crash does not undo it");
+    assert!(!crashed.is_purging(), "a finished purge is not repeated after a crash");
 
     let unclean = replica_over(engine, Hlc(0));
     unclean.count_all().unwrap();

@@ -134,7 +134,7 @@ fn an_old_value_is_accepted_only_if_the_senders_watermark_is_high_enough() {
         assert_eq!(
             values(&replica.read(&key()).unwrap()),
             ["x"],
-            "a complete home node with at least this watermark still has it"
+            "the sender is a complete home node with at least this watermark, and still has the value"
         );
     }
 }
@@ -151,8 +151,8 @@ fn an_old_copy_of_a_known_value_is_merged_normally() {
     let replica = with_gc_watermark();
     let (old, now) = (sibling(2, 50, Some("old")), sibling(3, 60, Some("now")));
     merge(&replica, &written([old.clone(), now.clone()]), WATERMARK, None).unwrap();
-    assert_eq!(merge(&replica, &written([old]), Hlc(0), None), Ok(()), "covered");
-    assert_eq!(merge(&replica, &written([now]), Hlc(0), None), Ok(()), "held");
+    assert_eq!(merge(&replica, &written([old]), Hlc(0), None), Ok(()), "the local context covers the old value");
+    assert_eq!(merge(&replica, &written([now]), Hlc(0), None), Ok(()), "the replica already holds this value");
     assert_eq!(values(&replica.read(&key()).unwrap()), ["now"]);
 }
 
@@ -213,7 +213,8 @@ fn a_tombstone_collected_only_locally_does_not_fail_a_conditional_put() {
     assert_eq!(values(&replica.read(&key()).unwrap()), ["after"]);
 }
 
-/// The node that decides a write may still hold a stable tombstone that the replicas in the read have collected.
+/// The node that evaluates a conditional put may still hold a stable tombstone that the replicas in the quorum read
+/// have already collected.
 #[test]
 fn a_tombstone_collected_only_elsewhere_does_not_fail_a_conditional_put() {
     let replica = replica();
@@ -223,7 +224,7 @@ fn a_tombstone_collected_only_elsewhere_does_not_fail_a_conditional_put() {
     replica.raise_cluster_watermark(replica.read(&key()).unwrap().highest());
     put(&replica, &unseen).unwrap();
     assert_eq!(values(&replica.read(&key()).unwrap()), ["after"]);
-    assert_eq!(put(&replica, &unseen), Err(NotStored::Raced), "a value is never overlooked");
+    assert_eq!(put(&replica, &unseen), Err(NotStored::Raced), "a live value that the read missed is always a race");
 }
 
 #[test]
@@ -244,7 +245,7 @@ fn reaping_a_record_discards_its_actor() {
 }
 
 #[test]
-fn a_tombstone_stays_marked_until_it_is_stable_and_on_a_home_node() {
+fn a_tombstone_stays_marked_until_it_is_stable_and_this_node_may_reap_it() {
     let replica = replica();
     delete(&replica);
     let highest = replica.read(&key()).unwrap().highest();
@@ -343,9 +344,9 @@ fn only_stable_siblings_that_no_other_node_holds_are_dropped() {
     // Another home node's GC watermark may be higher than this node's.
     let higher = Hlc(WATERMARK.0 + 10);
     assert_eq!(all(higher), [key()]);
-    assert_eq!(replica.settled(&[], None, higher, &|_, _| false).unwrap(), [], "another home has it");
+    assert_eq!(replica.settled(&[], None, higher, &|_, _| false).unwrap(), [], "another home node has the sibling");
     let forget = |gc_watermark| replica.forget_stable(vec![key()], gc_watermark, &|_, _| true).unwrap();
-    assert_eq!(forget(WATERMARK), 0, "it has changed since");
+    assert_eq!(forget(WATERMARK), 0, "the sibling is above this watermark");
     assert!(is_stored(&replica));
     assert_eq!(forget(higher), 1);
     assert!(!is_stored(&replica));

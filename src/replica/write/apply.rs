@@ -9,7 +9,7 @@ use crate::dynamo::message::operation::{Failure, Operation, OperationKind};
 use crate::replica::Replica;
 use crate::storage::commit::batch::Batch;
 
-/// What a write knows about the other replicas' copies.
+/// The information that a write has about the other replicas' copies.
 #[derive(Debug)]
 pub enum OtherCopies {
     /// The other copies were not read, or their paged collections are not ahead of this node's.
@@ -21,8 +21,8 @@ pub enum OtherCopies {
 }
 
 impl Replica {
-    /// Applies a write to this node's copy. `home` is the home node that this node stands in for, if it is a fallback
-    /// node. [`NotStored::Lacks`] means that the other copies have to be read first.
+    /// Applies a write to this node's copy. On a fallback node, `home` is the home node for which the copy is kept.
+    /// [`NotStored::Lacks`] means that the other copies have to be read first.
     pub fn apply(
         &self,
         batch: &mut Batch,
@@ -53,7 +53,8 @@ impl Replica {
             _ => {}
         }
         let reading = match others {
-            // An update compares only metadata with the other replicas, and has found this copy to be current.
+            // Before an update, the coordinator compares only metadata with the other replicas. That comparison has
+            // shown this copy to be current.
             OtherCopies::Unread if kind.updates().is_some() && home.is_none() && !self.is_incomplete(key) => {
                 Some(Reading::own(self.gc_watermark()))
             }

@@ -1,7 +1,7 @@
 //! Merges the writes of a committed cluster transaction into this node's copies.
 //!
-//! Keys stay locked until a majority has their writes. A node must therefore be able to take a write in every state in
-//! which it would refuse an ordinary copy: see [`Replica::force_committed`].
+//! Keys stay locked until a majority has their writes. A node must therefore accept a committed write even when it
+//! would refuse an ordinary copy; see [`Replica::force_committed`].
 
 use crate::domain::causality::Hlc;
 use crate::domain::object::Object;
@@ -15,7 +15,7 @@ use crate::replica::Replica;
 use crate::storage::commit::batch::Batch;
 
 impl Replica {
-    /// Merges a write like any other coordinator's.
+    /// Merges a committed write in the same way as an ordinary write from another coordinator.
     pub fn merge_committed(&self, batch: &mut Batch, write: &Write, conflict: Conflict) -> Result<(), Refusal> {
         let Write { key, state, gc_watermark } = write;
         let merged = match state {
@@ -25,7 +25,8 @@ impl Replica {
             NewState::Object(object) => self.merge_encoded(batch, key, object, (*gc_watermark, true), conflict, None),
             NewState::Changes(changes) => self.merge_changes(batch, key, changes, *gc_watermark, None),
         };
-        // A watermark passes a write only after all home nodes have it, so this write is a duplicate.
+        // The watermark moves past a write only after all home nodes have that write, so a write that is refused as
+        // `Behind` is a duplicate.
         merged.or_else(|refusal| if refusal == Refusal::Behind { Ok(()) } else { Err(refusal) })
     }
 

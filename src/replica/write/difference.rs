@@ -2,8 +2,8 @@
 //!
 //! # Contract
 //! The result equals that of [`Replica::merge`] with the whole collection that the difference was computed from. A
-//! small difference is stored as one more delta. A [large](is_large_share) one is stored as a new record, which is built without
-//! holding the key's lock.
+//! small difference is stored as one more delta. A [large](is_large_share) one is stored as a new record, which is
+//! built without holding the key's lock.
 
 use super::keyed;
 use crate::domain::causality::{Context, Hlc, NodeTag};

@@ -1,10 +1,11 @@
-//! A private copy of one key, on which the first home runs plain commands before it knows that its own copy is current.
+//! A draft is a private copy of one key. The first home node runs plain commands on it before it knows whether its own
+//! copy is current.
 //!
 //! # Contract
 //! - Nothing changes before [`Draft::store`], so a draft that no node has stored can simply be dropped.
 //! - Until the draft is stored or dropped, the caller keeps this node from writing the key. Copies from other nodes may
 //!   still arrive, and the draft is then merged with them.
-//! - A method that returns `None` has met something that only the general path handles, such as a large value or a
+//! - A method returns `None` when it finds something that only the general path handles, such as a large value or a
 //!   damaged record. The draft must then be dropped.
 
 use super::edit::Change;
@@ -28,14 +29,14 @@ use crate::storage::key_value::KeyValue;
 use bytes::Bytes;
 use std::sync::atomic::Ordering;
 
-/// The size from which a record or a command gets no draft, because its memory has to be budgeted.
+/// A record or command of this size or larger gets no draft, because its memory must be reserved from the budget.
 pub const DRAFT_BYTES_MAX: usize = BUDGETED_BYTES_MIN;
 
 /// The maximum size of a paged collection's changes, and of the members that a read may decode.
 const PAGED_BYTES_MAX: usize = 4 * DRAFT_BYTES_MAX;
 
-/// The most arguments that the commands of one edit to a paged draft may have together. The draft copies every page that
-/// it changes, which for a longer edit takes more time than the round trip that it saves.
+/// The maximum total number of arguments in the commands of one edit to a paged draft. The draft copies every page that
+/// it changes. For a larger edit, the copying takes longer than the round trip that the draft saves.
 const PAGED_ARGUMENTS_MAX: usize = 128;
 
 /// The draft of one key.
@@ -222,7 +223,8 @@ impl Draft {
                     }
                     None => true,
                 };
-                // The commands have read the store at different moments, between which a copy may have arrived.
+                // The commands read the store at different times, so check that no copy from another node has arrived
+                // in between.
                 (is_small && replica.summary_indexed(key, now_ms)?.digest == *base)
                     .then_some(Offer { base: *base, state })
             }
@@ -323,7 +325,7 @@ impl Replica {
         }
     }
 
-    /// Stops writing a key under its current actor, because another node may hold a draft that this node lacks.
+    /// Makes the next write of a key use a new actor, because another node may hold a draft that this node lacks.
     pub fn retire_actor(&self, batch: &mut Batch, key: &StorageKey, now_ms: u64) {
         let retire = |_: &Replica, record: &Record| {
             Ok(record.actor_epoch.map(|_| Record { actor_epoch: None, ..record.clone() }))

@@ -83,8 +83,8 @@ struct RecordEdit<'a> {
     object: Object<Held>,
     actor: Actor,
     now_ms: u64,
-    /// A new collection supersedes the expiries up to this timestamp. This node may have garbage-collected the key's
-    /// previous contents, while another replica still has them and their expiry.
+    /// A newly created collection supersedes the expiries up to this timestamp. This node may have garbage-collected
+    /// the key's previous contents, while another replica still has them and their expiry.
     collected_up_to: Hlc,
     doubtful: &'a dyn Fn(&Sibling<Held>) -> bool,
     /// The first timestamp that the edit has used.
@@ -99,7 +99,8 @@ impl Replica {
         let _ = self.evaluator.set(evaluator);
     }
 
-    /// Recomputes the access pattern of a forwarded request, because its sender may know less about the command.
+    /// Recomputes the access pattern of a forwarded request, because the sender may have less information about the
+    /// command than this node.
     pub fn find_access_pattern(&self, request: &mut Request) {
         if let (Query::Command, Some(evaluator)) = (request.query, self.evaluator.get()) {
             request.needs = (evaluator.needs)(&request.arguments);
@@ -139,8 +140,8 @@ impl Replica {
         (conflict, at_home): (Conflict, bool),
         now_ms: u64,
     ) -> Written {
-        // A complete home node gains nothing by merging its record with itself. Any other node must know which siblings
-        // the home nodes have returned.
+        // A complete home node can skip merging its record with itself. A fallback or incomplete node must still decode
+        // the record, to learn which siblings the home nodes have returned.
         let adds_nothing = |read: &Bytes| Some(read) == old.as_ref() && at_home && !self.is_incomplete(key);
         if let Some(read) = change.reading.record.take().filter(|read| !adds_nothing(read)) {
             let Ok(object) = Record::decode_whole(&read) else { return (Err(Failure::Damaged.into()), None) };
@@ -201,7 +202,8 @@ impl Replica {
             object,
             actor,
             now_ms,
-            // A fallback or incomplete node may lack a live collection, whose expiry must stay.
+            // A fallback or incomplete node may be missing a collection that is live elsewhere, so it must not
+            // supersede that collection's expiry.
             collected_up_to: if doubts.is_none() { self.gc_watermark() } else { Hlc(0) },
             doubtful: &doubtful,
             first: None,

@@ -43,7 +43,7 @@ use smallvec::SmallVec;
 /// The maximum number of names in an edit, because each one takes a linear search through the members.
 const NAMES_MAX: usize = 16;
 
-/// The changes that commands have made, each name once.
+/// The changes made by the commands so far, with at most one entry per member name.
 #[derive(Default)]
 struct Pending {
     /// The members that were put, and their deadlines.
@@ -105,7 +105,8 @@ impl PackedChange {
 }
 
 impl Replica {
-    /// The record that [`Replica::read_as_home`] would decode, if there is one, and what `look` finds in it.
+    /// Returns the record that [`Replica::read_as_home`] would decode, if there is one, and the result of calling
+    /// `look` on it.
     pub fn read_packed<T: Default>(
         &self,
         key: &StorageKey,
@@ -158,7 +159,8 @@ impl Replica {
         Some((Ok(Stored::whole(&new, context)), Some(new)))
     }
 
-    /// The fast path of [`Replica::edit`] for conditional puts, if no other copy was read. The caller holds the key's lock.
+    /// The fast path of [`Replica::edit`] for conditional puts, if no other copy was read. The caller holds the key's
+    /// lock.
     pub(super) fn update_packed(
         &self,
         key: &StorageKey,
@@ -225,7 +227,8 @@ impl Replica {
         {
             return None;
         }
-        // A packed object has a single expiry register, so this mutation needs the general path.
+        // A packed object has a single expiry register, so the injected fault `NewMemberHasOwnExpiry` needs the general
+        // path.
         let (kept, held) = self.current(key, old, now_ms).filter(|_| !is_broken(Mutation::NewMemberHasOwnExpiry))?;
         let (kind, mut pending, mut context) = (held.kind()?, Pending::default(), held.context());
         let mut replies = Vec::with_capacity(requests.len());

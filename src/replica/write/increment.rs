@@ -30,7 +30,7 @@ use smallvec::SmallVec;
 pub struct Reading {
     /// The merge of the replicas' copies.
     pub object: Object,
-    /// For an edit, this node's verified record replaces `object` if all the replicas have the same copy.
+    /// This node's verified record. An edit uses it instead of `object` if all replicas have the same copy.
     pub record: Option<Bytes>,
     /// This node's GC watermark from before the read; zero if the result includes a fallback node's copy.
     pub gc_watermark: Hlc,
@@ -124,7 +124,8 @@ impl Replica {
             || (reading.gc_watermark < gc_watermark && reading.object.has_forgotten(gc_watermark, held))
     }
 
-    /// The siblings that must not be incremented. A complete home node has none, and returns `None`.
+    /// Returns the siblings that must not be incremented, or `None` on a complete home node, which has no such
+    /// siblings.
     pub(super) fn doubts(&self, key: &StorageKey, reading: &Reading, at_home: bool) -> Option<Doubts> {
         if at_home && !self.is_incomplete(key) {
             return None;

@@ -1,9 +1,9 @@
 //! Merges another replica's copy into this node's copy.
 //!
 //! # Contract
-//! - If either copy is a collection that is large enough to be [slow](inline_collection_bytes_max) to merge, its members are processed
-//!   without holding the key's lock, which other keys share. The merge still occupies the caller's thread, and may wait
-//!   for another slow merge.
+//! - If either copy is a collection that is large enough to be [slow](inline_collection_bytes_max) to merge, its
+//!   members are processed without holding the key's lock, which other keys share. The merge still occupies the
+//!   caller's thread, and may wait for another slow merge.
 //! - If this node already holds the collection, a slow merge applies the copy as a
 //!   [difference](crate::domain::object::indexed::difference). Otherwise it builds the new record first, and stores it
 //!   only if the old record has not changed.
@@ -35,7 +35,8 @@ use crate::storage::commit::batch::Batch;
 use crate::storage::key_value::KeyValue;
 use bytes::Bytes;
 
-/// The age from which a copy is [late](crate::replica::OnLateCopy). A younger one has merely overtaken its own write.
+/// A copy of at least this age counts as [late](crate::replica::OnLateCopy). A younger copy has merely arrived ahead of
+/// the normal replication of the same write.
 const LATE_MS: u64 = 1000;
 
 /// A copy that comes from another node.
@@ -56,7 +57,7 @@ pub(super) struct Terms {
     pub(super) home: Option<NodeTag>,
 }
 
-/// A record that a copy changes.
+/// The state of a record before and after a merge that changed it.
 struct Merged {
     before: Object<Held>,
     after: Record,
@@ -64,8 +65,8 @@ struct Merged {
 
 impl Replica {
     /// Merges another replica's copy. The copy replaces a damaged record, whose slot is then rebuilt. `gc_watermark` is
-    /// the source's watermark when it read the copy. If this home node's own is higher, the copy may contain data that
-    /// was garbage-collected here. The merge then fails with [`Refusal::Old`] and changes nothing.
+    /// the source's watermark when it read the copy. If this home node's own watermark is higher, the copy may contain
+    /// data that was garbage-collected here. The merge then fails with [`Refusal::Old`] and changes nothing.
     pub fn merge(
         &self,
         batch: &mut Batch,
@@ -79,8 +80,9 @@ impl Replica {
     }
 
     /// Like [`Replica::merge`], for a copy that a coordinator has just written. A new write must be above every
-    /// watermark. Otherwise a node could mistake it for collected data, or collect its successor before all replicas
-    /// have that. Home and fallback nodes refuse such a write with [`Refusal::Behind`], and change nothing.
+    /// watermark. Otherwise a node could mistake it for garbage-collected data, or could garbage-collect a later write
+    /// that supersedes it before all replicas have that later write. Home and fallback nodes refuse a write that is too
+    /// old with [`Refusal::Behind`], and change nothing.
     pub fn merge_put(
         &self,
         batch: &mut Batch,
@@ -124,8 +126,9 @@ impl Replica {
         self.merge_locked(batch, key, (Incoming::Metadata(head), bytes), terms)
     }
 
-    /// Accepts a copy without reading its members, if `includes_it` holds for the summary of the local copy. The batch
-    /// then waits for the local copy's commit, and adds a hint for `home`.
+    /// Accepts a copy without reading its members if the local copy already includes it. `includes_it` decides that
+    /// from the local copy's summary. In that case, the batch waits for the local copy's commit and adds a hint for
+    /// `home`.
     pub fn merge_included(
         &self,
         batch: &mut Batch,
@@ -167,7 +170,7 @@ impl Replica {
         self.merge_decoded(batch, key, Object::decode(object).map_err(|_| Refusal::Malformed)?, terms)
     }
 
-    /// Prepares for a copy, or refuses it.
+    /// Runs the checks and bookkeeping that precede every merge. Fails if the copy must be refused.
     pub(super) fn begin_merge<V: Value>(
         &self,
         batch: &mut Batch,
@@ -202,7 +205,8 @@ impl Replica {
         };
         self.begin_merge(batch, key, copy.sample(), terms)?;
         if self.paged_bytes(key) > inline_collection_bytes_max() {
-            // A copy that shares no history with this one is likely to replace it, which a difference does slowly.
+            // A copy that shares no history with the local one probably replaces it, and that is slow to do as a
+            // difference.
             let is_related = |own: &Outline| copy.sample().siblings.iter().any(|one| own.context.covers(&one.dot));
             let difference = |own: &Outline| is_related(own).then(|| copy.difference(key, own))?;
             return Ok(self.merge_as_difference(batch, key, (copy.sample(), difference), terms).is_some());
@@ -214,7 +218,7 @@ impl Replica {
             .store
             .get_without_deltas(key.as_bytes())
             .map_err(|error| refusal("could not read a record", &error))?;
-        // A key that was deleted before any of these members was written cannot affect them.
+        // If the key was deleted before any of the incoming members were written, the deletion cannot affect them.
         let is_superseded = |Record { object, .. }: Record| {
             !object.has_value()
                 && object.context.highest() < copy.header().lowest()
@@ -223,7 +227,8 @@ impl Replica {
         if old.as_ref().is_some_and(|old| is_large_collection(old) || !Record::decode(old).is_ok_and(is_superseded)) {
             return Ok(false);
         }
-        // The sample is refused whenever the whole copy would be, and the same tombstones are dropped from both.
+        // Merging the sample is enough: it is refused whenever the whole copy would be, and a merge drops the same
+        // tombstones from both.
         let Ok(Some(Merged { before, after })) =
             self.merged(key, old.as_ref(), Incoming::Whole(copy.sample().clone()), terms)
         else {
@@ -357,7 +362,7 @@ impl Replica {
     }
 
     /// Changes a record, and adds a hint of `bytes` if the copy is kept for a `home` node. `flushed` is the version of
-    /// the flushes from before the merge.
+    /// the flush vectors from before the merge.
     fn store_merged(
         &self,
         batch: &mut Batch,

@@ -100,8 +100,8 @@ impl Replica {
         let replaced = self.overwrite(batch, key, now_ms, |indexed| {
             let is_touched =
                 edit.seen.as_ref().is_some_and(|seen| seen.is_touched_by(&indexed.watch_version(key, now_ms)));
-            // The new value must supersede every expired register, including those of the members that are not loaded
-            // here.
+            // The new value must supersede every expiry register whose time has passed, including those of the members
+            // that are not loaded here.
             if is_touched || indexed.may_have_passed_register(now_ms) {
                 return None;
             }
@@ -145,7 +145,7 @@ impl Replica {
                 return None;
             }
             let own = indexed.unseen_by(&copy.context)?;
-            // Otherwise the members that are not loaded would affect the expiry of the others.
+            // Merge here only if the resulting expiry does not depend on the members that are not loaded.
             let has_own_expiry = own.lifetime == indexed.summary(key).newest;
             let is_decided = match own.has_members() {
                 true => has_own_expiry && copy.lifetime <= own.lifetime,
@@ -178,7 +178,8 @@ impl Replica {
         Ok(removed?.is_some())
     }
 
-    /// Replaces a large collection that has expired or was flushed with what `remains` of it, and returns that.
+    /// Replaces a large collection that has expired or was flushed with the object that `remains` computes, and returns
+    /// that object.
     pub(in crate::replica) fn clear_indexed(
         &self,
         batch: &mut Batch,
@@ -193,7 +194,8 @@ impl Replica {
         })
     }
 
-    /// A new dot above all that a collection and its writer have seen, and the epoch of its actor.
+    /// Returns a new dot, above every timestamp in the collection and in the writer's context `seen`, and the dot's
+    /// actor epoch.
     fn dot_above(&self, indexed: &Indexed, seen: &Context, now_ms: u64) -> Option<(Dot, Hlc)> {
         let (hlc, actor_epoch) =
             self.name(indexed.actor_epoch(), now_ms, indexed.highest().max(seen.highest())).ok()?;

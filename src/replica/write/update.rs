@@ -97,10 +97,12 @@ impl Replica {
         if !self.has_index(key) {
             return None;
         }
-        // The commands depend only on the expiry, so other threads may change members until the edit takes the key's lock.
+        // The commands depend only on the expiry, so other threads may change members until the edit takes the key's
+        // lock.
         let _only_update = self.paged_updates[key.token().0 as usize % self.paged_updates.len()].lock();
         let expiry = self.probe_indexed(key)?.expiry(now_ms);
-        // With an older reading of the clock, a repeated `EXPIRE` could shorten the expiry, which rewrites every member.
+        // Read the clock again. With an earlier time, a repeated `EXPIRE` could shorten the expiry, which rewrites
+        // every member.
         let Evaluated { replies, update } = match self.evaluate_on_paged(expiry, requests, self.clock.now_ms()) {
             Ok(evaluated) => evaluated,
             Err(failure) => return Some(Err(failure.into())),

@@ -64,7 +64,7 @@ fn excess_hints_are_dropped_and_a_rescan_restores_them() {
     let (mut after, mut pages) = (None, 0);
     loop {
         let sought = replica.rescan(after.as_ref(), wall_ms(), |_| HintFor::By(A)).unwrap();
-        assert!(replica.hinted_bytes(A) <= bytes / 2, "nothing would be trimmed");
+        assert!(replica.hinted_bytes(A) <= bytes / 2, "the rescan keeps the hints within the size limit");
         deliver_all_hints(&replica, A, |_| false);
         replica.recount_hints(A, wall_ms()).unwrap();
         (after, pages) = (sought.last, pages + 1);
@@ -120,7 +120,7 @@ fn an_orphan_mark_survives_a_restart_and_the_rescan_skips_hinted_copies() {
     let second = replica_over(engine, Hlc(0));
     second.find_hints(wall_ms()).unwrap();
     assert_eq!((second.homes_with_orphans(), second.hinted_homes()), (vec![A], vec![A, B]));
-    assert!(second.hinted_bytes(B) > 0, "counted at start");
+    assert!(second.hinted_bytes(B) > 0, "hints are counted at startup");
     let mut after = None;
     second.accept_hints(A).unwrap();
     loop {

@@ -29,8 +29,8 @@ impl Share {
         Share { weight, digest, is_tombstone: false }
     }
 
-    /// The contribution of an object with this digest. `part` must be enough to tell whether it is live, and until
-    /// when.
+    /// The contribution of an object with this digest. `part` must contain enough of the object to show whether it is
+    /// live and when it expires.
     pub fn with<V: Value>(part: &Object<V>, digest: Digest) -> Share {
         Share { weight: KeyState::of(part), digest, is_tombstone: is_tombstone(part) }
     }

@@ -18,7 +18,8 @@ const NOTED_MAX: usize = 1 << 18;
 pub struct ExpiredKeys {
     /// The earliest expiry time to record, in Unix milliseconds, or `u64::MAX` if recording is off.
     from_ms: AtomicU64,
-    /// A further bound for the expiries of keys, which is `u64::MAX` while only those of hash fields are wanted.
+    /// The earliest expiry time to record for whole keys, in addition to `from_ms`. It is `u64::MAX` while only the
+    /// expiries of hash fields are recorded.
     keys_from_ms: AtomicU64,
     pub(super) noted: Mutex<Vec<Expiry>>,
 }
@@ -52,7 +53,8 @@ impl ExpiredKeys {
         self.from_ms.store(from_ms.unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 
-    /// Includes the expiries of keys from `from_ms` on, unless they already are. With `None`, only fields are recorded.
+    /// Starts recording the expiries of whole keys from `from_ms` on, unless they are already being recorded. With
+    /// `None`, only fields are recorded.
     pub fn watch_keys(&self, from_ms: Option<u64>) {
         if from_ms.is_none() || !self.is_watched() || !self.watches_keys() {
             self.keys_from_ms.store(from_ms.unwrap_or(u64::MAX), Ordering::Relaxed);

@@ -20,7 +20,8 @@ pub struct Trees {
     all_dirty: AtomicBool,
 }
 
-/// A leaf that must be recomputed, with the change counter of its group of leaves at the time when it was taken.
+/// A leaf that must be recomputed. `changes` is the change counter of the leaf's group at the time when
+/// [`Trees::take_dirty`] returned the leaf.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DirtyLeaf {
     pub(super) database: u8,

@@ -19,7 +19,7 @@ use proptest::sample::select;
 use std::cell::Cell;
 use std::sync::Arc;
 
-/// Histories end before this, in Unix milliseconds.
+/// All generated histories end before this time, in Unix milliseconds.
 const PAST_MS: u64 = 100;
 const FUTURE_MS: u64 = 1 << 44;
 
@@ -58,8 +58,8 @@ fn states() -> impl Strategy<Value = Vec<Object>> {
     })
 }
 
-/// Evaluates `set key name value …`, `add`, which keeps existing fields, `setex`, which also sets deadlines, and `expire`,
-/// which only sets deadlines. All return the previous values and deadlines.
+/// Evaluates the test commands. `set key name value …` writes fields, `add` keeps existing fields, `setex` also sets
+/// deadlines, and `expire` only sets deadlines. All return the previous values and deadlines.
 fn evaluate(request: &Request, selection: &Selection, _: u64) -> Evaluation {
     let hash = match &selection.held {
         Held::Collection(hash) if hash.kind == Kind::Hash => hash,
@@ -114,7 +114,7 @@ fn sums(replica: &Replica) -> impl PartialEq + std::fmt::Debug {
     (replica.keyspace(0), replica.trees.sums(0, &[Run { bits: 0, index: 0 }]), garbage, replica.seen_saver()(0))
 }
 
-/// Runs `compare` on random histories. It must return how often the fast path was taken.
+/// Runs `compare` on random histories. `compare` must return how often the fast path was taken.
 fn on_histories(compare: impl Fn(&mut Twins, &[Object]) -> usize) {
     let (taken, moment) = (Cell::new(0), || prop_oneof![2 => Just(0), 1 => 1..10u64].prop_map(Hlc::from_ms));
     proptest!(ProptestConfig::with_cases(200), |(states in states(), settled in moment(), flushed in moment())| {
@@ -128,7 +128,7 @@ fn on_histories(compare: impl Fn(&mut Twins, &[Object]) -> usize) {
         taken.set(taken.get() + compare(&mut twins, &states));
         prop_assert_eq!(sums(&twins.fast), sums(&twins.general));
     });
-    assert!(taken.get() > 200, "it was taken only {} times", taken.get());
+    assert!(taken.get() > 200, "the fast path was taken only {} times", taken.get());
 }
 
 fn encoded(object: &Object) -> Vec<u8> {
@@ -153,7 +153,7 @@ fn the_packed_digest_equals_the_decoded_digest() {
 }
 
 #[test]
-fn a_put_writes_the_same_bytes() {
+fn a_fast_path_put_writes_the_same_bytes_as_the_general_path() {
     on_histories(|twins, states| {
         let compare = |(state, expiry)| {
             let (key, put, now_ms) = (twins.holding(state), Put { expiry, ..value("v", Basis::Local) }, wall_ms());
@@ -168,7 +168,7 @@ fn a_put_writes_the_same_bytes() {
 }
 
 #[test]
-fn an_edit_writes_the_same_bytes() {
+fn a_fast_path_edit_writes_the_same_bytes_as_the_general_path() {
     let batches = [
         &["set k a 2"][..],
         &["add k b 3"],

@@ -151,8 +151,8 @@ fn another_home_node_applies_deltas_in_order_and_reaches_the_same_state() {
     };
     let known = |replica: &Replica| replica.summary_indexed(&key(), wall_ms()).unwrap();
     let (_, changes, is_indexed) = change(&writer, "push first");
-    assert!(is_indexed && changes.as_ref().unwrap().len() < 500, "not the whole list");
-    assert_eq!(take(&changes.unwrap()), Err(Refusal::Lacks), "it has nothing yet");
+    assert!(is_indexed && changes.as_ref().unwrap().len() < 500, "the delta is much smaller than the whole list");
+    assert_eq!(take(&changes.unwrap()), Err(Refusal::Lacks), "the reader has no copy yet");
     let mut batch = Batch::new();
     let whole = writer.read(&key()).unwrap();
     reader.merge(&mut batch, &key(), whole, Hlc(1), Conflict::Siblings, None).unwrap();

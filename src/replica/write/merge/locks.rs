@@ -12,7 +12,7 @@ const LANES: usize = 32;
 pub(in crate::replica) struct SlowMerges([Mutex<()>; LANES]);
 
 impl SlowMerges {
-    /// Locks the key's lane. Take this lock before any other.
+    /// Acquires the striped lock for this key. Take this lock before any other.
     pub(super) fn turn(&self, key: &StorageKey) -> MutexGuard<'_, ()> {
         self.0[key.token().0 as usize % LANES].lock()
     }

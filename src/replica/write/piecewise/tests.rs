@@ -10,7 +10,7 @@ use crate::storage::engine::Keyspace;
 use proptest::prelude::*;
 use std::ops::ControlFlow;
 
-/// With names of 20 KB, these make five pieces and two runs of scores.
+/// With names of 20 KB, this many members produce five pieces and two sorted runs of scores.
 const MEMBERS: usize = 250;
 const ARRIVAL: Arrival =
     Arrival { gc_watermark: Hlc(1), drops_forgotten: false, conflict: Conflict::Siblings, home: None };
@@ -39,7 +39,7 @@ fn index(object: &Object) -> Indexed {
     Indexed::of_object(&object.clone().into_held(), None).unwrap()
 }
 
-/// Feeds all pieces of a copy through their encoding.
+/// Starts a merge and feeds it every piece of a copy. Each piece is encoded and decoded on the way.
 fn staged(replica: &Arc<Replica>, copy: &Object, arrival: Arrival) -> Result<PiecewiseMerge, NotMerged> {
     let source = index(copy);
     let (mut merge, mut next) = (PiecewiseMerge::begin(replica, &key(), source.head(&key()), arrival)?, Some(0));
@@ -89,7 +89,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(16))]
 
     #[test]
-    fn the_result_equals_a_whole_merge(
+    fn merging_in_pieces_matches_merging_the_whole_object(
         (ours, theirs, meanwhile) in (changes(), changes(), changes()),
         (way, expires) in (0..4, any::<bool>()),
     ) {
@@ -133,7 +133,7 @@ fn only_the_pages_of_a_finished_merge_stay_on_disk() {
 }
 
 #[test]
-fn a_first_copy_does_not_replace_a_write_that_came_meanwhile() {
+fn a_first_copy_does_not_replace_a_concurrent_write() {
     let (replica, written) = (replica(), edited(Object::default(), 2, vec![put(MEMBERS, 0)]));
     let merge = staged(&replica, &sorted_set(), ARRIVAL).unwrap();
     merge_whole(&replica, &written);
