@@ -3,9 +3,9 @@
 //!
 //! # Contract
 //! - [`FirstHomes::assign`] waits for at most half of the batch's remaining time.
-//! - A batch holds a [`TakeoverGuard`] from storing its writes here until they have their outcomes. It holds none while it reads,
-//!   waits for a lock or waits for a forwarded operation, because another node may be waiting to take over. It
-//!   [resumes](FirstHomes::resume) before it writes.
+//! - A batch holds a [`TakeoverGuard`] from the time it stores its writes on this node until they have their outcomes.
+//!   It holds none while it reads, waits for a lock or waits for a forwarded operation, because another node may be
+//!   waiting to take over. It [resumes](FirstHomes::resume) before it writes.
 
 mod executor;
 
@@ -34,8 +34,8 @@ use tokio::time::{Instant, sleep_until, timeout};
 /// How long the link keeps a probe. A peer counts as silent much earlier, unless `first-home-timeout-ms` is very high.
 const PROBE_TIME_MAX: Duration = Duration::from_secs(60);
 
-/// How long a restarted node waits before it acts as a first home, in addition to a few round trips. Until the other nodes
-/// have reconnected, their transactions do not lock keys here.
+/// How long a restarted node waits before it acts as a first home, in addition to a few round trips. Until the other
+/// nodes have reconnected, their transactions do not lock keys here.
 const RETURN_DELAY: Duration = Duration::from_millis(300);
 
 /// This node's part in choosing first homes.
@@ -62,7 +62,8 @@ struct State {
 /// The first homes of the keys of a batch.
 #[derive(Default)]
 pub struct Assignment {
-    /// The first home of each key that the batch writes. All operations on that key run there, which keeps them in order.
+    /// The first home of each key that the batch writes. All operations on that key run there, which keeps them in
+    /// order.
     keys: foldhash::HashMap<(Token, u8), NodeTag>,
     /// Present if some of the writes run here.
     pub turn: Option<TakeoverGuard>,
@@ -83,7 +84,7 @@ impl Drop for TakeoverGuard {
 }
 
 impl Assignment {
-    /// The first home of a key, if the batch needs one and one responds.
+    /// The first home of a key. Returns `None` if the batch needs none for this key, or if no home node responds.
     pub fn of(&self, key: &StorageKey, view: &View) -> Option<u16> {
         Some(view.index_of_tag(*self.keys.get(&(key.token(), key.database()))?)? as u16)
     }
@@ -213,12 +214,13 @@ impl FirstHomes {
         })
     }
 
-    /// Whether a node is unreachable or silent. This probes the node, so ask repeatedly.
+    /// Whether a node is unreachable or silent. Each call may start a probe, whose result only a later call sees.
     pub(super) fn is_skipped(self: &Arc<Self>, view: &View, node: u16) -> bool {
         self.with_leases(|leases, now| leases.is_skipped(&home(view, node, &[]), now))
     }
 
-    /// Sets whether this node abstains from transactions. They then do not read its copies, so it must not be a first home.
+    /// Sets whether this node abstains from transactions. Transactions do not read the copies of an abstaining node, so
+    /// it must not be a first home.
     pub(super) fn set_abstains(&self, abstains: bool) {
         self.state.lock().abstains = abstains;
     }
@@ -285,7 +287,8 @@ impl FirstHomes {
         result
     }
 
-    /// Updates this node's status. The view is loaded under the lock, so that the status never returns to an older ring.
+    /// Updates this node's status. The view is loaded under the lock, so that the status never returns to an older
+    /// ring.
     fn observe(&self, state: &mut State) -> Arc<View> {
         let view = self.membership.view();
         if !Arc::ptr_eq(&state.configuration, &view.configuration) {
@@ -330,7 +333,8 @@ impl FirstHomes {
                 self.set_round_trip(to, link.round_trip());
                 return ProbeReply::read(&response);
             }
-            // A much longer tick means that this node was not running, which says nothing about the peer.
+            // A tick that takes much longer than planned means that this node was not running, which says nothing about
+            // the peer.
             if self.state.lock().leases.waited(to, since.elapsed().min(2 * TICK)) {
                 self.changed.notify_waiters();
             }

@@ -9,10 +9,11 @@
 //! - Two nodes never run writes of one key at the same time, as long as they answer each other's probes in time.
 //! - A node that is unreachable, or silent for the timeout, is skipped. Writes then continue without mutual exclusion,
 //!   and merge like any concurrent writes.
-//! - Leases are requested on demand and renewed for a minute after their last use. An idle cluster then sends no probes.
+//! - Leases are requested on demand and renewed for a minute after their last use. An idle cluster then sends no
+//!   probes.
 //! - The probes also find slow nodes (`slow_peers`), which then report themselves as unavailable (`step_back`).
-//! - Each node measures only durations on its own clock. The timeout grows with a link's round trip, and a probe carries
-//!   the duration of its lease, so a node never skips a peer that still relies on one.
+//! - Each node measures only durations on its own clock. The timeout grows with a link's round trip, and a probe
+//!   carries the duration of its lease, so a node never skips a peer that still relies on one.
 
 mod executor;
 mod slow_peers;
@@ -38,7 +39,7 @@ const RENEW_FOR: Duration = Duration::from_secs(60);
 /// Detecting slow nodes needs frequent probes, even if the leases are long.
 const RENEWAL_INTERVAL_MAX: Duration = Duration::from_millis(50);
 
-/// How long after a request the probes say that the leases are in use, which makes their receivers send probes too.
+/// For this long after a request, probes report that the leases are in use. That makes their receivers send probes too.
 const IN_USE_FOR: Duration = Duration::from_secs(1);
 
 /// A node that renews any lease also probes this many peers, so that it has response times to compare.
@@ -103,7 +104,7 @@ struct Peer {
     renew_until: Duration,
     feedback: Feedback,
     /// When the outstanding probe was sent, this node's serial at that time, and the duration of the requested lease.
-    /// There is at most one.
+    /// At most one probe is outstanding for each peer.
     probe: Option<(Duration, u64, Duration)>,
     round_trip: Duration,
     /// The duration of the last lease that the peer asked for.
@@ -275,9 +276,9 @@ impl Leases {
         self.slow_peers.contains(tag) && self.peers.get(&tag).is_some_and(|peer| peer.is_probed(now))
     }
 
-    /// Renews the leases that were used recently, and reconsiders this node's role. `peers` are all other nodes, starting
-    /// with those that follow this one. `lag` is how late this call is. Returns the time until the next call, or `None` if
-    /// there is nothing to do before another probe ends.
+    /// Renews the leases that were used recently, and reconsiders this node's role. `peers` are all other nodes,
+    /// starting with those that follow this one. `lag` is how late this call is. Returns the time until the next call,
+    /// or `None` if there is nothing to do before another probe ends.
     pub fn renew(&mut self, peers: &[Home], lag: Duration, now: Duration) -> Option<Duration> {
         let role = self.step_back.role();
         if now >= self.renew_until && !role.is_changing {
@@ -448,7 +449,7 @@ impl Leases {
         if !home.is_reachable {
             return if home.is_connecting && now < peer.connects_by { Standing::Unknown } else { Standing::Skipped };
         }
-        // A node that has announced its stop has a newer status, unless it is already unavailable.
+        // If a node has announced that it is stopping, a status that still shows it as available is out of date.
         let status = peer.status.filter(|status| !(status.is_available && home.is_leaving));
         let standing = match status.zip(peer.lease.filter(|lease| now < lease.until)) {
             _ if peer.is_silent || peer.is_overruled => Standing::Skipped,

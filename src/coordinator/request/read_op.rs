@@ -1,9 +1,10 @@
 //! A read operation: its quorum machine, the handling of its responses, and read repair.
 //!
 //! # Contract
-//! - A reply is based only on a state that a quorum has, so no later read returns an older one. If the copies differ, the
-//!   batch waits for the repair, like the write-back phase of the ABD register. If this node's copy has changed during
-//!   the read, a second read [confirms](Purpose::Confirm) it. A probe does not transfer a large value for this purpose.
+//! - A reply is based only on a state that a quorum has, so no later read returns an older one. If the copies differ,
+//!   the batch waits for the repair, like the write-back phase of the ABD register. If this node's copy has changed
+//!   during the read, a second read [confirms](Purpose::Confirm) it. A probe does not transfer a large value for this
+//!   purpose.
 //! - Fallback nodes alone never make a key look absent to a Redis command, unless the database is best-effort.
 
 use super::catch_up::CaughtUp;
@@ -88,7 +89,7 @@ impl Purpose {
 pub trait ReadValue: Value + Sized {
     /// Whether the read can use [`ReadOp::known`] or [`ReadOp::record`] instead of a decoded copy.
     const MAY_COMPARE: bool;
-    /// The digest to send, given that of this node's copy.
+    /// The digest to send to the replicas, given the digest of this node's copy.
     fn known(own: Digest) -> Digest;
 
     /// The part of a copy that the read needs.
@@ -256,7 +257,8 @@ impl<V: ReadValue> ReadOp<V> {
         self.decode_own(key, ctx);
         let shown = self.machine.merged().shown(ctx.coordinator.now_ms());
         let is_known = match self.purpose {
-            // One home node may have missed the key. A value that is computed from nothing would then hide the real one.
+            // One home node may have missed the key. A value that is computed from nothing would then hide the real
+            // one.
             Purpose::Write(_) => homes > 0 && shown.is_some(),
             Purpose::Read(OperationKind::GetString) => homes > 0 || shown.is_some_and(|shown| shown.kind().is_none()),
             _ => homes > 0,
@@ -272,7 +274,7 @@ impl<V: ReadValue> ReadOp<V> {
         asked
     }
 
-    /// Asks another replica in place of one that has not returned its copy. `refusal` is absent if it has not
+    /// Asks another replica in place of `node`, which has not returned its copy. `refusal` is `None` if `node` has not
     /// responded.
     pub fn failed(
         &mut self,
@@ -400,7 +402,7 @@ impl ReadOp {
                 outbound.continue_with(*operation, Next::Write { reading, agreed });
                 return None;
             }
-            // The changes went out on each link before this read did.
+            // No repair is needed, because the changes were sent on each link before this read.
             Purpose::Confirm(outcome) => return Some(*outcome),
             Purpose::Read(kind) => kind,
         };
@@ -459,7 +461,7 @@ impl ReadOp {
     }
 
     /// The watermark of the result. Home nodes were asked after the watermark was taken, so their copies are no older
-    /// than it. A fallback node's copy may be.
+    /// than it. A fallback node's copy may be older.
     fn gc_watermark_of(&self) -> Hlc {
         if self.machine.has_fallback_copies() { Hlc(0) } else { self.gc_watermark.max(Hlc(1)) }
     }
