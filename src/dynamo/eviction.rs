@@ -61,7 +61,7 @@ impl Usage {
 pub struct Rounds {
     /// The mean size of the keys that survived the last round. A sample can miss a few huge keys.
     bytes_per_key: u64,
-    /// The usage after the last round, if that found nothing to evict.
+    /// The disk usage after the last round if that round evicted nothing; otherwise 0.
     fruitless_bytes: u64,
 }
 
@@ -101,17 +101,19 @@ impl Rounds {
         Some(last.map_or((u64::MAX, u64::MAX), |(rank, _)| rank))
     }
 
-    /// Notes the end of a round, with the number and the size of the keys that it has kept.
+    /// Records the end of a round, with the number and total size of the keys that survived it.
     pub fn end(&mut self, has_evicted: bool, (keys, bytes): (u64, u64), disk_bytes: u64) {
         self.bytes_per_key = bytes.checked_div(keys).unwrap_or(0);
         self.fruitless_bytes = if has_evicted { 0 } else { disk_bytes };
     }
 }
 
-/// The most bytes per second that clients may write during a round that began at `start_bytes`; `None` stands for no limit.
+/// The maximum write rate for clients, in bytes per second, during a round that began at a disk usage of `start_bytes`.
+/// Returns `None` if there is no limit.
 pub fn write_rate(disk_bytes: u64, start_bytes: u64, limit: u64) -> Option<u64> {
     let [from, to] = SLOWDOWN_PERCENTS.map(|share| percent(limit, share));
-    // A store that is far too large, as after a change of the limit, only has to stop growing.
+    // If the store is far over the limit, for example because the limit was lowered, writers are throttled only as it
+    // grows further.
     let usual = percent(limit, START_PERCENT);
     let base = if start_bytes > 2 * limit { start_bytes } else { usual };
     let pressure = (disk_bytes.checked_sub(base + from)? as f64 / (to - from).max(1) as f64).min(1.0);

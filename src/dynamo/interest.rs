@@ -65,7 +65,7 @@ struct Held {
 #[derive(Default)]
 struct Source {
     session: u64,
-    /// The version up to which that node has the topics; 0 if it needs all of them.
+    /// The topic version that the other node has confirmed; 0 if it must be sent all topics.
     confirmed: u64,
     /// The version of the request in flight.
     requested: Option<u64>,
@@ -73,7 +73,7 @@ struct Source {
     is_lost: bool,
     has_unused_topics: bool,
     received: u64,
-    /// The number of reports that had been sent at the latest response.
+    /// The number of reports that the other node had sent, according to its latest response.
     sent: u64,
     /// The value of `sent` at the latest tick.
     expected: u64,
@@ -124,7 +124,8 @@ impl Subscriber {
         if self.topics.is_empty() {
             return Vec::new();
         }
-        // A node that appears later may have written already.
+        // A node that appears after the first requests may already have changed keys, so its subscription starts as
+        // lost.
         let is_lost = self.sources.is_some();
         let (sources, mut requests) = (self.sources.get_or_insert_default(), Vec::new());
         for node in nodes {
@@ -168,7 +169,8 @@ impl Subscriber {
         self.sources.as_mut()?.get_mut(&node).filter(|source| source.session == session)
     }
 
-    /// Makes the renewals due. Returns whether changes may have been missed.
+    /// Advances one tick, and schedules the renewal of every subscription. Returns whether changes may have been
+    /// missed.
     pub fn tick(&mut self, is_member: impl Fn(&NodeId) -> bool) -> bool {
         self.ticks += 1;
         let count = self.topics.len();
@@ -311,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unused_topic_lingers_and_then_ends_at_the_source() {
+    fn an_unused_topic_stays_subscribed_for_a_while_and_is_then_unsubscribed() {
         let (mut subscriber, mut source) = subscribed();
         let version = subscriber.hold(Topic::Expiry);
         assert!(subscriber.settled() < version);

@@ -127,7 +127,7 @@ impl LockTable {
         for earlier in earlier {
             let followers = self.followers.entry(earlier).or_default();
             if followers.len() == followers.capacity() {
-                // Requests that have given up must not pile up behind a lock that is held for long.
+                // Remove cancelled requests, so that they do not accumulate behind a lock that is held for a long time.
                 followers.retain(|follower| self.waiting.contains_key(follower));
             }
             followers.push(ticket);
@@ -174,8 +174,8 @@ impl LockTable {
         !self.waiting.contains_key(&request.ticket)
     }
 
-    /// Whether a transaction holds the key or waits for it. Plain commands queue only then, so that a queue of them
-    /// cannot sustain itself.
+    /// Whether a transaction holds the key or waits for it. Plain commands queue only in that case; if they also queued
+    /// behind each other, the queue might never empty.
     pub fn is_locked(&self, key: Token) -> bool {
         self.queues.get(&key).is_some_and(|queue| queue.transactions > 0)
             || self.wide.iter().any(|wide| wide.owner == Owner::Transaction && wide.keys.contains(&key))

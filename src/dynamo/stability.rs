@@ -232,8 +232,8 @@ impl StabilityTracker {
         }
     }
 
-    /// How far to advance the clock before reading it. `waits` is true if this node has garbage that only needs time to
-    /// pass.
+    /// How far to advance the clock before reading it. `waits` is true if this node has garbage that can be collected
+    /// once enough time has passed.
     pub fn clock_goal(&self, waits: bool) -> ClockGoal {
         if waits && !self.round {
             return ClockGoal::Present;
@@ -304,8 +304,9 @@ impl StabilityTracker {
         counted.then(|| self.gc_watermarks().max().unwrap_or_default())
     }
 
-    /// The timestamp that a new node's writes must exceed, once all other nodes know of it. It covers what they
-    /// consider stable, and what they may yet consider stable based on reports from before the join.
+    /// The timestamp that a new node's writes must exceed, or `None` until all other nodes know of the new node. It
+    /// covers what those nodes consider stable, and what they may yet consider stable based on reports from before the
+    /// join.
     pub fn stable_of_all(&self) -> Option<Hlc> {
         self.gc_watermark_of_all().map(|gc_watermark| self.watermarks().fold(gc_watermark, Hlc::max))
     }

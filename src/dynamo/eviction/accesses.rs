@@ -108,7 +108,8 @@ impl Accesses {
         if buckets.is_empty() {
             *buckets = vec![Bucket::default(); *capacity];
         } else if buckets.len() < *capacity {
-            // An entry lacks the hash bits that choose its new bucket, so it is copied to every possible one.
+            // An entry does not store the hash bits that select its bucket in the larger table, so the entry is copied
+            // to every bucket that it could belong to.
             *buckets = buckets.repeat(*capacity / buckets.len());
         }
         let index = bucket_index(hash, buckets);

@@ -130,11 +130,11 @@ pub enum Waiting {
     ToCopy(BTreeSet<NodeId>),
     /// These nodes no longer have a position, but still hold data.
     ToHandOver(BTreeSet<NodeId>),
-    /// A node cannot be declared dead until all others have learned of the previous death.
+    /// A node cannot be declared dead until all others know that the previous node was declared dead.
     ForTheLastDeath {
         /// The node to declare dead.
         dead: NodeId,
-        /// The nodes that have not learned of the previous death.
+        /// The nodes that do not know yet that the previous node was declared dead.
         behind: BTreeSet<NodeId>,
     },
     /// A node cannot be declared dead, because some keys would have too few home nodes left.
@@ -177,7 +177,7 @@ pub fn next(facts: Facts) -> Result<Configuration, Waiting> {
         Phase::Transfer => facts.switch(following),
         Phase::Switched => facts.finish(following),
     };
-    // A blocked death declaration matters most to the operator, so report it first.
+    // If a node cannot be declared dead yet, report that reason first, because it matters most to the operator.
     stepped.map_err(|waiting| refused.unwrap_or(waiting))
 }
 

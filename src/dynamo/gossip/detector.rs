@@ -182,8 +182,8 @@ impl Detector {
         self.note(result)
     }
 
-    /// Gossips this node's suspicions again after it has rejoined. Rejoining cancels their timers, and the suspects have
-    /// ignored this node while it was marked as down, so nothing else would end them.
+    /// Gossips this node's suspicions again after it has rejoined. Otherwise the suspicions would never end: rejoining
+    /// cancels their timers, and the suspected nodes ignored this node's messages while it was marked as down.
     fn repeat_suspicions(&mut self) -> Result<(), foca::Error> {
         let suspects = self.foca.iter_members().filter(|member| member.state() == State::Suspect);
         // Foca gossips an update only if it supersedes the known state.
@@ -295,7 +295,7 @@ fn config(settings: Settings) -> Config {
         remove_down_after: None,
         max_packet_size: some(PACKET_BYTES_MAX),
         notify_down_members: true,
-        // `tick` does this instead, because foca would stop while all other nodes are down.
+        // `tick` sends the announcements instead, because foca stops sending them while all other nodes are down.
         periodic_announce: None,
         periodic_announce_to_down_members: None,
         periodic_gossip: Some(gossip),

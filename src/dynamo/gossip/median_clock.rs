@@ -106,7 +106,11 @@ mod tests {
         assert_eq!(clocks(&[Some(HOUR)]).median(0), None, "two members");
         assert_eq!(clocks(&[]).median(0), None, "a single node has no median");
         let half = clocks(&[Some(HOUR), None]).median(0).unwrap();
-        assert_eq!((half.distance(0), half.distance(HOUR)), (0, 0), "two of three: both may be right");
+        assert_eq!(
+            (half.distance(0), half.distance(HOUR)),
+            (0, 0),
+            "if only two of three clocks are known, either may be right"
+        );
         assert_eq!(clocks(&[Some(HOUR), None, None]).median(0), None, "two of four are not a majority");
     }
 

@@ -186,7 +186,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn merging_is_a_join(a in any_registers(), b in any_registers(), c in any_registers()) {
+        fn merging_is_a_semilattice(a in any_registers(), b in any_registers(), c in any_registers()) {
             lattice::check(&a, &b, &c, Registers::merge);
         }
 

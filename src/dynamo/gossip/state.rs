@@ -686,7 +686,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn contradictions_are_refused() {
+    fn states_that_violate_an_invariant_are_refused() {
         let mut state = state_of(&[1]);
         state.partitions = 100;
         assert!(matches!(ClusterState::decode(&state.encode()), Err(StateError::Contradiction(_))));

@@ -161,7 +161,11 @@ mod tests {
         assert_eq!(scheduler.next(9999, BOUNDS, &[down(A, 1001)]), Some(HintTask::Trim(A)));
         scheduler.ended();
         let full = HomeHints { full: true, has_orphans: true, ..down(A, 1001) };
-        assert_eq!(scheduler.next(10_300, BOUNDS, &[full]), None, "it is known to be full");
+        assert_eq!(
+            scheduler.next(10_300, BOUNDS, &[full]),
+            None,
+            "hints that are already marked as full are not trimmed again"
+        );
         assert_eq!(scheduler.next(20_000, BOUNDS, &[full]), Some(HintTask::Trim(A)), "the age check is due");
         scheduler.ended();
         let back = HomeHints { reachable: true, ..down(A, 900) };

@@ -155,7 +155,7 @@ fn leaf_with_a_wrong_sum_is_recounted() {
     let changes = here.tree.changes(leaf);
     here.put(&key(3), 1);
     here.tree.change(key(3).token(), Digest(0), Digest(78));
-    assert!(!here.tree.correct(leaf, changes, Sum::default()), "it changed since");
+    assert!(!here.tree.correct(leaf, changes, Sum::default()), "the slot changed after its change count was read");
     assert!(here.tree.correct(leaf, here.tree.changes(leaf), there.tree.sum(Run { bits: LEAF_BITS, index: leaf })));
     let whole = Run { bits: 0, index: 0 };
     assert_eq!(here.tree.sum(whole), there.tree.sum(whole));

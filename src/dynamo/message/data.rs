@@ -61,7 +61,8 @@ pub fn looking(own: Digest) -> Digest {
     Digest(u128::from(LOOKING) << 64 | u128::from(own.0 as u64))
 }
 
-/// If `known` requests only metadata, returns whether the requester's copy matches the digest `own`.
+/// Returns whether the requester's copy matches the digest `own`, or `None` if `known` is not a request for only
+/// metadata.
 pub fn looks_for(known: Digest, own: Digest) -> Option<bool> {
     ((known.0 >> 64) as u64 == LOOKING).then_some(known.0 as u64 == own.0 as u64)
 }

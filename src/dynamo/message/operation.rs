@@ -35,9 +35,10 @@ pub struct Operation {
 /// How the client's node runs an [`Operation`].
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LocalOptions {
-    /// The operations of a batch that have the same number belong to one command, and must happen at one moment.
+    /// Groups the operations of one command. Within a batch, operations with the same number must run atomically.
     pub joint: Option<std::num::NonZeroU32>,
-    /// Whether fallback nodes alone may answer the read. That suits `DYN.*` commands, whose context says what they saw.
+    /// Whether fallback nodes alone may answer the read. This is safe for `DYN.*` commands, because their context
+    /// records which versions they have seen.
     pub allows_fallbacks: bool,
     /// Whether the operation is a `SET` whose read has reached fewer than R home nodes.
     pub is_unchecked: bool,
@@ -325,7 +326,7 @@ impl OperationKind {
         }
     }
 
-    /// Whether the operation is a write that takes effect only if the key is still as its command has read it.
+    /// Whether the operation is a write that takes effect only if the key has not changed since its command read it.
     pub fn is_conditional(&self) -> bool {
         match self {
             OperationKind::Put(put) => put.basis.may_race(),
@@ -608,7 +609,7 @@ pub enum Failure {
         /// The affected slots of the database, as text.
         slots: String,
     },
-    /// A transaction held a key for longer than a request waits; nothing was applied.
+    /// A transaction held a key for longer than a request may wait; nothing was applied.
     Busy,
     /// A transaction lost a lock or a draft before it was committed; nothing was applied.
     Aborted,

@@ -19,7 +19,8 @@ pub struct Status {
     pub serial: u64,
     /// The digest of the node's ring configuration.
     pub ring: u64,
-    /// False while the node rebuilds, refuses writes, is about to stop or has stepped back.
+    /// False while the node is rebuilding, refuses writes, is about to stop, or has given up its [`Role`] as first home
+    /// node.
     pub is_available: bool,
 }
 

@@ -13,7 +13,7 @@ use std::time::Duration;
 /// The random number that identifies a snapshot on all nodes.
 pub type SnapshotId = u64;
 
-/// The cluster state that gives a snapshot's records their meaning. All nodes must have captured the same one.
+/// The cluster state that is needed to interpret a snapshot's records. All nodes must have captured the same one.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Layout {
     /// A hash of the ring's configuration.
@@ -129,7 +129,7 @@ pub enum Obstacle {
 }
 
 impl Obstacle {
-    /// Whether another attempt within seconds is pointless.
+    /// Whether the obstacle is likely to persist, so that retrying within seconds is pointless.
     pub fn is_lasting(&self) -> bool {
         matches!(self, Obstacle::NoMajority | Obstacle::Outdated | Obstacle::DiskSpace)
     }

@@ -183,7 +183,7 @@ pub enum Response {
     Refused,
     /// The node has lost data, and takes no part in transactions until the earlier ones have ended.
     Abstained,
-    /// Another group or a plain command comes first. The request keeps its place in the queue.
+    /// Another group or a plain command is ahead in the lock queue. The request keeps its place in the queue.
     Queued,
     /// The state of each key. After [`Request::Lock`], the lock is granted and logged.
     Copies(Copies),
@@ -195,7 +195,7 @@ pub enum Response {
     Promised(Option<(Ballot, Decision)>),
     /// The acceptor has promised this higher ballot.
     Outbid(Ballot),
-    /// The group has ended, and its writes are on a majority if it was committed (true).
+    /// The group has ended. The flag is true if it was committed, in which case its writes are on a majority.
     Ended(bool),
     /// This group holds the lock.
     Holder(GroupId),

@@ -20,7 +20,7 @@ pub enum Vote {
     Unknown,
 }
 
-/// How a draft depends on its base, from least to most.
+/// How strongly a draft depends on its base (the copy that it was computed from), ordered from least to most.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Effect {
     /// The draft changes nothing.
@@ -33,7 +33,7 @@ pub enum Effect {
     Computes,
 }
 
-/// What the first home does with a draft.
+/// What the first home node does with a draft.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Decision {
     /// Store the draft, and reply once W nodes have it.
@@ -42,7 +42,8 @@ pub enum Decision {
     CommitUnchecked,
     /// Discard the draft, and run the commands again after a quorum read.
     Retry,
-    /// Discard the draft, and report an unknown outcome. It survives only if a node has checked and accepted it.
+    /// Discard the draft, and report an unknown outcome. The write survives only if another node has checked and
+    /// accepted the draft.
     Abandon,
 }
 

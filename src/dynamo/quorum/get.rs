@@ -199,8 +199,9 @@ impl<V: Value> Get<V> {
         self.needs_home = true;
     }
 
-    /// A replica is up but cannot show its copy. If it is a home node, writes went to it and not to a fallback node, so
-    /// fallback nodes alone would report the key as absent. Call [`Get::failed`] next.
+    /// Records that a replica is up but cannot return its copy. If it is a home node, the read now needs a response
+    /// from a home node: writes went to that replica instead of a fallback node, so fallback nodes alone would report
+    /// the key as absent. Call [`Get::failed`] next.
     pub fn unreadable(&mut self, node: u16) {
         self.needs_home |= self.is_home(node);
     }
@@ -267,7 +268,8 @@ impl<V: Value> Get<V> {
         self.needs_home && !self.home_answered()
     }
 
-    /// How many answers count: none while a required answer from a home node is missing.
+    /// The number of responses that count towards the quorum. It is 0 while a required response from a home node is
+    /// missing.
     pub fn valid_answers(&self) -> u8 {
         if self.lacks_home() { 0 } else { self.answers() }
     }
@@ -385,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn own_copy_first_then_the_best_peers() {
+    fn the_local_copy_is_read_first_and_then_the_best_peers() {
         let (mut get, asks) = Get::<Bytes>::start(2, candidates("HHHF"), wanted(2, true)).unwrap();
         assert_eq!(asks.as_slice(), [2, 0]);
         let own = object(7, 5);

@@ -111,7 +111,7 @@ mod tests {
         let mut latency = Latency::default();
         latency.answered(200_000);
         latency.age();
-        assert_eq!(latency.typical_us(), 200_000, "measured within that second");
+        assert_eq!(latency.typical_us(), 200_000, "the estimate does not decay in a second that has a sample");
         let seconds = (0..).take_while(|_| {
             latency.age();
             rank(latency.typical_us(), 300) > 0

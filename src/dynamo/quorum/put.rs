@@ -459,15 +459,15 @@ mod tests {
     }
 
     #[test]
-    fn two_fallbacks_never_stand_in_for_one_home() {
+    fn two_fallback_nodes_never_count_for_the_same_home_node() {
         let (mut put, sends) = Put::start(1, candidates("HHhFF"), wanted(3, 0, true)).unwrap();
         assert_eq!(sends.as_slice(), [send(1, None, false), send(0, None, false), send(3, Some(2), false)]);
-        assert_eq!(put.failed(0, true).as_slice(), [send(4, Some(0), false)], "the home before it fails later");
+        assert_eq!(put.failed(0, true).as_slice(), [send(4, Some(0), false)], "node 4 replaces home node 0");
         let (mut put, sends) = Put::start(0, candidates("HhhFFF"), wanted(3, 1, true)).unwrap();
         assert_eq!(sends[1..], [send(3, Some(1), false), send(4, Some(2), false)]);
-        assert_eq!(put.failed(3, true).as_slice(), [send(5, Some(1), false)], "the copy of the fallback that failed");
+        assert_eq!(put.failed(3, true).as_slice(), [send(5, Some(1), false)], "node 5 replaces fallback node 3");
         put.applied(4, false);
-        assert_eq!(put.failed(0, false).as_slice(), [send(4, Some(2), true)], "an fsync is asked for the same hint");
+        assert_eq!(put.failed(0, false).as_slice(), [send(4, Some(2), true)], "the fsync request keeps the hint");
     }
 
     #[test]
@@ -494,7 +494,7 @@ mod tests {
         assert_eq!(sends.as_slice(), [send(0, None, true), send(1, None, false), send(2, None, false)]);
         assert!(put.applied(1, false).is_empty());
         assert!(put.applied(2, false).is_empty());
-        assert_eq!(put.verdict(), Verdict::Pending, "two have it, none durably");
+        assert_eq!(put.verdict(), Verdict::Pending, "two replicas have the write, but neither has fsynced it");
         assert_eq!(put.failed(0, false).as_slice(), [send(1, None, true)]);
         assert_eq!(put.verdict(), Verdict::Pending);
         put.applied(1, true);
@@ -519,7 +519,7 @@ mod tests {
     fn stands(spec: &str, w: u8, acknowledged: &[u16]) -> Verdict {
         let (mut put, sends) = Put::start(0, candidates(spec), wanted_in_both(w, 0, false)).unwrap();
         let homes = spec.chars().filter(|letter| *letter != 'F').count();
-        assert_eq!(sends.len(), homes, "it goes to the homes of both rings, and once to each");
+        assert_eq!(sends.len(), homes, "each home node of either ring gets the write once");
         acknowledged.iter().for_each(|node| drop(put.applied(*node, false)));
         put.verdict()
     }
@@ -528,8 +528,8 @@ mod tests {
     /// a read of a and x, or of b and c, could miss the write.
     #[test]
     fn rule_4_while_the_ring_changes_a_write_needs_w_in_both_rings() {
-        assert_eq!(stands("BHHOO", 2, &[3, 4]), Verdict::Pending, "x y have it; b c are read");
-        assert_eq!(stands("BHHOO", 2, &[1, 2]), Verdict::Pending, "b c have it; a x will be read");
+        assert_eq!(stands("BHHOO", 2, &[3, 4]), Verdict::Pending, "a read of b and c would miss the write");
+        assert_eq!(stands("BHHOO", 2, &[1, 2]), Verdict::Pending, "a read of a and x would miss the write");
         assert_eq!(stands("BHHOO", 2, &[1, 2, 3]), Verdict::Pending);
         assert_eq!(stands("BHHOO", 2, &[1, 2, 3, 4]), Verdict::Won);
         assert_eq!(stands("BHHOO", 2, &[0, 1, 3]), Verdict::Won, "a node in both rings counts in both");
@@ -565,7 +565,7 @@ mod tests {
         assert_eq!(sends.last(), Some(&send(4, Some(3), false)));
         put.applied(0, false);
         put.applied(4, false);
-        assert_eq!(put.verdict(), Verdict::Pending, "c or b is missing");
+        assert_eq!(put.verdict(), Verdict::Pending, "the old ring still needs an acknowledgement from b or c");
         put.applied(2, false);
         assert_eq!(put.verdict(), Verdict::Won);
     }

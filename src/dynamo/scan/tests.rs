@@ -169,7 +169,11 @@ fn one_copy_is_enough_to_list_a_key_and_differing_copies_need_a_read() {
     let deleted = || whole(vec![listed("a", 2, 0)]);
     let expired = || whole(vec![listed("a", 3, NOW_MS)]);
     assert_eq!(found(vec![given(live()), given(live())]), [Found::Live(Digest(1))]);
-    assert_eq!(found(vec![given(live()), given(whole(vec![]))]), [Found::Live(Digest(1))], "absence covers nothing");
+    assert_eq!(
+        found(vec![given(live()), given(whole(vec![]))]),
+        [Found::Live(Digest(1))],
+        "a missing copy hides no key"
+    );
     assert_eq!(found(vec![given(live()), given(deleted())]), [Found::Unsure]);
     assert_eq!(found(vec![given(deleted()), given(expired())]), []);
     assert_eq!(found(vec![given(whole(vec![listed("a", 1, NOW_MS + 1)]))]), [Found::Live(Digest(1))]);
@@ -195,7 +199,7 @@ fn a_merge_ends_where_the_shortest_page_ends() {
     let shorter = KeysPage { until: Some(end.clone().into()), keys: keys()[..1].to_vec(), ..whole(vec![]) };
     let merged = merge(vec![given(whole(keys())), given(shorter)], LINE, NOW_MS);
     assert_eq!(merged.until, Some(Position::before(end.into())));
-    assert_eq!((merged.keys.len(), merged.looked), (2, 2), "the shorter page says that it lacks b, and nothing of c");
+    assert_eq!((merged.keys.len(), merged.looked), (2, 2), "the shorter page covers b, which it lacks, but not c");
 }
 
 #[test]

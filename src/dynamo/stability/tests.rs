@@ -44,14 +44,10 @@ fn settled_tracker() -> StabilityTracker {
     assert_eq!(nodes, only(&[A, B]));
     a.synced(generation, A);
     a.step(inputs(7, &[B]));
-    assert_eq!(a.report(Hlc(0)).stage, Stage::Closed, "the other has not fsynced");
+    assert_eq!(a.report(Hlc(0)).stage, Stage::Closed, "B has not fsynced");
     a.synced(generation, B);
     a.step(inputs(7, &[B]));
-    assert_eq!(
-        (a.report(Hlc(0)).stage, a.report(Hlc(0)).watermark),
-        (Stage::Compared, Hlc(0)),
-        "the other has not compared"
-    );
+    assert_eq!((a.report(Hlc(0)).stage, a.report(Hlc(0)).watermark), (Stage::Compared, Hlc(0)), "B has not compared");
     a.heard(B, report(7, Stage::Compared, 0));
     a.step(inputs(7, &[B]));
     assert_eq!(a.report(Hlc(0)).watermark, Hlc(10));
@@ -116,7 +112,7 @@ fn cycle_waits_for_running_requests_hinted_copies_and_missed_writes() {
     a.step(Inputs { keeps_copies: true, ..all.clone() });
     assert_eq!(a.wanted(), Action::Nothing, "a hinted copy is still pending");
     a.step(all.clone());
-    assert!(matches!(a.wanted(), Action::Compare(_, nodes) if nodes == only(&[B])), "it missed a write");
+    assert!(matches!(a.wanted(), Action::Compare(_, nodes) if nodes == only(&[B])), "B missed a write");
     finish_cycle(&mut a, &all);
     assert_eq!(a.report(Hlc(0)).watermark, Hlc(30));
     a.step(all.clone());
@@ -154,7 +150,7 @@ fn restart_freezes_watermarks_until_a_round_and_discards_stale_results() {
     let again = inputs(8, &[B]);
     a.step(Inputs { closed: false, ..again.clone() });
     assert!(a.in_round());
-    assert_eq!((a.report(Hlc(0)).stage, a.wanted()), (Stage::Draining, Action::Nothing), "an old connection is left");
+    assert_eq!((a.report(Hlc(0)).stage, a.wanted()), (Stage::Draining, Action::Nothing), "an old connection is open");
     a.step(again.clone());
     a.clock_read(Hlc(60));
     a.step(again.clone());

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 
 const SETTINGS: Settings = Settings { streams_max: 4, pause_ms: 100 };
 
-/// Members 0 to `members` − 1; the one that `leaves` is in no list.
+/// Builds a ring of nodes 0 to `members` − 1. The node that `leaves` is in no preference list.
 fn ring(members: u8, leaves: Option<u8>) -> Ring {
     let ids: Vec<NodeId> = (0..8).map(|n| NodeId([n + 1; 20])).collect();
     let member = |n: u8| RingMember {
@@ -104,7 +104,7 @@ fn interrupted_stream_resumes_after_its_last_key_from_another_source() {
 proptest! {
     /// Despite any failures, each new home node ends up with every write that W old home nodes acknowledged.
     #[test]
-    fn nothing_acknowledged_is_missing_at_the_end(
+    fn a_completed_transfer_has_every_acknowledged_write(
         members in 3u8..6,
         change in 0u8..4,
         (old_r, old_w) in (1u8..=3, 1u8..=3),

@@ -84,12 +84,12 @@ impl Table {
 }
 
 #[test]
-fn a_join_takes_three_steps_and_each_waits_for_what_it_needs() {
+fn a_join_takes_three_steps_and_each_waits_for_its_precondition() {
     let mut table = Table::new(&[1, 2, 3]);
     assert_eq!(table.next(), Err(Waiting::Nothing));
     table.join(4);
     assert_eq!(table.advance(), Phase::Transfer);
-    assert_eq!(table.configuration.ring, first(&[1, 2, 3]).ring, "reads stay where they were");
+    assert_eq!(table.configuration.ring, first(&[1, 2, 3]).ring, "reads still use the old ring");
     // Rule 8: reports about the previous version do not count.
     assert_eq!(table.next(), Err(Waiting::ToKnow((1..=4).map(id).collect())));
     table.all_say(true, false);
@@ -181,14 +181,14 @@ fn leaving_node_is_removed_once_it_reports_empty_after_losing_its_position() {
 
 /// Rules 18 and 19: nodes can be declared dead in any phase, but one at a time and only if enough home nodes remain.
 #[test]
-fn deaths_are_declared_one_at_a_time_and_never_too_many() {
+fn nodes_are_declared_dead_one_at_a_time_and_only_if_enough_home_nodes_remain() {
     let mut table = Table::new(&[1, 2, 3, 4, 5]);
     table.join(6);
     table.advance();
     table.all_say(true, true);
     table.advance();
     table.desired_state.place(id(2), RequestedPosition::Dead);
-    assert_eq!(table.advance(), Phase::Switched, "the change goes on without it");
+    assert_eq!(table.advance(), Phase::Switched, "the change continues without the dead node");
     assert!(table.configuration.removed.contains(&id(2)) && !table.configuration.voters().contains(&id(2)));
     table.desired_state.place(id(3), RequestedPosition::Dead);
     let waiting =
@@ -200,7 +200,7 @@ fn deaths_are_declared_one_at_a_time_and_never_too_many() {
     let mut forced = table.clone();
     forced.forced.insert(id(3));
     assert!(forced.next().unwrap().removed.contains(&id(3)), "a forced removal accepts data loss");
-    // The first dead node's replicas must be restored before the next death.
+    // The first dead node's replicas must be restored before another node is declared dead.
     table.says(3, true, false, false);
     for phase in [Phase::Stable, Phase::Transfer, Phase::Switched] {
         assert_eq!(table.advance(), phase);

@@ -79,10 +79,10 @@ impl World {
                 Effect::Up(other) => self.saw(n, other, true),
                 Effect::Down(other) => self.saw(n, other, false),
                 Effect::Suspected(other) => {
-                    assert!(self.suspected.insert((n, usize::from(other.0[0]))), "suspected once");
+                    assert!(self.suspected.insert((n, usize::from(other.0[0]))), "a node is suspected only once");
                 }
                 Effect::Cleared(other) => {
-                    assert!(self.suspected.remove(&(n, usize::from(other.0[0]))), "cleared once it was suspected");
+                    assert!(self.suspected.remove(&(n, usize::from(other.0[0]))), "only a suspected node is cleared");
                 }
             }
         }
@@ -193,10 +193,10 @@ fn all_nodes_suspect_a_silent_node_before_it_is_marked_down() {
             assert!(world.now_ms - start_ms < 1800, "{:?}", world.suspected);
             world.run(10);
         }
-        assert!(world.seen[&(0, 2)] && world.seen[&(1, 2)], "suspected, and still there");
+        assert!(world.seen[&(0, 2)] && world.seen[&(1, 2)], "a suspected node still counts as up");
         world.silent.clear();
         world.run(1000);
-        assert!(world.suspected.is_empty() && world.agrees(), "it has refuted the suspicion");
+        assert!(world.suspected.is_empty() && world.agrees(), "the node has refuted the suspicion");
         world.silent.insert(2);
         world.until_agreed(5000);
         assert!(
@@ -253,7 +253,7 @@ fn two_nodes_recover_from_a_partition() {
 }
 
 #[test]
-fn a_tenth_of_all_packets_may_be_lost() {
+fn detection_tolerates_ten_percent_packet_loss() {
     let mut world = World::new(5, 11, 10);
     world.until_agreed(5000);
     world.silent.insert(4);
