@@ -287,8 +287,9 @@ impl Membership {
         drop(waited);
     }
 
-    /// Waits until a node that has just started has the cluster state of some other node, which includes the flushes that it
-    /// missed, and has tried to connect to every node. Returns after `limit` at the latest, because they may all be down.
+    /// Waits until this node, which has just started, has merged another node's cluster state and has tried to connect
+    /// to every node. That state includes the flushes that this node missed. Returns after `limit` at the latest,
+    /// because all other nodes may be down.
     pub async fn caught_up(&self, limit: Duration) {
         if self.view().nodes.len() == 1 {
             return;
@@ -402,7 +403,7 @@ impl Membership {
         self.has_outdated_node() || self.is_upgrade_unconfirmed.load(Ordering::Relaxed)
     }
 
-    /// The client address of a node that runs the previous release, or may do so.
+    /// The client address of a node that runs the previous release, or that is unreachable and might still run it.
     pub fn node_awaiting_upgrade(&self) -> Option<String> {
         if !self.may_be_upgrading() {
             return None;

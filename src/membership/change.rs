@@ -400,8 +400,8 @@ async fn ask_all(
     others: &[Peer],
     membership: &Weak<Membership>,
 ) -> Option<Counted> {
-    // This node votes first. Its saved promise prevents it from reusing the ballot if it stops before the others
-    // respond.
+    // This node votes first. If it stops before the others respond, its saved promise prevents it from reusing the
+    // ballot after a restart.
     let (done, own) = oneshot::channel();
     membership.upgrade()?.commands.send(Command::Vote { request: request.clone(), done }).await.ok()?;
     let mut counted = proposer.answered(*me, own.await.ok()?.ok()?);

@@ -32,7 +32,7 @@ const OVERDUE_TICKS: u32 = 2;
 /// The shortest silence that counts as a loss of contact.
 const SILENCE_MIN: Duration = Duration::from_millis(500);
 
-/// How long the link keeps a heartbeat. It is long, because an overdue call makes the link reconnect.
+/// The timeout of a heartbeat call. It is long, because an overdue call makes the link reconnect.
 const HEARTBEAT_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// The most partitions that are examined for a strict quorum.

@@ -76,7 +76,8 @@ impl Driver {
         let others = self.peers.iter().cloned().collect();
         spawn(async move {
             let answers = broadcast::hold_data(others).await;
-            // An acknowledged write is on W nodes. If fewer than W are down, at least one of them has responded.
+            // An acknowledged write is on W nodes. If fewer than W nodes are down, at least one node that has the write
+            // has responded.
             let away = answers.iter().filter(|answer| answer.is_err()).count();
             let _ = done.send(answers.contains(&Ok(true)) || away >= w);
         });

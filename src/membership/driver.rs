@@ -428,8 +428,8 @@ impl Driver {
         Ok(())
     }
 
-    /// Merges another node's state. It corrects the entry for this node, and sends the result back if the sender lacks
-    /// part of it.
+    /// Merges another node's state, and corrects this node's own entry in the result. If the sender lacks part of the
+    /// result, sends the result back.
     pub(super) async fn merge(&mut self, from: Option<NodeId>, bytes: &[u8]) -> Result<(), Refusal> {
         let theirs = ClusterState::decode(bytes).map_err(|error| Refusal::Malformed(error.to_string()))?;
         let mut state = self.state.clone().ok_or(Refusal::NoClusterYet)?;

@@ -225,7 +225,8 @@ impl Health {
         (self.downs.load(Ordering::Relaxed), self.lates.load(Ordering::Relaxed))
     }
 
-    /// Records that the link came up or went down at this Unix millisecond. A new connection starts with a clean slate.
+    /// Records that the link came up or went down at this Unix millisecond. A new connection inherits no timeouts or
+    /// missed heartbeats from the previous one.
     pub fn link(&self, up: bool, now_ms: u64) {
         self.late_in_a_row.store(0, Ordering::Relaxed);
         if up {
@@ -292,7 +293,7 @@ mod tests {
         assert!(health.tail().is_some_and(|tail| tail >= Duration::from_micros(900)));
         health.heard(Duration::from_millis(80));
         assert!(health.typical_us() > 5000);
-        assert!(health.tail().is_some_and(|tail| tail < Duration::from_millis(2)), "no read took so long");
+        assert!(health.tail().is_some_and(|tail| tail < Duration::from_millis(2)), "only reads affect the tail");
     }
 
     #[test]

@@ -27,7 +27,7 @@ impl Membership {
         let sent = self.commands.send(Command::Meet { other, done }).await;
         sent.map_err(|_| NotDone::NothingChanged("the node is stopping; nothing changed".to_owned()))?;
         match outcome.await {
-            // This node has admitted the other one, which then failed to take over the cluster's state.
+            // This node has admitted the other node, which then failed to adopt the cluster state.
             Ok(Err(NotDone::NothingChanged(why))) if self.view().nodes.len() > known.nodes.len() => {
                 Err(NotDone::NotEverywhere(why))
             }

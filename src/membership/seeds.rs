@@ -93,8 +93,8 @@ impl SeedClient {
         }
     }
 
-    /// Keeps asking the seeds while a node is unreachable. If two groups of nodes have both moved, only a seed's name
-    /// leads from one to the other.
+    /// Keeps asking the seeds while a node is unreachable. If two groups of nodes have both changed their addresses,
+    /// they can find each other only through a seed's host name.
     pub(super) async fn find_unreachable_nodes(&self) {
         loop {
             sleep(SEARCH_INTERVAL).await;

@@ -344,7 +344,7 @@ async fn a_flush_covers_every_write_that_a_reachable_node_made_or_received() {
         assert_eq!((lines.len(), line.len()), (1, 3), "one database, three nodes");
         assert_eq!([0, 1, 2].map(|at| line.of(test_nodes[at].id.tag())), [Hlc(50), Hlc(40), Hlc(9)]);
         let saved = crate::dynamo::gossip::state::ClusterState::decode(&test_node.disk.saved.lock().clone().unwrap());
-        assert_eq!(saved.unwrap().flushes, lines, "it is saved");
+        assert_eq!(saved.unwrap().flushes, lines, "the flush is saved");
     }
     reach(&test_nodes[0], 51, &[]);
     test_nodes[1].membership.flush(u16::MAX).await.unwrap();

@@ -374,7 +374,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     #[test]
-    fn a_change_computes_one_ring() {
+    fn a_ring_change_computes_only_one_new_ring() {
         let mut state = state_of(&[1, 2, 3, 4]);
         state.fix_configuration();
         let rings = Rings::of(&state, None).unwrap();
