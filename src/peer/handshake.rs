@@ -388,7 +388,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_welcome_changed_anywhere_is_refused(at in any::<prop::sample::Index>(), flip in 1u8..) {
+        fn a_modified_welcome_is_refused(at in any::<prop::sample::Index>(), flip in 1u8..) {
             let (dialer, handshake) = Dialer::start(&identity(1), [1; 16]);
             let (_, mut welcome) = Acceptor::start(&identity(2), [2; 16], &handshake).unwrap();
             let at = at.index(welcome.len());

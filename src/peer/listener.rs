@@ -183,8 +183,8 @@ impl ListenerState {
                 drop(permit);
                 self.serve_one(number, line).await;
             }
-            // The outdated node cannot tell its operator which release to install, so this node does. That node keeps
-            // retrying and is not authenticated, so warn only once.
+            // The outdated node cannot tell its operator which release to install, so this node logs that. Warn only
+            // once, because the outdated node keeps retrying and is not authenticated.
             Err(DialError::HandshakeError(HandshakeError::Ours(refusal @ Refusal::OldRelease(_)))) => {
                 self.old_release_warning.call_once(|| tracing::warn!("refused a connection: {refusal}"));
             }

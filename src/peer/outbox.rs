@@ -397,7 +397,7 @@ mod tests {
         assert_eq!(outbox.push(long()), Ok(0));
         assert_eq!((outbox.has_room(Size::Short), outbox.has_room(Size::Long)), (true, false));
         assert_eq!(outbox.push(long()), Err(NotQueued::Full));
-        assert_eq!(outbox.push(frame(0)), Err(NotQueued::Full), "it has to come after the long one");
+        assert_eq!(outbox.push(frame(0)), Err(NotQueued::Full), "an ordered frame waits for the large one");
         let unordered = |bytes: usize| OutgoingFrame::new(Kind::Call, 3, Body::from(vec![0; bytes]).unordered());
         assert_eq!(outbox.push(unordered(300)), Ok(0));
         assert!(!outbox.has_room(Size::Short));

@@ -104,7 +104,7 @@ fn link_to(address: &str, settings: &Arc<PeerSettings>, peer: u8) -> (Arc<Link>,
 }
 
 async fn change(changes: &mut Changes) -> (NodeId, bool) {
-    timeout(SOON, changes.recv()).await.expect("a change in time").expect("a live link")
+    timeout(SOON, changes.recv()).await.expect("a change in time").expect("the link is up")
 }
 
 /// Starts node 2, and returns it with a connected link from node 1.
@@ -305,7 +305,7 @@ async fn late_response_keeps_the_link_up() {
     assert_eq!(link.ask(b"?".to_vec(), Duration::from_millis(10)).await, Err(CallError::Late));
     until(|| !node.echo.kept.lock().is_empty()).await;
     node.echo.kept.lock().pop().unwrap().send(b"too late".to_vec());
-    assert!(timeout(Duration::from_millis(2500), changes.recv()).await.is_err(), "it stays up");
+    assert!(timeout(Duration::from_millis(2500), changes.recv()).await.is_err(), "the link stays up");
 }
 
 #[tokio::test]
@@ -316,11 +316,11 @@ async fn stopping_a_link_fails_pending_and_later_calls() {
     until(|| !test_node.echo.kept.lock().is_empty()).await;
     link.stop();
     assert_eq!(outcomes.recv().await, Some(Err(CallError::Lost)));
-    assert_eq!(outcomes.recv().await, None, "done ran once");
+    assert_eq!(outcomes.recv().await, None, "the callback ran once");
     assert_eq!(link.ask(vec![1], SOON).await, Err(CallError::NotSent));
     assert_eq!(change(&mut changes).await, (NodeId([2; 20]), false));
     link.retry_now();
-    assert!(timeout(Duration::from_millis(100), changes.recv()).await.is_err(), "it stays down");
+    assert!(timeout(Duration::from_millis(100), changes.recv()).await.is_err(), "the link stays down");
 }
 
 /// Starts a listener that completes one handshake and returns the connection.

@@ -26,7 +26,7 @@ impl Link {
         let (settings, sent) = (self.settings.clone(), outbox.clone());
         writer.spawn(async move { sent.write_out(write, &settings.stats).await });
         tokio::select! {
-            // The order matters: a peer that never pauses would otherwise keep overdue calls from being found.
+            // Check for overdue calls first. Otherwise a peer that sends continuously would keep them from timing out.
             biased;
             ending = self.expire_calls() => ending,
             joined = writer.join_next() => match joined {
@@ -51,7 +51,7 @@ impl Link {
                     Ok(Some(frame)) if frame.kind == Kind::Answer => answers.push((frame.id, frame.payload)),
                     Ok(Some(frame)) if frame.kind == Kind::Progress => self.extend_deadline(frame.id),
                     Ok(Some(frame)) if frame.kind == Kind::Chunk => {
-                        // A large request or response is still moving.
+                        // A large request or response is still being transferred.
                         self.extend_deadline(frame.id);
                         if frame.is_ack() { outbox.ack(frame.id) } else { outbox.push_ack(frame.id) }
                     }
@@ -103,11 +103,11 @@ impl Link {
         }
     }
 
-    /// Fails overdue calls, and ends a connection that stays silent after one. It sleeps while there is nothing to
-    /// check.
+    /// Fails overdue calls, and closes the connection if the peer stays silent after a call has timed out. Sleeps while
+    /// there is nothing to check.
     async fn expire_calls(&self) -> Result<Infallible, Ending> {
-        // The start of the silence, if a call has timed out during it. There may be no further call, because nodes that
-        // are marked as down get none.
+        // When the peer fell silent, if a call has timed out since then. This is remembered because no further call may
+        // time out: a node that is marked as down receives no calls.
         let mut silent_since = None;
         loop {
             sleep(self.settings.limits.sweep).await;

@@ -39,7 +39,7 @@ impl Link {
             let started = Instant::now();
             match dial(&self.settings, &self.address, Some(self.peer)).await {
                 Ok(line) => {
-                    // This overestimates the round trip, which is the safe side until there is a better sample.
+                    // The time to connect overestimates the round trip, which is safe until there is a better sample.
                     self.record_round_trip(started.elapsed());
                     trouble.clear();
                     PeerStats::add(&self.settings.stats.reconnects, usize::from(was_up));

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-/// Timers grow with the estimate, so this limit bounds all of them.
+/// The upper limit on the estimate. Timers grow with the estimate, so this also bounds them.
 const ESTIMATE_MAX: Duration = Duration::from_millis(500);
 
 /// The latest samples, newest first.
