@@ -74,7 +74,8 @@ pub enum PortKind {
 /// The routing state of a connection to the cluster view.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ClusterSession {
-    /// The sequence number of the latest return of slots to another node, as of when the client connected.
+    /// The sequence number of this node's latest slot return when the client connected. A node returns slots when
+    /// their usual master comes back.
     pub since: u32,
     /// Whether the client has sent `READONLY`, so that any owner of a key may serve its reads.
     pub reads_anywhere: bool,

@@ -243,7 +243,7 @@ mod tests {
         tokio::task::yield_now().await;
         waiting.abort();
         assert!(waiting.await.is_err());
-        assert!(!client.unblock(Unblock::TimedOut), "it gave up waiting");
+        assert!(!client.unblock(Unblock::TimedOut), "the client is no longer waiting");
     }
 
     #[tokio::test]

@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn a_second_pause_never_makes_the_first_milder_or_shorter() {
+    fn a_second_pause_never_weakens_or_shortens_the_first() {
         let (pause, now) = (Pause::default(), Instant::now());
         assert_eq!(pause.until(true, now), None);
         pause.begin(Held::Writes, now, ms(100));

@@ -203,7 +203,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_register_agrees_with_a_plain_set(steps in prop::collection::vec(step(), 0..60), channel in "[ab]{1,2}") {
+        fn the_table_matches_a_plain_set(steps in prop::collection::vec(step(), 0..60), channel in "[ab]{1,2}") {
             let mut register = Register::default();
             let mut naive: BTreeSet<(usize, String, u64)> = BTreeSet::new();
             for (client, kind, name, action) in steps {

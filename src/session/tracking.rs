@@ -171,7 +171,7 @@ impl Tracking {
         self.was_client_command = is_client_command;
     }
 
-    /// Tracks the keys of a read. It must wait for [`Tracking::registered`] before it runs.
+    /// Tracks the keys of a read. The caller must wait for [`Tracking::registered`] before it runs the read.
     pub fn track<'a>(&mut self, keys: impl Iterator<Item = &'a Bytes>, is_in_transaction: bool) {
         if self.options.is_broadcast() || self.is_excepted != self.options.is_opt_in {
             return;
@@ -183,7 +183,7 @@ impl Tracking {
         self.unregistered = self.unregistered.max(version);
     }
 
-    /// Waits until the changes of all keys that were tracked so far will be reported.
+    /// Waits until all keys tracked so far are registered, so that later changes to them will be reported.
     pub async fn registered(&mut self) {
         self.tracker.coordinator.topics_registered(self.unregistered).await;
     }

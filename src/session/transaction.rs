@@ -264,7 +264,7 @@ mod tests {
                     .collect::<Vec<_>>(),
             )
         };
-        assert_eq!(followed((0, 1)), Some(vec![(2, true)]), "others were swapped");
+        assert_eq!(followed((0, 1)), Some(vec![(2, true)]), "only other databases were swapped");
         assert_eq!(followed((5, 2)), Some(vec![(2, true), (2, false), (5, false)]));
         assert_eq!(followed((5, 6)), Some(vec![(2, true), (2, false), (5, false)]));
         assert_eq!(followed((2, 7)), None, "swapped twice");

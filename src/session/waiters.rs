@@ -275,7 +275,8 @@ impl Waiter {
         };
     }
 
-    /// No write announces that an entry has become idle, so the first claimer polls at a tenth of its idle time.
+    /// No write announces that an entry has become idle, so the first client in the line polls. The interval is a tenth
+    /// of its minimum idle time.
     async fn claim_is_due(&self) {
         let Line::Claimers(_, min_idle_ms) = self.line else { return std::future::pending().await };
         loop {
@@ -297,7 +298,8 @@ impl Drop for Waiter {
         self.waiters.blocked.fetch_sub(u64::from(self.has_blocked()), Relaxed);
         let waiters = self.waiters.clone();
         let state = &mut *waiters.state.lock();
-        // After a timeout, there is nothing for the next client either, unless a change has arrived meanwhile.
+        // After a timeout, the next client would find nothing either, so it is woken only if a change has arrived
+        // meanwhile or this client's attempts were failing.
         self.leave(state, self.ended.is_none() || self.failing.is_some() || self.signal.is_set.load(SeqCst));
     }
 }

@@ -128,7 +128,7 @@ impl Table {
         }
     }
 
-    /// Records a read. `may_be_old` says that it may miss the changes since the start of its batch.
+    /// Records a read. `may_be_old` means that the read may miss changes made since its batch began.
     pub fn track(&mut self, id: u64, key: &[u8], may_be_old: bool, effects: &mut Effects) {
         // A key above the length limit cannot exist, so it never changes.
         let Some(reader) = self.readers.get_mut(&id).filter(|_| key.len() <= KEY_BYTES_MAX) else { return };
@@ -181,7 +181,7 @@ impl Table {
         }
     }
 
-    /// Invalidates keys that have changed. The reader whose id is `writer` gets no message, and stays a reader of them.
+    /// Invalidates keys that have changed. The reader whose id is `writer` gets no message, and keeps tracking them.
     pub fn invalidate(&mut self, keys: &[StorageKey], writer: u64, effects: &mut Effects) {
         if self.readers.is_empty() {
             return;
