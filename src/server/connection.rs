@@ -42,8 +42,8 @@ use tokio::sync::{Mutex, watch};
 /// How often a connection checks for a disconnect while its command is waiting.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// A connection that waits in a command is closed once it has blocked other clients' memory for this many checks in a
-/// row.
+/// A connection whose command is waiting is closed if, for this many consecutive checks, it holds memory that other
+/// clients are waiting for.
 const BLOCKING_CHECKS_MAX: u32 = 5;
 
 /// The memory overhead of each argument. The same amount is reserved again for the operation and reply that it may
@@ -283,7 +283,7 @@ impl Connection {
                 self.writer.part(&ran.answers).await;
                 return Err(Ended::Closed);
             }
-            // The client may have gone during the attempt. Its elements are then put back.
+            // The client may have disconnected while its blocking command ran. If so, the popped elements are put back.
             if was_blocked && ran.delivery.is_some() {
                 tokio::select! {
                     biased;
@@ -306,7 +306,7 @@ impl Connection {
             }
             // Requests remain only if they were delayed by a pause or by large values earlier in the batch.
             let Some(held) = self.requests.first() else { return Ok(()) };
-            // A pause is the operator's choice, so the client is not closed for the memory that it holds meanwhile.
+            // The operator requested the pause, so the client is not disconnected for holding memory while it waits.
             let presence = Watched::new(&mut self.writer, &self.stop, None);
             if !batch::released(&self.server, &self.session, held, &presence).await {
                 return Err(Ended::Closed);
@@ -482,7 +482,8 @@ struct Watched<'a> {
     writer: Mutex<(&'a mut ReplyWriter, Option<Ended>)>,
     /// Cloned only when a command waits, because all connections contend for the channel's receiver count.
     stop: &'a watch::Receiver<bool>,
-    /// The memory of the batch. A command such as WAIT may never end, and must not keep other clients waiting for it.
+    /// The memory that the batch holds. A command such as WAIT may never end, and must not keep other clients waiting
+    /// for that memory.
     holder: Option<Arc<Holder>>,
 }
 

@@ -36,7 +36,8 @@ impl Dismissal {
         Dismissal { membership, cut_off }
     }
 
-    /// Waits until the node loses the quorums of a connection with this scope. Cancelling it loses nothing.
+    /// Waits until the node is cut off and cannot meet the quorums of a connection with this scope. This method is
+    /// cancel safe.
     pub(super) async fn quorum_lost(&mut self, scope: Scope) {
         while let Some(cut_off) = &mut self.cut_off
             && cut_off.changed().await.is_ok()
@@ -55,7 +56,7 @@ impl Dismissal {
             Found::Command(entry) => Some(entry),
             _ => None,
         });
-        // These commands can choose other quorums.
+        // Stop at `SELECT` or a `DYN.*` command, because these can choose other quorums.
         let mut commands = commands.take_while(|entry| entry.name != "select" && !entry.name.starts_with("dyn."));
         self.lacks_quorum(session.scope())
             && commands.any(|Entry { command, .. }| {

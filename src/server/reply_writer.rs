@@ -105,7 +105,7 @@ impl ReplyWriter {
     /// Makes a brief attempt to write the last replies. The client may have disconnected or stopped reading.
     pub(super) async fn part(&mut self, answers: &[ClientReply]) {
         let mut out = Body::default();
-        // A socket could not accept more than this before the timeout.
+        // Limit the size, because the socket could not accept more before the timeout.
         for answer in answers {
             if answer.reply.encode_from(0, PARTING_BYTES_MAX, answer.protocol, &mut out).is_some() {
                 break;

@@ -31,7 +31,7 @@ const RUN_MAX: Duration = Duration::from_secs(10);
 
 /// Runs the commands in `body`, which must end with `QUIT`, and responds with all replies.
 pub async fn run(server: &Arc<Server>, body: Incoming, origin: Origin) -> Response {
-    // The users of the configuration are not in effect before the node has found its cluster.
+    // The configured users take effect only once the node has found its cluster.
     if let Some(why) = http::not_serving(server) {
         return plain(StatusCode::SERVICE_UNAVAILABLE, &format!("{why}; nothing was run"));
     }

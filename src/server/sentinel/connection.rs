@@ -16,7 +16,7 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{sleep, timeout};
 
-/// The longest argument that a Sentinel needs is a password.
+/// The request limits. They are small, because the longest argument that a Sentinel needs is a password.
 const LIMITS: Limits = Limits { request_arguments: 128, bulk_bytes: 1 << 10, request_bytes: 16 << 10 };
 
 /// A client that does not accept a reply within this time is disconnected.
@@ -26,7 +26,7 @@ const WRITE_MAX: Duration = Duration::from_secs(10);
 const UPDATE_WAIT_MAX: Duration = Duration::from_millis(200);
 
 impl Port {
-    /// Serves a client until it leaves, or until there is no node for it.
+    /// Serves a client until it disconnects, or until the roster has no node to send it to.
     pub(super) async fn serve_client(self, stream: TcpStream, from: SocketAddr) {
         if let Err(why) = self.admit(stream, from).await {
             tracing::debug!("a connection from {from} to the Sentinel port failed: {why}");
@@ -67,7 +67,8 @@ impl Port {
             let Some(master) = roster.master(config.sentinel_spread_clients.then_some(route.from), route.is_tls) else {
                 return Ok(());
             };
-            // A client asks the moment that its node dies, and some libraries sleep for a second after a stale answer.
+            // A client asks as soon as its node dies, and some libraries sleep for a second after a stale reply. So if
+            // the node is not responding, wait briefly for the roster to change.
             let is_stale = view.index_of(&master.id).is_some_and(|at| !view.nodes[at].responds());
             if is_stale && matches!(timeout(UPDATE_WAIT_MAX, self.roster.changed()).await, Ok(Ok(()))) {
                 continue;
