@@ -167,7 +167,8 @@ impl Node {
         }
         self.membership.leave_service().await;
         let drain = Duration::from_millis(self.server.config.load().shutdown_drain_ms);
-        // Any client of a Sentinel node may be listening for the switch, here or at another node.
+        // With a Sentinel port, wait for all clients: any of them may be listening for the failover announcement, on
+        // this node or another one.
         let remaining = || match self.sentinel {
             Some(_) => self.server.clients.count() + self.server.sentinel_clients.count(),
             None => self.server.cluster_maps.cluster_clients(),

@@ -107,7 +107,7 @@ pub async fn run(cluster: DevCluster, loaded: &Loaded) -> Result<(), DevClusterE
         _ = interrupt.recv() => Ok(()),
         _ = terminate.recv() => Ok(()),
     };
-    // This comes before the stop, during which the nodes warn about losing each other.
+    // Print the warnings before stopping the nodes, because stopping nodes warn about losing each other.
     print_warnings(&mut nodes);
     stop(&mut nodes).await;
     result
@@ -216,7 +216,8 @@ fn spawn(index: u16, cluster: DevCluster, base: &Path, loaded: &Loaded) -> Resul
     Ok(DevNode { port, admin_port, sentinel_port, dir, log, child })
 }
 
-/// Returns `preferred`, or another port if it is in use. The user did not choose it, so it must not fail the start.
+/// Returns `preferred`, or another port if that one is in use. The user did not choose this port, so a conflict must
+/// not prevent the start.
 fn free_port(preferred: u16) -> u16 {
     let bound = |port| std::net::TcpListener::bind(("127.0.0.1", port))?.local_addr();
     bound(preferred).or_else(|_| bound(0)).map_or(0, |address| address.port())

@@ -9,8 +9,8 @@ use std::os::linux::net::SocketAddrExt;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
-/// The ports are open, but clients are not served yet. This counts as ready, because the node may be waiting for one
-/// that systemd starts after it.
+/// The ports are open, but clients are not served yet. This counts as ready, because this node may be waiting for
+/// another node that systemd starts only afterwards.
 pub const SEEKING: &str = "READY=1\nSTATUS=looking for its cluster; clients get LOADING";
 
 /// Clients are served.

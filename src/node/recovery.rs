@@ -42,8 +42,9 @@ const SEEN_FILE: &str = "seen";
 pub(super) fn engine(config: &Config) -> EngineChoice {
     match config.storage_engine {
         StorageEngine::Fjall => {
-            // Table blocks get 1/8 of the cache and records get 5/16. The page cache also holds the blocks, so a record
-            // miss costs far more than a block miss. The rest covers the measured fragmentation.
+            // Table blocks get 1/8 of the cache and records get 5/16. The operating system's page cache also holds the
+            // blocks, so a record miss costs far more than a block miss. The rest of the budget allows for the memory
+            // fragmentation that was measured.
             let Sizes { cache_bytes: bytes, unflushed_bytes, .. } = Sizes::of(config);
             let settings = DiskSettings::sized(bytes / 8, bytes / 16 * 5, unflushed_bytes);
             let settings = DiskSettings { checkpoint: Some(Checkpoint::default()), ..settings };
@@ -77,7 +78,8 @@ pub(super) async fn open_storage(engine: EngineChoice, config: &Config) -> Resul
 }
 
 /// Opens the storage. If its files are provably corrupted and other nodes hold copies, the files are set aside, and the
-/// node starts empty and rebuilds. A node that is alone refuses to start instead: those files are all there is.
+/// node starts empty and rebuilds. A standalone node refuses to start instead, because its files are the only copy of
+/// the data.
 fn open_or_set_aside(settings: open::Settings) -> Result<Opened, OpenError> {
     let error = match open::open(settings.clone()) {
         Err(error @ OpenError::Corrupt { .. }) => error,
@@ -128,7 +130,7 @@ pub(super) fn restore_clock(config: &Config, opened: &Opened) -> Result<(NodeClo
     Ok((clock, valid_from))
 }
 
-/// Saves the bound on valid actors if it has risen since the start.
+/// Saves the timestamp from which actor epochs are valid, if it has risen since this node started.
 pub(super) fn save_retired_actors(replica: &Replica, data_dir: &DataDir) -> Result<(), FileError> {
     let valid_from = replica.actors_retired_before();
     if valid_from > actor_epochs_valid_from(data_dir)? {
@@ -137,7 +139,8 @@ pub(super) fn save_retired_actors(replica: &Replica, data_dir: &DataDir) -> Resu
     Ok(())
 }
 
-/// Reads the saved bound, so that the actors that a crash invalidated stay invalid across later clean restarts.
+/// Reads the saved timestamp from which actor epochs are valid. It keeps the actors that a crash invalidated invalid
+/// across later clean restarts.
 fn actor_epochs_valid_from(data_dir: &DataDir) -> Result<Hlc, FileError> {
     let saved = data_dir.read_checksummed(ACTOR_EPOCHS_FILE)?;
     let saved = saved.and_then(|saved| saved.try_into().ok().map(u64::from_le_bytes));
@@ -183,7 +186,7 @@ pub(super) async fn take_sums(
         let (reader, saved, flushed) = (replica.clone(), read(SEEN_FILE)?, checkpoint.flushed());
         let find = move || loop {
             match reader.find_seen(saved.as_deref(), flushed) {
-                // A damaged table would fail every start, so its repair cannot wait for the background task.
+                // A damaged table would make every start fail, so repair it now instead of in the background.
                 Err(StorageError::Corrupt { .. }) if reader.store().engine().has_damage() => reader.repair_files()?,
                 found => return found,
             }

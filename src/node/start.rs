@@ -316,7 +316,7 @@ fn serving_tasks(
     tasks.push(spawn_supervised("watching rates", move || watched.clone().watch_rates()));
     let watched = server.clone();
     tasks.push(spawn_supervised("watching alerts", move || status::watch_alerts(watched.clone())));
-    // Heartbeats only steer clients, and the simulated ones choose their nodes themselves.
+    // Heartbeats only decide where clients are sent, and simulated clients choose their own nodes.
     if !is_simulated() {
         let watched = membership.clone();
         tasks.push(spawn_supervised("sending heartbeats", move || watched.clone().watch_contact()));
@@ -480,7 +480,8 @@ async fn entrances(config: &Config) -> Result<Vec<Entrance>, ListenError> {
     Ok(entrances)
 }
 
-/// Checks that the Sentinel port is free, if there is one, and returns its addresses. It stays closed until the node serves.
+/// Checks that the Sentinel port, if one is configured, is free, and returns its addresses. The port stays closed until
+/// the node serves clients.
 async fn sentinel_addresses(config: &Config) -> Result<Option<Vec<SocketAddr>>, ListenError> {
     if config.sentinel_port == 0 {
         return Ok(None);

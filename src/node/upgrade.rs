@@ -15,7 +15,8 @@ const REGISTER: &str = "protocol-level";
 
 const POLL: Duration = Duration::from_secs(1);
 
-/// Keeps the membership informed of the register. Call it before clients or peers are served.
+/// Tells the membership whether the upgrade is confirmed, now and whenever the register changes. Call this before
+/// clients or peers are served.
 pub(super) fn follow(coordinator: &Coordinator) {
     let membership = coordinator.membership().clone();
     coordinator.registers.follow(Box::new(move |registers| {

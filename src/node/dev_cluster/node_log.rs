@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_level_decides_what_is_routine() {
+    fn lines_are_classified_by_their_log_level_alone() {
         assert!(is_routine("2026-01-01T00:00:00.000000Z  INFO a WARN b"));
         assert!(is_routine(r#"{"time":"2026-01-01T00:00:00Z","level":"INFO","message":"WARN"}"#));
         assert!(!is_routine("2026-01-01T00:00:00.000000Z  WARN a INFO b"));
