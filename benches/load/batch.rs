@@ -221,7 +221,7 @@ pub fn key(number: u64) -> [u8; 16] {
     key
 }
 
-/// The twelve digits of redis-benchmark's keys.
+/// Formats a key's number with twelve digits, as redis-benchmark does.
 fn digits(mut number: u64) -> [u8; 12] {
     let mut digits = [b'0'; 12];
     for digit in digits.iter_mut().rev() {

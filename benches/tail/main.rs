@@ -58,7 +58,7 @@ const TRIAL_REQUESTS: u64 = 20_000;
 const TOP_SECONDS: f64 = 4.0;
 /// Size of the third node's disk; bytes that are not written take no space.
 const DISK_MEBIBYTES: u64 = 4096;
-/// The smallest default. It keeps memtables small enough to fill during a phase.
+/// The smallest default cache size. It keeps memtables small enough to fill during a phase.
 const CACHE_BYTES: &str = "64mb";
 const PAGE: &str = "docs/measurements.md";
 const MARKS: [&str; 2] = ["<!-- benches/tail -->", "<!-- end of benches/tail -->"];
@@ -120,7 +120,8 @@ fn measure(matches: &ArgMatches) -> Result<Vec<String>, String> {
     let scenarios = matches.get_many::<String>("only").expect("has a default").cloned().collect();
     let extent = match matches.get_flag("quick") {
         true => Extent { keys: 10_000, rate: rate.or(Some(500)), scale: 0.3, scenarios },
-        // The keys must exceed a memtable, because overwriting keys in it does not fill it.
+        // The data must be larger than a memtable, because overwriting keys that are already in a memtable does not
+        // fill it.
         false => Extent { keys: 300_000, rate, scale: 1.0, scenarios },
     };
     let about = machine::about();

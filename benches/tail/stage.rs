@@ -24,7 +24,7 @@ pub const ROUND_TRIP_MS: u64 = 2;
 const DISTANT_ROUND_TRIP_MS: u64 = 80;
 /// How long the paused node stops, and how long it then runs.
 const PAUSE: [Duration; 2] = [Duration::from_millis(50), Duration::from_millis(150)];
-/// The time that a slow node has to give up its role as first home.
+/// The time allowed for a slow node to give up its role as first home node.
 const STEP_BACK_TIME: Duration = Duration::from_secs(10);
 /// The phase of the join ends after this time, even if the node is still copying.
 const JOIN_TIME_MAX: Duration = Duration::from_secs(30);
@@ -38,7 +38,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The load alone would take minutes to fill a memtable, so one client adds values of this size.
 const BULK_BYTES: usize = 32 << 10;
 const BULK_KEYS_PER_POLL: usize = 10;
-/// A large value, and how often one is written.
+/// The size of a large value, and how often one is written.
 const LARGE_BYTES: usize = 16 << 20;
 const LARGE_EVERY: Duration = Duration::from_secs(1);
 /// How long the disk stalls.
@@ -46,7 +46,8 @@ const STILL_SECONDS: f64 = 1.0;
 
 type Scenario = fn(&mut Stage) -> Result<(), String>;
 
-/// The scenarios in the order in which they run. A restart follows each slow period, so that the node has its role again.
+/// The scenarios in the order in which they run. The slow node is restarted after each slow period, so that it becomes
+/// a first home node again.
 pub const SCENARIOS: [(&str, Scenario); 9] = [
     ("flush", Stage::memtables),
     ("large", Stage::large_values),
@@ -205,7 +206,7 @@ impl Stage {
 
     /// Repeats `step` during two phases: while the slow node may still be a first home, and afterwards.
     fn slow_node(&mut self, state: &str, step: fn(&mut Stage)) {
-        // The node may still be without its role because of an earlier phase.
+        // The node may have stepped back in an earlier phase, so wait until it is a first home node again.
         let deadline = self.now() + self.seconds(60.0);
         while self.has_stepped_back() && self.now() < deadline {
             self.look_for_tables();

@@ -21,7 +21,7 @@ mod tests {
     }
 
     #[test]
-    fn without_both_marks_nothing_is_replaced() {
+    fn nothing_is_replaced_if_a_marker_is_missing() {
         assert_eq!(replaced("a <e> <b>", "<b>", "<e>", &[]), None);
         assert_eq!(replaced("a <b>", "<b>", "<e>", &[]), None);
     }
