@@ -130,7 +130,7 @@ fn a_home_misses_a_removal_before_pages_are_rewritten() -> Result<(), String> {
     )
 }
 
-/// R = W = 2. A is down while fields are removed, and some of the keys have another first home.
+/// R = W = 2. A is down while fields are removed. For some of the keys, A is not the first home node.
 fn a_stale_large_collection_looks_idle() -> Result<(), String> {
     let (mut run, away) = (three(&[])?, Fault::Down(A, End::Stopped));
     let keys: Vec<String> = (0..12).map(|key| format!("k{key}")).collect();

@@ -57,7 +57,8 @@ fn race_increments(run: &mut Run, delay_ms: u64) -> Result<(), String> {
     Ok(())
 }
 
-/// `DYN.SET` without a context replaces nothing, but a later dot of the same actor would cover that of the draft.
+/// `DYN.SET` without a context must replace nothing. However, if it got a later dot of the same actor, it would cover
+/// the draft's dot.
 fn a_sibling_is_added_during_a_draft() -> Result<(), String> {
     let mut run = cluster(3)?;
     let [first, ..] = homes(&run);
@@ -85,8 +86,8 @@ fn send_until_accepted(run: &mut Run, command: &[&str]) -> Result<Awaited, Strin
     run.wait(1_000, |run| copy(run) != before)?.then_some(awaited).ok_or_else(|| "the write did not arrive".to_owned())
 }
 
-/// Sends a write that only the second home node accepts, and loses that vote. The third home node gets the draft by read
-/// repair, and therefore refuses the offer.
+/// Sends a write that only the second home node accepts, and drops that node's response. The third home node gets the
+/// draft by read repair, and therefore refuses it when the first home node's offer arrives.
 fn lose_acceptance(run: &mut Run, command: &[&str]) -> Result<Awaited, String> {
     let [first, second, third] = homes(run);
     run.begin(&Fault::Slow(second, third, 1));
@@ -121,7 +122,8 @@ fn set_whose_acceptance_is_lost_succeeds_and_runs_once() {
     run_history(history, None).unwrap();
 }
 
-/// The draft has replaced a field. If the later write covered the draft's dot, the merge would drop both of its values.
+/// The draft has replaced the value of a field. If the later write covered the draft's dot, the merge would drop both
+/// the field's old value and its new one.
 fn an_abandoned_draft_returns_after_a_later_write() -> Result<(), String> {
     let mut run = cluster(3)?;
     let [first, second, third] = homes(&run);

@@ -15,16 +15,16 @@ pub const CLIENTS: usize = usize::MAX;
 /// The minimum time between two machines losing unsynced data. A log may lag by a second, and the fsync takes time too.
 const BETWEEN_LOSSES_MS: u64 = 2_000;
 
-/// The interval between seeds whose clients increment counters.
+/// In one of this many seeds, clients increment counters.
 const COUNTING_EACH: u64 = 8;
 
-/// The interval between seeds whose clients add to and remove from sets.
+/// In one of this many seeds, clients add to and remove from sets.
 const GATHERING_EACH: u64 = 8;
 
-/// The interval between seeds whose clients run transactions.
+/// In one of this many seeds, clients run transactions.
 const TRANSACTING_EACH: u64 = 8;
 
-/// The interval between seeds in which crashes lose increments. All these seeds have counters.
+/// In one of this many seeds, crashes lose increments. All these seeds have counters.
 const FORGETTING_COUNTS_EACH: u64 = 4 * COUNTING_EACH;
 
 /// How a node goes down.
@@ -245,8 +245,8 @@ impl Plan {
         }
     }
 
-    /// Repeatedly makes a node lose the increments that it shared with a second node. It then forms a quorum with the
-    /// third, which has not seen them.
+    /// Repeatedly makes a node lose the increments that it replicated to a second node. The first node then forms a
+    /// quorum with the third, which has not seen those increments.
     fn forget_counts(&mut self, random: &mut StdRng) {
         let mut at_ms = random.random_range(500..1_500);
         while at_ms < self.load_ms {

@@ -12,7 +12,8 @@ const INTERVAL_MS: u64 = 1_000;
 pub fn draw(random: &mut StdRng, item: &str, elapsed_ms: u64) -> (String, String) {
     let (key, capacity, error_rate) = match random.random_range(0..4) {
         0 => ("growing-filter".to_owned(), 2, 0.0001),
-        // Each hash function changes another block here, and the simulation's tiny chunks limit a link to about 30 kB/s.
+        // In a large filter, each hash function changes a different block. The high error rate keeps their number low,
+        // because the simulation's tiny chunks limit a link to about 30 kB/s.
         1 => ("large-filter".to_owned(), 20_000, 0.25),
         _ => (format!("filter{}", elapsed_ms / INTERVAL_MS), random.random_range(2..50), 0.0001),
     };

@@ -203,7 +203,8 @@ pub fn a_set_runs_at_a_first_home_that_missed_a_write() -> Result<(), String> {
     }
 }
 
-/// The only home node that the first home can reach is too late for the read, but in time for the write.
+/// `SET` reads before it writes. The only home node that the first home node can reach responds too late for the read,
+/// but in time for the write.
 fn the_read_of_a_set_times_out() -> Result<(), String> {
     let mut run = with_defaults(3)?;
     let (homes, key) = (run.preference_list("k"), StorageKey::new(0, b"k").expect("a short name"));
@@ -215,7 +216,7 @@ fn the_read_of_a_set_times_out() -> Result<(), String> {
     run.ask(homes[0], &["CONFIG", "SET", "request-timeout-ms", "100"])?;
     let delay = Fault::Hold(homes[0], homes[2]);
     run.begin(&delay);
-    // The first home offers no draft to a node that it has found silent.
+    // Wait until the first home node notices that this peer is silent, so that it offers the peer no draft.
     run.pass(250)?;
     let set = run.send(homes[0], &["SET", "k", "new", "PX", "1000"]);
     run.wait(1_000, |_| first_home.local(&key).is_ok_and(|copy| !copy.is_empty()))?;

@@ -101,7 +101,7 @@ fn write_until_stepped_back(run: &mut Run, expected: &[usize], ms_max: u64) -> R
     Ok(())
 }
 
-/// The first home's renewals get no response from the second home node, which takes over.
+/// The second home node stops responding to the first home node's lease renewals, and takes over.
 fn an_idle_first_home_is_taken_over() -> Result<(), String> {
     let mut run = three(&[("request-timeout-ms", "10000")])?;
     let homes = run.preference_list("k");

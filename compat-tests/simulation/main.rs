@@ -209,7 +209,7 @@ fn seeds_keep_every_promise() {
     assert!(held < SEEDS as usize || probes.min(partitioned_writes) >= 100, "the seeds hardly test availability");
 }
 
-/// The plan of this seed contains that combination of faults.
+/// This seed's plan truncates the log of a leaving node during its handoff.
 #[test]
 fn a_node_still_leaves_if_its_log_is_truncated_during_handoff() {
     assert_eq!(run_seed(880_142, None).err(), None);

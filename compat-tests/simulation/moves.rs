@@ -16,10 +16,10 @@ use std::rc::Rc;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
-/// The interval between seeds that change the ring.
+/// One of this many seeds changes the ring.
 const MOVING_EACH: u64 = 3;
 
-/// The interval between further such seeds, which bring their share above a third.
+/// One of this many seeds also changes the ring, which brings the total share above a third.
 const MORE_EACH: u64 = 12;
 
 /// A ring change that an operator requests.

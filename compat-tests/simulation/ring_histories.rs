@@ -295,7 +295,8 @@ fn two_old_homes_have_not_heard_of_the_switch() -> Result<(), String> {
     Ok(())
 }
 
-/// With a partition at the switch, a transaction on each side would replace the same value.
+/// The network is partitioned while the nodes switch to the new ring. The transactions on the two sides must not both
+/// replace the same value.
 fn each_ring_has_a_majority_of_its_own() -> Result<(), String> {
     let (mut run, key, sides) = cut_at_the_switch()?;
     let commands = [&["MULTI"][..], &["GETSET", &key, "new"], &["EXEC"]]
@@ -309,7 +310,8 @@ fn each_ring_has_a_majority_of_its_own() -> Result<(), String> {
     }
 }
 
-/// Returns the run, a key, one of its new homes that knows of the switch, and an old one that does not.
+/// Partitions the network during the switch to the new ring. Returns the run, a key, a new home node of that key that
+/// knows of the switch, and an old home node that does not.
 fn cut_at_the_switch() -> Result<(Run, String, [usize; 2]), String> {
     let (mut run, heavy) = (filled(5, &[])?, 0);
     let gained = gained(&run, heavy);
@@ -350,8 +352,8 @@ fn a_reader_misses_the_cancellation_of_a_change() -> Result<(), String> {
     shows(&mut run, reader, &place.key, Some("new"))
 }
 
-/// A write that uses only the old ring waits for its second replica. Copying must not start while it can still be
-/// acknowledged, so its coordinator must not report that it knows the next ring.
+/// A write that uses only the old ring waits for its second replica. Copying must not start while that write can still
+/// be acknowledged, so the coordinator must not report that it knows the next ring.
 fn a_write_outlasts_its_ring() -> Result<(), String> {
     let mut run = filled(5, &[("request-timeout-ms", "60000")])?;
     let heavy = 0;
@@ -631,8 +633,8 @@ fn two_partitioned_nodes_are_forgotten_at_once() -> Result<(), String> {
     Err(format!("{} was acknowledged by two nodes that were both declared dead, and is lost", place.key))
 }
 
-/// A node that is declared dead may have been the only one to hold the watermarks back for a missed write. They must
-/// therefore not advance until the ring is stable.
+/// A node that is declared dead may have been the only node that held the watermarks back for a missed write. The
+/// watermarks must therefore not advance until the ring is stable.
 fn keys_are_deleted_while_a_new_home_copies() -> Result<(), String> {
     let slow =
         [("background-bytes-per-s-max", "65536"), ("request-timeout-ms", "60000"), ("exchange-interval-ms", "500")];

@@ -66,7 +66,7 @@ fn check_round_trips(nodes: usize) -> Result<(), String> {
     let ten_calls = "redis.call('INCR',KEYS[1])".repeat(10);
     count(&mut run, 0, &["RPUSH {k}list a b c", "XGROUP CREATE {k}stream group 0 MKSTREAM"])?;
     let pairs = |tag: &str| (0..50).map(|at| format!("SET {tag}#{at} v NX;GET {tag}#{at};")).collect::<String>();
-    // Each row has the round trips at the first home. `#` stands for the client's node.
+    // Each row starts with the round trips expected at the first home node. `#` stands for the client's node.
     let rows = [
         (2, "XADD {k}stream * field value".to_owned()),
         (2, "XREADGROUP GROUP group consumer COUNT 1 STREAMS {k}stream >".to_owned()),

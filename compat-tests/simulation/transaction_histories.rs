@@ -97,7 +97,7 @@ impl Script {
 
     /// Sends a transaction, or a plain command, that reads keys and may append to them.
     fn send(&mut self, node: usize, keys: &[&'static str], (is_plain, appends): (bool, bool)) {
-        // The histories choose their executors, which must be safe on any node.
+        // Disable routing so that each history chooses its executor. A transaction must be safe on any node.
         self.node(node).inspect(|own| own.routing.set_enabled(false));
         let mut transaction = Transaction::new(format!("v{}", self.sent.len()), is_plain, self.now_ms);
         keys.iter().for_each(|key| transaction.add(key, appends));
@@ -179,7 +179,8 @@ impl Script {
 
     fn slow_down(&mut self, links: &[(usize, usize)], ms: u64) {
         for (one, other) in links {
-            // Ending another fault keeps this one from being repeated after a crash.
+            // The run injects its current network fault again after a crash. Ending an unrelated fault clears that
+            // record, and leaves the link slow.
             self.run.begin(&Fault::Slow(*one, *other, ms));
             self.run.end(&Fault::Hold(*one, *other));
         }
@@ -232,8 +233,8 @@ impl Script {
     }
 }
 
-/// The executor is still running its group, but cannot reach the first home. That node can lock only its own copy, and
-/// must not go ahead.
+/// The executor is still running its group, but cannot reach the first home node. The first home node can lock only its
+/// own copy, so it must not run its own transaction.
 fn the_other_homes_are_locked_for_a_stalled_group() -> Result<(), String> {
     let mut script = Script::new(3, &[("request-timeout-ms", "5000")])?;
     let [first, acceptor, executor] = script.run.preference_list(ONE[0])[..] else { unreachable!("three nodes") };
@@ -251,7 +252,8 @@ fn the_other_homes_are_locked_for_a_stalled_group() -> Result<(), String> {
     script.check(false)
 }
 
-/// B has only the lock. If it forgot that, the key could change before A returns and commits its outdated draft.
+/// B has granted the lock but has not voted. If B forgot the lock, the key could change before A returns and commits
+/// its outdated draft.
 fn the_executor_dies_with_the_only_vote_and_the_acceptor_restarts() -> Result<(), String> {
     let mut script = Script::new(3, &[])?;
     script.kill(C);
@@ -423,8 +425,9 @@ fn the_executor_dies_with_the_only_copy_of_a_plain_write() -> Result<(), String>
     script.check(false)
 }
 
-/// The executor is cut off with a fallback node before it learns of its commit. It has no majority to decide, so a
-/// plain write goes ahead there. Both writes must survive the heal.
+/// The executor and a fallback node are cut off before the executor learns that its transaction has committed. Their
+/// side has no majority to decide the transaction, so a plain write proceeds there. Both writes must survive when the
+/// partition heals.
 fn a_plain_write_overtakes_an_undecided_transaction() -> Result<(), String> {
     let mut script = Script::new(4, &[])?;
     let [first, second, third, fallback] = script.run.preference_list(LIST[0])[..] else { unreachable!("four nodes") };
@@ -526,14 +529,15 @@ fn both_sides_of_a_partition_have_a_sloppy_quorum() -> Result<(), String> {
     script.check(false)
 }
 
-/// The first home has no lock for the transaction, so only the replicas that it reads can make its writes wait.
+/// The first home node has no lock for the transaction. Its writes therefore wait only if they find the lock on the
+/// replicas that they read.
 fn the_first_home_returns_while_a_transaction_holds_its_key() -> Result<(), String> {
     let mut script = Script::new(3, &[("exchange-interval-ms", "500")])?;
     let [first, executor, acceptor] = script.run.preference_list(LIST[0])[..] else { unreachable!("three nodes") };
     script.slow_down(&[(executor, acceptor)], 300);
     // The failure detectors must adapt to the slow link while a third node can still relay their probes.
     script.pass(2 * NOTICED_MS)?;
-    // Otherwise the returning node would vote, and the transaction would end at once.
+    // Without this cut, the returning node would vote, and the transaction would end at once.
     let cut = Fault::Cut(executor, first);
     script.run.begin(&cut);
     for delay_ms in [0, 200, 400] {
