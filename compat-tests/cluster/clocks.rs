@@ -165,11 +165,11 @@ fn expiries_mean_the_same_everywhere() {
 /// Of two concurrent writes across a partition, the later one is returned, and `newest` keeps only that one, whichever
 /// clock is fast. The writes are further apart than the drift bound; closer ones may go either way.
 #[test]
-fn a_fast_clock_wins_no_tie_by_more_than_the_bound() {
+fn the_later_concurrent_write_wins_despite_a_fast_clock() {
     let Some(cluster) = Cluster::prepared_in_namespaces(3, &[("r", "1"), ("w", "1")]) else { return };
     let cluster = three(cluster);
     cluster.set_policy(RIGHT, 1, "CONFLICT newest");
-    let network = cluster.network.as_ref().expect("it was started with one");
+    let network = cluster.network.as_ref().expect("the cluster has a simulated network");
     let set = |at: usize, key: &str| {
         for database in [0, 1] {
             let mut connection = cluster.connect(at);

@@ -61,7 +61,7 @@ fn assert_calm(cluster: &Cluster, seen: &[Seen], falls_max: usize) {
     for seen in seen {
         let is_in_doubt = |error: &String| error.starts_with("SET ") && error.contains("forwarded to did not answer");
         assert!(seen.errors.iter().all(is_in_doubt), "{seen:?}");
-        // Each of these takes a request timeout, which is one second.
+        // Each failed write waits for the request timeout of one second, so at most one fails per second.
         assert!(seen.errors.len() as u64 <= SUFFERING.as_secs() && seen.commands > 500, "{seen:?}");
         assert!(seen.gap < Duration::from_secs(2), "{seen:?}");
     }
@@ -78,7 +78,7 @@ fn assert_calm(cluster: &Cluster, seen: &[Seen], falls_max: usize) {
 fn a_one_way_link_failure_keeps_the_detector_stable() {
     let _alone = alone();
     let Some(cluster) = Cluster::start_in_namespaces(3, &[]) else { return };
-    let network = cluster.network.as_ref().expect("it was given one");
+    let network = cluster.network.as_ref().expect("the cluster has a simulated network");
     let seen = during(&cluster, || {
         network.cut_one_way(LONELY, 0);
         let begun = Instant::now();
@@ -93,7 +93,7 @@ fn a_one_way_link_failure_keeps_the_detector_stable() {
 fn a_flapping_link_keeps_the_detector_stable() {
     let _alone = alone();
     let Some(cluster) = Cluster::start_in_namespaces(3, &[]) else { return };
-    let network = cluster.network.as_ref().expect("it was given one");
+    let network = cluster.network.as_ref().expect("the cluster has a simulated network");
     let seen = during(&cluster, || {
         let begun = Instant::now();
         let mut flaps = 0;
@@ -124,7 +124,7 @@ fn a_silent_node_is_detected_within_the_reported_time() {
     };
     let bound = Duration::from_millis(cluster.info(0, "failure_detection_ms_max") as u64);
     assert_eq!(bound, Duration::from_millis(200 * 4 + 500));
-    let network = cluster.network.as_ref().expect("it was given one");
+    let network = cluster.network.as_ref().expect("the cluster has a simulated network");
     let begun = Instant::now();
     network.cut(&[LONELY], &[0, 1]);
     [0, 1].iter().for_each(|at| cluster.wait_until_reachable(*at, &[0, 1]));

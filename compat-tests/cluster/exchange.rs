@@ -102,7 +102,7 @@ fn a_returned_node_is_repaired_without_any_read() {
     let held = wait_until_same(&cluster, 0, KEYS);
     assert!(held[0].contains("[\"new-0\"]"), "{}", held[0]);
     assert!(held[5].contains("sibling") && held[5].contains("new-5"), "{}", held[5]);
-    assert!(held[1200].ends_with("[]]"), "deleted, its tombstone forgotten or not: {}", held[1200]);
+    assert!(held[1200].ends_with("[]]"), "the key is deleted, with or without a tombstone: {}", held[1200]);
     assert!(held[2000].contains("[\"old-2000\"]"), "{}", held[2000]);
     assert!(held[3500].contains("[\"first-3500\"]"), "{}", held[3500]);
     let nine = wait_until_same(&cluster, 9, 200);

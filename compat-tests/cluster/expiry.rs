@@ -57,7 +57,7 @@ fn changed_during_partition(keys: &[(&str, [&str; 2])]) -> Option<Cluster> {
     for (key, _) in keys {
         cluster.connect(0).done(&format!("DYN.SET {key} base PXAT 4000000000000 W 3"));
     }
-    let network = cluster.network.as_ref().expect("it can be cut");
+    let network = cluster.network.as_ref().expect("the cluster has a simulated network");
     network.cut(&[2], &[0, 1]);
     cluster.wait_until_reachable(0, &[0, 1]);
     cluster.wait_until_reachable(2, &[2]);
@@ -83,7 +83,7 @@ fn a_value_expires_at_the_same_moment_on_every_node() {
     cluster.connect(1).done("SET stays here");
     cluster.nodes[2].restart();
     ALL.iter().for_each(|node| cluster.wait_until_reachable(*node, &ALL));
-    assert_eq!(wait_until_held(&cluster, "k", "short", |_| true), at, "transfer extends nothing");
+    assert_eq!(wait_until_held(&cluster, "k", "short", |_| true), at, "repair keeps the expiry time");
     let mut gone = [0; 3];
     wait::until("it is gone everywhere", SOON_SECONDS, || {
         for node in ALL.iter().filter(|node| gone[**node] == 0).copied().collect::<Vec<_>>() {

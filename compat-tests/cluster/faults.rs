@@ -82,7 +82,7 @@ fn run(cluster: &mut Cluster, seed: u64) -> (usize, usize) {
     (homes.len(), histories.values().map(|history| history.writes.len()).sum())
 }
 
-/// The faults begin and end in the same order, with writes before, between and after.
+/// Injects the faults one by one, and then heals them in the same order. Clients write between the steps.
 fn inject_faults(cluster: &mut Cluster, load: &Load, faults: &[Fault]) {
     let begun = Instant::now();
     for fault in faults {
@@ -145,7 +145,7 @@ fn wait_until_whole(cluster: &Cluster, keys: &[(&str, Vec<usize>)]) {
     }
 }
 
-/// Checks the copies of each key's first home node, which equal those of the others, and returns the violations.
+/// Checks each key on its first home node, and returns the violations. The other home nodes must already agree with it.
 fn complaints(cluster: &Cluster, histories: &Histories, keys: &[(&str, Vec<usize>)]) -> Vec<String> {
     let held: Vec<_> = (0..NODES).map(|at| held(cluster, at, keys)).collect();
     let wrong = keys.iter().enumerate().filter_map(|(number, (key, homes))| {

@@ -135,7 +135,7 @@ fn expiry_invalidates_caches_and_aborts_watching_transactions() {
     cache.done("HELLO 3");
     cache.done("CLIENT TRACKING ON NOLOOP");
     for size in SIZES {
-        // The field must still exist when it is watched and cached, which a slow machine may need several attempts for.
+        // The field must still exist when it is watched and cached. On a slow machine, that may take several attempts.
         let mut keys = (0..).map(|attempt| format!("h{size}-{attempt}"));
         let key = wait::found("a live field is watched", VIEW_SECONDS, || {
             let key = keys.next()?;

@@ -145,7 +145,7 @@ fn a_node_killed_before_or_after_a_flush_resurrects_nothing() {
     assert_eq!(dbsize(&cluster.nodes[1], 0), 0);
     none_of(&cluster, &[1], "old", 200);
     cluster.nodes[2].restart();
-    assert_eq!(dbsize(&cluster.nodes[2], 0), 0, "learned before the first client came in");
+    assert_eq!(dbsize(&cluster.nodes[2], 0), 0, "the node learns of the flush before it serves clients");
     none_of(&cluster, &[2], "old", 200);
     for at in 0..3 {
         cluster.wait_until_reachable(at, &[0, 1, 2]);
@@ -177,7 +177,7 @@ fn only_unreplicated_writes_of_a_partitioned_node_survive_a_flush() {
     let Some(cluster) = Cluster::start_in_namespaces(3, &[("r", "1"), ("w", "1")]) else { return };
     write(&cluster, &[2], "shared", 50);
     wait_until_whole(&cluster, &[0, 1, 2], "shared", 50);
-    let network = cluster.network.as_ref().expect("it can be cut");
+    let network = cluster.network.as_ref().expect("the cluster has a simulated network");
     network.cut(&[2], &[0, 1]);
     cluster.wait_until_reachable(0, &[0, 1]);
     cluster.wait_until_reachable(1, &[0, 1]);
@@ -188,7 +188,7 @@ fn only_unreplicated_writes_of_a_partitioned_node_survive_a_flush() {
     assert_eq!(cluster.connect(1).run("FLUSHALL").to_string(), "+OK");
     assert_eq!((dbsize(&cluster.nodes[0], 0), dbsize(&cluster.nodes[1], 0)), (0, 0));
     write(&cluster, &[0], "after", 10);
-    assert_eq!(local(&cluster.nodes[2], "shared:1"), ["shared"], "it cannot know yet");
+    assert_eq!(local(&cluster.nodes[2], "shared:1"), ["shared"], "the partitioned node cannot know of the flush");
     network.heal(&[2], &[0, 1]);
     (0..3).for_each(|at| cluster.wait_until_reachable(at, &[0, 1, 2]));
     wait_until_whole(&cluster, &[0, 1, 2], "alone", 20);
@@ -249,8 +249,8 @@ fn a_hanging_node_learns_of_the_flush_when_it_resumes() {
     wait::until("it counts nothing", SOON_SECONDS, || dbsize(&cluster.nodes[2], 0) == 0);
 }
 
-/// If a reachable node cannot save the flush, the error says that it was applied here and will spread, which it does.
-/// Meanwhile, other nodes drop flushed values from that node's responses.
+/// If a reachable node cannot save the flush, the error says that the client's node has saved it and that it will
+/// spread. Until the flush has spread, other nodes drop flushed values from the failing node's responses.
 #[test]
 fn a_node_that_cannot_save_the_flush_is_named() {
     let cluster = Cluster::start(3, &[("exchange-interval-ms", "600000")]);
@@ -278,9 +278,9 @@ fn a_node_that_cannot_save_the_flush_is_named() {
         );
         assert!(there.error().contains("could not be saved"), "{there}");
         assert_eq!(cluster.connect(0).done("EXISTS old:1").to_string(), ":0");
-        assert_eq!(local(&cluster.nodes[2], "old:1"), ["old"], "it has not changed");
-        assert_eq!(connection.done(&format!("GET {lonely}")).to_string(), "nil", "only that node has it");
-        assert_eq!(sixth.done(&format!("GET {shared}")).to_string(), "nil", "of two, only that node has it");
+        assert_eq!(local(&cluster.nodes[2], "old:1"), ["old"], "node 2 has not applied the flush");
+        assert_eq!(connection.done(&format!("GET {lonely}")).to_string(), "nil", "node 2 is the only home node");
+        assert_eq!(sixth.done(&format!("GET {shared}")).to_string(), "nil", "only node 2 has a copy");
         let here = cluster.connect(2).run("FLUSHALL");
         assert!(
             here.error().starts_with("ERR nothing was flushed: ") && here.error().contains("nothing changed"),

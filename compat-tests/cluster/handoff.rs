@@ -101,7 +101,7 @@ fn a_returned_home_node_gets_its_writes_and_fallback_nodes_delete_them() {
     steer(&cluster, "PAUSE");
     cluster.nodes[AWAY].restart();
     (0..AWAY).for_each(|at| cluster.wait_until_reachable(at, &[0, 1, 2, 3, AWAY]));
-    assert!(pending(&cluster, &[0, 1, 2, 3]).iter().sum::<usize>() >= missed, "an operator has paused it");
+    assert!(pending(&cluster, &[0, 1, 2, 3]).iter().sum::<usize>() >= missed, "handoff is paused");
     steer(&cluster, "RESUME");
     wait_until_delivered(&cluster);
     assert_at_home(&cluster, &keys, "v");
@@ -113,7 +113,7 @@ fn a_returned_home_node_gets_its_writes_and_fallback_nodes_delete_them() {
 
 /// The fallback node is also killed before it can deliver. After its restart, it counts its hints and delivers them.
 #[test]
-fn hints_survive_the_death_of_their_holder() {
+fn hints_survive_a_crash_of_their_fallback_node() {
     let (mut cluster, keys) = written_without_one(&[]);
     let before = pending(&cluster, &[0, 1, 2, 3]);
     let holder = (0..AWAY).max_by_key(|at| before[*at]).expect("four nodes");

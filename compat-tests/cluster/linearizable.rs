@@ -44,7 +44,8 @@ const CLIENTS: usize = 4;
 const VICTIM: usize = 2;
 /// The round-trip time between two nodes is the sum of their entries.
 const DISTANCES_MS: [u64; 6] = [0, 5, 1, 0, 2, 1];
-/// The nodes with wrong clocks. Only the last offset exceeds `max-clock-drift-ms`, so that the node corrects it.
+/// The nodes with wrong clocks, and their offsets. Only the last offset exceeds `max-clock-drift-ms`, so only that node
+/// corrects its time.
 const CLOCKS_AHEAD_MS: [(usize, i64); 3] = [(1, -150), (2, 100), (4, 3_600_000)];
 
 fn kinds() -> Vec<Kind> {

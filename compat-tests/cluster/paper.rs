@@ -114,7 +114,7 @@ fn later_versions_replace_earlier_ones_and_concurrent_ones_stay() {
 #[test]
 fn an_add_to_the_cart_is_never_lost() {
     let Some(cluster) = Cluster::start_in_namespaces(3, &[("r", "1"), ("w", "1")]) else { return };
-    let network = cluster.network.as_ref().expect("it was started with one");
+    let network = cluster.network.as_ref().expect("the cluster has a simulated network");
     let mut expected = BTreeSet::new();
     let mut shop = |at: usize, item: String| {
         add_to_cart(&mut cluster.connect(at), &item);
@@ -214,7 +214,7 @@ fn writes_continue_while_home_nodes_are_down() {
 #[test]
 fn nodes_route_around_a_cut_link() {
     let Some(cluster) = Cluster::start_in_namespaces(3, &[("request-timeout-ms", "1000")]) else { return };
-    let network = cluster.network.as_ref().expect("it was started with one");
+    let network = cluster.network.as_ref().expect("the cluster has a simulated network");
     let ring = cluster.connect(2).done("DYN.RING");
     network.cut(&[0], &[1]);
     let begun = Instant::now();
@@ -237,7 +237,7 @@ fn nodes_route_around_a_cut_link() {
 #[test]
 fn a_one_way_link_failure_affects_only_its_ends() {
     let Some(cluster) = Cluster::start_in_namespaces(3, &[("request-timeout-ms", "1000")]) else { return };
-    let network = cluster.network.as_ref().expect("it was started with one");
+    let network = cluster.network.as_ref().expect("the cluster has a simulated network");
     network.cut_one_way(0, 1);
     let begun = Instant::now();
     let mut turn = 0;
@@ -269,7 +269,7 @@ fn a_stale_replica_is_repaired_by_a_read() {
     cluster.connect(0).done("SET k new");
     cluster.nodes[2].restart();
     (0..3).for_each(|at| cluster.wait_until_reachable(at, &[0, 1, 2]));
-    assert_eq!(cluster.connect(2).run("GET k").text(), "new", "R + W > N: a stale home does not win by being near");
+    assert_eq!(cluster.connect(2).run("GET k").text(), "new", "R + W > N, so the stale local copy must not win");
     wait::until("the returned node holds the new value", 10, || {
         cluster.connect(0).done("DYN.GET k R 3");
         local(&cluster, 2, "k") == ["new"]

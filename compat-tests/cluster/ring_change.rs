@@ -25,7 +25,7 @@ fn loaded(nodes: usize) -> (Cluster, Load) {
     for numbers in all.chunks(500) {
         numbers
             .iter()
-            .for_each(|n| connection.send(&["SET", &format!("old:{n}"), &n.to_string()]).expect("it takes them"));
+            .for_each(|n| connection.send(&["SET", &format!("old:{n}"), &n.to_string()]).expect("send succeeds"));
         numbers.iter().for_each(|_| assert_eq!(connection.receive().expect("it answers").to_string(), "+OK"));
     }
     let load = Load::start(addresses(&cluster, &(0..nodes).collect::<Vec<_>>()));
@@ -53,7 +53,7 @@ fn check(cluster: &Cluster, nodes: &[usize], observed: &Observations) {
         let mut connection = cluster.connect(*at);
         let mut missing = Vec::new();
         for some in all.chunks(500) {
-            some.iter().for_each(|(key, _)| connection.send(&["GET", key]).expect("it takes them"));
+            some.iter().for_each(|(key, _)| connection.send(&["GET", key]).expect("send succeeds"));
             for (key, number) in some {
                 let shown = connection.receive().expect("it answers");
                 if shown.is_error() || shown.text().parse::<u64>().is_ok_and(|shown| shown < *number) {
@@ -128,8 +128,8 @@ fn three_nodes_become_five_and_then_four_despite_kills() {
     cluster.nodes[3].kill9();
     load.wait_for(100);
     cluster.nodes[3].start();
-    // A write tolerates the loss of one home node. A node that is starting is reachable, but still refuses writes, and
-    // a write that began before its return does not count on it.
+    // A write tolerates the loss of only one home node, so wait before killing the next. A starting node is reachable
+    // but still refuses writes, and writes that began before its return do not count on that node.
     wait::until("the killed node is back", CHANGE_SECONDS, || {
         (0..3).all(|at| !cluster.connect(at).done("DYN.STATUS").to_string().contains("\"error\""))
     });
@@ -215,7 +215,7 @@ fn a_dead_node_is_replaced() {
 #[test]
 fn the_halves_of_a_partition_do_not_change_the_ring_separately() {
     let Some(cluster) = Cluster::start_in_namespaces(4, &[]) else { return };
-    let network = cluster.network.as_ref().expect("it can be cut");
+    let network = cluster.network.as_ref().expect("the cluster has a simulated network");
     let versions = || -> Vec<usize> { (0..4).map(|at| cluster.info(at, "ring_version")).collect() };
     (0..200).for_each(|n| drop(cluster.connect(0).done(&format!("SET key:{n} {n}"))));
     network.cut(&[0, 1], &[2, 3]);

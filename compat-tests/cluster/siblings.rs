@@ -69,7 +69,7 @@ fn a_context_does_not_cover_what_its_reader_did_not_see() {
 /// Sequential plain SETs leave no siblings once each write has reached every home node. With W = 2, the third home node
 /// may lag by a write, but GET still returns the last value everywhere.
 #[test]
-fn plain_writes_in_turn_leave_one_value() {
+fn sequential_plain_writes_leave_one_value() {
     let cluster = Cluster::start(3, &[]);
     for at in 0..30 {
         let mut connection = cluster.connect(at % 3);
@@ -86,7 +86,7 @@ fn plain_writes_in_turn_leave_one_value() {
 #[test]
 fn writes_on_both_sides_of_a_partition_become_siblings() {
     let Some(cluster) = Cluster::start_in_namespaces(3, &[]) else { return };
-    let network = cluster.network.as_ref().expect("it was started with one");
+    let network = cluster.network.as_ref().expect("the cluster has a simulated network");
     cluster.connect(0).done("SET k before");
     isolate_first_node(&cluster);
     lone(&cluster, 0).done("SET k left");
@@ -110,7 +110,7 @@ fn writes_on_both_sides_of_a_partition_become_siblings() {
 #[test]
 fn a_write_survives_a_concurrent_delete() {
     let Some(cluster) = Cluster::start_in_namespaces(3, &[]) else { return };
-    let network = cluster.network.as_ref().expect("it was started with one");
+    let network = cluster.network.as_ref().expect("the cluster has a simulated network");
     cluster.connect(0).done("SET k before");
     isolate_first_node(&cluster);
     assert_eq!(lone(&cluster, 0).run("DEL k").integer(), 1);
@@ -127,7 +127,7 @@ fn a_write_survives_a_concurrent_delete() {
 fn the_newest_policy_keeps_the_later_write() {
     let Some(cluster) = Cluster::start_in_namespaces(3, &[]) else { return };
     cluster.set_policy(0, 0, "CONFLICT newest");
-    let network = cluster.network.as_ref().expect("it was started with one");
+    let network = cluster.network.as_ref().expect("the cluster has a simulated network");
     cluster.connect(0).done("SET k before");
     isolate_first_node(&cluster);
     lone(&cluster, 0).done("SET k earlier");
@@ -194,7 +194,7 @@ fn a_retried_put_makes_no_second_sibling() {
 #[test]
 fn a_put_retried_across_a_partition_makes_no_second_sibling() {
     let Some(cluster) = Cluster::start_in_namespaces(3, &[]) else { return };
-    let network = cluster.network.as_ref().expect("it was started with one");
+    let network = cluster.network.as_ref().expect("the cluster has a simulated network");
     cluster.connect(0).done("SET unrelated v");
     network.cut(&[0], &[1, 2]);
     lone(&cluster, 0).done("DYN.SET k paid ID order-17");

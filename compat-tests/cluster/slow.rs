@@ -123,7 +123,7 @@ fn a_slow_home_node_is_avoided_but_not_marked_down() {
     let _alone = alone();
     let Some(network) = Network::new(3) else { return };
     let mut cluster = Cluster::prepared(3, &[], Some(network));
-    let network = cluster.network.as_ref().expect("it was given one");
+    let network = cluster.network.as_ref().expect("the cluster has a simulated network");
     let relays: Vec<Relay> = (1..3).map(|at| Relay::before(network, at, &mut cluster.nodes[at])).collect();
     cluster.start_all();
     write_keys(&cluster);

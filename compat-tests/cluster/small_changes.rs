@@ -96,7 +96,7 @@ fn a_replica_that_missed_a_change_gets_the_whole_value() {
     let (mut connection, mut expected) = (cluster.connect(0), "0123456789".repeat(10_000));
     connection.done(&format!("SET {key} {expected}"));
     assert_eq!(connection.done("WAIT 2 30000").integer(), 2);
-    // Each change needs the replica that missed the previous one.
+    // Each change reaches its write quorum only with the replica that missed the previous change.
     for (down, letter) in [(1, "a"), (2, "b"), (1, "c")] {
         cluster.nodes[down].kill9();
         until("the change is acknowledged", 60, || {

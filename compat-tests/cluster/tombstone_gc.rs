@@ -56,11 +56,11 @@ fn deleted_keys_are_collected_and_stay_deleted() {
     }
 }
 
-/// The old home nodes remember the expiry of a deleted collection, so a new one has to learn that it was deleted.
+/// The old home nodes remember the expiry of a deleted collection, so a new home node has to learn of the deletion.
 #[test]
 fn a_collection_that_is_recreated_after_a_join_does_not_inherit_its_old_expiry() {
     let mut cluster = Cluster::start(3, &[]);
-    // A node joins a cluster without keys before it has a GC watermark.
+    // The cluster needs live keys, because otherwise the new node would join before it has a GC watermark.
     for_all_keys(&cluster, &[0], "SET live:KEY value");
     for command in ["SADD KEY old", "EXPIRE KEY 10000", "DEL KEY", "SET later:KEY value", "DEL later:KEY"] {
         for_all_keys(&cluster, &[0], command);
@@ -102,7 +102,7 @@ fn a_node_that_was_down_during_deletes_resurrects_nothing() {
     // Waits long enough that the tombstones would have been collected with all three nodes up.
     let until = Instant::now() + Duration::from_secs(4);
     while Instant::now() < until {
-        assert!((0..2).all(|at| info::number(&cluster, at, "tombstones") == KEYS.len() as i64), "nothing is forgotten");
+        assert!((0..2).all(|at| info::number(&cluster, at, "tombstones") == KEYS.len() as i64), "tombstones are kept");
         std::thread::sleep(Duration::from_millis(200));
     }
     cluster.nodes[2].restart();

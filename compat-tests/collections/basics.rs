@@ -143,7 +143,7 @@ fn siblings_in_large_collections_can_be_read_and_resolved() {
         }
         let mut connection = cluster.connect(2);
         let explained = connection.run(&format!("DYN.EXPLAIN {key} FIELD both")).to_string();
-        assert_eq!(explained.matches("\"member-of\"").count(), 6, "two on each of three nodes: {explained}");
+        assert_eq!(explained.matches("\"member-of\"").count(), 6, "two siblings on each of 3 nodes: {explained}");
         let context = connection.run(&line).items()[0].text();
         connection.done(&format!("DYN.SET {key} FIELD both {settled} CONTEXT {context} W 3"));
         for at in 0..3 {

@@ -180,7 +180,7 @@ fn no_item_is_missing_after_both_sides_of_a_partition_have_filled_grown_and_crea
             assert_eq!(connection.ask(&[&b"RESTORE"[..], b"restored", b"0", &dump, b"REPLACE"]).text(), "OK");
             connection.done(&format!("COPY {key} copied REPLACE"));
             for key in [key.as_str(), "restored", "copied"] {
-                // An item that is a false positive when it is added does not count.
+                // BF.CARD does not count an item that was a false positive when it was added.
                 assert!(connection.done(&format!("BF.CARD {key}")).integer() > 570, "{key}");
                 insert(homes[0], key, 1, 600..700);
                 assert_eq!(ones(&mut connection, &format!("BF.MEXISTS {key}"), 0..700), Some(700), "{key}");

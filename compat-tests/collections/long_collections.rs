@@ -377,7 +377,7 @@ fn generic_commands_work_on_large_collections() {
 /// For the full-size test, run `MEMBERS=1000000 cargo test --test compat -- a_long_sorted_set_is_filled`. The default
 /// size takes only seconds.
 #[test]
-fn a_long_sorted_set_is_filled_in_pipelines_and_all_nodes_keep_the_same() {
+fn a_long_sorted_set_is_filled_in_pipelines_and_all_replicas_agree() {
     const AT_ONCE: usize = 200;
     const PIPELINE: usize = 16;
     let members = std::env::var("MEMBERS").map_or(32_000, |members| members.parse().expect("a number of members"));

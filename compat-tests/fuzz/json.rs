@@ -43,7 +43,8 @@ fn run(document: &Bytes, name: &[u8], rest: &[&[u8]]) -> Option<Effect> {
 }
 
 fn compare_with_rfc(document: &Value, path: &str) {
-    // RedisJSON's filters differ from the RFC's, and it takes any other start for a legacy path.
+    // RedisJSON's filters differ from the RFC's, and RedisJSON treats a path that does not start with `$.` or `$[` as a
+    // legacy path.
     if path.contains('?') || !(path.starts_with("$.") || path.starts_with("$[")) {
         return;
     }

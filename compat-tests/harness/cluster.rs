@@ -279,7 +279,8 @@ pub fn free_port() -> u16 {
     let offset = (u64::from(std::process::id()) * 6181 % u64::from(PORTS)) as u16;
     for _ in 0..PORTS {
         let port = FIRST_PORT + (offset + NEXT_PORT.fetch_add(1, Ordering::Relaxed)) % PORTS;
-        // The probe must not listen, because a process that another test is spawning keeps it open for a moment.
+        // The probe socket must not listen, because a child process that another test is spawning may inherit it and
+        // keep it open for a moment.
         let probe = Socket::new(Domain::IPV4, Type::STREAM, None).expect("a socket can be created");
         probe.set_reuse_address(true).expect("SO_REUSEADDR can be set");
         if probe.bind(&SocketAddr::from((Ipv4Addr::LOCALHOST, port)).into()).is_ok() {

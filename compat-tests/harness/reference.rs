@@ -38,7 +38,8 @@ impl Reference {
 
     fn command(self) -> Option<Command> {
         let program = match self {
-            // The package redis-tools contains the server as redis-check-rdb, which acts on the name it is called by.
+            // The package redis-tools ships the server as redis-check-rdb, whose behavior depends on the name under
+            // which it is run.
             Reference::Redis7 => "redis-check-rdb".into(),
             Reference::Redis8 => from_conda("redis-server", "8.8.0")?,
             Reference::Valkey => from_conda("valkey-server", "9.1.0")?,

@@ -53,7 +53,7 @@ impl StillDisk {
 
 impl Drop for StillDisk {
     fn drop(&mut self) {
-        // An unmounted file system cannot be thawed, and its node could then never exit.
+        // Thaw the file system first. That is impossible after the unmount, and the node could then never exit.
         let _ = Command::new("fsfreeze").arg("--unfreeze").arg(&self.dir).stderr(Stdio::null()).status();
         // The node may still be running. The mount and the loop device disappear when its last file is closed.
         let _ = Command::new("umount").arg("--lazy").arg(&self.dir).status();

@@ -164,7 +164,7 @@ fn text_from_a_client_cannot_start_a_log_line() {
     assert!(!log.split(['\n', '\r', '\u{2028}']).any(|line| line.starts_with("forged")), "{log}");
 }
 
-/// The Kubernetes manifest reuses a volume only if it has this marker.
+/// The Kubernetes manifest reuses a volume only if it contains the `removed` marker file.
 #[test]
 fn a_node_that_crashed_while_leaving_still_marks_its_directory() {
     let mut cluster = Cluster::start(2, &[("n", "1"), ("r", "1"), ("w", "1")]);

@@ -116,7 +116,7 @@ fn pipelines_and_transactions_match_commands_sent_one_by_one() {
 /// Runs the sequence of a seed, and describes its failure, if any.
 fn try_seed(seed: u64, nodes: usize, server: Server, redis: Option<Server>) -> Option<String> {
     let mut random = Random::new(seed);
-    // Every other sequence is one that Redis understands.
+    // Half of the sequences use only commands that Redis supports, so that they can be compared with Redis.
     let redis = redis.filter(|_| seed.is_multiple_of(2));
     let allowed = |row: &Row| (nodes == 1 || !row.one_node) && (redis.is_none() || row.not_redis.is_none());
     let sequence: Vec<Request> =

@@ -117,7 +117,7 @@ fn a_blocked_client_survives_a_join_and_a_dead_node_and_times_out_without_a_majo
     assert_eq!(workers[0].run("BLPOP k0 0.3").to_string(), "nil");
 }
 
-/// The node is killed while its workers are busy, so some pops have committed and have not been sent.
+/// The node is killed while its workers are busy, so some pops have committed but their replies have not been sent.
 #[test]
 fn killing_the_node_of_the_workers_loses_no_job() {
     const JOBS: usize = 1500;

@@ -68,7 +68,7 @@ fn cluster_slots_is_the_same_everywhere_and_lists_the_home_nodes() {
         assert_eq!(range.nodes.len(), 1, "{range:?}");
     }
     assert_eq!(next, 16384);
-    assert!(listing.windows(2).all(|pair| pair[0].nodes != pair[1].nodes), "neighbours with the same owners are one");
+    assert!(listing.windows(2).all(|pair| pair[0].nodes != pair[1].nodes), "adjacent ranges have different owners");
     let leads: BTreeMap<usize, i64> = listing.iter().fold(BTreeMap::new(), |mut sums, range| {
         *sums.entry(range.nodes[0]).or_default() += range.last - range.first + 1;
         sums
@@ -383,7 +383,8 @@ fn errors_on_both_ports_say_whether_to_retry() {
     cluster.connect(0).done("SET k v");
     cluster.nodes[1].freeze();
     cluster.nodes[2].freeze();
-    // Writes are sent until three responses have been late. Each SET would add two, because it reads first.
+    // A node stops sending writes to a peer after three late responses. The test uses DYN.SET because SET reads first,
+    // and would therefore cause two late responses each time.
     let (mut plain, mut view) = (cluster.connect(0), cluster.nodes[0].connect_view());
     for connection in [&mut plain, &mut view] {
         let unsure = connection.run("DYN.SET k w");

@@ -36,7 +36,7 @@ fn event(listener: &mut Connection) -> (String, String) {
 fn subscribers_on_every_node_receive_each_expiry_once() {
     let cluster = Cluster::start(3, &PATIENT);
     let mut listeners = listeners(&cluster);
-    // A duplicate from an early wave would arrive before the last wave.
+    // A duplicate event from an earlier wave would arrive during a later wave, and fail its check.
     for wave in 0..3 {
         let expected: BTreeSet<String> = (0..20).map(|number| format!("{wave}-{number}")).collect();
         for (at, key) in expected.iter().enumerate() {
@@ -60,7 +60,7 @@ fn subscribers_on_every_node_receive_each_expiry_once() {
     cluster.connect(1).done("SADD s a b");
     cluster.connect(2).done("SREM s a b");
     for listener in &mut listeners {
-        assert_eq!(event(listener), ("del".to_owned(), "s".to_owned()), "the last member went");
+        assert_eq!(event(listener), ("del".to_owned(), "s".to_owned()), "emptying the set deletes it");
     }
 }
 
@@ -83,7 +83,7 @@ fn other_nodes_publish_the_expiries_of_a_dead_node() {
 #[test]
 fn a_ttl_extended_elsewhere_publishes_no_expiry() {
     let Some(cluster) = Cluster::start_in_namespaces(3, &[]) else { return };
-    let network = cluster.network.as_ref().expect("it was started with one");
+    let network = cluster.network.as_ref().expect("the cluster has a simulated network");
     let mut listener = listeners(&cluster).swap_remove(0);
     let mut connection = cluster.connect(0);
     let keys: Vec<String> = (0..9).map(|number| format!("k{number}")).collect();

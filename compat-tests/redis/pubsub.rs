@@ -280,8 +280,8 @@ fn a_stalled_subscriber_is_disconnected_without_affecting_others() {
         most = most.max(waiting.unwrap_or(0));
         receivers == 1 && waiting.is_none()
     });
-    assert!(sent.is_some(), "it was never cut; at most {most} bytes waited");
-    assert!(most > LIMIT / 2 && most <= LIMIT + 2 * MESSAGE, "{most} bytes waited at most");
+    assert!(sent.is_some(), "the subscriber was never disconnected; at most {most} bytes were queued");
+    assert!(most > LIMIT / 2 && most <= LIMIT + 2 * MESSAGE, "at most {most} bytes were queued");
     let info = asker.done("INFO stats").text();
     assert!(info.contains("\r\nclient_output_buffer_limit_disconnections:1\r\n"), "{info}");
     assert_eq!(publish(&mut publisher, "a", "on"), 1);

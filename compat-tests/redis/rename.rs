@@ -35,7 +35,7 @@ fn siblings_move_together() {
 
     let context = connection.run("DYN.GET third").items()[0].text();
     connection.ask(&["DYN.SET", "third", "both", "CONTEXT", &context]);
-    assert_eq!(values(&mut connection, "third"), ["both"], "the copies are known by the context read from them");
+    assert_eq!(values(&mut connection, "third"), ["both"], "the context covers all copied siblings");
 }
 
 /// One client writes a key while another keeps renaming it through a different node. The last acknowledged write must

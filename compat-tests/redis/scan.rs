@@ -155,7 +155,8 @@ fn a_home_that_lacks_keys_does_not_hide_them() {
     }
 }
 
-/// Fallback nodes do not hold the keys that were written before the home nodes went down, so they cannot stand in for all of them.
+/// Fallback nodes lack the keys that were written before the home nodes went down. They therefore cannot answer for a
+/// range whose home nodes are all down.
 #[test]
 fn listing_keys_fails_when_no_home_node_of_a_range_answers() {
     let mut cluster = Cluster::start(5, &[("storage-engine", "memory")]);
@@ -261,7 +262,7 @@ fn a_scan_returns_every_stable_key_despite_failures() {
                 break;
             }
         }
-        assert!(calls > 90, "all of it happened during the scan: {calls} calls");
+        assert!(calls > 90, "the scan must outlast all faults, but took only {calls} calls");
         let written = |key: &Key| key.starts_with(b"stable:") || key.starts_with(b"passing:");
         assert!(returned.is_superset(&stable), "{} are missing", stable.difference(&returned).count());
         assert!(returned.iter().all(written));

@@ -17,7 +17,7 @@ fn at(node: &Node, database: u8) -> Connection {
     connection
 }
 
-/// Stores each database's index in it, for the first `databases` databases.
+/// Stores each database's index under the key `which` in that database, for the first `databases` databases.
 fn mark(cluster: &Cluster, databases: u8) {
     (0..databases).for_each(|database| drop(at(&cluster.nodes[0], database).done(&format!("SET which {database}"))));
 }
@@ -90,7 +90,7 @@ fn a_swap_moves_the_data_policy_and_counts_of_a_database() {
         assert!(recorded(node, 3).expect("four keys").starts_with("keys=4,expires=1,"));
         let stats = node.connect().done("MEMORY STATS").to_string();
         assert!(stats.contains("db.2") && stats.contains("db.3") && !stats.contains("db.0"), "{stats}");
-        assert!(connection.done("CLIENT INFO").text().contains(" db=3 "), "the index is the client's");
+        assert!(connection.done("CLIENT INFO").text().contains(" db=3 "), "the client keeps its index");
     }
     // Later settings and flushes apply to the database that the index now refers to.
     cluster.set_policy(2, 3, "R 3");
@@ -154,7 +154,7 @@ fn a_running_exec_keeps_its_databases_during_a_swap() {
     let mut other = cluster.connect(0);
     wait::until("it sleeps", SOON_SECONDS, || other.done("CLIENT LIST").text().contains("cmd=debug"));
     assert_eq!(cluster.connect(1).run("SWAPDB 0 1").to_string(), "+OK");
-    assert_eq!(other.run("GET which").to_string(), "\"1\"", "others see it already");
+    assert_eq!(other.run("GET which").to_string(), "\"1\"", "other clients already see the swap");
     assert_eq!(connection.receive().expect("a reply").to_string(), "[\"0\", +OK, \"0\", +OK]");
     assert_eq!(connection.run("GET which").to_string(), "\"1\"");
     assert_eq!(at(&cluster.nodes[2], 1).run("GET which").to_string(), "\"kept\"");
@@ -176,13 +176,13 @@ fn a_swap_triggers_watch_in_both_databases() {
         connection.run("EXEC").to_string()
     };
     let (nil, ran) = ("nil", "[+OK]");
-    assert_eq!(after(&["SELECT 0", "SET k v"], "k", &["0 1"]), nil, "it was there");
-    assert_eq!(after(&["SELECT 1", "SET k v", "SELECT 0"], "k", &["1 0"]), nil, "it is there now");
-    assert_eq!(after(&["SELECT 1", "SET k v", "SELECT 0", "SET k v"], "k", &["1 0"]), nil, "the same is there now");
-    assert_eq!(after(&["SET other v"], "k", &["0 1"]), ran, "nothing before, nothing now");
-    assert_eq!(after(&["SET k v"], "k", &["1 2"]), ran, "others were swapped");
-    assert_eq!(after(&["SET k v"], "k", &["0 0"]), ran, "with itself");
-    assert_eq!(after(&["SET k v"], "k", &["0 1", "0 1"]), nil, "there and back");
+    assert_eq!(after(&["SELECT 0", "SET k v"], "k", &["0 1"]), nil, "the key existed before the swap");
+    assert_eq!(after(&["SELECT 1", "SET k v", "SELECT 0"], "k", &["1 0"]), nil, "the key exists after the swap");
+    assert_eq!(after(&["SELECT 1", "SET k v", "SELECT 0", "SET k v"], "k", &["1 0"]), nil, "the values are equal");
+    assert_eq!(after(&["SET other v"], "k", &["0 1"]), ran, "the key is in neither database");
+    assert_eq!(after(&["SET k v"], "k", &["1 2"]), ran, "other databases were swapped");
+    assert_eq!(after(&["SET k v"], "k", &["0 0"]), ran, "the database was swapped with itself");
+    assert_eq!(after(&["SET k v"], "k", &["0 1", "0 1"]), nil, "the swap was undone");
     assert_eq!(after(&["SELECT 1", "SET gone v", "DEL gone", "SELECT 0"], "gone", &["0 1"]), ran, "it was deleted");
 }
 
@@ -190,7 +190,7 @@ fn a_swap_triggers_watch_in_both_databases() {
 #[test]
 fn swaps_on_both_sides_of_a_partition_both_take_effect() {
     let Some(cluster) = Cluster::start_in_namespaces(3, &[]) else { return };
-    let network = cluster.network.as_ref().expect("it can be cut");
+    let network = cluster.network.as_ref().expect("the cluster has a simulated network");
     mark(&cluster, 3);
     let apart = |swaps: &dyn Fn()| {
         network.cut(&[2], &[0, 1]);

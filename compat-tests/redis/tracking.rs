@@ -111,7 +111,7 @@ fn a_read_that_races_with_a_write_never_stays_cached() {
             0 => cache.run(&format!("GET {key}")),
             _ => cache.run(&format!("EVAL return(redis.call('GET',KEYS[1])) 1 {key}")),
         };
-        // Only a message that follows the reply removes the value from a cache.
+        // Only an invalidation that arrives after the reply removes the value from a client's cache.
         cache.invalidated.clear();
         assert!(!writer.receive().expect("a reply").is_error());
         if matches!(read, Value::Nil) {
@@ -136,7 +136,7 @@ fn a_killed_node_flushes_caches_and_reports_again_after_its_restart() {
             cluster.nodes[2].restart();
             cluster.wait_until_reachable(2, &[0, 1, 2]);
         }
-        // A flush may come first, and remove the key from the table.
+        // A message that invalidates all keys may arrive first and remove the key from the tracking table, so retry.
         wait::until("a write invalidates its own key", 30, || {
             cache.run("GET key");
             cache.invalidated.clear();

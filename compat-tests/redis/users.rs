@@ -59,14 +59,14 @@ fn changing_a_user_closes_the_same_connections_as_in_redis() {
     admin.done("ACL SETUSER a -get");
     assert!(worker.run("GET k").to_string().starts_with("-NOPERM"), "the new rule applies immediately");
     admin.done("ACL SETUSER a resetchannels");
-    assert!(listener.rest().expect("an end").is_empty(), "it may no longer listen");
+    assert!(listener.rest().expect("an end").is_empty(), "the subscriber is disconnected");
     assert_eq!(worker.run("PING").to_string(), "+PONG");
     admin.done("ACL DELUSER a");
     assert!(worker.rest().expect("an end").is_empty());
     assert!(cluster.connect(1).run("AUTH a p").is_error());
     admin.done("ACL SETUSER itself on nopass +acl");
     let mut itself = logged_in(&cluster, 0, "itself", "");
-    assert_eq!(itself.run("ACL DELUSER itself").to_string(), ":1", "it hears of it first");
+    assert_eq!(itself.run("ACL DELUSER itself").to_string(), ":1", "the reply precedes the disconnect");
     assert!(itself.rest().expect("an end").is_empty());
 }
 
@@ -195,7 +195,7 @@ fn rules_for_commands_that_dynamis_lacks_are_accepted_and_kept() {
 }
 
 #[test]
-fn one_rule_never_turns_into_two() {
+fn one_argument_cannot_inject_a_second_rule() {
     let cluster = Cluster::single(&[]);
     let mut admin = cluster.connect(0);
     admin.done("ACL SETUSER app on nopass");

@@ -191,7 +191,8 @@ fn heals(seed: u64, prefixes: &[&[&str]]) {
         errors_of_reads(&cluster, 2);
         scrub(&cluster, 2);
         assert!(info::number(&cluster, 2, "records_damaged") > 0, "{round:?} is not counted");
-        // The scrub only marks a table. If the node stopped before replacing it, the next scrub would find it again.
+        // The scrub only marks a damaged table. If the node stopped before replacing the table, the next scrub would
+        // find the same damage again.
         let is_replaced = |(path, damaged): &(PathBuf, Vec<u8>)| std::fs::read(path).ok().as_ref() != Some(damaged);
         wait::until("the damaged tables are replaced", 30, || tables.iter().all(is_replaced));
         wait_until_correct(&cluster, 2);
@@ -330,7 +331,7 @@ fn the_scrub_can_be_controlled_and_resumes_after_a_restart() {
     cluster.nodes[0].kill9();
     cluster.nodes[0].restart();
     wait::until("the position is restored", 10, || (1..50).contains(&percent_left(&cluster)));
-    // No new pass would be due with this interval.
+    // No new pass is due with this interval, so only the resumed pass can complete.
     cluster.connect(0).done("CONFIG SET scrub-interval-ms 86400000");
     steer(&cluster, "RATE scrub 0");
     wait::until("the pass ends", 20, || info::number(&cluster, 0, "scrubs_completed") == 1);

@@ -29,7 +29,7 @@ fn a_full_disk_accepts_writes_that_free_space() {
 }
 
 #[test]
-fn members_are_removed_and_expiries_set_where_all_disks_are_full() {
+fn pops_deletes_and_expiries_succeed_when_all_disks_are_full() {
     for nodes in [1, 3] {
         let cluster = if nodes == 1 { Cluster::single(&[]) } else { Cluster::start(nodes, &[]) };
         let mut client = cluster.connect(0);

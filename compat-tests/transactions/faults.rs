@@ -6,7 +6,7 @@ use crate::harness::{info, wait};
 use std::thread::{scope, sleep};
 use std::time::Duration;
 
-/// Longer than a recovery takes to begin.
+/// The duration of a fault. It is long enough for transaction recovery to begin.
 const FAULT: Duration = Duration::from_millis(1500);
 
 /// Creates a file when it is dropped, so that the applications also stop after a panic.

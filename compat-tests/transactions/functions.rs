@@ -19,7 +19,7 @@ fn load(connection: &mut Connection, name: &str, body: &str) -> Value {
 }
 
 #[test]
-fn every_node_has_the_same_libraries_also_after_a_restart() {
+fn every_node_has_the_same_libraries_even_after_a_restart() {
     let mut cluster = Cluster::start(3, &[]);
     let add = "local sum = (redis.call('GET', keys[1]) or 0) + arguments[1] redis.call('SET', keys[1], sum) return sum";
     scope(|scope| {
@@ -64,7 +64,7 @@ fn every_node_has_the_same_libraries_also_after_a_restart() {
 }
 
 #[test]
-fn a_dump_of_redis_is_restored_and_a_refused_load_changes_nothing() {
+fn a_redis_dump_is_restored_and_a_refused_load_changes_nothing() {
     let cluster = Cluster::single(&[]);
     let mut connection = cluster.connect(0);
     let dump = (0..REDIS_DUMP.len()).step_by(2).map(|at| u8::from_str_radix(&REDIS_DUMP[at..at + 2], 16).unwrap());

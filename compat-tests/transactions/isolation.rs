@@ -271,7 +271,7 @@ fn transactions_keep_a_paged_collection_within_its_memory() {
     cluster.nodes[0].sigterm();
     cluster.nodes[0].restart();
     let mut connection = cluster.connect(0);
-    // This loads the branches, which a transaction's snapshot then shares with the store's index.
+    // These reads load the B+ tree's branch pages, which a transaction's snapshot then shares with the store's index.
     (0..30).for_each(|field| drop(connection.done(&format!("HGET hash field-{field}"))));
     let mut read_pages = || {
         let before = info::number(&cluster, 0, "pages_read");

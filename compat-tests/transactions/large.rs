@@ -79,7 +79,7 @@ fn scripts_use_many_undeclared_keys_of_distant_nodes_in_a_few_rounds() {
     let add =
         "local sum = 0 for i = 1, 3000 do sum = sum + redis.call('HINCRBY', 'job:' .. i, 'runs', 1) end return sum";
     assert_eq!(connection.ask(&["EVAL", add, "0"]).integer(), 3000);
-    // This key is too large to borrow.
+    // This key is too large for the executor to borrow its copy.
     let remote = (1000..).map(|at| format!("job:{at}")).find(|key| !cluster.homes(0, 0, key).contains(&0)).unwrap();
     fill(&mut connection, &format!("HSET {remote}"), 1000, |at| format!("field-{at} value"));
     assert_eq!(connection.ask(&["EVAL", add, "0"]).integer(), 6000);
@@ -152,7 +152,7 @@ fn runaway_scripts_share_one_memory_budget_and_change_nothing() {
     }
     assert_eq!(connect(&cluster).done("DBSIZE").integer(), 0);
     wait::until("the memory is released", 10, || info::number(&cluster, 0, "large_values_bytes") == 0);
-    // One large allocation makes a script start again, which must not repeat its writes.
+    // A single large allocation restarts the script, and the restart must not apply its writes twice.
     let jump = "redis.call('INCR', 'runs') return #string.rep('x', 5e6) + redis.call('GET', 'runs')";
     assert_eq!(connect(&cluster).ask(&["EVAL", jump, "0"]).integer(), 5_000_001);
 }

@@ -372,7 +372,7 @@ fn clients_are_listed_and_killed() {
     assert_eq!(
         listed,
         [ids[1], ids[0], ids[1]].map(|id| format!("id={id}")),
-        "as often, and in the order, as asked for"
+        "clients are listed in the requested order, including repeats"
     );
     assert_eq!(operator.done(&format!("CLIENT KILL ID {} TYPE pubsub", ids[0])).integer(), 0);
     assert_eq!(operator.done(&format!("CLIENT KILL ID {} TYPE normal USER default", ids[0])).integer(), 1);

@@ -114,7 +114,7 @@ fn a_planned_restart_of_the_executor_causes_no_error_and_repeats_nothing() {
     let (mut worker, is_done, count) = (cluster.connect(0), AtomicBool::new(false), AtomicI64::new(0));
     scope(|scope| {
         scope.spawn(|| {
-            // The bound ends the test if the restart panics.
+            // The upper bound on `number` ends this loop if the restart panics.
             for number in (1..20_000).take_while(|_| !is_done.load(Relaxed)) {
                 assert_eq!(worker.done(&format!("EVAL {INCREMENT} 1 {tag}n")), Value::Integer(number));
                 worker.done(&format!("RPUSH {tag}jobs {number}"));

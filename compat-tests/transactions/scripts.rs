@@ -202,7 +202,7 @@ fn a_script_within_a_watched_exec_locks_its_undeclared_keys_in_batches() {
     connection.socket().set_read_timeout(Some(Duration::from_secs(150))).unwrap();
     let add = "local sum = 0 for i = 1, 8 do redis.call('RPUSH', 'log:' .. i, 'script') end \
         for i = 1, 3000 do sum = sum + redis.call('HINCRBY', 'job:' .. i, 'runs', 1) end return sum";
-    // These lists are too large to borrow.
+    // These lists are too large for the executor to borrow their copies.
     (1..=8).for_each(|at| fill(&mut connection, &format!("RPUSH log:{at}"), 500, |at| format!("element-{at}")));
     for round in 1..=2_i64 {
         connection.done("WATCH guard");

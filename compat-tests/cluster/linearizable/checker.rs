@@ -46,7 +46,8 @@ impl Checker {
 
     /// Checks the history. The error shows the end of the longest valid order, and why nothing can follow it.
     pub fn check(&mut self, model: &mut Model) -> Result<(), String> {
-        // The model cannot know which members an SPOP without a reply has removed, so the check ends before one.
+        // The model cannot know which members an SPOP without a reply has removed, so the check stops before the first
+        // round that contains such an SPOP.
         let is_unknown_pop = |pop: &Operation| pop.replies.is_none() && pop.action.commands[0][0] == b"SPOP";
         let end = self.rounds.iter().take_while(|round| !round.iter().any(is_unknown_pop)).count();
         let (mut position, mut order) = (Position::default(), Vec::new());
@@ -120,7 +121,7 @@ impl Checker {
 
     fn describe(&mut self, model: &mut Model, position: &Position, order: &[Id]) -> String {
         let mut lines = vec![format!("The longest valid order for {} ends with:", self.keys.join(" and "))];
-        // Rounds of writes alternate with rounds that read both keys, so this starts with a known state.
+        // Rounds of writes alternate with rounds that read both keys, so the listing starts from a known state.
         let first_round = position.rounds.saturating_sub(2) / 2 * 2;
         let shown = order.iter().skip_while(|id| id.0 < first_round);
         lines.extend(shown.map(|id| format!("  {}", self.operation(*id))));

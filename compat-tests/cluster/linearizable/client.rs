@@ -10,7 +10,8 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Instant;
 
-/// Runs the commands in `ARGV`, each of which follows its length. `ARGV[1]` is the time to spend after the first one.
+/// Runs the commands in `ARGV`, each of which is preceded by its number of arguments. After the first command, the
+/// script stays busy for `ARGV[1]` milliseconds.
 const SCRIPT: &str = "
 local function now() local time = redis.call('TIME') return time[1] * 1000 + time[2] / 1000 end
 local replies, at = {}, 2

@@ -69,7 +69,7 @@ const GROUPS: &[&str] = &[
     "XTRIM $key MAXLEN 2 DELREF",
     "XGROUP CREATE $key group 0 MKSTREAM",
     "XREADGROUP GROUP group $member COUNT 2 STREAMS $key >",
-    // Only the entries that XNACK has released count as idle for this long.
+    // The minimum idle time is so long that only the entries released by XNACK can be claimed.
     "XREADGROUP GROUP group $member CLAIM 100000000 STREAMS $key >",
     "XDELEX $key DELREF IDS 1 $id",
     "XDELEX $key ACKED IDS 2 0-1 $id",

@@ -86,7 +86,7 @@ impl Workload {
         while commands.len() < 2 {
             let ((_, template), key) = (self.template(), self.key());
             let is_allowed = form == Form::Multi || !NOT_IN_SCRIPTS.iter().any(|prefix| template.starts_with(prefix));
-            // The model can follow only a plain SPOP.
+            // The model can replay SPOP only as a plain command, not inside a transaction or a script.
             if is_allowed && !template.starts_with("SPOP") {
                 commands.push(self.request(template, key));
             }

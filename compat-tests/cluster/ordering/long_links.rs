@@ -38,7 +38,8 @@ fn a_node_250_ms_away_does_not_take_over() {
 fn five_nodes_300_ms_apart_keep_one_order() {
     let all = [0, 1, 2, 3, 4];
     let mut cluster = Cluster::start_linked(5, &[], 0);
-    // Restarting is quicker than waiting for the nodes to adapt, or than forming the cluster over such links.
+    // Restarting the nodes with slow links is quicker than waiting for running nodes to adapt to them, or than forming
+    // a new cluster over them.
     cluster.nodes.iter_mut().for_each(|node| assert!(node.sigterm().success()));
     cluster.links().set_round_trip(&all, &all, 300);
     cluster.start_and_settle();

@@ -18,7 +18,7 @@ fn plain_writes_wait_for_a_slow_script() {
     let cluster = Cluster::start_linked(5, &[], 1);
     let homes = cluster.homes(0, 0, "k");
     let mut caller = cluster.connect(others(&cluster, &homes)[0]);
-    // Unlike a script, a function can be seen while it runs.
+    // The test uses a function because FUNCTION STATS shows a running function, but not a running script.
     let library = format!("#!lua name=slow\nredis.register_function('add', function(KEYS) {SLOW_ADD} end)");
     assert_eq!(caller.ask(&["FUNCTION", "LOAD", &library]).text(), "slow");
     caller.done("MSET {k}a 100 {k}b 100 {k}c 100");

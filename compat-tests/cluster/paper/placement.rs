@@ -45,7 +45,7 @@ fn the_ring_is_even_and_the_same_everywhere() {
 /// §4.2: "the number of virtual nodes that a node is responsible for can be decided based on its capacity": a node of
 /// weight 2 stores twice as many partitions.
 #[test]
-fn a_stronger_node_takes_more() {
+fn a_node_with_a_higher_weight_stores_more_partitions() {
     let mut cluster = Cluster::prepared(NODES, &[("storage-engine", "memory"), ("n", "2")], None);
     cluster.nodes[1].set("weight", "2");
     cluster.start_all();
@@ -58,8 +58,8 @@ fn a_stronger_node_takes_more() {
     }
 }
 
-/// §4.3: each key is kept by N different nodes, the ones the preference list names first, and by no other; the list is
-/// longer than N.
+/// §4.3: each key is stored on the first N nodes of its preference list, and on no other node. The list has more than N
+/// nodes.
 #[test]
 fn each_key_has_n_copies_on_n_nodes() {
     let cluster = Cluster::start(NODES, &[("storage-engine", "memory")]);

@@ -130,6 +130,6 @@ fn bytes_on_the_wire_grow_with_the_difference() {
         spent.push(bytes);
     }
     let [narrow, wide] = spent[..] else { unreachable!("two turns") };
-    assert!(wide > narrow * 3, "{WIDE} differ for {wide} bytes, {NARROW} for {narrow}");
-    assert!(narrow < (HELD * value.len()) as i64 / 2, "{NARROW} of {HELD} cost {narrow} bytes");
+    assert!(wide > narrow * 3, "repairing {WIDE} keys took {wide} bytes, and {NARROW} keys took {narrow}");
+    assert!(narrow < (HELD * value.len()) as i64 / 2, "repairing {NARROW} of {HELD} keys took {narrow} bytes");
 }

@@ -19,7 +19,7 @@ fn item(name: &str) -> String {
 #[test]
 fn deleted_items_do_not_resurface() {
     let Some(cluster) = Cluster::start_in_namespaces(3, &[("r", "1"), ("w", "1")]) else { return };
-    let network = cluster.network.as_ref().expect("it was started with one");
+    let network = cluster.network.as_ref().expect("the cluster has a simulated network");
     for name in ["milk", "bread"] {
         cluster.connect(0).done(&format!("DYN.SET {} 1 W 3", item(name)));
     }
@@ -81,7 +81,7 @@ fn nearly_all_reads_see_one_version() {
     println!("of {reads} reads {:.2} % saw one version (or none yet); {seen:?}", share(one));
     let several = reads - one;
     let counted: i64 = info::total(&cluster, "reads_with_siblings");
-    assert!(counted >= several as i64, "INFO counts {counted} of {several} reads that saw several");
+    assert!(counted >= several as i64, "INFO counts {counted} of {several} reads that saw siblings");
     assert!(share(one) >= 97.0, "{seen:?}");
     for robot in 0..3 {
         let (_, values) = context_and_values(&cluster.connect(robot).done("DYN.GET robots R 3"));

@@ -173,7 +173,7 @@ impl Worker {
         let node = nodes[self.random.below(nodes.len())];
         let opened = Connection::open(node);
         let patient = opened.and_then(|open| open.socket().set_read_timeout(Some(PATIENCE)).map(|()| open));
-        // The pause also gives a write through another node a later millisecond.
+        // The pause also ensures that the next write, which may use another node, falls in a later millisecond.
         std::thread::sleep(PAUSE);
         patient.ok().map(|connection| (node, connection))
     }

@@ -45,7 +45,7 @@ fn expand(template: &str, random: &mut Random, step: usize) -> String {
     let expand_word = |word: &str| {
         let choices: &[&str] = match word {
             "$id" => return format!("{FUTURE_MS}-{}", step / 10 + random.below(9)),
-            // No two deliveries have the same time, because Redis would order them by arrival.
+            // Every delivery gets a distinct time, because Redis would order equal times by arrival.
             "$time" => return (1 + step + 1000 * random.below(9)).to_string(),
             // A long value moves the stream into pages.
             "$value" => return "v".repeat(*random.pick(&[1, 2, 3000])),
@@ -56,7 +56,7 @@ fn expand(template: &str, random: &mut Random, step: usize) -> String {
             "$small" => &["1", "2", "3"],
             "$sender" => &["IDMP p $small", "IDMP p $time", "IDMP q $small", "IDMPAUTO p"],
             "$policy" => &["", "KEEPREF", "DELREF", "ACKED", "acked"],
-            // `MINID ~` is left out, because its result depends on the deleted entries in a node of Redis.
+            // `MINID ~` is left out, because in Redis its result depends on the deleted entries in a radix tree node.
             "$trim" => &["MAXLEN 8", "MAXLEN = 12", "MINID $id", "MAXLEN ~ 9", "MAXLEN ~ 5 LIMIT 9"],
             "$mode" => &["SILENT", "FAIL", "FATAL"],
             "$release" => &["", "FORCE", "FORCE", "RETRYCOUNT $small"],
@@ -160,7 +160,7 @@ fn compare(cluster: &Cluster, rounds: u64) {
     subscribers.iter_mut().for_each(|subscriber| drop(subscriber.done("PSUBSCRIBE __keyspace@0__:*")));
     for seed in 0..std::env::var("STREAM_ROUNDS").map_or(rounds, |rounds| rounds.parse().unwrap()) {
         let (mut random, mut node) = (Random::new(seed), cluster.connect(seed as usize % cluster.nodes.len()));
-        // Only one node publishes the events of different keys in order.
+        // The events of different keys are ordered only in a single-node cluster.
         let has_events = cluster.nodes.len() == 1 && seed % 4 < 2;
         for server in [&mut redis, &mut node] {
             server.done(&format!("HELLO {}", 2 + seed % 2));

@@ -303,7 +303,7 @@ const ROWS: &[Row] = &[
             "EXPIRE $key $s",
             "EXPIRE $key $s NX",
             "EXPIRE $key $s XX",
-            // With a time that another request also uses, the result would depend on whether the clock has ticked.
+            // No other request uses this TTL. With equal TTLs, GT would depend on whether the clock has ticked.
             "EXPIRE $key 50 GT",
             "EXPIRE $key $s LT",
             "EXPIRE $key -1",

@@ -63,7 +63,8 @@ pub const STREAMS: &[Row] = &[
     newer("xadd", &["XADD stream $references MAXLEN,3| 9999999999999-* f $value"]),
     newer("xadd", &["XADD stream NOMKSTREAM IDMP,p,$field|IDMP,q,f|IDMPAUTO,p * f $field"]),
     newer("xcfgset", &["XCFGSET stream IDMP-DURATION,1000| IDMP-MAXSIZE,2|"]),
-    // This producer has one ID. Several that are recorded out of order are dropped in another order than in Redis.
+    // This producer uses only one ID, because Dynamis and Redis differ in the order in which they drop IDs that were
+    // recorded out of order.
     newer("xidmprecord", &["XIDMPRECORD stream q f $entry"]),
     newer("xtrim", &["XTRIM stream MAXLEN,2|MINID,$entry $references"]),
     newer("xdelex", &["XDELEX stream $references IDS 2 $entry $entry"]),

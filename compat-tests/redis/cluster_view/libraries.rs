@@ -27,7 +27,8 @@ struct Report {
 }
 
 impl Load {
-    /// Starts a library's script and waits until it has written its keys. The names of older releases end in their number.
+    /// Starts a library's script and waits until it has written its keys. For an older release, `library` ends in the
+    /// version number, as in `redis-py-7`.
     fn start(library: &str, cluster: &Cluster) -> Load {
         let mut command = Command::new(match library {
             "redis-py" | "redis-py-7" => folder().join(".venv/bin/python"),

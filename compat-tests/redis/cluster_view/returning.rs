@@ -52,7 +52,7 @@ fn clients_of_the_interim_master_are_redirected_to_the_returned_node() {
         let moved = format!("-MOVED {slot} {}", cluster.nodes[AWAY].view);
         let get = format!("GET {key}");
         if master != AWAY {
-            assert_eq!(connection.run(&get).to_string(), "\"v\"", "{key}: nothing has changed for it");
+            assert_eq!(connection.run(&get).to_string(), "\"v\"", "the master of {key} is unchanged");
             continue;
         }
         assert_eq!(connection.run(&get).to_string(), moved);
@@ -75,7 +75,7 @@ fn clients_of_the_interim_master_are_redirected_to_the_returned_node() {
     wait::until("no other node lists it", 10, || [0, 2].iter().all(|at| !is_listed(&cluster, *at, AWAY)));
     for key in (0..KEYS).map(|at| format!("key:{at}")) {
         let connection = old.get_mut(&stood_in(&without, slot_of(&key))).expect("one of the two");
-        assert_eq!(connection.run(&format!("GET {key}")).to_string(), "\"v\"", "it stands in again");
+        assert_eq!(connection.run(&format!("GET {key}")).to_string(), "\"v\"", "the interim master serves again");
     }
 }
 
@@ -93,7 +93,7 @@ fn a_scan_over_the_masters_misses_nothing_when_a_node_comes_back() {
         cursor != "0"
     };
     for (connection, cursor) in &mut scans {
-        assert!(step(connection, cursor), "there is more");
+        assert!(step(connection, cursor), "the scan is not finished yet");
     }
     bring_back(&mut cluster);
     let exact: i64 = (0..3).map(|at| cluster.nodes[at].connect_view().done("DBSIZE").integer()).sum();

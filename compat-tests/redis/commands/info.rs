@@ -99,7 +99,7 @@ fn titles(text: &str) -> Vec<&str> {
 
 /// INFO has all of Redis's sections in the same order, and each of Redis's fields is in its usual section.
 #[test]
-fn every_field_of_redis_is_there() {
+fn info_has_every_redis_field() {
     let subject = Subject::start();
     let mut connection = subject.connect(2);
     let everything = text(&mut connection, "INFO everything");
@@ -138,7 +138,7 @@ fn arguments_select_the_sections() {
 
 /// The manual explains every field that is specific to Dynamis.
 #[test]
-fn every_figure_of_dynamis_is_explained() {
+fn every_dynamis_field_is_documented() {
     let page =
         std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/monitoring.md")).expect("the page is there");
     let cluster = Cluster::single(&[]);
@@ -280,5 +280,5 @@ fn avg_ttl_is_the_mean_ttl_of_expiring_keys() {
     let keyspace = text(&mut connection, "INFO keyspace");
     let left =
         keyspace.trim_end().rsplit_once("avg_ttl=").expect("it has an average").1.parse::<u64>().expect("a number");
-    assert!((1_200_000..=1_800_000).contains(&left), "half of them 1,000 s, half 2,000 s: {left}");
+    assert!((1_200_000..=1_800_000).contains(&left), "half of the TTLs are 1,000 s, and half are 2,000 s: {left}");
 }

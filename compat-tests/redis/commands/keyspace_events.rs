@@ -335,7 +335,7 @@ fn check_events(mut writer: Connection, mut listener: Connection, rows: &[Row]) 
 
 /// The class letters are parsed and reported as in Redis 7.0, and events reach both kinds of channels.
 #[test]
-fn letters_and_channels() {
+fn class_letters_and_channels_match_redis() {
     let subject = Subject::start();
     let (mut writer, mut listener) = (subject.connect(2), subject.connect(2));
     for (given, shown) in [("KEA", "AKE"), ("xEK", "xKE"), ("elshzxtdg$", "A"), ("nmKE", "nKEm")] {

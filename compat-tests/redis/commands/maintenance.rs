@@ -240,7 +240,7 @@ fn memory_is_measured() {
         connection.done(&format!("SET k {}", "x".repeat(bytes)));
         connection.run("MEMORY USAGE k").integer()
     };
-    assert_eq!(usage(5000) - usage(1000), 4000, "4000 bytes more take 4000 bytes more");
+    assert_eq!(usage(5000) - usage(1000), 4000, "the usage grows by as much as the value");
     let stats = connection.run("MEMORY STATS");
     assert!(stats.field("total.allocated").integer() > 1 << 20);
     assert!(stats.field("peak.allocated").integer() >= stats.field("total.allocated").integer());

@@ -164,7 +164,7 @@ fn keys_gets_oom_where_its_reply_exceeds_the_limit() {
 
 /// A home node that has no memory for a forwarded read is not down, so a fallback node must not answer for it.
 #[test]
-fn a_read_that_the_home_node_has_no_memory_for_never_looks_absent() {
+fn a_key_never_looks_absent_when_its_home_node_is_short_of_memory() {
     let Some(cluster) = start(2) else { return };
     let mut connection = cluster.connect(0);
     connection.done("DYN.DATABASE 0 N 1 R 1 W 1");

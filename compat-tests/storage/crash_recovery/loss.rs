@@ -106,7 +106,7 @@ fn one_complete_node_of_three_restores_the_others_without_an_operator() {
     assert_eq!(readable(&mut cluster.connect(0)), KEYS);
 }
 
-/// Every node has found a loss, and one of them still has the data, which is old enough to be causally stable.
+/// Every node reports data loss, but one node still has the data, which is old enough to be causally stable.
 #[test]
 fn accepting_a_loss_keeps_whatever_any_node_still_has() {
     let mut cluster = Cluster::start(3, &[FEW_PARTITIONS]);

@@ -142,7 +142,8 @@ fn a_directory_of_a_newer_format_is_refused() {
     let identity = cluster.nodes[0].dir.join("identity");
     let written = std::fs::read(&identity).unwrap();
     let mut newer = written.clone();
-    // A checksummed file holds two copies, each with its format at offset 8. One changed copy would count as damage.
+    // A checksummed file holds two copies, each with its format number at offset 8. Changing only one copy would look
+    // like corruption.
     for copy in newer.chunks_mut(written.len() / 2) {
         copy[8..10].copy_from_slice(&[0x7f, 0xff]);
     }

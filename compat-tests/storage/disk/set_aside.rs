@@ -25,7 +25,7 @@ fn a_store_that_was_set_aside_can_be_put_back_after_the_cluster_ran_without_it()
     start_and_accept_the_loss(&mut cluster);
     assert_eq!(cluster.connect(0).done("DBSIZE").integer(), 0);
     cluster.connect(0).done("SET new 1");
-    // From here on, a complete node that lacks an old key treats it as deleted.
+    // Once the old keys are causally stable, a node that has lost no data treats a missing old key as deleted.
     let written = Instant::now();
     wait::until("the old keys are causally stable", VIEW_SECONDS, || {
         let elapsed = written.elapsed().as_millis() as i64;

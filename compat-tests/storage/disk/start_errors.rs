@@ -136,8 +136,9 @@ fn assert_holds(connection: &mut Connection, held: &[(String, String)]) {
     }
 }
 
-/// For each file operation of a start on a copy of `saved` (`None`: on no directory at all): makes it fail, starts the
-/// node again normally, and calls `check`. Returns the operations of a start without errors.
+/// Starts a node on a copy of `saved`, or without a directory if that is `None`, and makes one file operation fail. It
+/// then starts the node normally and calls `check`. This is repeated for each file operation of a start. Returns the
+/// operations of a start without errors.
 fn fail_each_operation(
     interceptor: &Interceptor,
     saved: Option<&Path>,
@@ -163,7 +164,8 @@ fn fail_each_operation(
         while let Some(case) = cases.get(next.fetch_add(1, Ordering::Relaxed)) {
             bench.reset(saved);
             refused.fetch_add(bench.start_with_error(*case).into(), Ordering::Relaxed);
-            // Most errors leave the same bytes behind as an earlier one did, and those need only one check.
+            // Most errors leave the same files behind as an earlier error did, so each distinct state is checked only
+            // once.
             if saved.is_some() && !checked.lock().unwrap().insert(checksums(&bench.root, &bench.root)) {
                 continue;
             }
@@ -247,7 +249,7 @@ impl Bench<'_> {
         // If the stat that follows a mkdir fails, the standard library reports the error of the mkdir.
         if !failed.is_some_and(|at| at > 0 && calls[at - 1].name == "mkdir" && calls[at].name == "statx") {
             assert!(message.contains(&std::io::Error::from(errno).to_string()), "the message gives another error");
-            // Reads and commits of the open engine do not keep the errno.
+            // Once the engine is open, its read and commit errors lose the errno, so the advice is the general one.
             let is_general = message.contains("objects cannot be used") && message.contains(remedy(Errno::IO));
             assert!(message.contains(remedy(errno)) || is_general, "the message gives no remedy");
         }

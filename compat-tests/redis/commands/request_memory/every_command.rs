@@ -130,7 +130,8 @@ fn no_command_exceeds_the_limit_alone_or_in_a_transaction() {
         let options = [None].into_iter().chain((0..arguments(docs).len()).map(Some));
         let requests = options.flat_map(|option| NUMBERS.map(|number| request(name, docs, key, number, option)));
         let mut check = |what: String, reply: Value| {
-            // Some small values are not counted, and a write's reply is never refused once the write is done.
+            // A reply may exceed the limit, because some small values are not counted, and the reply to a completed
+            // write is never refused.
             assert!(reply_bytes(&reply) <= 2 * LIMIT, "{what} got a reply of {} MiB", reply_bytes(&reply) / MIB);
             let growth = peak_bytes(&cluster) - before;
             assert!(growth < GROWTH_MAX, "with {what} the peak memory has grown by {} MiB", growth / MIB);
