@@ -51,7 +51,7 @@ use std::process::ExitCode;
 /// The node's flags that the container image's entry point puts before all other arguments. A subcommand ignores them.
 const ENTRY_POINT_FLAGS: [&str; 4] = ["--dir", "--bind", "--admin-port", "--admin-bind"];
 
-/// Runs the subcommand that the arguments start with. Returns `None` if they start with none.
+/// Runs the subcommand that the arguments start with. Returns `None` if they do not start with a subcommand.
 pub fn run(arguments: &[OsString]) -> Option<ExitCode> {
     let command = arguments::command();
     let (program, mut arguments) = arguments.split_first()?;
@@ -60,7 +60,7 @@ pub fn run(arguments: &[OsString]) -> Option<ExitCode> {
     {
         arguments = rest;
     }
-    // A configuration file may have any name.
+    // An existing file is treated as a configuration file, even if it has the name of a subcommand.
     arguments.first().filter(|name| command.find_subcommand(name).is_some() && !Path::new(name).is_file())?;
     let matches = match command.try_get_matches_from(std::iter::once(program).chain(arguments)) {
         Ok(matches) => matches,

@@ -135,7 +135,7 @@ impl Cluster {
         }
     }
 
-    /// A client of the same nodes without connections, which starts at the node with this number.
+    /// Creates another client for the same nodes. It has no connections yet, and starts with the node at index `first`.
     pub fn duplicate(&self, first: usize) -> Cluster {
         let endpoints = self.nodes.iter().map(|node| node.endpoint.clone()).collect();
         Cluster {
@@ -261,8 +261,8 @@ impl Cluster {
         self.info("members_down").parse().unwrap_or(0)
     }
 
-    /// Waits while a key could lack a majority of its home nodes. A write would then miss the copy that it should
-    /// replace.
+    /// Waits until enough nodes are up for every key to have a majority of its home nodes. Without a majority, a write
+    /// could miss the copy that it should replace.
     pub fn wait_for_majority(&mut self, database: u8) -> Result<(), String> {
         let mut patience = RetryBudget::new(self.timeout);
         loop {

@@ -33,7 +33,7 @@ impl Cluster {
     pub fn receive_dump(&mut self, database: u8, key: &Bytes) -> Result<Dumped, String> {
         let (mut reply, mut large) = (self.connection(database)?.receive(), None);
         if let Ok(Reply::Status(_)) = reply {
-            // This connection still has the replies for the following keys to deliver.
+            // Use a new connection, because the replies for the following keys are still pending on this one.
             let cluster = self.duplicate(self.current);
             reply = large
                 .insert(LargeRecord { cluster, database, key: key.clone(), piece: Bytes::new(), cursor: 0 })

@@ -87,7 +87,7 @@ fn refuse_newer_data(loaded: &Loaded) -> Result<(), String> {
     let Some(path) = configured_file(loaded).or_else(recorded_file) else { return Ok(()) };
     let is_newer = match imported {
         Some(imported) => Origin::of(dir, &path).map(|current| current != imported),
-        // The first start did not replace a Redis, or its release kept no record.
+        // No import was recorded: the first start did not replace a Redis, or that release did not record imports.
         None => origin::modified(&path).map(|modified| modified > DataDir::last_started_at(dir)),
     };
     let (is_export, path) = (origin::is_export(&path), path.display());

@@ -121,7 +121,7 @@ impl Loader {
     /// Loads the next key.
     pub fn add(&mut self, database: u8, record: Record) -> Result<(), String> {
         let number = self.next;
-        // Another run may have begun to replace a key that is before this checkpoint.
+        // Skip the keys before the checkpoint, unless another run has begun to replace one and left it unfinished.
         if self.take_number().is_none() && !self.unfinished.contains(database, &record.key) {
             return Ok(());
         }
@@ -130,7 +130,8 @@ impl Loader {
             Some(record) => self.enqueue(Pending { number, database, record, was_in_doubt: false })?,
             None => {
                 if self.unfinished.contains(database, &key) {
-                    // The pieces that were written after the key expired have no expiry time.
+                    // Delete the partial key, because pieces written after it expired have recreated it without an
+                    // expiry time.
                     self.cluster.call(database, &[&b"DEL"[..], &key])?;
                 }
                 self.unfinished.complete(database, &key);
@@ -246,8 +247,8 @@ impl Loader {
         Ok(())
     }
 
-    /// After a successful `DYN.STABLE`, repeats the writes that were in doubt, or else saves a checkpoint and returns
-    /// true.
+    /// Call this after a successful `DYN.STABLE`. If any writes were in doubt, it repeats them and returns false.
+    /// Otherwise it saves a checkpoint and returns true.
     fn use_stability(&mut self) -> Result<bool, String> {
         let (aside, _) = std::mem::take(&mut self.aside);
         if !aside.is_empty() {

@@ -12,7 +12,7 @@ const BURST: Duration = Duration::from_millis(50);
 pub struct Pace {
     bytes_per_s_max: u64,
     budget: AtomicU64,
-    /// The time by which the rate allows all bytes taken so far.
+    /// The time at which the bytes taken so far will be within the rate limit.
     paid_at: Mutex<Instant>,
 }
 

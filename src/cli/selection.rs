@@ -37,7 +37,8 @@ impl Selection {
         self.databases.is_empty() && self.pattern.is_none()
     }
 
-    /// Where the keys of a database go, if it is selected. Without a mapping, Dynamis may have no such database.
+    /// The target database for a source database, or `None` if it is not selected. Without a mapping, the index is
+    /// returned unchanged, and may be one that Dynamis does not have.
     pub fn target(&self, database: u64) -> Option<u64> {
         if self.databases.is_empty() { Some(database) } else { self.databases.get(&database).map(|to| u64::from(*to)) }
     }

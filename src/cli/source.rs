@@ -35,10 +35,10 @@ const TOPOLOGY_AGE_MAX: Duration = Duration::from_secs(1);
 /// The most bytes of values that are read at once, unless one value is larger.
 const BATCH_BYTES_MAX: usize = 1 << 20;
 
-/// After this many redirections of one key, the shards disagree, and it is retried later.
+/// The maximum number of redirections for one key. More mean that the shards disagree, so the key is retried later.
 const REDIRECTIONS_MAX: usize = 5;
 
-/// How often a key is read again because it changed its type between `DUMP` and `JSON.GET`.
+/// The maximum number of times that a key is reread because its type changed between `DUMP` and `JSON.GET`.
 const REREADS_MAX: usize = 32;
 
 /// The most bytes of function libraries that are read from one server.
@@ -67,7 +67,8 @@ pub fn accepted(reply: Reply) -> io::Result<Reply> {
     if let Reply::Error(line) = reply { Err(refusal(line)) } else { Ok(reply) }
 }
 
-/// Connects to a server, and returns its `INFO` fields too. With a history, it must be a primary that continues it.
+/// Connects to a server, and returns the connection and the server's `INFO` fields. If `history` is given, the server
+/// must be a primary that continues that history.
 pub fn open(
     endpoint: &Endpoint,
     history: Option<&Mutex<History>>,
@@ -248,8 +249,8 @@ impl Source {
         Ok(all)
     }
 
-    /// Sends some commands for each key to its primary, and returns their replies. There are none if the database does
-    /// not exist.
+    /// Sends `commands` for each key to the key's primary, and returns the replies for each key. A key has no replies
+    /// if the database does not exist.
     fn exchange(&mut self, database: u64, keys: &[Bytes], commands: Commands) -> Result<Vec<Vec<Reply>>, String> {
         let mut all = Vec::with_capacity(keys.len());
         for keys in pipelines(keys) {

@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 /// The number of parts that are read concurrently.
 const THREADS: usize = 4;
 
-/// How often the databases may be flushed or swapped during one backup.
+/// The maximum number of times that one backup rereads databases that were flushed or swapped.
 const ROUNDS_MAX: usize = 10;
 
 /// The shortest time between two saves of the progress file.
@@ -49,7 +49,8 @@ pub fn run(options: &ArgMatches) -> Result<Summary, String> {
     Ok(Summary { text, fields, status: if manifest.degraded.is_some() { 3 } else { 0 } })
 }
 
-/// With `--keep-if-full`, deletes the older half of the backups whenever the storage is full, down to that minimum.
+/// Takes a backup. With `--keep-if-full`, a full storage makes it delete the older half of the backups and retry, but
+/// it keeps at least the number of backups that the option specifies.
 fn attempt_until_it_fits(
     repository: &mut Repository,
     cluster: &mut Cluster,
@@ -127,7 +128,7 @@ fn capture(repository: &Repository, cluster: &mut Cluster, manifest: &mut Manife
     reread_replaced_databases(repository, cluster, manifest, &progress)
 }
 
-/// Reads the databases again that were flushed or swapped during a backup without a snapshot.
+/// Rereads the databases that were flushed or swapped during a backup without a snapshot.
 fn reread_replaced_databases(
     repository: &Repository,
     cluster: &mut Cluster,

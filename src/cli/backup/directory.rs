@@ -18,7 +18,7 @@ const LOCK: &str = "dynamis.lock";
 /// A repository at this path.
 pub struct Directory(pub PathBuf);
 
-/// Another process may delete a file at any time.
+/// Converts a `NotFound` error to `None`, because another process may delete a file at any time.
 fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     result.map(Some).or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(None) } else { Err(error) })
 }
@@ -55,7 +55,8 @@ impl Directory {
     fn open_lock(&self) -> io::Result<File> {
         fs::create_dir_all(&self.0)?;
         let path = self.0.join(LOCK);
-        // Only NFS needs write access for a lock, so a file that root has created does not lock the owner out.
+        // Fall back to read-only access, so that a lock file created by root does not lock the repository's owner out.
+        // Only NFS needs write access to lock a file.
         File::options().create(true).append(true).open(&path).or_else(|error| File::open(&path).map_err(|_| error))
     }
 }
@@ -111,7 +112,7 @@ impl Store for Directory {
             let _ = fs::remove_dir(folder);
             return Ok(());
         }
-        // A deleted manifest must not return after its data is gone.
+        // Fsync the folder, so that a crash cannot bring back a deleted manifest after its data is gone.
         unless_missing(File::open(folder))?.map_or(Ok(()), |folder| folder.sync_all())
     }
 }

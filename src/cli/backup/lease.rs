@@ -52,7 +52,7 @@ impl Lease {
         let ((release, releasing), (done, released)) = (channel(), channel());
         let lease = Lease { store: store.clone(), claim: claim.clone(), release, released: Mutex::new(released) };
         let store = store.clone();
-        // If these requests keep failing, the lease only expires.
+        // Errors are ignored: if these requests keep failing, the lease simply expires.
         std::thread::spawn(move || {
             while releasing.recv_timeout(RENEWAL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
                 let _ = store.put(&alive, Bytes::new());

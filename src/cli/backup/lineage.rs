@@ -44,7 +44,8 @@ impl Lineage {
         }
     }
 
-    /// Fails unless a cluster, or the one that it was restored from, has backups here. An empty repository admits any.
+    /// Fails unless the repository has backups of this cluster, or of the cluster that it was restored from. An empty
+    /// repository accepts any cluster.
     pub fn admit(&self, cluster_id: &str, restored_from: &str) -> Result<(), String> {
         match &self.newest {
             Some(newest) if !self.clusters.contains(cluster_id) && !self.clusters.contains(restored_from) => {

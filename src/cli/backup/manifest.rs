@@ -221,7 +221,8 @@ impl Manifest {
         Ok(format!("# {}\n{text}", hash(text.as_bytes())).into_bytes())
     }
 
-    /// Parses and validates a manifest. An error is worded to follow the file's name.
+    /// Parses and validates a manifest. Error messages are worded so that the caller can prefix them with the file
+    /// name.
     pub fn decode(bytes: &[u8]) -> Result<Manifest, String> {
         #[derive(Deserialize)]
         struct Header {

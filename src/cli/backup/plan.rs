@@ -73,7 +73,8 @@ fn has_few_runs(manifest: &Manifest) -> bool {
     manifest.parts.iter().all(|part| runs(part) <= INCREMENTS_MAX as usize)
 }
 
-/// Whether the increments of a backup are still few, and smaller than half its base.
+/// Whether the next backup can be an increment of `previous`. The existing increments must be few, and their total size
+/// must be less than half that of the full backup.
 fn takes_increment(previous: &Manifest) -> bool {
     let (base, later): (Vec<_>, _) = previous.segments().partition(|segment| segment.backup <= previous.base);
     let bytes = |segments: Vec<&Segment>| segments.into_iter().map(Segment::bytes).sum::<u64>();

@@ -22,9 +22,10 @@ pub fn run(options: &ArgMatches) -> Result<Summary, String> {
 
 /// Deletes all but the newest `count` backups.
 pub fn keep_newest(repository: &mut Repository, count: u32) -> Result<Summary, String> {
-    // A mistyped path must not get a lock file.
+    // Check for backups before locking, so that a mistyped path does not get a lock file.
     repository.chosen(None)?;
-    // If the storage is too full even for the lock, no backup can start until this run has chosen what to delete.
+    // If the storage is too full even for the lock, continue without it. No backup can start until space is freed, and
+    // by then this run has chosen what to delete.
     repository.lock().or_else(|error| if repository.is_full() { Ok(()) } else { Err(error) })?;
     let (mut files, ids) = (own_files(repository)?, repository.chosen(None)?);
     let needed = needed_files(repository, &ids, count as usize).map_err(|error| match error {

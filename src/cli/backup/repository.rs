@@ -177,7 +177,7 @@ impl Repository {
     /// Fails if the newest backup has lost its manifest, so that an older one does not silently take its place.
     fn check_newest_manifest(&self) -> Result<(), String> {
         let Some(id) = self.ids(COPIES)?.pop() else { return Ok(()) };
-        // In this order, a backup that ends meanwhile appears in one of the two listings.
+        // List the unfinished backups first, so that a backup that finishes meanwhile appears in one of the listings.
         if self.ids(UNFINISHED)?.contains(&id) || self.ids(BACKUPS)?.last() >= Some(&id) {
             return Ok(());
         }

@@ -119,7 +119,8 @@ impl Replayed {
             let (database, mut cursor) = (u64::from(index), Cursor::default());
             while let Some(keys) = node.page(database, &mut cursor)? {
                 node.read_each_spooled(index, &keys, &mut |Value { record, unsupported, .. }| {
-                    // A key that the node could not store exists only if it has been written again since.
+                    // If a key that the node could not store exists now, a later command has rewritten it, so it is not
+                    // missing.
                     lacking.remove(&(database, record.key.clone()));
                     visit(Item::Key { database, record, unsupported })
                 })?;
@@ -183,7 +184,7 @@ impl Replay<'_> {
 
     fn flush(&mut self) -> Result<(), Unreadable> {
         let (requests, sent) = std::mem::take(&mut self.pipeline);
-        // If this fails, so does the first read.
+        // A send error can be ignored, because the first read below then fails too.
         let _ = self.connection.send(&requests);
         sent.into_iter().try_for_each(|(offset, name)| match self.connection.receive() {
             Ok(Reply::Error(line)) => {

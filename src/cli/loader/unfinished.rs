@@ -67,8 +67,8 @@ pub fn is_restoring(cluster: &mut Cluster, id: &str) -> Result<bool, String> {
     Ok(cluster.try_call(0, &["DYN.RESTORING"])?.to_text() == id)
 }
 
-/// Sets the backup for [`is_restoring`]. An error reply is harmless: a node that is down learns of the change later, and
-/// a restore may end by taking this permission away from its own user.
+/// Sets the backup ID that [`is_restoring`] checks. An error reply is ignored, because a node that is down learns of
+/// the change later, and because the restored ACL may no longer allow this user to run the command.
 pub fn set_restoring(cluster: &mut Cluster, id: &str) -> Result<(), String> {
     cluster.connection(0)?.call(&["DYN.RESTORING", id]).map(drop).map_err(|error| cluster.fail_over(&error))
 }

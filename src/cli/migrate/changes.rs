@@ -29,7 +29,7 @@ pub struct Changes {
     bytes: usize,
     /// When the oldest dirty key became dirty.
     pub since: Option<Instant>,
-    /// When the source last replicated a write other than a deletion, which may be an expiry.
+    /// When the source last replicated a write. Deletions do not count, because they may be caused by expiry.
     pub written_at: Option<Instant>,
     /// Whether changes may have been missed.
     pub needs_pass: bool,

@@ -31,7 +31,8 @@ const EDITED_LIFE_MS_MIN: u64 = 3_600_000;
 /// How many skipped keys are named in notices.
 const NOTICES_MAX: usize = 100;
 
-/// The most streams whose deliveries are checked at the cut-over. The others are as exact as on a replica of Redis.
+/// The maximum number of streams whose deliveries are checked at the cut-over. The deliveries of further streams are
+/// only as accurate as on a Redis replica.
 const CONSUMED_STREAMS_MAX: usize = 100_000;
 
 /// Copies keys.

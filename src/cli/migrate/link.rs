@@ -76,7 +76,8 @@ pub struct Start {
 }
 
 impl<'a> Link<'a> {
-    /// Asks to continue the stream with this ID after the received offset, and otherwise starts a new one.
+    /// Asks the primary to continue the replication stream `id` after the received offset. If there is no ID or the
+    /// primary cannot continue, a new stream starts.
     pub fn open(mut connection: Connection, id: Option<&str>, offsets: &'a Offsets) -> io::Result<(Link<'a>, Start)> {
         // A refusal of these options is harmless, and only makes the snapshot larger.
         connection.call(&["REPLCONF", "capa", "eof", "capa", "psync2"])?;

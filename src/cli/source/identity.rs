@@ -28,7 +28,7 @@ pub fn require_one_data_set(servers: &[Endpoint]) -> Result<(), String> {
     Ok(())
 }
 
-/// Returns identifiers of which two servers share at least one if they hold the same data set.
+/// Returns a server's identifiers. Two servers that hold the same data set have at least one identifier in common.
 fn identifiers(server: &Endpoint) -> io::Result<BTreeSet<String>> {
     let (mut connection, mut info) = open(server, None)?;
     info.extend(connection.call(&["INFO", "dynamo"])?.info_fields());
