@@ -52,7 +52,7 @@ fn get_or_local(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Ste
     let copies = policy::configured(context, target.key().database()).n;
     let options = GetOptions::read(&arguments[2..], copies)?;
     if options.local {
-        // The scheduler does not order a local read by its key, so it waits for all earlier commands.
+        // The scheduler does not order a local read by its key, so the read has to wait for all earlier commands.
         let (coordinator, key) = (context.server.coordinator.clone(), target.key().clone());
         let allowance = context.allowance();
         return Ok(Step::Wait(Box::pin(async move {
@@ -81,7 +81,8 @@ pub fn set(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
         let copies = policy::configured(context, target.key().database()).n;
         match field::named(&arguments[2..]) {
             Some((name, [value, options @ ..])) => {
-                // Before fields existed, these arguments meant the string value `FIELD`, followed by options.
+                // These arguments may also mean the string value `FIELD` followed by options, as they did before
+                // `DYN.SET` supported fields.
                 let instead = set_at(target.clone(), arguments, copies, now_ms).ok();
                 let options = match (WriteOptions::read(options, copies), instead) {
                     (Err(_), Some(instead)) => return Ok(instead),
@@ -103,7 +104,8 @@ pub fn del(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     }))
 }
 
-/// The key of a `DYN.*` command. Its reads accept any sloppy quorum, because a write replaces only what they have seen.
+/// Resolves the key of a `DYN.*` command. Its reads accept any sloppy quorum, which is safe because a later write
+/// replaces only the versions that the read has seen.
 fn dynamo_target(context: &mut CommandContext, key: &Bytes) -> Result<Target, Reply> {
     let mut target = Target::named(context, key)?;
     target.allows_fallbacks = true;
@@ -235,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn get_takes_an_r_or_local_and_not_both() {
+    fn get_accepts_r_or_local_but_not_both() {
         let read = |text: &str| GetOptions::read(&arguments(text), 3);
         assert_eq!(read("r 3"), Ok(GetOptions { r: Some(3), ..GetOptions::default() }));
         assert_eq!(read("Local"), Ok(GetOptions { local: true, ..GetOptions::default() }));
@@ -257,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn set_replaces_what_its_context_names_and_otherwise_nothing() {
+    fn set_replaces_only_the_versions_in_its_context() {
         let (plain, w) = put(set_step(""));
         assert!(matches!(plain.basis, Basis::Nothing) && w.is_none() && plain.expiry.is_none() && plain.id.is_none());
         let (given, w) = put(set_step("W 3 context TOKEN px 7"));
@@ -302,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_context_is_an_error_and_never_a_guess() {
+    fn a_damaged_context_is_rejected() {
         for step in [set_step("context !damaged!"), del_step("context !damaged!")] {
             let Reply::Error(line) = replies(step) else { panic!("no error") };
             assert!(line.starts_with("ERR invalid context: ") && line.ends_with("; nothing was changed"), "{line}");

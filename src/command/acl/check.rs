@@ -134,7 +134,7 @@ mod tests {
             assert_eq!(evaluated(odd, command), evaluation, "{command}");
         }
         assert_eq!(evaluated("-@all +get ~*", "set a b"), Err(Denied::Command));
-        assert_eq!(evaluated("-@all", "auth a"), Ok(()), "anybody may log in");
+        assert_eq!(evaluated("-@all", "auth a"), Ok(()), "AUTH needs no permission");
         assert_eq!(evaluated("-@all +select|0", "select 0"), Ok(()));
         assert_eq!(evaluated("-@all +select|0", "select 1"), Err(Denied::Command));
         assert_eq!(evaluated("+@all -config|set", "config get x"), Ok(()));

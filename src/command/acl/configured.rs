@@ -38,8 +38,8 @@ pub fn check(line: &str) -> Result<(), String> {
     rules::read_configured(&rules, users::manner(&Config::default())).map(drop).map_err(|why| why.to_string())
 }
 
-/// Applies the edits since the last read, and adds the users that the cluster has never had. A node that is new to the
-/// cluster has no edits.
+/// Applies the changes made to the configured users since this node last read them, and adds the users that the cluster
+/// has never had. A node that is new to the cluster only adds users.
 pub async fn apply(server: &Server, users: &[(String, Rules)], is_new_to_cluster: bool) {
     let config = server.config.load_full();
     // Starting one node without the setting must not delete the users of the whole cluster.

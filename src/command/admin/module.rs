@@ -8,7 +8,8 @@ use bytes::Bytes;
 
 /// `MODULE LIST`
 pub fn list(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
-    // Libraries that detect a module would switch to commands that are refused until the upgrade ends.
+    // List no modules during a rolling upgrade. A client library that detects a module would start to use its commands,
+    // which are refused until the upgrade ends.
     if context.server.coordinator.membership().node_awaiting_upgrade().is_some() {
         return done(Reply::Array(Vec::new()));
     }

@@ -51,7 +51,7 @@ pub fn follow(server: &Server, registers: &Registers) {
 pub fn take(server: &Server, config: &Config) {
     let events = config.notify_keyspace_events;
     server.keyspace_events.set(events);
-    // A field that expires publishes `hexpired`, and the last one also `del`.
+    // An expiring hash field publishes `hexpired`. If it was the last field, it also publishes `del`.
     let wants = |class: u8| events.is_on() && events.has(class);
     server.coordinator.set_publishes_expiry(wants(b'x'), wants(b'h') || wants(b'g'));
     let measure = Measure::of(config.maxmemory_policy);

@@ -11,7 +11,7 @@ use crate::domain::key::{SLOTS, Slots};
 use crate::domain::slot_map::SlotOwners;
 use std::collections::VecDeque;
 
-/// How long `SCAN` keeps covering a returned slot on every connection, in case the scan began on an older one.
+/// How long `SCAN` keeps covering a returned slot on all connections, in case a scan began on an older connection.
 const RECENT_MS: u64 = 10 * 60 * 1000;
 
 /// A slot assignment, and this node's position in it.

@@ -116,8 +116,8 @@ pub fn exec(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     }
 }
 
-/// Returns the watched keys to check before the queue runs, and stops watching them unless there is no transaction.
-/// `refuse` returns the error if the queue may not run on this node.
+/// Unwatches all keys, and returns them so that they can be checked before the queue runs. Outside a transaction, it
+/// fails and the keys stay watched. `refuse` returns an error if the queue may not run on this node.
 fn to_compare(session: &Session, refuse: impl Fn(&[Request]) -> Option<Reply>) -> Result<Vec<Watched>, Reply> {
     let Some(transaction) = &session.transaction else { return Err(Reply::error("ERR EXEC without MULTI")) };
     let unsure = session.watches.has_failed();
@@ -169,8 +169,8 @@ impl WatchedState {
     /// Reads the keys and records their versions.
     async fn remember(self, looks: Vec<Operation>, index: u8) -> Reply {
         let outcomes = self.coordinator.run(looks.clone(), &self.acks).await;
-        // The home node that was read may have garbage-collected beyond this node's watermark, and the next one may
-        // have collected less.
+        // Use an upper bound on the GC watermarks. The home node that was just read may have garbage-collected beyond
+        // this node's watermark, and the home node that `EXEC` reads may have collected less.
         let gc_watermark = self.coordinator.replica().gc_watermark_max();
         let now_ms = self.coordinator.now_ms();
         match marks(looks, outcomes, (index, self.places.of(index)), now_ms, gc_watermark) {

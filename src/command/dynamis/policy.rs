@@ -103,7 +103,7 @@ pub fn database(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
             let (text, now_ms, me) =
                 (Some(setting.word().to_owned()), coordinator.now_ms(), coordinator.view().own().tag);
             let set = coordinator.registers.change(|registers| registers.set(&register_name(stored), text, now_ms, me));
-            // The rest of the policy has already been saved.
+            // The rest of the policy has already been saved, so an error here must not claim that nothing changed.
             result =
                 result.and(set.await.map_err(|(NotDone::NothingChanged(why) | NotDone::NotEverywhere(why))| {
                     NotDone::NotEverywhere(why)

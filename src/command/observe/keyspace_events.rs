@@ -171,6 +171,6 @@ mod tests {
         assert_eq!(answered(1), []);
         assert_eq!(answered(0), [("append", key("a")), ("append", key("b"))]);
         assert_eq!(answered(2), [("append", key("c"))]);
-        assert_eq!(answered(2), [], "it is answered once");
+        assert_eq!(answered(2), [], "a command's events are returned only once");
     }
 }

@@ -110,7 +110,7 @@ pub fn traffic(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
         let request = StatusRequest::Traffic { after_s: now_s.saturating_sub(seconds) };
         let responses = coordinator.ask_status(&nodes, request).await.into_iter().flatten();
         let intervals = responses.flat_map(|body| postcard::from_bytes::<Vec<Interval>>(&body).unwrap_or_default());
-        // A node whose clock is far ahead must not multiply the totals.
+        // Ignore intervals that end in the future, so that a node whose clock is far ahead cannot add extra rows.
         let totals = traffic::totals(intervals.filter(|interval| interval.end_s <= now_s + INTERVAL_S));
         let rows = totals.into_iter().map(|(end_s, total)| {
             let percentile = |percent| total.latencies.percentile_us(percent).map_or(Reply::Null, number);

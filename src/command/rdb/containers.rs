@@ -198,8 +198,8 @@ pub fn listpack(mut bytes: Bytes, limits: &mut Limits<'_>) -> Option<Vec<Bytes>>
         });
         let length = before - bytes.len();
         let back = [0x7f, 0x3fff, 0x1f_ffff, 0xfff_ffff].iter().filter(|most| length > **most).count() + 1;
-        // Redis 7 writes the largest length that fits two, three or four bytes with a zero before it; later releases
-        // and Valkey do not.
+        // For the largest length that fits in two, three or four bytes, Redis 7 writes an extra leading zero byte.
+        // Later releases and Valkey do not.
         let is_padded = matches!(length, 0x3fff | 0x1f_ffff | 0xfff_ffff) && bytes.first() == Some(&0);
         take_bytes(&mut bytes, back as u64 + u64::from(is_padded))?;
     }

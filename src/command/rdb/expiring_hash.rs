@@ -49,7 +49,7 @@ pub(super) fn open(number: u8, bytes: &mut Bytes, limits: &mut Limits<'_>) -> Op
             }
         }
     }
-    // Valkey allows later deadlines, with which Redis would refuse an export.
+    // Cap the deadlines. Valkey allows later ones than Redis, which would refuse an export that contains them.
     let named = items.iter().step_by(2).zip(times);
     let deadlines = named.filter_map(|(name, time)| Some((name.clone(), time?.min(DEADLINE_MS_MAX)))).collect();
     Some(Collection { deadlines, ..containers::collected(Kind::Hash, items)? })

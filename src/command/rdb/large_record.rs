@@ -52,7 +52,8 @@ pub fn read_if_small(coordinator: &Coordinator, acks: &AckLog, key: &StorageKey)
     OperationKind::Ask(Box::new(Request::excerpt(AccessPattern::AllIfSmall, [])))
 }
 
-/// Whether a record has to be written in pieces however little is stored, as that of a large, empty Bloom filter does.
+/// Whether a record is so much larger in RDB than in storage that it has to be written in pieces. An example is a
+/// large, empty Bloom filter.
 pub fn expands_too_much(record: &Record) -> bool {
     module::expanded_bytes(&record.held) > whole_bytes_max()
 }
@@ -326,7 +327,7 @@ async fn write_section(source: Source<'_>, section: Section, out: &mut Output) -
     Ok(())
 }
 
-/// One record of each kind that decides the RDB type of a stream, ordered by name.
+/// Returns one sample of each kind of record that requires a later RDB stream type, ordered by name.
 async fn stream_extensions(source: Source<'_>) -> Result<Vec<Member>, Failed> {
     let mut records = Vec::new();
     for (tag, _) in stream::LATER_TYPES {

@@ -13,7 +13,7 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::Arc;
 
-/// The memory of the members that are kept or spooled together.
+/// The memory size of one piece, which is a group of members that are kept in memory or spooled together.
 const PIECE_BYTES: usize = 2 << 20;
 
 #[derive(Clone, Debug)]

@@ -220,7 +220,7 @@ impl Decoder {
             open_node(&mut stream, &mut self.progress, bytes, limits)?;
         }
         self.progress.header = stream.header;
-        // The header comes first, and is not final yet.
+        // Skip the first member, which is the header, because it is not final yet.
         Some(written(stream).skip(1).collect())
     }
 

@@ -89,7 +89,8 @@ impl Dialogue {
         }
     }
 
-    /// The encoded messages that the client has subscribed to, if its node is no longer `previous`.
+    /// Encodes the messages that announce a switch away from `previous`, for the channels that the client subscribes
+    /// to.
     pub fn announce(&self, topology: &Topology, previous: &Sentinel) -> Vec<u8> {
         let names = |kind| self.server.sentinel_clients.subscriptions.read().names(self.session.client.id, kind);
         let mut output = Vec::new();

@@ -93,13 +93,14 @@ impl Topology<'_> {
         Reply::Verbatim(sections.join("\r\n"))
     }
 
-    /// The channels and messages that announce a switch from `previous`, if the client's address for its node has changed.
+    /// The channels and messages that announce a switch from `previous` to the client's current master. There are none
+    /// if both have the same address.
     pub fn switch_events(&self, previous: &Sentinel) -> Vec<(&'static str, String)> {
         let (name, old, new) = (self.name(), self.address(previous).join(" "), self.address(self.master).join(" "));
         if old == new {
             return Vec::new();
         }
-        // node-redis ignores `+switch-master`, and asks again only after one of these.
+        // node-redis ignores `+switch-master`, and asks for the master again only after `+sdown` or `-sdown`.
         let (channel, subject) = if self.roster.serves(previous.id) { ("-sdown", &new) } else { ("+sdown", &old) };
         vec![(channel, format!("master {name} {subject}")), ("+switch-master", format!("{name} {old} {new}"))]
     }

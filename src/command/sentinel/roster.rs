@@ -1,10 +1,11 @@
 //! The roster: the nodes that are Sentinels, and the rule that assigns one of them to each client.
 //!
 //! # Contract
-//! - Sentinels that see the same nodes in service give a client the same answer. Some libraries move only when a
-//!   Sentinel announces a switch, so the survivors must have named the node that failed.
+//! - Sentinels that see the same nodes in service give a client the same answer. This matters because some libraries
+//!   move only when a Sentinel announces a switch, and a surviving Sentinel announces one only if it had also assigned
+//!   the client to the node that failed.
 //! - The assignment uses rendezvous hashing, so a node that fails or returns moves only its own clients.
-//! - A node that returns is named after [`PROBATION`], or at once if there is no other.
+//! - A node that returns is assigned clients after [`PROBATION`], or at once if no other node is available.
 
 use super::ports::Ports;
 use crate::domain::causality::NodeId;
@@ -13,7 +14,8 @@ use std::net::IpAddr;
 use std::time::Duration;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-/// How long a returning node serves before it is named, so that a flapping node does not pull clients back and forth.
+/// How long a returning node must be in service before clients are assigned to it, so that a flapping node does not
+/// pull clients back and forth.
 const PROBATION: Duration = Duration::from_secs(2);
 
 /// Whether clients may be sent to a node. The later variants are preferred.

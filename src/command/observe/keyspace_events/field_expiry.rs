@@ -31,7 +31,7 @@ pub enum Action {
     Persist,
 }
 
-/// Returns the request between the auxiliary ones.
+/// Surrounds the request with reads of the hash's length and of the named fields' deadlines.
 pub fn surround(request: &Request) -> Vec<Request> {
     let read = |command: &'static str, rest: Vec<Bytes>| {
         let arguments: Vec<Bytes> = [command.into(), request.arguments[1].clone()].into_iter().chain(rest).collect();

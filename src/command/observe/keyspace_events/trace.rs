@@ -57,7 +57,7 @@ pub struct Traced {
     pub written: Option<Written>,
     /// The type of the collection in which one member was written, if the command does not imply it.
     pub settled: Option<Kind>,
-    /// The members' names, where a command of several keys has read them.
+    /// The names of the members, if a multi-key command has read them.
     names: HashSet<Bytes>,
     /// The number of members that the command has not read.
     unread: usize,
