@@ -60,7 +60,7 @@ pub enum Mutation {
     CompleteBeforeSync,
     /// A node that was complete in one version of the ring counts as complete in all later ones (rule 11).
     CompleteForEver,
-    /// The remaining home nodes count as complete even if the quorums change (rule 12).
+    /// During a ring change, nodes that remain home nodes skip copying even if the quorums change (rule 12).
     StaysWithoutComparing,
     /// A new home node keeps its stale copies of keys whose tombstones have been collected (rule 13).
     StaleCopiesStay,
@@ -106,7 +106,7 @@ pub enum Mutation {
     NewMemberHasOwnExpiry,
     /// A key that is deleted and recreated keeps its expiry.
     ExpiryOutlivesKey,
-    /// An index never writes an expiry into the members.
+    /// The index of a large collection never writes a new expiry into the members.
     ExpiryAlwaysLazy,
     /// `CONFLICT newest` applies to siblings of one member.
     NewestMemberAlone,
@@ -114,7 +114,7 @@ pub enum Mutation {
     LeaseRenewedWithoutReply,
     /// A transaction locks each key at any one home node.
     LocksAtOneHome,
-    /// A transaction takes any majority of locks, even one without the first home.
+    /// A transaction accepts any majority of locks, even one that does not include the first home node.
     LocksSkipSlowHomes,
     /// A plain write does not wait for a transaction.
     PlainWriteIgnoresLock,
@@ -130,7 +130,7 @@ pub enum Mutation {
     AppliesBeforeCommit,
     /// A recovery acts on its decision without having it accepted.
     RecoverySkipsAccept,
-    /// A recovery aborts a group even if it finds its writes.
+    /// Recovery aborts a transaction group even if an acceptor has already accepted the group's writes.
     RecoveryIgnoresWrites,
     /// Acceptors forget a group as soon as it is recovered.
     OutcomeForgotten,
@@ -156,7 +156,7 @@ pub enum Mutation {
     RepliesBeforeWitnesses,
     /// A read does not wait for a transaction that has voted.
     VoteWithoutFence,
-    /// A home node lets the next group in before it has applied the previous one.
+    /// A home node releases a group's locks when it votes, before it has applied the group's writes.
     UnlocksAtVote,
     /// Scans and key counts do not wait for open votes.
     ScansIgnoreVotes,
@@ -170,7 +170,8 @@ pub enum Mutation {
     HandsOverUnconfirmed,
     /// `SET` replaces only the versions that its first home holds.
     OverwritesUnread,
-    /// A `SET` whose read has timed out counts a home node that holds a version which it does not replace.
+    /// After the read of a `SET` has timed out, a home node counts towards the write quorum even if it holds a version
+    /// that the `SET` does not replace.
     LateHomeUnchecked,
     /// A replica accepts a draft that was computed from a different copy.
     DraftBaseUnchecked,

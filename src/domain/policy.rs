@@ -91,8 +91,9 @@ impl Policy {
         Ok(())
     }
 
-    /// The policy in a cluster of `members`: N, R, W and DW are capped by the number of members (not of those that are
-    /// up), so that one fresh node serves N=1, and a three-node cluster with two down refuses W=2 when strict.
+    /// The effective policy in a cluster of `members` nodes. N, R, W and DW are capped at the cluster size, which
+    /// includes nodes that are down. A single new node therefore runs with N=1, while a three-node cluster with two
+    /// nodes down refuses a write with W=2 under a strict quorum.
     pub fn capped(&self, members: usize) -> Policy {
         let cap = u8::try_from(members.max(1)).unwrap_or(u8::MAX);
         Policy { n: self.n.min(cap), r: self.r.min(cap), w: self.w.min(cap), dw: self.dw.min(cap), ..*self }

@@ -262,7 +262,7 @@ impl Configuration {
         xxhash_rust::xxh3::xxh3_64(&postcard::to_allocvec(self).unwrap_or_default()).max(1)
     }
 
-    /// This configuration with the ring that reads used before the switch, if they have switched.
+    /// Returns a copy of this configuration in which reads use the old ring, or `None` unless reads have switched.
     pub fn before_switch(&self) -> Option<Configuration> {
         let ring = self.other.clone().filter(|_| self.phase == Phase::Switched)?;
         Some(Configuration { ring, ..self.clone() })

@@ -124,7 +124,7 @@ mod tests {
         let all = [true; 4];
         assert_eq!(owners(&[2, 3, 1, 0], 3, &all)[..], [2, 1, 3]);
         assert_eq!(owners(&[2, 3, 1, 0], 3, &[true, true, false, true])[..], [3, 1]);
-        assert_eq!(owners(&[2, 3, 1, 0], 3, &[true, false, false, false])[..], [0], "a fallback stands in");
+        assert_eq!(owners(&[2, 3, 1, 0], 3, &[true, false, false, false])[..], [0], "a fallback takes over");
         assert_eq!(owners(&[2, 3, 1, 0], 3, &[false; 4])[..], [2], "every slot needs an owner");
     }
 
@@ -151,7 +151,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_slot_is_owned_as_its_preference_list_says(
+        fn slot_owners_follow_the_preference_list(
             (members, service) in (1u8..7).prop_flat_map(|members| {
                 (Just(members), proptest::collection::vec(any::<bool>(), usize::from(members)))
             }),

@@ -182,7 +182,7 @@ mod tests {
         let reading = clock.advance(20);
         assert!(before < reading && reading == Hlc::from_ms(20));
         assert!(clock.timestamp(5, Hlc(0)).unwrap() > reading);
-        assert_eq!(clock.advance(90), Hlc(Hlc::from_ms(50).0 - 1), "no further than the lease");
+        assert_eq!(clock.advance(90), Hlc(Hlc::from_ms(50).0 - 1), "the clock stops below the lease");
         clock.raise(Hlc::from_ms(70));
         assert_eq!(clock.timestamp(90, Hlc(0)), Err(LeaseSpent));
     }

@@ -44,7 +44,7 @@ const DOT_BYTES: usize = 24;
 /// Enough capacity for a summary with three actors.
 const SUMMARY_BYTES: usize = 128;
 
-/// If more than one in this many siblings has changed, a delta saves little over sending the whole object.
+/// If more than `1 / CHANGED_PART_MIN` of the siblings have changed, a delta saves little over the whole object.
 const CHANGED_PART_MIN: usize = 4;
 
 /// One change to a large collection.
@@ -142,8 +142,8 @@ impl Delta {
         self.written.encoded_bytes() + self.removed.iter().map(removed).sum::<usize>()
     }
 
-    /// Computes the delta from `before` to `after`. Returns `None` if more has changed than a few members, in which
-    /// case the whole object must be sent.
+    /// Computes the delta from `before` to `after`. Returns `None` unless the change is limited to a few members, in
+    /// which case the whole object must be sent.
     pub fn between(before: &Object<Held>, after: &Object<Held>) -> Option<Delta> {
         let expiry_changed =
             before.lifetime != after.lifetime || before.deadlines().newest() != after.deadlines().newest();

@@ -3,7 +3,8 @@
 //! # Contract
 //! - A field ends at its own deadline or at the [key's](super::lifetime), whichever is earlier.
 //! - Setting the register creates no sibling. A concurrent write or removal of the field therefore discards it, and a
-//!   concurrent increment keeps it. Its timestamp is added to the context, so that summaries show who has seen it.
+//!   concurrent increment keeps it. Its timestamp is added to the context, so that a replica's summary shows whether
+//!   the replica has seen it.
 //! - An expired field is hidden, but writes to other fields keep it, because another replica may have extended it. It
 //!   is [collected](super::gc) once its deadline is causally stable, or dropped when the key is deleted or recreated.
 //! - A sibling whose register was never set has no trace of it in its encoding or its digest.

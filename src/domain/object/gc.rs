@@ -163,8 +163,9 @@ impl<V: Value> Object<V> {
         }
     }
 
-    /// Removes the causally stable siblings that `may` accepts, and returns their number. This is for siblings that no
-    /// other home node still holds, when the write that replaced them was lost here. The context still covers them.
+    /// Removes the causally stable siblings that `may` accepts, and returns their number. Use it when no other home
+    /// node still holds a sibling, but this node has lost the write that replaced it. The context still covers the
+    /// removed siblings.
     pub fn drop_stable(&mut self, gc_watermark: Hlc, may: impl Fn(&Dot) -> bool) -> usize {
         let before = self.siblings.len();
         self.siblings.retain(|sibling| sibling.highest() > gc_watermark || !may(&sibling.dot));

@@ -75,8 +75,9 @@ impl Deadlines {
         self.newest.1.is_some_and(|at| at <= now_ms) && !is_broken(Mutation::PassedExpiryUnwritten)
     }
 
-    /// Prepares a sibling for merging with a copy whose deadlines are `other`. If those are newer, the register in
-    /// effect is written into the sibling when it has expired the sibling or is all that keeps it alive.
+    /// Prepares a sibling for merging with a copy whose deadlines are `other`. If `other` is newer, this writes the
+    /// register that currently applies into the sibling in two cases: that register has expired the sibling, or the
+    /// sibling would have expired without it.
     #[inline]
     pub(super) fn before_merge<V>(&self, mut sibling: Sibling<V>, other: &Deadlines) -> Sibling<V> {
         if self.newest < other.newest && (self.had_passed(other) || Deadlines::by(sibling.expiry).had_passed(other)) {
@@ -138,7 +139,7 @@ impl<V: Value> Object<V> {
                 (Hlc(self.highest().max(passed).0.saturating_add(1)), None)
             }
         };
-        // An expired field stays as long as its hash, because another replica may have extended it.
+        // Keep an expired field for as long as its hash exists, because another replica may have extended its deadline.
         self.siblings
             .retain(|sibling| deadlines.is_key_live(sibling, now_ms) && (shared.is_some() || sibling.name.is_none()));
         if shared.is_none() {

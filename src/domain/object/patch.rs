@@ -20,7 +20,8 @@ use xxhash_rust::xxh3::xxh3_64;
 
 const MARKER: u8 = 3;
 
-/// A smaller object is cheaper to send and log whole than to compare with its previous state.
+/// The minimum size of an object that is sent as a patch. Sending and logging a smaller object whole is cheaper than
+/// comparing it with its previous state.
 pub fn patched_bytes_min() -> usize {
     (paged_bytes_min() / 16).max(64)
 }

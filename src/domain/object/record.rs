@@ -131,8 +131,8 @@ pub fn packed_unchecked(record: &[u8]) -> Option<Packed<'_>> {
     Packed::of(record.get(HEADER_BYTES..record.len().checked_sub(SEAL_BYTES)?)?)
 }
 
-/// Visiting every member of a larger collection takes more than a few milliseconds, so a blocking thread does it, without the
-/// key's lock.
+/// The size of the largest collection that is processed inline. Visiting every member of a larger one takes more than a
+/// few milliseconds, so a blocking thread does that, without holding the key's lock.
 #[inline]
 pub fn inline_collection_bytes_max() -> usize {
     if is_simulated() { 2 * paged_bytes_min() } else { 256 << 10 }

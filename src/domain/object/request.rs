@@ -9,8 +9,9 @@ pub const TRANSACTIONS: NodeTag = NodeTag(u64::MAX);
 /// No clock reaches this bit before the year 6000.
 const TRANSACTION_EPOCH: u64 = 1 << 63;
 
-/// The epoch of the actor that all cluster transactions on a key share, which is safe because they run one after another.
-/// Under a node's own actor, that node's next plain write would cover a write that is not applied yet, and so drop it.
+/// The epoch of the actor that all cluster transactions on a key share. Sharing is safe because they run one after
+/// another. If a transaction used a node's own actor, that node's next plain write could cover the transaction's write
+/// before it is applied, and the transaction's write would be dropped.
 pub fn transaction_epoch(key: &StorageKey) -> Hlc {
     Hlc(xxhash_rust::xxh3::xxh3_64(key.as_bytes()) | TRANSACTION_EPOCH)
 }

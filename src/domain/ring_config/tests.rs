@@ -60,7 +60,7 @@ fn replacing_a_dead_node_moves_only_its_replicas() {
     let list = list(0..6);
     let mut desired_state = DesiredState::default();
     desired_state.place(id(9), RequestedPosition::InsteadOf { dead: id(2), zone: "elsewhere".to_owned(), weight: 7 });
-    assert_eq!(list.with(&desired_state, &BTreeSet::new(), None), list, "not before it is declared dead");
+    assert_eq!(list.with(&desired_state, &BTreeSet::new(), None), list, "node 2 is not declared dead yet");
     let replaced = list.with(&desired_state, &[id(2)].into(), None);
     assert_eq!(moved(&list, &replaced), 128, "only the dead node's replicas move");
     assert_eq!(replaced.position_of(&id(9)).map(|position| position.id), Some(id(2)));
@@ -97,7 +97,7 @@ fn split_moves_nothing_and_later_joins_use_the_new_partition_count() {
     assert_eq!(moved(&list, &split), 0);
     desired_state.place(id(7), own(1));
     let joined = split.with(&desired_state, &BTreeSet::new(), None);
-    assert_eq!(moved(&split, &joined), 512, "its share of 3072");
+    assert_eq!(moved(&split, &joined), 512, "only the new node's share of the 3072 replicas moves");
 }
 
 #[test]

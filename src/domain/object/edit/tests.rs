@@ -151,7 +151,7 @@ proptest! {
                     true => live.iter().filter(is_counter).map(|dot| state.history.sum(dot)).sum::<i64>(),
                     false => state.history.written[last].1 + state.history.sum(last),
                 };
-                let Held::Collection(collection) = object.held(0) else { panic!("it has members") };
+                let Held::Collection(collection) = object.held(0) else { panic!("expected a collection") };
                 prop_assert_eq!(collection.value(text.as_bytes()), Some(&Bytes::from(number.to_string())));
             }
         }
@@ -194,7 +194,7 @@ proptest! {
             let change = Change::Insert { after, before: positions.get(place).cloned(), value: value.clone() };
             home.edit(&[], &Write::Change(Kind::List, vec![change]), now_ms);
             naive.insert(place, value);
-            let Held::Collection(list) = home.object.held(now_ms) else { panic!("it has elements") };
+            let Held::Collection(list) = home.object.held(now_ms) else { panic!("expected a list") };
             prop_assert_eq!(list.members.into_iter().map(|member| member.value).collect::<Vec<_>>(), naive.clone());
         }
     }
@@ -219,7 +219,7 @@ fn pushed_elements_are_ordered_by_arrival() {
     };
     home.edit(&[], &push(Change::PushTail, &["c", "d"]), 5);
     home.edit(&[], &push(Change::PushHead, &["b", "a"]), 4);
-    let Held::Collection(list) = home.object.held(9) else { panic!("it has elements") };
+    let Held::Collection(list) = home.object.held(9) else { panic!("expected a list") };
     assert_eq!(list.members.iter().map(|member| &member.value[..]).collect::<Vec<_>>(), [b"a", b"b", b"c", b"d"]);
 }
 

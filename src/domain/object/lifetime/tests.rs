@@ -42,7 +42,7 @@ fn removal_covers_members_read_from_other_replicas() {
     let [mut a, mut b, mut c] = homes();
     b.edit(&[], &put("f", "1"), 10);
     c.take(&b.object, 11);
-    assert!(!a.edit(&[], &remove("f"), 12).is_changed, "without reading it finds nothing");
+    assert!(!a.edit(&[], &remove("f"), 12).is_changed, "A does not find f without reading B");
     assert!(a.edit(&[&b.object], &remove("f"), 12).is_changed);
     c.take(&a.object, 13);
     assert_eq!(c.fields(13), no_fields());
@@ -67,7 +67,7 @@ fn tombstone_makes_the_digest_differ_from_an_empty_replica() {
     b.edit(&[], &put("f", "1"), 10);
     c.take(&b.object, 11);
     b.edit(&[], &remove("f"), 20);
-    assert_ne!(digest(&a), digest(&b), "or A would not take B's copy");
+    assert_ne!(digest(&a), digest(&b), "with equal digests, A would not fetch B's copy");
     a.take(&b.object, 21);
     a.take(&c.object, 22);
     assert_eq!(a.fields(22), no_fields());
@@ -160,7 +160,7 @@ proptest! {
 
 /// A member that expired before a later expiry was set stays expired.
 #[test]
-fn a_later_expiry_revives_nothing() {
+fn later_expiry_does_not_revive_expired_members() {
     let [mut a, mut b, _] = homes();
     a.edit(&[], &put("f", "1"), 10);
     a.expire(Some(50), 11);
