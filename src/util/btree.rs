@@ -89,7 +89,7 @@ impl<T: Entry> RankedMap<T> {
 
     /// [Visits](RankedMap::visit) the entries from rank `from` on, until `see` returns false.
     pub fn visit_while(&self, from: usize, mut see: impl FnMut(u64, &T) -> bool) -> Option<()> {
-        // The step size doubles, so no more entries are read unnecessarily than the caller has used.
+        // The step size doubles, so the number of entries read in vain stays proportional to the number used.
         let (mut rank, mut continues) = (from, true);
         while continues && rank < self.len() {
             let end = rank + (rank - from).max(2);
@@ -164,8 +164,8 @@ impl<T: Entry> RankedMap<T> {
         self.pager.pages = Some(pages);
     }
 
-    /// Counts the nodes in memory again. A clone loads pages into the branches that it shares with this map, and this
-    /// map does not notice that.
+    /// Recounts the memory of the loaded nodes. This is needed because a clone loads pages into the branches that it
+    /// shares with this map, without updating this map's count.
     pub fn recount_memory(&mut self) {
         self.pager.dropped(usize::MAX, usize::MAX);
         let mut children = vec![&self.root];

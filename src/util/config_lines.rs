@@ -1,6 +1,7 @@
 //! Splits a `redis.conf` or an ACL file into lines. It works on bytes, because a comment may have any encoding.
 
-/// Redis does not end a line at a carriage return, so a comment would hide settings that an editor shows as active.
+/// The error for a carriage return without a line feed. Redis does not end a line there, so a comment would hide
+/// settings that an editor shows as active.
 const BARE_CR: &str = "a carriage return has no line feed after it; save the file with LF or CRLF line endings";
 
 /// Returns the number and the trimmed text of each line that is neither blank nor a comment, or why it is unusable.

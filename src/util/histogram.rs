@@ -59,7 +59,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_bucket_holds_the_values_between_its_ends(value in 0..u64::MAX / 2, bits in 0_u32..6) {
+        fn a_value_lies_within_the_bounds_of_its_bucket(value in 0..u64::MAX / 2, bits in 0_u32..6) {
             let bucket = bucket(value, bits);
             prop_assert!(least(bucket, bits) <= value && value <= greatest(bucket, bits));
             prop_assert!(greatest(bucket, bits) - least(bucket, bits) <= value >> bits);

@@ -3,7 +3,7 @@
 use parking_lot::Mutex;
 use std::sync::Arc;
 
-/// Clones share their items. They copy them only if more than one of them is extended.
+/// A list whose clones share their items. The items are copied only if more than one clone is extended.
 #[derive(Clone, Debug)]
 pub struct SharedLog<T> {
     items: Arc<Mutex<Vec<T>>>,

@@ -121,7 +121,7 @@ impl Pager {
         node
     }
 
-    /// Returns the means to build a page, if it is promised and not yet written.
+    /// Returns the builder of a page that is [promised](Promised) but not yet written.
     pub(super) fn promise(&self, number: u64) -> Option<&Arc<dyn Derived>> {
         self.promised.as_ref().filter(|_| number >= self.written)?.pages.get(&number)
     }

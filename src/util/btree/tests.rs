@@ -248,9 +248,9 @@ fn a_change_reads_and_writes_one_node_of_each_height() {
 #[test]
 fn leaves_that_are_in_use_or_not_written_stay_in_memory() {
     let mut paged = filled(4000, 1000);
-    assert_eq!(paged.map.evict(usize::MAX, u64::MAX), 0, "none has a page");
+    assert_eq!(paged.map.evict(usize::MAX, u64::MAX), 0, "no leaf has a page yet");
     paged.write_back();
-    assert_eq!(paged.map.evict(usize::MAX, 0), 0, "none is written");
+    assert_eq!(paged.map.evict(usize::MAX, 0), 0, "no page has been written yet");
     let all = paged.map.clean_bytes();
     for _ in 0..9 {
         assert!(paged.map.get((5, &5u16.to_be_bytes())).is_some());
@@ -258,7 +258,7 @@ fn leaves_that_are_in_use_or_not_written_stay_in_memory() {
     }
     assert!(paged.map.clean_bytes() <= all / 9 && paged.pages.reads.load(Relaxed) <= 1);
     paged.map.for_each(|_| ()).unwrap();
-    assert!(paged.map.clean_bytes() <= all / 9, "a visit keeps nothing");
+    assert!(paged.map.clean_bytes() <= all / 9, "a visit does not cache leaves");
 }
 
 /// The entries of a lost page must not be treated as removed.
@@ -273,7 +273,7 @@ fn a_missing_corrupted_or_swapped_page_is_detected() {
         let mut paged = filled(100, 1000);
         let stored = paged.write_back();
         harm(&mut paged.pages.pages.lock());
-        assert!(stored.get((0, &[0, 0])).is_some() && !stored.has_failed(), "others are read");
+        assert!(stored.get((0, &[0, 0])).is_some() && !stored.has_failed(), "intact pages stay readable");
         let [walked, searched] = [(); 2].map(|()| stored.clone());
         assert!(walked.for_each(|_| ()).is_none() && walked.has_failed());
         assert!(searched.get((9, &[0, 9])).is_none() && searched.has_failed());

@@ -38,7 +38,8 @@ impl<T: Entry> Child<T> {
                 };
                 if let Some(mut upper) = split {
                     if pager.is_short_of_memory {
-                        // The leaves at the ends of the map are about to change again.
+                        // Pack both halves, except a leaf at either end of the map, which is likely to change again
+                        // soon.
                         for (half, bound) in [(child, bounds.from), (&mut upper, bounds.to)] {
                             if bound.is_some() {
                                 half.pack(pager);
@@ -71,7 +72,7 @@ impl<T: Entry> Child<T> {
             Node::Branch(branch) => {
                 let (at, bounds) = branch.search(key, bounds);
                 let child = &mut branch.children[at];
-                // Merging needs the whole leaf, so a short leaf is loaded each time that its length has halved.
+                // Merging needs the whole leaf, so a small leaf is loaded only when its length is a power of two.
                 let may_merge = child.length <= leaf_entries_max() / 4 && child.length.is_power_of_two();
                 if branch.height == 1 && !may_merge && child.prefers_patch(key.1.len(), bounds, pager) {
                     child.record(key.0, Change::Remove(key.1), true, pager)

@@ -65,7 +65,8 @@ pub fn encode(old: &[u8], new: &[u8], out: &mut Vec<u8>) -> bool {
             }
             let moved = memmem::find(window, &new[probe..probe + MATCH_BYTES_MIN]);
             let moved = moved.and_then(|found| Match::at((old, old_at + found), (new, probe)));
-            // In a sparse bitmap, an earlier match may have moved by coincidence.
+            // Also try the same offset in both strings. In a sparse bitmap, an earlier match at a different offset may
+            // have been a coincidence.
             let unmoved = (old_at != new_at).then(|| in_place(probe)).flatten();
             [moved, unmoved, near].into_iter().flatten().max_by_key(Match::end)
         })
@@ -174,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn the_size_of_a_diff_follows_the_size_of_the_change() {
+    fn diff_size_is_proportional_to_the_change() {
         let old: Vec<u8> = (0..2000u32).flat_map(|n| n.wrapping_mul(0x9e37_79b9).to_le_bytes()).collect();
         let edited = [&[1; 8], &old[8..900], &old[1500..7000], &[2; 8], &old[7000..], &[3; 100]].concat();
         assert!(diff_bytes(&old, &edited).unwrap() < 150);
