@@ -58,7 +58,8 @@ impl Transaction {
         }
     }
 
-    /// Adds a key. A plain command only reads a string, because concurrent `APPEND`s would become siblings.
+    /// Adds a key to read or append to. A plain command never appends to a string, because concurrent `APPEND`s would
+    /// become siblings.
     pub fn add(&mut self, key: &'static str, appends: bool) {
         self.keys.push((key, appends && (is_list(key) || !self.is_plain)));
     }

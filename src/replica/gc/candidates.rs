@@ -147,8 +147,8 @@ impl Replica {
         self.store.read_indexed(key.as_bytes(), Indexed::collectable_from).ok().flatten().unwrap_or(Some(Hlc(0)))
     }
 
-    /// Returns the keys in a range that have a droppable sibling: one that is stable under `gc_watermark` and that
-    /// `may` selects. Reads the disk.
+    /// Returns the keys in a range that have a sibling to drop. Such a sibling is causally stable at `gc_watermark`,
+    /// and `may` returns true for it. Reads the disk.
     pub fn settled(
         &self,
         from: &[u8],

@@ -70,7 +70,7 @@ fn turn_on(context: &mut CommandContext, mut options: Options, is_broadcast: boo
 
     let new = || Box::new(Tracking::new(server.tracker.clone(), session.client.share()));
     session.acks.set_writer(session.tracking.get_or_insert_with(new).set_options(options));
-    // Return a waiting step, because the batch polls it only after tracking has been registered on the other nodes.
+    // The reply must wait until the other nodes have registered the tracking. The batch ensures that for `Step::Wait`.
     Ok(Step::Wait(Box::pin(async { Reply::Ok })))
 }
 

@@ -21,7 +21,7 @@ impl InFlightBatch {
         self.generation
     }
 
-    /// Takes the outcomes of operations that were queued for a draft. An error returns one that was declined.
+    /// Takes the outcomes of operations that were queued for a draft. An `Err` holds an operation that was declined.
     pub(in crate::coordinator::request) fn drafted(
         &self,
         results: impl Iterator<Item = (u32, Result<Outcome, Operation>)>,

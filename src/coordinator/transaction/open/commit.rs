@@ -18,7 +18,7 @@ use tokio::sync::oneshot;
 
 impl Open {
     /// Locks the keys that the transaction has used optimistically. Returns whether it has read their current state. If
-    /// not, it fails, or only its speculation does.
+    /// not, a speculative run is marked as stale, and any other transaction is aborted.
     pub async fn confirm_reads(&self, coordinator: &Arc<Coordinator>) -> bool {
         let State::Member(turn, _) = &mut *self.state.lock().await else { return true };
         offload::begin_if(turn.group().is_large()).await;
