@@ -65,10 +65,11 @@ pub fn run(leave_memory: fn(), set_freed_memory: fn(FreedMemory)) -> ExitCode {
     }
     let sizes = Sizes::of(&loaded.config);
     choose_page_size(sizes);
-    if sizes.allowed_bytes < KEEPS_FREED_MEMORY_FROM_BYTES {
+    let has_little_memory = sizes.allowed_bytes < KEEPS_FREED_MEMORY_FROM_BYTES;
+    if has_little_memory {
         set_freed_memory(FreedMemory::Return);
-        heap::set_release(leave_memory);
     }
+    heap::set_policy(heap::Policy { release: leave_memory, after_every_job: has_little_memory });
     let log = logging::start(loaded.config.loglevel, loaded.config.log_format);
     if let Err(error) = replace_redis(&mut loaded) {
         error.lines().for_each(|line| log.refuse(&line));

@@ -44,7 +44,7 @@ pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'stat
     }
     tokio::task::spawn_blocking(|| {
         let result = work();
-        crate::runtime::heap::release();
+        crate::runtime::heap::end_job();
         result
     })
 }

@@ -1,20 +1,37 @@
 //! Lets a thread that is about to go idle give up its heap.
 //!
-//! The allocator keeps a freed block for the thread that allocated it. The threads of the blocking pool take turns at
-//! filling the caches, so each idle one would otherwise keep its part of them long after that was evicted.
+//! The allocator keeps a freed block for the thread that allocated it. The threads of the blocking pool take turns, so
+//! each idle one would otherwise keep the memory of its last job, and its part of the caches long after that was
+//! evicted.
 
 use std::sync::OnceLock;
 
-static RELEASE: OnceLock<fn()> = OnceLock::new();
-
-/// Sets the function that [`release`] calls. Releasing costs CPU time, so only a node with little memory sets one.
-pub fn set_release(release: fn()) {
-    RELEASE.get_or_init(|| release);
+/// How and when threads give up their heaps.
+#[derive(Clone, Copy)]
+pub struct Policy {
+    /// The allocator's function that gives up the calling thread's heap.
+    pub release: fn(),
+    /// Whether a thread calls it after every job. That costs CPU time, so it is only for a node with little memory.
+    pub after_every_job: bool,
 }
 
-/// Lets other threads reuse this thread's blocks as they are freed.
-pub(super) fn release() {
-    if let Some(release) = RELEASE.get() {
+static POLICY: OnceLock<Policy> = OnceLock::new();
+
+/// Sets the policy of the process. Until then, no heap is released.
+pub fn set_policy(policy: Policy) {
+    POLICY.get_or_init(|| policy);
+}
+
+/// Lets other threads reuse this thread's blocks as they are freed. Call it after a job that has used megabytes.
+pub fn release() {
+    if let Some(policy) = POLICY.get() {
+        (policy.release)();
+    }
+}
+
+/// Releases this thread's heap if the policy asks for that after every job.
+pub(super) fn end_job() {
+    if POLICY.get().is_some_and(|policy| policy.after_every_job) {
         release();
     }
 }

@@ -45,7 +45,7 @@ fn run(work: &mut dyn FnMut()) {
     match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
         Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(|| {
             work();
-            heap::release();
+            heap::end_job();
         }),
         _ => work(),
     }

@@ -21,6 +21,7 @@ use crate::repair::{ASKED_MAX, COPIES_TIMEOUT};
 use crate::replica::Replica;
 use crate::replica::write::piecewise::{Arrival, NotMerged, PiecewiseMerge};
 use crate::runtime::env::spawn_blocking;
+use crate::runtime::heap;
 use crate::runtime::throttle::task::Task;
 use crate::storage::commit::batch::Batch;
 use bytes::Bytes;
@@ -213,7 +214,13 @@ impl<'a> Fetch<'a> {
                 self.replica.throttle.take(task, bytes).await;
             }
             self.replica.writable().await;
-            (next, merge) = spawn_blocking(move || merge.feed(piece).map(|next| (next, merge))).await??;
+            let feeding = spawn_blocking(move || {
+                let next = merge.feed(piece);
+                // Any thread of the pool may get the next piece, and each would keep several times a piece's size.
+                heap::release();
+                next.map(|next| (next, merge))
+            });
+            (next, merge) = feeding.await??;
         }
         drop(loan);
         self.commit(false, move |_, batch, _| merge.finish(batch)).await
