@@ -16,7 +16,7 @@ use crate::domain::causality::NodeTag;
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
 use crate::domain::object::digest::Digest;
-use crate::dynamo::message::data::{Requests, Response, read_responses};
+use crate::dynamo::message::data::{Refusal, Requests, Response, read_responses};
 use crate::dynamo::message::pieces::Offer;
 use crate::membership::view::{Node, View};
 use crate::repair::pieces::fetch::Fetch;
@@ -157,7 +157,9 @@ pub async fn copy_at(node: &Node, key: &StorageKey, timeout: Duration) -> Result
     match ask(node, requests, timeout).await? {
         Response::Object(object) => Ok(object),
         Response::Same => Ok(Object::default()),
-        _ => Err("its record is damaged".to_owned()),
+        Response::Refused(Refusal::Damaged) => Err("its record is damaged".to_owned()),
+        Response::Refused(Refusal::Rebuilding) => Err("it is starting, or rebuilding its copies".to_owned()),
+        _ => Err("it could not read the key; check its log".to_owned()),
     }
 }
 
