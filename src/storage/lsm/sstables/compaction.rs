@@ -133,7 +133,8 @@ impl Worker {
     /// Sleeps until the tree changes, a failed merge can be retried, or it is time to poll again.
     fn rest(&self) {
         let pause = if self.tree.remove_obsolete() > 0 { ROUND } else { IDLE };
-        let again = self.failed.values().map(|(at, _)| at.saturating_duration_since(Instant::now())).min();
+        // A retry time stays in the past if its partition no longer needs a merge.
+        let again = self.failed.values().filter_map(|(at, _)| at.checked_duration_since(Instant::now())).min();
         let mut waiting = self.tree.waiting.lock();
         let is_due = || {
             let version = self.tree.current();
@@ -160,16 +161,18 @@ impl Worker {
         if let Some(&(_, partition, runs)) = able {
             return Some(Job::Merge { partition, runs });
         }
-        let is_large = |partition: &Partition| partition.bytes() > self.tree.settings.partition_bytes;
+        let is_due = |partition: &Partition| {
+            partition.bytes() > self.tree.settings.partition_bytes && !self.has_failed(partition, now)
+        };
         let may_split = !is_paused && version.partitions.len() < self.tree.settings.partitions_max;
-        let largest = version.partitions.iter().enumerate().filter(|(_, partition)| may_split && is_large(partition));
+        let largest = version.partitions.iter().enumerate().filter(|(_, partition)| may_split && is_due(partition));
         let splits = largest.filter(|(at, partition)| partition.split(version.end_of(*at)).is_some());
         let largest = splits.max_by_key(|(_, partition)| partition.bytes());
         let sweep = || self.tree.sweep.lock().as_ref().map(|from| Job::Sweep { partition: version.partition_of(from) });
         largest.map(|(partition, _)| Job::Split { partition }).or_else(sweep)
     }
 
-    /// Whether the partition is backing off after a failed merge.
+    /// Whether the partition is backing off after a failed merge or split.
     fn has_failed(&self, partition: &Partition, now: Instant) -> bool {
         self.failed.get(&partition.from).is_some_and(|(at, _)| *at > now)
     }
@@ -278,5 +281,23 @@ impl Worker {
             }
             std::thread::sleep(NAP.min(Duration::from_secs_f64(left_s)));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::Settings;
+    use super::*;
+
+    #[test]
+    fn an_idle_thread_sleeps_after_the_retry_time_of_a_failed_merge_has_passed() {
+        let folder = tempfile::tempdir().unwrap();
+        let settings =
+            Settings { cache_bytes: 1, open_files: 10, table_bytes: 100, partition_bytes: 100, partitions_max: 1 };
+        let tree = Arc::new(SsTables::create(folder.path(), settings, &[]).unwrap());
+        let now = Instant::now();
+        let failed = HashMap::from([(Bytes::new(), (now, PAUSES.0)), (Bytes::from("b"), (now + PAUSES.0, PAUSES.0))]);
+        Worker { tree, free_bytes: Box::new(|| None), failed }.rest();
+        assert!(now.elapsed() >= PAUSES.0);
     }
 }

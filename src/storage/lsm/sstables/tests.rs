@@ -169,6 +169,23 @@ fn a_failed_merge_loses_nothing_and_is_retried() {
 }
 
 #[test]
+fn a_failed_split_is_retried_with_backoff() {
+    let folder = tempfile::tempdir().unwrap();
+    let (tree, mut model) = (create(folder.path()), Model::new());
+    ingest(&tree, &mut model, &numbered(0, 5000, Some(50)));
+    // A directory in its place keeps the manifest from being replaced.
+    let manifest = folder.path().join("manifest");
+    std::fs::remove_file(&manifest).unwrap();
+    std::fs::create_dir(&manifest).unwrap();
+    let started = Instant::now();
+    let _compactor = Compactor::start(tree.clone(), Box::new(|| None)).unwrap();
+    wait_until("three splits fail", || tree.background().compaction_failures >= 3);
+    assert!(started.elapsed() >= Duration::from_millis(250 + 500));
+    std::fs::remove_dir(&manifest).unwrap();
+    wait_until("the partition is split", || tree.current().partitions.len() > 1);
+}
+
+#[test]
 fn paused_compaction_runs_only_urgent_merges() {
     let folder = tempfile::tempdir().unwrap();
     let (tree, mut model) = (create(folder.path()), Model::new());
