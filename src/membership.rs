@@ -195,6 +195,7 @@ pub struct Membership {
     counters: Counters,
     leaving: AtomicBool,
     round_trip_ms: AtomicU64,
+    is_network_local: AtomicBool,
     has_outdated_node: AtomicBool,
     is_upgrade_unconfirmed: AtomicBool,
 }
@@ -386,6 +387,11 @@ impl Membership {
     /// The longest round trip to a connected node. Timers that wait for several nodes are derived from it.
     pub fn round_trip(&self) -> Duration {
         Duration::from_millis(self.round_trip_ms.load(Ordering::Relaxed))
+    }
+
+    /// Whether the network's own delay to every connected node is below a millisecond.
+    pub fn is_network_local(&self) -> bool {
+        self.is_network_local.load(Ordering::Relaxed)
     }
 
     /// Whether a node still runs the previous release.

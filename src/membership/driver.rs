@@ -92,6 +92,7 @@ impl Membership {
             counters: Counters::default(),
             leaving: AtomicBool::new(false),
             round_trip_ms: Default::default(),
+            is_network_local: AtomicBool::new(true),
             has_outdated_node: AtomicBool::new(false),
             is_upgrade_unconfirmed: AtomicBool::new(false),
         });
@@ -229,6 +230,8 @@ impl Driver {
         let links = || self.peers.iter().map(|peer| &peer.link);
         let longest = links().filter(|link| link.is_up()).map(|link| link.round_trip()).max().unwrap_or_default();
         membership.round_trip_ms.store(longest.as_millis() as u64, Ordering::Relaxed);
+        let is_local = links().filter(|link| link.is_up()).all(|link| link.is_local());
+        membership.is_network_local.store(is_local, Ordering::Relaxed);
         membership.has_outdated_node.store(links().any(|link| link.is_outdated()), Ordering::Relaxed);
     }
 

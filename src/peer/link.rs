@@ -244,6 +244,11 @@ impl Link {
         self.state.lock().round_trip.estimate()
     }
 
+    /// Whether the network's own delay to the peer is below a millisecond.
+    pub fn is_local(&self) -> bool {
+        self.state.lock().round_trip.is_local()
+    }
+
     /// Records the duration of a call that the peer answers without doing any work.
     pub fn record_round_trip(&self, sample: Duration) {
         self.state.lock().round_trip.record(sample);

@@ -34,8 +34,7 @@ const LINGER_DIVISOR: u32 = 4;
 /// The resolution of timers. A group does not wait for more transactions if the wait would be shorter than this.
 const LINGER_MIN: Duration = Duration::from_millis(1);
 
-/// If a round trip takes less than a millisecond, new transactions wait for the running group until it has run for this
-/// long.
+/// On a local network, new transactions wait for the latest running group until it has run for this long.
 const BATCHING_MAX: Duration = Duration::from_millis(3);
 
 type Members = VecDeque<Waiting<Member>>;
@@ -62,7 +61,7 @@ impl Coordinator {
                 // The connections that are ready now join the same groups.
                 yield_to_ready().await;
                 coordinator.executor.is_scheduled.store(false, SeqCst);
-                coordinator.start_groups_when_due().await;
+                coordinator.start_groups_when_due();
             });
         }
         match timeout(wait, taken).await {
@@ -74,12 +73,11 @@ impl Coordinator {
         }
     }
 
-    /// Starts the next groups, unless the running one is about to end and start them itself. On a fast network, the
-    /// main cost of a group's rounds is CPU rather than latency. Waiting makes the next group larger, and lets the two
-    /// groups share their frames and log writes.
-    async fn start_groups_when_due(self: &Arc<Self>) {
+    /// Starts the next groups, now or after a short wait. On a local network, a group's rounds cost more CPU than time.
+    /// Waiting for a running group makes the next one larger, and lets the two share their frames and log writes.
+    fn start_groups_when_due(self: &Arc<Self>) {
         let executor = &self.executor;
-        let is_busy = self.membership.round_trip().is_zero() && !executor.queue.lock().is_idle();
+        let is_busy = self.membership.is_network_local() && !executor.queue.lock().is_idle();
         let started = match &mut *executor.last_start.lock() {
             Some((started, has_timer)) if is_busy && started.elapsed() < BATCHING_MAX => {
                 if std::mem::replace(has_timer, true) {
@@ -89,13 +87,14 @@ impl Coordinator {
             }
             _ => None,
         };
-        if let Some(started) = started {
+        let Some(started) = started else { return self.start_groups() };
+        let coordinator = self.clone();
+        spawn(async move {
             sleep_until(started + BATCHING_MAX).await;
-            if executor.last_start.lock().is_some_and(|(latest, _)| latest > started) {
-                return;
+            if coordinator.executor.last_start.lock().is_some_and(|(latest, _)| latest == started) {
+                coordinator.start_groups();
             }
-        }
-        self.start_groups();
+        });
     }
 
     fn start_groups(self: &Arc<Self>) {
@@ -124,7 +123,7 @@ impl Coordinator {
     fn free_queue_keys(self: &Arc<Self>, started: Option<Started>) {
         if let Some((keys, unfinished)) = started {
             self.executor.queue.lock().finish(&keys, unfinished.into());
-            self.start_groups();
+            self.start_groups_when_due();
         }
     }
 

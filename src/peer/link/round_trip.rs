@@ -7,18 +7,34 @@ use std::time::Duration;
 /// The upper limit on the estimate. Timers grow with the estimate, so this also bounds them.
 const ESTIMATE_MAX: Duration = Duration::from_millis(500);
 
-/// The latest samples, newest first.
+/// One sample below this shows that the peer is on the local network.
+const LOCAL_MAX: Duration = Duration::from_millis(1);
+
+/// A busy node on the local network still responds within this time.
+const BUSY_LOCAL_MAX: Duration = Duration::from_millis(10);
+
 #[derive(Default)]
-pub(super) struct RoundTrip([Option<Duration>; 3]);
+pub(super) struct RoundTrip {
+    /// The latest samples, newest first.
+    samples: [Option<Duration>; 3],
+    /// Whether any sample has been below [`LOCAL_MAX`].
+    was_local: bool,
+}
 
 impl RoundTrip {
     pub(super) fn record(&mut self, sample: Duration) {
-        self.0.rotate_right(1);
-        self.0[0] = Some(sample.min(ESTIMATE_MAX));
+        self.samples.rotate_right(1);
+        self.samples[0] = Some(sample.min(ESTIMATE_MAX));
+        self.was_local |= sample < LOCAL_MAX;
     }
 
     pub(super) fn estimate(&self) -> Duration {
-        self.0.into_iter().flatten().min().unwrap_or_default()
+        self.samples.into_iter().flatten().min().unwrap_or_default()
+    }
+
+    /// The estimate alone cannot answer this, because lasting load delays all of the latest samples.
+    pub(super) fn is_local(&self) -> bool {
+        self.was_local && self.estimate() < BUSY_LOCAL_MAX
     }
 }
 
@@ -34,5 +50,15 @@ mod tests {
             round_trip.estimate().as_millis()
         });
         assert_eq!(estimates, [2, 2, 2, 2, 2, 250, 250, 250, 500]);
+    }
+
+    #[test]
+    fn a_local_peer_stays_local_under_load_but_not_after_it_has_moved_away() {
+        let mut round_trip = RoundTrip::default();
+        let is_local = [2, 0, 4, 4, 4, 20, 20, 20].map(|ms| {
+            round_trip.record(Duration::from_millis(ms));
+            round_trip.is_local()
+        });
+        assert_eq!(is_local, [false, true, true, true, true, true, true, false]);
     }
 }
