@@ -299,6 +299,8 @@ fn slow_fsyncs_of_one_node_delay_no_client() {
             let (key, begun) = (format!("slow:{at}:{}", took.len() % 50), Instant::now());
             assert_eq!(connection.ask(&["SET", &key, &key]).to_string(), "+OK");
             assert_eq!(connection.ask(&["GET", &key]).text(), key);
+            // Unlike the others, this write needs the slow node.
+            connection.done(&format!("DYN.SET all:{at}:{} v W 3", took.len()));
             took.push(begun.elapsed());
         }
         took.sort_unstable();
@@ -307,7 +309,7 @@ fn slow_fsyncs_of_one_node_delay_no_client() {
     disk.mend();
     let slow =
         slowest.iter().filter(|(_, p99, most)| *p99 > Duration::from_millis(100) || *most > Duration::from_millis(700));
-    assert_eq!(slow.count(), 0, "a write and a read, 99th percentile and slowest, by node: {slowest:?}");
+    assert_eq!(slow.count(), 0, "two writes and a read, 99th percentile and slowest, by node: {slowest:?}");
 }
 
 /// One node's disk blocks all writes. Its clients keep reading and writing, and a write that requires this replica

@@ -25,6 +25,7 @@ use crate::replica::Replica;
 use crate::replica::gc::in_flight::EarlierEpochs;
 use crate::runtime::env::{boxed, spawn_blocking};
 use crate::storage::commit::batch::Batch;
+use crate::storage::commit::store::Fsync;
 use crate::storage::data_dir::DataDir;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -45,8 +46,11 @@ const CYCLE: Duration = Duration::from_secs(1);
 const SYNC_TIMEOUT: Duration = Duration::from_secs(4);
 /// How often a confirmation checks whether the requests that it is waiting for have ended.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// How long to wait for the periodic fsync before requesting one.
-const PERIODIC_SYNC_WAIT: Duration = Duration::from_millis(1500);
+/// How long to wait for the periodic fsync before requesting one. A requested fsync blocks all commits, so this wait
+/// outlasts the periodic fsyncs of a slow disk.
+const PERIODIC_SYNC_WAIT: Duration = Duration::from_secs(5);
+/// The wait under `appendfsync no`. It lets the confirmations for several nodes share one requested fsync.
+const SHARED_SYNC_WAIT: Duration = Duration::from_millis(1500);
 
 /// This node's causal stability state, shared by the tasks that receive reports, run comparisons and read the status.
 pub struct StabilityDriver {
@@ -188,7 +192,8 @@ async fn fsynced(replica: &Arc<Replica>) -> bool {
 
 async fn fsync(replica: &Arc<Replica>) -> bool {
     let Some(committed) = commit_nothing(replica, false).await else { return false };
-    if committed.durable || timeout(PERIODIC_SYNC_WAIT, replica.store().durable(committed.number)).await.is_ok() {
+    let wait = if replica.store().fsync() == Fsync::No { SHARED_SYNC_WAIT } else { PERIODIC_SYNC_WAIT };
+    if committed.durable || timeout(wait, replica.store().durable(committed.number)).await.is_ok() {
         return true;
     }
     commit_nothing(replica, true).await.is_some_and(|committed| committed.durable)

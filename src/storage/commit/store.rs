@@ -368,6 +368,11 @@ impl Store {
         receiver.recv().unwrap_or(Err(StorageError::Stopped))
     }
 
+    /// Returns when commits are fsynced.
+    pub fn fsync(&self) -> Fsync {
+        self.shared.fsync()
+    }
+
     /// Changes when commits are fsynced, from the next group on.
     pub fn set_fsync(&self, fsync: Fsync) {
         self.shared.set_fsync(fsync);
