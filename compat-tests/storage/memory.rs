@@ -178,11 +178,13 @@ fn a_first_copy_of_a_collection_takes_at_most_five_times_its_size() {
     const MEMBERS: usize = 160_000;
     /// Each member has about 22 bytes of storage overhead.
     const STORED_KIB: u64 = MEMBERS as u64 * (64 + 22) / 1024;
-    let mut cluster = Cluster::single(SETTINGS);
+    // A node with a larger limit keeps freed memory for a second, so its peak would depend on the speed of the copy.
+    let settings = &[SETTINGS, &[("maxmemory", "512mb")]].concat();
+    let mut cluster = Cluster::single(settings);
     let empty_kib = cluster.nodes[0].peak_kib();
     fill_set(&mut cluster.connect(0), "set", MEMBERS);
     let seeds = cluster.nodes[0].bus.to_string();
-    cluster.add(&seeds, SETTINGS).start();
+    cluster.add(&seeds, settings).start();
     let mut grown = Vec::new();
     for case in ["joining", "rebuilding"] {
         if case == "rebuilding" {
