@@ -28,7 +28,7 @@ DOCUMENT_BYTES = 300
 # There are enough different documents that a compressed block almost never holds the same one twice.
 DOCUMENTS = 50_000
 
-# A system is idle when it uses less than this share of a core during one poll.
+# A system is idle when it uses less than this share of a core for each port that clients use, during one poll.
 IDLE_SHARE = 0.05
 IDLE_POLL_S = 0.2
 IDLE_WAIT_S_MAX = 120
@@ -78,7 +78,8 @@ def wait_until_idle(systems: Sequence[System]) -> list[float]:
     while True:
         time.sleep(IDLE_POLL_S)
         now = [system.cpu_s() for system in systems]
-        if all(new - old < IDLE_SHARE * IDLE_POLL_S for new, old in zip(now, before, strict=True)):
+        shares = ((new - old) / IDLE_POLL_S / len(system.ports) for system, new, old in zip(systems, now, before, strict=True))
+        if all(share < IDLE_SHARE for share in shares):
             return now
         if time.monotonic() > deadline:
             print(f"still busy after {IDLE_WAIT_S_MAX} s; the remaining work is not counted", file=sys.stderr)
