@@ -91,6 +91,31 @@ fn scripts_use_many_undeclared_keys_of_distant_nodes_in_a_few_rounds() {
     assert_eq!(cluster.connect(4).done("DBSIZE").integer(), 0);
 }
 
+/// The node grants the locks, and stalls before it is asked for its copies.
+#[test]
+fn a_script_borrows_the_copies_of_a_node_that_has_stalled() {
+    let cluster = Cluster::start_linked(5, &[("enable-debug-command", "yes")], 100);
+    let mut connection = connect(&cluster);
+    connection.done("DEBUG SET-TRANSACTION-ROUTING 0");
+    let tag = (0..).map(|at| format!("{{{at}}}")).find(|tag| !cluster.homes(0, 0, tag).contains(&0)).unwrap();
+    let host = cluster.homes(0, 0, &tag)[0];
+    let keys: Vec<String> = (0..600).map(|at| format!("{tag}{at}")).collect();
+    connection.done(&format!("MSET {} 1", keys.join(" 1 ")));
+    let open_groups = || info::number(&cluster, host, "transaction_groups_open");
+    let add = "local sum = 0 for _, key in ipairs(KEYS) do sum = sum + redis.call('INCR', key) end return sum";
+    let request: Vec<&str> = ["EVAL", add, "600"].into_iter().chain(keys.iter().map(String::as_str)).collect();
+    // The request for the copies has to time out while the node still counts as up, so several durations are tried.
+    for (value, stall_ms) in (2..).zip([1300, 1700, 2100]) {
+        wait::until("the keys are unlocked", 30, || open_groups() == 0);
+        connection.send(&request).unwrap();
+        sleep(Duration::from_millis(110));
+        cluster.nodes[host].freeze();
+        sleep(Duration::from_millis(stall_ms));
+        cluster.nodes[host].thaw();
+        assert_eq!(connection.receive().unwrap().to_string(), format!(":{}", 600 * value));
+    }
+}
+
 #[test]
 fn a_script_that_probes_many_missing_keys_finds_the_existing_remote_key() {
     let cluster = Cluster::start(5, &[]);

@@ -91,6 +91,8 @@ pub struct RunningGroup {
     /// For each other host, the number of its next step, and whether it has been sent a write.
     hosts: BTreeMap<u16, (u32, bool)>,
     hosted_bytes: usize,
+    /// The hosts that were too slow to lend their copies, each with the limit that applied to the workspace.
+    slow_lenders: BTreeMap<u16, usize>,
     /// The position of the transaction whose turn it is.
     member: u16,
     discarded: Vec<u16>,

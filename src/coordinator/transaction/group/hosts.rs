@@ -128,10 +128,12 @@ impl RunningGroup {
             let ran = coordinator.run_on_drafts(&mut self.workspace, &share, read_budget, now_ms).await;
             places.into_iter().zip(ran).for_each(|(at, outcome)| outcomes[at] = outcome);
         }
+        let mut may_borrow = None;
         while let Some((from, Response::Outcomes(body))) = calls.next().await
             && let Ok(ran) = forward::read_answer(&body, shares[&from].0.len())
             && let Some((places, share)) = shares.remove(&from)
         {
+            may_borrow = self.slow_lenders.remove(&from).or(may_borrow);
             // This is how a host reports a read for which it had no memory.
             let is_left_out = |outcome: &Outcome| matches!(outcome, Outcome::Failed(Failure::NotHome));
             let left_out =
@@ -145,6 +147,9 @@ impl RunningGroup {
             }
         }
         self.is_broken |= !shares.is_empty();
+        if let Some(bytes_max) = may_borrow.filter(|_| !self.is_broken) {
+            Box::pin(self.borrow_copies(coordinator, bytes_max)).await;
+        }
         outcomes
     }
 
@@ -191,7 +196,8 @@ impl RunningGroup {
     }
 
     /// Borrows the small copies of the group's keys that have no drafts yet, until the workspace has reached
-    /// `bytes_max`.
+    /// `bytes_max`. A host that does not respond is asked again after it has run an operation, because each of its keys
+    /// would otherwise cost a round trip.
     pub async fn borrow_copies(&mut self, coordinator: &Arc<Coordinator>, bytes_max: usize) {
         let mut shares: BTreeMap<u16, Vec<StorageKey>> = BTreeMap::new();
         for (key, locked) in &self.keys {
@@ -205,21 +211,25 @@ impl RunningGroup {
                 false => shares.entry(locked.host).or_default().push(key.clone()),
             }
         }
-        for round in 0.. {
-            let batch = |host: &u16| shares[host].chunks(BORROWED_AT_ONCE).nth(round).unwrap_or_default();
-            let mut calls = Calls::new(coordinator, &self.view, coordinator.request_timeout()).extended(PROGRESS_MAX);
-            for host in shares.keys().filter(|host| !batch(host).is_empty()) {
-                calls.send(*host, Request::Fetch(batch(host).to_vec()));
+        let mut batches: BTreeMap<u16, _> =
+            shares.iter().map(|(host, keys)| (*host, keys.chunks(BORROWED_AT_ONCE))).collect();
+        while self.workspace.size().memory < bytes_max {
+            let mut asked: BTreeMap<u16, &[StorageKey]> =
+                batches.iter_mut().filter_map(|(host, batches)| Some((*host, batches.next()?))).collect();
+            if asked.is_empty() {
+                return;
             }
-            let is_done = calls.pending.is_empty();
+            let mut calls = Calls::new(coordinator, &self.view, coordinator.request_timeout()).extended(PROGRESS_MAX);
+            asked.iter().for_each(|(host, keys)| calls.send(*host, Request::Fetch(keys.to_vec())));
             while let Some((host, response)) = calls.next().await {
-                let Response::Objects(copies) = response else { return };
-                for (key, copy) in batch(&host).iter().zip(copies) {
+                let Response::Objects(copies) = response else { continue };
+                for (key, copy) in asked.remove(&host).unwrap_or_default().iter().zip(copies) {
                     copy.into_iter().for_each(|copy| self.workspace.borrow(key.clone(), copy));
                 }
             }
-            if is_done || self.workspace.size().memory >= bytes_max {
-                return;
+            for host in asked.into_keys() {
+                batches.remove(&host);
+                self.slow_lenders.insert(host, bytes_max);
             }
         }
     }

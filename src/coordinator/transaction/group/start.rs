@@ -36,6 +36,7 @@ impl RunningGroup {
             workspace: Workspace::for_group(&coordinator.replica),
             hosts: BTreeMap::new(),
             hosted_bytes: 0,
+            slow_lenders: BTreeMap::new(),
             member: 0,
             discarded: Vec::new(),
             hosted_writer: None,
