@@ -40,9 +40,10 @@ use tokio::time::{Instant, timeout};
 const LONG: Duration = Duration::from_millis(50);
 
 /// How many times an optimistic script with many undeclared keys may fail before it locks them one by one.
-const OPTIMISTIC_FAILURES_MAX: usize = 4;
+const OPTIMISTIC_FAILURES_MAX: u32 = 4;
 
 /// The reads of an optimistic script are confirmed when it has found no new key for this long, plus a quarter of its age.
+/// The time doubles with each failed attempt, so that a script thread that waits for a core does not use them all up.
 const QUIET: Duration = Duration::from_millis(100);
 
 /// A script's reads are also confirmed whenever its number of keys has grown by this factor, and by at least
@@ -78,11 +79,13 @@ struct Attempt {
     growth: Growth,
     /// The number of undeclared keys that the transaction had locked before this attempt.
     locked_undeclared: usize,
+    /// The number of earlier optimistic attempts that count as failed.
+    failures: u32,
 }
 
 /// An attempt that other commands wait for.
 const SHORT: Attempt =
-    Attempt { must_be_short: true, follows_others: false, growth: Growth::Gradual, locked_undeclared: 0 };
+    Attempt { must_be_short: true, follows_others: false, growth: Growth::Gradual, locked_undeclared: 0, failures: 0 };
 
 /// Why a run has no reply to commit.
 enum Interrupted {
@@ -166,11 +169,11 @@ impl Supervisor<'_> {
             && let Some(savepoint) = open.begin_speculation().await
         {
             let known = open.discovered_count();
-            let ran = self.run_once(open, Attempt { locked_undeclared: known, ..attempt }).await;
+            let ran = self.run_once(open, Attempt { locked_undeclared: known, failures, ..attempt }).await;
             if !open.end_speculation(&self.server.coordinator, savepoint).await {
                 return ran;
             }
-            failures += usize::from(open.discovered_count() - known < next_batch(open.declared_count + known));
+            failures += u32::from(open.discovered_count() - known < next_batch(open.declared_count + known));
         }
         self.run_once(open, attempt).await
     }
@@ -214,7 +217,7 @@ impl Supervisor<'_> {
             let (transaction, open) = self.begin(keys.clone(), kind, sharing, Some(first_attempt)).await?;
             let (is_optimistic, started) = (kind == TransactionKind::OptimisticScripts, Instant::now());
             let must_be_short = !coordinator.is_single_node() && transaction.shares_group().await;
-            let ran = self.run_once(&open, Attempt { must_be_short, growth, ..SHORT }).await;
+            let ran = self.run_once(&open, Attempt { must_be_short, growth, failures, ..SHORT }).await;
             offload::begin_if(offload::is_large(open.discovered_count(), 0)).await;
             coordinator.stats.transactions_aborted.fetch_add(u64::from(ran.is_err()), Relaxed);
             let failed = match ran {
@@ -258,7 +261,7 @@ impl Supervisor<'_> {
                     deadline += started.elapsed();
                     // An attempt that has multiplied the number of known keys counts as progress. The memory limit
                     // bounds that number.
-                    failures += usize::from(open.discovered_count() < next_batch(open.declared_count));
+                    failures += u32::from(open.discovered_count() < next_batch(open.declared_count));
                     if keys.len() - self.invocations[0].keys <= MANY_KEYS || failures == OPTIMISTIC_FAILURES_MAX {
                         kind = TransactionKind::Script;
                     }
@@ -323,7 +326,7 @@ impl Supervisor<'_> {
             if open.discovered_count() > discovered {
                 (discovered, discovered_at) = (open.discovered_count(), elapsed);
             }
-            let is_due = elapsed >= discovered_at * 5 / 4 + QUIET
+            let is_due = elapsed >= discovered_at * 5 / 4 + QUIET * (1 << attempt.failures)
                 || discovered - confirmed >= next_batch(open.declared_count + confirmed);
             if is_due && discovered > confirmed && open.is_optimistic() {
                 open.confirm_reads(&self.server.coordinator).await;
