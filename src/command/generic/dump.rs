@@ -21,6 +21,7 @@ use crate::domain::collection::Held;
 use crate::dynamo::message::operation::Basis;
 use crate::dynamo::message::operation::{Edit, Work};
 use crate::resp::reply::Reply;
+use crate::runtime::offload;
 use bytes::Bytes;
 
 /// `DUMP key`: the value in Redis's format, or nil.
@@ -104,10 +105,13 @@ impl Restored {
             return Err(Reply::error("ERR Invalid TTL value, must be >= 0"));
         }
         let mut meter = allowance.meter();
-        let held = payload::open_metered(&arguments[3], limit, &mut meter);
+        let held = offload::run_if(offload::is_large(0, arguments[3].len()), || {
+            let mut held = payload::open_metered(&arguments[3], limit, &mut meter);
+            held.iter_mut().for_each(|held| drop_expired(held, now_ms));
+            held
+        });
         let claim = meter.finish()?;
-        let mut held = held.map_err(|error| Reply::error(format!("ERR {error}")))?;
-        drop_expired(&mut held, now_ms);
+        let held = held.map_err(|error| Reply::error(format!("ERR {error}")))?;
         let form = if absolute { Form::PxAt } else { Form::Px };
         // An expiry that overflows counts as no expiry.
         let expiry = form.absolute_ms(amount, now_ms).filter(|_| amount > 0).and_then(|at| u64::try_from(at).ok());
