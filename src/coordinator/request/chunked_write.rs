@@ -37,6 +37,7 @@ struct Rest {
     kind: Kind,
     members: std::vec::IntoIter<Member>,
     deadlines: FieldDeadlines,
+    chunk_members: usize,
     /// The key's expiry. It is set again after the last chunk, because if the key expires during the write, the next
     /// chunk creates a collection without an expiry.
     expiry: Option<u64>,
@@ -51,8 +52,9 @@ pub fn needs_chunks(operation: &Operation) -> bool {
     (WHOLE_MEMBERS_MAX + 1..=COLLECTION_MEMBERS_MAX).contains(&members.len()) && write.bytes() <= COLLECTION_BYTES_MAX
 }
 
-/// Leaves the first chunk in an operation that [needs chunks](needs_chunks), and returns the rest.
-fn cut(operation: &mut Operation) -> Option<Rest> {
+/// Leaves the first chunk in an operation that [needs chunks](needs_chunks), and returns the rest, which yields chunks
+/// of the given size.
+fn cut(operation: &mut Operation, chunk_members: usize) -> Option<Rest> {
     if !needs_chunks(operation) {
         return None;
     }
@@ -81,7 +83,7 @@ fn cut(operation: &mut Operation) -> Option<Rest> {
         first.iter().filter_map(|member| deadlines.get(&member.name).map(|at| (member.name.clone(), at))).collect();
     let deadlines = std::mem::replace(deadlines, of_first);
     *members = first;
-    Some(Rest { kind: *kind, members: rest, deadlines, expiry: *expiry })
+    Some(Rest { kind: *kind, members: rest, deadlines, chunk_members, expiry: *expiry })
 }
 
 impl Iterator for Rest {
@@ -93,7 +95,7 @@ impl Iterator for Rest {
             let deadline = self.deadlines.get(&member.name);
             if kind == Kind::List { Change::PushTail(member.value) } else { Change::put(member, deadline) }
         };
-        let changes: Vec<Change> = self.members.by_ref().take(CHUNK_MEMBERS).map(change).collect();
+        let changes: Vec<Change> = self.members.by_ref().take(self.chunk_members).map(change).collect();
         match changes.is_empty() {
             true => self.expiry.take().map(|at| Work::Expire(NewExpiry::At(at))),
             false => Some(Work::Write { writes: vec![Write::Change(kind, changes)], expiry: None, if_absent: false }),
@@ -121,8 +123,13 @@ impl Coordinator {
 
     async fn write_chunks(self: &Arc<Self>, mut operations: Vec<Operation>, asker: Asker<'_>) -> (Vec<Outcome>, Times) {
         let (count, now) = (operations.len(), Instant::now());
+        // A draft blocks no other client, but each edit copies the leaves that it touches. For an index of scores or
+        // deadlines, that can be all of them.
+        let has_draft = self.open_transaction(asker.acks).is_some_and(|open| open.kind.needs_workspace());
+        let chunk_members = if has_draft { WHOLE_MEMBERS_MAX } else { CHUNK_MEMBERS };
         let cutting = spawn_blocking(move || {
-            let with_target = |operation: &mut Operation| cut(operation).map(|rest| (rest, operation.clone()));
+            let with_target =
+                |operation: &mut Operation| cut(operation, chunk_members).map(|rest| (rest, operation.clone()));
             let rests: Vec<_> = operations.iter_mut().map(with_target).collect();
             (operations, rests)
         });
@@ -186,10 +193,10 @@ mod tests {
     #[test]
     fn chunks_contain_each_member_once_with_siblings_first_and_the_expiry_last() {
         let mut members: Vec<Member> = (0..WHOLE_MEMBERS_MAX).map(|name| member(name, "older")).collect();
-        assert!(cut(&mut storing(Kind::Hash, members.clone(), None)).is_none());
+        assert!(cut(&mut storing(Kind::Hash, members.clone(), None), CHUNK_MEMBERS).is_none());
         members.extend((0..50).map(|name| member(name, "newer")));
         let mut operation = storing(Kind::Hash, members.clone(), Some(7));
-        let mut rest: Vec<Work> = cut(&mut operation).unwrap().collect();
+        let mut rest: Vec<Work> = cut(&mut operation, CHUNK_MEMBERS).unwrap().collect();
         assert!(matches!(rest.pop(), Some(Work::Expire(NewExpiry::At(7)))));
 
         let OperationKind::Edit(first) = operation.kind else { panic!() };
