@@ -43,7 +43,7 @@ const LONG: Duration = Duration::from_millis(50);
 const OPTIMISTIC_FAILURES_MAX: u32 = 4;
 
 /// The reads of an optimistic script are confirmed when it has found no new key for this long, plus a quarter of its age.
-/// The time doubles with each failed attempt, so that a script thread that waits for a core does not use them all up.
+/// The time doubles with each failed attempt, because a script whose thread waits for a core also finds no keys.
 const QUIET: Duration = Duration::from_millis(100);
 
 /// A script's reads are also confirmed whenever its number of keys has grown by this factor, and by at least

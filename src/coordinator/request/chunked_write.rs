@@ -123,8 +123,8 @@ impl Coordinator {
 
     async fn write_chunks(self: &Arc<Self>, mut operations: Vec<Operation>, asker: Asker<'_>) -> (Vec<Outcome>, Times) {
         let (count, now) = (operations.len(), Instant::now());
-        // A draft blocks no other client, but each edit copies the leaves that it touches. For an index of scores or
-        // deadlines, that can be all of them.
+        // Large chunks suit a draft: an edit holds no mutex of the store, but copies each leaf that it touches, which
+        // in an index of scores or deadlines can be every leaf.
         let has_draft = self.open_transaction(asker.acks).is_some_and(|open| open.kind.needs_workspace());
         let chunk_members = if has_draft { WHOLE_MEMBERS_MAX } else { CHUNK_MEMBERS };
         let cutting = spawn_blocking(move || {
