@@ -2,9 +2,9 @@
 //! one of the arguments after its key.
 
 use bytes::Bytes;
-use dynamis::command::collection::json::normalize;
-use dynamis::command::collection::{Call, Effect};
 use dynamis::command::table::{Found, find};
+use dynamis::command::types::json::normalize;
+use dynamis::command::types::{Call, Effect};
 use dynamis::domain::collection::{Change, Collection, Held, Kind, Member, Write};
 use dynamis::resp::reply::Reply;
 use serde_json::Value;

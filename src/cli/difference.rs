@@ -1,8 +1,8 @@
 //! Compares two values by what readers see, whatever their encodings are. It does no I/O.
 
 use super::side::Value;
-use crate::command::collection::stream::layout::{self, is_consumer, is_pending};
 use crate::command::rdb::expiring_hash::drop_expired;
+use crate::command::types::stream::layout::{self, is_consumer, is_pending};
 use crate::domain::collection::{Collection, Held, Kind, Member, score};
 use bytes::Bytes;
 use foldhash::HashMap;

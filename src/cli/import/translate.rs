@@ -4,8 +4,8 @@
 //! Redis logs a conditional command only if it has taken effect, so the conditions of newer commands can be dropped.
 
 use crate::command::arguments::{Form, is};
-use crate::command::collection::field_options::DEADLINE_MS_MAX;
-use crate::command::collection::stream::entries::LOGGED_OPTION;
+use crate::command::types::field_options::DEADLINE_MS_MAX;
+use crate::command::types::stream::entries::LOGGED_OPTION;
 use crate::util::codec::integer::parse_integer;
 use bytes::Bytes;
 

@@ -9,7 +9,7 @@ use crate::command::step::Step;
 use crate::command::table::argument::Argument;
 use crate::command::table::place::Find;
 use crate::command::table::{Entry, Keys, table};
-use crate::command::update::comparison::Comparison;
+use crate::command::types::string::comparison::Comparison;
 use crate::command::{CommandContext, done, help_lines};
 use crate::resp::reply::Reply;
 use crate::util::glob;

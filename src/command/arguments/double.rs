@@ -1,6 +1,6 @@
 //! Parses floating-point arguments (C's `double`) as Redis does with `strtod`.
 
-use crate::command::string::long_double::digits;
+use crate::command::types::string::long_double::digits;
 use crate::resp::reply::Reply;
 use rustc_apfloat::Float;
 use rustc_apfloat::ieee::Double;

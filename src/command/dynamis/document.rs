@@ -7,9 +7,9 @@
 use super::options::WriteOptions;
 use crate::command::arguments::Lifetime;
 use crate::command::arguments::target::{Target, reply_or_error, written_one};
-use crate::command::collection::json::normalize;
 use crate::command::failure;
 use crate::command::step::{Outcomes, Step, Then};
+use crate::command::types::json::normalize;
 use crate::domain::causality::{Context, token};
 use crate::domain::collection::{Kind, Member};
 use crate::domain::object::Object;

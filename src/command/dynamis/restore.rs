@@ -2,11 +2,11 @@
 
 use crate::command::arguments::target::{Target, or_reply};
 use crate::command::arguments::{integer, invalid_expire_time, is, syntax_error};
-use crate::command::collection::field_options::DEADLINE_MS_MAX;
-use crate::command::collection::stream::layout::is_record;
 use crate::command::rdb::payload;
 use crate::command::step::Step;
-use crate::command::string::substrings::value_bytes_max;
+use crate::command::types::field_options::DEADLINE_MS_MAX;
+use crate::command::types::stream::layout::is_record;
+use crate::command::types::string::substrings::value_bytes_max;
 use crate::command::{CommandContext, done, failure};
 use crate::domain::collection::{Change, Held, Kind, Member, Write};
 use crate::dynamo::message::operation::{Edit, Work};

@@ -15,7 +15,7 @@ use crate::command::arguments::{Form, integer, is, syntax_error};
 use crate::command::rdb::expiring_hash::drop_expired;
 use crate::command::rdb::{module, payload};
 use crate::command::step::Step;
-use crate::command::string::substrings::value_bytes_max;
+use crate::command::types::string::substrings::value_bytes_max;
 use crate::domain::allowance::{Allowance, Claim, Refused};
 use crate::domain::collection::Held;
 use crate::dynamo::message::operation::Basis;

@@ -1,5 +1,5 @@
 //! The commands that report a key's expiry: `TTL`, `PTTL`, `EXPIRETIME` and `PEXPIRETIME`. Those that change it are
-//! [updates](crate::command::update::keys).
+//! [updates](crate::command::types::any).
 //!
 //! They read no values, and report the expiry of the sibling that `GET` returns.
 

@@ -12,7 +12,7 @@ use super::containers;
 use super::reader::{Limits, open_string, take, take_length};
 use super::writer::{put_length, put_raw_string};
 use crate::command::arguments::parse_integer;
-use crate::command::collection::field_options::DEADLINE_MS_MAX;
+use crate::command::types::field_options::DEADLINE_MS_MAX;
 use crate::domain::collection::{Collection, FieldDeadlines, Held, Kind, Member};
 use bytes::Bytes;
 

@@ -20,12 +20,12 @@ use super::reader::{INT8, INT16, INT32, LZF, Limits, open_string, take, take_byt
 use super::writer::{Listpack, put_length, put_raw_string};
 use super::{containers, stream_producers};
 use crate::command::arguments::parse_integer;
-use crate::command::collection::stream::id::Id;
-use crate::command::collection::stream::lag::Progress;
-use crate::command::collection::stream::layout::{
+use crate::command::types::stream::id::Id;
+use crate::command::types::stream::lag::Progress;
+use crate::command::types::stream::layout::{
     Consumer, Fields, Group, Header, IDEMPOTENCY, NODE_ENTRIES, Pending, Queue, RELEASED, Stream, known,
 };
-use crate::command::collection::stream::producers::Idempotency;
+use crate::command::types::stream::producers::Idempotency;
 use crate::domain::allowance::Allowance;
 use crate::domain::collection::{Change, Collection, Kind, Member};
 use bytes::Bytes;

@@ -7,11 +7,9 @@
 
 use super::reader::{Limits, open_string, take_length};
 use super::writer::{put_length, put_raw_string};
-use crate::command::collection::stream::id::Id;
-use crate::command::collection::stream::layout::{HISTORY, PRODUCER, Stream, sized};
-use crate::command::collection::stream::producers::{
-    DURATION_S_MAX, IDS_MAX, Idempotency, Message, put_producer, split,
-};
+use crate::command::types::stream::id::Id;
+use crate::command::types::stream::layout::{HISTORY, PRODUCER, Stream, sized};
+use crate::command::types::stream::producers::{DURATION_S_MAX, IDS_MAX, Idempotency, Message, put_producer, split};
 use bytes::Bytes;
 use std::collections::HashSet;
 

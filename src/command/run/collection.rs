@@ -1,5 +1,5 @@
 //! Runs the collection commands, which are pure functions of the contents of their keys
-//! ([`collection`](crate::command::collection)).
+//! ([`collection`](crate::command::types)).
 //!
 //! # Contract
 //! - A write command with one key is sent to a home node of that key (one of its N replicas), which evaluates and
@@ -12,13 +12,13 @@
 
 use crate::command::CommandContext;
 use crate::command::arguments::target::{Target, got, or_reply, reply_or_error};
-use crate::command::collection::held::members;
-use crate::command::collection::listed::listed;
-use crate::command::collection::{Call, Effect, Evaluate, FurtherKeys};
 use crate::command::failure;
 use crate::command::step::{Outcomes, Step, Then};
 use crate::command::table::execution::MultiKey;
 use crate::command::table::{Command, Entry, Found, Group, Keys, find, flag};
+use crate::command::types::held::members;
+use crate::command::types::listed::listed;
+use crate::command::types::{Call, Effect, Evaluate, FurtherKeys};
 use crate::coordinator::Coordinator;
 use crate::coordinator::request::acks::AckLog;
 use crate::coordinator::request::read_budget::{READS_AT_ONCE, ReadBudget};

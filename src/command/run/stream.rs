@@ -1,4 +1,4 @@
-//! Runs the [stream commands](crate::command::collection::stream).
+//! Runs the [stream commands](crate::command::types::stream).
 //!
 //! # Contract
 //! - A write is evaluated and applied in one step on a node that stores its key. In a cluster it runs only inside a
@@ -8,11 +8,11 @@
 
 use super::collection::{evaluate_request, request};
 use crate::command::arguments::target::{got, or_reply, reply_or_error};
-use crate::command::collection::stream::idempotency::LIMITS_OPTION;
-use crate::command::collection::stream::producers::Idempotency;
-use crate::command::collection::stream::read::Read;
 use crate::command::step::{Operations, Outcomes, Step, Then};
 use crate::command::table::{Entry, Found, find, flag};
+use crate::command::types::stream::idempotency::LIMITS_OPTION;
+use crate::command::types::stream::producers::Idempotency;
+use crate::command::types::stream::read::Read;
 use crate::command::{CommandContext, failure, help_lines};
 use crate::domain::allowance::Allowance;
 use crate::domain::collection::{AccessPattern, Request};

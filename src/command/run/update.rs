@@ -1,12 +1,12 @@
-//! Runs the [updates](crate::command::update): sends each to its key's first home, and evaluates those that arrive there.
+//! Runs the [updates](crate::command::types::update): sends each to its key's first home, and evaluates those that arrive there.
 //!
 //! The result of a command is one byte of [`Facts`], followed by its encoded reply.
 
 use crate::command::arguments::target::{acknowledged, or_reply, reply_or_error};
 use crate::command::step::{Operations, Outcomes, Step, Then};
 use crate::command::table::{Command, Found, Group, find, flag};
-use crate::command::update::comparison::Comparison;
-use crate::command::update::strings::SetOptions;
+use crate::command::types::string::comparison::Comparison;
+use crate::command::types::string::updates::SetOptions;
 use crate::command::{CommandContext, failure, storable};
 use crate::domain::update::{KeyState, Request, Update};
 use crate::dynamo::message::operation::{Edit, Outcome, Work};

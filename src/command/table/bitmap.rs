@@ -5,7 +5,7 @@ use super::build::command;
 use super::flag::{DENYOOM, FAST, READONLY, WRITE};
 use super::{Command, Group, lookups};
 use crate::command::arguments::{has_option, is};
-use crate::command::update;
+use crate::command::types::string::bit_updates;
 use bytes::Bytes;
 use std::ops::Range;
 
@@ -25,7 +25,7 @@ const GET: Argument = block("encoding_offset", &[string("encoding"), integer("of
 
 pub(super) const COMMANDS: &[Command] = &[
     command("setbit", 4, WRITE | DENYOOM, Group::Bitmap)
-        .updates(update::bits::setbit)
+        .updates(bit_updates::setbit)
         .emits(b'$', "setbit")
         .one_key(&["RW", "access", "update"])
         .costs("O(N) in the length of the value, which is read and written whole")
@@ -59,7 +59,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .help("2.6.0", "Performs a bitwise operation on strings and stores the result.")
         .takes_arguments(&[one_of("operation", OPERATIONS), key("destkey"), key("key").of_second_keys().multiple()]),
     command("bitfield", -2, WRITE | DENYOOM, Group::Bitmap)
-        .updates(update::bits::bitfield)
+        .updates(bit_updates::bitfield)
         .looks_up(looks_up_unless_writing)
         .emits(b'$', "setbit")
         .one_key(&["RW", "access", "update", "variable_flags"])

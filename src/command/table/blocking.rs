@@ -6,7 +6,7 @@ use super::event::{Emits, Event};
 use super::execution::MultiKey;
 use super::flag::{DENYOOM, FAST, WRITE};
 use super::{Command, Group, cost};
-use crate::command::collection::blocking::{self, BlockingPop};
+use crate::command::types::blocking::{self, BlockingPop};
 use bytes::Bytes;
 
 const POPPED: &[&str] = &["RW", "access", "delete"];

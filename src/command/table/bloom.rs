@@ -4,8 +4,8 @@ use super::argument::{Argument, double, integer, key, one_of, string, token};
 use super::build::command;
 use super::flag::{DENYOOM, FAST, READONLY, WRITE};
 use super::{Command, Group};
-use crate::command::collection::bloom::{chunks, commands};
-use crate::command::collection::held::members;
+use crate::command::types::bloom::{chunks, commands};
+use crate::command::types::held::members;
 use crate::domain::collection::{AccessPattern, Kind};
 
 const KEY: Argument = key("key");

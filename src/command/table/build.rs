@@ -7,12 +7,12 @@ use super::lookups::{self, FindLookups};
 use super::place::{Find, Options};
 use super::row::RequestTest;
 use super::{Command, Group, Keys, flag};
-use crate::command::collection::blocking::FindBlock;
-use crate::command::collection::in_place::InPlace;
-use crate::command::collection::needs::{self, FindAccessPattern};
-use crate::command::collection::stream::layout::EvaluateStream;
-use crate::command::collection::{Evaluate, EvaluateIndex, FurtherKeys};
-use crate::command::update::Updater;
+use crate::command::types::blocking::FindBlock;
+use crate::command::types::in_place::InPlace;
+use crate::command::types::needs::{self, FindAccessPattern};
+use crate::command::types::stream::layout::EvaluateStream;
+use crate::command::types::update::Updater;
+use crate::command::types::{Evaluate, EvaluateIndex, FurtherKeys};
 use crate::resp::listed::Shape;
 
 /// A command.

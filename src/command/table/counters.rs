@@ -8,7 +8,7 @@ use super::flag::{DENYOOM, FAST, WRITE};
 use super::strings::EXPIRATION_OR_PERSIST;
 use super::{Command, Group};
 use crate::command::arguments::has_option;
-use crate::command::update;
+use crate::command::types::string::{increx, updates};
 
 const KEY: Argument = key("key");
 
@@ -38,14 +38,14 @@ pub(super) const COMMANDS: &[Command] = &[
         .help("1.0.0", "Decrements the integer value of a key by a number.")
         .takes_arguments(&[KEY, integer("decrement")]),
     counter("incrbyfloat", 3)
-        .updates(update::strings::incrbyfloat)
+        .updates(updates::incrbyfloat)
         .emits(b'$', "incrbyfloat")
         .help("2.6.0", "Increments the floating-point value of a key.")
         .takes_arguments(&[KEY, double("increment")]),
     counter("increx", -2)
         .needs_upgrade()
         .conditional()
-        .updates(update::increx::increx)
+        .updates(increx::increx)
         .emits_as(Emits::Chosen(|arguments| {
             Some(Event::change(b'$', if has_option(arguments, 2, "BYFLOAT") { "incrbyfloat" } else { "incrby" }))
         }))

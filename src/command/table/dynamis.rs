@@ -5,7 +5,7 @@ use super::build::command;
 use super::flag::{ADMIN, DENYOOM, FAST, LOADING, NO_MULTI, NOSCRIPT, READONLY, SKIP_SLOWLOG, WRITE};
 use super::{Command, Group};
 use crate::command::arguments::is;
-use crate::command::collection::stream::layout::is_extension;
+use crate::command::types::stream::layout::is_extension;
 use crate::domain::causality::token::is_of_document;
 
 const KEY: Argument = key("key");

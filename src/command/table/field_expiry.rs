@@ -5,7 +5,7 @@ use super::build::command;
 use super::event::Emits;
 use super::flag::{DENYOOM, FAST, READONLY, WRITE};
 use super::{Command, Group, cost};
-use crate::command::collection::{Evaluate, field_expiry, field_options};
+use crate::command::types::{Evaluate, field_expiry, field_options};
 
 const KEY: Argument = key("key");
 const FIELDS: Argument = block("fields", &[integer("numfields"), string("field").multiple()]).after("FIELDS");

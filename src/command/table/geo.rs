@@ -5,7 +5,7 @@ use super::build::command;
 use super::flag::{DENYOOM, READONLY, WRITE};
 use super::place::Options;
 use super::{Command, Group, cost};
-use crate::command::collection::{geo, needs};
+use crate::command::types::{geo, needs};
 
 const KEY: Argument = key("key");
 const RADIUS_OPTIONS: Options = Options(&[("COUNT", 1), ("STORE", 1), ("STOREDIST", 1)]);

@@ -78,7 +78,7 @@ impl Group {
         }
     }
 
-    /// The type of collection that its [evaluators](crate::command::collection::Evaluate) work on.
+    /// The type of collection that its [evaluators](crate::command::types::Evaluate) work on.
     pub fn kind(self) -> Option<Kind> {
         match self {
             Group::Hash => Some(Kind::Hash),

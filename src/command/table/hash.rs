@@ -6,7 +6,7 @@ use super::execution::FastPath;
 use super::flag::{DENYOOM, FAST, READONLY, WRITE};
 use super::{Command, Group, cost};
 use crate::command::arguments::scan::asks_only_for_names;
-use crate::command::collection::{hash, needs, random};
+use crate::command::types::{hash, needs, random};
 use crate::resp::listed::Shape;
 
 const KEY: Argument = key("key");

@@ -5,7 +5,7 @@ use super::build::command;
 use super::execution::MultiKey;
 use super::flag::{DENYOOM, FAST, READONLY, WRITE};
 use super::{Command, Group, lookups};
-use crate::command::collection::{hyperloglog, needs};
+use crate::command::types::{hyperloglog, needs};
 
 const KEY: Argument = key("key");
 

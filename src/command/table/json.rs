@@ -6,8 +6,8 @@ use super::execution::MultiKey;
 use super::flag::{DENYOOM, LOADING, READONLY, STALE, WRITE};
 use super::{Command, Group};
 use crate::command::arguments::has_option;
-use crate::command::collection::Evaluate;
-use crate::command::collection::json::{arrays, estimate, read, run, scalars, write};
+use crate::command::types::Evaluate;
+use crate::command::types::json::{arrays, estimate, read, run, scalars, write};
 
 const KEY: Argument = key("key");
 const PATH: Argument = string("path");

@@ -5,7 +5,7 @@ use super::build::command;
 use super::execution::MultiKey;
 use super::flag::{FAST, NOSCRIPT, READONLY, WRITE};
 use super::{Command, Group};
-use crate::command::update;
+use crate::command::types::any;
 
 const KEY: Argument = key("key");
 const KEYS: Argument = key("key").multiple();
@@ -15,7 +15,7 @@ const CONDITION: Argument =
 
 pub(super) const COMMANDS: &[Command] = &[
     command("del", -2, WRITE, Group::Generic)
-        .updates(update::keys::del)
+        .updates(any::del)
         .multi_key(MultiKey::OneRound)
         .keys(-1, 1, &["RM", "delete"])
         .tips(SUM)
@@ -23,7 +23,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .help("1.0.0", "Deletes keys and returns the number deleted.")
         .takes_arguments(&[KEYS]),
     command("unlink", -2, WRITE | FAST, Group::Generic)
-        .updates(update::keys::del)
+        .updates(any::del)
         .multi_key(MultiKey::OneRound)
         .keys(-1, 1, &["RM", "delete"])
         .tips(SUM)
@@ -67,27 +67,27 @@ pub(super) const COMMANDS: &[Command] = &[
         .help("7.0.0", "Returns a key's expiry as a Unix time in milliseconds.")
         .takes_arguments(&[KEY]),
     command("expire", -3, WRITE | FAST, Group::Generic)
-        .updates(update::keys::expire)
+        .updates(any::expire)
         .one_key(&["RW", "update"])
         .help("1.0.0", "Sets a key's time to live in seconds.")
         .takes_arguments(&[KEY, integer("seconds"), CONDITION]),
     command("pexpire", -3, WRITE | FAST, Group::Generic)
-        .updates(update::keys::pexpire)
+        .updates(any::pexpire)
         .one_key(&["RW", "update"])
         .help("2.6.0", "Sets a key's time to live in milliseconds.")
         .takes_arguments(&[KEY, integer("milliseconds"), CONDITION]),
     command("expireat", -3, WRITE | FAST, Group::Generic)
-        .updates(update::keys::expireat)
+        .updates(any::expireat)
         .one_key(&["RW", "update"])
         .help("1.2.0", "Sets a key's expiry to a Unix time in seconds.")
         .takes_arguments(&[KEY, unix_time("unix-time-seconds"), CONDITION]),
     command("pexpireat", -3, WRITE | FAST, Group::Generic)
-        .updates(update::keys::pexpireat)
+        .updates(any::pexpireat)
         .one_key(&["RW", "update"])
         .help("2.6.0", "Sets a key's expiry to a Unix time in milliseconds.")
         .takes_arguments(&[KEY, unix_time("unix-time-milliseconds"), CONDITION]),
     command("persist", 2, WRITE | FAST, Group::Generic)
-        .updates(update::keys::persist)
+        .updates(any::persist)
         .one_key(&["RW", "update"])
         .help("2.2.0", "Removes a key's expiry.")
         .takes_arguments(&[KEY]),

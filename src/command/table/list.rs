@@ -7,8 +7,8 @@ use super::execution::MultiKey;
 use super::flag::{DENYOOM, FAST, READONLY, WRITE};
 use super::{Command, Group, cost};
 use crate::command::arguments::is;
-use crate::command::collection::many::Pop;
-use crate::command::collection::{in_place, list, needs};
+use crate::command::types::many::Pop;
+use crate::command::types::{in_place, list, needs};
 use crate::resp::listed::Shape;
 use bytes::Bytes;
 

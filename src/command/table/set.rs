@@ -5,7 +5,7 @@ use super::build::command;
 use super::execution::MultiKey;
 use super::flag::{DENYOOM, FAST, READONLY, WRITE};
 use super::{Command, Group, cost};
-use crate::command::collection::{needs, random, set};
+use crate::command::types::{needs, random, set};
 use crate::resp::listed::Shape;
 
 const KEY: Argument = key("key");

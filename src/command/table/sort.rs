@@ -6,7 +6,7 @@ use super::event::{Emits, Event};
 use super::flag::{DENYOOM, READONLY, WRITE};
 use super::place::Options;
 use super::{Command, Group};
-use crate::command::collection::sort;
+use crate::command::types::sort;
 use bytes::Bytes;
 
 const KEY: Argument = key("key");

@@ -7,8 +7,8 @@ use super::execution::MultiKey;
 use super::flag::{DENYOOM, FAST, READONLY, WRITE};
 use super::{Command, Group, cost};
 use crate::command::arguments::{has_option, is, parse_integer, scan};
-use crate::command::collection::many::Pop;
-use crate::command::collection::{needs, random, sorted_set};
+use crate::command::types::many::Pop;
+use crate::command::types::{needs, random, sorted_set};
 use bytes::Bytes;
 
 const KEY: Argument = key("key");

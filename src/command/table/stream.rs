@@ -5,8 +5,8 @@ use super::build::{command, container};
 use super::execution::FastPath;
 use super::flag::{DENYOOM, FAST, LOADING, READONLY, STALE, WRITE};
 use super::{Command, Group, cost};
-use crate::command::collection::blocking;
-use crate::command::collection::stream::{delete, entries, groups, idempotency, info, pending, read, redelivery};
+use crate::command::types::blocking;
+use crate::command::types::stream::{delete, entries, groups, idempotency, info, pending, read, redelivery};
 
 const KEY: Argument = key("key");
 const GROUP: Argument = string("group");

@@ -7,9 +7,9 @@ use super::execution::MultiKey;
 use super::flag::{DENYOOM, FAST, READONLY, WRITE};
 use super::{Command, Group, lookups};
 use crate::command::arguments::has_option;
-use crate::command::update;
-use crate::command::update::comparison::Comparison;
-use crate::command::update::strings::SetOptions;
+use crate::command::types::string::comparison::Comparison;
+use crate::command::types::string::updates;
+use crate::command::types::string::updates::SetOptions;
 use bytes::Bytes;
 use std::ops::Range;
 
@@ -43,7 +43,7 @@ pub(super) const COMMANDS: &[Command] = &[
     command("set", -3, WRITE | DENYOOM, Group::String)
         .conditional_if(|arguments| has_option(arguments, 3, "NX") || Comparison::is_among(&arguments[3..]))
         .needs_upgrade_if(|arguments| Comparison::is_among(&arguments[3..]))
-        .updates(update::strings::set)
+        .updates(updates::set)
         .fast_path(FastPath::SetString)
         .looks_up(looks_up_with_get)
         .emits(b'$', "set")
@@ -59,7 +59,7 @@ pub(super) const COMMANDS: &[Command] = &[
         ]),
     command("setnx", 3, WRITE | DENYOOM | FAST, Group::String)
         .conditional()
-        .updates(update::strings::setnx)
+        .updates(updates::setnx)
         .emits(b'$', "set")
         .one_key(&["OW", "insert"])
         .help("1.0.0", "Sets a key only if it does not exist.")
@@ -75,7 +75,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .help("2.6.0", "Sets a key and its time to live in milliseconds.")
         .takes_arguments(&[KEY, integer("milliseconds"), VALUE]),
     command("getset", 3, WRITE | DENYOOM | FAST, Group::String)
-        .updates(update::strings::getset)
+        .updates(updates::getset)
         .looks_up(lookups::first)
         .emits(b'$', "set")
         .one_key(&["RW", "access", "update"])
@@ -83,13 +83,13 @@ pub(super) const COMMANDS: &[Command] = &[
         .deprecated("6.2.0", "`SET` with the `!GET` argument")
         .takes_arguments(&[KEY, VALUE]),
     command("getdel", 2, WRITE | FAST, Group::String)
-        .updates(update::strings::getdel)
+        .updates(updates::getdel)
         .looks_up(lookups::first)
         .one_key(&["RW", "access", "delete"])
         .help("6.2.0", "Returns the value of a key and deletes the key.")
         .takes_arguments(&[KEY]),
     command("getex", -2, WRITE | FAST, Group::String)
-        .updates(update::strings::getex)
+        .updates(updates::getex)
         .looks_up(lookups::first)
         .one_key(&["RW", "access", "update"])
         .note("RW and UPDATE because it changes the TTL")
@@ -135,7 +135,7 @@ pub(super) const COMMANDS: &[Command] = &[
     command("delex", -2, WRITE | FAST, Group::String)
         .needs_upgrade()
         .conditional_if(|arguments| arguments.len() == 4)
-        .updates(update::strings::delex)
+        .updates(updates::delex)
         .looks_up(|arguments| 0..usize::from(arguments.len() == 4))
         .one_key(&["RW", "delete", "variable_flags"])
         .costs("O(N) in the length of the value")
@@ -144,7 +144,7 @@ pub(super) const COMMANDS: &[Command] = &[
     command("delifeq", 3, WRITE | FAST, Group::String)
         .needs_upgrade()
         .conditional()
-        .updates(update::strings::delifeq)
+        .updates(updates::delifeq)
         .one_key(&["RM", "delete"])
         .costs("O(N) in the length of the value")
         .help("9.0.0", "Deletes a key if it has the given value.")

@@ -5,13 +5,13 @@ use super::build::command;
 use super::execution::MultiKey;
 use super::flag::{DENYOOM, FAST, READONLY, WRITE};
 use super::{Command, Group};
-use crate::command::update;
+use crate::command::types::string::updates;
 
 const KEY: Argument = key("key");
 
 pub(super) const COMMANDS: &[Command] = &[
     command("append", 3, WRITE | DENYOOM | FAST, Group::String)
-        .updates(update::strings::append)
+        .updates(updates::append)
         .emits(b'$', "append")
         .one_key(&["RW", "insert"])
         .costs("O(N) in the length of the value, which is read and written whole")
@@ -29,7 +29,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .deprecated("2.0.0", "`GETRANGE`")
         .takes_arguments(&[KEY, integer("start"), integer("end")]),
     command("setrange", 4, WRITE | DENYOOM, Group::String)
-        .updates(update::strings::setrange)
+        .updates(updates::setrange)
         .emits(b'$', "setrange")
         .one_key(&["RW", "update"])
         .costs("O(N) in the length of the value, which is read and written whole")

@@ -4,9 +4,9 @@
 //! therefore read before and after the command, in the same step.
 
 use crate::command::arguments::is;
-use crate::command::collection::field_expiry::{CHANGED, NO_FIELD};
-use crate::command::collection::field_options::{AccessOptions, NewDeadline};
 use crate::command::run::collection;
+use crate::command::types::field_expiry::{CHANGED, NO_FIELD};
+use crate::command::types::field_options::{AccessOptions, NewDeadline};
 use crate::domain::collection::{EncodedReply, Request};
 use crate::resp::decode::decode;
 use crate::resp::reply::Reply;

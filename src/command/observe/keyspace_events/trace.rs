@@ -8,7 +8,6 @@
 
 use super::field_expiry::{self, Action, OWN_REQUEST};
 use crate::command::arguments::has_option;
-use crate::command::collection::stream::event::Events;
 use crate::command::run::collection;
 use crate::command::run::collection::excerpt::Excerpt;
 use crate::command::run::collection::report::Report;
@@ -16,6 +15,7 @@ use crate::command::run::update::Facts;
 use crate::command::step::{Operations, Outcomes, Step, Then};
 use crate::command::table::event::Emits;
 use crate::command::table::{Found, find};
+use crate::command::types::stream::event::Events;
 use crate::domain::collection::{Change, EncodedReply, Held, Kind, Query, Request, Write};
 use crate::domain::key::StorageKey;
 use crate::dynamo::message::operation::{EditResult, Operation, OperationKind, Outcome, Work};

@@ -6,9 +6,9 @@
 //! ```
 
 use super::format::{Format, Items, Large, Problem, Section, SendRequest, begin_string, put_double, put_unsigned};
-use crate::command::collection::bloom::chunks::{self, Invalid, Loader};
-use crate::command::collection::bloom::filter::{Filter, has_bits};
-use crate::command::collection::bloom::layer::{HEADER, Layer, bits_per_item};
+use crate::command::types::bloom::chunks::{self, Invalid, Loader};
+use crate::command::types::bloom::filter::{Filter, has_bits};
+use crate::command::types::bloom::layer::{HEADER, Layer, bits_per_item};
 use crate::domain::collection::{Kind, Member, Ordered};
 use bytes::Bytes;
 

@@ -1,8 +1,8 @@
 //! A JSON document in RDB: one string of JSON text.
 
 use super::format::{Format, Items, Problem, begin_string};
-use crate::command::collection::json::limits::DOCUMENT_BYTES_MAX;
-use crate::command::collection::json::normalize;
+use crate::command::types::json::limits::DOCUMENT_BYTES_MAX;
+use crate::command::types::json::normalize;
 use crate::domain::collection::{Kind, Member};
 use bytes::Bytes;
 

@@ -11,8 +11,8 @@
 
 use super::isolation::Isolation;
 use super::pending_reply::PendingReply;
-use crate::command::collection::blocking::Block;
 use crate::command::table::Entry;
+use crate::command::types::blocking::Block;
 use crate::command::{Server, failure};
 use crate::coordinator::deliveries::Delivery;
 use crate::domain::key::StorageKey;

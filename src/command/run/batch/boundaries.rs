@@ -7,11 +7,11 @@
 use super::admit::admit;
 use super::blocking::{self, Attempt};
 use super::{Presence, RequestBatch, isolation};
-use crate::command::collection::blocking::Block;
 use crate::command::run::scheduler::Host;
 use crate::command::script;
 use crate::command::table::Entry;
 use crate::command::table::flag;
+use crate::command::types::blocking::Block;
 use crate::coordinator::transaction::mode::TransactionKind;
 
 impl<P: Presence + Sync> RequestBatch<'_, P> {

@@ -1,9 +1,9 @@
 //! Orders the writes of a multi-key command: first the keys that gain members, then the keys that only lose members.
 
 use crate::command::arguments::target::Target;
-use crate::command::collection::Effect;
 use crate::command::failure;
 use crate::command::step::{Operations, Outcomes, Step, Then};
+use crate::command::types::Effect;
 use crate::domain::collection::Write;
 use crate::dynamo::message::operation::{Edit, OperationKind, Outcome, Work};
 use crate::resp::reply::Reply;

@@ -3,10 +3,10 @@
 
 use super::excerpt::{self, Excerpt};
 use crate::command::arguments::target::Target;
-use crate::command::collection::{Call, Effect, Evaluate};
 use crate::command::failure;
 use crate::command::step::{Operations, Outcomes};
 use crate::command::table::Command;
+use crate::command::types::{Call, Effect, Evaluate};
 use crate::domain::collection::{AccessPattern, Held, Request};
 use crate::dynamo::message::operation::{OperationKind, Outcome};
 use crate::resp::reply::Reply;

@@ -1,12 +1,12 @@
 //! Evaluates a request for one stream.
 
 use crate::command::arguments::is;
-use crate::command::collection::held::change;
-use crate::command::collection::stream::event::Events;
-use crate::command::collection::stream::id;
-use crate::command::collection::stream::layout::{EvaluateStream, Stream};
-use crate::command::collection::{Call, Effect};
 use crate::command::table::{Found, find};
+use crate::command::types::held::change;
+use crate::command::types::stream::event::Events;
+use crate::command::types::stream::id;
+use crate::command::types::stream::layout::{EvaluateStream, Stream};
+use crate::command::types::{Call, Effect};
 use crate::domain::collection::{Kind, Member, Ordered, Request};
 use crate::resp::reply::Reply;
 use bytes::Bytes;

@@ -3,9 +3,9 @@
 
 use crate::command::run::scheduler::{ATTEMPTS_MAX, RACED_OUT};
 use crate::command::run::{collection, stream, update};
-use crate::command::string::counters;
 use crate::command::table::Entry;
 use crate::command::table::execution::FastPath;
+use crate::command::types::string::counters;
 use crate::command::{CommandContext, Server, failure};
 use crate::coordinator::request::waits::Waits;
 use crate::domain::key::StorageKey;

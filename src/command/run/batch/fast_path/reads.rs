@@ -2,9 +2,9 @@
 //! stored records.
 
 use crate::command::arguments::target::{got, reply_or_error};
-use crate::command::collection::{Call, hash};
 use crate::command::failure;
-use crate::command::string::strings::value_or_null;
+use crate::command::types::string::strings::value_or_null;
+use crate::command::types::{Call, hash};
 use crate::domain::collection::Kind;
 use crate::domain::object::Object;
 use crate::domain::object::packed::Packed;

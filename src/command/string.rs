@@ -1,8 +1,0 @@
-//! The commands on strings, including counters and bitmaps.
-
-pub mod strings;
-pub mod substrings;
-pub mod lcs;
-pub mod bits;
-pub mod long_double;
-pub mod counters;

@@ -1,0 +1,233 @@
+//! Ranges of a sorted set by rank, by score and by name: ZRANGE with its older forms, ZRANGESTORE, ZCOUNT, ZLEXCOUNT,
+//! ZREMRANGEBY….
+
+use super::bounds::Bounds;
+use super::{SORTED_SET, ranked, scored};
+use crate::command::arguments::{integer, is, syntax_error};
+use crate::command::types::held::{bulks, change, number, pairs, places, store};
+use crate::command::types::scored::Scored;
+use crate::command::types::{Call, Effect};
+use crate::domain::collection::{AccessPattern, Change, Held};
+use crate::resp::reply::Reply;
+use bytes::Bytes;
+
+/// The property by which a range selects members.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum By {
+    /// Positions.
+    Rank,
+    /// Scores.
+    Score,
+    /// Member names.
+    Name,
+}
+
+/// The options that follow the bounds of a range.
+#[derive(Clone, Copy, Debug, PartialEq)]
+struct Options {
+    by: By,
+    reverse: bool,
+    with_scores: bool,
+    /// The offset and count of `LIMIT`.
+    offset: i64,
+    limit: i64,
+}
+
+impl Options {
+    /// Parses the options. Only `ZRANGE` and `ZRANGESTORE` pass `None` for `by` and `reverse`. A stored result always
+    /// includes scores, so `WITHSCORES` is then rejected.
+    fn read(arguments: &[Bytes], by: Option<By>, reverse: Option<bool>, stored: bool) -> Result<Options, Reply> {
+        let (mut chosen, mut reversed) = (by, reverse);
+        let (mut with_scores, mut offset, mut limit) = (false, 0, -1);
+        let mut rest = arguments;
+        while let [argument, after @ ..] = rest {
+            rest = after;
+            match argument {
+                argument if !stored && is(argument, "WITHSCORES") => with_scores = true,
+                argument if is(argument, "LIMIT") && after.len() >= 2 => {
+                    (offset, limit) = (integer(&after[0])?, integer(&after[1])?);
+                    rest = &after[2..];
+                }
+                // Each may appear once, and only if the command name does not already determine it.
+                argument if reversed.is_none() && is(argument, "REV") => reversed = Some(true),
+                argument if chosen.is_none() && is(argument, "BYLEX") => chosen = Some(By::Name),
+                argument if chosen.is_none() && is(argument, "BYSCORE") => chosen = Some(By::Score),
+                _ => return Err(syntax_error()),
+            }
+        }
+        let (by, reverse) = (chosen.unwrap_or(By::Rank), reversed.unwrap_or(false));
+        if limit != -1 && by == By::Rank {
+            let text = "ERR syntax error, LIMIT is only supported in combination with either BYSCORE or BYLEX";
+            return Err(Reply::error(text));
+        }
+        if with_scores && by == By::Name {
+            let text = "ERR syntax error, WITHSCORES not supported in combination with BYLEX";
+            return Err(Reply::error(text));
+        }
+        Ok(Options { by, reverse, with_scores, offset, limit })
+    }
+
+    /// The members between two bounds, in reply order.
+    fn select<'a>(
+        self,
+        ends: &[Bytes],
+        members: impl FnOnce() -> Result<Vec<Scored<'a>>, Reply>,
+    ) -> Result<Vec<Scored<'a>>, Reply> {
+        let (first, second) = (&ends[0], &ends[1]);
+        let (min, max) = if self.reverse { (second, first) } else { (first, second) };
+        let bounds = match self.by {
+            By::Rank => {
+                let (start, end) = (integer(first)?, integer(second)?);
+                let members = members()?;
+                let places = places(start, end, members.len());
+                return Ok(window(members, places.start, places.len(), self.reverse));
+            }
+            By::Score => Bounds::scores(min, max)?,
+            By::Name => Bounds::names(min, max)?,
+        };
+        let mut members = members()?;
+        members.retain(|member| bounds.contains(member));
+        // A negative offset selects nothing, and a negative count means no limit.
+        let Ok(offset) = usize::try_from(self.offset) else { return Ok(Vec::new()) };
+        Ok(window(members, offset, usize::try_from(self.limit).unwrap_or(usize::MAX), self.reverse))
+    }
+}
+
+/// Up to `count` members from rank `start`, in descending order if `reverse` is set.
+fn window(members: Vec<Scored<'_>>, start: usize, count: usize, reverse: bool) -> Vec<Scored<'_>> {
+    let length = members.len();
+    let (start, end) = (start.min(length), start.saturating_add(count).min(length));
+    if !reverse {
+        return ranked(members, start, end);
+    }
+    let mut found = ranked(members, length - end, length - start);
+    found.reverse();
+    found
+}
+
+/// The access pattern of a range command. A request with invalid arguments needs no members. `by` and `reverse` are
+/// `None` if the options choose them.
+pub fn needs(arguments: &[Bytes], by: Option<By>, reverse: Option<bool>) -> AccessPattern {
+    let needs = || {
+        let [_, _, first, second, options @ ..] = arguments else { return None };
+        let Options { by, reverse: is_reverse, offset, limit, .. } = Options::read(options, by, reverse, false).ok()?;
+        let (min, max) = if is_reverse { (second, first) } else { (first, second) };
+        let bounds = match by {
+            By::Rank => {
+                return Some(AccessPattern::Ranks {
+                    start: integer(first).ok()?,
+                    end: integer(second).ok()?,
+                    is_reverse,
+                    arguments: 2,
+                });
+            }
+            By::Score => Bounds::scores(min, max).ok()?,
+            By::Name => Bounds::names(min, max).ok()?,
+        };
+        // A negative offset selects nothing, and a negative count means no limit.
+        let [skipped, count] = [offset, limit].map(|number| usize::try_from(number).unwrap_or(usize::MAX));
+        Some(AccessPattern::Span { ends: bounds.ends(), is_reverse, skipped, count })
+    };
+    needs().unwrap_or(AccessPattern::Number)
+}
+
+fn reply_with_range(call: &Call<'_>, keys: &[Held], by: Option<By>, reverse: Option<bool>) -> Result<Effect, Reply> {
+    let options = Options::read(&call.arguments[4..], by, reverse, false)?;
+    let found = options.select(&call.arguments[2..4], || scored(keys, 0))?;
+    Effect::reply(match options.with_scores {
+        true => pairs(call.resp3, found.iter().map(|member| (member.name.clone(), Reply::Double(member.score)))),
+        false => Reply::Array(bulks(found.iter().map(|member| member.name))),
+    })
+}
+
+/// `ZRANGE key min max [BYSCORE|BYLEX] [REV] [LIMIT offset count] [WITHSCORES]`
+pub fn zrange(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
+    reply_with_range(call, keys, None, None)
+}
+
+/// `ZREVRANGE key start stop [WITHSCORES]`
+pub fn zrevrange(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
+    reply_with_range(call, keys, Some(By::Rank), Some(true))
+}
+
+/// `ZRANGEBYSCORE key min max [WITHSCORES] [LIMIT offset count]`
+pub fn zrangebyscore(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
+    reply_with_range(call, keys, Some(By::Score), Some(false))
+}
+
+/// `ZREVRANGEBYSCORE key max min [WITHSCORES] [LIMIT offset count]`
+pub fn zrevrangebyscore(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
+    reply_with_range(call, keys, Some(By::Score), Some(true))
+}
+
+/// `ZRANGEBYLEX key min max [LIMIT offset count]`
+pub fn zrangebylex(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
+    reply_with_range(call, keys, Some(By::Name), Some(false))
+}
+
+/// `ZREVRANGEBYLEX key max min [LIMIT offset count]`
+pub fn zrevrangebylex(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
+    reply_with_range(call, keys, Some(By::Name), Some(true))
+}
+
+/// `ZRANGESTORE destination source min max [BYSCORE|BYLEX] [REV] [LIMIT offset count]`: returns the number stored.
+pub fn zrangestore(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
+    let options = Options::read(&call.arguments[5..], None, None, true)?;
+    let found = options.select(&call.arguments[3..5], || scored(keys, 1))?;
+    store(keys, SORTED_SET, found.iter().map(Scored::kept).collect())
+}
+
+/// `ZCOUNT key min max`: how many members have a score in the range.
+pub fn zcount(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
+    count(Bounds::scores(&call.arguments[2], &call.arguments[3])?, keys)
+}
+
+/// `ZLEXCOUNT key min max`: how many members have a name in the range.
+pub fn zlexcount(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
+    count(Bounds::names(&call.arguments[2], &call.arguments[3])?, keys)
+}
+
+fn count(bounds: Bounds<'_>, keys: &[Held]) -> Result<Effect, Reply> {
+    Effect::reply(number(scored(keys, 0)?.iter().filter(|member| bounds.contains(member)).count()))
+}
+
+/// `ZREMRANGEBYRANK key start stop`: returns the number of members removed.
+pub fn zremrangebyrank(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
+    remove(call, keys, By::Rank)
+}
+
+/// `ZREMRANGEBYSCORE key min max`: returns the number of members removed.
+pub fn zremrangebyscore(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
+    remove(call, keys, By::Score)
+}
+
+/// `ZREMRANGEBYLEX key min max`: returns the number of members removed.
+pub fn zremrangebylex(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
+    remove(call, keys, By::Name)
+}
+
+fn remove(call: &Call<'_>, keys: &[Held], by: By) -> Result<Effect, Reply> {
+    let options = Options::read(&[], Some(by), Some(false), false)?;
+    let found = options.select(&call.arguments[2..4], || scored(keys, 0))?;
+    let changes: Vec<Change> = found.iter().map(|member| Change::Remove(member.name.clone())).collect();
+    change(number(changes.len()), SORTED_SET, changes)
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::command::types::tests::support::check;
+
+    #[test]
+    fn ranges_are_returned_removed_and_stored() {
+        check(&[
+            ("ZRANGE z 0 1 WITHSCORES", "*[\"a\", \"1\", \"b\", \"2.5\"]"),
+            ("ZRANGE z (1 +inf BYSCORE LIMIT 1 5", "*[\"c\"]"),
+            ("ZRANGE z 3 1 BYSCORE REV", "*[\"c\", \"b\", \"a\"]"),
+            ("ZREVRANGEBYSCORE z 3 1 LIMIT 1 1", "*[\"b\"]"),
+            ("ZREMRANGEBYRANK z -2 -1", ":2; z: remove b, remove c"),
+            ("ZREMRANGEBYSCORE z 5 9", ":0"),
+            ("ZRANGESTORE new z 0 0 REV", ":1; new: SortedSet c=3"),
+            ("ZRANGESTORE q none 0 0", ":0; q: delete"),
+        ]);
+    }
+}

@@ -1,0 +1,91 @@
+//! `BITFIELD` and `BITFIELD_RO`. A command with only `GET` subcommands is a read, and any other is an
+//! [update](crate::command::types::string::bit_updates).
+
+use crate::command::CommandContext;
+use crate::command::arguments::target::{Target, or_reply, string};
+use crate::command::run::update;
+use crate::command::step::Step;
+use crate::command::types::string::bit_updates::{FieldOperation, last_written, operations};
+use crate::command::types::string::substrings::value_bytes_max;
+use crate::resp::reply::Reply;
+use bytes::Bytes;
+
+/// `BITFIELD key [GET kind offset | [OVERFLOW WRAP|SAT|FAIL] SET kind offset value | INCRBY kind offset increment …]`
+pub fn bitfield(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    let limit = value_bytes_max(context);
+    or_reply(operations(&arguments[2..], limit).and_then(|operations| match last_written(&operations) {
+        Some(_) => Ok(update::run(context, arguments)),
+        None => Ok(read(Target::named(context, &arguments[1])?, operations)),
+    }))
+}
+
+/// `BITFIELD_RO key [GET kind offset …]`
+pub fn bitfield_ro(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    let limit = value_bytes_max(context);
+    or_reply(
+        Target::named(context, &arguments[1])
+            .and_then(|target| bitfield_ro_at(target, operations(&arguments[2..], limit)?)),
+    )
+}
+
+fn bitfield_ro_at(target: Target, operations: Vec<FieldOperation>) -> Result<Step, Reply> {
+    match last_written(&operations) {
+        Some(_) => Err(Reply::error("ERR BITFIELD_RO only supports the GET subcommand")),
+        None => Ok(read(target, operations)),
+    }
+}
+
+fn read(target: Target, operations: Vec<FieldOperation>) -> Step {
+    target.get_string(move |object, now_ms| {
+        let row = string(&object, now_ms)?.unwrap_or_default();
+        let replies = operations.iter().map(|operation| operation.get(&row)).collect();
+        Ok(Step::Reply(Reply::Array(replies)))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::command::arguments::syntax_error;
+    use crate::command::arguments::target::test_support::{after_get, arguments, one, replies, target};
+
+    const LIMIT: u64 = 512 << 20;
+
+    fn step(text: &str) -> Step {
+        or_reply(operations(&arguments(text), LIMIT).and_then(|operations| bitfield_ro_at(target(), operations)))
+    }
+
+    fn numbers(reply: Reply) -> Vec<Option<i64>> {
+        let Reply::Array(replies) = reply else { panic!("{reply:?}") };
+        let number = |reply| match reply {
+            Reply::Integer(number) => Some(number),
+            Reply::Null => None,
+            other => panic!("{other:?}"),
+        };
+        replies.into_iter().map(number).collect()
+    }
+
+    #[test]
+    fn get_subcommands_write_nothing() {
+        assert_eq!(numbers(replies(after_get(step("GET u8 0 GET i8 #9"), one("a")))), [Some(97), Some(0)]);
+        assert_eq!(numbers(replies(after_get(step("OVERFLOW FAIL"), one("a")))), []);
+    }
+
+    #[test]
+    fn invalid_subcommands_issue_no_operations() {
+        assert_eq!(replies(step("GET u8")), syntax_error());
+        assert_eq!(replies(step("OVERFLOW")), syntax_error());
+        assert_eq!(replies(step("OVERFLOW x")), Reply::error("ERR Invalid OVERFLOW type specified"));
+        let line = |step: Step| match replies(step) {
+            Reply::Error(line) => line,
+            other => panic!("{other:?}"),
+        };
+        assert!(line(step("GET u64 0")).starts_with("ERR Invalid bitfield type."));
+        for place in ["-1", "#-1", "x", "#", "4294967296", "#9223372036854775807"] {
+            assert!(line(step(&format!("GET u8 {place}"))).starts_with("ERR bit offset "), "{place}");
+        }
+        assert_eq!(line(step("SET u8 0 x")), "ERR value is not an integer or out of range");
+        let operations = operations(&arguments("INCRBY u8 0 1"), LIMIT).unwrap();
+        assert!(line(or_reply(bitfield_ro_at(target(), operations))).starts_with("ERR BITFIELD_RO only supports"));
+    }
+}

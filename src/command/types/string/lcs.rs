@@ -1,0 +1,189 @@
+//! `LCS`: the longest common subsequence of two strings.
+//!
+//! # Contract
+//! - Options, errors and reply formats match Redis 7. The command is refused if its dynamic-programming table would
+//!   exceed `proto-max-bulk-len`. As in Redis, that check assumes four bytes per cell, although Dynamis uses one bit.
+//! - A table with more than [`CELLS_AT_ONCE`] cells is computed on a separate thread, so that it does not delay other
+//!   requests.
+
+pub mod chart;
+
+use crate::command::CommandContext;
+use crate::command::arguments::target::{got, or_reply, string};
+use crate::command::arguments::{integer, is, syntax_error};
+use crate::command::step::{Operations, Outcomes, Step, Then};
+use crate::command::types::string::substrings::value_bytes_max;
+use crate::domain::allowance::Allowance;
+use crate::dynamo::message::operation::OperationKind;
+use crate::resp::reply::Reply;
+use bytes::Bytes;
+use chart::{Chart, Match};
+
+/// The largest table that is computed on the serving thread. It takes about a millisecond.
+pub const CELLS_AT_ONCE: u64 = 1 << 20;
+
+/// The size of a cell in Redis's table.
+const CELL_BYTES: u64 = 4;
+
+/// `LCS key1 key2 [LEN|IDX] [MINMATCHLEN n] [WITHMATCHLEN]`
+pub fn lcs(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    let limit = value_bytes_max(context);
+    let allowance = Allowance::deferring(context.session.read_budget.clone());
+    let reads: Result<Operations, Reply> =
+        arguments[1..3].iter().map(|key| context.operation(key, OperationKind::GetString)).collect();
+    or_reply(reads.and_then(|reads| Ok(read(reads, Options::read(&arguments[3..])?, limit, allowance))))
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+struct Options {
+    length_only: bool,
+    matches: bool,
+    match_bytes_min: u64,
+    with_lengths: bool,
+}
+
+impl Options {
+    fn read(arguments: &[Bytes]) -> Result<Options, Reply> {
+        let (mut options, mut at) = (Options::default(), 0);
+        while let Some(argument) = arguments.get(at) {
+            match argument {
+                argument if is(argument, "IDX") => options.matches = true,
+                argument if is(argument, "LEN") => options.length_only = true,
+                argument if is(argument, "WITHMATCHLEN") => options.with_lengths = true,
+                argument if is(argument, "MINMATCHLEN") => {
+                    at += 1;
+                    let least = integer(arguments.get(at).ok_or_else(syntax_error)?)?;
+                    options.match_bytes_min = u64::try_from(least).unwrap_or(0);
+                }
+                _ => return Err(syntax_error()),
+            }
+            at += 1;
+        }
+        if options.matches && options.length_only {
+            return Err(Reply::error("ERR If you want both the length and indexes, please just use IDX."));
+        }
+        Ok(options)
+    }
+}
+
+fn read(reads: Operations, options: Options, limit: u64, allowance: Allowance) -> Step {
+    let then = move |outcomes: Outcomes, now_ms| {
+        let values: Result<Vec<Bytes>, Reply> = outcomes
+            .into_iter()
+            .map(|outcome| {
+                let value = string(&got(outcome)?, now_ms);
+                value
+                    .map(Option::unwrap_or_default)
+                    .map_err(|_| Reply::error("ERR The specified keys must contain string values"))
+            })
+            .collect();
+        or_reply(values.and_then(|values| match &values[..] {
+            [a, b] => compare(a.clone(), b.clone(), options, limit, &allowance),
+            _ => Err(crate::command::failure::out_of_step()),
+        }))
+    };
+    Step::Ask(reads, Then::With(Box::new(then)))
+}
+
+fn compare(a: Bytes, b: Bytes, options: Options, limit: u64, allowance: &Allowance) -> Result<Step, Reply> {
+    let cells = (a.len() as u64 + 1).saturating_mul(b.len() as u64 + 1);
+    if cells.saturating_mul(CELL_BYTES) > limit {
+        return Err(Reply::error("ERR Insufficient memory, transient memory for LCS exceeds proto-max-bulk-len"));
+    }
+    // One bit for each cell, and one row of numbers.
+    let claim = allowance.claim((cells / 8) as usize + b.len() * size_of::<u32>())?;
+    if cells <= CELLS_AT_ONCE {
+        return Ok(Step::Reply(answer(&a, &b, options)));
+    }
+    let drawn = tokio::task::spawn_blocking(move || {
+        let _claim = claim;
+        answer(&a, &b, options)
+    });
+    Ok(Step::Wait(Box::pin(async move {
+        drawn.await.unwrap_or_else(|_| Reply::error("ERR this node is stopping; nothing was changed"))
+    })))
+}
+
+fn answer(a: &[u8], b: &[u8], options: Options) -> Reply {
+    if options.length_only {
+        return Reply::Integer(chart::length(a, b) as i64);
+    }
+    let chart = Chart::draw(a, b);
+    if !options.matches {
+        return Reply::Bulk(chart.common().into());
+    }
+    let long_enough = chart.matches().filter(|found| found.bytes as u64 >= options.match_bytes_min);
+    let matches = long_enough.map(|found| shown(&found, options.with_lengths)).collect();
+    Reply::Map(vec![
+        (Reply::text("matches"), Reply::Array(matches)),
+        (Reply::text("len"), Reply::Integer(chart.length as i64)),
+    ])
+}
+
+fn shown(found: &Match, with_length: bool) -> Reply {
+    let run = |from: usize| [from, from + found.bytes - 1].map(|place| Reply::Integer(place as i64)).to_vec();
+    let mut parts = vec![Reply::Array(run(found.a)), Reply::Array(run(found.b))];
+    parts.extend(with_length.then_some(Reply::Integer(found.bytes as i64)));
+    Reply::Array(parts)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::command::arguments::target::test_support::{NOW_MS, arguments, feed, one, replies, target_named};
+    use crate::domain::object::Object;
+    use crate::dynamo::message::operation::Outcome;
+
+    const LIMIT: u64 = 512 << 20;
+
+    fn asked(options: &str, a: Object, b: Object, limit: u64) -> Step {
+        let reads = ["a", "b"].map(|key| target_named(key).operation(OperationKind::GetString)).into_iter().collect();
+        let options: Vec<Bytes> = if options.is_empty() { vec![] } else { arguments(options) };
+        let step = or_reply(Options::read(&options).map(|options| read(reads, options, limit, Allowance::default())));
+        if matches!(step, Step::Reply(_)) { step } else { feed(step, [Outcome::Got(a), Outcome::Got(b)]) }
+    }
+
+    fn of(options: &str) -> Reply {
+        replies(asked(options, one("ohmytext"), one("mynewtext"), LIMIT))
+    }
+
+    #[test]
+    fn matches_the_example_in_the_redis_documentation() {
+        assert_eq!(of(""), Reply::Bulk("mytext".into()));
+        assert_eq!(of("LEN"), Reply::Integer(6));
+        let pair = |from, to| Reply::Array(vec![Reply::Integer(from), Reply::Integer(to)]);
+        let matches = Reply::Array(vec![Reply::Array(vec![pair(4, 7), pair(5, 8), Reply::Integer(4)])]);
+        assert_eq!(
+            of("IDX MINMATCHLEN 4 WITHMATCHLEN"),
+            Reply::Map(vec![(Reply::text("matches"), matches), (Reply::text("len"), Reply::Integer(6))])
+        );
+    }
+
+    #[test]
+    fn invalid_options_issue_no_operations() {
+        assert_eq!(of("FOO"), syntax_error());
+        assert_eq!(of("MINMATCHLEN"), syntax_error());
+        assert!(matches!(of("LEN IDX"), Reply::Error(line) if line.contains("please just use IDX")));
+    }
+
+    #[test]
+    fn missing_keys_are_empty_strings() {
+        assert_eq!(replies(asked("", one("x"), Object::default(), LIMIT)), Reply::Bulk(Bytes::new()));
+    }
+
+    #[test]
+    fn a_table_beyond_the_limit_is_refused() {
+        let refused = |limit| asked("LEN", one("abc"), one("abc"), limit);
+        assert_eq!(replies(refused(64)), Reply::Integer(3));
+        assert!(matches!(replies(refused(63)), Reply::Error(line) if line.starts_with("ERR Insufficient memory")));
+    }
+
+    #[tokio::test]
+    async fn a_large_table_is_computed_on_another_thread() {
+        let long = "ab".repeat(600);
+        match asked("LEN", one(&long), one(&long), LIMIT) {
+            Step::Wait(drawn) => assert_eq!(drawn.await, Reply::Integer(1200)),
+            _ => panic!("the table was computed inline at {NOW_MS}"),
+        }
+    }
+}

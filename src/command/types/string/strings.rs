@@ -1,0 +1,223 @@
+//! String commands that only read or only write: `GET`, `SET`, `MGET`, `MSET` and related commands. Those that do both are
+//! [updates](crate::command::types::string::updates).
+//!
+//! Options, their order, errors and nil replies match Redis.
+
+use crate::command::arguments::target::{
+    Target, acknowledged, got, got_one, or_reply, put, reply_or_error, string, written_one,
+};
+use crate::command::arguments::{Form, Lifetime, wrong_number_of_arguments};
+use crate::command::run::update;
+use crate::command::step::{Operations, Outcomes, Step, Then};
+use crate::command::types::string::comparison;
+use crate::command::types::string::updates::SetOptions;
+use crate::command::{CommandContext, storable};
+use crate::domain::object::Object;
+use crate::dynamo::message::operation::{Basis, Operation, OperationKind};
+use crate::resp::reply::Reply;
+use bytes::Bytes;
+use smallvec::smallvec;
+use std::collections::HashMap;
+
+/// `GET key`: the value, or nil.
+pub fn get(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    ask(context.operation(&arguments[1], OperationKind::GetString), |outcomes, now_ms| {
+        reply_or_error(got_one(outcomes).map(|object| value_or_null(&object, now_ms)))
+    })
+}
+
+/// `STRLEN key`: the value's length in bytes; 0 if the key is missing.
+pub fn strlen(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    ask(context.operation(&arguments[1], OperationKind::GetString), |outcomes, now_ms| {
+        reply_or_error(got_one(outcomes).map(|object| {
+            reply_or_error(
+                string(&object, now_ms).map(|value| Reply::Integer(value.map_or(0, |value| value.len()) as i64)),
+            )
+        }))
+    })
+}
+
+/// `DIGEST key`: a hash of the value, or nil.
+pub fn digest(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    ask(context.operation(&arguments[1], OperationKind::GetString), |outcomes, now_ms| {
+        let value = got_one(outcomes).and_then(|object| string(&object, now_ms));
+        reply_or_error(value.map(|value| value.map_or(Reply::Null, |value| Reply::text(comparison::digest(&value)))))
+    })
+}
+
+/// `MGET key [key …]`: each value or nil, in order. The command fails if any key cannot be read, because a partial
+/// reply would look like missing keys.
+pub fn mget(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    let operations: Result<Operations, Reply> =
+        arguments[1..].iter().map(|key| context.operation(key, OperationKind::GetString)).collect();
+    match operations {
+        Ok(operations) => Step::Ask(operations, Then::Plain(mget_answer)),
+        Err(reply) => Step::Reply(reply),
+    }
+}
+
+fn mget_answer(outcomes: Outcomes, now_ms: u64) -> Reply {
+    let values: Result<Vec<Reply>, Reply> =
+        outcomes.into_iter().map(|outcome| got(outcome).map(|object| string_or_null(&object, now_ms))).collect();
+    reply_or_error(values.map(Reply::Array))
+}
+
+/// `SET key value [NX|XX|IFEQ v|IFNE v|IFDEQ d|IFDNE d] [GET] [EX s|PX ms|EXAT s|PXAT ms|KEEPTTL]`.
+pub fn set(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    or_reply(SetOptions::read(&arguments[3..]).and_then(|options| {
+        let expiry = options.lifetime.moment(context.now_ms, "set")?;
+        if options.depends_on_key() {
+            return Ok(update::run(context, arguments));
+        }
+        Ok(write(Target::named(context, &arguments[1])?, arguments[2].clone(), expiry))
+    }))
+}
+
+/// `SETEX key seconds value`.
+pub fn setex(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    let now_ms = context.now_ms;
+    or_reply(
+        Target::named(context, &arguments[1])
+            .and_then(|target| set_until(target, arguments, Form::Ex, "setex", now_ms)),
+    )
+}
+
+/// `PSETEX key milliseconds value`.
+pub fn psetex(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    let now_ms = context.now_ms;
+    or_reply(
+        Target::named(context, &arguments[1])
+            .and_then(|target| set_until(target, arguments, Form::Px, "psetex", now_ms)),
+    )
+}
+
+/// `MSET key value [key value …]`: OK once every key is acknowledged. A key named twice gets its last value.
+pub fn mset(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    if arguments.len().is_multiple_of(2) {
+        return Step::Reply(wrong_number_of_arguments("mset"));
+    }
+    let puts = last_values(&arguments[1..])
+        .into_iter()
+        .map(|(key, value)| context.operation(key, put(Some(value.clone()), None, Basis::Local)));
+    match puts.collect::<Result<Operations, Reply>>() {
+        Ok(puts) => Step::Ask(puts, Then::Plain(mset_answer)),
+        Err(reply) => Step::Reply(reply),
+    }
+}
+
+/// `MSETNX key value [key value …]`: writes all keys and returns 1 if none of them exists. Otherwise it writes nothing
+/// and returns 0.
+pub fn msetnx(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    if arguments.len().is_multiple_of(2) {
+        return Step::Reply(wrong_number_of_arguments("msetnx"));
+    }
+    or_reply(targets(context, &arguments[1..]).map(|pairs| read_and_set_all(pairs, Some(false), |_| None)))
+}
+
+/// `MSETEX numkeys key value [key value …] [NX|XX] [EX s|PX ms|EXAT s|PXAT ms|KEEPTTL]`: writes all keys and returns 1,
+/// unless one of them fails the condition. It then writes nothing and returns 0.
+pub fn msetex(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    or_reply(SetOptions::of_msetex(arguments).and_then(|(pairs, options)| {
+        let expiry = options.lifetime.moment(context.now_ms, "msetex")?;
+        let (pairs, keeps_expiry) = (targets(context, pairs)?, options.lifetime == Lifetime::Keep);
+        Ok(match options.depends_on_key() {
+            true => read_and_set_all(pairs, options.must_exist, move |old| if keeps_expiry { old } else { expiry }),
+            false => set_all(pairs, std::iter::repeat(expiry)),
+        })
+    }))
+}
+
+/// The distinct keys of a command, each with its value.
+fn targets(context: &mut CommandContext, pairs: &[Bytes]) -> Result<Vec<(Target, Bytes)>, Reply> {
+    let named = |(key, value): (&Bytes, &Bytes)| {
+        storable(key)?;
+        Ok((Target::named(context, key)?, value.clone()))
+    };
+    last_values(pairs).into_iter().map(named).collect()
+}
+
+/// Reads every key, then writes all or none. `new_expiry` receives a key's current expiry.
+fn read_and_set_all(
+    pairs: Vec<(Target, Bytes)>,
+    must_exist: Option<bool>,
+    new_expiry: impl Fn(Option<u64>) -> Option<u64> + Send + 'static,
+) -> Step {
+    let gets = pairs.iter().map(|(target, _)| target.clone().operation(OperationKind::GetString)).collect();
+    let then = move |outcomes: Outcomes, now_ms: u64| {
+        let objects: Result<Vec<Object>, Reply> = outcomes.into_iter().map(got).collect();
+        let qualifies = |object: &Object| must_exist.is_none_or(|wanted| wanted == object.shown(now_ms).is_some());
+        or_reply(objects.map(|objects| match objects.iter().all(qualifies) {
+            true => set_all(pairs, objects.iter().map(|object| new_expiry(object.expiry(now_ms)))),
+            false => Step::Reply(Reply::Integer(0)),
+        }))
+    };
+    Step::Ask(gets, Then::With(Box::new(then)))
+}
+
+/// Writes all keys in one round, and replies 1.
+fn set_all(pairs: Vec<(Target, Bytes)>, expiries: impl Iterator<Item = Option<u64>>) -> Step {
+    let puts = pairs
+        .into_iter()
+        .zip(expiries)
+        .map(|((target, value), expiry)| target.operation(put(Some(value), expiry, Basis::Local)));
+    Step::Ask(
+        puts.collect(),
+        Then::Plain(|outcomes, _| reply_or_error(acknowledged(outcomes).map(|_| Reply::Integer(1)))),
+    )
+}
+
+fn mset_answer(outcomes: Outcomes, _now_ms: u64) -> Reply {
+    reply_or_error(acknowledged(outcomes).map(|_| Reply::Ok))
+}
+
+/// Removes repeated keys. Each key keeps its first position and its last value.
+fn last_values(pairs: &[Bytes]) -> Vec<(&Bytes, &Bytes)> {
+    let mut places: HashMap<&Bytes, usize> = HashMap::with_capacity(pairs.len() / 2);
+    let mut distinct: Vec<(&Bytes, &Bytes)> = Vec::with_capacity(pairs.len() / 2);
+    for pair in pairs.chunks_exact(2) {
+        let (key, value) = (&pair[0], &pair[1]);
+        match places.get(key) {
+            Some(place) => distinct[*place].1 = value,
+            None => {
+                places.insert(key, distinct.len());
+                distinct.push((key, value));
+            }
+        }
+    }
+    distinct
+}
+
+fn ask(operation: Result<Operation, Reply>, then: fn(Outcomes, u64) -> Reply) -> Step {
+    match operation {
+        Ok(operation) => Step::Ask(smallvec![operation], Then::Plain(then)),
+        Err(reply) => Step::Reply(reply),
+    }
+}
+
+/// The reply of GET for an object.
+pub fn value_or_null(object: &Object, now_ms: u64) -> Reply {
+    reply_or_error(string(object, now_ms).map(|value| value.map_or(Reply::Null, Reply::Bulk)))
+}
+
+/// Like [`value_or_null`], but returns nil for a value of another type.
+fn string_or_null(object: &Object, now_ms: u64) -> Reply {
+    object.shown_value(now_ms).map_or(Reply::Null, Reply::Bulk)
+}
+
+/// A blind write, which takes one step and captures no state.
+fn write(target: Target, value: Bytes, expiry: Option<u64>) -> Step {
+    Step::Ask(smallvec![target.operation(put(Some(value), expiry, Basis::Local))], Then::Plain(ok))
+}
+
+/// Answers OK to a write that was acknowledged.
+fn ok(outcomes: Outcomes, _now_ms: u64) -> Reply {
+    reply_or_error(written_one(outcomes).map(|_| Reply::Ok))
+}
+
+fn set_until(target: Target, arguments: &[Bytes], form: Form, command: &str, now_ms: u64) -> Result<Step, Reply> {
+    let expiry = form.moment(&arguments[2], now_ms, command)?;
+    Ok(write(target, arguments[3].clone(), Some(expiry)))
+}
+
+#[cfg(test)]
+mod tests;
