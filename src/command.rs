@@ -88,9 +88,6 @@ use step::Step;
 /// The version of Redis that Dynamis emulates. Clients use it to detect features.
 pub const REDIS_VERSION: &str = "8.8.0";
 
-/// The version of Redis that the previous release emulates.
-const PREVIOUS_REDIS_VERSION: &str = "7.2.4";
-
 /// Our own version.
 pub const DYNAMIS_VERSION: &str = env!("CARGO_PKG_VERSION");
 
@@ -259,16 +256,6 @@ impl Server {
             announcing: tokio::sync::Mutex::default(),
             apply,
         })
-    }
-
-    /// The version for `INFO` and `HELLO`. It rises only after an upgrade, so that libraries do not switch to commands
-    /// that are still refused.
-    pub fn redis_version(&self) -> &'static str {
-        if self.coordinator.membership().node_awaiting_upgrade().is_some() {
-            PREVIOUS_REDIS_VERSION
-        } else {
-            REDIS_VERSION
-        }
     }
 
     /// Whether the node is not in its cluster yet.

@@ -67,6 +67,7 @@ use crate::dynamo::gossip::detector;
 use crate::dynamo::gossip::state::StateError;
 use crate::dynamo::message::change::{Ballot, Progress, Proposal, VoteRequest, VoteResponse};
 use crate::dynamo::message::control::{Control, JoinRequest, Reached, Refusal};
+use crate::peer::handshake::Level;
 use crate::peer::settings::PeerSettings;
 use crate::replica::clock::NodeClock;
 use announced_address::AnnouncedAddress;
@@ -76,7 +77,7 @@ use parking_lot::Mutex;
 use ring_request::RingRequest;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
@@ -196,8 +197,10 @@ pub struct Membership {
     leaving: AtomicBool,
     round_trip_ms: AtomicU64,
     is_network_local: AtomicBool,
-    has_outdated_node: AtomicBool,
-    is_upgrade_unconfirmed: AtomicBool,
+    /// The lowest protocol level that a peer has reported.
+    lowest_level: AtomicU32,
+    /// The protocol level that every node is known to have reached, including the unreachable ones.
+    confirmed_level: AtomicU32,
 }
 
 #[derive(Default)]
@@ -394,29 +397,24 @@ impl Membership {
         self.is_network_local.load(Ordering::Relaxed)
     }
 
-    /// Whether a node still runs the previous release.
-    pub fn has_outdated_node(&self) -> bool {
-        self.has_outdated_node.load(Ordering::Relaxed)
+    /// Records the protocol level that every node has reached.
+    pub fn confirm_level(&self, level: Level) {
+        self.confirmed_level.store(level.0, Ordering::Relaxed);
     }
 
-    /// Sets whether unreachable nodes have to be treated as if they ran the previous release.
-    pub fn set_upgrade_unconfirmed(&self, is_unconfirmed: bool) {
-        self.is_upgrade_unconfirmed.store(is_unconfirmed, Ordering::Relaxed);
+    /// Whether the cluster has recorded that every node supports a protocol level. This call is cheap.
+    pub fn all_support(&self, level: Level) -> bool {
+        self.confirmed_level.load(Ordering::Relaxed).min(self.lowest_level.load(Ordering::Relaxed)) >= level.0
     }
 
-    /// A cheap test for whether [`Membership::node_awaiting_upgrade`] can find a node.
-    pub fn may_be_upgrading(&self) -> bool {
-        self.has_outdated_node() || self.is_upgrade_unconfirmed.load(Ordering::Relaxed)
-    }
-
-    /// The client address of a node that runs the previous release, or that is unreachable and might still run it.
-    pub fn node_awaiting_upgrade(&self) -> Option<String> {
-        if !self.may_be_upgrading() {
+    /// The client address of a node that lacks a protocol level, or that is unreachable and might lack it.
+    pub fn node_below(&self, level: Level) -> Option<String> {
+        if self.all_support(level) {
             return None;
         }
-        let (view, is_unconfirmed) = (self.view(), self.is_upgrade_unconfirmed.load(Ordering::Relaxed));
+        let (view, is_confirmed) = (self.view(), self.confirmed_level.load(Ordering::Relaxed) >= level.0);
         let node = view.nodes.iter().filter(|node| !node.is_dead).find(|node| {
-            node.link.as_ref().is_some_and(|link| (is_unconfirmed && !link.is_up()) || link.is_outdated())
+            node.link.as_ref().is_some_and(|link| link.level().map_or(!is_confirmed, |own| own < level))
         })?;
         Some(format!("{}:{}", node.host, node.port))
     }

@@ -104,7 +104,7 @@ pub fn hello(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let users = &context.server.users;
     let mode = if context.session.port_kind == PortKind::ClusterView { "cluster" } else { "standalone" };
     done(match greet(context.session, &arguments[1..], users) {
-        Ok(()) => properties(context.session, context.server.redis_version(), mode, Some("master")),
+        Ok(()) => properties(context.session, mode, Some("master")),
         Err(refusal) => refusal_reply(context, &arguments[0], refusal),
     })
 }
@@ -116,8 +116,7 @@ pub fn sentinel_auth(session: &mut Session, arguments: &[Bytes], users: &Users) 
 
 /// `HELLO` on the Sentinel port, which has its own `users`.
 pub fn sentinel_hello(session: &mut Session, arguments: &[Bytes], users: &Users) -> Reply {
-    greet(session, &arguments[1..], users)
-        .map_or_else(Refusal::into_reply, |()| properties(session, REDIS_VERSION, "sentinel", None))
+    greet(session, &arguments[1..], users).map_or_else(Refusal::into_reply, |()| properties(session, "sentinel", None))
 }
 
 /// Why AUTH or HELLO is refused.
@@ -234,12 +233,12 @@ fn greet(session: &mut Session, arguments: &[Bytes], users: &Users) -> Result<()
 }
 
 /// The reply to `HELLO`.
-fn properties(session: &Session, redis_version: &str, mode: &str, role: Option<&str>) -> Reply {
+fn properties(session: &Session, mode: &str, role: Option<&str>) -> Reply {
     let version = if session.protocol == Protocol::Resp3 { 3 } else { 2 };
     let entry = |name: &str, value: Reply| (Reply::text(name), value);
     let mut fields = vec![
         entry("server", Reply::text("redis")),
-        entry("version", Reply::text(redis_version)),
+        entry("version", Reply::text(REDIS_VERSION)),
         entry("proto", Reply::Integer(version)),
         entry("id", Reply::Integer(session.client.id as i64)),
         entry("mode", Reply::text(mode)),

@@ -21,7 +21,7 @@ impl Coordinator {
         let body = [vec![DATA, RequestKind::Accesses as u8], encode(&hashes)].concat();
         let (view, (sender, mut responses)) = (self.view(), unbounded_channel());
         let links = view.nodes.iter().filter(|node| node.is_reachable()).filter_map(|node| node.link.as_ref());
-        for (link, sender) in links.filter(|link| !link.is_outdated()).zip(std::iter::repeat(sender)) {
+        for (link, sender) in links.zip(std::iter::repeat(sender)) {
             // The caller may have been cancelled.
             let done = move |response: Result<Bytes, _>| drop(response.map(|response| sender.send(response)));
             link.call(body.clone(), self.request_timeout(), Box::new(done));

@@ -203,13 +203,7 @@ async fn run_forwarded(
     holds_locks: bool,
     mut answer: Responder,
 ) {
-    let mut outcomes = answer.with_progress(std::pin::pin!(coordinator.run_here(operations, holds_locks))).await;
-    for outcome in outcomes.iter_mut().filter(|_| !answer.is_caller_current()) {
-        // The previous release cannot decode these failures.
-        if let Outcome::Failed(failure @ (Failure::Deferred | Failure::ValueUnknown)) = outcome {
-            *failure = Failure::NotHome;
-        }
-    }
+    let outcomes = answer.with_progress(std::pin::pin!(coordinator.run_here(operations, holds_locks))).await;
     answer.send(forward::answer_body(&outcomes));
 }
 
@@ -229,7 +223,6 @@ fn replicate_except(
     let replica = &coordinator.replica;
     let reading = replica.fetch_ahead(requests.iter().map(data::Request::key));
     let is_slow = requests.iter().any(|request| replica.is_slow(request));
-    let refuses_large = are_puts && answer.is_caller_current();
     let is_offloaded = is_slow
         || requests
             .iter()
@@ -238,7 +231,7 @@ fn replicate_except(
         && reading.is_none()
         && indexed_keys(&requests).all(|key| replica.index_state(key) != IndexState::Cold)
     {
-        return serve(coordinator, requests, locked, are_puts, refuses_large, move |body| answer.send(body));
+        return serve(coordinator, requests, locked, are_puts, move |body| answer.send(body));
     }
     let (epoch, coordinator) = (replica.in_flight.enter(), coordinator.clone());
     spawn(async move {
@@ -251,9 +244,7 @@ fn replicate_except(
                 coordinator.replica.load_index(key).await;
             }
             let (respond, responded) = tokio::sync::oneshot::channel();
-            let serving = move || {
-                serve(&coordinator, requests, locked, are_puts, refuses_large, move |body| drop(respond.send(body)))
-            };
+            let serving = move || serve(&coordinator, requests, locked, are_puts, move |body| drop(respond.send(body)));
             if is_offloaded {
                 drop(spawn_blocking(serving).await)
             } else {
@@ -284,7 +275,6 @@ fn serve(
     requests: Vec<data::Request>,
     locked: Vec<usize>,
     are_puts: bool,
-    refuses_large: bool,
     respond: impl FnOnce(Vec<u8>) + Send + 'static,
 ) {
     let view = coordinator.view();
@@ -302,7 +292,6 @@ fn serve(
         takes_hints: view.is_in_ring(view.me),
         is_copying: copies.then_some(&is_copying),
         read_bytes_max: coordinator.memory.request_bytes_max(),
-        refuses_large,
     };
     let respond = move |mut answers: Vec<data::Response>| {
         locked.into_iter().for_each(|at| answers.insert(at, data::Response::Refused(data::Refusal::Locked)));
@@ -375,14 +364,7 @@ fn data(coordinator: Arc<Coordinator>, from: NodeId, body: Bytes, answer: Respon
         }),
         Some(RequestKind::Rebuild) => RebuildRequest::read(&rest).map(|request| {
             spawn(async move {
-                let page = rebuild::serve(
-                    &coordinator.membership,
-                    coordinator.replica.clone(),
-                    from,
-                    request,
-                    answer.is_caller_current(),
-                )
-                .await;
+                let page = rebuild::serve(&coordinator.membership, coordinator.replica.clone(), from, request).await;
                 // An empty body is not a valid page, so the caller immediately tries another home node.
                 answer.send_copies(page.unwrap_or_default()).await;
             });

@@ -31,4 +31,3 @@ pub mod chunked_write;
 pub mod waits;
 mod heavy;
 mod snapshot;
-mod previous_release;

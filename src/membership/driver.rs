@@ -93,8 +93,8 @@ impl Membership {
             leaving: AtomicBool::new(false),
             round_trip_ms: Default::default(),
             is_network_local: AtomicBool::new(true),
-            has_outdated_node: AtomicBool::new(false),
-            is_upgrade_unconfirmed: AtomicBool::new(false),
+            lowest_level: u32::MAX.into(),
+            confirmed_level: Default::default(),
         });
         start(membership.clone(), settings, hooks, saved, queue).await?;
         Ok(membership)
@@ -232,7 +232,8 @@ impl Driver {
         membership.round_trip_ms.store(longest.as_millis() as u64, Ordering::Relaxed);
         let is_local = links().filter(|link| link.is_up()).all(|link| link.is_local());
         membership.is_network_local.store(is_local, Ordering::Relaxed);
-        membership.has_outdated_node.store(links().any(|link| link.is_outdated()), Ordering::Relaxed);
+        let lowest = links().filter_map(|link| link.level()).min();
+        membership.lowest_level.store(lowest.map_or(u32::MAX, |level| level.0), Ordering::Relaxed);
     }
 
     fn stretched(&self, timer: Duration) -> Duration {

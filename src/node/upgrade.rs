@@ -6,7 +6,7 @@
 
 use crate::command::Server;
 use crate::coordinator::Coordinator;
-use crate::peer::handshake::PROTOCOL_LEVEL;
+use crate::peer::handshake::{Level, PROTOCOL_LEVEL};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,21 +15,24 @@ const REGISTER: &str = "protocol-level";
 
 const POLL: Duration = Duration::from_secs(1);
 
-/// Tells the membership whether the upgrade is confirmed, now and whenever the register changes. Call this before
+/// Tells the membership which level is confirmed, now and whenever the register changes. Call this before
 /// clients or peers are served.
 pub(super) fn follow(coordinator: &Coordinator) {
     let membership = coordinator.membership().clone();
     coordinator.registers.follow(Box::new(move |registers| {
         let level = registers.get(REGISTER).and_then(|level| level.parse::<u32>().ok());
-        membership.set_upgrade_unconfirmed(level.is_none_or(|level| level < PROTOCOL_LEVEL));
+        membership.confirm_level(Level(level.unwrap_or(0)));
     }));
 }
 
 /// Sets the register if the upgrade has just finished.
 pub(super) async fn confirm(coordinator: &Coordinator) {
     let membership = coordinator.membership();
-    if membership.may_be_upgrading() && membership.is_formed() && membership.node_awaiting_upgrade().is_none() {
-        let (level, now_ms, by) = (PROTOCOL_LEVEL.to_string(), coordinator.now_ms(), coordinator.view().own().tag);
+    if !membership.all_support(PROTOCOL_LEVEL)
+        && membership.is_formed()
+        && membership.node_below(PROTOCOL_LEVEL).is_none()
+    {
+        let (level, now_ms, by) = (PROTOCOL_LEVEL.0.to_string(), coordinator.now_ms(), coordinator.view().own().tag);
         if let Err(why) =
             coordinator.registers.change(|registers| registers.set(REGISTER, Some(level), now_ms, by)).await
         {

@@ -74,7 +74,7 @@ impl Window {
 
     /// Records the acknowledgement of a frame's oldest unacknowledged chunk.
     pub fn acked(&mut self, frame: u64, now: Instant) {
-        // This skips earlier frames, because release 0bff53c1 omits some acknowledgements when it is short of memory.
+        // Skipping earlier frames keeps one missing acknowledgement from shifting all later ones.
         let Some(chunk) = std::iter::from_fn(|| self.unacked.pop_front()).find(|chunk| chunk.frame == frame) else {
             *self = Window::default();
             return;

@@ -31,13 +31,23 @@ use subtle::ConstantTimeEq;
 /// The protocol this program speaks.
 pub const PROTOCOL_VERSION: u16 = 1;
 
-/// The oldest protocol level that this release accepts: that of release 0bff53c1. Each level sets one more bit, because
-/// older releases test the bits separately. Release 179e777 sends no level.
-const PROTOCOL_LEVEL_MIN: u32 = (1 << 15) - 1;
+/// The messages that a release understands. Each level sets one more bit, because older releases test the bits
+/// separately. Release 179e777 sends no level.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Level(pub u32);
 
-/// The protocol level of this release. It adds progress frames, [updates](crate::domain::update) and the requests of
-/// transactions that write in parts.
-pub const PROTOCOL_LEVEL: u32 = (1 << 16) - 1;
+impl Level {
+    /// The level of release a1d3d6c3, which is the oldest that this release accepts.
+    pub const V4: Level = Level((1 << 16) - 1);
+    /// The level of the release after a1d3d6c3.
+    pub const V5: Level = Level((1 << 17) - 1);
+}
+
+const PROTOCOL_LEVEL_MIN: Level = Level::V4;
+
+/// The level of this release. A check for a feature must name the level that introduced it instead, so that the check
+/// stays correct when this one rises.
+pub const PROTOCOL_LEVEL: Level = Level::V5;
 
 type Seal = [u8; 32];
 
@@ -60,14 +70,7 @@ pub struct Hello {
     pub nonce: [u8; 16],
     /// The node's protocol level, which is sent after the other fields.
     #[serde(skip)]
-    level: u32,
-}
-
-impl Hello {
-    /// Whether the node is newer than release 0bff53c1.
-    pub fn is_current(&self) -> bool {
-        self.level >= PROTOCOL_LEVEL
-    }
+    pub level: Level,
 }
 
 /// Why a node refuses a connection. Only handshake messages have been exchanged.
@@ -109,8 +112,8 @@ pub enum Refusal {
     /// The node with this address has too old a protocol level. That node could not decode this variant, so [`refuse`]
     /// sends [`Refusal::Version`] instead.
     #[error(
-        "the node at {0:?} runs a release older than 0bff53c1, which cannot share a cluster with this release; nothing was \
-         changed; upgrade every node to release 0bff53c1 first, then to this release"
+        "the node at {0:?} runs a release older than a1d3d6c3, which cannot share a cluster with this release; nothing was \
+         changed; upgrade every node to release a1d3d6c3 first, then to this release"
     )]
     OldRelease(String),
 }
@@ -228,7 +231,7 @@ fn hello_bytes(identity: &Identity, nonce: [u8; 16]) -> Vec<u8> {
         nonce,
         level: PROTOCOL_LEVEL,
     });
-    hello.extend(encode(&PROTOCOL_LEVEL));
+    hello.extend(encode(&PROTOCOL_LEVEL.0));
     hello
 }
 
@@ -245,8 +248,8 @@ fn read_hello(identity: &Identity, bytes: &[u8]) -> Result<Hello, Refusal> {
     if hello.node_id == identity.node_id {
         return Err(Refusal::SameNode);
     }
-    let level = postcard::take_from_bytes::<u32>(rest).map_or(0, |(level, _)| level);
-    if level & PROTOCOL_LEVEL_MIN != PROTOCOL_LEVEL_MIN {
+    let level = Level(postcard::take_from_bytes(rest).map_or(0, |(level, _)| level));
+    if level < PROTOCOL_LEVEL_MIN {
         return Err(Refusal::OldRelease(format!("{}:{}", hello.host, hello.cluster_port)));
     }
     Ok(Hello { level, ..hello })
@@ -329,18 +332,18 @@ mod tests {
     }
 
     #[test]
-    fn the_hello_extends_that_of_release_0bff53c1_and_later_levels_are_accepted() {
-        assert_eq!(hello_bytes(&identity(2), [2; 16]), released_hello(&encode(&0xffffu32)));
-        let is_current = |level: u32| read_hello(&identity(1), &released_hello(&encode(&level))).unwrap().is_current();
-        assert_eq!([0x7fff, 0xffff, 0x1ffff].map(is_current), [false, true, true]);
-        assert!(read_hello(&identity(1), &released_hello(&encode(&0x3fffu32))).is_err());
+    fn the_hello_extends_that_of_release_a1d3d6c3_and_later_levels_are_accepted() {
+        assert_eq!(hello_bytes(&identity(2), [2; 16]), released_hello(&encode(&0x1ffffu32)));
+        let level = |level: u32| read_hello(&identity(1), &released_hello(&encode(&level))).unwrap().level;
+        assert_eq!([0xffff, 0x1ffff, 0x3ffff].map(level), [Level::V4, Level::V5, Level(0x3ffff)]);
+        assert!(read_hello(&identity(1), &released_hello(&encode(&0x7fffu32))).is_err());
     }
 
     #[test]
     fn release_179e777_is_refused_in_both_directions() {
         let (new, old) = (identity(1), released_hello(&[]));
         let refusal = Refusal::OldRelease("127.0.0.1:17000".into());
-        assert!(refusal.to_string().contains("upgrade every node to release 0bff53c1 first"));
+        assert!(refusal.to_string().contains("upgrade every node to release a1d3d6c3 first"));
 
         let accepted = Acceptor::start(&new, [1; 16], &encode(&Handshake::Hello(&old)));
         assert_eq!(accepted.err(), Some(HandshakeError::Ours(refusal.clone())));

@@ -19,7 +19,7 @@
 //! be open.
 
 use super::frame::{HEAD_BYTES, Kind};
-use super::handshake::Hello;
+use super::handshake::{Hello, Level};
 use super::inbound_connections::InboundStats;
 use super::outbox::{NotQueued, Outbox, OutgoingFrame, Size};
 use super::settings::{PeerSettings, PeerStats};
@@ -95,7 +95,7 @@ struct State {
     unheard_since: Option<Instant>,
     /// Whether the first attempt to connect has succeeded or failed.
     has_dialed: bool,
-    is_outdated: bool,
+    level: Option<Level>,
     round_trip: RoundTrip,
     stopped: bool,
 }
@@ -234,9 +234,14 @@ impl Link {
         self.state.lock().hello.clone()
     }
 
-    /// Whether the peer ran the previous release when the link was last up.
-    pub fn is_outdated(&self) -> bool {
-        self.state.lock().is_outdated
+    /// The peer's protocol level when the link was last up; `None` if it has never been up.
+    pub fn level(&self) -> Option<Level> {
+        self.state.lock().level
+    }
+
+    /// Whether the peer is known to understand the messages of a protocol level.
+    pub fn supports(&self, level: Level) -> bool {
+        self.level() >= Some(level)
     }
 
     /// The network's round-trip time to the peer.

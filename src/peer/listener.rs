@@ -60,17 +60,11 @@ pub struct Responder {
     outbox: Arc<Outbox>,
     id: u64,
     hold: Option<Hold>,
-    is_caller_current: bool,
     /// The call's share of the memory budget, which is held until the response is sent.
     _memory: Option<Share>,
 }
 
 impl Responder {
-    /// Whether the caller runs this release.
-    pub fn is_caller_current(&self) -> bool {
-        self.is_caller_current
-    }
-
     /// Runs work that may outlast the caller's timeout, and reports progress so that the caller keeps waiting, for at
     /// most [`PROGRESS_MAX`]. The work must bound its own memory.
     pub async fn with_progress<T>(&mut self, work: impl Future<Output = T>) -> T {
@@ -82,10 +76,8 @@ impl Responder {
             // The work may be waiting for a later frame of this connection, such as the release of a lock.
             self.release();
             self._memory = None;
-            if self.is_caller_current {
-                // If the queue is full, the call times out.
-                let _ = self.outbox.push(OutgoingFrame::new(Kind::Progress, self.id, Body::default().unordered()));
-            }
+            // If the queue is full, the call times out.
+            let _ = self.outbox.push(OutgoingFrame::new(Kind::Progress, self.id, Body::default().unordered()));
         }
         work.await
     }
@@ -262,7 +254,7 @@ impl ListenerState {
         long_frames: &mut LongFrames,
         outbox: &Arc<Outbox>,
     ) -> Result<(), FrameError> {
-        let (from, is_caller_current) = (hello.node_id, hello.is_current());
+        let from = hello.node_id;
         while let Some(frame) = reader.next(buffer)? {
             PeerStats::add(&self.settings.stats.frames_in, 1);
             match frame.kind {
@@ -270,7 +262,7 @@ impl ListenerState {
                     let hold = Some(outbox.hold(frame.payload.len() + CALL_WEIGHT_BYTES));
                     let (settings, outbox, _memory) =
                         (self.settings.clone(), outbox.clone(), long_frames.whole(&frame));
-                    let answer = Responder { settings, outbox, id: frame.id, hold, is_caller_current, _memory };
+                    let answer = Responder { settings, outbox, id: frame.id, hold, _memory };
                     self.service.call(from, frame.payload, answer);
                 }
                 Kind::Tell => self.service.tell(from, frame.payload),

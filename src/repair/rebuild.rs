@@ -341,7 +341,6 @@ pub async fn serve(
     replica: Arc<Replica>,
     from: NodeId,
     request: RebuildRequest,
-    knows_pieces: bool,
 ) -> Option<Vec<u8>> {
     let view = membership.view();
     let partitions = view.ring.partitions();
@@ -358,7 +357,7 @@ pub async fn serve(
     let is_incomplete = || replica.is_incomplete_in(ALL_DATABASES, &[partitions.run(partition)]);
     let was_incomplete = is_incomplete();
     let reader = replica.clone();
-    let page = spawn_blocking(move || reader.page(&from, to.as_ref().map(|to| to.as_slice()), knows_pieces)).await;
+    let page = spawn_blocking(move || reader.page(&from, to.as_ref().map(|to| to.as_slice()))).await;
     match page {
         Ok(Ok(page)) => {
             let body = Page { rebuilding: was_incomplete || is_incomplete(), ..page }.into_body();

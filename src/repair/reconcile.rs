@@ -108,7 +108,7 @@ pub async fn serve(replica: &Arc<Replica>, view: &View, from: NodeId, request: R
     let Some(outline) = outline else {
         return pull(replica, link, &key).await.ok()?.map(|_| TAKEN.to_vec());
     };
-    let bytes_max = if link.is_outdated() { usize::MAX } else { difference_bytes_max() };
+    let bytes_max = difference_bytes_max();
     replica.load_index(&key).await;
     run_blocking(replica, &key, move |replica, key| {
         Some(difference_body(&replica.snapshot_indexed(key)?.difference_within(key, &outline, bytes_max)?))

@@ -46,8 +46,6 @@ pub struct Terms<'a> {
     pub is_copying: Option<&'a dyn Fn(&StorageKey) -> bool>,
     /// The memory that the copies read for one frame may take. Further reads of the frame are refused.
     pub read_bytes_max: u64,
-    /// Whether to refuse a read with [`Refusal::Large`] if one collection alone exceeds `read_bytes_max`.
-    pub refuses_large: bool,
     /// Whether there is memory for the objects that the frame's patches yield.
     pub takes_patches: bool,
 }
@@ -55,14 +53,7 @@ pub struct Terms<'a> {
 impl<'a> Terms<'a> {
     /// The terms of a node in a stable ring, without memory limits.
     pub fn of(policies: &'a [Policy; 16]) -> Terms<'a> {
-        Terms {
-            policies,
-            takes_hints: true,
-            is_copying: None,
-            read_bytes_max: u64::MAX,
-            refuses_large: false,
-            takes_patches: true,
-        }
+        Terms { policies, takes_hints: true, is_copying: None, read_bytes_max: u64::MAX, takes_patches: true }
     }
 }
 
@@ -182,7 +173,7 @@ impl Replica {
             Request::ReadSmall { key, .. } if !self.is_incomplete(key) && self.moves_in_pieces(key) => {
                 Response::Refused(Refusal::Large)
             }
-            Request::Read { key, .. } if terms.refuses_large && self.exceeds(key, terms.read_bytes_max) => {
+            Request::Read { key, .. } if are_puts && self.exceeds(key, terms.read_bytes_max) => {
                 Response::Refused(Refusal::Large)
             }
             Request::Read { key, known } | Request::ReadSmall { key, known } => {

@@ -329,7 +329,7 @@ fn a_rebuilding_replica_refuses_reads() {
     assert_eq!(serve(&replica, vec![read]), [Response::Refused(Refusal::Rebuilding)]);
     put(&replica, &value("a", Basis::Local)).unwrap();
     assert_eq!((replica.read_as_home(&key()), replica.glance_as_home(&key())), (Err(Refusal::Rebuilding), None));
-    let page = replica.page(&[], None, true).unwrap();
+    let page = replica.page(&[], None).unwrap();
     assert_eq!((page.objects.len(), page.more), (1, false));
     replica.end_rebuild_pass(replica.begin_rebuild_pass()).unwrap();
     assert_eq!(values(&replica.read_as_home(&key()).unwrap()), ["a"]);

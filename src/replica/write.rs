@@ -1,4 +1,4 @@
-//! Local writes: a put creates a new dot, and an expiry sets a register. See [`increment`] for increments, and
+//! Local writes: a put creates a new dot. See [`increment`] for increments, and
 //! [`merge`] for copies that arrive from other replicas.
 
 pub mod apply;
@@ -79,17 +79,6 @@ impl Stored {
 /// The result of a write, and the key's new record if it has one.
 type Written = (Result<Stored, NotStored>, Option<KeyValue>);
 
-/// The parameters of a write that changes a key's expiry.
-#[derive(Clone, Copy, Debug)]
-pub struct Expiry<'a> {
-    /// The metadata that the command has read.
-    pub seen: &'a Metadata,
-    /// The home nodes' merged copies, if they were read because values were missing here.
-    pub reading: Option<&'a Object>,
-    /// The new expiry in Unix milliseconds, or `None` to remove the expiry.
-    pub at: Option<u64>,
-}
-
 /// Why a write was not stored on this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NotStored {
@@ -133,31 +122,6 @@ impl Replica {
                 self.change_decoded(key, old, |record| self.apply_put(record, key, put, (conflict, home), now_ms))
             })
         })
-    }
-
-    /// Sets the expiry register of every live sibling, after merging what the command has seen.
-    pub fn expire(
-        &self,
-        batch: &mut Batch,
-        key: &StorageKey,
-        expiry: Expiry<'_>,
-        conflict: Conflict,
-        home: Option<NodeTag>,
-        now_ms: u64,
-    ) -> Result<Stored, NotStored> {
-        batch.removing(expiry.at.is_some());
-        let stored = self.change(batch, key, (home, now_ms), |replica, record| {
-            let seen = replica.take_unraced(record, key, expiry.seen.clone(), conflict, home.is_none(), now_ms)?;
-            let held = || expiry.reading.map(|reading| record.object.merged(reading.clone().into_held(), conflict));
-            let with_values = record.object.with_values(seen.clone());
-            let with_values = with_values.or_else(|| held()?.with_values(seen)).ok_or(NotStored::Lacks)?;
-            let mut object = with_values;
-            let timestamp = replica.timestamp(now_ms, object.highest())?;
-            object.expire(now_ms, timestamp, expiry.at);
-            Ok(Some(Record { actor_epoch: record.actor_epoch, object }))
-        })?;
-        // A small value is sent whole, because its metadata would not arrive any sooner.
-        Ok(self.with_head(key, stored))
     }
 
     /// Adds the metadata to a write of a large object, so that its values need not be sent.
@@ -309,9 +273,6 @@ impl Replica {
             Basis::Seen(seen) => {
                 let seen = Object::clone(seen).into_metadata();
                 (Cow::Owned(self.take_overwritten(record, key, seen, (conflict, home), now_ms)?), None)
-            }
-            Basis::GotMetadata(seen) => {
-                (Cow::Owned(self.take_overwritten(record, key, Metadata::clone(seen), (conflict, home), now_ms)?), None)
             }
             Basis::Local => (Cow::Borrowed(&record.object), None),
             Basis::Covering(others) => {

@@ -117,9 +117,6 @@ impl Export<'_> {
             match self.keep_alive(coordinator.create_snapshot()).await? {
                 Ok(snapshot) => self.session.acks.set_snapshot(Some(snapshot)),
                 Err(obstacle) if !obstacle.is_lasting() && Instant::now() < deadline => continue,
-                Err(obstacle @ Obstacle::Outdated) => {
-                    tracing::warn!("an RDB export is not from one point in time, because {obstacle}");
-                }
                 Err(obstacle) => {
                     let why = format!("no snapshot was taken, because {obstacle}; {NO_SNAPSHOT_REMEDY}");
                     let line = format!("-NOSNAPSHOT {}\r\n", why.replace(['\r', '\n'], " "));

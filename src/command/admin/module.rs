@@ -7,12 +7,7 @@ use crate::resp::reply::Reply;
 use bytes::Bytes;
 
 /// `MODULE LIST`
-pub fn list(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
-    // List no modules during a rolling upgrade. A client library that detects a module would start to use its commands,
-    // which are refused until the upgrade ends.
-    if context.server.coordinator.membership().node_awaiting_upgrade().is_some() {
-        return done(Reply::Array(Vec::new()));
-    }
+pub fn list(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     let modules = MODULES.iter().map(|(_, name, version)| {
         Reply::Map(vec![
             (Reply::text("name"), Reply::text(*name)),

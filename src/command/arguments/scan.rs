@@ -77,11 +77,6 @@ pub fn split(mut rest: &[Bytes]) -> impl Iterator<Item = &[Bytes]> {
     })
 }
 
-/// Whether a whole `HSCAN` or `ZSCAN` request has `NOVALUES` or `NOSCORES`.
-pub fn asks_only_for_names(arguments: &[Bytes]) -> bool {
-    split(&arguments[3..]).any(|option| is_flag(&option[0]))
-}
-
 /// Parses a cursor as Redis does with `strtoul`: it may have a sign, and an empty string is 0.
 pub fn read_cursor(argument: &[u8]) -> Option<u64> {
     let text = argument.split(|byte| *byte == 0).next().unwrap_or_default();

@@ -106,7 +106,7 @@ impl Target {
         Step::Ask(smallvec![self.operation(kind)], Then::With(Box::new(then)))
     }
 
-    /// Like [`Target::get`], but without values. One member [may stand for](Object::may_stand_for_more) a whole collection.
+    /// Like [`Target::get`], but without values. One member may stand for a whole collection.
     pub fn probe(self, then: impl FnOnce(Metadata, u64) -> Result<Step, Reply> + Send + 'static) -> Step {
         let then = move |mut outcomes: Outcomes, now_ms| {
             let metadata = outcomes.pop().map_or_else(|| Err(failure::out_of_step()), looked);

@@ -378,7 +378,7 @@ fn bytes_per_key(replica: &Replica, partitions: Partitions, keys: &[u64]) -> u64
     let (mut count, mut bytes) = (0, 0);
     for at in held.iter().step_by(held.len().div_ceil(SAMPLED_PARTITIONS).max(1)) {
         let (from, to) = partitions.range(Partition(*at as u16));
-        let Ok(page) = replica.page(&from, to.as_ref().map(|to| to.as_slice()), true) else { continue };
+        let Ok(page) = replica.page(&from, to.as_ref().map(|to| to.as_slice())) else { continue };
         count += page.objects.len() as u64;
         bytes += page
             .objects

@@ -18,8 +18,8 @@ use crate::command::arguments::{database, is, syntax_error};
 use crate::command::failure;
 use crate::command::step::{Operations, Outcomes, Step, Then};
 use crate::domain::collection::{Change, Collection, FieldDeadlines, Held, Kind, Write};
+use crate::domain::object::Object;
 use crate::domain::object::watch_version::WatchVersion;
-use crate::domain::object::{Object, paged_bytes_min};
 use crate::dynamo::message::operation::{Basis, Edit, OperationKind, Outcome, Work};
 use crate::resp::reply::Reply;
 use bytes::Bytes;
@@ -145,7 +145,7 @@ impl Transfer {
                 }
                 let way =
                     ActiveTransfer { from, to, moves: self.moves, replaces: self.replaces, done: self.answers.done };
-                let removal = way.removal(old, now_ms);
+                let removal = way.removal(&old, now_ms);
                 Ok(way.carry(carried, removal))
             }))
         };
@@ -205,13 +205,10 @@ struct ActiveTransfer {
 
 impl ActiveTransfer {
     /// The operation that deletes the old key unless it has changed since the read; `None` if the key is only copied.
-    fn removal(&self, old: Object, now_ms: u64) -> Option<OperationKind> {
+    fn removal(&self, old: &Object, now_ms: u64) -> Option<OperationKind> {
         self.moves.then(|| {
-            if old.has_members() && old.encoded_bytes() >= paged_bytes_min() {
-                let seen = Some(WatchVersion::of_live(self.from.key(), &old, now_ms));
-                return OperationKind::Edit(Box::new(Edit { work: Work::deletion(), seen, is_atomic: false }));
-            }
-            put(None, None, Basis::seen(old))
+            let seen = Some(WatchVersion::of_live(self.from.key(), old, now_ms));
+            OperationKind::Edit(Box::new(Edit { work: Work::deletion(), seen, is_atomic: false }))
         })
     }
 
@@ -285,7 +282,7 @@ impl ActiveTransfer {
         let Some(removal) = removal else { return Step::Reply(self.done) };
         let delete = self.from.clone().operation(removal);
         let then = move |mut outcomes: Outcomes, _| match outcomes.pop() {
-            Some(Outcome::Written(_) | Outcome::Edited(_)) => Step::Reply(self.done),
+            Some(Outcome::Edited(_)) => Step::Reply(self.done),
             Some(Outcome::Raced) => {
                 let changed = Reply::error("it changed while this command ran without isolation");
                 Step::Reply(half_done("the new key was written, but the old key still exists", changed))

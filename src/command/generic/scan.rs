@@ -93,7 +93,6 @@ pub fn scan(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let session = &context.session;
     let walk =
         Scan::new(&context.server.coordinator, session.stored(), session.r, cover_of_scan(context), from.start());
-    let is_upgrading = context.server.coordinator.membership().has_outdated_node();
     Step::Wait(Box::pin(async move {
         let (cursor, keys) = match scan_until_full(walk, from, &options).await {
             Ok(found) => found,
@@ -103,7 +102,6 @@ pub fn scan(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
             Some(of_type) => of_type.among(keys).await,
             None => Ok(keys),
         };
-        let cursor = if is_upgrading { Cursor::read(cursor).long() } else { cursor };
         answer(keys, |keys| scan_reply(cursor, keys))
     }))
 }

@@ -46,7 +46,7 @@ pub const INTERRUPTED: &str = "could not read all pieces of a large collection, 
 pub fn read_if_small(coordinator: &Coordinator, acks: &AckLog, key: &StorageKey) -> OperationKind {
     let is_small = (1..=whole_bytes_max()).contains(&coordinator.replica().paged_bytes(key)) || !coordinator.asks(key);
     // The live copy says nothing about the size in a snapshot.
-    if acks.snapshot().is_none() && (is_small || coordinator.membership().has_outdated_node()) {
+    if acks.snapshot().is_none() && is_small {
         return OperationKind::Get;
     }
     OperationKind::Ask(Box::new(Request::excerpt(AccessPattern::AllIfSmall, [])))

@@ -255,12 +255,6 @@ pub fn holds_stream(payload: &[u8]) -> bool {
     )
 }
 
-/// Whether a payload holds a stream with idempotent IDs, their settings, or released entries.
-pub fn holds_extended_stream(payload: &Bytes) -> bool {
-    matches!(payload[..], [stream::TYPE_WITH_PRODUCERS | stream::TYPE_WITH_RELEASED, ..])
-        && stream::is_extended(payload[0], payload.slice(1..)) == Some(true)
-}
-
 /// Reads the value at the start of `bytes`, whose type has this number.
 pub(super) fn open_value(number: u8, bytes: &mut Bytes, limits: &mut Limits<'_>) -> Option<Held> {
     let (kind, items) = match number {

@@ -170,40 +170,6 @@ pub fn open(number: u8, bytes: &mut Bytes, limits: &mut Limits<'_>) -> Option<Co
     Some(Collection::new(Kind::Stream, members))
 }
 
-/// Whether an encoded stream needs one of the [`LATER_TYPES`]. It decodes nothing, and so takes no memory.
-pub(super) fn is_extended(number: u8, mut bytes: Bytes) -> Option<bool> {
-    let bytes = &mut bytes;
-    let skip_lengths = |bytes: &mut Bytes, count: usize| (0..count).try_for_each(|_| take_length(bytes).map(drop));
-    (0..take_length(bytes)?.checked_mul(2)?).try_for_each(|_| skip_string(bytes))?;
-    skip_lengths(bytes, 8)?;
-    for _ in 0..take_length(bytes)? {
-        skip_string(bytes)?;
-        skip_lengths(bytes, 3)?;
-        (0..take_length(bytes)?).try_for_each(|_| take::<24>(bytes).and_then(|_| skip_lengths(bytes, 1)))?;
-        for _ in 0..take_length(bytes)? {
-            skip_string(bytes)?;
-            take::<16>(bytes)?;
-            (0..take_length(bytes)?).try_for_each(|_| take::<16>(bytes).map(drop))?;
-        }
-        if number >= TYPE_WITH_RELEASED && take_length(bytes)? > 0 {
-            return Some(true);
-        }
-    }
-    let Idempotency { duration_s, max_size, .. } = Idempotency::default();
-    Some([duration_s, max_size, 0, 0, 0].into_iter().any(|default| take_length(bytes) != Some(default)))
-}
-
-fn skip_string(bytes: &mut Bytes) -> Option<()> {
-    let length = match *bytes.first()? {
-        INT8 => 2,
-        INT16 => 3,
-        INT32 => 5,
-        LZF => take::<1>(bytes).and_then(|_| take_length(bytes).zip(take_length(bytes)))?.0,
-        _ => take_length(bytes)?,
-    };
-    take_bytes(bytes, length).map(drop)
-}
-
 /// Reads a stream in steps: first its nodes, and then the rest. It produces the members in no particular order.
 #[derive(Default)]
 pub(super) struct Decoder {

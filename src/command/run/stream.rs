@@ -72,9 +72,7 @@ pub fn add_limits(context: &CommandContext, entry: &Entry, requests: &mut [Reque
     };
     let (config, default) = (context.server.config.load(), Idempotency::default());
     let limits = [config.stream_idmp_duration, config.stream_idmp_maxsize];
-    if limits == [default.duration_s, default.max_size]
-        || context.server.coordinator.membership().node_awaiting_upgrade().is_some()
-    {
+    if limits == [default.duration_s, default.max_size] {
         return;
     }
     let [duration, size] = limits.map(|limit| Bytes::from(limit.to_string()));

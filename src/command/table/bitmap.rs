@@ -4,7 +4,7 @@ use super::argument::{Argument, block, integer, key, one_of, string, token};
 use super::build::command;
 use super::flag::{DENYOOM, FAST, READONLY, WRITE};
 use super::{Command, Group, lookups};
-use crate::command::arguments::{has_option, is};
+use crate::command::arguments::has_option;
 use crate::command::types::string::bit_updates;
 use bytes::Bytes;
 use std::ops::Range;
@@ -50,7 +50,6 @@ pub(super) const COMMANDS: &[Command] = &[
             block("index", &[integer("start"), block("end_index", &[integer("end"), UNIT]).optional()]).optional(),
         ]),
     command("bitop", -4, WRITE | DENYOOM, Group::Bitmap)
-        .needs_upgrade_if(|arguments| ["DIFF", "DIFF1", "ANDOR", "ONE"].iter().any(|name| is(&arguments[1], name)))
         .looks_up(lookups::all_but_first)
         .emits(b'$', "set")
         .keys_from(2, 2, 1, &["OW", "update"])

@@ -33,7 +33,6 @@ macro_rules! row {
             .evaluates(|call, keys| members(keys, 0, Kind::Bloom).and_then(|members| $evaluate(call, &members)))
             .evaluates_index($evaluate)
             .needs(|_| AccessPattern::Lookups(Kind::Bloom))
-            .needs_upgrade()
     };
 }
 

@@ -13,6 +13,7 @@ use crate::command::types::needs::{self, FindAccessPattern};
 use crate::command::types::stream::layout::EvaluateStream;
 use crate::command::types::update::Updater;
 use crate::command::types::{Evaluate, EvaluateIndex, FurtherKeys};
+use crate::peer::handshake::Level;
 use crate::resp::listed::Shape;
 
 /// A command.
@@ -56,7 +57,7 @@ const fn blank(name: &'static str, arity: i8, flags: u16, group: Group) -> Comma
         lookups: if flags & flag::READONLY == 0 { lookups::none } else { lookups::all },
         emits: Emits::Nothing,
         emits_if_unchanged: false,
-        needs_upgrade: None,
+        needs_level: None,
         conditional: None,
     }
 }
@@ -183,14 +184,9 @@ impl Command {
         self
     }
 
-    /// Refuses the command while a node runs the previous release.
-    pub const fn needs_upgrade(self) -> Command {
-        self.needs_upgrade_if(|_| true)
-    }
-
-    /// Refuses the requests with a new option or payload while a node runs the previous release.
-    pub const fn needs_upgrade_if(mut self, is_new: RequestTest) -> Command {
-        self.needs_upgrade = Some(is_new);
+    /// Refuses the requests that `is_new` recognizes until every node supports a protocol level.
+    pub const fn needs_level(mut self, level: Level, is_new: RequestTest) -> Command {
+        self.needs_level = Some((level, is_new));
         self
     }
 

@@ -43,7 +43,6 @@ pub(super) const COMMANDS: &[Command] = &[
         .help("2.6.0", "Increments the floating-point value of a key.")
         .takes_arguments(&[KEY, double("increment")]),
     counter("increx", -2)
-        .needs_upgrade()
         .conditional()
         .updates(increx::increx)
         .emits_as(Emits::Chosen(|arguments| {

@@ -4,8 +4,6 @@ use super::argument::{Argument, integer, key, string, token};
 use super::build::{command, container};
 use super::flag::{DENYOOM, LOADING, READONLY, STALE, WRITE};
 use super::{Command, Group};
-use crate::command::rdb::payload::holds_extended_stream;
-use bytes::Bytes;
 
 const KEY: Argument = key("key");
 const VARIES: &[&str] = &["nondeterministic_output"];
@@ -34,12 +32,6 @@ const OBJECT: &[Command] = &[
     command("help", 2, LOADING | STALE, Group::Generic).help("6.2.0", "Lists the subcommands."),
 ];
 
-/// Whether a payload holds what the previous release cannot store: a module's value, a hash with field expiry, or a
-/// stream that uses the features of Redis 8.
-fn is_new_payload(payload: &Bytes) -> bool {
-    matches!(payload.first(), Some(7 | 22..=25)) || holds_extended_stream(payload)
-}
-
 pub(super) const COMMANDS: &[Command] = &[
     command("dump", 2, READONLY, Group::Generic)
         .one_key(&["RO", "access"])
@@ -48,7 +40,6 @@ pub(super) const COMMANDS: &[Command] = &[
         .help("2.6.0", "Returns the value of a key in Redis's serialization format.")
         .takes_arguments(&[KEY]),
     command("restore", -4, WRITE | DENYOOM, Group::Generic)
-        .needs_upgrade_if(|arguments| is_new_payload(&arguments[3]))
         .emits(b'g', "restore")
         .one_key(&["OW", "update"])
         .categories(&["keyspace", "dangerous"])

@@ -4,9 +4,6 @@ use super::argument::{Argument, block, integer, key, one_of, string, token, unix
 use super::build::command;
 use super::flag::{ADMIN, DENYOOM, FAST, LOADING, NO_MULTI, NOSCRIPT, READONLY, SKIP_SLOWLOG, WRITE};
 use super::{Command, Group};
-use crate::command::arguments::is;
-use crate::command::types::stream::layout::is_extension;
-use crate::domain::causality::token::is_of_document;
 
 const KEY: Argument = key("key");
 const FIELD: Argument = string("field").after("FIELD").optional();
@@ -23,9 +20,6 @@ pub(super) const COMMANDS: &[Command] = &[
         .help(SINCE, "Returns all siblings of a key and their causal context.")
         .takes_arguments(&[KEY, FIELD, R, token("local", "LOCAL").optional()]),
     command("dyn.set", -3, WRITE | DENYOOM, Group::Dynamis)
-        .needs_upgrade_if(|arguments| {
-            arguments[3..].windows(2).any(|pair| is(&pair[0], "CONTEXT") && is_of_document(&pair[1]))
-        })
         .emits(b'$', "set")
         .one_key(&["OW", "update"])
         .help(
@@ -77,11 +71,6 @@ pub(super) const COMMANDS: &[Command] = &[
             one_of("mode", &[token("small", "SMALL"), integer("cursor").after("CURSOR")]).optional(),
         ]),
     command("dyn.restore", -4, WRITE | DENYOOM, Group::Dynamis)
-        .needs_upgrade_if(|arguments| {
-            arguments[2].eq_ignore_ascii_case(b"FIELDS")
-                || arguments[2].eq_ignore_ascii_case(b"SIBLING")
-                || arguments[2..].iter().step_by(2).any(|name| is_extension(name))
-        })
         .one_key(&["RW", "update"])
         .categories(&["dangerous"])
         .costs("O(N) in the number of records")

@@ -20,7 +20,6 @@ const PXAT: Argument = unix_time("unix-time-milliseconds").after("PXAT");
 /// A command that takes a key and a list of fields.
 const fn on_fields(name: &'static str, arity: i8, flags: u16, evaluate: Evaluate) -> Command {
     command(name, arity, flags | FAST, Group::Hash)
-        .needs_upgrade()
         .evaluates(evaluate)
         .needs(field_options::listed_fields)
         .costs(cost::EACH)

@@ -5,7 +5,6 @@ use super::build::command;
 use super::execution::FastPath;
 use super::flag::{DENYOOM, FAST, READONLY, WRITE};
 use super::{Command, Group, cost};
-use crate::command::arguments::scan::asks_only_for_names;
 use crate::command::types::{hash, needs, random};
 use crate::resp::listed::Shape;
 
@@ -141,7 +140,6 @@ pub(super) const COMMANDS: &[Command] = &[
             block("options", &[integer("count"), token("withvalues", "WITHVALUES").optional()]).optional(),
         ]),
     command("hscan", -3, READONLY, Group::Hash)
-        .needs_upgrade_if(asks_only_for_names)
         .evaluates(hash::hscan)
         .needs(needs::page)
         .one_key(&["RO", "access"])

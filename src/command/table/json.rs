@@ -21,7 +21,6 @@ const fn json(name: &'static str, arity: i8, flags: u16, evaluate: Evaluate) -> 
     command(name, arity, flags, Group::Json)
         .evaluates(evaluate)
         .needs(if flags & WRITE == 0 { estimate::all_paths } else { estimate::one_path })
-        .needs_upgrade()
         .costs("O(N) in the size of the document")
 }
 

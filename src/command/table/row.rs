@@ -18,6 +18,7 @@ use crate::command::types::stream::layout::EvaluateStream;
 use crate::command::types::update::Updater;
 use crate::command::types::{Evaluate, EvaluateIndex, FurtherKeys};
 use crate::coordinator::transaction::mode::TransactionKind;
+use crate::peer::handshake::Level;
 use crate::resp::listed::Shape;
 use crate::runtime::env::wall_ms;
 use bytes::Bytes;
@@ -87,8 +88,8 @@ pub struct Command {
     pub emits: Emits,
     /// Whether it publishes its event for an existing key even if nothing changed.
     pub emits_if_unchanged: bool,
-    /// Recognizes the requests that are refused while a node runs the previous release.
-    pub needs_upgrade: Option<RequestTest>,
+    /// Recognizes the requests that are refused until every node supports this protocol level.
+    pub needs_level: Option<(Level, RequestTest)>,
     /// Recognizes the requests that write only if a condition holds. Applications build locks and limits on them, which
     /// cannot be merged afterwards, so a cluster runs them as transactions.
     pub conditional: Option<RequestTest>,

@@ -6,7 +6,7 @@ use super::event::{Emits, Event};
 use super::execution::MultiKey;
 use super::flag::{DENYOOM, FAST, READONLY, WRITE};
 use super::{Command, Group, cost};
-use crate::command::arguments::{has_option, is, parse_integer, scan};
+use crate::command::arguments::{has_option, is};
 use crate::command::types::many::Pop;
 use crate::command::types::{needs, random, sorted_set};
 use bytes::Bytes;
@@ -18,12 +18,6 @@ const AGGREGATE: Argument =
         .after("AGGREGATE")
         .optional();
 const WITH_SCORES: Argument = token("withscores", "WITHSCORES").optional();
-
-/// Whether the arguments from `numkeys` on have the option `AGGREGATE COUNT`.
-fn aggregates_by_count(arguments: &[Bytes]) -> bool {
-    let keys = parse_integer(&arguments[0]).and_then(|count| usize::try_from(count).ok());
-    keys.is_some_and(|keys| has_option(&arguments[1..], keys, "COUNT"))
-}
 
 pub(super) const COMMANDS: &[Command] = &[
     command("zadd", -4, WRITE | DENYOOM | FAST, Group::SortedSet)
@@ -141,7 +135,6 @@ pub(super) const COMMANDS: &[Command] = &[
         .help("6.2.0", "Returns random members of a sorted set.")
         .takes_arguments(&[KEY, block("options", &[integer("count"), WITH_SCORES]).optional()]),
     command("zscan", -3, READONLY, Group::SortedSet)
-        .needs_upgrade_if(scan::asks_only_for_names)
         .evaluates(sorted_set::zscan)
         .needs(needs::page)
         .one_key(&["RO", "access"])
@@ -156,7 +149,6 @@ pub(super) const COMMANDS: &[Command] = &[
             token("noscores", "NOSCORES").optional(),
         ]),
     command("zunion", -3, READONLY, Group::SortedSet)
-        .needs_upgrade_if(|arguments| aggregates_by_count(&arguments[1..]))
         .evaluates(sorted_set::algebra::zunion)
         .multi_key(MultiKey::Union)
         .counted_keys(1, &["RO", "access"])
@@ -164,7 +156,6 @@ pub(super) const COMMANDS: &[Command] = &[
         .help("6.2.0", "Returns the union of sorted sets.")
         .takes_arguments(&[integer("numkeys"), key("key").multiple(), WEIGHTS, AGGREGATE, WITH_SCORES]),
     command("zinter", -3, READONLY, Group::SortedSet)
-        .needs_upgrade_if(|arguments| aggregates_by_count(&arguments[1..]))
         .evaluates(sorted_set::algebra::zinter)
         .multi_key(MultiKey::Intersection)
         .counted_keys(1, &["RO", "access"])
@@ -179,7 +170,6 @@ pub(super) const COMMANDS: &[Command] = &[
         .help("6.2.0", "Returns the difference between the first sorted set and the others.")
         .takes_arguments(&[integer("numkeys"), key("key").multiple(), WITH_SCORES]),
     command("zunionstore", -4, WRITE | DENYOOM, Group::SortedSet)
-        .needs_upgrade_if(|arguments| aggregates_by_count(&arguments[2..]))
         .evaluates(sorted_set::algebra::zunionstore)
         .multi_key(MultiKey::Union)
         .stores_in_first_key()
@@ -196,7 +186,6 @@ pub(super) const COMMANDS: &[Command] = &[
             AGGREGATE,
         ]),
     command("zinterstore", -4, WRITE | DENYOOM, Group::SortedSet)
-        .needs_upgrade_if(|arguments| aggregates_by_count(&arguments[2..]))
         .evaluates(sorted_set::algebra::zinterstore)
         .multi_key(MultiKey::Intersection)
         .stores_in_first_key()

@@ -31,7 +31,6 @@ const VARIES: &[&str] = &["nondeterministic_output"];
 pub(super) const COMMANDS: &[Command] = &[
     command("xadd", -5, WRITE | DENYOOM | FAST, Group::Stream)
         .evaluates_stream(entries::xadd)
-        .needs_upgrade_if(entries::has_new_option)
         .fast_path(FastPath::Edit)
         .one_key(&["RW", "update"])
         .note("UPDATE instead of INSERT because of the optional trimming feature")
@@ -73,7 +72,6 @@ pub(super) const COMMANDS: &[Command] = &[
         .takes_arguments(&[KEY, string("id").multiple()]),
     command("xtrim", -4, WRITE, Group::Stream)
         .evaluates_stream(entries::xtrim)
-        .needs_upgrade_if(entries::has_new_option)
         .one_key(&["RW", "delete"])
         .tips(VARIES)
         .costs(EACH_ENTRY)
@@ -92,7 +90,6 @@ pub(super) const COMMANDS: &[Command] = &[
         ]),
     command("xread", -4, READONLY, Group::Stream)
         .evaluates_stream(read::xread)
-        .needs_upgrade_if(read::has_new_option)
         .stream_keys(1, &["RO", "access"])
         .blocks(blocking::stream)
         .costs(cost::RANGE)
@@ -100,7 +97,6 @@ pub(super) const COMMANDS: &[Command] = &[
         .takes_arguments(&[COUNT, BLOCK, STREAMS]),
     command("xreadgroup", -7, WRITE, Group::Stream)
         .evaluates_stream(read::xreadgroup)
-        .needs_upgrade_if(read::has_new_option)
         .stream_keys(4, &["RW", "access"])
         .blocks(blocking::stream)
         .costs(EACH_ENTRY)
@@ -154,21 +150,18 @@ pub(super) const COMMANDS: &[Command] = &[
         .takes_arguments(&[KEY, GROUP, CONSUMER, string("min-idle-time"), string("start"), COUNT, JUSTID]),
     command("xdelex", -5, WRITE | FAST, Group::Stream)
         .evaluates_stream(delete::xdelex)
-        .needs_upgrade()
         .one_key(&["RW", "delete"])
         .costs("O(log N) for each ID, and with DELREF or ACKED for each group")
         .help("8.2.0", "Deletes entries, with a policy for those that a group has not acknowledged.")
         .takes_arguments(&[KEY, POLICY, IDS]),
     command("xackdel", -6, WRITE | FAST, Group::Stream)
         .evaluates_stream(delete::xackdel)
-        .needs_upgrade()
         .one_key(&["RW", "update", "delete"])
         .costs("O(log N) for each ID, and with DELREF or ACKED for each group")
         .help("8.2.0", "Acknowledges pending entries and deletes them.")
         .takes_arguments(&[KEY, GROUP, POLICY, IDS]),
     command("xnack", -7, WRITE | FAST, Group::Stream)
         .evaluates_stream(redelivery::xnack)
-        .needs_upgrade()
         .one_key(&["RW", "update"])
         .costs("O(log N) for each ID")
         .help("8.8.0", "Releases pending entries, so that any consumer can claim them at once.")
@@ -182,7 +175,6 @@ pub(super) const COMMANDS: &[Command] = &[
         ]),
     command("xcfgset", -2, WRITE | FAST, Group::Stream)
         .evaluates_stream(idempotency::xcfgset)
-        .needs_upgrade()
         .one_key(&["RW", "update"])
         .costs("O(log N) for each idempotent ID that is removed")
         .help("8.6.0", "Sets how many idempotent IDs a stream remembers, and for how long.")
@@ -193,7 +185,6 @@ pub(super) const COMMANDS: &[Command] = &[
         ]),
     command("xidmprecord", 5, WRITE | DENYOOM | FAST, Group::Stream)
         .evaluates_stream(idempotency::xidmprecord)
-        .needs_upgrade()
         .one_key(&["RW", "update"])
         .costs(cost::RANK)
         .help("8.6.2", "Gives an existing entry an idempotent ID.")

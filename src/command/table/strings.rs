@@ -42,7 +42,6 @@ pub(super) const COMMANDS: &[Command] = &[
         .takes_arguments(&[KEY]),
     command("set", -3, WRITE | DENYOOM, Group::String)
         .conditional_if(|arguments| has_option(arguments, 3, "NX") || Comparison::is_among(&arguments[3..]))
-        .needs_upgrade_if(|arguments| Comparison::is_among(&arguments[3..]))
         .updates(updates::set)
         .fast_path(FastPath::SetString)
         .looks_up(looks_up_with_get)
@@ -118,7 +117,6 @@ pub(super) const COMMANDS: &[Command] = &[
         .help("1.0.1", "Sets several keys only if none of them exists.")
         .takes_arguments(&[block("key_value", &[KEY, VALUE]).multiple()]),
     command("msetex", -4, WRITE | DENYOOM, Group::String)
-        .needs_upgrade()
         .conditional_if(|arguments| SetOptions::of_msetex(arguments).is_ok_and(|(_, options)| options.depends_on_key()))
         .multi_key(MultiKey::OneRound)
         .emits(b'$', "set")
@@ -133,7 +131,6 @@ pub(super) const COMMANDS: &[Command] = &[
             one_of("expiration", &EXPIRATION).optional(),
         ]),
     command("delex", -2, WRITE | FAST, Group::String)
-        .needs_upgrade()
         .conditional_if(|arguments| arguments.len() == 4)
         .updates(updates::delex)
         .looks_up(|arguments| 0..usize::from(arguments.len() == 4))
@@ -142,7 +139,6 @@ pub(super) const COMMANDS: &[Command] = &[
         .help("8.4.0", "Deletes a key, optionally depending on its value or digest.")
         .takes_arguments(&[KEY, one_of("condition", CONDITIONS.split_at(2).1).optional()]),
     command("delifeq", 3, WRITE | FAST, Group::String)
-        .needs_upgrade()
         .conditional()
         .updates(updates::delifeq)
         .one_key(&["RM", "delete"])
@@ -150,7 +146,6 @@ pub(super) const COMMANDS: &[Command] = &[
         .help("9.0.0", "Deletes a key if it has the given value.")
         .takes_arguments(&[KEY, VALUE]),
     command("digest", 2, READONLY | FAST, Group::String)
-        .needs_upgrade()
         .one_key(&["RO", "access"])
         .costs("O(N) in the length of the value")
         .help("8.4.0", "Returns a hash of a key's value, for use with IFDEQ and IFDNE.")

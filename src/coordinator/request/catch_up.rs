@@ -6,8 +6,7 @@
 //! - A missing change is nearly always in transit, because writes to one key can overtake each other. Catch-up
 //!   therefore waits briefly for it first, up to three times.
 //! - At most one transfer runs per key and home node, and at most [`TRANSFERS_MAX`] start at a time. A slow transfer
-//!   stops counting toward that limit, unless the other node runs the previous release, in which case the transfer
-//!   holds the whole collection in memory.
+//!   stops counting toward that limit.
 //! - The operation that starts a transfer learns that it is complete. An operation that joins later learns only that a
 //!   transfer has ended, which may have started before its own request.
 
@@ -141,7 +140,7 @@ impl Coordinator {
             Err(_) => {
                 // A transfer in pieces may take minutes, and its receiver bounds its memory. Other keys must not wait
                 // for it.
-                let _permit = link.is_outdated().then_some(permit);
+                drop(permit);
                 transfer.await
             }
         };

@@ -51,7 +51,6 @@ impl Coordinator {
     pub fn can_draft(&self, operations: &[Operation]) -> bool {
         let view = self.glance();
         operations.iter().all(|operation| operation.key.is_storable() && fits_draft(&view, operation))
-            && !self.membership.has_outdated_node()
     }
 
     /// Queues operations of a batch, each with its position.

@@ -25,7 +25,6 @@ impl Coordinator {
         !asker.holds_locks
             && operations.iter().any(|operation| self.replica.is_heavy(&operation.key, &operation.kind))
             && operations.iter().all(may_be_isolated)
-            && !self.membership.has_outdated_node()
     }
 
     /// Runs a batch as a transaction. The future is boxed because it is recursive.

@@ -325,7 +325,7 @@ impl Op {
         };
         let outcome = ctx.take_in_outcome(outcome, is_read);
         if let OpState::Forwarded { operation, written, w, .. } = &mut self.state {
-            *written = Evidence::of(operation.take().as_deref(), &outcome, ctx.coordinator.now_ms());
+            (*operation, *written) = (None, Evidence::of(&outcome));
             // WAIT ignores failed writes.
             if written.is_none() {
                 *w = 0;
@@ -339,10 +339,9 @@ impl Op {
         let OpState::Drafting { w } = std::mem::replace(&mut self.state, OpState::Over) else { return };
         match result {
             Ok(outcome) => {
-                // WAIT learns about further replicas as it does for a forwarded write. The time can be 0, because only
-                // the evidence of an expiry change uses it.
+                // WAIT learns about further replicas as it does for a forwarded write.
                 if w > 0
-                    && let written @ Some(_) = Evidence::of(None, &outcome, 0)
+                    && let written @ Some(_) = Evidence::of(&outcome)
                 {
                     self.state = OpState::Forwarded { operation: None, node: ctx.view.me as u16, w, written };
                 }

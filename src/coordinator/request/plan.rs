@@ -123,7 +123,7 @@ pub fn plan(operation: &Operation, facts: KeyFacts, view: &View, forwarding: For
         kind if kind.overwrites() && first.is_some() && policy.r > 1 && !facts.is_current => {
             Plan::ReadThenWrite(candidates)
         }
-        OperationKind::Put(_) | OperationKind::Expire { .. } => Plan::Write(candidates),
+        OperationKind::Put(_) => Plan::Write(candidates),
         _ if (facts.uses_index || !facts.is_unable) && changes_alone(operation, view) => Plan::WriteAlone(candidates),
         _ => Plan::ReadThenWrite(candidates),
     }

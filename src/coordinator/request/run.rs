@@ -153,10 +153,6 @@ impl Coordinator {
                 Err(all) => operations = all,
             }
         }
-        if self.membership.has_outdated_node() && operations.iter().any(|operation| operation.kind.updates().is_some())
-        {
-            return self.run_without_updates(operations, asker).await;
-        }
         let transaction = self.open_transaction(asker.acks);
         if let (Some(open), Some(acks)) = (&transaction, asker.acks) {
             match Box::pin(open.prepare(self, &operations)).await {

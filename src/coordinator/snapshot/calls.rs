@@ -26,7 +26,7 @@ impl Coordinator {
             }
             // The links of an old view may have been replaced.
             let node = &current.nodes[current.index_of(&view.nodes[usize::from(to)].id)?];
-            let link = node.link.clone().filter(|link| node.is_reachable() && !link.is_outdated())?;
+            let link = node.link.clone().filter(|_| node.is_reachable())?;
             Some(spawn(async move {
                 let body = link.ask(request.body(id), silence_max).await.ok();
                 body.and_then(|body| decode(&body)).unwrap_or(Response::Failed(Obstacle::Silent))

@@ -52,9 +52,7 @@ impl Coordinator {
         let reachable = (0u16..).zip(&view.nodes).filter(|(_, node)| !node.is_dead && node.is_reachable());
         let (nodes, tags): (Vec<u16>, Vec<_>) = reachable.map(|(at, node)| (at, node.tag)).unzip();
         let is_enough = |nodes: &[u16]| covers_all_keys(&view.ring, &view.policies, nodes);
-        if self.membership.has_outdated_node() {
-            return Err(Obstacle::Outdated);
-        } else if !is_enough(&nodes) {
+        if !is_enough(&nodes) {
             return Err(Obstacle::NoMajority);
         }
         let round = |request: Request, limit| {

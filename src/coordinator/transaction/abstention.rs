@@ -60,8 +60,7 @@ impl Coordinator {
     async fn survey_groups(self: &Arc<Self>, horizons: &mut BTreeMap<NodeTag, Hlc>) -> bool {
         let view = self.view();
         let nodes = || (0..).zip(&view.nodes).filter(|(_, node)| !node.is_dead);
-        if view.cluster_id == 0 || self.membership.has_outdated_node() || !nodes().all(|(_, node)| node.is_reachable())
-        {
+        if view.cluster_id == 0 || !nodes().all(|(_, node)| node.is_reachable()) {
             return false;
         }
         let (mut calls, mut open) = (Calls::new(self, &view, self.request_timeout()), Vec::<GroupId>::new());

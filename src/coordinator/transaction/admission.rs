@@ -92,11 +92,11 @@ impl Coordinator {
         self.locks.try_pass(keys)
     }
 
-    /// Whether every transaction fences its keys before it changes them. The previous release does not, and neither
-    /// does a single node, whose transactions may last into its first ring change.
+    /// Whether every transaction fences its keys before it changes them. A single node does not, and its
+    /// transactions may last into its first ring change.
     fn reads_ignore_locks(&self) -> bool {
         let view = self.glance();
-        view.nodes.len() > 1 && view.phase == Phase::Stable && !self.membership.has_outdated_node()
+        view.nodes.len() > 1 && view.phase == Phase::Stable
     }
 
     /// Queues a batch that [`Coordinator::try_admit`] has not admitted.

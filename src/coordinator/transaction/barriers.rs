@@ -42,7 +42,7 @@ impl Coordinator {
     /// would otherwise miss the last writes of an executor that has just failed. Returns false if a proposal is still
     /// open.
     pub(in crate::coordinator) async fn await_proposals_in_cluster(self: &Arc<Self>) -> bool {
-        if self.is_single_node() || self.membership.has_outdated_node() || is_broken(Mutation::FlushIgnoresVotes) {
+        if self.is_single_node() || is_broken(Mutation::FlushIgnoresVotes) {
             return true;
         }
         let (view, mut settled, mut is_open) = (self.view(), Vec::new(), false);

@@ -56,13 +56,9 @@ impl<'a> Distribution<'a> {
             if share.is_empty() && !(unlocks && is_acceptor) {
                 continue;
             }
-            if node.link.as_ref().is_some_and(|link| link.is_outdated()) {
-                self.send_writes_to(at);
-            } else {
-                // A witness has voted only on its own writes.
-                let positions = if is_acceptor { share.to_vec() } else { (0..share.len() as u32).collect() };
-                self.calls.send(at, Request::ApplyVote { id: self.group.id, positions, unlocks });
-            }
+            // A witness has voted only on its own writes.
+            let positions = if is_acceptor { share.to_vec() } else { (0..share.len() as u32).collect() };
+            self.calls.send(at, Request::ApplyVote { id: self.group.id, positions, unlocks });
         }
     }
 

@@ -68,7 +68,7 @@ impl Coordinator {
         if executor == view.me {
             self.detect_collisions(keys, policy);
         }
-        view.nodes[executor].link.clone().filter(|link| !link.is_outdated())
+        view.nodes[executor].link.clone()
     }
 
     /// Whether this node is running other transactions, stores all the keys, and sees no lock on them. Forwarding would
@@ -101,7 +101,7 @@ impl Coordinator {
             let executor = if has_copy { me.min(holder.executor) } else { me };
             self.routing.add_detour(key, executor);
             let body = [vec![DATA, RequestKind::Detour as u8], encode(&(key.0, executor))].concat();
-            for link in view.nodes.iter().filter_map(|node| node.link.as_ref()).filter(|link| !link.is_outdated()) {
+            for link in view.nodes.iter().filter_map(|node| node.link.as_ref()) {
                 link.tell(body.clone());
             }
         }

@@ -56,11 +56,6 @@ impl<V: Value> Object<V> {
         }
     }
 
-    /// Whether the object has exactly one member, which is live. A probe of a large collection returns such an object.
-    pub fn may_stand_for_more(&self, now_ms: u64) -> bool {
-        self.siblings.len() - self.strings() == 1 && self.shown(now_ms).is_some_and(|shown| shown.name.is_some())
-    }
-
     /// The part of the visible value that a request needs.
     pub fn select(&self, request: &Request, now_ms: u64) -> Selection {
         let names = request.names().filter(|names| names.len() <= FEW);

@@ -180,9 +180,9 @@ impl Requests {
         self.put_read(READ, key, known);
     }
 
-    /// Appends a [`Request::ReadSmall`], or a plain read for a node of the previous release.
-    pub fn read_small(&mut self, key: &StorageKey, known: Digest, is_outdated: bool) {
-        self.put_read(if is_outdated { READ } else { READ_SMALL }, key, known);
+    /// Appends a [`Request::ReadSmall`].
+    pub fn read_small(&mut self, key: &StorageKey, known: Digest) {
+        self.put_read(READ_SMALL, key, known);
     }
 
     fn put_read(&mut self, kind: u8, key: &StorageKey, known: Digest) {

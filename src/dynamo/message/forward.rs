@@ -11,7 +11,7 @@
 //!               2 (reserved)
 //!               3 increment     list of i64
 //!               4 get metadata  like get; the response is metadata
-//!               5 expire        flag, [u64 Unix ms], metadata piece
+//!               5 (reserved)
 //!               6 edit          piece (postcard)
 //!               7 ask           piece (postcard); like get, but the response is that of an edit if that is smaller
 //!               8 probe         like get metadata, but one member may represent the whole collection
@@ -195,12 +195,6 @@ fn put_operation(out: &mut Vec<u8>, operation: &Operation) {
             put_u8(out, 1);
             put_put(out, put);
         }
-        OperationKind::Expire { at, seen } => {
-            put_u8(out, 5);
-            put_flag(out, at.is_some());
-            at.iter().for_each(|at| put_u64(out, *at));
-            seen.encode_piece(out);
-        }
         OperationKind::Increment(amounts) => {
             put_u8(out, 3);
             put_count(out, amounts.len());
@@ -313,7 +307,6 @@ fn put_after_value(out: &mut Vec<u8>, put: &Put) {
         Basis::Nothing => put_u8(out, 2),
         // Only the dots are compared, so the values are not sent.
         Basis::Seen(object) => put_without_values(out, Object::clone(object).into_metadata()),
-        Basis::GotMetadata(head) => put_without_values(out, Metadata::clone(head)),
     }
 }
 
@@ -334,10 +327,6 @@ fn read_operation(reader: &mut Reader<'_>, is_step: bool) -> Result<Operation, D
     let kind = match reader.u8()? {
         0 => OperationKind::Get,
         1 => OperationKind::Put(read_put(reader)?),
-        5 => {
-            let at = if reader.flag()? { Some(reader.u64()?) } else { None };
-            OperationKind::Expire { at, seen: Box::new(Metadata::decode(&reader.shared()?)?) }
-        }
         4 => OperationKind::GetMetadata,
         8 => OperationKind::Probe,
         9 => OperationKind::GetString,
@@ -480,8 +469,6 @@ mod tests {
             put(Basis::Nothing, true),
             // Its values are not sent.
             put(Basis::seen(holding(b"")), false),
-            OperationKind::Expire { at: Some(7), seen: Box::new(object().into_metadata()) },
-            OperationKind::Expire { at: None, seen: Box::new(Metadata::default()) },
             OperationKind::Increment([1, -2, i64::MIN].into_iter().collect()),
             Edit::kind(Work::Run(vec![request(AccessPattern::Last(3))])),
             OperationKind::Ask(Box::new(request(AccessPattern::Named))),

@@ -94,13 +94,6 @@ pub enum OperationKind {
     Probe,
     /// Write at W: [`Outcome::Written`].
     Put(Put),
-    /// Set the expiry register of every live sibling of `seen`, at W: [`Outcome::Written`].
-    Expire {
-        /// The new expiry in Unix milliseconds, or `None` to remove the expiry.
-        at: Option<u64>,
-        /// The result of the command's preceding quorum read.
-        seen: Box<Metadata>,
-    },
     /// Read at R, then add these amounts to the number that is there, at W: [`Outcome::Counted`].
     Increment(Amounts),
     /// Read at R, then change what the key holds, at W, in one step: [`Outcome::Edited`].
@@ -155,33 +148,25 @@ pub enum Work {
 /// When a collection is to expire.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NewExpiry {
-    /// After this many milliseconds, measured under the key's lock, so that clients that set the same TTL never shorten
-    /// the expiry.
-    In(u64),
+    /// Keeps the position of the next variant.
+    Unused0(Unused),
     /// At this Unix millisecond.
     At(u64),
-    /// At a Unix millisecond, unless another client has changed the expiry meanwhile.
-    Instead {
-        /// The expiry that was read.
-        of: Option<u64>,
-        /// The new expiry.
-        at: u64,
-    },
+    /// Keeps the position of the next variant.
+    Unused2(Unused),
     /// Never. This counts as a change even if the key has no expiry, so that `WATCH` notices a combined `EXPIRE` and
     /// `PERSIST`.
     Never,
 }
 
+/// The contents of a variant that can be neither constructed nor decoded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Unused {}
+
 impl NewExpiry {
-    /// Computes the new expiry from the current one. Returns `Some(None)` for no expiry, and `None` if another client
-    /// has changed it first.
-    pub fn at(self, current: Option<u64>, now_ms: u64) -> Option<Option<u64>> {
-        match self {
-            NewExpiry::In(ms) => Some(Some(now_ms.saturating_add(ms))),
-            NewExpiry::At(at) => Some(Some(at)),
-            NewExpiry::Instead { of, at } => (of == current).then_some(Some(at)),
-            NewExpiry::Never => Some(None),
-        }
+    /// The expiry in Unix milliseconds, if there is one.
+    pub fn at(self) -> Option<u64> {
+        if let NewExpiry::At(at) = self { Some(at) } else { None }
     }
 }
 
@@ -258,7 +243,6 @@ impl OperationKind {
     pub fn frees_space(&self) -> bool {
         match self {
             OperationKind::Put(put) => put.value.is_none(),
-            OperationKind::Expire { at, .. } => at.is_some(),
             OperationKind::Edit(edit) => edit.frees_space(),
             OperationKind::Get
             | OperationKind::GetString
@@ -328,10 +312,7 @@ impl OperationKind {
 
     /// Whether the operation is a write that takes effect only if the key has not changed since its command read it.
     pub fn is_conditional(&self) -> bool {
-        match self {
-            OperationKind::Put(put) => put.basis.may_race(),
-            kind => matches!(kind, OperationKind::Expire { .. }),
-        }
+        matches!(self, OperationKind::Put(put) if put.basis.may_race())
     }
 
     /// The number of increments or commands in the operation.
@@ -385,10 +366,9 @@ pub enum Basis {
     /// Nothing: the value becomes a new sibling.
     Nothing,
     /// The object that a command read before it decided to write. If the coordinator holds a version that this read did
-    /// not return, nothing is written and the outcome is [`Outcome::Raced`], so the command has to read again.
+    /// not return, nothing is written and the outcome is [`Outcome::Raced`], so the command has to read again. Only
+    /// nodes of release a1d3d6c3 send it, to delete the old key of a `RENAME`.
     Seen(Box<Object>),
-    /// Like [`Basis::Seen`], for a command that has read only metadata.
-    GotMetadata(Box<Metadata>),
 }
 
 impl Basis {
@@ -399,7 +379,7 @@ impl Basis {
 
     /// Whether a write with this basis can end in [`Outcome::Raced`].
     pub fn may_race(&self) -> bool {
-        matches!(self, Basis::Seen(_) | Basis::GotMetadata(_))
+        matches!(self, Basis::Seen(_))
     }
 
     /// [`Basis::Seen`].
@@ -429,7 +409,7 @@ pub enum Outcome {
     Sequence(Vec<Outcome>),
     /// The streamed result of an [`OperationKind::Ask`] with a large reply. This outcome is never sent to a peer.
     Listed(Box<Listing>),
-    /// See [`Basis::Seen`]. Nothing was written.
+    /// The key has changed since the command read it. Nothing was written.
     Raced,
     /// The read was skipped because other large values have used up the budget, and must be repeated. This outcome is
     /// never sent to a peer.

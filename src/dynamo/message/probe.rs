@@ -33,7 +33,7 @@ pub struct Role {
     pub is_changing: bool,
 }
 
-/// The part of a [`ProbeReply`] that release 0bff53c1 neither sends nor reads.
+/// A responder's role, and its observations of the node that sent the probe.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Feedback {
     /// The responder's role.
@@ -51,9 +51,9 @@ pub struct Probe {
     pub status: Status,
     /// Nodes that are slow to answer the sender. The receiver probes them too, so that both timeouts run in parallel.
     pub suspects: Vec<NodeTag>,
-    /// For how many milliseconds the sender will rely on the lease. Release 0bff53c1 neither sends nor reads it.
+    /// For how many milliseconds the sender will rely on the lease.
     pub lease_ms: u64,
-    /// Whether a request has just used the sender's leases. Release 0bff53c1 neither sends nor reads it.
+    /// Whether a request has just used the sender's leases.
     pub is_in_use: bool,
 }
 
@@ -76,9 +76,7 @@ impl Probe {
 
     /// Reads a request without its first two bytes.
     pub fn read(body: &[u8]) -> Result<Probe, Damaged> {
-        let ((status, suspects), rest) = postcard::take_from_bytes(body).map_err(|_| Damaged::Malformed("probe"))?;
-        let (lease_ms, is_in_use) = postcard::from_bytes(rest).unwrap_or_default();
-        Ok(Probe { status, suspects, lease_ms, is_in_use })
+        postcard::from_bytes(body).map_err(|_| Damaged::Malformed("probe"))
     }
 }
 
@@ -90,35 +88,6 @@ impl ProbeReply {
 
     /// Reads a response.
     pub fn read(body: &[u8]) -> Option<ProbeReply> {
-        let ((status, is_granted), rest) = postcard::take_from_bytes(body).ok()?;
-        Some(ProbeReply { status, is_granted, feedback: postcard::from_bytes(rest).unwrap_or_default() })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn probes_are_compatible_with_a_release_without_lease_durations() {
-        let status = Status { incarnation: 1, serial: 2, ring: 3, is_available: true };
-        let (probe, old) =
-            (Probe { status, suspects: vec![NodeTag(7)], lease_ms: 900, is_in_use: true }, (status, vec![NodeTag(7)]));
-        assert_eq!(Probe::read(&probe.body()[2..]).unwrap(), probe);
-        assert_eq!(postcard::from_bytes(&probe.body()[2..]), Ok(old.clone()));
-        assert_eq!(
-            Probe::read(&postcard::to_allocvec(&old).unwrap()).unwrap(),
-            Probe { lease_ms: 0, is_in_use: false, ..probe }
-        );
-    }
-
-    #[test]
-    fn replies_are_compatible_with_a_release_without_feedback() {
-        let plain = ProbeReply { status: Status::default(), is_granted: true, feedback: Feedback::default() };
-        let reply = ProbeReply { feedback: Feedback { is_slow: true, ..plain.feedback }, ..plain };
-        let old = (plain.status, true);
-        assert_eq!(ProbeReply::read(&reply.body()), Some(reply));
-        assert_eq!(postcard::from_bytes(&reply.body()), Ok(old));
-        assert_eq!(ProbeReply::read(&postcard::to_allocvec(&old).unwrap()), Some(plain));
+        postcard::from_bytes(body).ok()
     }
 }

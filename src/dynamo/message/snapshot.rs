@@ -1,5 +1,4 @@
-//! The messages of [cluster snapshots](crate::dynamo::snapshot), encoded with postcard. Release 0bff53c1 does not know
-//! them.
+//! The messages of [cluster snapshots](crate::dynamo::snapshot), encoded with postcard.
 
 use super::data_plane::{DATA, RequestKind};
 use crate::domain::causality::NodeTag;
@@ -102,7 +101,7 @@ pub enum Obstacle {
     /// Some keys have no majority.
     #[error("too many nodes are down; DYN.MEMBERS shows them")]
     NoMajority,
-    /// A node does not know these messages.
+    /// Unused. It keeps the positions of the later variants.
     #[error("a node still runs the previous release; finish the upgrade")]
     Outdated,
     /// Another pause is in progress, or a node holds as many snapshots as it can.
@@ -131,6 +130,6 @@ pub enum Obstacle {
 impl Obstacle {
     /// Whether the obstacle is likely to persist, so that retrying within seconds is pointless.
     pub fn is_lasting(&self) -> bool {
-        matches!(self, Obstacle::NoMajority | Obstacle::Outdated | Obstacle::DiskSpace)
+        matches!(self, Obstacle::NoMajority | Obstacle::DiskSpace)
     }
 }

@@ -12,7 +12,7 @@
 //! - A scan resumes at the first token of the cursor's cell, and all keys before that token have been returned. The
 //!   keys of one cell are returned together.
 //! - As in Redis, every number is a valid cursor.
-//! - Nodes of release 0bff53c1 know only long cursors, and a scan may move to or from one of them during an upgrade.
+//! - Only release 0bff53c1 returns long cursors. They stay valid, so that a saved cursor survives an upgrade.
 
 /// The number of bits of a token below its cell.
 const CELL_SHIFT: u32 = 30;
@@ -45,8 +45,8 @@ impl Cursor {
         Cursor { cell: if is_long(number) { number.min(NUMBER_MAX) >> CHECKSUM_BITS } else { number >> 1 } }
     }
 
-    /// Encodes this cursor in the form that nodes of release 0bff53c1 accept.
-    pub fn long(&self) -> u64 {
+    /// Encodes this cursor in the long form.
+    fn long(&self) -> u64 {
         self.cell << CHECKSUM_BITS | checksum(self.cell)
     }
 

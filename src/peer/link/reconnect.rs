@@ -85,7 +85,7 @@ impl Link {
                 return Duration::ZERO;
             }
             state.outbox = Some(outbox.clone());
-            state.is_outdated = !line.hello.is_current();
+            state.level = Some(line.hello.level);
             state.hello = Some(line.hello);
             state.unheard_since = None;
         }

@@ -169,7 +169,7 @@ async fn reread(peer: &Peer<'_>, keys: Vec<StorageKey>) -> Result<(Vec<Differing
     });
     let known = known.await?;
     let mut requests = Requests::default();
-    known.iter().for_each(|(key, digest)| requests.read_small(key, *digest, peer.link.is_outdated()));
+    known.iter().for_each(|(key, digest)| requests.read_small(key, *digest));
     let (answers, count) = (peer.ask_for_copies(requests.into_body()).await?, known.len());
     let answers = spawn_blocking(move || read_responses(&answers, count)).await??;
     let (mut differing, mut large) = (Vec::new(), Vec::new());

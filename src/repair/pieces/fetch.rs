@@ -98,7 +98,7 @@ impl<'a> Fetch<'a> {
 
     async fn whole_or_in_pieces(self) -> Result<(), Failed> {
         let (arrival, mut requests) = (self.arrival(), Requests::default());
-        requests.read_small(self.key, Digest::default(), self.link.is_outdated());
+        requests.read_small(self.key, Digest::default());
         let body = self.link.ask(requests.into_body(), COPIES_TIMEOUT).await?;
         match spawn_blocking(move || read_responses(&body, 1)).await??.pop() {
             Some(Response::Same) => Ok(()),

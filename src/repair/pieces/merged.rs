@@ -56,7 +56,7 @@ impl<'a> MergedCopies<'a> {
                 _ if usize::from(*home) == view.me => {
                     open_here(replica, key, false).await.map(|(copy, is_complete)| (copy.map(Loan::Local), is_complete))
                 }
-                Some(link) if node.is_reachable() && !link.is_outdated() => open_at(link, key, false).await,
+                Some(link) if node.is_reachable() => open_at(link, key, false).await,
                 _ => continue,
             };
             copies.extend(opened.ok().and_then(|(copy, is_complete)| is_complete.then_some(copy)));

@@ -15,7 +15,7 @@ use std::sync::Arc;
 /// Returns once the other node has stored everything that this node held when the call started.
 pub async fn send(replica: &Arc<Replica>, link: &Link, key: &StorageKey, offer: Offer) -> Result<(), Failed> {
     let (reader, read) = (replica.clone(), key.clone());
-    if !link.is_outdated() && spawn_blocking(move || reader.moves_in_pieces(&read)).await? {
+    if spawn_blocking(move || reader.moves_in_pieces(&read)).await? {
         let response = link.ask(PiecesRequest::Offer(key.clone(), offer).body(), SILENCE_MAX).await?;
         return if response == TAKEN { Ok(()) } else { Err(Failed::Remote) };
     }

@@ -16,7 +16,6 @@ use crate::domain::key::StorageKey;
 use crate::domain::object::digest::Digest;
 use crate::dynamo::message::data::{Refusal, Requests, Response, read_responses};
 use crate::dynamo::transfer::Share;
-use crate::repair::COPIES_TIMEOUT;
 use crate::repair::pieces::fetch::Fetch;
 use crate::runtime::env::spawn_blocking;
 use crate::runtime::throttle::task::Task;
@@ -88,14 +87,11 @@ async fn known_elsewhere(ctx: &Ctx, share: &Share, keys: &[StorageKey]) -> Resul
         let Some(node) = view.index_of_tag(*source).map(|at| &view.nodes[at]) else { continue };
         let link = node.link.as_ref().ok_or("there is no link to the other node")?;
         let mut requests = Requests::default();
-        keys.iter().zip(&digests).for_each(|(key, digest)| requests.read_small(key, *digest, link.is_outdated()));
+        keys.iter().zip(&digests).for_each(|(key, digest)| requests.read_small(key, *digest));
         let failure = |why: &dyn std::fmt::Display| {
             format!("could not ask {} which values it has garbage-collected: {why}", node.address())
         };
-        let answer = link
-            .ask(requests.into_body(), if link.is_outdated() { COPIES_TIMEOUT } else { TIMEOUT })
-            .await
-            .map_err(|error| failure(&error))?;
+        let answer = link.ask(requests.into_body(), TIMEOUT).await.map_err(|error| failure(&error))?;
         let answers = read_responses(&answer, keys.len()).map_err(|error| failure(&error))?;
         ctx.replica.throttle.take(Task::Transfer, answer.len() as u64).await;
         for (key, answer) in keys.iter().zip(answers) {

@@ -11,9 +11,8 @@ use std::ops::ControlFlow;
 
 impl Replica {
     /// Reads the records in `from..to` until the page is full. A damaged record is listed without its object, so that
-    /// the other node does not assume that it was garbage-collected. With `knows_pieces`, a large collection is listed
-    /// as [`IN_PIECES`].
-    pub fn page(&self, from: &[u8], to: Option<&[u8]>, knows_pieces: bool) -> Result<Page, StorageError> {
+    /// the other node does not assume that it was garbage-collected. A large collection is listed as [`IN_PIECES`].
+    pub fn page(&self, from: &[u8], to: Option<&[u8]>) -> Result<Page, StorageError> {
         self.store.commit_barrier()?;
         let (mut page, mut bytes) = (Page { gc_watermark: self.gc_watermark(), ..Page::default() }, 0);
         let mut result = Ok(());
@@ -26,7 +25,7 @@ impl Replica {
             if let Some(key) = key {
                 let record = match value {
                     Some(value) => Bytes::copy_from_slice(value),
-                    None if knows_pieces && self.moves_in_pieces(&key) => {
+                    None if self.moves_in_pieces(&key) => {
                         // End the page here, so that a retry after an interruption does not transfer many large
                         // collections again.
                         bytes = PAGE_BYTES;

@@ -2,7 +2,7 @@
 
 use super::edit::Change;
 use super::increment::{Addition, Reading};
-use super::{Expiry, NotStored, Stored};
+use super::{NotStored, Stored};
 use crate::domain::causality::NodeTag;
 use crate::domain::policy::Conflict;
 use crate::dynamo::message::operation::{Failure, Operation, OperationKind};
@@ -63,10 +63,6 @@ impl Replica {
             OtherCopies::None => Some(Reading::own(self.gc_watermark())),
         };
         match (kind, reading) {
-            (OperationKind::Expire { at, seen }, reading) => {
-                let expiry = Expiry { seen, at: *at, reading: reading.as_ref().map(|reading| &reading.object) };
-                self.expire(batch, key, expiry, conflict, home, now_ms)
-            }
             (OperationKind::Increment(amounts), Some(reading)) => {
                 self.increment(batch, key, Addition { amounts, reading }, conflict, home, now_ms)
             }

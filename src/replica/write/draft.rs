@@ -184,7 +184,7 @@ impl Draft {
             OperationKind::Get | OperationKind::GetString | OperationKind::Ask(_) => {
                 return record.object.clone().with(|value| value.shared().ok_or(())).ok().map(Outcome::Got);
             }
-            OperationKind::Expire { .. } | OperationKind::Sequence(_) => return None,
+            OperationKind::Sequence(_) => return None,
         };
         match written {
             Ok((outcome, new)) => {

@@ -318,10 +318,8 @@ impl RecordEdit<'_> {
         if self.object.shown(self.now_ms).is_none() {
             return Ok(());
         }
-        let at = expiry.at(self.object.expiry(self.now_ms), self.replica.clock.now_ms());
-        let at = at.ok_or(NotStored::Raced)?;
         let hlc = self.replica.timestamp(self.now_ms, self.object.highest())?;
-        self.object.expire(self.now_ms, hlc, at);
+        self.object.expire(self.now_ms, hlc, expiry.at());
         // WAIT uses the context to check which replicas have the write.
         self.object.context.add(Dot { hlc, actor: self.actor });
         (self.first, self.is_changed) = (Some(hlc), true);

@@ -48,7 +48,7 @@ pub(super) enum Stop {
     Full,
     /// The clock lease has run out.
     ClockSpent,
-    /// Another write has changed the expiry, or a key that a transaction watches.
+    /// Another write has changed the key since the command read it.
     Raced,
 }
 
@@ -340,7 +340,7 @@ impl IndexEdit<'_> {
     }
 
     fn expire(&mut self, expiry: NewExpiry) -> Result<(), Stop> {
-        let at = expiry.at(self.indexed.expiry(), self.replica.clock.now_ms()).ok_or(Stop::Raced)?;
+        let at = expiry.at();
         let dot = Dot { actor: self.actor()?, hlc: self.timestamp()? };
         let is_slow = is_slow_to_expire(self.indexed, at, self.now_ms);
         self.deltas = offload::run_if(is_slow, || self.indexed.expire(dot, at)).ok_or(Stop::NeedsAll)?;

@@ -40,15 +40,9 @@ impl Replica {
         let given = match (&put.basis, &put.id) {
             (Basis::Local, None) => None,
             (Basis::Given(context), None) if context.highest().ms() <= now_ms + FUTURE_MS_MAX => Some(&**context),
-            (Basis::Seen(sample), None) if put.value.is_some() && sample.may_stand_for_more(now_ms) => {
-                Some(&sample.context)
-            }
             _ => return None,
         };
         self.overwrite(batch, key, now_ms, |indexed| {
-            if put.basis.may_race() && !given?.descends(indexed.context()) {
-                return None;
-            }
             let seen = given.unwrap_or(indexed.context());
             let mut object = indexed.unseen_by(seen)?;
             let (dot, actor_epoch) = self.dot_above(indexed, seen, now_ms)?;

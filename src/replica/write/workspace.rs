@@ -667,7 +667,7 @@ impl Paged {
             OperationKind::Put(Put { basis, id: None, .. }) => match basis {
                 Basis::Given(context) => indexed.unseen_by(context),
                 Basis::Nothing => None,
-                Basis::Local | Basis::Covering(_) | Basis::Seen(_) | Basis::GotMetadata(_) => Some(indexed.past()),
+                Basis::Local | Basis::Covering(_) | Basis::Seen(_) => Some(indexed.past()),
             },
             OperationKind::Edit(edit) if edit.work.deletes() => indexed.part(&[]),
             OperationKind::Edit(edit) if edit.work.replaces() && !indexed.may_have_passed_register(now_ms) => {
@@ -731,12 +731,6 @@ fn write_record(
             let put = Put { value: put.value.clone(), expiry: put.expiry, basis, id: put.id.clone() };
             let new = replica.apply_put(record, key, &put, (conflict, None), now_ms)?;
             Ok(written(new.unwrap_or_else(|| record.clone())))
-        }
-        OperationKind::Expire { at, .. } => {
-            let mut record = record.clone();
-            let timestamp = replica.timestamp(now_ms, record.object.highest())?;
-            record.object.expire(now_ms, timestamp, *at);
-            Ok(written(record))
         }
         OperationKind::Increment(amounts) => {
             let addition = Addition { amounts, reading };

@@ -42,10 +42,11 @@ fn the_new_key_is_written_before_the_old_one_is_deleted() {
     let (key, put, step) = after_put(begun(transfer(true, true), old.clone(), one("w")), written(7));
     assert_eq!((&key[..], put.value, put.expiry), (&b"new"[..], Some("v".into()), Some(NOW_MS + 5)));
     assert!(matches!(put.basis, Basis::Local));
-    let (key, put, step) = after_put(step, written(8));
-    assert_eq!((&key[..], put.value), (&b"old"[..], None));
-    assert!(matches!(put.basis, Basis::Seen(seen) if *seen == old));
-    assert_eq!(replies(step), Reply::Ok);
+    let (deletion, then) = asks(step);
+    let OperationKind::Edit(edit) = deletion.kind else { panic!("{:?}", deletion.kind) };
+    assert!(deletion.key.user_key() == b"old" && edit.work.deletes());
+    assert!(!edit.seen.unwrap().is_touched(&deletion.key, &old, NOW_MS));
+    assert_eq!(replies(then.run(smallvec![Outcome::from_replies(Vec::new())], NOW_MS)), Reply::Ok);
 }
 
 #[test]
@@ -105,12 +106,12 @@ fn an_error_says_how_far_the_transfer_got() {
 
     for failure in [REFUSED, UNSURE] {
         let (_, _, step) = after_put(begin(one("v")), written(7));
-        let (_, _, step) = after_put(step, Outcome::Failed(failure));
+        let step = feed(step, [Outcome::Failed(failure)]);
         assert!(line(step).starts_with("NOQUORUM the new key was written, but the old key may still exist: "));
     }
 
     let (_, _, step) = after_put(begin(one("v")), written(7));
-    let (_, _, step) = after_put(step, Outcome::Raced);
+    let step = feed(step, [Outcome::Raced]);
     assert!(line(step).starts_with("NOQUORUM the new key was written, but the old key still exists: "));
 }
 

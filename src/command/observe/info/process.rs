@@ -4,7 +4,7 @@ use super::metric::{counter, gauge};
 use super::section::{line, section};
 use crate::command::observe::memory::Memory;
 use crate::command::observe::process;
-use crate::command::{DYNAMIS_VERSION, Server};
+use crate::command::{DYNAMIS_VERSION, REDIS_VERSION, Server};
 use crate::domain::key::DATABASES;
 use crate::session::PortKind;
 use crate::session::client::Client;
@@ -19,7 +19,7 @@ section! {
         let executable = std::env::current_exe().map(|path| path.display().to_string()).unwrap_or_default();
         let now_ms = server.coordinator.now_ms();
     }
-    "redis_version": server.redis_version(),
+    "redis_version": REDIS_VERSION,
     "redis_git_sha1": "00000000",
     "redis_git_dirty": 0,
     "redis_build_id": format_args!("dynamis-{DYNAMIS_VERSION}"),

@@ -325,7 +325,7 @@ impl TracedOperation {
             | OperationKind::Probe
             | OperationKind::Ask(_) => What::Reads,
             OperationKind::Put(put) => What::Puts { is_value: put.value.is_some(), expires: put.expiry.is_some() },
-            OperationKind::Sequence(_) | OperationKind::Expire { .. } => What::Updates,
+            OperationKind::Sequence(_) => What::Updates,
             OperationKind::Increment(_) => What::Adds,
             OperationKind::Edit(edit) => match &mut edit.work {
                 Work::Run(requests) => surround(requests),

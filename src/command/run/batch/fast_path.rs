@@ -55,7 +55,7 @@ pub fn only(server: &Server, session: &Session, requests: &[Request]) -> Option<
         FastPath::Script => !server.coordinator.is_single_node() || server.clients.is_watched(),
         _ => false,
     };
-    let is_refused = server.coordinator.membership().may_be_upgrading()
+    let is_refused = entry.command.needs_level.is_some()
         && requests.iter().any(|request| upgrade::refusal(server, entry, &request.arguments).is_some());
     (!needs_scheduler && !server.keyspace_events.concerns(entry) && !is_refused && !is_listed && !is_transaction)
         .then_some((entry, path))

@@ -13,9 +13,6 @@ use bytes::Bytes;
 /// The error for a request that has to wait for the end of the upgrade.
 #[inline]
 pub(super) fn refusal(server: &Server, Entry { command, .. }: &Entry, arguments: &[Bytes]) -> Option<Reply> {
-    let membership = server.coordinator.membership();
-    command
-        .needs_upgrade
-        .filter(|is_new| membership.may_be_upgrading() && command.takes(arguments.len()) && is_new(arguments))?;
-    Some(failure::reply(Failure::OutdatedNode(membership.node_awaiting_upgrade()?)))
+    let (level, _) = command.needs_level.filter(|(_, is_new)| command.takes(arguments.len()) && is_new(arguments))?;
+    Some(failure::reply(Failure::OutdatedNode(server.coordinator.membership().node_below(level)?)))
 }

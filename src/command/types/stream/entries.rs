@@ -144,13 +144,6 @@ impl<'a> Options<'a> {
     }
 }
 
-/// Whether an `XADD` or `XTRIM` has an option that release 0bff53c1 lacks.
-pub fn has_new_option(arguments: &[Bytes]) -> bool {
-    Options::parse(&arguments[2..], is(&arguments[0], "XADD")).is_ok_and(|options| {
-        options.trim.policy.is_some() || options.sender.is_some() || options.limits.is_some() || options.is_logged
-    })
-}
-
 fn not_negative(argument: &[u8], error: &str) -> Result<usize, Reply> {
     usize::try_from(integer(argument)?).map_err(|_| Reply::error(error))
 }

@@ -95,11 +95,6 @@ pub fn is_record(Member { name, value }: &Member) -> bool {
     }
 }
 
-/// Whether the member with this name belongs to a feature of Redis 8, which release 0bff53c1 does not know.
-pub fn is_extension(name: &[u8]) -> bool {
-    matches!(name, [HEADER, _, ..])
-}
-
 /// Whether the member with this name records a producer or an idempotent ID, both of which expire.
 pub fn is_expiring(name: &[u8]) -> bool {
     [PRODUCER, HISTORY, SENT].iter().any(|tag| name.starts_with(tag))

@@ -116,11 +116,6 @@ impl<'a> Read<'a> {
     }
 }
 
-/// Whether a request has an option or an ID that release 0bff53c1 lacks.
-pub fn has_new_option(arguments: &[Bytes]) -> bool {
-    Read::parse(arguments).is_ok_and(|read| read.min_idle_ms.is_some() || read.ids.iter().any(|id| id == "+"))
-}
-
 fn needs_group(option: &str) -> Reply {
     Reply::error(format!("ERR The {option} option is only supported by XREADGROUP. You called XREAD instead."))
 }

@@ -227,9 +227,7 @@ impl Drop for Round {
 /// whenever the other nodes refuse it.
 fn can_vote(coordinator: &Coordinator, view: &View, node: u16) -> bool {
     let peer = &view.nodes[usize::from(node)];
-    peer.link.as_ref().is_some_and(|link| !link.is_outdated())
-        && peer.is_reachable()
-        && !coordinator.first_homes.is_skipped(view, node)
+    peer.link.is_some() && peer.is_reachable() && !coordinator.first_homes.is_skipped(view, node)
 }
 
 /// Adds a proposal to the frames of its voters, and returns its size.

@@ -10,7 +10,7 @@ use crate::domain::object::Object;
 use crate::dynamo::message::data::read_responses;
 use crate::dynamo::message::data_plane::RequestKind;
 use crate::dynamo::message::forward;
-use crate::dynamo::message::operation::{Failure, OperationKind, Outcome};
+use crate::dynamo::message::operation::{Failure, Outcome};
 use crate::peer::link::CallError;
 use crate::runtime::env::spawn_blocking;
 use crate::storage::commit::batch::Batch;
@@ -78,11 +78,9 @@ impl InFlightBatch {
                 };
                 if takes_long { drop(spawn_blocking(answered)) } else { answered() }
             };
-            let kind = if self.bypasses_locks_at(node) {
+            let kind = if self.holds_locks {
                 RequestKind::PutLocked
-            } else if self.only_reads
-                && self.view.nodes[usize::from(node)].link.as_ref().is_some_and(|link| !link.is_outdated())
-            {
+            } else if self.only_reads {
                 RequestKind::ReadOnly
             } else {
                 RequestKind::Put
@@ -172,20 +170,15 @@ impl InFlightBatch {
     /// Forwards operations to another coordinator.
     fn forward(self: &Arc<Self>, node: u16, ops: Vec<u32>) {
         self.coordinator.stats.forwarded.fetch_add(ops.len() as u64, Ordering::Relaxed);
-        let (mut body, needs_current_peer) = {
+        let mut body = {
             let state = self.state.lock();
             let operations = ops.iter().filter_map(|at| match &state.ops[*at as usize].state {
                 OpState::Forwarded { operation, .. } => operation.as_deref(),
                 _ => None,
             });
-            (
-                forward::shared_request_body(operations.clone()),
-                operations.into_iter().any(|operation| {
-                    operation.kind.updates().is_some() || matches!(operation.kind, OperationKind::Sequence(_))
-                }),
-            )
+            forward::shared_request_body(operations)
         };
-        if self.bypasses_locks_at(node) {
+        if self.holds_locks {
             body.end()[1] = RequestKind::ForwardLocked as u8;
         }
         let health = self.view.nodes[usize::from(node)].health.clone();
@@ -224,16 +217,9 @@ impl InFlightBatch {
             });
         };
         match &self.view.nodes[usize::from(node)].link {
-            // A node of the previous release may have connected since the batch started.
-            Some(link) if !(needs_current_peer && link.is_outdated()) => link.call(body, self.left(), Box::new(done)),
-            _ => done(Err(CallError::NotSent)),
+            Some(link) => link.call(body, self.left(), Box::new(done)),
+            None => done(Err(CallError::NotSent)),
         }
-    }
-
-    /// Whether to ask a peer not to wait for locks. A peer that runs the previous release cannot be asked that, but it
-    /// waits only briefly.
-    fn bypasses_locks_at(&self, node: u16) -> bool {
-        self.holds_locks && self.view.nodes[usize::from(node)].link.as_ref().is_some_and(|link| !link.is_outdated())
     }
 
     fn left(&self) -> Duration {

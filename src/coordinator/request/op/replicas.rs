@@ -60,9 +60,7 @@ impl Op {
                     frame.requests.write_changes(&self.key, changes, send.sync, home, stored.gc_watermark);
                 }
                 _ => {
-                    let is_current =
-                        || ctx.view.nodes[usize::from(send.to)].link.as_ref().is_some_and(|link| !link.is_outdated());
-                    let may_have_base = edit.is_some() && !again && home.is_none() && is_current();
+                    let may_have_base = edit.is_some() && !again && home.is_none();
                     let patch = if may_have_base { Option::as_ref(&*patch) } else { None };
                     // If the object cannot be read, the replica refuses the empty copy as malformed.
                     let read = || ctx.sent(replica.object_now(&self.key).unwrap_or_default());

@@ -203,7 +203,6 @@ impl RunningGroup {
             && self.keys.len() <= EARLY_KEYS_MAX
             && !offload::is_large(0, size_of_writes(writes))
             && writes.iter().all(is_majority_enough)
-            && !coordinator.membership.has_outdated_node()
             && coordinator.executor.applies.lock().backlog() < BACKLOG_MAX
     }
 

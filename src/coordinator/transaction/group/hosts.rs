@@ -201,8 +201,7 @@ impl RunningGroup {
     pub async fn borrow_copies(&mut self, coordinator: &Arc<Coordinator>, bytes_max: usize) {
         let mut shares: BTreeMap<u16, Vec<StorageKey>> = BTreeMap::new();
         for (key, locked) in &self.keys {
-            let can_lend =
-                self.view.nodes[usize::from(locked.host)].link.as_ref().is_some_and(|link| !link.is_outdated());
+            let can_lend = self.view.nodes[usize::from(locked.host)].link.is_some();
             if !can_lend || locked.hosted_bytes > 0 || self.workspace.is_borrowed(key) {
                 continue;
             }

@@ -97,10 +97,8 @@ impl RunningGroup {
         keys: &[StorageKey],
         locking: Locking,
     ) -> Result<(), NotLocked> {
-        let may_fetch = self.keys.len() + keys.len() <= FETCHED_KEYS_MAX && !coordinator.membership.has_outdated_node();
+        let may_fetch = self.keys.len() + keys.len() <= FETCHED_KEYS_MAX;
         let mut round = self.plan_round(keys, may_fetch);
-        // The previous release runs a plain SET at any home node.
-        round.awaits_stragglers |= coordinator.membership.has_outdated_node();
         self.collect_grants(coordinator, &mut round, locking).await?;
         if let Some(refusal) = round.refusal() {
             return Err(refusal);
