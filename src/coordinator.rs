@@ -158,7 +158,7 @@ pub type ServeStatus = Box<dyn Fn(StatusRequest) -> Vec<u8> + Send + Sync>;
 
 /// The caller of a batch, and its options.
 #[derive(Clone, Copy, Default)]
-pub struct Asker<'a> {
+pub struct Caller<'a> {
     /// Records the acknowledgements of the caller's writes; `None` if they are not needed.
     pub acks: Option<&'a AckLog>,
     /// The caller's memory budget for large values. With `None`, they are neither counted nor limited.
@@ -363,7 +363,7 @@ impl Coordinator {
     }
 
     /// Whether a command that reads some members of a collection should be [evaluated at a home
-    /// node](crate::dynamo::message::operation::OperationKind::Ask), because the collection is large or is not stored
+    /// node](crate::dynamo::message::operation::OperationKind::Query), because the collection is large or is not stored
     /// here.
     pub fn asks(&self, key: &StorageKey) -> bool {
         let view = self.glance();

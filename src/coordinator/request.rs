@@ -30,4 +30,4 @@ pub mod oversized;
 pub mod chunked_write;
 pub mod waits;
 mod heavy;
-mod snapshot;
+mod validated_read;

@@ -17,7 +17,7 @@ mod range_quorum;
 use super::request::read_budget::ReadBudget;
 use super::request::route::Forwarding;
 use super::snapshot::state::Snapshot;
-use super::{Asker, Coordinator};
+use super::{Caller, Coordinator};
 use crate::domain::key::StorageKey;
 use crate::dynamo::message::keys::{KeysPage, KeysRequest};
 use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome};
@@ -175,9 +175,9 @@ impl Scan {
                 local: Default::default(),
             };
             let operations = read.iter().map(|(_, key)| operation(key)).collect();
-            let asker = Asker { read_budget: Some(&read_budget), ..Asker::default() };
+            let caller = Caller { read_budget: Some(&read_budget), ..Caller::default() };
             let deadline = Instant::now() + self.coordinator.request_timeout();
-            let (outcomes, _) = self.coordinator.run_placed(operations, asker, Forwarding::Once, deadline).await;
+            let (outcomes, _) = self.coordinator.run_placed(operations, caller, Forwarding::Once, deadline).await;
             let (now_ms, asked, left) = (self.coordinator.now_ms(), read.len(), unsure.len());
             for ((place, key), outcome) in read.into_iter().zip(outcomes) {
                 match outcome {

@@ -42,7 +42,7 @@ mod scheduling;
 pub mod routing;
 pub mod open;
 
-use super::Asker;
+use super::Caller;
 use super::Coordinator;
 use super::interest::writes::TransactionWrites;
 use super::request::acks::AckLog;
@@ -332,7 +332,7 @@ impl Coordinator {
     pub(super) async fn run_isolated(
         self: &Arc<Self>,
         operations: Vec<Operation>,
-        asker: Asker<'_>,
+        caller: Caller<'_>,
     ) -> Result<(Vec<Outcome>, Times), Vec<Operation>> {
         let options = TransactionOptions {
             keys: operations.iter().map(|operation| operation.key.clone()).collect(),
@@ -341,19 +341,19 @@ impl Coordinator {
             writes: operations.iter().any(|operation| !operation.kind.is_read()),
             sharing: Sharing::SameKeys,
             first_attempt: None,
-            holder: asker.read_budget.map_or_else(|| self.memory.holder(Lane::Client), |budget| budget.holder.clone()),
+            holder: caller.read_budget.map_or_else(|| self.memory.holder(Lane::Client), |budget| budget.holder.clone()),
         };
         let (acks, count) = (Arc::new(AckLog::default()), operations.len());
-        acks.set_writer(asker.acks.map_or(0, AckLog::writer));
+        acks.set_writer(caller.acks.map_or(0, AckLog::writer));
         let failed = |failure| Ok((vec![Outcome::Failed(failure); count], Times::at(Instant::now())));
         let transaction = match self.begin(&acks, options).await {
             Ok(Some(transaction)) => transaction,
             Ok(None) => return Err(operations),
             Err(failure) => return failed(failure),
         };
-        let ran = self.run_in_slices(operations, Asker { acks: Some(&acks), ..asker }).await;
+        let ran = self.run_in_slices(operations, Caller { acks: Some(&acks), ..caller }).await;
         let committed = transaction.commit().await.await;
-        asker.acks.inspect(|own| own.include(&acks));
+        caller.acks.inspect(|own| own.include(&acks));
         committed.map_or_else(failed, |_| Ok(ran))
     }
 

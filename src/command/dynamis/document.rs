@@ -38,7 +38,7 @@ pub(super) fn set(mut target: Target, text: &[u8], options: WriteOptions) -> Res
     }
     target.w = options.w.or(target.w);
     let (member, writer) = (Member { name: Bytes::new(), value: normalize(text)? }, target.clone());
-    let settle = Work::Settle { kind: Kind::Json, member, seen: options.context.unwrap_or_default() };
+    let settle = Work::Resolve { kind: Kind::Json, member, seen: options.context.unwrap_or_default() };
     Ok(target.probe(move |metadata, now_ms| {
         if metadata.shown(now_ms).is_some_and(|shown| shown.kind() != Some(Kind::Json)) {
             return Err(Reply::error(failure::WRONG_TYPE));

@@ -116,7 +116,7 @@ pub fn set(
             Kind::Json => normalize(&value)?,
             _ => value,
         };
-        let settle = Edit::kind(Work::Settle { kind, member: Member { name, value }, seen });
+        let settle = Edit::kind(Work::Resolve { kind, member: Member { name, value }, seen });
         Ok(Step::Ask(smallvec![writer.operation(settle)], Then::Plain(wrote)))
     }))
 }

@@ -49,7 +49,7 @@ pub fn read_if_small(coordinator: &Coordinator, acks: &AckLog, key: &StorageKey)
     if acks.snapshot().is_none() && is_small {
         return OperationKind::Get;
     }
-    OperationKind::Ask(Box::new(Request::excerpt(AccessPattern::AllIfSmall, [])))
+    OperationKind::Query(Box::new(Request::excerpt(AccessPattern::AllIfSmall, [])))
 }
 
 /// Whether a record is so much larger in RDB than in storage that it has to be written in pieces. An example is a

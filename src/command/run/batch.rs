@@ -585,7 +585,7 @@ impl<P: Presence + Sync> Host for RequestBatch<'_, P> {
     }
 
     fn answer(&mut self, number: usize, mut reply: Reply) {
-        self.early_replies.got_on = true;
+        self.early_replies.made_progress = true;
         self.may_postpone = true;
         let pending_reply = self.order[number];
         self.pending[pending_reply].answered = self.timings.now();

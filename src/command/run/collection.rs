@@ -362,7 +362,7 @@ impl Many {
     /// Evaluates the command on the node that reads its only key. If that node returns the value instead, evaluates it
     /// here.
     fn ask(self) -> Step {
-        let kind = || OperationKind::Ask(Box::new(self.request.clone()));
+        let kind = || OperationKind::Query(Box::new(self.request.clone()));
         let operations = self.targets.iter().map(|target| target.clone().operation(kind())).collect();
         let then = move |outcomes: Outcomes, now_ms| match &outcomes[..] {
             [Outcome::Edited(_)] => answer(outcomes, now_ms),

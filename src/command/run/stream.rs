@@ -105,7 +105,7 @@ fn read(
     };
     let mut operation = context.operation(key, OperationKind::Get)?;
     if context.server.coordinator.asks(&operation.key) {
-        operation.kind = OperationKind::Ask(Box::new(request.clone()));
+        operation.kind = OperationKind::Query(Box::new(request.clone()));
     }
     Ok((operation, request))
 }

@@ -12,7 +12,7 @@
 //!   removal of its members.
 
 use super::waits::Times;
-use crate::coordinator::{Asker, Coordinator};
+use crate::coordinator::{Caller, Coordinator};
 use crate::domain::causality::Context;
 use crate::domain::collection::{Change, Collection, FieldDeadlines, Held, Kind, Member, Write};
 use crate::dynamo::message::operation::{Edit, Failure, NewExpiry, Operation, OperationKind, Outcome, Work};
@@ -108,24 +108,28 @@ impl Coordinator {
     pub(super) fn run_in_chunks<'a>(
         self: &'a Arc<Self>,
         operations: Vec<Operation>,
-        asker: Asker<'a>,
+        caller: Caller<'a>,
     ) -> Pin<Box<dyn Future<Output = (Vec<Outcome>, Times)> + Send + 'a>> {
         Box::pin(async move {
-            if self.open_transaction(asker.acks).is_some() {
-                return self.write_chunks(operations, asker).await;
+            if self.open_transaction(caller.acks).is_some() {
+                return self.write_chunks(operations, caller).await;
             }
-            match self.run_isolated(operations, asker).await {
+            match self.run_isolated(operations, caller).await {
                 Ok(ran) => ran,
-                Err(operations) => self.write_chunks(operations, asker).await,
+                Err(operations) => self.write_chunks(operations, caller).await,
             }
         })
     }
 
-    async fn write_chunks(self: &Arc<Self>, mut operations: Vec<Operation>, asker: Asker<'_>) -> (Vec<Outcome>, Times) {
+    async fn write_chunks(
+        self: &Arc<Self>,
+        mut operations: Vec<Operation>,
+        caller: Caller<'_>,
+    ) -> (Vec<Outcome>, Times) {
         let (count, now) = (operations.len(), Instant::now());
         // Large chunks suit a draft: an edit holds no mutex of the store, but copies each leaf that it touches, which
         // in an index of scores or deadlines can be every leaf.
-        let has_draft = self.open_transaction(asker.acks).is_some_and(|open| open.kind.needs_workspace());
+        let has_draft = self.open_transaction(caller.acks).is_some_and(|open| open.kind.needs_workspace());
         let chunk_members = if has_draft { WHOLE_MEMBERS_MAX } else { CHUNK_MEMBERS };
         let cutting = spawn_blocking(move || {
             let with_target =
@@ -137,12 +141,12 @@ impl Coordinator {
             let times = Times { begun: now, ended: now, waits: Default::default() };
             return (vec![Outcome::Failed(Failure::NoMemory); count], times);
         };
-        let (mut outcomes, times) = self.run_from(operations, asker, Instant::now()).await;
+        let (mut outcomes, times) = self.run_from(operations, caller, Instant::now()).await;
         for (outcome, rest) in outcomes.iter_mut().zip(rests) {
             let Some((rest, first)) = rest else { continue };
             let stored = match outcome {
                 Outcome::Edited(edited) => {
-                    self.add_rest(first, rest, asker).await.map(|context| edited.context.join(&context))
+                    self.add_rest(first, rest, caller).await.map(|context| edited.context.join(&context))
                 }
                 Outcome::Failed(doubt @ (Failure::WriteUnsure { .. } | Failure::ForwardLost)) => Err(doubt.clone()),
                 _ => continue,
@@ -155,7 +159,7 @@ impl Coordinator {
     }
 
     /// Writes the remaining chunks, and returns the context of the last write.
-    async fn add_rest(self: &Arc<Self>, first: Operation, rest: Rest, asker: Asker<'_>) -> Result<Context, Failure> {
+    async fn add_rest(self: &Arc<Self>, first: Operation, rest: Rest, caller: Caller<'_>) -> Result<Context, Failure> {
         let (Operation { key, r, w, .. }, mut context) = (first, Context::new());
         for work in rest {
             let (chunk, mut attempts) = (
@@ -163,7 +167,7 @@ impl Coordinator {
                 1..ATTEMPTS_MAX,
             );
             context = loop {
-                match self.run_from(vec![chunk.clone()], asker, Instant::now()).await.0.pop() {
+                match self.run_from(vec![chunk.clone()], caller, Instant::now()).await.0.pop() {
                     Some(Outcome::Edited(edited)) => break edited.context,
                     Some(Outcome::Failed(failure)) => return Err(failure),
                     _ if attempts.next().is_some() => {}

@@ -10,7 +10,7 @@
 
 use super::acks::AckLog;
 use super::waits::Times;
-use crate::coordinator::{Asker, Coordinator};
+use crate::coordinator::{Caller, Coordinator};
 use crate::domain::key::StorageKey;
 use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome, Work};
 use crate::runtime::env::spawn;
@@ -141,15 +141,15 @@ impl Coordinator {
         let group = self.busy_keys.0.lock().get_mut(&round.key).and_then(|busy| busy.group.take());
         let Some(CombinedWrite { operation, members }) = group else { return };
         let (acks, read_budget) = (Arc::new(AckLog::default()), self.read_budget());
-        let asker = Asker { acks: Some(&acks), read_budget: Some(&read_budget), ..Asker::default() };
+        let caller = Caller { acks: Some(&acks), read_budget: Some(&read_budget), ..Caller::default() };
         let mut retry = operation.kind.updates().is_some().then(|| operation.clone());
-        let (mut outcomes, mut times) = self.run_from(vec![operation], asker, Instant::now()).await;
+        let (mut outcomes, mut times) = self.run_from(vec![operation], caller, Instant::now()).await;
         // An update of a large string may have to wait for memory, and no member can widen the group's budget.
         while matches!(outcomes[..], [Outcome::Deferred])
             && let Some(operation) = retry.take()
         {
             retry = read_budget.widen(false).await.then(|| operation.clone());
-            (outcomes, times) = self.run_from(vec![operation], asker, Instant::now()).await;
+            (outcomes, times) = self.run_from(vec![operation], caller, Instant::now()).await;
         }
         drop(round);
         let mut outcome = outcomes.pop().unwrap_or(Outcome::Failed(Failure::ForwardLost));

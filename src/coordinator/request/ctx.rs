@@ -51,7 +51,7 @@ impl Ctx<'_> {
         let by_index = match kind {
             _ if others.is_some() => None,
             OperationKind::Probe => replica.probe_indexed(key).map(|head| Outcome::GotMetadata(Box::new(head))),
-            OperationKind::Ask(request) => match replica.answer_indexed(key, request, self.coordinator.now_ms()) {
+            OperationKind::Query(request) => match replica.answer_indexed(key, request, self.coordinator.now_ms()) {
                 Some(reply) => Some(self.answered(reply)),
                 None => self.listed(key, request),
             },

@@ -175,7 +175,7 @@ impl<'a> Dispatch<'a> {
             }
             planned = plan(&operation, KeyFacts { local_read_failed: true, ..facts }, view, forwarding, avoid);
         }
-        if matches!(operation.kind, OperationKind::Get | OperationKind::GetString | OperationKind::Ask(_))
+        if matches!(operation.kind, OperationKind::Get | OperationKind::GetString | OperationKind::Query(_))
             && self.ctx.is_over()
         {
             return Op::over(operation.key, Outcome::Deferred);
@@ -278,7 +278,7 @@ impl<'a> Dispatch<'a> {
             OperationKind::Put(_) => operation.kind.needs_first_home(),
             OperationKind::GetString | OperationKind::Probe | OperationKind::Increment(_) => true,
             // A streamed reply is produced on the client's node.
-            OperationKind::Ask(request) => {
+            OperationKind::Query(request) => {
                 !matches!(request.needs, AccessPattern::All | AccessPattern::Each)
                     && !replica.is_listed(&operation.key, request, self.now_ms)
             }
@@ -369,7 +369,7 @@ impl<'a> Dispatch<'a> {
     /// Runs a forwarded read here because its coordinator is slow. Returns `None` if that would not help.
     pub fn take_over(&mut self, at: u32, op: &Op) -> Option<Op> {
         let (operation, slow) = op.forwarded_read()?;
-        if matches!(operation.kind, OperationKind::Ask(_) | OperationKind::Probe)
+        if matches!(operation.kind, OperationKind::Query(_) | OperationKind::Probe)
             || self.ctx.coordinator.replica.has_index(&operation.key)
         {
             // The whole collection would have to be sent here.
@@ -543,7 +543,7 @@ impl<'a> Dispatch<'a> {
             }
             // This node's disk has just failed, or its copy is damaged. Another home node can take the write.
             Err(NotStored::Failed(Failure::Storage(_) | Failure::Damaged)) if self.may_leave => {
-                return Op::ended(key, Ended::Unplaced(Box::new(operation), me));
+                return Op::ended(key, Ended::NotStarted(Box::new(operation), me));
             }
             // An update has found that a large value is missing here. A read of the values repairs that.
             Err(NotStored::Failed(Failure::Damaged)) if may_read && operation.kind.updates().is_some() => {

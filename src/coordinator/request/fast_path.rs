@@ -21,7 +21,7 @@ use super::plan::{changes_alone, reads_locally};
 use super::route::{is_alone, policy};
 use super::waits::Waits;
 use crate::coordinator::transaction::locks::Pass;
-use crate::coordinator::{Asker, Coordinator};
+use crate::coordinator::{Caller, Coordinator};
 use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome};
 use crate::membership::view::View;
 use crate::replica::write::apply::OtherCopies;
@@ -37,7 +37,7 @@ use tokio::sync::oneshot;
 pub fn read(
     coordinator: &Arc<Coordinator>,
     operations: &[Operation],
-    Asker { read_budget, takes_packed, .. }: Asker<'_>,
+    Caller { read_budget, takes_packed, .. }: Caller<'_>,
 ) -> Option<Vec<Outcome>> {
     if !is_open() {
         return None;

@@ -7,7 +7,7 @@
 use super::acks::AckLog;
 use super::route::Forwarding;
 use super::waits::Waits;
-use crate::coordinator::{Asker, Coordinator};
+use crate::coordinator::{Caller, Coordinator};
 use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome};
 use crate::runtime::env::spawn;
 use crate::runtime::offload;
@@ -21,8 +21,8 @@ type Attempt = Result<(Vec<Outcome>, Waits), Vec<Operation>>;
 impl Coordinator {
     /// Whether a batch outside a transaction should [run as one](Coordinator::run_heavy).
     #[inline]
-    pub(super) fn is_heavy(&self, operations: &[Operation], asker: Asker<'_>) -> bool {
-        !asker.holds_locks
+    pub(super) fn is_heavy(&self, operations: &[Operation], caller: Caller<'_>) -> bool {
+        !caller.holds_locks
             && operations.iter().any(|operation| self.replica.is_heavy(&operation.key, &operation.kind))
             && operations.iter().all(may_be_isolated)
     }
@@ -31,7 +31,7 @@ impl Coordinator {
     pub(super) fn run_heavy<'a>(
         self: &'a Arc<Self>,
         mut operations: Vec<Operation>,
-        asker: Asker<'a>,
+        caller: Caller<'a>,
         (forwarding, deadline): (Forwarding, Instant),
     ) -> Pin<Box<dyn Future<Output = Attempt> + Send + 'a>> {
         Box::pin(async move {
@@ -39,30 +39,30 @@ impl Coordinator {
             if !sequences.is_empty() {
                 // A transaction cannot run sequences, so their steps have to be sent again separately.
                 operations.retain(|operation| !is_sequence(operation));
-                let (mut outcomes, waits) = self.run_placed(operations, asker, forwarding, deadline).await;
+                let (mut outcomes, waits) = self.run_placed(operations, caller, forwarding, deadline).await;
                 sequences.into_iter().for_each(|at| outcomes.insert(at, Outcome::Raced));
                 return Ok((outcomes, waits));
             }
-            self.run_on_own_task(operations, asker).await
+            self.run_on_own_task(operations, caller).await
         })
     }
 
     /// Runs the transaction on a separate task. The caller's task has to stay free, because it may be reporting
     /// progress to the node that forwarded the batch.
-    async fn run_on_own_task(self: &Arc<Self>, operations: Vec<Operation>, asker: Asker<'_>) -> Attempt {
-        let (coordinator, read_budget, acks) = (self.clone(), asker.read_budget.cloned(), AckLog::default());
-        acks.set_writer(asker.acks.map_or(0, AckLog::writer));
+    async fn run_on_own_task(self: &Arc<Self>, operations: Vec<Operation>, caller: Caller<'_>) -> Attempt {
+        let (coordinator, read_budget, acks) = (self.clone(), caller.read_budget.cloned(), AckLog::default());
+        acks.set_writer(caller.acks.map_or(0, AckLog::writer));
         let count = operations.len();
         let work = async move {
             offload::begin_if(true).await;
-            let asker = Asker { acks: Some(&acks), read_budget: read_budget.as_ref(), ..Asker::default() };
-            let ran = coordinator.run_isolated(operations, asker).await;
+            let caller = Caller { acks: Some(&acks), read_budget: read_budget.as_ref(), ..Caller::default() };
+            let ran = coordinator.run_isolated(operations, caller).await;
             (ran, acks)
         };
         let Ok((ran, acks)) = spawn(async move { offload::scope(pin!(work)).await }).await else {
             return Ok((vec![Outcome::Failed(Failure::InDoubt); count], Waits::default()));
         };
-        asker.acks.inspect(|own| own.include(&acks));
+        caller.acks.inspect(|own| own.include(&acks));
         ran.map(|(outcomes, times)| (outcomes, times.waits))
     }
 }

@@ -17,7 +17,7 @@ use super::read_budget::{ReadBudget, time_to_move};
 use super::route::Forwarding;
 use super::waits::{Cause, WaitLog, Waits};
 use crate::coordinator::first_homes::{Assignment, TakeoverGuard};
-use crate::coordinator::{Asker, Coordinator};
+use crate::coordinator::{Caller, Coordinator};
 use crate::domain::object::record::inline_collection_bytes_max;
 use crate::dynamo::first_home::Generation;
 use crate::dynamo::message::operation::{Operation, OperationKind, Work};
@@ -46,7 +46,7 @@ pub struct InFlightBatch {
     generation: Option<Generation>,
     /// Whether a write that this node cannot store may still go to another one.
     may_leave: bool,
-    /// See [`Asker::holds_locks`].
+    /// See [`Caller::holds_locks`].
     holds_locks: bool,
     /// Whether all the batch's operations are reads, which wait only for transactions that have voted.
     only_reads: bool,
@@ -111,7 +111,7 @@ impl InFlightBatch {
     pub fn start(
         coordinator: &Arc<Coordinator>,
         operations: Vec<Operation>,
-        asker: &Asker<'_>,
+        caller: &Caller<'_>,
         forwarding: Forwarding,
         deadline: Instant,
         (first_homes, avoid): (Assignment, &[u16]),
@@ -124,8 +124,8 @@ impl InFlightBatch {
         let mut dispatch = Dispatch::new(Ctx {
             coordinator,
             view: &view,
-            read_budget: asker.read_budget,
-            takes_packed: asker.takes_packed,
+            read_budget: caller.read_budget,
+            takes_packed: caller.takes_packed,
         });
         dispatch.may_draft = may_draft;
         let (count, mut longest, mut reads_long) = (operations.len(), 0, false);
@@ -162,7 +162,7 @@ impl InFlightBatch {
         }
         let Dispatch { outbound, batch, own_puts, sync, hedge_after, .. } = dispatch;
         // Large values take time to transfer, and a replica may have to index a collection or catch up first.
-        let deadline = match asker
+        let deadline = match caller
             .read_budget
             .map_or(0, |read_budget| read_budget.kept_bytes())
             .max(MEMBERS_COST * longest as u64)
@@ -181,10 +181,10 @@ impl InFlightBatch {
             deadline: Mutex::new(deadline),
             unanswered: AtomicUsize::new(0),
             generation,
-            holds_locks: asker.holds_locks,
+            holds_locks: caller.holds_locks,
             only_reads,
             reads_long,
-            read_budget: asker.read_budget.cloned(),
+            read_budget: caller.read_budget.cloned(),
             epoch: Arc::downgrade(&epoch),
             sent: OnceLock::new(),
             state: Mutex::new(state),

@@ -25,7 +25,7 @@ pub enum Ended {
     /// The operation finished with this outcome.
     Outcome(Outcome),
     /// The node that it was sent to did not start it. Plan it again without that node.
-    Unplaced(Box<Operation>, u16),
+    NotStarted(Box<Operation>, u16),
     /// This node has to renew its clock lease first. Nothing was done.
     Unleased(Box<Operation>),
     /// The operation could not run on a draft. Plan it again with a quorum read.
@@ -368,7 +368,7 @@ impl Op {
         let OpState::Forwarded { operation, w, .. } = &mut self.state else { return };
         let again = *w == 0 || matches!(error, CallError::NotSent);
         self.ended = Some(match operation.take().filter(|_| again) {
-            Some(operation) => Ended::Unplaced(operation, node),
+            Some(operation) => Ended::NotStarted(operation, node),
             None => Ended::Outcome(Outcome::Failed(Failure::ForwardLost)),
         });
         self.decided = true;

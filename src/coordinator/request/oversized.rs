@@ -3,7 +3,7 @@
 
 use super::route::policy;
 use super::waits::Times;
-use crate::coordinator::{Asker, Coordinator};
+use crate::coordinator::{Caller, Coordinator};
 use crate::domain::object::Object;
 use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome};
 use crate::membership::view::View;
@@ -23,7 +23,7 @@ impl Coordinator {
     pub(in crate::coordinator) fn run_others<'a>(
         self: &'a Arc<Self>,
         operations: Vec<Operation>,
-        asker: Asker<'a>,
+        caller: Caller<'a>,
         now: Instant,
     ) -> Pin<Box<dyn Future<Output = Result<Ran, Vec<Operation>>> + Send + 'a>> {
         Box::pin(async move {
@@ -33,7 +33,7 @@ impl Coordinator {
                 return Err(operations);
             }
             let others = operations.into_iter().zip(&known).filter(|(_, known)| known.is_none());
-            let (ran, times) = self.run_from(others.map(|(operation, _)| operation).collect(), asker, now).await;
+            let (ran, times) = self.run_from(others.map(|(operation, _)| operation).collect(), caller, now).await;
             let mut ran = ran.into_iter();
             let lost = || Outcome::Failed(Failure::ForwardLost);
             Ok((known.into_iter().map(|known| known.or_else(|| ran.next()).unwrap_or_else(lost)).collect(), times))
@@ -51,7 +51,9 @@ pub(in crate::coordinator) fn may_be_oversized(operation: &Operation) -> bool {
 fn outcome(view: &View, operation: &Operation) -> Option<Outcome> {
     match operation.kind {
         _ if !may_be_oversized(operation) => None,
-        OperationKind::Get | OperationKind::GetString | OperationKind::Ask(_) => Some(Outcome::Got(Object::default())),
+        OperationKind::Get | OperationKind::GetString | OperationKind::Query(_) => {
+            Some(Outcome::Got(Object::default()))
+        }
         OperationKind::GetMetadata | OperationKind::Probe => Some(Outcome::GotMetadata(Box::default())),
         _ if !operation.key.is_storable() => Some(Outcome::Failed(Failure::KeyTooLong)),
         // With N = 1, the value does not have to be sent to other replicas.

@@ -225,18 +225,21 @@ impl ReadBudget {
         Some(share.unwrap_or_else(|| self.holder.take(bytes)))
     }
 
-    /// Waits for enough memory for the deferred reads. `got_on` says whether any request has been answered since the
+    /// Waits for enough memory for the deferred reads. `made_progress` says whether any request has been answered since the
     /// last call. Returns false if they need more than one request may use, or if other clients hold the memory for too
     /// long.
-    pub async fn widen(&self, got_on: bool) -> bool {
+    pub async fn widen(&self, made_progress: bool) -> bool {
         let wanted = self.wanted_bytes.swap(0, Relaxed);
-        let most =
-            if got_on { first_bytes(&self.holder) } else { self.most_bytes.load(Relaxed).saturating_mul(GROWTH) };
+        let most = if made_progress {
+            first_bytes(&self.holder)
+        } else {
+            self.most_bytes.load(Relaxed).saturating_mul(GROWTH)
+        };
         let alone_max = self.holder.request_bytes_max();
         self.holder.give_back();
         let left = alone_max.saturating_sub(self.holder.held_bytes());
         let most = most.max(wanted).min(left);
-        let is_enough = most >= wanted && (got_on || most > self.most_bytes.load(Relaxed));
+        let is_enough = most >= wanted && (made_progress || most > self.most_bytes.load(Relaxed));
         self.most_bytes.store(most, Relaxed);
         self.kept_bytes.store(0, Relaxed);
         self.claimed_bytes.store(0, Relaxed);
@@ -278,7 +281,7 @@ impl Account for ReadBudget {
 pub(in crate::coordinator) fn set_allowances(operations: &mut [Operation], read_budget: &Arc<ReadBudget>) {
     for operation in operations.iter_mut().flat_map(Operation::steps_mut) {
         let allowance =
-            if matches!(operation.kind, OperationKind::Ask(_)) { Allowance::deferring } else { Allowance::immediate };
+            if matches!(operation.kind, OperationKind::Query(_)) { Allowance::deferring } else { Allowance::immediate };
         operation.kind.requests().iter_mut().for_each(|request| request.allowance = allowance(read_budget.clone()));
         if let OperationKind::Edit(edit) = &mut operation.kind
             && let Work::Update(requests) = &mut edit.work

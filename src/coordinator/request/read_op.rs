@@ -71,7 +71,7 @@ pub enum Purpose {
 impl Purpose {
     /// Whether the read is not part of a write, so that it can be deferred and repeated.
     pub fn only_reads(&self) -> bool {
-        matches!(self, Purpose::Read(OperationKind::Get | OperationKind::GetString | OperationKind::Ask(_)))
+        matches!(self, Purpose::Read(OperationKind::Get | OperationKind::GetString | OperationKind::Query(_)))
     }
 
     /// Whether the read returns the values themselves.

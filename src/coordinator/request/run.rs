@@ -15,7 +15,7 @@ use super::route::policy;
 use super::waits::{Times, Waits};
 use crate::coordinator::first_homes::Assignment;
 use crate::coordinator::interest::writes::BatchWrites;
-use crate::coordinator::{Asker, Coordinator};
+use crate::coordinator::{Caller, Coordinator};
 use crate::dynamo::first_home::TICK;
 use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome};
 use crate::peer::outbox::Size;
@@ -52,7 +52,7 @@ struct Rounds {
 impl Coordinator {
     /// Runs a batch. `acks` records the acknowledgements of the connection's writes, for WAIT.
     pub async fn run(self: &Arc<Self>, operations: Vec<Operation>, acks: &AckLog) -> Vec<Outcome> {
-        self.run_from(operations, Asker { acks: Some(acks), ..Asker::default() }, Instant::now()).await.0
+        self.run_from(operations, Caller { acks: Some(acks), ..Caller::default() }, Instant::now()).await.0
     }
 
     /// Like [`Coordinator::run`], but also returns the batch's times. Reads that exceed the read budget are
@@ -63,11 +63,11 @@ impl Coordinator {
         acks: &AckLog,
         read_budget: &Arc<ReadBudget>,
     ) -> (Vec<Outcome>, Times) {
-        let asker = Asker { acks: Some(acks), read_budget: Some(read_budget), ..Asker::default() };
+        let caller = Caller { acks: Some(acks), read_budget: Some(read_budget), ..Caller::default() };
         if operations.iter().any(Operation::is_backup_read)
             && let Some(snapshot) = acks.snapshot()
         {
-            return Box::pin(self.run_with_backup_reads(&snapshot, operations, asker, read_budget)).await;
+            return Box::pin(self.run_with_backup_reads(&snapshot, operations, caller, read_budget)).await;
         }
         let mut _round = None;
         if operations.len() == 1
@@ -86,14 +86,14 @@ impl Coordinator {
         if operations.iter().any(|operation| operation.local.joint.is_some()) && acks.transaction().is_none() {
             // A single node runs the batch in one step, and checks the read budget before each read.
             if self.is_single_node() {
-                return self.run_from(operations, asker, Instant::now()).await;
+                return self.run_from(operations, caller, Instant::now()).await;
             }
-            return Box::pin(self.run_with_snapshots(operations, asker)).await;
+            return Box::pin(self.run_with_snapshots(operations, caller)).await;
         }
         if operations.len() * COLLECTION_READ_WEIGHT > READS_AT_ONCE && first_slice(&operations) < operations.len() {
-            return Box::pin(self.run_in_slices(operations, asker)).await;
+            return Box::pin(self.run_in_slices(operations, caller)).await;
         }
-        self.run_from(operations, asker, Instant::now()).await
+        self.run_from(operations, caller, Instant::now()).await
     }
 
     /// Runs at most [`READS_AT_ONCE`] reads at a time, in order. Replicas respond to every read that they receive, so
@@ -101,14 +101,14 @@ impl Coordinator {
     pub(in crate::coordinator) async fn run_in_slices(
         self: &Arc<Self>,
         operations: Vec<Operation>,
-        asker: Asker<'_>,
+        caller: Caller<'_>,
     ) -> (Vec<Outcome>, Times) {
         let mut times = Times::at(Instant::now());
         let mut outcomes = Vec::with_capacity(operations.len());
         let mut rest = operations.into_iter();
         while !rest.as_slice().is_empty() {
             let count = first_slice(rest.as_slice());
-            let (more, slice) = self.run_from(rest.by_ref().take(count).collect(), asker, Instant::now()).await;
+            let (more, slice) = self.run_from(rest.by_ref().take(count).collect(), caller, Instant::now()).await;
             let begun = if outcomes.is_empty() { slice.begun } else { times.begun };
             times = Times { begun, ended: slice.ended, waits: times.waits.and(slice.waits) };
             outcomes.extend(more);
@@ -125,8 +125,8 @@ impl Coordinator {
         read_budget: &Arc<ReadBudget>,
     ) -> Vec<Outcome> {
         let mut outcomes = vec![Outcome::Failed(Failure::NoMemory); reads.len()];
-        let (mut left, mut got_on): (Vec<usize>, bool) = ((0..reads.len()).collect(), true);
-        while !left.is_empty() && (!read_budget.is_over() || read_budget.widen(got_on).await) {
+        let (mut left, mut made_progress): (Vec<usize>, bool) = ((0..reads.len()).collect(), true);
+        while !left.is_empty() && (!read_budget.is_over() || read_budget.widen(made_progress).await) {
             let asked = std::mem::take(&mut left);
             let operations = asked.iter().map(|place| reads[*place].clone()).collect();
             for (place, outcome) in asked.iter().zip(self.run_timed(operations, acks, read_budget).await.0) {
@@ -135,7 +135,7 @@ impl Coordinator {
                     outcome => outcomes[*place] = outcome,
                 }
             }
-            got_on = left.len() < asked.len();
+            made_progress = left.len() < asked.len();
         }
         outcomes
     }
@@ -144,17 +144,17 @@ impl Coordinator {
     pub async fn run_from(
         self: &Arc<Self>,
         mut operations: Vec<Operation>,
-        asker: Asker<'_>,
+        caller: Caller<'_>,
         now: Instant,
     ) -> (Vec<Outcome>, Times) {
         if operations.iter().any(oversized::may_be_oversized) {
-            match self.run_others(operations, asker, now).await {
+            match self.run_others(operations, caller, now).await {
                 Ok(ran) => return ran,
                 Err(all) => operations = all,
             }
         }
-        let transaction = self.open_transaction(asker.acks);
-        if let (Some(open), Some(acks)) = (&transaction, asker.acks) {
+        let transaction = self.open_transaction(caller.acks);
+        if let (Some(open), Some(acks)) = (&transaction, caller.acks) {
             match Box::pin(open.prepare(self, &operations)).await {
                 Ok(replicas) => replicas.into_iter().for_each(|count| acks.note_ended(count)),
                 Err(failure) => return (vec![Outcome::Failed(failure); operations.len()], Times::at(now)),
@@ -162,10 +162,12 @@ impl Coordinator {
         }
         let written = large_write_limiter::written_bytes(&operations);
         if large_write_limiter::is_large(written) && operations.iter().any(chunked_write::needs_chunks) {
-            return self.run_in_chunks(operations, asker).await;
+            return self.run_in_chunks(operations, caller).await;
         }
-        let holder =
-            asker.read_budget.map(|read_budget| &read_budget.holder).filter(|_| large_write_limiter::is_large(written));
+        let holder = caller
+            .read_budget
+            .map(|read_budget| &read_budget.holder)
+            .filter(|_| large_write_limiter::is_large(written));
         // Reserve memory first, so that a batch never waits for memory while it holds a large-write permit.
         if let Some(holder) = holder
             && (written as u64 > holder.request_bytes_max() || holder.ensure(written as u64).await.is_err())
@@ -196,15 +198,15 @@ impl Coordinator {
             }
         }
         let allowed = self.time_for(written);
-        let writes = BatchWrites::of(self, &operations, asker.acks, transaction.as_deref());
-        let (outcomes, waits) = self.run_placed(operations, asker, Forwarding::Once, begun + allowed).await;
+        let writes = BatchWrites::of(self, &operations, caller.acks, transaction.as_deref());
+        let (outcomes, waits) = self.run_placed(operations, caller, Forwarding::Once, begun + allowed).await;
         if let Some(writes) = writes {
             writes.end(&outcomes);
         }
         holder.iter().for_each(|holder| holder.give_back());
         let ended = Instant::now();
         let took = ended - begun;
-        if !asker.acks.is_some_and(AckLog::is_background) {
+        if !caller.acks.is_some_and(AckLog::is_background) {
             self.replica.throttle.observe(took);
         }
         if let Some(turn) = turn {
@@ -233,9 +235,9 @@ impl Coordinator {
         }
         let is_read: SmallVec<[bool; 16]> = operations.iter().map(|operation| operation.kind.is_read()).collect();
         let read_budget = ReadBudget::new(holder);
-        let asker = Asker { read_budget: Some(&read_budget), holds_locks, ..Asker::default() };
+        let caller = Caller { read_budget: Some(&read_budget), holds_locks, ..Caller::default() };
         let (mut outcomes, _) =
-            self.run_placed(operations, asker, Forwarding::Never, Instant::now() + self.time_for(written)).await;
+            self.run_placed(operations, caller, Forwarding::Never, Instant::now() + self.time_for(written)).await;
         // Any node can repeat a deferred read, but a deferred write has to be sent to this node again.
         for (outcome, is_read) in outcomes.iter_mut().zip(is_read) {
             if matches!(outcome, Outcome::Deferred) && !is_read {
@@ -248,11 +250,11 @@ impl Coordinator {
     pub(in crate::coordinator) async fn run_placed(
         self: &Arc<Self>,
         mut operations: Vec<Operation>,
-        mut asker: Asker<'_>,
+        mut caller: Caller<'_>,
         forwarding: Forwarding,
         mut deadline: Instant,
     ) -> (Vec<Outcome>, Waits) {
-        asker.read_budget.inspect(|read_budget| set_allowances(&mut operations, read_budget));
+        caller.read_budget.inspect(|read_budget| set_allowances(&mut operations, read_budget));
         if let Some(reading) = self.replica.fetch_ahead(operations.iter().map(|operation| &operation.key)) {
             let _ = reading.await;
         }
@@ -260,15 +262,15 @@ impl Coordinator {
             // Another home node may take as long to load its own indexes.
             deadline += 2 * Box::pin(self.load_indexes(&operations)).await;
         }
-        if let Some(open) = self.open_transaction(asker.acks) {
-            if let Some(outcomes) = Box::pin(open.run(self, &operations, asker.read_budget)).await {
+        if let Some(open) = self.open_transaction(caller.acks) {
+            if let Some(outcomes) = Box::pin(open.run(self, &operations, caller.read_budget)).await {
                 return (outcomes, Waits::default());
             }
-            asker.holds_locks = true;
+            caller.holds_locks = true;
         }
-        if self.is_heavy(&operations, asker) {
+        if self.is_heavy(&operations, caller) {
             let remaining = deadline.saturating_duration_since(Instant::now());
-            match self.run_heavy(operations, asker, (forwarding, deadline)).await {
+            match self.run_heavy(operations, caller, (forwarding, deadline)).await {
                 Ok(ran) => return ran,
                 Err(all) => (operations, deadline) = (all, Instant::now() + remaining),
             }
@@ -276,8 +278,8 @@ impl Coordinator {
         if operations.iter().all(|operation| operation.kind.is_read())
             && operations.first().is_none_or(|first| reads_locally(first, &self.glance()))
         {
-            let outcomes = match self.admit(&operations, asker).await {
-                Ok(_pass) => fast_path::read(self, &operations, asker),
+            let outcomes = match self.admit(&operations, caller).await {
+                Ok(_pass) => fast_path::read(self, &operations, caller),
                 Err(failure) => Some(refused(&operations, failure).0),
             };
             if let Some(outcomes) = outcomes {
@@ -291,9 +293,9 @@ impl Coordinator {
             not_writing: SmallVec::new(),
             was_declined: false,
         };
-        match self.in_flight(operations, asker, &mut rounds).await {
+        match self.in_flight(operations, caller, &mut rounds).await {
             (outcomes, unplaced, waits) if unplaced.is_empty() => (outcomes, waits),
-            first => Box::pin(self.plan_again(first, asker, rounds)).await,
+            first => Box::pin(self.plan_again(first, caller, rounds)).await,
         }
     }
 
@@ -302,7 +304,7 @@ impl Coordinator {
     async fn plan_again(
         self: &Arc<Self>,
         (mut outcomes, mut unplaced, mut waits): Written,
-        asker: Asker<'_>,
+        caller: Caller<'_>,
         mut rounds: Rounds,
     ) -> (Vec<Outcome>, Waits) {
         let (started, mut placings) = (Instant::now(), 0);
@@ -328,7 +330,7 @@ impl Coordinator {
                 self.wait_for_drafts(&operations).await;
                 rounds.deadline = Instant::now() + self.time_for(large_write_limiter::written_bytes(&operations));
             }
-            let (more, still, waited) = self.in_flight(operations, asker, &mut rounds).await;
+            let (more, still, waited) = self.in_flight(operations, caller, &mut rounds).await;
             waits = waits.and(waited);
             for (place, outcome) in places.iter().zip(more) {
                 outcomes[*place] = outcome;
@@ -349,7 +351,7 @@ impl Coordinator {
                 has_index()
             }
             OperationKind::Edit(edit) => edit.uses_index() && may_be_long(),
-            OperationKind::Sequence(_) | OperationKind::Ask(_) | OperationKind::Probe => may_be_long(),
+            OperationKind::Sequence(_) | OperationKind::Query(_) | OperationKind::Probe => may_be_long(),
             OperationKind::GetString | OperationKind::Increment(_) => has_index(),
             _ => false,
         };
@@ -368,11 +370,16 @@ impl Coordinator {
     }
 
     /// Runs one round. Also returns the operations that have to be planned again, with their positions.
-    async fn in_flight(self: &Arc<Self>, operations: Vec<Operation>, asker: Asker<'_>, rounds: &mut Rounds) -> Written {
+    async fn in_flight(
+        self: &Arc<Self>,
+        operations: Vec<Operation>,
+        caller: Caller<'_>,
+        rounds: &mut Rounds,
+    ) -> Written {
         self.replica.clock.leased().await;
         if operations.first().is_none_or(|first| policy(&self.glance(), first).n == 1) {
-            let written = match self.admit(&operations, asker).await {
-                Ok(pass) => fast_path::write(self, &operations, asker.acks, pass).await,
+            let written = match self.admit(&operations, caller).await {
+                Ok(pass) => fast_path::write(self, &operations, caller.acks, pass).await,
                 Err(failure) => Some(refused(&operations, failure)),
             };
             if let Some(written) = written {
@@ -386,7 +393,7 @@ impl Coordinator {
             None => (Forwarding::Never, Assignment::default()),
         };
         // A forwarded operation waits at its first home.
-        let pass = match self.try_admit(first_homes.running_here(&operations), asker) {
+        let pass = match self.try_admit(first_homes.running_here(&operations), caller) {
             Some(pass) => pass,
             None => {
                 let (since, generation) = (Instant::now(), first_homes.turn.take().map(|turn| turn.generation));
@@ -408,13 +415,13 @@ impl Coordinator {
         };
         // A batch without writes here needs drafts only to read a key that has an open one.
         let may_draft = !std::mem::take(&mut rounds.was_declined)
-            && !asker.holds_locks
+            && !caller.holds_locks
             && (first_homes.turn.is_some() || !self.locks.drafts.is_empty())
             && self.can_draft(&operations);
         let started = InFlightBatch::start(
             self,
             operations,
-            &asker,
+            &caller,
             forwarding,
             rounds.deadline,
             (first_homes, &rounds.avoid),
@@ -426,7 +433,7 @@ impl Coordinator {
             Started::Going(in_flight) => {
                 in_flight.ended().await;
                 let ended = in_flight.take();
-                asker.acks.inspect(|acks| acks.note(in_flight));
+                caller.acks.inspect(|acks| acks.note(in_flight));
                 ended
             }
         };
@@ -435,7 +442,7 @@ impl Coordinator {
         for (at, ended) in all_ended.into_iter().enumerate() {
             outcomes.push(match ended {
                 Ended::Outcome(outcome) => outcome,
-                Ended::Unplaced(operation, node) => {
+                Ended::NotStarted(operation, node) => {
                     if !rounds.avoid.contains(&node) {
                         rounds.avoid.push(node);
                     }
@@ -451,7 +458,7 @@ impl Coordinator {
                 }
                 Ended::Declined(operation) => {
                     rounds.was_declined = true;
-                    asker.read_budget.inspect(|read_budget| read_budget.claim_again());
+                    caller.read_budget.inspect(|read_budget| read_budget.claim_again());
                     unplaced.push((at, *operation));
                     Outcome::Failed(Failure::Busy)
                 }
@@ -481,7 +488,7 @@ fn first_slice(operations: &[Operation]) -> usize {
     let mut reads = 0;
     let is_beyond = |operation: &Operation| {
         reads += match operation.kind {
-            OperationKind::Get | OperationKind::Ask(_) => COLLECTION_READ_WEIGHT,
+            OperationKind::Get | OperationKind::Query(_) => COLLECTION_READ_WEIGHT,
             _ => usize::from(operation.kind.is_read()),
         };
         reads > READS_AT_ONCE

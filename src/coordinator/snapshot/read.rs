@@ -7,7 +7,7 @@
 use super::state::Snapshot;
 use crate::coordinator::request::read_budget::ReadBudget;
 use crate::coordinator::request::waits::Times;
-use crate::coordinator::{Asker, Coordinator};
+use crate::coordinator::{Caller, Coordinator};
 use crate::domain::key::{Partition, StorageKey};
 use crate::domain::object::Object;
 use crate::domain::object::digest::Digest;
@@ -166,12 +166,12 @@ impl Coordinator {
         self: &Arc<Self>,
         snapshot: &Snapshot,
         operations: Vec<Operation>,
-        asker: Asker<'_>,
+        caller: Caller<'_>,
         read_budget: &ReadBudget,
     ) -> (Vec<Outcome>, Times) {
         let kinds: Vec<bool> = operations.iter().map(Operation::is_backup_read).collect();
         let (reads, others): (Vec<_>, Vec<_>) = operations.into_iter().partition(Operation::is_backup_read);
-        let (others, times) = self.run_with_snapshots(others, asker).await;
+        let (others, times) = self.run_with_snapshots(others, caller).await;
         let (mut others, mut reads) =
             (others.into_iter(), self.read_snapshot(snapshot, reads, read_budget).await.into_iter());
         let outcomes = kinds.into_iter().filter_map(|is_read| if is_read { reads.next() } else { others.next() });
@@ -266,7 +266,7 @@ impl Coordinator {
             copies.sort_by_key(|(node, _)| usize::from(*node) != snapshot.view.me);
             let early_outcome = if let Some(slots) = self.replica.fenced(key) {
                 Some(Outcome::Failed(Failure::DataLost { slots }))
-            } else if matches!(kind, OperationKind::Ask(_)) && copies.iter().any(|(_, copy)| copy.is_large) {
+            } else if matches!(kind, OperationKind::Query(_)) && copies.iter().any(|(_, copy)| copy.is_large) {
                 // An empty reply tells the caller to read the key in pieces.
                 Some(Outcome::from_replies(vec![Ok(Bytes::new())]))
             } else {

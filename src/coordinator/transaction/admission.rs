@@ -10,7 +10,7 @@
 
 use super::calls::homes_of;
 use super::locks::{Lock, Pass};
-use crate::coordinator::{Asker, Coordinator};
+use crate::coordinator::{Caller, Coordinator};
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::{StorageKey, Token};
 use crate::domain::ring_config::Phase;
@@ -50,9 +50,9 @@ impl Coordinator {
     pub(in crate::coordinator) async fn admit(
         &self,
         operations: &[Operation],
-        asker: Asker<'_>,
+        caller: Caller<'_>,
     ) -> Result<Pass<'_>, Failure> {
-        match self.try_admit(operations.iter(), asker) {
+        match self.try_admit(operations.iter(), caller) {
             Some(pass) => Ok(pass),
             None => Box::pin(self.wait_for_admission(operations.iter().collect())).await,
         }
@@ -63,9 +63,9 @@ impl Coordinator {
     pub(in crate::coordinator) fn try_admit<'a>(
         &self,
         operations: impl Iterator<Item = &'a Operation> + Clone,
-        asker: Asker<'_>,
+        caller: Caller<'_>,
     ) -> Option<Pass<'_>> {
-        if asker.holds_locks {
+        if caller.holds_locks {
             return Some(Pass::default());
         }
         if self.needs_exclusion(operations.clone()) {

@@ -64,7 +64,7 @@ impl Coordinator {
     fn bytes_visited(&self, Operation { key, kind, .. }: &Operation) -> usize {
         match kind {
             OperationKind::Get => self.replica.paged_bytes(key),
-            OperationKind::Ask(request) if matches!(request.needs, AccessPattern::All | AccessPattern::Each) => {
+            OperationKind::Query(request) if matches!(request.needs, AccessPattern::All | AccessPattern::Each) => {
                 self.replica.paged_bytes(key)
             }
             kind => kind.written_bytes(),

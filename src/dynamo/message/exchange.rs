@@ -31,7 +31,7 @@ pub struct ExchangeRequest {
     /// The database.
     pub database: u8,
     /// The requester's role.
-    pub asker: Asker,
+    pub asker: Caller,
     /// The query.
     pub asked: Asked,
 }
@@ -39,7 +39,7 @@ pub struct ExchangeRequest {
 /// The role of the requester in an exchange.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
-pub enum Asker {
+pub enum Caller {
     /// The requester is looking for differences, and has finished any earlier repair.
     Looks = 0,
     /// The requester is repairing differences. Only one node may do so at a time.
@@ -93,9 +93,9 @@ impl ExchangeRequest {
             return Err(Damaged::Malformed("database"));
         }
         let asker = match reader.u8()? {
-            0 => Asker::Looks,
-            1 => Asker::Repairs,
-            2 => Asker::Copies,
+            0 => Caller::Looks,
+            1 => Caller::Repairs,
+            2 => Caller::Copies,
             _ => return Err(Damaged::Malformed("asker")),
         };
         let asked = match reader.u8()? {
@@ -218,9 +218,9 @@ mod tests {
         let key = StorageKey::new(2, b"key").unwrap();
         let runs = [3, 255].into_iter().map(|index| Run::new(8, index).unwrap()).collect();
         for (asker, asked) in [
-            (Asker::Looks, Asked::Sums(runs)),
-            (Asker::Repairs, Asked::Keys { leaves: vec![1, 2, 262_143], after: Some(key.clone()) }),
-            (Asker::Copies, Asked::Keys { leaves: vec![], after: None }),
+            (Caller::Looks, Asked::Sums(runs)),
+            (Caller::Repairs, Asked::Keys { leaves: vec![1, 2, 262_143], after: Some(key.clone()) }),
+            (Caller::Copies, Asked::Keys { leaves: vec![], after: None }),
         ] {
             let request = ExchangeRequest { database: 15, asker, asked };
             let body = Bytes::from(request.clone().into_body());
@@ -240,7 +240,7 @@ mod tests {
     fn requests_outside_the_tree_are_refused() {
         let refused = |database, bits, index| {
             let asked = Asked::Sums(vec![Run { bits, index }]);
-            let body = Bytes::from(ExchangeRequest { database, asker: Asker::Looks, asked }.into_body());
+            let body = Bytes::from(ExchangeRequest { database, asker: Caller::Looks, asked }.into_body());
             ExchangeRequest::read(&body.slice(2..)).is_err()
         };
         assert!(!refused(0, 8, 255));

@@ -13,7 +13,7 @@
 //!               4 get metadata  like get; the response is metadata
 //!               5 (reserved)
 //!               6 edit          piece (postcard)
-//!               7 ask           piece (postcard); like get, but the response is that of an edit if that is smaller
+//!               7 query         piece (postcard); like get, but the response is that of an edit if that is smaller
 //!               8 probe         like get metadata, but one member may represent the whole collection
 //!               9 get string    like get, but one member may represent the whole collection
 //!              10 sequence      list of operations, none of which is a sequence
@@ -30,7 +30,7 @@
 //!               7 sequence      list of responses, none of which is a sequence
 //! ```
 //!
-//! A context is encoded as an object without siblings. An ask for an excerpt has an empty first argument, and its access
+//! A context is encoded as an object without siblings. A query for an excerpt has an empty first argument, and its access
 //! pattern (postcard) as the second. [`EditResult::Changed`] is encoded as no replies, and [`EditResult::Unchanged`] as
 //! one empty reply.
 
@@ -178,9 +178,9 @@ fn put_key_and_quorums(out: &mut Vec<u8>, operation: &Operation) {
 fn put_operation(out: &mut Vec<u8>, operation: &Operation) {
     put_key_and_quorums(out, operation);
     match &operation.kind {
-        OperationKind::Ask(request) => {
+        OperationKind::Query(request) => {
             put_u8(out, 7);
-            put_bytes(out, &encode_ask(request).unwrap_or_default());
+            put_bytes(out, &encode_query(request).unwrap_or_default());
         }
         OperationKind::Sequence(steps) => {
             put_u8(out, 10);
@@ -207,7 +207,7 @@ fn put_operation(out: &mut Vec<u8>, operation: &Operation) {
     }
 }
 
-fn encode_ask(request: &Request) -> postcard::Result<Vec<u8>> {
+fn encode_query(request: &Request) -> postcard::Result<Vec<u8>> {
     match request.query {
         Query::Command => postcard::to_allocvec(request),
         Query::Excerpt => {
@@ -218,7 +218,7 @@ fn encode_ask(request: &Request) -> postcard::Result<Vec<u8>> {
     }
 }
 
-fn decode_ask(bytes: &[u8]) -> postcard::Result<Request> {
+fn decode_query(bytes: &[u8]) -> postcard::Result<Request> {
     let request: Request = postcard::from_bytes(bytes)?;
     // An access pattern from a later release is refused like an unknown command.
     if let [first, pattern, names @ ..] = &request.arguments[..]
@@ -337,7 +337,7 @@ fn read_operation(reader: &mut Reader<'_>, is_step: bool) -> Result<Operation, D
             let edit = postcard::from_bytes::<Edit>(reader.bytes()?);
             OperationKind::Edit(Box::new(edit.map_err(|_| Damaged::Malformed("edit"))?))
         }
-        7 => OperationKind::Ask(Box::new(decode_ask(reader.bytes()?).map_err(|_| Damaged::Malformed("request"))?)),
+        7 => OperationKind::Query(Box::new(decode_query(reader.bytes()?).map_err(|_| Damaged::Malformed("request"))?)),
         3 => {
             let count = reader.count(AMOUNT_BYTES)?;
             OperationKind::Increment((0..count).map(|_| reader.i64()).collect::<Result<Amounts, _>>()?)
@@ -446,8 +446,8 @@ mod tests {
     fn excerpts_and_edit_results_have_the_bytes_of_release_36286b7() {
         let excerpt = Request::excerpt(AccessPattern::Least(3), [Bytes::from_static(b"m")]);
         let bytes = [3, 0, 2, 7, 3, 1, b'm', 0, 0, 0, 0, 0];
-        assert_eq!(encode_ask(&excerpt).unwrap(), bytes);
-        assert_eq!(decode_ask(&bytes).unwrap(), excerpt);
+        assert_eq!(encode_query(&excerpt).unwrap(), bytes);
+        assert_eq!(decode_query(&bytes).unwrap(), excerpt);
 
         for (result, replies) in [(EditResult::Changed, vec![]), (EditResult::Unchanged, vec![Ok(Bytes::new())])] {
             let body = Bytes::from(answer_body(&[Outcome::from_replies(replies)]));
@@ -471,7 +471,7 @@ mod tests {
             put(Basis::seen(holding(b"")), false),
             OperationKind::Increment([1, -2, i64::MIN].into_iter().collect()),
             Edit::kind(Work::Run(vec![request(AccessPattern::Last(3))])),
-            OperationKind::Ask(Box::new(request(AccessPattern::Named))),
+            OperationKind::Query(Box::new(request(AccessPattern::Named))),
             OperationKind::Edit(Box::new(Edit {
                 work: Work::Write {
                     writes: vec![

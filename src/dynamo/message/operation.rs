@@ -87,7 +87,7 @@ pub enum OperationKind {
     GetString,
     /// A quorum read for a read-only command on one key. If the reading node can evaluate the command, the outcome is
     /// [`Outcome::Edited`].
-    Ask(Box<Request>),
+    Query(Box<Request>),
     /// A quorum read that neither loads nor sends values: [`Outcome::GotMetadata`].
     GetMetadata,
     /// A metadata read for a key's existence, type and expiry. It may return just one member of a large collection.
@@ -131,7 +131,7 @@ pub enum Work {
         if_absent: bool,
     },
     /// Writes one member, and replaces only those of its siblings that the client has seen.
-    Settle {
+    Resolve {
         /// The type of the collection.
         kind: Kind,
         /// The member, and its value.
@@ -207,7 +207,7 @@ impl Edit {
     /// or replaces the key.
     pub fn uses_index(&self) -> bool {
         match &self.work {
-            Work::Run(_) | Work::Update(_) | Work::Expire(_) | Work::Settle { .. } => true,
+            Work::Run(_) | Work::Update(_) | Work::Expire(_) | Work::Resolve { .. } => true,
             work if work.deletes() || work.replaces() => true,
             Work::Write { writes, expiry, if_absent } => {
                 expiry.is_none() && !if_absent && writes.iter().all(|write| matches!(write, Write::Change(..)))
@@ -220,7 +220,7 @@ impl Edit {
         match &self.work {
             Work::Run(requests) => requests.iter().all(|request| request.frees_space),
             Work::Write { writes, .. } => writes.iter().all(Write::frees_space),
-            Work::Settle { .. } => false,
+            Work::Resolve { .. } => false,
             Work::Update(requests) => requests.iter().all(|request| request.frees_space),
             Work::Expire(expiry) => *expiry != NewExpiry::Never,
         }
@@ -231,7 +231,7 @@ impl Edit {
         match &self.work {
             Work::Run(requests) => requests.iter().flat_map(|request| &request.arguments).map(Bytes::len).sum(),
             Work::Write { writes, .. } => writes.iter().map(Write::bytes).sum(),
-            Work::Settle { member, .. } => member.name.len() + member.value.len(),
+            Work::Resolve { member, .. } => member.name.len() + member.value.len(),
             Work::Expire(_) => 0,
             Work::Update(requests) => requests.iter().flat_map(|request| &request.arguments).map(Bytes::len).sum(),
         }
@@ -246,7 +246,7 @@ impl OperationKind {
             OperationKind::Edit(edit) => edit.frees_space(),
             OperationKind::Get
             | OperationKind::GetString
-            | OperationKind::Ask(_)
+            | OperationKind::Query(_)
             | OperationKind::GetMetadata
             | OperationKind::Probe
             | OperationKind::Sequence(_)
@@ -257,10 +257,10 @@ impl OperationKind {
     /// The collection commands in it, which are evaluated on a node that stores the key.
     pub fn requests(&mut self) -> &mut [Request] {
         match self {
-            OperationKind::Ask(request) => std::slice::from_mut(request),
+            OperationKind::Query(request) => std::slice::from_mut(request),
             OperationKind::Edit(edit) => match &mut edit.work {
                 Work::Run(requests) => requests,
-                Work::Write { .. } | Work::Settle { .. } | Work::Expire(_) | Work::Update(_) => &mut [],
+                Work::Write { .. } | Work::Resolve { .. } | Work::Expire(_) | Work::Update(_) => &mut [],
             },
             _ => &mut [],
         }
@@ -271,7 +271,7 @@ impl OperationKind {
     pub fn needs_first_home(&self) -> bool {
         match self {
             OperationKind::Put(put) => put.basis.may_race() || self.overwrites(),
-            OperationKind::Edit(edit) => !matches!(edit.work, Work::Settle { .. }),
+            OperationKind::Edit(edit) => !matches!(edit.work, Work::Resolve { .. }),
             kind => !kind.is_read(),
         }
     }
@@ -288,7 +288,7 @@ impl OperationKind {
             OperationKind::Put(put) => !put.basis.may_race(),
             OperationKind::Edit(edit) => match &edit.work {
                 Work::Run(requests) => requests.iter().all(|request| request.merges),
-                work => matches!(work, Work::Settle { .. }),
+                work => matches!(work, Work::Resolve { .. }),
             },
             _ => false,
         }
@@ -322,7 +322,7 @@ impl OperationKind {
             OperationKind::Edit(edit) => match &edit.work {
                 Work::Run(requests) => requests.len(),
                 Work::Update(requests) => requests.len(),
-                Work::Write { .. } | Work::Settle { .. } | Work::Expire(_) => 1,
+                Work::Write { .. } | Work::Resolve { .. } | Work::Expire(_) => 1,
             },
             _ => 1,
         }
@@ -334,7 +334,7 @@ impl OperationKind {
             self,
             OperationKind::Get
                 | OperationKind::GetString
-                | OperationKind::Ask(_)
+                | OperationKind::Query(_)
                 | OperationKind::GetMetadata
                 | OperationKind::Probe
         )
@@ -394,7 +394,7 @@ pub enum Outcome {
     /// The merge of what R replicas hold; an empty object when none holds anything.
     Got(Object),
     /// This node's undecoded record, if all the replicas that were read agree and the caller [accepts this
-    /// form](crate::coordinator::Asker). The record is small and verified, and its object is
+    /// form](crate::coordinator::Caller). The record is small and verified, and its object is
     /// [packed](crate::domain::object::packed).
     Packed(Bytes),
     /// The merged metadata of R replicas.
@@ -407,7 +407,7 @@ pub enum Outcome {
     Edited(Box<Edited>),
     /// The outcome of each step of an [`OperationKind::Sequence`].
     Sequence(Vec<Outcome>),
-    /// The streamed result of an [`OperationKind::Ask`] with a large reply. This outcome is never sent to a peer.
+    /// The streamed result of an [`OperationKind::Query`] with a large reply. This outcome is never sent to a peer.
     Listed(Box<Listing>),
     /// The key has changed since the command read it. Nothing was written.
     Raced,
@@ -484,7 +484,7 @@ pub struct Edited {
 /// The result that an [`Edit`] returns to its caller.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum EditResult {
-    /// The reply to each request of a [`Work::Run`] or an [`OperationKind::Ask`].
+    /// The reply to each request of a [`Work::Run`] or an [`OperationKind::Query`].
     Replies(Vec<EncodedReply>),
     /// Work that runs no commands has changed the key.
     Changed,

@@ -8,7 +8,7 @@ use crate::domain::key::{DATABASES, Partition, StorageKey};
 use crate::domain::policy::Conflict;
 use crate::dynamo::merkle::exchange::{Effect, Event, Exchange};
 use crate::dynamo::merkle::tree::Run;
-use crate::dynamo::message::exchange::{Asked, Asker, ExchangeRequest, Standing, Sums, read_listing};
+use crate::dynamo::message::exchange::{Asked, Caller, ExchangeRequest, Standing, Sums, read_listing};
 use crate::membership::Membership;
 use crate::membership::view::View;
 use crate::peer::link::Link;
@@ -66,7 +66,7 @@ async fn compare(
     if replica.is_purging() || replica.is_backfilling() || !is_free {
         return Err(Broken::Moot);
     }
-    let looks = if direction == Direction::Both { Asker::Looks } else { Asker::Copies };
+    let looks = if direction == Direction::Both { Caller::Looks } else { Caller::Copies };
     let theirs = ask_sums(link, replica, 0, looks, &[]).await?;
     let held = match direction {
         Direction::Both => replica.trees.held() | theirs.databases,
@@ -99,7 +99,7 @@ async fn compare(
         if comparison.is_repairing() {
             replica.repair_lock.release(own);
             // This releases the peer's repair lock. If the request fails, the lock times out.
-            broken = ask_sums(link, replica, 0, Asker::Looks, &[]).await.err();
+            broken = ask_sums(link, replica, 0, Caller::Looks, &[]).await.err();
         }
         broken = walked.err().or(broken);
         if broken.is_some() {
@@ -111,7 +111,7 @@ async fn compare(
 
 /// Fetches the peer's Merkle sums, and fails if the peer is not ready to compare. With no `runs`, the response only
 /// lists the databases that the peer holds.
-async fn ask_sums(link: &Link, replica: &Replica, database: u8, asker: Asker, runs: &[Run]) -> Result<Sums, Broken> {
+async fn ask_sums(link: &Link, replica: &Replica, database: u8, asker: Caller, runs: &[Run]) -> Result<Sums, Broken> {
     let request = ExchangeRequest { database, asker, asked: Asked::Sums(runs.to_vec()) };
     let answer = Sums::read(&ask(link, replica, request.into_body().into(), 0).await?)?;
     if answer.standing == Standing::Open { Ok(answer) } else { Err(Broken::Moot) }
@@ -135,10 +135,10 @@ pub(in crate::repair) async fn counts(
     databases: u16,
     run: Run,
 ) -> Result<(u64, u64), Broken> {
-    let held = ask_sums(link, replica, 0, Asker::Copies, &[]).await?.databases & databases;
+    let held = ask_sums(link, replica, 0, Caller::Copies, &[]).await?.databases & databases;
     let (mut mine, mut theirs) = (0, 0);
     for database in (0..DATABASES).filter(|database| held >> database & 1 == 1) {
-        let sums = ask_sums(link, replica, database, Asker::Copies, &[run]).await?.sums;
+        let sums = ask_sums(link, replica, database, Caller::Copies, &[run]).await?.sums;
         theirs += sums.iter().map(|sum| sum.count).sum::<u64>();
         mine += replica.trees.sums(database, &[run]).iter().map(|sum| sum.count).sum::<u64>();
     }
@@ -251,7 +251,7 @@ impl Comparison<'_> {
             return Err(Broken::Moot);
         }
         if !self.is_repairing.swap(true, Ordering::Relaxed) {
-            ask_sums(self.peer.link, self.peer.replica, self.peer.database, Asker::Repairs, &[]).await?;
+            ask_sums(self.peer.link, self.peer.replica, self.peer.database, Caller::Repairs, &[]).await?;
         }
         Ok(())
     }

@@ -1,7 +1,7 @@
 //! The other node of an anti-entropy exchange: how requests are sent to it, and why an exchange can fail.
 
 use crate::domain::policy::Conflict;
-use crate::dynamo::message::exchange::Asker;
+use crate::dynamo::message::exchange::Caller;
 use crate::peer::link::Link;
 use crate::repair::time_to_merge;
 use crate::replica::Replica;
@@ -63,11 +63,11 @@ pub(super) struct Peer<'a> {
 
 impl Peer<'_> {
     /// Returns the role that this node states in its requests. `repairing` means that it has found a difference.
-    pub(super) fn asker(&self, repairing: bool) -> Asker {
+    pub(super) fn asker(&self, repairing: bool) -> Caller {
         match self.direction {
-            Direction::Take | Direction::Give => Asker::Copies,
-            Direction::Both if repairing => Asker::Repairs,
-            Direction::Both => Asker::Looks,
+            Direction::Take | Direction::Give => Caller::Copies,
+            Direction::Both if repairing => Caller::Repairs,
+            Direction::Both => Caller::Looks,
         }
     }
 

@@ -1,7 +1,7 @@
 //! Serves the anti-entropy requests of another node that is comparing its replicas with this node's.
 
 use crate::domain::causality::NodeId;
-use crate::dynamo::message::exchange::{Asked, Asker, ExchangeRequest, Standing, Sums, listing_body};
+use crate::dynamo::message::exchange::{Asked, Caller, ExchangeRequest, Standing, Sums, listing_body};
 use crate::replica::Replica;
 use crate::runtime::env::{Instant, spawn_blocking};
 use std::sync::Arc;
@@ -31,20 +31,20 @@ pub async fn serve(replica: Arc<Replica>, from: NodeId, request: ExchangeRequest
 }
 
 /// Returns whether this node is ready for a comparison. Also acquires or releases the repair lock for the requester.
-fn standing(replica: &Replica, from: NodeId, asker: Asker) -> Standing {
+fn standing(replica: &Replica, from: NodeId, asker: Caller) -> Standing {
     let now = Instant::now();
     let free = match asker {
         // Copying only reads from this node, so it works even when the disk is full.
-        Asker::Copies => true,
-        Asker::Repairs => replica.repair_lock.acquire(from, now),
-        Asker::Looks => {
+        Caller::Copies => true,
+        Caller::Repairs => replica.repair_lock.acquire(from, now),
+        Caller::Looks => {
             replica.repair_lock.release(from);
             replica.repair_lock.is_free(from, now)
         }
     };
     match free {
         _ if replica.is_rebuilding() => Standing::Rebuilding,
-        true if (replica.is_writable() || asker == Asker::Copies)
+        true if (replica.is_writable() || asker == Caller::Copies)
             && !replica.is_purging()
             && !replica.is_backfilling() =>
         {

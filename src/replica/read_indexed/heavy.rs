@@ -38,7 +38,7 @@ impl Replica {
         {
             return true;
         }
-        if matches!(kind, OperationKind::Ask(request) if looks_up_many(request)) {
+        if matches!(kind, OperationKind::Query(request) if looks_up_many(request)) {
             return true;
         }
         let paged_bytes = self.paged_bytes(key);
@@ -61,7 +61,7 @@ impl Replica {
             _ if !self.is_current(key, indexed, now_ms) => is_long,
             OperationKind::Get | OperationKind::GetMetadata => is_long,
             OperationKind::Sequence(steps) => steps.iter().any(|step| self.is_heavy_on(key, indexed, &step.kind)),
-            OperationKind::Ask(request) => {
+            OperationKind::Query(request) => {
                 is_long && indexed.reach(request, evaluator, now_ms) >= READ_MEMBERS_MIN && !indexed.is_listed(request)
             }
             OperationKind::Edit(edit) => match &edit.work {
@@ -100,7 +100,7 @@ fn scanned_bytes(kind: &OperationKind, paged_bytes: usize) -> usize {
         document_bytes.saturating_mul(passes as usize).saturating_add(parsed * PARSING_PASSES)
     };
     match kind {
-        OperationKind::Ask(request) => of_request(request, paged_bytes),
+        OperationKind::Query(request) => of_request(request, paged_bytes),
         OperationKind::Edit(edit) => {
             let Work::Run(requests) = &edit.work else { return 0 };
             let document_bytes = paged_bytes.max(paged_bytes_min());

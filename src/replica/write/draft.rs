@@ -181,7 +181,7 @@ impl Draft {
             OperationKind::GetMetadata | OperationKind::Probe => {
                 return Some(Outcome::GotMetadata(Box::new(record.object.clone().into_metadata())));
             }
-            OperationKind::Get | OperationKind::GetString | OperationKind::Ask(_) => {
+            OperationKind::Get | OperationKind::GetString | OperationKind::Query(_) => {
                 return record.object.clone().with(|value| value.shared().ok_or(())).ok().map(Outcome::Got);
             }
             OperationKind::Sequence(_) => return None,
@@ -295,12 +295,12 @@ fn unwritten(reason: NotStored) -> Outcome {
 
 fn read_paged(replica: &Replica, workspace: &mut Workspace, operation: &Operation, now_ms: u64) -> Option<Outcome> {
     let Operation { key, kind, .. } = operation;
-    if matches!(kind, OperationKind::Ask(request) if replica.is_listed(key, request, now_ms)) {
+    if matches!(kind, OperationKind::Query(request) if replica.is_listed(key, request, now_ms)) {
         return None;
     }
     let whole = || (replica.decoded_bytes(key) < PAGED_BYTES_MAX).then(|| replica.read(key).ok().map(Outcome::Got))?;
     let outcome = workspace.read(replica, (key, kind), PAGED_BYTES_MAX as u64, now_ms).or_else(|| match kind {
-        OperationKind::Ask(request) => {
+        OperationKind::Query(request) => {
             replica.answer_indexed(key, request, now_ms).map(|reply| Outcome::from_replies(vec![reply])).or_else(whole)
         }
         OperationKind::Probe => replica.probe_indexed(key).map(|metadata| Outcome::GotMetadata(Box::new(metadata))),

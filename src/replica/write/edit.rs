@@ -239,7 +239,7 @@ impl Replica {
                 }
                 Vec::new()
             }
-            Work::Settle { kind, member, seen } => {
+            Work::Resolve { kind, member, seen } => {
                 if seen.highest().ms() > now_ms + FUTURE_MS_MAX {
                     return Err(Failure::ContextFromFuture.into());
                 }

@@ -188,7 +188,7 @@ impl Replica {
             Work::Write { writes, .. } => editing.write(writes).map(|()| Vec::new()),
             Work::Update(_) => Err(Stop::NeedsAll),
             Work::Expire(expiry) => editing.expire(*expiry).map(|()| Vec::new()),
-            Work::Settle { kind, member, seen } => editing.settle((*kind, member), seen).map(|()| Vec::new()),
+            Work::Resolve { kind, member, seen } => editing.settle((*kind, member), seen).map(|()| Vec::new()),
         };
         let IndexEdit { indexed, first, mut deltas, unlogged, entry, .. } = editing;
         deltas.extend(indexed.delta_of(unlogged));

@@ -268,7 +268,7 @@ impl Workspace {
             // Without an index, each read would copy a large collection.
             draft.paged();
         }
-        if let (Form::Decoded(record), OperationKind::Ask(request)) = (&draft.form, kind)
+        if let (Form::Decoded(record), OperationKind::Query(request)) = (&draft.form, kind)
             && let Some(reply) = in_place::read(replica, &record.object, request, now_ms)
         {
             return Some(Outcome::from_replies(vec![reply]));
@@ -279,7 +279,7 @@ impl Workspace {
                 paged.indexed.part(&[])
             }
             (Form::Paged(paged), kind) => {
-                if let OperationKind::Ask(request) = kind
+                if let OperationKind::Query(request) = kind
                     && !matches!(request.needs, AccessPattern::All | AccessPattern::Each)
                     && !paged.indexed.is_over(now_ms)
                     && let Some(reply) = answer(&paged.indexed, key, request, *replica.evaluator.get()?, now_ms)

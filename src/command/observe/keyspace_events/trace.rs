@@ -318,19 +318,19 @@ impl TracedOperation {
     /// Plans the tracing of an operation, and adds auxiliary commands to it if necessary.
     fn of(operation: &mut Operation) -> TracedOperation {
         let what = match &mut operation.kind {
-            OperationKind::Ask(request) if request.query == Query::Excerpt => What::ReadsExcerpt,
+            OperationKind::Query(request) if request.query == Query::Excerpt => What::ReadsExcerpt,
             OperationKind::Get
             | OperationKind::GetString
             | OperationKind::GetMetadata
             | OperationKind::Probe
-            | OperationKind::Ask(_) => What::Reads,
+            | OperationKind::Query(_) => What::Reads,
             OperationKind::Put(put) => What::Puts { is_value: put.value.is_some(), expires: put.expiry.is_some() },
             OperationKind::Sequence(_) => What::Updates,
             OperationKind::Increment(_) => What::Adds,
             OperationKind::Edit(edit) => match &mut edit.work {
                 Work::Run(requests) => surround(requests),
                 Work::Write { writes, .. } => What::Writes(writes.clone()),
-                Work::Settle { kind, .. } => What::Settles(*kind),
+                Work::Resolve { kind, .. } => What::Settles(*kind),
                 Work::Update(_) | Work::Expire(_) => What::Updates,
             },
         };

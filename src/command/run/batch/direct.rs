@@ -116,7 +116,7 @@ fn reads_named_members(Entry { command, .. }: &Entry, arguments: &[Bytes]) -> bo
 /// Runs a command such as `HGET`. Its handler would copy all members of a small collection out of the workspace.
 fn read_members(context: &CommandContext, call: &DirectCall<'_>, lookups: &mut Lookups) -> Option<Reply> {
     let request = collection::request(call.entry, call.arguments, AccessPattern::Named, context.session.protocol);
-    let mut operations = [context.operation(&call.arguments[1], OperationKind::Ask(Box::new(request))).ok()?];
+    let mut operations = [context.operation(&call.arguments[1], OperationKind::Query(Box::new(request))).ok()?];
     let encoded = match run_operations(context, call, &mut operations, lookups)?.pop()? {
         Outcome::Edited(edited) => edited.result.into_replies().pop()?,
         Outcome::Got(object) => {

@@ -14,7 +14,7 @@ use crate::session::{PortKind, Session};
 #[derive(Default)]
 pub struct EarlyReplies {
     /// Whether a command was answered.
-    pub got_on: bool,
+    pub made_progress: bool,
     /// The number of requests whose replies have been passed to the connection.
     handed_over: usize,
     /// Whether the last attempt to get more memory failed.
@@ -31,7 +31,7 @@ impl EarlyReplies {
     /// Whether restarting a command is pointless: more memory was refused, and no reply has freed any since. This outlasts a
     /// round, because a command may run out of memory only in its second round.
     pub(super) fn is_exhausted(&self) -> bool {
-        self.was_refused && !self.got_on
+        self.was_refused && !self.made_progress
     }
 
     /// Frees memory for the deferred operations by sending the finished replies at the start of the batch. Returns
@@ -42,7 +42,7 @@ impl EarlyReplies {
         session: &mut Session,
         presence: &P,
     ) -> bool {
-        let got_on = std::mem::take(&mut self.got_on);
+        let made_progress = std::mem::take(&mut self.made_progress);
         let ready = requests.iter_mut().skip(self.handed_over).take_while(|pending_reply| pending_reply.is_whole());
         let (mut answers, mut claim) = (Vec::new(), Claim::default());
         for pending_reply in ready {
@@ -58,7 +58,7 @@ impl EarlyReplies {
         let has_room = tokio::select! {
             biased;
             () = std::future::ready(()), if !is_here => None,
-            has_room = session.read_budget.widen(got_on) => Some(has_room),
+            has_room = session.read_budget.widen(made_progress) => Some(has_room),
             () = session.client.killed() => None,
             () = presence.gone() => None,
         };

@@ -21,7 +21,7 @@ use crate::command::observe::observers;
 use crate::command::run::{collection, update};
 use crate::command::table::execution::FastPath;
 use crate::command::table::{self, Entry, Found, flag};
-use crate::coordinator::Asker;
+use crate::coordinator::Caller;
 use crate::coordinator::request::fast_path_switch;
 use crate::coordinator::request::waits::{Times, Waits};
 use crate::domain::allowance::Claim;
@@ -127,13 +127,13 @@ pub async fn run(
     // `collect` would not know the length.
     let mut operations = Vec::with_capacity(requests.len());
     operations.extend(requests.iter().map(|request| operation(session, request, path)));
-    let asker = Asker {
+    let caller = Caller {
         acks: Some(&session.acks),
         read_budget: Some(&session.read_budget),
         takes_packed: true,
         holds_locks: false,
     };
-    let (mut outcomes, Times { ended, waits, .. }) = server.coordinator.run_from(operations, asker, started).await;
+    let (mut outcomes, Times { ended, waits, .. }) = server.coordinator.run_from(operations, caller, started).await;
     if session.read_budget.is_over() {
         let left_out = outcomes.iter().position(|outcome| matches!(outcome, Outcome::Deferred));
         outcomes.truncate(left_out.unwrap_or(outcomes.len()));

@@ -57,7 +57,7 @@ impl Excerpt {
 
 /// The operation that reads an excerpt. For a key without an index, it returns the whole value.
 pub fn ask(needs: AccessPattern, names: impl IntoIterator<Item = Bytes>) -> OperationKind {
-    OperationKind::Ask(Box::new(Request::excerpt(needs, names)))
+    OperationKind::Query(Box::new(Request::excerpt(needs, names)))
 }
 
 /// Reads a key, but only the first `count` members of a large collection. They come in index order, which is arbitrary

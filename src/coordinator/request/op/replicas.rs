@@ -224,7 +224,7 @@ impl Op {
         let first = first_responsive_home(ctx.view, &self.key, n, &[])
             .filter(|first| usize::from(*first) != ctx.view.me && ctx.view.nodes[usize::from(*first)].is_in_service());
         let (kind, node) = match purpose {
-            Purpose::Read(kind @ (OperationKind::Ask(_) | OperationKind::Probe)) => (kind, if_behind.or(first)),
+            Purpose::Read(kind @ (OperationKind::Query(_) | OperationKind::Probe)) => (kind, if_behind.or(first)),
             Purpose::Read(kind) => (kind, if_behind),
             Purpose::Write(_) | Purpose::Confirm(_) => (OperationKind::Get, None),
         };

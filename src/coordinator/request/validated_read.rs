@@ -5,7 +5,7 @@
 
 use super::route::policy;
 use super::waits::Times;
-use crate::coordinator::{Asker, Coordinator};
+use crate::coordinator::{Caller, Coordinator};
 use crate::domain::key::StorageKey;
 use crate::domain::object::digest::Digest;
 use crate::dynamo::message::operation::Failure;
@@ -18,11 +18,11 @@ impl Coordinator {
     pub(in crate::coordinator) async fn run_with_snapshots(
         self: &Arc<Self>,
         operations: Vec<Operation>,
-        asker: Asker<'_>,
+        caller: Caller<'_>,
     ) -> (Vec<Outcome>, Times) {
         let reads = operations.iter().enumerate().filter(|(_, operation)| operation.kind.is_read());
         let reads: Vec<(usize, Operation)> = reads.map(|(at, operation)| (at, operation.clone())).collect();
-        let (mut outcomes, mut times) = self.run_in_slices(operations, asker).await;
+        let (mut outcomes, mut times) = self.run_in_slices(operations, caller).await;
 
         let (view, mut checked, mut probes) = (self.view(), Vec::new(), Vec::new());
         for (at, read) in &reads {
@@ -34,7 +34,7 @@ impl Coordinator {
                 probes.push(Operation { kind: OperationKind::Probe, ..read.clone() });
             }
         }
-        let (probed, more) = self.run_in_slices(probes, asker).await;
+        let (probed, more) = self.run_in_slices(probes, caller).await;
         times = times.and(more);
         let mut conflicts = HashSet::default();
         for ((at, read, before), outcome) in checked.into_iter().zip(probed) {
@@ -47,7 +47,7 @@ impl Coordinator {
         }
         let (positions, repeated) = to_repeat(&reads, |read| conflicts.contains(&read.local.joint));
         if !repeated.is_empty()
-            && let Ok((again, more)) = self.run_isolated(repeated, asker).await
+            && let Ok((again, more)) = self.run_isolated(repeated, caller).await
         {
             positions.into_iter().zip(again).for_each(|(at, outcome)| outcomes[at] = outcome);
             times = times.and(more);
