@@ -128,7 +128,7 @@ impl FirstHomes {
     pub(super) async fn assign(
         self: &Arc<Self>,
         operations: &[Operation],
-        avoid: &[u16],
+        avoid: &[NodeTag],
         deadline: Instant,
     ) -> Assignment {
         if !operations.iter().any(|operation| operation.kind.needs_first_home())
@@ -153,7 +153,7 @@ impl FirstHomes {
     fn try_assign(
         self: &Arc<Self>,
         operations: &[Operation],
-        avoid: &[u16],
+        avoid: &[NodeTag],
         now: Instant,
         cannot_wait: bool,
     ) -> Option<Assignment> {
@@ -342,11 +342,11 @@ impl FirstHomes {
     }
 }
 
-fn home(view: &View, at: u16, avoid: &[u16]) -> Home {
+fn home(view: &View, at: u16, avoid: &[NodeTag]) -> Home {
     let node = &view.nodes[usize::from(at)];
     Home {
         tag: node.tag,
-        is_reachable: node.is_reachable() && !avoid.contains(&at),
+        is_reachable: node.is_reachable() && !avoid.contains(&node.tag),
         is_connecting: node.health.link_since_ms() == 0,
         is_leaving: node.is_leaving(),
     }

@@ -3,6 +3,8 @@
 //! # Invariants
 //! - [`View::nodes`] is sorted by id and includes `me`, and the rings' indexes refer to it. Not every node has a place
 //!   in a ring: a joining node waits for one, and a leaving node may still be handing over its data.
+//! - A node's index is valid only in the view that it came from, because a join or a removal shifts the others. Anything
+//!   that does not keep that view must name the node by its [`NodeTag`].
 //! - A view never changes, except for the [`Health`] of its nodes.
 
 use crate::domain::causality::{NodeId, NodeTag};

@@ -2,6 +2,7 @@
 
 use super::ctx::Ctx;
 use super::fast_path_switch;
+use super::last_coordinators::ShortTag;
 use super::op::{Ended, Op, OpState};
 use super::outbound::Next;
 use super::outbound::{Behind, Outbound, Ready, UNPLACED};
@@ -138,7 +139,7 @@ impl<'a> Dispatch<'a> {
         operation: Operation,
         first_home: Option<u16>,
         forwarding: Forwarding,
-        avoid: &[u16],
+        avoid: &[NodeTag],
     ) -> Op {
         if self.unleased {
             return Op::unleased(operation);
@@ -152,7 +153,7 @@ impl<'a> Dispatch<'a> {
         if is_clients && let Some(slots) = replica.fenced(key) {
             return Op::over(operation.key, Outcome::Failed(Failure::DataLost { slots }));
         }
-        let (policy, has_failed) = (policy(view, &operation), avoid.contains(&(view.me as u16)));
+        let (policy, has_failed) = (policy(view, &operation), avoid.contains(&view.own().tag));
         let uses_index = self.uses_index(&operation, policy.n);
         // While a paged collection has an open draft, a quorum read would find the other replicas ahead.
         let joins_draft =
@@ -183,7 +184,7 @@ impl<'a> Dispatch<'a> {
         if is_clients && !operation.kind.is_read() {
             match planned {
                 Plan::Forward(node) => {
-                    coordinator.last_coordinators.note(key.token(), node, self.now_ms);
+                    coordinator.last_coordinators.note(key.token(), self.ctx.tag(node), self.now_ms);
                     self.forwarded_to.insert(key.token(), node);
                 }
                 _ => coordinator.last_coordinators.forget(key.token(), self.now_ms),
@@ -251,7 +252,7 @@ impl<'a> Dispatch<'a> {
     /// The node that this operation must follow. That is the node to which an earlier write of this batch was
     /// forwarded, or, for a write without a context, the node that coordinated the key's last write if other replicas
     /// may not have it yet. Only that node is certain to replace that write, or to add a sibling that is newer.
-    fn followed(&self, operation: &Operation, avoid: &[u16]) -> Option<u16> {
+    fn followed(&self, operation: &Operation, avoid: &[NodeTag]) -> Option<u16> {
         let token = operation.key.token();
         if !self.forwarded_to.is_empty()
             && let Some(node) = self.forwarded_to.get(&token)
@@ -261,10 +262,12 @@ impl<'a> Dispatch<'a> {
         let is_plain =
             matches!(&operation.kind, OperationKind::Put(put) if matches!(put.basis, Basis::Local | Basis::Nothing));
         let last = &self.ctx.coordinator.last_coordinators;
-        let node = last.of(token, self.now_ms).filter(|_| is_plain)?;
+        let tag = last.of(token, self.now_ms).filter(|_| is_plain)?;
         let n = policy(self.ctx.view, operation).n;
-        let serves = |home: u16| home == node && self.ctx.view.nodes[usize::from(home)].is_in_service();
-        (!avoid.contains(&node) && homes(self.ctx.view, &operation.key, n).any(serves)).then_some(node)
+        homes(self.ctx.view, &operation.key, n).find(|home| {
+            let node = &self.ctx.view.nodes[usize::from(*home)];
+            ShortTag::of(node.tag) == tag && node.is_in_service() && !avoid.contains(&node.tag)
+        })
     }
 
     /// Whether this node is a home node of a paged collection, and the operation needs only some of its members.
@@ -543,7 +546,7 @@ impl<'a> Dispatch<'a> {
             }
             // This node's disk has just failed, or its copy is damaged. Another home node can take the write.
             Err(NotStored::Failed(Failure::Storage(_) | Failure::Damaged)) if self.may_leave => {
-                return Op::ended(key, Ended::NotStarted(Box::new(operation), me));
+                return Op::ended(key, Ended::NotStarted(Box::new(operation), self.ctx.tag(me)));
             }
             // An update has found that a large value is missing here. A read of the values repairs that.
             Err(NotStored::Failed(Failure::Damaged)) if may_read && operation.kind.updates().is_some() => {

@@ -18,6 +18,7 @@ use super::route::Forwarding;
 use super::waits::{Cause, WaitLog, Waits};
 use crate::coordinator::first_homes::{Assignment, TakeoverGuard};
 use crate::coordinator::{Caller, Coordinator};
+use crate::domain::causality::NodeTag;
 use crate::domain::object::record::inline_collection_bytes_max;
 use crate::dynamo::first_home::Generation;
 use crate::dynamo::message::operation::{Operation, OperationKind, Work};
@@ -114,7 +115,7 @@ impl InFlightBatch {
         caller: &Caller<'_>,
         forwarding: Forwarding,
         deadline: Instant,
-        (first_homes, avoid): (Assignment, &[u16]),
+        (first_homes, avoid): (Assignment, &[NodeTag]),
         may_draft: bool,
     ) -> Started {
         let only_reads = operations.iter().all(|operation| operation.kind.is_read());
@@ -176,7 +177,7 @@ impl InFlightBatch {
         state.settle();
         let in_flight = Arc::new(InFlightBatch {
             coordinator: coordinator.clone(),
-            may_leave: forwarding == Forwarding::Once && !avoid.contains(&(view.me as u16)),
+            may_leave: forwarding == Forwarding::Once && !avoid.contains(&view.own().tag),
             view,
             deadline: Mutex::new(deadline),
             unanswered: AtomicUsize::new(0),
@@ -257,7 +258,7 @@ impl InFlightBatch {
         // A read that was forwarded after a write of its key must see that write, so it cannot be taken over.
         let in_order = state.ops.iter().any(Op::awaits_forwarded_write);
         if let Some(late) = state.ops.iter().find_map(Op::awaited) {
-            state.waited.is_late(late);
+            state.waited.is_late(dispatch.ctx.tag(late));
         }
         for (at, op) in state.ops.iter_mut().enumerate() {
             let taken_over = if in_order { None } else { dispatch.take_over(at as u32, op) };
@@ -299,7 +300,7 @@ impl InFlightBatch {
             state.ops[last].take()
         };
         let all_ended = (0..state.operations).map(ended).collect();
-        (all_ended, state.waited.waits(self.sent.get().copied(), |node| self.view.nodes[usize::from(node)].tag))
+        (all_ended, state.waited.waits(self.sent.get().copied()))
     }
 
     /// Returns the lowest number of replicas, besides the coordinator, that have acknowledged a write of this batch

@@ -8,6 +8,7 @@
 //! The cache is bounded, and newer keys evict older ones. After an eviction, or when the tokens of two keys agree in
 //! [`TAG_BITS`], a write may go to a different coordinator than necessary, and at worst leaves a sibling.
 
+use crate::domain::causality::NodeTag;
 use crate::domain::key::Token;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -20,10 +21,21 @@ const SLOTS: usize = 1 << 16;
 /// The number of a token's bits that are compared.
 const TAG_BITS: u32 = 32;
 
+/// Enough of a node's tag to tell the home nodes of one key apart, except in about one pair of 65,536.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ShortTag(u16);
+
+impl ShortTag {
+    /// Shortens a tag.
+    pub fn of(node: NodeTag) -> ShortTag {
+        ShortTag(node.0 as u16)
+    }
+}
+
 /// The node to which each key's last write was forwarded.
 #[derive(Debug)]
 pub struct LastCoordinators {
-    /// Each slot packs the upper half of a token, a node's index in the view, and a time in ticks.
+    /// Each slot packs the upper half of a token, a [`ShortTag`], and a time in ticks.
     slots: Box<[AtomicU64]>,
     /// When the newest entry expires, in milliseconds. Most nodes forward nothing, so this spares them the lookup.
     until_ms: AtomicU64,
@@ -37,9 +49,9 @@ impl Default for LastCoordinators {
 
 impl LastCoordinators {
     /// Records that a write was forwarded to a node.
-    pub fn note(&self, token: Token, node: u16, now_ms: u64) {
+    pub fn note(&self, token: Token, node: NodeTag, now_ms: u64) {
         let ticks = (now_ms / TICK_MS) & 0xffff;
-        self.slot(token).store(tag(token) | (u64::from(node) << 16) | ticks, Ordering::Relaxed);
+        self.slot(token).store(tag(token) | (u64::from(ShortTag::of(node).0) << 16) | ticks, Ordering::Relaxed);
         let until_ms = now_ms + KEPT_MS;
         // Loads before it writes, because all cores share this cache line.
         if self.until_ms.load(Ordering::Relaxed) < until_ms {
@@ -55,14 +67,14 @@ impl LastCoordinators {
     }
 
     /// The node that received the key's last write, if other replicas may not have that write yet.
-    pub fn of(&self, token: Token, now_ms: u64) -> Option<u16> {
+    pub fn of(&self, token: Token, now_ms: u64) -> Option<ShortTag> {
         if now_ms >= self.until_ms.load(Ordering::Relaxed) {
             return None;
         }
         let slot = self.slot(token).load(Ordering::Relaxed);
         let age = (now_ms / TICK_MS).wrapping_sub(slot) & 0xffff;
         let is_kept = slot >> TAG_BITS == tag(token) >> TAG_BITS && age <= KEPT_MS / TICK_MS;
-        is_kept.then_some((slot >> 16) as u16)
+        is_kept.then_some(ShortTag((slot >> 16) as u16))
     }
 
     fn slot(&self, token: Token) -> &AtomicU64 {
@@ -83,17 +95,17 @@ mod tests {
         let (last, now_ms) = (LastCoordinators::default(), 1_766_000_000_000);
         let (token, other) = (Token(0x1234_5678_9abc_def0), Token(0x1234_5679_9abc_def0));
         assert_eq!(last.of(token, now_ms), None);
-        last.note(token, 7, now_ms);
-        assert_eq!([now_ms, now_ms + 900].map(|at| last.of(token, at)), [Some(7); 2]);
+        last.note(token, NodeTag(7), now_ms);
+        assert_eq!([now_ms, now_ms + 900].map(|at| last.of(token, at)), [Some(ShortTag(7)); 2]);
         assert_eq!([last.of(other, now_ms), last.of(token, now_ms + 1_100)], [None; 2]);
-        last.note(other, 8, now_ms + 2_000);
+        last.note(other, NodeTag(8), now_ms + 2_000);
         assert_eq!(
             [other, token].map(|token| last.of(token, now_ms + 2_000)),
-            [Some(8), None],
+            [Some(ShortTag(8)), None],
             "both tokens share one slot"
         );
         last.forget(token, now_ms + 2_000);
-        assert_eq!(last.of(other, now_ms + 2_000), Some(8));
+        assert_eq!(last.of(other, now_ms + 2_000), Some(ShortTag(8)));
         last.forget(other, now_ms + 2_000);
         assert_eq!(last.of(other, now_ms + 2_000), None);
     }

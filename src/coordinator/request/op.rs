@@ -10,6 +10,7 @@ use super::evidence::Evidence;
 use super::outbound::Outbound;
 use super::read_op::ReadOp;
 use super::route::policy;
+use crate::domain::causality::NodeTag;
 use crate::domain::key::StorageKey;
 use crate::domain::object::value::Length;
 use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome};
@@ -25,7 +26,7 @@ pub enum Ended {
     /// The operation finished with this outcome.
     Outcome(Outcome),
     /// The node that it was sent to did not start it. Plan it again without that node.
-    NotStarted(Box<Operation>, u16),
+    NotStarted(Box<Operation>, NodeTag),
     /// This node has to renew its clock lease first. Nothing was done.
     Unleased(Box<Operation>),
     /// The operation could not run on a draft. Plan it again with a quorum read.
@@ -364,7 +365,7 @@ impl Op {
     }
 
     /// Handles a forwarded request that got no response. A write that may have arrived is not repeated.
-    pub fn unforwarded(&mut self, node: u16, error: &CallError) {
+    pub fn unforwarded(&mut self, node: NodeTag, error: &CallError) {
         let OpState::Forwarded { operation, w, .. } = &mut self.state else { return };
         let again = *w == 0 || matches!(error, CallError::NotSent);
         self.ended = Some(match operation.take().filter(|_| again) {

@@ -12,6 +12,7 @@ use super::route::{
     Forwarding, candidates, fastest_other_home, first_responsive_home, homes, is_alone, policy, reaches,
 };
 
+use crate::domain::causality::NodeTag;
 use crate::dynamo::message::operation::{Operation, OperationKind};
 use crate::dynamo::quorum::{Candidates, get};
 use crate::membership::view::View;
@@ -71,7 +72,7 @@ pub struct Readers {
 }
 
 /// Plans an operation. `avoid` lists the nodes that have just refused it.
-pub fn plan(operation: &Operation, facts: KeyFacts, view: &View, forwarding: Forwarding, avoid: &[u16]) -> Plan {
+pub fn plan(operation: &Operation, facts: KeyFacts, view: &View, forwarding: Forwarding, avoid: &[NodeTag]) -> Plan {
     let (key, policy, me) = (&operation.key, policy(view, operation), view.me as u16);
     let is_read = operation.kind.is_read();
     let first = facts.first_home;

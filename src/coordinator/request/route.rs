@@ -4,6 +4,7 @@
 //! the ring that serves reads coordinates writes, because it holds the values that they overwrite. A node that is in
 //! neither ring coordinates no writes and takes part in none.
 
+use crate::domain::causality::NodeTag;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::{Partition, StorageKey};
 use crate::domain::policy::Policy;
@@ -75,21 +76,21 @@ pub fn homes(view: &View, key: &StorageKey, n: u8) -> impl Iterator<Item = u16> 
 }
 
 /// Whether R of the key's home nodes are reachable. `avoid`: as in [`candidates`].
-pub fn reaches(view: &View, key: &StorageKey, policy: Policy, avoid: &[u16]) -> bool {
+pub fn reaches(view: &View, key: &StorageKey, policy: Policy, avoid: &[NodeTag]) -> bool {
     homes(view, key, policy.n).filter(|node| is_reachable(view, *node, avoid)).count() >= usize::from(policy.r)
 }
 
 /// The first home node that is reachable and not about to stop. Without a lease, this is a good guess at the first
 /// home, which is enough for reads. `avoid`: as in [`candidates`].
-pub fn first_reachable_home(view: &View, key: &StorageKey, n: u8, avoid: &[u16]) -> Option<u16> {
+pub fn first_reachable_home(view: &View, key: &StorageKey, n: u8, avoid: &[NodeTag]) -> Option<u16> {
     let serves = |node: u16| is_reachable(view, node, avoid) && !view.nodes[usize::from(node)].is_leaving();
     homes(view, key, n).find(|node| usize::from(*node) == view.me || serves(*node))
 }
 
 /// The [`first_reachable_home`], unless that node is slow and another one is not.
-pub fn first_responsive_home(view: &View, key: &StorageKey, n: u8, avoid: &[u16]) -> Option<u16> {
-    let slow = homes(view, key, n).filter(|node| view.nodes[usize::from(*node)].health.is_slow());
-    let avoided: SmallVec<[u16; 8]> = slow.chain(avoid.iter().copied()).collect();
+pub fn first_responsive_home(view: &View, key: &StorageKey, n: u8, avoid: &[NodeTag]) -> Option<u16> {
+    let slow = homes(view, key, n).map(|at| &view.nodes[usize::from(at)]).filter(|node| node.health.is_slow());
+    let avoided: SmallVec<[NodeTag; 8]> = slow.map(|node| node.tag).chain(avoid.iter().copied()).collect();
     first_reachable_home(view, key, n, &avoided).or_else(|| first_reachable_home(view, key, n, avoid))
 }
 
@@ -101,7 +102,7 @@ pub fn typical_us(view: &View, node: u16) -> u32 {
 
 /// The fastest of the key's other reachable home nodes. A node that is about to stop comes last, because it may exit
 /// before it responds. `avoid`: as in [`candidates`].
-pub fn fastest_other_home(view: &View, key: &StorageKey, n: u8, avoid: &[u16]) -> Option<u16> {
+pub fn fastest_other_home(view: &View, key: &StorageKey, n: u8, avoid: &[NodeTag]) -> Option<u16> {
     let serves = |node: &u16| usize::from(*node) != view.me && is_reachable(view, *node, avoid);
     let others = || homes(view, key, n).filter(serves);
     let quickest_us = others().map(|node| typical_us(view, node)).min()?;
@@ -109,18 +110,19 @@ pub fn fastest_other_home(view: &View, key: &StorageKey, n: u8, avoid: &[u16]) -
         .min_by_key(|node| (view.nodes[usize::from(*node)].is_leaving(), rank(typical_us(view, *node), quickest_us)))
 }
 
-fn is_reachable(view: &View, node: u16, avoid: &[u16]) -> bool {
-    !avoid.contains(&node) && view.nodes[usize::from(node)].is_reachable()
+fn is_reachable(view: &View, node: u16, avoid: &[NodeTag]) -> bool {
+    let node = &view.nodes[usize::from(node)];
+    !avoid.contains(&node.tag) && node.is_reachable()
 }
 
 /// The nodes that may take part in a request for a key that has `n` home nodes, in preference order. This node is among
 /// them, unless it is in no ring. `avoid` lists the nodes that have just refused the request.
-pub fn candidates(view: &View, key: &StorageKey, n: u8, avoid: &[u16]) -> Candidates {
+pub fn candidates(view: &View, key: &StorageKey, n: u8, avoid: &[NodeTag]) -> Candidates {
     candidates_in(view, (view.ring.partitions().of(key.token()), key.database()), n, avoid)
 }
 
 /// The [`candidates`] for all keys of a database in one partition.
-pub fn candidates_in(view: &View, (partition, database): (Partition, u8), n: u8, avoid: &[u16]) -> Candidates {
+pub fn candidates_in(view: &View, (partition, database): (Partition, u8), n: u8, avoid: &[NodeTag]) -> Candidates {
     let (me, homes) = (view.me as u16, usize::from(n));
     let reachable = |node: u16| node == me || is_reachable(view, node, avoid);
     let listed = view.ring.preference(partition).iter().take(homes + FALLBACKS_MAX).copied().enumerate();

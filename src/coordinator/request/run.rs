@@ -16,6 +16,7 @@ use super::waits::{Times, Waits};
 use crate::coordinator::first_homes::Assignment;
 use crate::coordinator::interest::writes::BatchWrites;
 use crate::coordinator::{Caller, Coordinator};
+use crate::domain::causality::NodeTag;
 use crate::dynamo::first_home::TICK;
 use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome};
 use crate::peer::outbox::Size;
@@ -42,9 +43,9 @@ struct Rounds {
     forwarding: Option<Forwarding>,
     deadline: Instant,
     /// The nodes that have refused an operation.
-    avoid: SmallVec<[u16; 4]>,
+    avoid: SmallVec<[NodeTag; 4]>,
     /// The nodes that have refused a write. A node that has refused only a read is still the first home of its keys.
-    not_writing: SmallVec<[u16; 4]>,
+    not_writing: SmallVec<[NodeTag; 4]>,
     /// Whether the previous round has declined to run an operation on a draft.
     was_declined: bool,
 }

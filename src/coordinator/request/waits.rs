@@ -80,17 +80,17 @@ pub(super) enum Cause {
         fsync_us: u64,
     },
     /// A response from another node, with its arrival time if the clock was read.
-    Peer(u16, Option<Instant>),
+    Peer(NodeTag, Option<Instant>),
 }
 
 /// Gathers what a batch waits for while it is in flight.
 #[derive(Debug, Default)]
 pub(super) struct WaitLog {
     /// The last node whose response advanced an operation, and when that response arrived.
-    peer: Option<(u16, Option<Instant>)>,
+    peer: Option<(NodeTag, Option<Instant>)>,
     fsync_us: u64,
     /// The first node that was so slow that a read was hedged.
-    late: Option<u16>,
+    late: Option<NodeTag>,
 }
 
 impl WaitLog {
@@ -103,12 +103,12 @@ impl WaitLog {
     }
 
     /// Records that a read is hedged because this node is slow.
-    pub fn is_late(&mut self, node: u16) {
+    pub fn is_late(&mut self, node: NodeTag) {
         self.late.get_or_insert(node);
     }
 
     /// The waits of a batch that sent its first frame at `sent`.
-    pub fn waits(&self, sent: Option<Instant>, tag: impl Fn(u16) -> NodeTag) -> Waits {
+    pub fn waits(&self, sent: Option<Instant>) -> Waits {
         let peers = self.peer.map(|(_, at)| match (at, sent) {
             (Some(at), Some(sent)) => at.saturating_duration_since(sent),
             // The clock was not read, so all the remaining time is attributed to the peers.
@@ -118,7 +118,7 @@ impl WaitLog {
             turn_us: 0,
             peers_us: peers.map_or(0, |peers| u64::try_from(peers.as_micros()).unwrap_or(u64::MAX)),
             fsync_us: self.fsync_us,
-            slowest: self.late.or(self.peer.map(|(node, _)| node)).map(tag),
+            slowest: self.late.or(self.peer.map(|(node, _)| node)),
         }
     }
 }
@@ -148,16 +148,16 @@ mod tests {
 
     #[test]
     fn the_log_times_the_deciding_response_and_names_the_late_node() {
-        let (sent, tag) = (Instant::now(), |node: u16| NodeTag(node.into()));
+        let sent = Instant::now();
         let mut log = WaitLog::default();
-        assert_eq!(log.waits(None, tag), Waits::default(), "no peer was needed");
-        log.ended_by(Cause::Peer(1, Some(sent + Duration::from_micros(70))));
+        assert_eq!(log.waits(None), Waits::default(), "no peer was needed");
+        log.ended_by(Cause::Peer(NodeTag(1), Some(sent + Duration::from_micros(70))));
         log.ended_by(Cause::Own { fsync_us: 9 });
-        assert_eq!(log.waits(Some(sent), tag), waits(0, 70, 9, 1));
-        log.is_late(2);
-        log.is_late(3);
-        assert_eq!(log.waits(Some(sent), tag), waits(0, 70, 9, 2));
-        log.ended_by(Cause::Peer(1, None));
-        assert_eq!(log.waits(Some(sent), tag).peers_us, u64::MAX, "the wait lasts until the batch ends");
+        assert_eq!(log.waits(Some(sent)), waits(0, 70, 9, 1));
+        log.is_late(NodeTag(2));
+        log.is_late(NodeTag(3));
+        assert_eq!(log.waits(Some(sent)), waits(0, 70, 9, 2));
+        log.ended_by(Cause::Peer(NodeTag(1), None));
+        assert_eq!(log.waits(Some(sent)).peers_us, u64::MAX, "the wait lasts until the batch ends");
     }
 }

@@ -16,7 +16,7 @@ use crate::dynamo::message::data_plane::RequestKind;
 use crate::dynamo::message::operation::Outcome;
 use crate::dynamo::message::transaction::NewState;
 use crate::dynamo::quorum::draft::{Effect, Vote, Votes};
-use crate::membership::view::View;
+use crate::membership::view::{Node, View};
 use crate::peer::link::CallError;
 use crate::replica::Replica;
 use crate::replica::gc::in_flight::EpochGuard;
@@ -129,7 +129,7 @@ impl Round {
 
     /// Handles a peer's votes on the proposals at `positions`, or the failure of the call.
     fn responded(self: &Arc<Self>, node: u16, positions: &[u32], result: Result<Bytes, CallError>, sent: Instant) {
-        let (health, now) = (&self.view.nodes[usize::from(node)].health, Instant::now());
+        let (Node { health, tag, .. }, now) = (&self.view.nodes[usize::from(node)], Instant::now());
         match &result {
             Ok(_) => health.answered(),
             Err(CallError::Late) => health.late(),
@@ -141,7 +141,7 @@ impl Round {
         let missing = if matches!(result, Err(CallError::NotSent)) { Vote::NotSent } else { Vote::Unknown };
         let mut responses =
             result.ok().and_then(|body| read_responses(&body, positions.len()).ok()).into_iter().flatten();
-        self.event(positions, &[Cause::Peer(node, Some(now))], &mut |proposal| {
+        self.event(positions, &[Cause::Peer(*tag, Some(now))], &mut |proposal| {
             let vote = match responses.next() {
                 None => missing,
                 Some(Response::Same | Response::Applied { .. }) => Vote::Accepted,

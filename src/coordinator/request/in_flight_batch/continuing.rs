@@ -24,7 +24,8 @@ impl InFlightBatch {
             let mut catching_up = pin!(in_flight.coordinator.catch_up(&in_flight.view, &waiting));
             let in_time = timeout_at(in_flight.deadline(), &mut catching_up).await.ok();
             let caught_up = in_time.unwrap_or(CaughtUp::Failed);
-            in_flight.event(&[waiting.at], Cause::Peer(waiting.node, None), |op, ctx, outbound, at| {
+            let cause = Cause::Peer(in_flight.ctx().tag(waiting.node), None);
+            in_flight.event(&[waiting.at], cause, |op, ctx, outbound, at| {
                 op.caught_up(&waiting, caught_up, at, ctx, outbound);
             });
             if in_time.is_none() {

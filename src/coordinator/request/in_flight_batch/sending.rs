@@ -154,7 +154,7 @@ impl InFlightBatch {
                 Err(true)
             }
         };
-        let cause = Cause::Peer(node, Some(timing.sent + timing.took));
+        let cause = Cause::Peer(self.ctx().tag(node), Some(timing.sent + timing.took));
         match answers {
             Ok(answers) => {
                 let mut answers = answers.into_iter();
@@ -182,7 +182,7 @@ impl InFlightBatch {
             body.end()[1] = RequestKind::ForwardLocked as u8;
         }
         let health = self.view.nodes[usize::from(node)].health.clone();
-        let (in_flight, sent) = (self.clone(), Instant::now());
+        let (in_flight, tag, sent) = (self.clone(), self.ctx().tag(node), Instant::now());
         let epoch = self.epoch.upgrade();
         let done = move |result: Result<Bytes, CallError>| {
             let _epoch = epoch;
@@ -200,20 +200,18 @@ impl InFlightBatch {
                 }
             };
             let mut outcomes = outcomes.map(Vec::into_iter);
-            in_flight.event(&ops, Cause::Peer(node, None), |op, ctx, _, _| match &mut outcomes {
+            in_flight.event(&ops, Cause::Peer(tag, None), |op, ctx, _, _| match &mut outcomes {
                 Ok(outcomes) => match outcomes.next().unwrap_or(Outcome::Failed(Failure::ForwardLost)) {
                     // The write did not start there, so it counts as not sent.
-                    Outcome::Failed(Failure::NotHome | Failure::Storage(_)) => {
-                        op.unforwarded(node, &CallError::NotSent)
-                    }
+                    Outcome::Failed(Failure::NotHome | Failure::Storage(_)) => op.unforwarded(tag, &CallError::NotSent),
                     // Nothing was applied, and the next home node may do better than the first.
                     Outcome::Failed(Failure::Damaged | Failure::NoReplicas { .. }) if op.is_at_first_home() => {
-                        op.unforwarded(node, &CallError::NotSent)
+                        op.unforwarded(tag, &CallError::NotSent)
                     }
                     Outcome::Failed(Failure::Deferred) => op.wait_for_memory(),
                     outcome => op.end(outcome, ctx),
                 },
-                Err(error) => op.unforwarded(node, error),
+                Err(error) => op.unforwarded(tag, error),
             });
         };
         match &self.view.nodes[usize::from(node)].link {
