@@ -16,7 +16,7 @@
 //! Other IDs are two lengths. The types are 15 (Redis 5), 19 (Redis 7.0), 21 (Redis 7.2), 26 (Redis 8.6) and 27
 //! (Redis 8.8). A part that is marked with a type exists from that type on.
 
-use super::reader::{INT8, INT16, INT32, LZF, Limits, open_string, take, take_bytes, take_length};
+use super::reader::{Limits, open_string, take, take_length};
 use super::writer::{Listpack, put_length, put_raw_string};
 use super::{containers, stream_producers};
 use crate::command::arguments::parse_integer;
@@ -25,7 +25,6 @@ use crate::command::types::stream::lag::Progress;
 use crate::command::types::stream::layout::{
     Consumer, Fields, Group, Header, IDEMPOTENCY, NODE_ENTRIES, Pending, Queue, RELEASED, Stream, known,
 };
-use crate::command::types::stream::producers::Idempotency;
 use crate::domain::allowance::Allowance;
 use crate::domain::collection::{Change, Collection, Kind, Member};
 use bytes::Bytes;
