@@ -17,6 +17,11 @@
 //!   failing.
 //! - Outcomes are returned as soon as they are decided. Late responses still count for WAIT and trigger read repair.
 //!
+//! # Parts
+//! [`Coordinator`] itself runs batches and opens transactions. Jobs that have their own state belong to parts that do
+//! not know the coordinator, such as [`Participant`], [`Snapshots`] and [`Interests`]. Scans, the rounds of eviction
+//! and expiry events run batches as a client does.
+//!
 //! # Out of scope
 //! Only a [transaction] is isolated across keys. A write that may have been applied is never retried.
 //!
@@ -44,45 +49,43 @@ pub mod best_effort;
 pub mod deliveries;
 pub mod draft_gate;
 pub mod peer_service;
-mod access_scores;
+mod peers;
+pub mod stats;
 pub mod eviction;
-pub mod eviction_state;
 pub mod expiry_events;
 pub mod explain;
-pub mod fsync;
+mod wait;
 pub mod interest;
 pub mod pubsub;
 pub mod scan;
-pub mod scripts;
+pub mod inquiries;
 pub mod snapshot;
 pub mod write_gate;
 mod stable;
-mod status;
 pub mod transaction;
 
 use crate::domain::key::StorageKey;
 use crate::domain::key::databases::Databases;
 use crate::domain::object::Object;
-use crate::domain::policy::Policy;
 use crate::dynamo::message::operation::Failure;
-use crate::dynamo::message::script::ScriptRequest;
-use crate::dynamo::message::status::StatusRequest;
 use crate::membership::registers::SharedRegisters;
 use crate::membership::view::View;
 use crate::membership::{Membership, NotDone};
 use crate::peer::outbox::Size;
 use crate::repair::stability::StabilityDriver;
 use crate::replica::Replica;
+use crate::runtime::env::boxed;
 use crate::runtime::memory_budget::Memory;
 use crate::runtime::memory_budget::policy::Lane;
-use crate::util::striped::StripedCounter;
 use arc_swap::Guard;
-use deliveries::state::Deliveries;
-use eviction_state::Eviction;
+use deliveries::Deliveries;
+use eviction::Eviction;
 use first_homes::FirstHomes;
-use interest::state::Interests;
+use inquiries::Inquiries;
+use interest::Interests;
 use parking_lot::ReentrantMutex;
-use pubsub::Subscribers;
+use peers::Peers;
+use pubsub::PubSub;
 use request::acks::AckLog;
 use request::catch_up::CatchUps;
 use request::combine::BusyKeys;
@@ -92,69 +95,21 @@ use request::large_write_limiter::LargeWriteLimiter;
 use request::last_coordinators::LastCoordinators;
 use request::overdue::Overdue;
 use request::read_budget::ReadBudget;
+use scan::local_keys::LocalKeys;
 use scan::local_scans::LocalScans;
-use snapshot::state::Snapshots;
-use std::pin::Pin;
-use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use snapshot::{Snapshot, Snapshots};
+use stats::CoordinatorStats;
+use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use transaction::executor::Executor;
 use transaction::locks::Locks;
 use transaction::participant::Participant;
-use transaction::routing::state::Routing;
+use transaction::routing::Routing;
 use write_gate::WriteGate;
 
 /// How often a client that waits for a peer's link checks whether that peer is still reachable.
 const HANGING_CHECK: Duration = Duration::from_millis(20);
-
-/// Counters of the work that this node has coordinated since it started.
-#[derive(Debug, Default)]
-pub struct CoordinatorStats {
-    /// Reads coordinated here.
-    pub gets: StripedCounter,
-    /// Writes coordinated here.
-    pub puts: StripedCounter,
-    /// Operations that ran on a draft, in one round trip.
-    pub drafted: StripedCounter,
-    /// Votes against the drafts of this node.
-    pub drafts_refused: AtomicU64,
-    /// Operations and transactions forwarded to another coordinator.
-    pub forwarded: AtomicU64,
-    /// Operations and transactions coordinated here for another node.
-    pub forwarded_in: AtomicU64,
-    /// Replicas repaired after a read.
-    pub read_repairs: AtomicU64,
-    /// Reads that found more than one live value.
-    pub reads_with_siblings: AtomicU64,
-    /// Writes and reads that did not reach their quorum.
-    pub quorums_missed: AtomicU64,
-    /// Copies placed on a fallback node for a home node that was down.
-    pub hints_placed: AtomicU64,
-    /// Writes retried with a new timestamp, because the first was below a replica's GC watermark.
-    pub restamped_copy: AtomicU64,
-    /// Reads sent to an additional home node because the others were slow.
-    pub hedged_reads: AtomicU64,
-    /// Transactions that committed.
-    pub transactions: StripedCounter,
-    /// Transactions that wrote directly to the store.
-    pub transactions_in_place: AtomicU64,
-    /// Transactions that held their locks but did not commit.
-    pub transactions_aborted: AtomicU64,
-    /// Transactions that ran as plain commands, because their keys could not be locked at a majority.
-    pub transactions_unisolated: AtomicU64,
-    /// Groups of cluster transactions that this node has committed.
-    pub transaction_groups: AtomicU64,
-    /// Groups whose outcome this node has decided by a recovery.
-    pub transactions_recovered: AtomicU64,
-    /// Batches of plain commands that bypassed a transaction's locks, because no majority was left to decide it.
-    pub locks_overtaken: AtomicU64,
-}
-
-/// A handler for another node's request about scripts. It is called on the links' tasks, and must not block.
-pub type ServeScripts = Box<dyn Fn(ScriptRequest) -> Vec<u8> + Send + Sync>;
-
-/// Reports this node's status to itself or to another node.
-pub type ServeStatus = Box<dyn Fn(StatusRequest) -> Vec<u8> + Send + Sync>;
 
 /// The caller of a batch, and its options.
 #[derive(Clone, Copy, Default)]
@@ -171,20 +126,21 @@ pub struct Caller<'a> {
 
 /// Runs requests on this node. Shared by all connections and by the peer links.
 pub struct Coordinator {
-    membership: Arc<Membership>,
+    peers: Peers,
     replica: Arc<Replica>,
     stability: Arc<StabilityDriver>,
-    request_timeout_ms: AtomicU64,
     hedge_percentile: AtomicU8,
     /// Hedges slow reads. [`Coordinator::watch`] drives it.
     pub hedge_timer: HedgeTimer,
     overdue: Overdue,
-    subscribers: OnceLock<Box<dyn Subscribers>>,
-    scripts: OnceLock<ServeScripts>,
-    status: OnceLock<ServeStatus>,
-    interests: Interests,
+    /// Publishes messages on all nodes.
+    pub pubsub: PubSub,
+    /// Asks other nodes about their scripts and their status.
+    pub inquiries: Inquiries,
+    /// Reports changed keys to blocked clients and client-side caches.
+    pub interests: Arc<Interests>,
     large_writes: LargeWriteLimiter,
-    catch_ups: CatchUps,
+    catch_ups: Arc<CatchUps>,
     last_coordinators: LastCoordinators,
     /// Chooses the node for each write that depends on the state of its key.
     pub first_homes: Arc<FirstHomes>,
@@ -193,25 +149,26 @@ pub struct Coordinator {
     /// The keys that transactions hold.
     pub locks: Arc<Locks>,
     /// The journal of popped elements that are on their way to clients.
-    pub deliveries: Deliveries,
+    pub deliveries: Arc<Deliveries>,
     /// The eviction statistics and the write throttle.
     pub eviction: Eviction,
     /// Chooses the executors of transactions.
     pub routing: Routing,
-    executor: Executor,
-    participant: Participant,
+    /// Runs the transactions that were routed here.
+    pub executor: Arc<Executor>,
+    /// Holds this node's locks and votes for all executors.
+    pub participant: Arc<Participant>,
     /// Held from a local change to a collection until that change is queued on the links.
     edits_in_order: ReentrantMutex<()>,
     /// The memory budget for large values.
     pub memory: Arc<Memory>,
-    /// Limits the concurrent scans of this node's keys.
-    local_scans: LocalScans,
+    local_keys: LocalKeys,
     /// The snapshots that this node holds for backups and exports.
-    pub snapshots: Snapshots,
+    pub snapshots: Arc<Snapshots>,
     /// Pauses writes while a snapshot is taken.
-    pub write_gate: WriteGate,
+    pub write_gate: Arc<WriteGate>,
     /// Counters for INFO.
-    pub stats: CoordinatorStats,
+    pub stats: Arc<CoordinatorStats>,
     /// Settings that all nodes share outside the cluster state.
     pub registers: Arc<SharedRegisters>,
 }
@@ -226,56 +183,65 @@ impl Coordinator {
         request_timeout_ms: u64,
         registers: Arc<SharedRegisters>,
     ) -> Arc<Coordinator> {
-        let coordinator = Arc::new(Coordinator {
-            first_homes: FirstHomes::new(membership.clone(), replica.clone()),
+        let first_homes = FirstHomes::new(membership.clone(), replica.clone());
+        let peers = Peers { membership, request_timeout_ms: Arc::new(request_timeout_ms.into()) };
+        let (catch_ups, stats) = (Arc::<CatchUps>::default(), Arc::<CoordinatorStats>::default());
+        let participant =
+            Participant::new(peers.clone(), replica.clone(), first_homes.clone(), memory.clone(), catch_ups.clone());
+        let executor = Executor::new(participant.clone());
+        let run_write = |own: Weak<Coordinator>| {
+            move |operation| {
+                let own = own.upgrade();
+                boxed(async move { own?.run(vec![operation], &AckLog::default()).await.pop() })
+            }
+        };
+        Arc::new_cyclic(|own| Coordinator {
+            first_homes,
             busy_keys: BusyKeys::default(),
             draft_queue: DraftQueue::default(),
-            locks: Arc::default(),
-            deliveries: Deliveries::default(),
-            eviction: Eviction::default(),
-            routing: Routing::default(),
-            executor: Executor::default(),
-            participant: Participant::default(),
-            membership,
+            locks: participant.locks.clone(),
+            write_gate: participant.write_gate.clone(),
+            deliveries: Deliveries::new(peers.clone(), replica.clone(), Box::new(run_write(own.clone()))),
+            eviction: Eviction::new(peers.clone()),
+            routing: Routing::new(executor.clone(), participant.clone(), stats.clone()),
+            pubsub: PubSub::new(peers.clone()),
+            inquiries: Inquiries::new(peers.clone()),
+            interests: Interests::new(peers.clone(), replica.clone()),
+            snapshots: Snapshots::new(peers.clone(), replica.clone(), participant.clone()),
+            local_keys: LocalKeys {
+                replica: replica.clone(),
+                participant: participant.clone(),
+                scans: LocalScans::default(),
+            },
+            executor,
+            participant,
+            peers,
             replica,
             stability,
-            request_timeout_ms: AtomicU64::new(request_timeout_ms),
             hedge_percentile: AtomicU8::new(0),
             hedge_timer: HedgeTimer::default(),
             overdue: Overdue::default(),
-            subscribers: OnceLock::new(),
-            scripts: OnceLock::new(),
-            status: OnceLock::new(),
-            interests: Interests::default(),
             large_writes: LargeWriteLimiter::default(),
-            catch_ups: CatchUps::default(),
+            catch_ups,
             last_coordinators: LastCoordinators::default(),
             edits_in_order: ReentrantMutex::default(),
             memory,
-            local_scans: LocalScans::default(),
-            snapshots: Snapshots::default(),
-            write_gate: WriteGate::default(),
-            stats: CoordinatorStats::default(),
+            stats,
             registers,
-        });
-        let weak = Arc::downgrade(&coordinator);
-        coordinator.replica.set_on_late_copy(Box::new(move |key| {
-            weak.upgrade().inspect(|coordinator| coordinator.report_later(std::slice::from_ref(key)));
-        }));
-        coordinator
+        })
     }
 
     /// Runs the coordinator's background tasks forever. Among them are hedging slow reads and abandoning overdue
     /// requests.
     pub async fn watch(self: &Arc<Self>) {
-        self.restore_deliveries();
+        self.deliveries.restore();
         tokio::join!(
             self.hedge_timer.watch(),
             self.overdue.watch(),
             self.first_homes.keep_renewing(),
-            self.watch_groups(),
-            self.await_earlier_groups(),
-            self.watch_interests()
+            self.participant.watch_groups(&self.stability),
+            self.participant.await_earlier_groups(),
+            self.interests.watch()
         );
     }
 
@@ -300,66 +266,46 @@ impl Coordinator {
 
     /// This node's view of the cluster.
     pub fn view(&self) -> Arc<View> {
-        self.membership.view()
+        self.peers.view()
     }
 
     /// Borrows this node's view briefly, which is cheaper than [`Coordinator::view`].
     fn glance(&self) -> Guard<Arc<View>> {
-        self.membership.glance()
-    }
-
-    /// Sets a database's policy on every reachable node. An error describes what was not done.
-    pub fn set_policy(&self, index: u8, policy: Policy) -> Pin<Box<dyn Future<Output = Result<(), NotDone>> + Send>> {
-        let membership = self.membership.clone();
-        Box::pin(async move { membership.set_policy(index, policy).await })
+        self.peers.glance()
     }
 
     /// Flushes databases (bit 0 is database 0) on every reachable node. With `bytes`, it also waits until this node has
     /// purged their data. An error describes what is known about the outcome.
-    pub fn flush(
-        self: &Arc<Self>,
-        databases: u16,
-        bytes: bool,
-    ) -> Pin<Box<dyn Future<Output = Result<(), NotDone>> + Send>> {
-        let (coordinator, replica) = (self.clone(), self.replica.clone());
-        Box::pin(async move {
-            if !coordinator.await_proposals_in_cluster().await {
-                let reason = "a transaction is still being committed; nothing changed; try again";
-                return Err(NotDone::NothingChanged(reason.to_owned()));
-            }
-            let flushed = coordinator.membership.flush(databases).await;
-            coordinator.report(None, 0);
-            flushed?;
-            if bytes {
-                replica.purged(databases).await;
-                replica.reclaim().await;
-            }
-            Ok(())
-        })
+    pub async fn flush(self: Arc<Self>, databases: u16, bytes: bool) -> Result<(), NotDone> {
+        if !self.participant.await_proposals_in_cluster().await {
+            let reason = "a transaction is still being committed; nothing changed; try again";
+            return Err(NotDone::NothingChanged(reason.to_owned()));
+        }
+        let flushed = self.peers.membership.flush(databases).await;
+        self.interests.report(None, 0);
+        flushed?;
+        if bytes {
+            self.replica.purged(databases).await;
+            self.replica.reclaim().await;
+        }
+        Ok(())
     }
 
     /// The current mapping from database indexes to stored databases. This call is cheap.
     pub fn databases(&self) -> Databases {
-        self.membership.databases()
+        self.peers.membership.databases()
     }
 
     /// Swaps two database indexes below 16 on every reachable node. An error describes what is known about the outcome.
-    pub fn swap_databases(
-        self: &Arc<Self>,
-        first: u8,
-        second: u8,
-    ) -> Pin<Box<dyn Future<Output = Result<(), NotDone>> + Send>> {
-        let coordinator = self.clone();
-        Box::pin(async move {
-            let swapped = coordinator.membership.swap_databases(first, second).await;
-            coordinator.report(None, 0);
-            swapped
-        })
+    pub async fn swap_databases(self: Arc<Self>, first: u8, second: u8) -> Result<(), NotDone> {
+        let swapped = self.peers.membership.swap_databases(first, second).await;
+        self.interests.report(None, 0);
+        swapped
     }
 
     /// The cluster's membership.
     pub fn membership(&self) -> &Arc<Membership> {
-        &self.membership
+        &self.peers.membership
     }
 
     /// Whether a command that reads some members of a collection should be [evaluated at a home
@@ -401,7 +347,7 @@ impl Coordinator {
 
     /// Sets `request-timeout-ms`.
     pub fn set_request_timeout_ms(&self, timeout_ms: u64) {
-        self.request_timeout_ms.store(timeout_ms, Ordering::Relaxed);
+        self.peers.request_timeout_ms.store(timeout_ms, Ordering::Relaxed);
     }
 
     /// Sets `hedge-percentile`. The initial value, 0, disables hedged reads.
@@ -413,13 +359,20 @@ impl Coordinator {
         self.hedge_percentile.load(Ordering::Relaxed)
     }
 
-    /// `request-timeout-ms`, plus the time that the rounds of a request spend in the network.
     fn request_timeout(&self) -> Duration {
-        Duration::from_millis(self.request_timeout_ms.load(Ordering::Relaxed)) + 6 * self.membership.round_trip()
+        self.peers.request_timeout()
     }
 
     /// The time in Unix milliseconds.
     pub fn now_ms(&self) -> u64 {
         self.replica.clock.now_ms()
+    }
+
+    /// The digest of a database's flush vector, in a snapshot or now.
+    pub fn flush_digest(&self, snapshot: Option<&Snapshot>, database: u8) -> u64 {
+        snapshot.map_or_else(
+            || self.replica.flush_digest(database),
+            |snapshot| snapshot.layout.flushes[usize::from(database)],
+        )
     }
 }

@@ -205,7 +205,7 @@ async fn finish_forwarded(coordinator: &Coordinator, replica: &Replica) {
             while !earlier.has_ended() && !coordinator.view().is_cut_off() {
                 tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
             }
-            if forwarded() == before && (!coordinator.hosts_drafts() || coordinator.view().is_cut_off()) {
+            if forwarded() == before && (!coordinator.participant.hosts_drafts() || coordinator.view().is_cut_off()) {
                 return;
             }
         }

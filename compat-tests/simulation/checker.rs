@@ -38,8 +38,11 @@ pub fn unsettled(machines: &[Rc<Machine>], keys: &[StorageKey]) -> Option<String
         if node.replica().is_rebuilding() || node.replica().is_backfilling() {
             return Some(format!("n{number} is still rebuilding or backfilling"));
         }
-        if node.open_groups() > 0 {
-            return Some(format!("n{number} still holds the locks or votes of {} groups", node.open_groups()));
+        if node.participant.open_groups() > 0 {
+            return Some(format!(
+                "n{number} still holds the locks or votes of {} groups",
+                node.participant.open_groups()
+            ));
         }
         if view.nodes.len() != members || !(0..members).all(|node| view.is_in_ring(node)) {
             return Some(format!("n{number} knows {} members", view.nodes.len()));

@@ -464,7 +464,7 @@ fn a_home_is_cut_off_from_the_writes() -> Result<(), String> {
     // With its connection closed, B recovers the group before anti-entropy brings it the write.
     script.run.end(&Fault::Cut(A, B));
     script.run.begin(&Fault::Cut(A, B));
-    script.until("the release", |script| script.node(B).is_some_and(|own| own.open_groups() == 0))?;
+    script.until("the release", |script| script.node(B).is_some_and(|own| own.participant.open_groups() == 0))?;
     script.pass(10)?;
     script.stored(B, "text0").ok_or("B has unlocked a key whose write it has missed")?;
     script.run.end(&Fault::Cut(A, B));

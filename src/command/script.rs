@@ -173,7 +173,7 @@ async fn compiled(server: &Arc<Server>, source: &Bytes) -> Result<Arc<Script>, S
 
 /// Serves a request here and at every other node. Returns whether any response was not empty.
 async fn everywhere(server: &Server, request: ScriptRequest) -> bool {
-    let mut responses = server.coordinator.ask_about_scripts(&request);
+    let mut responses = server.coordinator.inquiries.ask_about_scripts(&request);
     let mut has_any = !server.scripts.serve(request).is_empty();
     while let Some(response) = responses.recv().await {
         has_any |= !response.is_empty();

@@ -16,10 +16,7 @@
 //! The `Meta` keyspace holds a [`Popped`], encoded with postcard, under `delivery/`, a random number for each start of
 //! the process, and a counter (both big-endian).
 
-pub mod state;
-
-use super::Coordinator;
-use super::request::acks::AckLog;
+use super::peers::Peers;
 use crate::domain::collection::Write;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
@@ -27,15 +24,19 @@ use crate::dynamo::message::data_plane::{DATA, RequestKind};
 use crate::dynamo::message::operation::{Edit, Failure, Operation, Outcome, Work};
 use crate::dynamo::message::transaction::{decode, encode};
 use crate::peer::link::Link;
+use crate::replica::Replica;
 use crate::runtime::env::{random_u64, spawn};
 use crate::storage::commit::batch::Batch;
 use crate::storage::engine::Keyspace;
 use bytes::Bytes;
+use foldhash::HashMap;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use state::Deliveries;
 use std::ops::ControlFlow;
-use std::sync::Arc;
+use std::pin::Pin;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
@@ -64,15 +65,9 @@ pub struct Popped {
     pub undo: Write,
 }
 
-impl Deliveries {
-    fn prefix(&self) -> &[u8] {
-        self.prefix.get_or_init(|| [PREFIX, &random_u64().to_be_bytes()].concat())
-    }
-}
-
 /// An entry of the journal. Dropping it puts its elements back.
 pub struct Delivery {
-    coordinator: Arc<Coordinator>,
+    deliveries: Arc<Deliveries>,
     name: Bytes,
     popped: Option<Popped>,
 }
@@ -83,16 +78,16 @@ impl Delivery {
     pub fn hand_over(self) -> Option<Handover> {
         let handover = Handover { name: self.name.clone(), popped: self.popped.clone()? };
         let (confirm, mut confirmed) = oneshot::channel();
-        self.coordinator.deliveries.offered.lock().insert(self.name.clone(), confirm);
-        let epoch = self.coordinator.replica.in_flight.enter();
+        self.deliveries.offered.lock().insert(self.name.clone(), confirm);
+        let epoch = self.deliveries.replica.in_flight.enter();
         spawn(async move {
-            let (_epoch, step) = (epoch, self.coordinator.lock_wait_max() / HANDOVER_STEPS);
+            let (_epoch, step) = (epoch, self.deliveries.peers.lock_wait_max() / HANDOVER_STEPS);
             for _ in 0..HANDOVER_STEPS {
                 if is_broken(Mutation::HandsOverUnconfirmed) || timeout(step, &mut confirmed).await.is_ok() {
                     return self.settle();
                 }
             }
-            self.coordinator.deliveries.offered.lock().remove(&self.name);
+            self.deliveries.offered.lock().remove(&self.name);
             drop(self);
         });
         Some(handover)
@@ -101,14 +96,14 @@ impl Delivery {
     /// Deletes the entry, because the client has the elements or the pop has certainly changed nothing.
     pub fn settle(mut self) {
         self.popped = None;
-        self.coordinator.forget_delivery(self.name.clone());
+        self.deliveries.forget(self.name.clone());
     }
 }
 
 impl Drop for Delivery {
     fn drop(&mut self) {
         if let Some(popped) = self.popped.take() {
-            spawn(self.coordinator.clone().put_back(self.name.clone(), popped));
+            spawn(self.deliveries.clone().put_back(self.name.clone(), popped));
         }
     }
 }
@@ -119,38 +114,65 @@ impl std::fmt::Debug for Delivery {
     }
 }
 
-impl Coordinator {
+/// Runs a plain write. It yields `None` once the node has stopped.
+type RunWrite = Box<dyn Fn(Operation) -> Pin<Box<dyn Future<Output = Option<Outcome>> + Send>> + Send + Sync>;
+
+/// A node's journal.
+pub struct Deliveries {
+    peers: Peers,
+    replica: Arc<Replica>,
+    run_write: RunWrite,
+    /// The name prefix of the entries that this process writes.
+    prefix: OnceLock<Vec<u8>>,
+    count: AtomicU64,
+    is_restored: AtomicBool,
+    /// The entries that wait for another node to log them, by name.
+    offered: Mutex<HashMap<Bytes, oneshot::Sender<()>>>,
+    /// The number of pops that were undone.
+    pub put_back: AtomicU64,
+}
+
+impl Deliveries {
+    pub(super) fn new(peers: Peers, replica: Arc<Replica>, run_write: RunWrite) -> Arc<Deliveries> {
+        let (prefix, count, is_restored, offered, put_back) = Default::default();
+        Arc::new(Deliveries { peers, replica, run_write, prefix, count, is_restored, offered, put_back })
+    }
+
+    fn prefix(&self) -> &[u8] {
+        self.prefix.get_or_init(|| [PREFIX, &random_u64().to_be_bytes()].concat())
+    }
+
     /// Logs a pop that is about to commit. If the entry cannot be written, the pop goes ahead anyway, because it may
     /// free disk space.
-    pub async fn begin_delivery(self: &Arc<Self>, popped: Popped) -> Delivery {
-        let number = self.deliveries.count.fetch_add(1, Relaxed);
-        let name = Bytes::from([self.deliveries.prefix(), &number.to_be_bytes()].concat());
+    pub async fn begin(self: &Arc<Self>, popped: Popped) -> Delivery {
+        let number = self.count.fetch_add(1, Relaxed);
+        let name = Bytes::from([self.prefix(), &number.to_be_bytes()].concat());
         let (mut batch, (report, logged)) = (Batch::new(), oneshot::channel());
         self.replica.store().put_meta(&mut batch, Keyspace::Meta, name.clone(), Some(encode(&popped).into()));
         self.replica.submit(batch, false, move |_| _ = report.send(()));
         // On a single node, the commit follows in the same log.
-        if !self.is_single_node() {
-            let _ = timeout(self.request_timeout(), logged).await;
+        if self.peers.glance().nodes.len() > 1 {
+            let _ = timeout(self.peers.request_timeout(), logged).await;
         }
-        Delivery { coordinator: self.clone(), name, popped: Some(popped) }
+        Delivery { deliveries: self.clone(), name, popped: Some(popped) }
     }
 
     /// Logs a pop that another node has executed, and then tells that node to delete its own entry.
-    pub async fn take_over_delivery(self: &Arc<Self>, executor: &Link, handover: Handover) -> Delivery {
-        let delivery = self.begin_delivery(handover.popped).await;
+    pub async fn take_over(self: &Arc<Self>, executor: &Link, handover: Handover) -> Delivery {
+        let delivery = self.begin(handover.popped).await;
         executor.tell([&[DATA, RequestKind::DeliveryLogged as u8][..], &handover.name[..]].concat());
         delivery
     }
 
     /// Ends a [handover](Delivery::hand_over), because the client's node has logged the entry.
     pub(super) fn confirm_handover(&self, name: &[u8]) {
-        if let Some(confirm) = self.deliveries.offered.lock().remove(name) {
+        if let Some(confirm) = self.offered.lock().remove(name) {
             // This fails only if the wait has just ended.
             let _ = confirm.send(());
         }
     }
 
-    fn forget_delivery(&self, name: Bytes) {
+    fn forget(&self, name: Bytes) {
         let mut batch = Batch::new();
         self.replica.store().put_meta(&mut batch, Keyspace::Meta, name, None);
         self.replica.submit(batch, false, drop);
@@ -158,9 +180,10 @@ impl Coordinator {
 
     async fn put_back(self: Arc<Self>, name: Bytes, Popped { key, undo }: Popped) {
         let kind = Edit::kind(Work::Write { writes: vec![undo], expiry: None, if_absent: false });
-        let operation = Operation { key, kind, r: None, w: None, local: Default::default() };
+        let operation = Operation::new(key, kind);
         loop {
-            match self.run(vec![operation.clone()], &AckLog::default()).await.pop() {
+            match (self.run_write)(operation.clone()).await {
+                None => return,
                 Some(Outcome::Edited(_)) => break,
                 Some(Outcome::Failed(Failure::WrongType)) => {
                     tracing::warn!(
@@ -171,20 +194,20 @@ impl Coordinator {
                 _ => sleep(RETRY_INTERVAL).await,
             }
         }
-        self.deliveries.put_back.fetch_add(1, Relaxed);
-        self.forget_delivery(name);
+        self.put_back.fetch_add(1, Relaxed);
+        self.forget(name);
     }
 
     /// Puts back the elements that earlier processes of this node have not delivered.
-    pub(super) fn restore_deliveries(self: &Arc<Self>) {
-        if self.deliveries.is_restored.swap(true, Relaxed) {
+    pub(super) fn restore(self: &Arc<Self>) {
+        if self.is_restored.swap(true, Relaxed) {
             return;
         }
         let scanned = self.replica.store().scan(Keyspace::Meta, PREFIX, None, &mut |name, entry| {
             if !name.starts_with(PREFIX) {
                 return ControlFlow::Break(());
             }
-            if let Some(popped) = decode(entry).filter(|_| !name.starts_with(self.deliveries.prefix())) {
+            if let Some(popped) = decode(entry).filter(|_| !name.starts_with(self.prefix())) {
                 spawn(self.clone().put_back(Bytes::copy_from_slice(name), popped));
             }
             ControlFlow::Continue(())

@@ -51,7 +51,7 @@ impl Coordinator {
     async fn look(self: &Arc<Self>, events: &mut ExpiryEvents, now_ms: u64, on_expired: &OnExpired) {
         for runs in self.replica.slots_with_expired(now_ms).chunks(RUNS) {
             let (replica, runs, began) = (self.replica.clone(), runs.to_vec(), Instant::now());
-            let looked = self.local_scans.run(move || replica.look_for_expired(&runs, now_ms)).await;
+            let looked = self.local_keys.scans.run(move || replica.look_for_expired(&runs, now_ms)).await;
             if let Some(Err(error)) = looked {
                 tracing::warn!(%error, "could not search for expired keys; will retry");
                 return;
@@ -74,7 +74,7 @@ impl Coordinator {
                 match has_expired {
                     Some(true) => {
                         on_expired(expiry);
-                        self.report(Some(std::slice::from_ref(&expiry.key)), 0);
+                        self.interests.report(Some(std::slice::from_ref(&expiry.key)), 0);
                         events.mark_announced(expiry);
                     }
                     Some(false) => {}
@@ -88,13 +88,7 @@ impl Coordinator {
     async fn have_expired(self: &Arc<Self>, due: &[Expiry]) -> Vec<Option<bool>> {
         let is_trusted = |expiry: &Expiry| expiry.is_replaced || expiry.what == Expired::Fields;
         let looked_at: Vec<&Expiry> = due.iter().filter(|expiry| !is_trusted(expiry)).collect();
-        let look = |expiry: &&Expiry| Operation {
-            key: expiry.key.clone(),
-            kind: OperationKind::GetMetadata,
-            r: None,
-            w: None,
-            local: Default::default(),
-        };
+        let look = |expiry: &&Expiry| Operation::new(expiry.key.clone(), OperationKind::GetMetadata);
         let outcomes = match looked_at.is_empty() {
             true => Vec::new(),
             false => self.run(looked_at.iter().map(look).collect(), &AckLog::default()).await,

@@ -6,9 +6,8 @@ use super::request::evidence::Evidence;
 use super::request::route;
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
+use crate::membership::view::View;
 use crate::runtime::env::spawn;
-use std::future::Future;
-use std::pin::Pin;
 use std::sync::Arc;
 
 /// The number of fallback nodes that are also asked, because they may hold a copy for a home node.
@@ -46,12 +45,7 @@ pub struct ReplicaView {
 
 impl Coordinator {
     /// Reads the copies of the nodes in a key's preference list concurrently.
-    pub fn explain(self: &Arc<Self>, key: StorageKey) -> Pin<Box<dyn Future<Output = Explanation> + Send>> {
-        let coordinator = self.clone();
-        Box::pin(async move { coordinator.explain_key(key).await })
-    }
-
-    async fn explain_key(self: Arc<Self>, key: StorageKey) -> Explanation {
+    pub async fn explain(self: Arc<Self>, key: StorageKey) -> Explanation {
         let view = self.view();
         let partition = view.ring.partitions().of(key.token());
         let policy = view.policies[usize::from(key.database())];
@@ -65,9 +59,9 @@ impl Coordinator {
         }
         let fallbacks = preference.filter(|node| !homes.contains(node)).take(FALLBACKS_ASKED);
         let listed: Vec<u16> = homes.iter().copied().chain(fallbacks).collect();
-        let asking: Vec<_> = listed.iter().map(|node| self.clone().copy_at(*node, key.clone())).collect();
-        let mut answers = Vec::with_capacity(asking.len());
-        for asked in asking.into_iter().map(spawn).collect::<Vec<_>>() {
+        let ask = |node: &u16| spawn(self.clone().copy_at(view.clone(), *node, key.clone()));
+        let mut answers = Vec::with_capacity(listed.len());
+        for asked in listed.iter().map(ask).collect::<Vec<_>>() {
             answers.push(asked.await.unwrap_or_else(|error| Err(error.to_string())));
         }
         let whole = answers.iter().flatten().cloned().fold(Object::default(), |a, b| a.merge(b, policy.conflict));
@@ -85,7 +79,7 @@ impl Coordinator {
         });
         let replicas = replicas.collect();
         let id = |tag| view.index_of_tag(tag).map_or_else(|| tag.to_string(), |at| view.nodes[at].id.to_string());
-        let locked_by = self.lock_holder(&view, &key).await.map(id);
+        let locked_by = self.participant.lock_holder(&view, &key).await.map(id);
         Explanation { slot: key.token().slot(), partition: partition.0, replicas, locked_by }
     }
 
@@ -94,7 +88,8 @@ impl Coordinator {
         let view = self.view();
         let homes = usize::from(view.policies[usize::from(key.database())].n);
         let homes = view.ring.homes(view.ring.partitions().of(key.token()), homes);
-        let asking: Vec<_> = homes.iter().map(|node| spawn(self.clone().copy_at(*node, key.clone()))).collect();
+        let asking: Vec<_> =
+            homes.iter().map(|node| spawn(self.clone().copy_at(view.clone(), *node, key.clone()))).collect();
         let mut holders = 0;
         for asked in asking {
             holders += u8::from(matches!(asked.await, Ok(Ok(object)) if write.is_in(&object)));
@@ -102,14 +97,13 @@ impl Coordinator {
         (holders, u8::try_from(homes.len()).unwrap_or(u8::MAX))
     }
 
-    async fn copy_at(self: Arc<Self>, node: u16, key: StorageKey) -> Result<Object, String> {
-        let view = self.view();
+    async fn copy_at(self: Arc<Self>, view: Arc<View>, node: u16, key: StorageKey) -> Result<Object, String> {
         if !key.is_storable() {
             return Ok(Object::default());
         }
         if usize::from(node) == view.me {
             return self.replica.read(&key).map_err(|_| "its record is damaged".to_owned());
         }
-        copy_at(view.nodes.get(usize::from(node)).ok_or("there is no link to it")?, &key, self.request_timeout()).await
+        copy_at(&view.nodes[usize::from(node)], &key, self.request_timeout()).await
     }
 }

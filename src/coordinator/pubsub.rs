@@ -1,7 +1,7 @@
 //! PUBLISH and PUBSUB across all nodes.
 //!
 //! # Contract
-//! - When [`Coordinator::publish`] returns, it has handed the message to the local subscribers and to the link of every
+//! - When [`PubSub::publish`] returns, it has handed the message to the local subscribers and to the link of every
 //!   reachable node; only the number of receivers arrives later. The messages of one caller therefore reach each
 //!   subscriber in the order of the calls.
 //! - Delivery is at most once, as in Redis. A node that is unreachable, or whose link is full, misses the message.
@@ -9,9 +9,7 @@
 //! - The receivers on a node that does not respond within `request-timeout-ms` are not counted. Delivery of the message
 //!   never waits for a response.
 
-mod subscribers;
-
-use super::Coordinator;
+use super::peers::Peers;
 use super::request::acks::AckLog;
 use super::transaction::open::Received;
 use crate::dynamo::message::publish::{Published, Subscribed, Survey, read_surveyed};
@@ -19,14 +17,33 @@ use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::pin::Pin;
+use std::sync::OnceLock;
 use tokio::sync::oneshot;
 
-pub use subscribers::Subscribers;
+/// The registry of this node's subscribers. Its methods are called on the links' tasks and must not block.
+pub trait Subscribers: Send + Sync {
+    /// Delivers a message to the local subscribers, and returns their number.
+    fn publish(&self, published: &Published) -> u64;
+    /// How many subscribers here would receive a message.
+    fn count(&self, published: &Published) -> u64;
+    /// Lists the subscriptions of this node's clients.
+    fn survey(&self, survey: &Survey) -> Subscribed;
+}
 
 /// The pending result of a survey: the number of subscribers for each name.
 pub type Found = Pin<Box<dyn Future<Output = BTreeMap<Bytes, u64>> + Send>>;
 
-impl Coordinator {
+/// Carries messages and surveys to the subscribers on all nodes.
+pub struct PubSub {
+    peers: Peers,
+    subscribers: OnceLock<Box<dyn Subscribers>>,
+}
+
+impl PubSub {
+    pub(super) fn new(peers: Peers) -> PubSub {
+        PubSub { peers, subscribers: OnceLock::new() }
+    }
+
     /// Connects the registry of this node's subscribers. Until then there are none. A second call changes nothing.
     pub fn set_subscribers(&self, subscribers: Box<dyn Subscribers>) {
         // This fails only on a second call.
@@ -45,7 +62,7 @@ impl Coordinator {
     /// Sends a message to the subscribers on all reachable nodes. The returned future yields the number of receivers.
     pub fn publish(&self, published: &Published) -> Received {
         let here = self.publish_here(published);
-        let answers = self.ask_others(|| published.body());
+        let answers = self.peers.ask_others(|| published.body());
         Box::pin(async move {
             let mut received = here;
             for answer in answers {
@@ -56,9 +73,9 @@ impl Coordinator {
         })
     }
 
-    /// As [`Coordinator::publish`], but a transaction that may still abort keeps the message until it has committed.
+    /// As [`PubSub::publish`], but a transaction that may still abort keeps the message until it has committed.
     pub fn publish_after_commit(&self, acks: Option<&AckLog>, published: Published) -> Received {
-        let Some(open) = self.open_transaction(acks).filter(|open| open.may_abort) else {
+        let Some(open) = acks.and_then(AckLog::transaction).filter(|open| open.may_abort) else {
             return self.publish(&published);
         };
         let (report, sent) = oneshot::channel();
@@ -74,7 +91,7 @@ impl Coordinator {
     /// Collects the subscriptions on this node or, with `everywhere`, on all reachable nodes.
     pub fn survey(&self, survey: &Survey, everywhere: bool) -> Found {
         let here = self.survey_here(survey);
-        let answers = if everywhere { self.ask_others(|| survey.body()) } else { Vec::new() };
+        let answers = if everywhere { self.peers.ask_others(|| survey.body()) } else { Vec::new() };
         Box::pin(async move {
             let mut counts: BTreeMap<Bytes, u64> = BTreeMap::new();
             let mut add = |subscribed: Subscribed| {
@@ -89,19 +106,5 @@ impl Coordinator {
             }
             counts
         })
-    }
-
-    /// Sends a request to every other reachable node immediately, and returns receivers for the responses.
-    fn ask_others(&self, body: impl Fn() -> Vec<u8>) -> Vec<oneshot::Receiver<Option<Bytes>>> {
-        let (view, timeout) = (self.view(), self.request_timeout());
-        let others = view.nodes.iter().filter(|node| node.is_reachable()).filter_map(|node| node.link.as_ref());
-        others
-            .map(|link| {
-                let (sender, receiver) = oneshot::channel();
-                // The caller may have stopped waiting.
-                link.call(body(), timeout, Box::new(move |answer| drop(sender.send(answer.ok()))));
-                receiver
-            })
-            .collect()
     }
 }

@@ -12,11 +12,12 @@
 pub mod count;
 pub mod all_keys;
 pub(super) mod local_scans;
+pub(super) mod local_keys;
 mod range_quorum;
 
 use super::request::read_budget::ReadBudget;
 use super::request::route::Forwarding;
-use super::snapshot::state::Snapshot;
+use super::snapshot::Snapshot;
 use super::{Caller, Coordinator};
 use crate::domain::key::StorageKey;
 use crate::dynamo::message::keys::{KeysPage, KeysRequest};
@@ -30,8 +31,7 @@ use crate::membership::view::View;
 use crate::runtime::memory_budget::policy::Lane;
 use range_quorum::{policy, slots, survey};
 use std::sync::Arc;
-use std::time::Duration;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 /// How many keys are read in one batch when copies differ.
 const READS_MAX: usize = 512;
@@ -127,10 +127,10 @@ impl Scan {
         let end = ahead.peek().map(|next| Position::before(next.slots.range().0.to_vec().into()));
         let asked = partition_ranges.len();
         let (coordinator, database) = (&self.coordinator, self.database);
-        coordinator.check_not_lost(database, &partition_ranges)?;
+        self.check_not_lost(&partition_ranges)?;
         let pages = match &self.snapshot {
-            Some(snapshot) => coordinator.snapshot_pages(snapshot, database, &at, &partition_ranges, keys_max).await?,
-            None => coordinator.pages(&view, database, self.r, &at, partition_ranges.clone(), keys_max).await?,
+            Some(snapshot) => snapshot.pages(database, &at, &partition_ranges, keys_max).await?,
+            None => self.pages(&view, &at, &partition_ranges, keys_max).await?,
         };
         let merged = merge(pages, coordinator.flush_digest(self.snapshot.as_deref(), database), coordinator.now_ms());
         self.snapshot.iter().for_each(|snapshot| snapshot.note_listed(&merged.keys));
@@ -167,13 +167,8 @@ impl Scan {
         let read_budget = ReadBudget::new(self.coordinator.memory.holder(Lane::Client));
         while !unsure.is_empty() {
             let read = unsure.split_off(unsure.len().saturating_sub(READS_MAX));
-            let operation = |key: &StorageKey| Operation {
-                key: key.clone(),
-                kind: OperationKind::Probe,
-                r: self.r,
-                w: None,
-                local: Default::default(),
-            };
+            let operation =
+                |key: &StorageKey| Operation { r: self.r, ..Operation::new(key.clone(), OperationKind::Probe) };
             let operations = read.iter().map(|(_, key)| operation(key)).collect();
             let caller = Caller { read_budget: Some(&read_budget), ..Caller::default() };
             let deadline = Instant::now() + self.coordinator.request_timeout();
@@ -185,16 +180,7 @@ impl Scan {
                     Outcome::GotMetadata(_) => keys[place] = None,
                     Outcome::Deferred => unsure.push((place, key)),
                     Outcome::Failed(failure) => return Err(failure),
-                    Outcome::Got(_)
-                    | Outcome::Written(_)
-                    | Outcome::Counted(_)
-                    | Outcome::Edited(_)
-                    | Outcome::Listed(_)
-                    | Outcome::Sequence(_)
-                    | Outcome::Packed(_)
-                    | Outcome::Raced => {
-                        return Err(Failure::ForwardLost);
-                    }
+                    _ => return Err(Failure::ForwardLost),
                 }
             }
             let left_out = unsure.len() - left;
@@ -204,72 +190,39 @@ impl Scan {
         }
         Ok(ScanResult { keys: keys.into_iter().flatten().collect(), looked })
     }
-}
-
-impl Coordinator {
-    /// The digest of a database's flush vector, in a snapshot or now.
-    pub fn flush_digest(&self, snapshot: Option<&Snapshot>, database: u8) -> u64 {
-        snapshot.map_or_else(
-            || self.replica.flush_digest(database),
-            |snapshot| snapshot.layout.flushes[usize::from(database)],
-        )
-    }
 
     /// Fails if data was lost in one of these ranges, and no operator has accepted that yet.
-    fn check_not_lost(&self, database: u8, partition_ranges: &[PartitionRange]) -> Result<(), Failure> {
-        let lost = self.replica.fenced_in(database, partition_ranges.iter().map(|range| range.slots));
+    fn check_not_lost(&self, ranges: &[PartitionRange]) -> Result<(), Failure> {
+        let lost = self.coordinator.replica.fenced_in(self.database, ranges.iter().map(|range| range.slots));
         lost.map_or(Ok(()), |slots| Err(Failure::DataLost { slots }))
     }
 
     /// Fetches a page of keys from each node in the read quorums of these ranges.
     async fn pages(
-        self: &Arc<Self>,
-        view: &Arc<View>,
-        database: u8,
-        r: Option<u8>,
+        &self,
+        view: &View,
         from: &Position,
-        partition_ranges: Vec<PartitionRange>,
+        ranges: &[PartitionRange],
         keys_max: u32,
     ) -> Result<Vec<NodePage>, Failure> {
-        let deadline = Instant::now() + self.request_timeout();
-        let ask = |question: RangeRequest, timeout| {
-            let slots = joined(slots(&question, &partition_ranges).into_iter());
+        let (database, deadline) = (self.database, Instant::now() + self.coordinator.request_timeout());
+        let ask = |asked: RangeRequest, limit| {
+            let slots = joined(slots(&asked, ranges).into_iter());
             let request = KeysRequest { database, from: from.as_bytes().clone(), keys_max, slots };
-            self.clone().page_of(view.clone(), question.node, request, timeout)
-        };
-        let answers = survey(view, policy(view, database, r), &partition_ranges, deadline, ask).await?;
-        Ok(answers
-            .into_iter()
-            .map(|(question, page)| NodePage { page, from_fallback: question.from_fallback })
-            .collect())
-    }
-
-    async fn page_of(
-        self: Arc<Self>,
-        view: Arc<View>,
-        node: u16,
-        request: KeysRequest,
-        timeout: Duration,
-    ) -> Option<KeysPage> {
-        let Some(link) = &view.nodes[usize::from(node)].link else {
-            return tokio::time::timeout(timeout, self.list_own_keys(request)).await.ok().flatten();
-        };
-        let answer = link.ask(request.into_body(), timeout).await.ok()?;
-        KeysPage::read(&answer).ok().flatten()
-    }
-
-    /// Lists a page of this node's keys. Returns `None` if it cannot list them.
-    pub(super) async fn list_own_keys(self: &Arc<Self>, request: KeysRequest) -> Option<KeysPage> {
-        if !self.await_proposals().await {
-            return None;
-        }
-        let replica = self.replica.clone();
-        match self.local_scans.run(move || replica.keys(&request)).await? {
-            Ok(page) => page,
-            Err(error) => {
-                tracing::error!(%error, "could not list keys; asking other nodes instead; check this node's disk");
-                None
+            let (coordinator, link) = (self.coordinator.clone(), view.nodes[usize::from(asked.node)].link.clone());
+            async move {
+                match link {
+                    Some(link) => KeysPage::read(&link.ask(request.into_body(), limit).await.ok()?).ok()?,
+                    None => timeout(limit, coordinator.local_keys.list(request)).await.ok()?,
+                }
             }
-        }
+        };
+        let pages = survey(view, policy(view, database, self.r), ranges, deadline, ask).await?;
+        Ok(pages.into_iter().map(|(asked, page)| NodePage { page, from_fallback: asked.from_fallback }).collect())
+    }
+
+    /// A new scan of the same database.
+    fn over(&self, cover: SlotRanges, from: u64) -> Scan {
+        Scan::new(&self.coordinator, self.database, self.r, cover, from)
     }
 }

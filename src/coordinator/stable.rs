@@ -28,24 +28,22 @@ impl Coordinator {
     async fn check_stable(&self, goals: &mut BTreeMap<NodeTag, Hlc>) -> Result<(), String> {
         let view = self.view();
         let members = || view.nodes.iter().filter(|node| !node.is_dead);
+        let down = |address| format!("the node at {address} is down; restart it, or remove it from the cluster");
         for node in members() {
-            let down = || format!("the node at {} is down; restart it, or remove it from the cluster", node.address());
             if let Entry::Vacant(goal) = goals.entry(node.tag) {
                 let last = match &node.link {
                     None => Some(self.replica.clock.last()),
-                    Some(link) if node.is_reachable() => self.membership.last_timestamp(link).await,
+                    Some(link) if node.is_reachable() => self.peers.membership.last_timestamp(link).await,
                     Some(_) => None,
                 };
-                goal.insert(last.ok_or_else(down)?);
+                goal.insert(last.ok_or_else(|| down(node.address()))?);
             }
         }
         let behind = members().find(|node| self.stability.watermark_of(node.tag) < goals[&node.tag]);
         match (behind, members().find(|node| node.link.is_some() && !node.is_reachable())) {
             // After a node has restarted or was removed, anti-entropy must first finish comparing all copies.
             (None, _) if !self.stability.status().in_round => Ok(()),
-            (_, Some(node)) => {
-                Err(format!("the node at {} is down; restart it, or remove it from the cluster", node.address()))
-            }
+            (_, Some(node)) => Err(down(node.address())),
             _ if view.phase != Phase::Stable => {
                 Err("the ring is changing; DYN.RING CHANGE shows the progress".to_owned())
             }

@@ -5,9 +5,9 @@
 //!
 //! - A single node takes its own [locks], and applies the workspace in one atomic batch. It releases the locks as soon
 //!   as the batch is submitted, so transactions on one key share commits. The store keeps their order.
-//! - A cluster follows the protocol in [`crate::dynamo::transaction`]. The node that [routing] chooses keeps its groups
-//!   in the [executor], and drives them in `scheduling`, `group`, `voting` and `distribution`. Each home node keeps its
-//!   locks and votes in the [participant], and handles requests in `serving` and the modules that it calls.
+//! - A cluster follows the protocol in [`crate::dynamo::transaction`]. The node that [routing] chooses runs the
+//!   transaction in its `executor`, and each home node keeps its locks and votes in its [participant]. If the executor
+//!   fails, a participant starts a `recovery`. Both commit through the rounds in `voting` and `distribution`.
 //!
 //! # Contract
 //! - No other command changes a locked key, or reads part of a commit. Scans, flushes and background work take no
@@ -19,41 +19,29 @@
 pub mod mode;
 pub mod locks;
 pub mod footprint;
-pub(super) mod calls;
-mod copies;
-mod large_commits;
-mod applying;
-mod drafts;
+mod own_groups;
 pub mod participant;
-mod notes;
-mod entries;
-mod granting;
-mod accepting;
-mod serving;
-mod abstention;
-mod admission;
+pub(super) mod calls;
 mod voting;
 mod distribution;
-mod barriers;
 mod recovery;
-mod group;
-pub mod executor;
-mod scheduling;
+pub(super) mod executor;
 pub mod routing;
+mod admission;
+mod drafts;
 pub mod open;
 
-use super::Caller;
-use super::Coordinator;
 use super::interest::writes::TransactionWrites;
 use super::request::acks::AckLog;
 use super::request::waits::Times;
+use super::{Caller, Coordinator};
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::domain::policy::Policy;
 use crate::dynamo::lock_table::Owner;
-use crate::dynamo::message::operation::Outcome;
-use crate::dynamo::message::operation::{Failure, Operation};
+use crate::dynamo::message::operation::{Failure, Operation, Outcome};
 use crate::dynamo::transaction::homes::majority;
+use crate::dynamo::transaction::lock_round::{NotLocked, too_few};
 use crate::dynamo::transaction::queue::Sharing;
 use crate::membership::view::View;
 use crate::replica::write::workspace::Workspace;
@@ -62,7 +50,6 @@ use crate::runtime::memory_budget::policy::Lane;
 use crate::runtime::offload;
 use calls::homes_of;
 use footprint::Footprint;
-use group::{NotLocked, too_few};
 use indexmap::IndexSet;
 use mode::{Facts, Mode, TransactionKind, mode};
 use open::{Alone, Commit, MANY_KEYS, Open, State, lock_bytes};
@@ -138,7 +125,7 @@ impl Transaction {
         let (coordinator, acks, mut state) =
             (self.coordinator.clone(), self.acks.clone(), self.open.state.lock().await);
         offload::begin_if(state.is_large()).await;
-        self.open.validate(&coordinator, &mut state).await;
+        self.open.validate(&mut state).await;
         self.open.footprint.update(|usage| usage.is_committing = true);
         self.open.charge_memory().await;
         let memory = self.open.footprint.close();
@@ -159,12 +146,14 @@ impl Transaction {
             if !messages.is_empty() {
                 acks.relay(&mut messages);
             }
-            messages.drain(..).for_each(|(published, report)| drop(report.send(coordinator.publish(&published))));
+            messages
+                .drain(..)
+                .for_each(|(published, report)| drop(report.send(coordinator.pubsub.publish(&published))));
         };
         if is_visible && self.open.failure().is_none() {
             publish(&coordinator, &acks);
         }
-        let mut writes = TransactionWrites::take(&coordinator, &self.open, &acks).filter(|_| !is_visible);
+        let mut writes = TransactionWrites::take(&coordinator.interests, &self.open, &acks).filter(|_| !is_visible);
         let commit: Commit = Box::pin(async move {
             let replicas = commit.await.inspect_err(|_| {
                 coordinator.stats.transactions_aborted.fetch_add(1, Relaxed);
@@ -184,7 +173,7 @@ impl Drop for Transaction {
     fn drop(&mut self) {
         self.acks.set_transaction(None);
         // The transaction may have written in place.
-        drop(TransactionWrites::take(&self.coordinator, &self.open, &self.acks));
+        drop(TransactionWrites::take(&self.coordinator.interests, &self.open, &self.acks));
         // A script's thread may outlive the transaction, and must not keep its locks.
         self.open.fail(Failure::Aborted);
         match self.open.state.try_lock() {
@@ -226,7 +215,7 @@ impl Coordinator {
         let Some((mut state, mode)) = state else { return Ok(None) };
         if borrows && let State::Member(turn, _) = &mut state {
             // Most of the memory is left for the drafts.
-            Box::pin(turn.group().borrow_copies(self, footprint.limit() / 8)).await;
+            Box::pin(turn.group().borrow_copies(footprint.limit() / 8)).await;
         }
         let open = Arc::new(Open::new(kind, self.now_ms(), state, footprint, named));
         acks.set_transaction(Some(open.clone()));
@@ -243,6 +232,12 @@ impl Coordinator {
         acks.transaction().map_or_else(|| self.now_ms(), |open| open.now_ms)
     }
 
+    /// The policy of a stored database under a connection's R and W.
+    pub fn session_policy(&self, database: u8, (r, w): (Option<u8>, Option<u8>)) -> Policy {
+        let policy = self.glance().policies[usize::from(database)];
+        Policy { r: r.unwrap_or(policy.r).min(policy.n), w: w.unwrap_or(policy.w).min(policy.n), ..policy }
+    }
+
     /// Whether this node is the whole cluster.
     pub fn is_single_node(&self) -> bool {
         self.glance().nodes.len() == 1
@@ -255,7 +250,11 @@ impl Coordinator {
         }
         let declared = self
             .locks
-            .acquire(Owner::Transaction, options.keys.iter().map(StorageKey::token).collect(), self.queue_wait_max())
+            .acquire(
+                Owner::Transaction,
+                options.keys.iter().map(StorageKey::token).collect(),
+                self.peers.queue_wait_max(),
+            )
             .await?;
         // The order matters: a ring change waits only for the epochs that were entered before it.
         let epoch = self.replica.in_flight.enter();
@@ -308,13 +307,15 @@ impl Coordinator {
             mode(kind, facts)
         };
         let chosen = match choose(no_majority, can_lock, false) {
-            chosen @ (Mode::Isolated | Mode::InPlace) => match self.take_turn(keys, sharing, first_attempt).await {
-                Ok(turn) => return Ok(Some((State::Member(turn, Vec::new()), chosen))),
-                Err(NotLocked::TooFew(failure @ Failure::NoReplicas { .. }, has_lost_data)) => {
-                    choose(Some(failure), false, has_lost_data)
+            chosen @ (Mode::Isolated | Mode::InPlace) => {
+                match self.executor.take_turn(keys, sharing, first_attempt).await {
+                    Ok(turn) => return Ok(Some((State::Member(turn, Vec::new()), chosen))),
+                    Err(NotLocked::TooFew(failure @ Failure::NoReplicas { .. }, has_lost_data)) => {
+                        choose(Some(failure), false, has_lost_data)
+                    }
+                    Err(refusal) => Mode::Refused(refusal.failure()),
                 }
-                Err(refusal) => Mode::Refused(refusal.failure()),
-            },
+            }
             chosen => chosen,
         };
         if let Mode::Downgraded(reason) = chosen

@@ -3,7 +3,7 @@
 //! The node that runs a transaction is its *executor*. It [queues](queue) its transactions and runs several of them as
 //! one *group*:
 //!
-//! 1. It locks every key at a [majority of its home nodes](homes).
+//! 1. It [locks](lock_round) every key at a [majority of its home nodes](homes).
 //! 2. It runs the transactions in turn. Their writes go to drafts that no other reader sees.
 //! 3. It proposes the writes to the group's *acceptors*, which are the home nodes of its first key. The group is
 //!    committed once a majority has [accepted](votes) them. The other home nodes of the written keys are *witnesses*:
@@ -24,6 +24,8 @@
 
 pub mod detours;
 pub mod homes;
+pub mod locked_key;
+pub mod lock_round;
 pub mod placement;
 pub mod queue;
 pub mod receipt;

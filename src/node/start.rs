@@ -125,7 +125,7 @@ impl Node {
         coordinator.set_hedge_percentile(config.hedge_percentile);
         coordinator.first_homes.set_timeout_ms(config.first_home_timeout_ms);
         // This must happen before peers are served, and before garbage collection or a ring change can proceed.
-        coordinator.restore_groups().map_err(|error| StartError::of_store(&opened, error))?;
+        coordinator.participant.restore_groups().map_err(|error| StartError::of_store(&opened, error))?;
         let watcher = coordinator.clone();
         tasks.push(spawn_supervised("watching requests", move || {
             let watcher = watcher.clone();
@@ -266,13 +266,13 @@ fn register_callbacks(server: &Arc<Server>) {
         needs: collection::needs,
     });
     coordinator.routing.set_handler(batch::proxy::handler(server));
-    coordinator.set_subscribers(Box::new(LocalSubscribers::new(server)));
+    coordinator.pubsub.set_subscribers(Box::new(LocalSubscribers::new(server)));
     let scripts = Arc::downgrade(server);
-    coordinator.set_scripts(Box::new(move |request| {
+    coordinator.inquiries.set_scripts(Box::new(move |request| {
         scripts.upgrade().map_or_else(Vec::new, |server| server.scripts.serve(request))
     }));
     let reporting = Arc::downgrade(server);
-    coordinator.set_status(Box::new(move |request| {
+    coordinator.inquiries.set_status(Box::new(move |request| {
         reporting.upgrade().map_or_else(Vec::new, |server| status::serve(&server, request))
     }));
 }

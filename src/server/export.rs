@@ -73,7 +73,7 @@ pub(super) async fn run(server: &Arc<Server>, session: &Session, writer: &mut Re
         }
     };
     if let Some(snapshot) = session.acks.snapshot() {
-        server.coordinator.release_snapshot(snapshot.id).await;
+        server.coordinator.snapshots.release(snapshot.id).await;
     }
     if let Err(why) = result {
         tracing::warn!(client = session.client.address, "an RDB export has failed: {why}");
@@ -114,7 +114,7 @@ impl Export<'_> {
         }
         let deadline = Instant::now() + RETRY_MAX;
         loop {
-            match self.keep_alive(coordinator.create_snapshot()).await? {
+            match self.keep_alive(coordinator.snapshots.create()).await? {
                 Ok(snapshot) => self.session.acks.set_snapshot(Some(snapshot)),
                 Err(obstacle) if !obstacle.is_lasting() && Instant::now() < deadline => continue,
                 Err(obstacle) => {
@@ -250,7 +250,7 @@ impl Export<'_> {
     /// Waits before a retry, unless reads have failed for too long or the snapshot is gone.
     async fn wait_after(&mut self, failed: Failure) -> Result<(), String> {
         if let Some(snapshot) = self.session.acks.snapshot()
-            && self.server.coordinator.open_snapshot(snapshot.id).await.is_none()
+            && self.server.coordinator.snapshots.open(snapshot.id).await.is_none()
         {
             return Err(format!("its snapshot is gone, because {}; {NO_SNAPSHOT_REMEDY}", Obstacle::Gone));
         }

@@ -63,7 +63,7 @@ impl Tracker {
         let tracker = Arc::new(Tracker { coordinator, state });
         tracker.configure(config);
         let weak = Arc::downgrade(&tracker);
-        tracker.coordinator.set_change_listener(Box::new(move |keys, writer| {
+        tracker.coordinator.interests.set_listener(Box::new(move |keys, writer| {
             weak.upgrade().inspect(|tracker| tracker.invalidate(keys, writer));
         }));
         tracker
@@ -92,9 +92,9 @@ impl Tracker {
         let ((table, messenger), mut effects) = (&mut *self.state.lock(), Effects::default());
         change(table, &mut effects);
         effects.messages.into_iter().for_each(|(id, keys)| messenger.send(id, keys));
-        let version = if effects.held.is_empty() { 0 } else { self.coordinator.hold_topics(effects.held) };
+        let version = if effects.held.is_empty() { 0 } else { self.coordinator.interests.hold_topics(effects.held) };
         if !effects.released.is_empty() {
-            self.coordinator.release_topics(effects.released);
+            self.coordinator.interests.release_topics(effects.released);
         }
         version
     }
@@ -119,7 +119,7 @@ impl Tracking {
     /// Turns tracking on. It has no effect before [`Tracking::set_options`].
     pub fn new(tracker: Arc<Tracker>, client: Arc<Client>) -> Tracking {
         let (id, options) = (tracker.state.lock().0.add_reader(), Options::default());
-        tracker.coordinator.hold_topics(options.topics());
+        tracker.coordinator.interests.hold_topics(options.topics());
         let client = Some(client);
         Tracking { tracker, client, id, options, is_excepted: false, was_client_command: true, unregistered: 0 }
     }
@@ -146,8 +146,8 @@ impl Tracking {
             table.add_prefixes(self.id, &options.prefixes);
             messenger.clients.insert(self.id, client.clone());
         }
-        self.unregistered = self.unregistered.max(coordinator.hold_topics(options.topics()));
-        coordinator.release_topics(self.options.topics());
+        self.unregistered = self.unregistered.max(coordinator.interests.hold_topics(options.topics()));
+        coordinator.interests.release_topics(self.options.topics());
         self.options = options;
         if self.options.is_no_loop { self.id } else { 0 }
     }
@@ -158,9 +158,9 @@ impl Tracking {
         self.tracker.state.lock().0.begin_batch(self.id);
         if !self.options.is_broadcast() && !coordinator.is_single_node() {
             let topics: Vec<Topic> = keys.map(|key| Topic::of(Token::of(key))).collect();
-            self.unregistered = self.unregistered.max(coordinator.hold_topics(topics.iter().copied()));
+            self.unregistered = self.unregistered.max(coordinator.interests.hold_topics(topics.iter().copied()));
             // Released topics stay registered for a few seconds.
-            coordinator.release_topics(topics);
+            coordinator.interests.release_topics(topics);
         }
     }
 
@@ -185,7 +185,7 @@ impl Tracking {
 
     /// Waits until all keys tracked so far are registered, so that later changes to them will be reported.
     pub async fn registered(&mut self) {
-        self.tracker.coordinator.topics_registered(self.unregistered).await;
+        self.tracker.coordinator.interests.topics_registered(self.unregistered).await;
     }
 
     /// Ends a batch, before its replies are written.
@@ -199,7 +199,7 @@ impl Drop for Tracking {
         let Some(client) = &self.client else { return };
         self.tracker.change(|table, effects| table.remove_reader(self.id, effects));
         self.tracker.state.lock().1.clients.remove(&self.id);
-        self.tracker.coordinator.release_topics(self.options.topics());
+        self.tracker.coordinator.interests.release_topics(self.options.topics());
         client.redirect.store(-1, Relaxed);
         client.is_redirect_broken.store(false, Relaxed);
         client.is_broadcast.store(false, Relaxed);

@@ -153,7 +153,7 @@ impl Waiters {
 
     async fn listen(self: Arc<Self>, coordinator: Arc<Coordinator>, key: StorageKey) {
         let changed = Arc::new(Notify::new());
-        let interest = coordinator.register_interest(key.clone(), changed.clone());
+        let interest = coordinator.interests.register(key.clone(), changed.clone());
         interest.registered().await;
         loop {
             self.wake(&key, |_| true);

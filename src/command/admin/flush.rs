@@ -36,7 +36,7 @@ fn flush(context: &mut CommandContext, arguments: &[Bytes], databases: u16) -> S
         Ok(bytes) => bytes,
         Err(reply) => return done(reply),
     };
-    let flushed = context.server.coordinator.flush(databases, bytes);
+    let flushed = context.server.coordinator.clone().flush(databases, bytes);
     Step::Wait(Box::pin(async move { failure::of_all_nodes(flushed.await, "flush", "flushed") }))
 }
 

@@ -53,7 +53,7 @@ pub fn take(server: &Server, config: &Config) {
     server.keyspace_events.set(events);
     // An expiring hash field publishes `hexpired`. If it was the last field, it also publishes `del`.
     let wants = |class: u8| events.is_on() && events.has(class);
-    server.coordinator.set_publishes_expiry(wants(b'x'), wants(b'h') || wants(b'g'));
+    server.coordinator.interests.set_publishes_expiry(wants(b'x'), wants(b'h') || wants(b'g'));
     let measure = Measure::of(config.maxmemory_policy);
     server.coordinator.eviction.accesses.configure(measure, measure.map_or(0, |_| Sizes::access_table_bytes(config)));
 }

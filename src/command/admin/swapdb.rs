@@ -27,7 +27,7 @@ pub fn swapdb(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     if first == second {
         return done(Reply::Ok);
     }
-    let swapped = context.server.coordinator.swap_databases(first, second);
+    let swapped = context.server.coordinator.clone().swap_databases(first, second);
     Step::Wait(Box::pin(async move { failure::of_all_nodes(swapped.await, "swap", "swapped") }))
 }
 

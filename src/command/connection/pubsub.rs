@@ -146,12 +146,12 @@ fn send(context: &mut CommandContext, arguments: &[Bytes], shard: bool) -> Step 
     let published = Published { shard, channel: arguments[1].clone(), message: arguments[2].clone() };
     if context.session.is_script {
         // The message is sent after the script has ended, so only this node's subscribers can be counted.
-        let count = coordinator.count_subscribers(&published);
-        drop(coordinator.publish_after_commit(Some(&acks), published));
+        let count = coordinator.pubsub.count_subscribers(&published);
+        drop(coordinator.pubsub.publish_after_commit(Some(&acks), published));
         return Step::Reply(Reply::Integer(count as i64));
     }
     Step::Start(Box::new(move || {
-        let received = coordinator.publish_after_commit(Some(&acks), published);
+        let received = coordinator.pubsub.publish_after_commit(Some(&acks), published);
         Box::pin(async move { Reply::Integer(received.await as i64) })
     }))
 }

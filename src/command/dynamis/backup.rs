@@ -13,7 +13,7 @@ use crate::command::rdb::{large_record, module};
 use crate::command::step::{Outcomes, Step, Then};
 use crate::command::{CommandContext, Server, done, failure};
 use crate::coordinator::scan::Scan;
-use crate::coordinator::snapshot::state::Snapshot;
+use crate::coordinator::snapshot::Snapshot;
 use crate::domain::key::{SLOTS, Slots, StorageKey};
 use crate::domain::object::digest::Digest;
 use crate::dynamo::message::operation::{Failure, MAJORITY_OF_HOMES, OperationKind, Outcome};

@@ -72,7 +72,7 @@ pub fn explain(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
         }
     }
     or_reply(Target::named(context, &arguments[1]).map(|target| {
-        let explanation = context.server.coordinator.explain(target.key().clone());
+        let explanation = context.server.coordinator.clone().explain(target.key().clone());
         Step::Wait(Box::pin(async move {
             let mut explanation = explanation.await;
             if let Some(name) = name {

@@ -98,7 +98,7 @@ pub fn database(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
         Err(reply) => return Step::Reply(reply),
     };
     Step::Wait(Box::pin(async move {
-        let mut result = coordinator.set_policy(stored, policy).await;
+        let mut result = coordinator.membership().set_policy(stored, policy).await;
         if let Some(setting) = best_effort.filter(|_| !matches!(result, Err(NotDone::NothingChanged(_)))) {
             let (text, now_ms, me) =
                 (Some(setting.word().to_owned()), coordinator.now_ms(), coordinator.view().own().tag);

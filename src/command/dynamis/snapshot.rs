@@ -14,7 +14,7 @@ pub fn snapshot(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let id = arguments.get(2).and_then(|id| SnapshotId::from_str_radix(str::from_utf8(id).ok()?, 16).ok());
     match (&arguments[1..], id) {
         ([action], _) if is(action, "CREATE") => Step::Wait(Box::pin(async move {
-            match coordinator.create_snapshot().await {
+            match coordinator.snapshots.create().await {
                 Ok(snapshot) => {
                     acks.set_snapshot(Some(snapshot.clone()));
                     Reply::text(format!("{:016x}", snapshot.id))
@@ -26,7 +26,7 @@ pub fn snapshot(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
             }
         })),
         ([action, _], Some(id)) if is(action, "USE") => Step::Wait(Box::pin(async move {
-            let Some(snapshot) = coordinator.open_snapshot(id).await else {
+            let Some(snapshot) = coordinator.snapshots.open(id).await else {
                 return Reply::error(format!("NOSNAPSHOT the snapshot is gone, because {}", Obstacle::Gone));
             };
             acks.set_snapshot(Some(snapshot));
@@ -34,7 +34,7 @@ pub fn snapshot(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
         })),
         ([action, _], Some(id)) if is(action, "RELEASE") => Step::Wait(Box::pin(async move {
             acks.set_snapshot(acks.snapshot().filter(|snapshot| snapshot.id != id));
-            coordinator.release_snapshot(id).await;
+            coordinator.snapshots.release(id).await;
             Reply::Ok
         })),
         _ => done(syntax_error()),

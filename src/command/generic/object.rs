@@ -98,7 +98,7 @@ fn report_score(
                 _ if metadata.shown(now_ms).is_none() => Step::Reply(Reply::Null),
                 None => Step::Reply(reply(written_ms, now_ms)),
                 Some(measure) => Step::Wait(Box::pin(async move {
-                    reply(coordinator.access_scores(&[&key], measure).await[0].max(written_ms), now_ms)
+                    reply(coordinator.eviction.access_scores(&[&key], measure).await[0].max(written_ms), now_ms)
                 })),
             })
         })

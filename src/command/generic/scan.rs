@@ -190,17 +190,20 @@ fn answer<T>(found: Result<T, Failure>, reply: impl FnOnce(T) -> Reply) -> Reply
     found.map_or_else(failure::reply_to_read, reply)
 }
 
+fn whole_scan(context: &CommandContext) -> Scan {
+    Scan::new(&context.server.coordinator, context.session.stored(), context.session.r, cover(context), 0)
+}
+
 /// `KEYS pattern`
 pub fn keys(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    let (coordinator, cover) = (context.server.coordinator.clone(), cover(context));
-    let (database, r, pattern) = (context.session.stored(), context.session.r, arguments[1].clone());
+    let (scan, pattern) = (whole_scan(context), arguments[1].clone());
     let is_all = pattern == "*";
     let meter = Arc::new(Mutex::new(context.allowance().meter()));
     let counted = meter.clone();
     let has_room = move |key: &[u8]| counted.lock().add(key.len() + size_of::<Bytes>() + size_of::<Reply>()).is_ok();
     let keep = Arc::new(move |key: &[u8]| (is_all || glob::matches(&pattern, key, false)) && has_room(key));
     Step::Wait(Box::pin(async move {
-        let keys = coordinator.keys(database, r, &cover, keep).await;
+        let keys = scan.keys(keep).await;
         if let Err(refused) = meter.lock().finish() {
             return refused.into();
         }
@@ -210,19 +213,15 @@ pub fn keys(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
 
 /// `RANDOMKEY`: nil when there is none.
 pub fn randomkey(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
-    let (coordinator, cover) = (context.server.coordinator.clone(), cover(context));
-    let (database, r) = (context.session.stored(), context.session.r);
-    Step::Wait(Box::pin(async move {
-        answer(coordinator.random_key(database, r, &cover).await, |key| key.map_or(Reply::Null, Reply::Bulk))
-    }))
+    let scan = whole_scan(context);
+    Step::Wait(Box::pin(async move { answer(scan.random_key().await, |key| key.map_or(Reply::Null, Reply::Bulk)) }))
 }
 
 /// `DBSIZE`: the keys of the session's database.
 pub fn dbsize(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
-    let (coordinator, cover) = (context.server.coordinator.clone(), cover(context));
-    let (database, r) = (context.session.stored(), context.session.r);
+    let scan = whole_scan(context);
     Step::Wait(Box::pin(async move {
-        let count = coordinator.count(database, r, &cover).await;
+        let count = scan.count().await;
         answer(count, |count| Reply::Integer(i64::try_from(count).unwrap_or(i64::MAX)))
     }))
 }

@@ -43,7 +43,7 @@ fn publish(coordinator: &Coordinator, acks: Option<&AckLog>, wanted: KeyspaceEve
     let send = |channel: Vec<u8>, message: &Bytes| {
         let published = Published { shard: false, channel: channel.into(), message: message.clone() };
         // The message is sent regardless, and the number of receivers is not needed.
-        drop(coordinator.publish_after_commit(acks, published));
+        drop(coordinator.pubsub.publish_after_commit(acks, published));
     };
     if wanted.has(b'K') {
         send([format!("__keyspace@{index}__:").as_bytes(), &key].concat(), &name);

@@ -80,7 +80,7 @@ fn each_node(context: &CommandContext, field: &'static str, request: StatusReque
     Step::Wait(Box::pin(async move {
         let view = coordinator.view();
         let nodes: Vec<&Node> = view.nodes.iter().collect();
-        let rows = nodes.iter().zip(coordinator.ask_status(&nodes, request).await).map(|(node, response)| {
+        let rows = nodes.iter().zip(coordinator.inquiries.ask_status(&nodes, request).await).map(|(node, response)| {
             Reply::Map(map([
                 ("id", Reply::text(node.id.to_string())),
                 ("address", Reply::text(client_address(node))),
@@ -108,7 +108,7 @@ pub fn traffic(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
         let view = coordinator.view();
         let nodes: Vec<&Node> = view.nodes.iter().filter(|node| only.is_none_or(|id| id == node.id)).collect();
         let request = StatusRequest::Traffic { after_s: now_s.saturating_sub(seconds) };
-        let responses = coordinator.ask_status(&nodes, request).await.into_iter().flatten();
+        let responses = coordinator.inquiries.ask_status(&nodes, request).await.into_iter().flatten();
         let intervals = responses.flat_map(|body| postcard::from_bytes::<Vec<Interval>>(&body).unwrap_or_default());
         // Ignore intervals that end in the future, so that a node whose clock is far ahead cannot add extra rows.
         let totals = traffic::totals(intervals.filter(|interval| interval.end_s <= now_s + INTERVAL_S));

@@ -66,7 +66,7 @@ pub fn start(coordinator: &Arc<Coordinator>, acks: &AckLog, key: &StorageKey) ->
         let Ok(_turn) = timeout(WAIT_MAX, coordinator.replica().loans.dumps.acquire()).await else { return };
         let view = coordinator.view();
         let copies = match &snapshot {
-            Some(snapshot) => coordinator.borrow_from_snapshot(snapshot, &view, &key).await,
+            Some(snapshot) => snapshot.borrow_copies(&view, &key).await,
             None => MergedCopies::of_majority(coordinator.replica(), &view, &key).await,
         };
         let written = match copies {

@@ -136,7 +136,7 @@ pub async fn find(scripts: &Scripts, coordinator: &Coordinator, digest: &Bytes) 
     if cached.is_some() || digest.len() != 40 {
         return cached;
     }
-    let mut responses = coordinator.ask_about_scripts(&ScriptRequest::Fetch(digest.clone()));
+    let mut responses = coordinator.inquiries.ask_about_scripts(&ScriptRequest::Fetch(digest.clone()));
     loop {
         if let Some((_, source)) = responses.recv().await?.split_first() {
             return scripts.insert(source);

@@ -170,7 +170,7 @@ impl Supervisor<'_> {
         {
             let known = open.discovered_count();
             let ran = self.run_once(open, Attempt { locked_undeclared: known, failures, ..attempt }).await;
-            if !open.end_speculation(&self.server.coordinator, savepoint).await {
+            if !open.end_speculation(savepoint).await {
                 return ran;
             }
             failures += u32::from(open.discovered_count() - known < next_batch(open.declared_count + known));
@@ -240,15 +240,11 @@ impl Supervisor<'_> {
                     None
                 }
                 Err(Interrupted::Stopped(line)) => return Err(Reply::Error(line)),
-                Err(Interrupted::OutOfMemory(line) | Interrupted::Aborted(line)) => {
-                    match open.confirm_reads(&self.server.coordinator).await {
-                        true => return Err(Reply::Error(line)),
-                        false => Some(Failure::Aborted),
-                    }
-                }
-                Err(Interrupted::Failed(failed @ Failure::TransactionTooLarge))
-                    if open.confirm_reads(&self.server.coordinator).await =>
-                {
+                Err(Interrupted::OutOfMemory(line) | Interrupted::Aborted(line)) => match open.confirm_reads().await {
+                    true => return Err(Reply::Error(line)),
+                    false => Some(Failure::Aborted),
+                },
+                Err(Interrupted::Failed(failed @ Failure::TransactionTooLarge)) if open.confirm_reads().await => {
                     return Err(failure::reply(failed));
                 }
                 Err(Interrupted::Failed(failed)) => Some(failed),
@@ -279,8 +275,7 @@ impl Supervisor<'_> {
             Some(replies) => Ok(replies),
             None => Box::pin(self.run_on_thread(open, attempt)).await,
         };
-        if open.is_speculating() && (open.must_stop() || !Box::pin(open.confirm_reads(&self.server.coordinator)).await)
-        {
+        if open.is_speculating() && (open.must_stop() || !Box::pin(open.confirm_reads()).await) {
             return Err(Interrupted::Failed(Failure::Aborted));
         }
         ran.inspect_err(|_| open.fail(Failure::ScriptStopped))
@@ -329,7 +324,7 @@ impl Supervisor<'_> {
             let is_due = elapsed >= discovered_at * 5 / 4 + QUIET * (1 << attempt.failures)
                 || discovered - confirmed >= next_batch(open.declared_count + confirmed);
             if is_due && discovered > confirmed && open.is_optimistic() {
-                open.confirm_reads(&self.server.coordinator).await;
+                open.confirm_reads().await;
                 confirmed = discovered;
             }
             let limit_ms = server.config.load().script_timeout_ms;

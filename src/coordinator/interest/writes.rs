@@ -1,7 +1,7 @@
 //! Finds out which keys a batch or a transaction has changed. Both guards report when they are dropped, so that a write
 //! whose client has gone is reported too.
 
-use crate::coordinator::Coordinator;
+use super::Interests;
 use crate::coordinator::request::acks::AckLog;
 use crate::coordinator::request::route::policy;
 use crate::coordinator::transaction::open::Open;
@@ -14,7 +14,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 /// The writes of a running batch.
 pub struct BatchWrites<'a> {
-    coordinator: &'a Coordinator,
+    interests: &'a Interests,
     acks: Option<&'a AckLog>,
     transaction: Option<&'a Open>,
     /// The tracked writes, or `None` if no node was interested when the batch began.
@@ -32,15 +32,15 @@ impl<'a> BatchWrites<'a> {
     /// Returns `None` if the batch only reads.
     #[inline]
     pub fn of(
-        coordinator: &'a Coordinator,
+        interests: &'a Interests,
         operations: &[Operation],
         acks: Option<&'a AckLog>,
         transaction: Option<&'a Open>,
     ) -> Option<BatchWrites<'a>> {
         let mut writes = operations.iter().enumerate().filter(|(_, operation)| !operation.kind.is_read()).peekable();
         writes.peek()?;
-        let writes = coordinator.interests.is_active.load(Relaxed).then(|| {
-            let view = coordinator.glance();
+        let writes = interests.is_active.load(Relaxed).then(|| {
+            let view = interests.peers.glance();
             let write = |(position, operation): (usize, &Operation)| Write {
                 position,
                 key: operation.key.clone(),
@@ -48,7 +48,7 @@ impl<'a> BatchWrites<'a> {
             };
             writes.map(write).collect()
         });
-        Some(BatchWrites { coordinator, acks, transaction, writes })
+        Some(BatchWrites { interests, acks, transaction, writes })
     }
 
     /// Leaves out the writes that have changed nothing, and reports the others.
@@ -77,7 +77,7 @@ impl Drop for BatchWrites<'_> {
         }
         match self.transaction {
             Some(open) => open.changes.lock().append(changes),
-            None => self.coordinator.report_changes(changes, self.acks.map_or(0, AckLog::writer)),
+            None => self.interests.report_changes(changes, self.acks.map_or(0, AckLog::writer)),
         }
     }
 }
@@ -96,17 +96,17 @@ fn may_have_changed(edited: &Edited) -> bool {
 
 /// The writes of a transaction that is ending.
 pub struct TransactionWrites {
-    coordinator: Arc<Coordinator>,
+    interests: Arc<Interests>,
     changes: Changes,
     writer: u64,
 }
 
 impl TransactionWrites {
     /// Takes the changes that a transaction has collected. Returns `None` if there are none.
-    pub fn take(coordinator: &Arc<Coordinator>, open: &Open, acks: &AckLog) -> Option<TransactionWrites> {
+    pub fn take(interests: &Arc<Interests>, open: &Open, acks: &AckLog) -> Option<TransactionWrites> {
         let changes = std::mem::take(&mut *open.changes.lock());
         let has_written = changes.is_incomplete || !changes.keys.is_empty();
-        has_written.then(|| TransactionWrites { coordinator: coordinator.clone(), changes, writer: acks.writer() })
+        has_written.then(|| TransactionWrites { interests: interests.clone(), changes, writer: acks.writer() })
     }
 
     /// Marks the commit as failed. Other nodes may still complete it.
@@ -117,6 +117,6 @@ impl TransactionWrites {
 
 impl Drop for TransactionWrites {
     fn drop(&mut self) {
-        self.coordinator.report_changes(std::mem::take(&mut self.changes), self.writer);
+        self.interests.report_changes(std::mem::take(&mut self.changes), self.writer);
     }
 }

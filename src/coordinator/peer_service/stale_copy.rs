@@ -11,10 +11,12 @@
 //!   having been stored.
 //! - The sender waits for at most the request timeout, so the check of a frame has the same limit.
 
-use crate::coordinator::Coordinator;
+use crate::coordinator::peers::Peers;
 use crate::domain::causality::Hlc;
 use crate::dynamo::message::data::{Refusal, Response};
+use crate::membership::view::View;
 use crate::repair::pieces::fetch::from_all_homes;
+use crate::replica::Replica;
 use crate::replica::serve::OldCopy;
 use crate::storage::commit::batch::Batch;
 use std::sync::Arc;
@@ -24,11 +26,11 @@ use tokio::time::{Instant, timeout_at};
 
 /// Checks the old copies of one frame in order, and stores each result in `answers`. Copies that are not checked by the
 /// deadline stay refused.
-pub async fn check_stale_copies(coordinator: Arc<Coordinator>, answers: &mut [Response], copies: Vec<OldCopy>) {
-    let deadline = Instant::now() + coordinator.request_timeout();
+pub async fn check_stale_copies(peers: &Peers, replica: &Arc<Replica>, answers: &mut [Response], copies: Vec<OldCopy>) {
+    let deadline = Instant::now() + peers.request_timeout();
     for copy in copies {
-        let at = copy.at;
-        let Ok(evaluated) = timeout_at(deadline, coordinator.check_stale_copy(copy)).await else { return };
+        let (at, view) = (copy.at, peers.view());
+        let Ok(evaluated) = timeout_at(deadline, check_stale_copy(replica, &view, copy)).await else { return };
         answers[at] = match evaluated {
             Ok(durable) => Response::Applied { durable },
             Err(refusal) => Response::Refused(refusal),
@@ -36,25 +38,22 @@ pub async fn check_stale_copies(coordinator: Arc<Coordinator>, answers: &mut [Re
     }
 }
 
-impl Coordinator {
-    async fn check_stale_copy(&self, copy: OldCopy) -> Result<bool, Refusal> {
-        let OldCopy { key, mut object, sync, is_put, .. } = copy;
-        let view = self.view();
-        let conflict = view.policies[usize::from(key.database())].conflict;
-        from_all_homes(&self.replica, &view, &key).await.map_err(|_| Refusal::Old)?;
-        let (mut batch, (_, held)) = (Batch::new(), self.replica.describe(&key)?);
-        let written = object.newest();
-        let forgotten = object.drop_forgotten(self.replica.gc_watermark(), &held);
-        if is_put && object.newest() < written {
-            return Err(Refusal::Old);
-        }
-        self.replica.stats.resurrections_refused.fetch_add(forgotten as u64, Ordering::Relaxed);
-        self.replica.merge(&mut batch, &key, object, self.replica.gc_watermark().max(Hlc(1)), conflict, None)?;
-        let (sender, hear) = oneshot::channel();
-        self.replica.submit(batch, sync, move |result| drop(sender.send(result)));
-        match hear.await {
-            Ok(Ok(committed)) => Ok(committed.durable),
-            _ => Err(Refusal::Storage),
-        }
+async fn check_stale_copy(replica: &Arc<Replica>, view: &View, copy: OldCopy) -> Result<bool, Refusal> {
+    let OldCopy { key, mut object, sync, is_put, .. } = copy;
+    let conflict = view.policies[usize::from(key.database())].conflict;
+    from_all_homes(replica, view, &key).await.map_err(|_| Refusal::Old)?;
+    let (mut batch, (_, held)) = (Batch::new(), replica.describe(&key)?);
+    let written = object.newest();
+    let forgotten = object.drop_forgotten(replica.gc_watermark(), &held);
+    if is_put && object.newest() < written {
+        return Err(Refusal::Old);
+    }
+    replica.stats.resurrections_refused.fetch_add(forgotten as u64, Ordering::Relaxed);
+    replica.merge(&mut batch, &key, object, replica.gc_watermark().max(Hlc(1)), conflict, None)?;
+    let (sender, hear) = oneshot::channel();
+    replica.submit(batch, sync, move |result| drop(sender.send(result)));
+    match hear.await {
+        Ok(Ok(committed)) => Ok(committed.durable),
+        _ => Err(Refusal::Storage),
     }
 }

@@ -4,7 +4,7 @@
 //! that all N home nodes have acknowledged counts as N−1.
 
 use super::in_flight_batch::InFlightBatch;
-use crate::coordinator::snapshot::state::Snapshot;
+use crate::coordinator::snapshot::Snapshot;
 use crate::coordinator::transaction::open::Open;
 use crate::dynamo::message::publish::Published;
 use crate::dynamo::transaction::receipt::Receipt;

@@ -10,7 +10,6 @@
 //! - The operation that starts a transfer learns that it is complete. An operation that joins later learns only that a
 //!   transfer has ended, which may have started before its own request.
 
-use crate::coordinator::Coordinator;
 use crate::domain::causality::NodeTag;
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
@@ -20,6 +19,7 @@ use crate::dynamo::message::pieces::Offer;
 use crate::membership::view::{Node, View};
 use crate::repair::pieces::fetch::Fetch;
 use crate::repair::pieces::send::send;
+use crate::replica::Replica;
 use crate::runtime::env::spawn_blocking;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -108,34 +108,32 @@ impl CatchUps {
         under_way.insert(transfer.clone(), Arc::new(Semaphore::new(0)));
         Ok(Leader { catch_ups: self, transfer })
     }
-}
 
-impl Coordinator {
     /// Brings the lagging node up to date with the node that is ahead.
-    pub(in crate::coordinator) async fn catch_up(&self, view: &View, waiting: &Waiting) -> CaughtUp {
+    pub async fn run(&self, replica: &Arc<Replica>, timeout: Duration, view: &View, waiting: &Waiting) -> CaughtUp {
         if let Some(delay) = RETRY_DELAYS.get(usize::from(waiting.waited)) {
             tokio::time::sleep(*delay).await;
             return CaughtUp::Perhaps;
         }
         let node = &view.nodes[usize::from(waiting.node)];
-        let leader = match self.catch_ups.join((node.tag, waiting.key.clone(), waiting.lagging)) {
+        let leader = match self.join((node.tag, waiting.key.clone(), waiting.lagging)) {
             Ok(leader) => leader,
             Err(ended) => {
                 // A transfer may take minutes, and the operations that wait for it must not pile up.
-                let _ = tokio::time::timeout(2 * self.request_timeout(), ended.acquire()).await;
+                let _ = tokio::time::timeout(2 * timeout, ended.acquire()).await;
                 return CaughtUp::Perhaps;
             }
         };
-        let Ok(permit) = self.catch_ups.permits.acquire().await else { return CaughtUp::Failed };
+        let Ok(permit) = self.permits.acquire().await else { return CaughtUp::Failed };
         let (Some(link), key) = (&node.link, &waiting.key) else { return CaughtUp::Failed };
         let conflict = view.policies[usize::from(key.database())].conflict;
         let mut transfer = Box::pin(async {
             match waiting.lagging {
-                Lagging::Own => Fetch::new(&self.replica, link, key, conflict).any().await,
-                Lagging::Other(home) => send(&self.replica, link, key, Offer::CatchUp(home)).await,
+                Lagging::Own => Fetch::new(replica, link, key, conflict).any().await,
+                Lagging::Other(home) => send(replica, link, key, Offer::CatchUp(home)).await,
             }
         });
-        let transferred = match tokio::time::timeout(self.request_timeout() / 2, &mut transfer).await {
+        let transferred = match tokio::time::timeout(timeout / 2, &mut transfer).await {
             Ok(transferred) => transferred,
             Err(_) => {
                 // A transfer in pieces may take minutes, and its receiver bounds its memory. Other keys must not wait

@@ -87,7 +87,7 @@ impl Coordinator {
     }
 
     fn suspend_drafts(&self, key: Token) {
-        self.locks.drafts.suspend(key, Instant::now() + SUSPENSION + 4 * self.membership.round_trip());
+        self.locks.drafts.suspend(key, Instant::now() + SUSPENSION + 4 * self.peers.round_trip());
     }
 
     /// Starts a round soon, if any operation is waiting.

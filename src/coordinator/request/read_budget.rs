@@ -43,7 +43,7 @@ const GROWTH: u64 = 8;
 const BYTES_PER_MS_MIN: u64 = 16 << 10;
 
 /// The additional time that a request gets for reading or writing this many bytes.
-pub(super) fn time_to_move(bytes: u64) -> Duration {
+pub(in crate::coordinator) fn time_to_move(bytes: u64) -> Duration {
     Duration::from_millis(bytes / BYTES_PER_MS_MIN)
 }
 

@@ -9,7 +9,7 @@ use super::large_write_limiter;
 use super::op::Ended;
 use super::oversized;
 use super::plan::reads_locally;
-use super::read_budget::{COLLECTION_READ_WEIGHT, READS_AT_ONCE, ReadBudget, set_allowances, time_to_move};
+use super::read_budget::{COLLECTION_READ_WEIGHT, READS_AT_ONCE, ReadBudget, set_allowances};
 use super::route::Forwarding;
 use super::route::policy;
 use super::waits::{Times, Waits};
@@ -198,8 +198,8 @@ impl Coordinator {
                 begun = Instant::now();
             }
         }
-        let allowed = self.time_for(written);
-        let writes = BatchWrites::of(self, &operations, caller.acks, transaction.as_deref());
+        let allowed = self.peers.time_for(written);
+        let writes = BatchWrites::of(&self.interests, &operations, caller.acks, transaction.as_deref());
         let (outcomes, waits) = self.run_placed(operations, caller, Forwarding::Once, begun + allowed).await;
         if let Some(writes) = writes {
             writes.end(&outcomes);
@@ -238,7 +238,7 @@ impl Coordinator {
         let read_budget = ReadBudget::new(holder);
         let caller = Caller { read_budget: Some(&read_budget), holds_locks, ..Caller::default() };
         let (mut outcomes, _) =
-            self.run_placed(operations, caller, Forwarding::Never, Instant::now() + self.time_for(written)).await;
+            self.run_placed(operations, caller, Forwarding::Never, Instant::now() + self.peers.time_for(written)).await;
         // Any node can repeat a deferred read, but a deferred write has to be sent to this node again.
         for (outcome, is_read) in outcomes.iter_mut().zip(is_read) {
             if matches!(outcome, Outcome::Deferred) && !is_read {
@@ -329,7 +329,7 @@ impl Coordinator {
                     tokio::time::sleep((started.elapsed() / 2).clamp(TICK, MEMORY_PAUSE_MAX)).await;
                 }
                 self.wait_for_drafts(&operations).await;
-                rounds.deadline = Instant::now() + self.time_for(large_write_limiter::written_bytes(&operations));
+                rounds.deadline = Instant::now() + self.peers.time_for(large_write_limiter::written_bytes(&operations));
             }
             let (more, still, waited) = self.in_flight(operations, caller, &mut rounds).await;
             waits = waits.and(waited);
@@ -470,12 +470,6 @@ impl Coordinator {
             });
         }
         (outcomes, unplaced, waits)
-    }
-
-    /// The time allowed for a batch that writes this many bytes. Large values need more than `request-timeout-ms` on a
-    /// slow network.
-    pub(in crate::coordinator) fn time_for(&self, written_bytes: usize) -> Duration {
-        self.request_timeout() + time_to_move(written_bytes as u64)
     }
 }
 

@@ -1,10 +1,8 @@
 //! KEYS and RANDOMKEY, implemented as scans that run to completion.
 
 use super::Scan;
-use crate::coordinator::Coordinator;
 use crate::domain::key::{StorageKey, Token};
 use crate::dynamo::message::operation::Failure;
-use crate::dynamo::scan::slot_ranges::SlotRanges;
 use crate::runtime::env::{boxed, random_u64};
 use bytes::Bytes;
 use std::sync::Arc;
@@ -40,20 +38,14 @@ impl Retries {
 /// A filter for keys.
 pub type Wanted = dyn Fn(&[u8]) -> bool + Send + Sync;
 
-impl Coordinator {
+impl Scan {
     /// Returns the keys of a database that pass `keep`, in no particular order. Several scans run concurrently, and the
     /// whole result is held in memory.
-    pub async fn keys(
-        self: &Arc<Self>,
-        database: u8,
-        r: Option<u8>,
-        cover: &SlotRanges,
-        keep: Arc<Wanted>,
-    ) -> Result<Vec<Bytes>, Failure> {
-        let wide = self.view().ring.partitions().count() as usize / (SCANS * SCANS);
+    pub async fn keys(&self, keep: Arc<Wanted>) -> Result<Vec<Bytes>, Failure> {
+        let wide = self.coordinator.view().ring.partitions().count() as usize / (SCANS * SCANS);
         let mut walkers = JoinSet::new();
-        for part in cover.split(SCANS as u32) {
-            let mut scan = Scan::new(self, database, r, part, 0).wide(wide);
+        for part in self.cover.split(SCANS as u32) {
+            let mut scan = self.over(part, 0).wide(wide);
             let keep = keep.clone();
             walkers.spawn(boxed(async move {
                 let mut kept = Vec::new();
@@ -80,25 +72,21 @@ impl Coordinator {
         Ok(keys)
     }
 
-    /// Returns a random live key in the slots of `cover`, or `None` if there is none. Every key can be chosen. Keys in
+    /// Returns a random live key in the scan's slots, or `None` if there is none. Every key can be chosen. Keys in
     /// the slots that this node stores are about equally likely; in other slots, a key that follows a large gap is more
     /// likely.
-    pub async fn random_key(
-        self: &Arc<Self>,
-        database: u8,
-        r: Option<u8>,
-        cover: &SlotRanges,
-    ) -> Result<Option<Bytes>, Failure> {
+    pub async fn random_key(&self) -> Result<Option<Bytes>, Failure> {
         let [kind, place, token, which] = [random_u64(), random_u64(), random_u64(), random_u64()];
-        let (view, n) = (self.view(), u64::from(self.view().policies[usize::from(database)].n));
+        let view = self.coordinator.view();
+        let n = u64::from(view.policies[usize::from(self.database)].n);
         let is_kept_here = kind % 8 > 0 && kind / 8 % (view.nodes.len() as u64) < n;
-        let weighed = || self.replica.slot_of_key(database, cover, place);
+        let weighed = || self.coordinator.replica.slot_of_key(self.database, &self.cover, place);
         let slot = if is_kept_here { weighed() } else { None };
-        let slot = slot.or_else(|| cover.nth((place % u64::from(cover.count().max(1))) as u32));
+        let slot = slot.or_else(|| self.cover.nth((place % u64::from(self.cover.count().max(1))) as u32));
         let Some(slot) = slot else { return Ok(None) };
         let from = Token::first_of(slot).0 | (token >> (64 - Token::SLOT_SHIFT));
         for from in [from, 0] {
-            let mut scan = Scan::new(self, database, r, cover.clone(), from);
+            let mut scan = self.over(self.cover.clone(), from);
             while !scan.is_over() {
                 let keys = scan.step(1).await?.keys;
                 // Picks any of the next keys rather than the first, because tokens are unevenly spaced.

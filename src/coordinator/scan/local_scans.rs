@@ -13,7 +13,7 @@ use tokio::sync::Semaphore;
 const LOCAL_SCANS_MAX: usize = 4;
 
 /// Limits the number of concurrent scans of this node's keys.
-pub(in crate::coordinator) struct LocalScans(Arc<Semaphore>);
+pub struct LocalScans(Arc<Semaphore>);
 
 impl Default for LocalScans {
     fn default() -> LocalScans {
@@ -23,10 +23,7 @@ impl Default for LocalScans {
 
 impl LocalScans {
     /// Does some work on a thread that may block; `None` if it panicked.
-    pub(in crate::coordinator) async fn run<T: Send + 'static>(
-        &self,
-        work: impl FnOnce() -> T + Send + 'static,
-    ) -> Option<T> {
+    pub async fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
         // Fails only when the semaphore is closed, which it never is.
         let place = self.0.clone().acquire_owned().await.ok()?;
         let look = move || {

@@ -1,6 +1,6 @@
 //! Sends requests about a snapshot to several nodes at once, this node included.
 
-use crate::coordinator::Coordinator;
+use super::Snapshots;
 use crate::dynamo::message::snapshot::{Obstacle, Request, Response, SnapshotId};
 use crate::dynamo::message::transaction::decode;
 use crate::membership::view::View;
@@ -9,20 +9,20 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
-impl Coordinator {
+impl Snapshots {
     /// Returns one response for each request, in order and within `limit`. The nodes are indexes into `view`.
-    pub(super) async fn snapshot_round(
+    pub(super) async fn round(
         self: &Arc<Self>,
         (id, view): (SnapshotId, &View),
         requests: Vec<(u16, Request)>,
         limit: Duration,
     ) -> Vec<(u16, Response)> {
-        let (current, deadline) = (self.view(), Instant::now() + limit);
+        let (current, deadline) = (self.peers.view(), Instant::now() + limit);
         // A node that is working reports its progress, which extends this timeout.
-        let silence_max = self.request_timeout();
+        let silence_max = self.peers.request_timeout();
         let start = |to: u16, request: Request| {
             if usize::from(to) == view.me {
-                return Some(spawn(self.serve_snapshot(id, request)));
+                return Some(spawn(self.serve(id, request)));
             }
             // The links of an old view may have been replaced.
             let node = &current.nodes[current.index_of(&view.nodes[usize::from(to)].id)?];
@@ -42,13 +42,13 @@ impl Coordinator {
     }
 
     /// Sends one request to all nodes of a view.
-    pub(super) async fn snapshot_broadcast(
+    pub(super) async fn broadcast(
         self: &Arc<Self>,
         id: SnapshotId,
         view: &View,
         request: Request,
     ) -> Vec<(u16, Response)> {
         let requests = (0..view.nodes.len() as u16).map(|node| (node, request.clone())).collect();
-        self.snapshot_round((id, view), requests, self.request_timeout()).await
+        self.round((id, view), requests, self.peers.request_timeout()).await
     }
 }

@@ -1,7 +1,6 @@
 //! Creates, opens and releases the snapshots of the cluster.
 
-use super::state::{RENEW_INTERVAL, Snapshot};
-use crate::coordinator::Coordinator;
+use super::{RENEW_INTERVAL, Snapshot, Snapshots};
 use crate::dynamo::message::snapshot::{Layout, Obstacle, Request, Response, SnapshotId};
 use crate::dynamo::snapshot::{check_all_done, check_captures, covers_all_keys};
 use crate::membership::view::View;
@@ -29,26 +28,26 @@ const OPEN_WAIT: Duration = Duration::from_secs(3);
 /// A reader that is idle for this long no longer renews the lease.
 const IDLE_MAX: Duration = Duration::from_secs(600);
 
-impl Coordinator {
+impl Snapshots {
     /// Takes a snapshot of the cluster. Makes several attempts within a few seconds, and lets writers run in between.
-    pub async fn create_snapshot(self: &Arc<Self>) -> Result<Arc<Snapshot>, Obstacle> {
+    pub async fn create(self: &Arc<Self>) -> Result<Arc<Snapshot>, Obstacle> {
         let mut obstacle = Obstacle::Silent;
         for drain_ms in DRAINS_MS {
             // Use a separate task, so that the pause ends promptly even if the client disconnects.
-            match spawn(self.clone().attempt_snapshot(Duration::from_millis(drain_ms))).await {
+            match spawn(self.clone().attempt(Duration::from_millis(drain_ms))).await {
                 Ok(Err(failed)) if !failed.is_lasting() => obstacle = failed,
                 result => return result.unwrap_or(Err(obstacle)),
             }
             tracing::debug!(%obstacle, "an attempt to take a snapshot has failed");
             // The jitter separates two nodes that take snapshots at the same time.
             let backoff = Duration::from_millis(3 * drain_ms + random_u64() % (2 * drain_ms));
-            sleep(backoff + PAUSE_ROUND_TRIPS * self.membership.round_trip()).await;
+            sleep(backoff + PAUSE_ROUND_TRIPS * self.peers.round_trip()).await;
         }
         Err(obstacle)
     }
 
-    async fn attempt_snapshot(self: Arc<Self>, drain: Duration) -> Result<Arc<Snapshot>, Obstacle> {
-        let (id, view, round_trip) = (random_u64(), self.view(), self.membership.round_trip());
+    async fn attempt(self: Arc<Self>, drain: Duration) -> Result<Arc<Snapshot>, Obstacle> {
+        let (id, view, round_trip) = (random_u64(), self.peers.view(), self.peers.round_trip());
         let reachable = (0u16..).zip(&view.nodes).filter(|(_, node)| !node.is_dead && node.is_reachable());
         let (nodes, tags): (Vec<u16>, Vec<_>) = reachable.map(|(at, node)| (at, node.tag)).unzip();
         let is_enough = |nodes: &[u16]| covers_all_keys(&view.ring, &view.policies, nodes);
@@ -56,7 +55,7 @@ impl Coordinator {
             return Err(Obstacle::NoMajority);
         }
         let round = |request: Request, limit| {
-            self.snapshot_round((id, &view), nodes.iter().map(|node| (*node, request.clone())).collect(), limit)
+            self.round((id, &view), nodes.iter().map(|node| (*node, request.clone())).collect(), limit)
         };
         let (drain, limit) = (drain + 4 * round_trip, PAUSE_MAX.max(PAUSE_ROUND_TRIPS * round_trip));
         let layout = self.layout(&view, &self.replica);
@@ -68,19 +67,19 @@ impl Coordinator {
             check_captures(captures, &layout, is_enough).and(check_all_done(resumed))
         };
         if let Err(obstacle) = rounds.await {
-            self.release_snapshot(id).await;
+            self.release(id).await;
             return Err(obstacle);
         }
-        Ok(self.snapshot_handle(id, layout, view))
+        Ok(self.handle(id, layout, view))
     }
 
     /// Opens an existing snapshot. Returns `None` if too few nodes still hold it.
-    pub async fn open_snapshot(self: &Arc<Self>, id: SnapshotId) -> Option<Arc<Snapshot>> {
-        let view = self.snapshots.get(id).map_or_else(|| self.view(), |local| local.view);
+    pub async fn open(self: &Arc<Self>, id: SnapshotId) -> Option<Arc<Snapshot>> {
+        let view = self.get(id).map_or_else(|| self.peers.view(), |local| local.view);
         let (ring, deadline) = (self.layout(&view, &self.replica).ring, Instant::now() + OPEN_WAIT);
         loop {
             let (mut holders, mut silent, mut layout) = (Vec::new(), Vec::new(), None);
-            for (node, response) in self.snapshot_broadcast(id, &view, Request::Renew).await {
+            for (node, response) in self.broadcast(id, &view, Request::Renew).await {
                 match response {
                     Response::Holds(held) if held.ring == ring => {
                         holders.push(node);
@@ -91,7 +90,7 @@ impl Coordinator {
                 }
             }
             if covers_all_keys(&view.ring, &view.policies, &holders) {
-                return Some(self.snapshot_handle(id, layout?, view));
+                return Some(self.handle(id, layout?, view));
             }
             if Instant::now() >= deadline || !covers_all_keys(&view.ring, &view.policies, &[holders, silent].concat()) {
                 return None;
@@ -101,21 +100,21 @@ impl Coordinator {
     }
 
     /// Drops a snapshot on all nodes that can be reached. The others drop it when its lease expires.
-    pub async fn release_snapshot(self: &Arc<Self>, id: SnapshotId) {
-        self.snapshot_broadcast(id, &self.view(), Request::Release).await;
+    pub async fn release(self: &Arc<Self>, id: SnapshotId) {
+        self.broadcast(id, &self.peers.view(), Request::Release).await;
     }
 
     /// Creates a reader's handle, and starts the task that renews its lease.
-    fn snapshot_handle(self: &Arc<Self>, id: SnapshotId, layout: Layout, view: Arc<View>) -> Arc<Snapshot> {
-        let snapshot =
-            Arc::new(Snapshot { id, layout, view, used_at: Mutex::new(Instant::now()), listed: Mutex::default() });
-        let (coordinator, handle) = (self.clone(), Arc::downgrade(&snapshot));
+    fn handle(self: &Arc<Self>, id: SnapshotId, layout: Layout, view: Arc<View>) -> Arc<Snapshot> {
+        let (used_at, listed) = (Mutex::new(Instant::now()), Mutex::default());
+        let snapshot = Arc::new(Snapshot { id, layout, view, snapshots: self.clone(), used_at, listed });
+        let handle = Arc::downgrade(&snapshot);
         spawn(async move {
             loop {
                 sleep(RENEW_INTERVAL).await;
                 let Some(snapshot) = handle.upgrade() else { return };
                 if snapshot.used_at.lock().elapsed() < IDLE_MAX {
-                    coordinator.snapshot_broadcast(id, &snapshot.view, Request::Renew).await;
+                    snapshot.snapshots.broadcast(id, &snapshot.view, Request::Renew).await;
                 }
             }
         });

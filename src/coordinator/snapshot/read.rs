@@ -4,7 +4,7 @@
 //! fewer home nodes. The nodes first describe their copies, so that each distinct copy is transferred only once.
 //! If the reader has just listed a small key and its copies agree, one copy is read without asking the other nodes.
 
-use super::state::Snapshot;
+use super::Snapshot;
 use crate::coordinator::request::read_budget::ReadBudget;
 use crate::coordinator::request::waits::Times;
 use crate::coordinator::{Caller, Coordinator};
@@ -63,16 +63,6 @@ impl KeyRead {
     }
 }
 
-impl Snapshot {
-    fn homes_in(&self, database: u8, partition: Partition) -> &[u16] {
-        self.view.ring.homes(partition, self.view.policies[usize::from(database)].n.into())
-    }
-
-    fn homes(&self, key: &StorageKey) -> &[u16] {
-        self.homes_in(key.database(), self.view.ring.partitions().of(key.token()))
-    }
-}
-
 fn check_majority(responded: usize, homes: &[u16]) -> Result<(), Failure> {
     let needed = majority(homes.len());
     if responded >= needed {
@@ -89,30 +79,36 @@ fn by_node<T>(items: impl Iterator<Item = (u16, T)>) -> BTreeMap<u16, Vec<T>> {
     shares
 }
 
-impl Coordinator {
+impl Snapshot {
+    fn homes_in(&self, database: u8, partition: Partition) -> &[u16] {
+        self.view.ring.homes(partition, self.view.policies[usize::from(database)].n.into())
+    }
+
+    fn homes(&self, key: &StorageKey) -> &[u16] {
+        self.homes_in(key.database(), self.view.ring.partitions().of(key.token()))
+    }
+
     async fn ask_holders<T>(
-        self: &Arc<Self>,
-        snapshot: &Snapshot,
+        &self,
         shares: &BTreeMap<u16, Vec<T>>,
         request: impl Fn(&[T]) -> Request,
     ) -> Vec<(u16, Response)> {
-        snapshot.note_use();
+        self.note_use();
         let requests = shares.iter().map(|(node, share)| (*node, request(share))).collect();
-        self.snapshot_round((snapshot.id, &snapshot.view), requests, READ_WAIT_MAX).await
+        self.snapshots.round((self.id, &self.view), requests, READ_WAIT_MAX).await
     }
 
     /// Returns a page of keys from each available home node of these ranges.
-    pub(in crate::coordinator) async fn snapshot_pages(
-        self: &Arc<Self>,
-        snapshot: &Snapshot,
+    pub(in crate::coordinator) async fn pages(
+        &self,
         database: u8,
         from: &Position,
         ranges: &[PartitionRange],
         keys_max: u32,
     ) -> Result<Vec<NodePage>, Failure> {
-        let homes = |range: &PartitionRange| snapshot.homes_in(database, range.partition);
+        let homes = |range: &PartitionRange| self.homes_in(database, range.partition);
         let shares = by_node(ranges.iter().flat_map(|range| homes(range).iter().map(|home| (*home, range.slots))));
-        let responses = self.ask_holders(snapshot, &shares, |slots| {
+        let responses = self.ask_holders(&shares, |slots| {
             let request =
                 KeysRequest { database, from: from.as_bytes().clone(), keys_max, slots: joined(slots.iter().copied()) };
             Request::List(Bytes::from(request.into_body()).slice(2..))
@@ -134,32 +130,150 @@ impl Coordinator {
     }
 
     /// Opens the copies of a key for reading in pieces, through the links of the `current` view.
-    pub async fn borrow_from_snapshot<'a>(
-        self: &Arc<Self>,
-        snapshot: &Snapshot,
-        current: &'a View,
-        key: &StorageKey,
-    ) -> Result<MergedCopies<'a>, Failed> {
-        let (homes, me, mut opened) = (snapshot.homes(key), snapshot.view.me as u16, Vec::new());
-        if let Some(local) = self.snapshots.get(snapshot.id).filter(|_| homes.contains(&me))
+    pub async fn borrow_copies<'a>(&self, current: &'a View, key: &StorageKey) -> Result<MergedCopies<'a>, Failed> {
+        let (homes, me, mut opened) = (self.homes(key), self.view.me as u16, Vec::new());
+        if let Some(local) = self.snapshots.get(self.id).filter(|_| homes.contains(&me))
             && let Ok((copy, is_complete)) = open_here(&local.replica, key, false).await
         {
             opened.extend(is_complete.then_some(copy.map(Loan::Local)));
         }
         let others = by_node(homes.iter().filter(|home| **home != me).map(|home| (*home, ())));
-        for (node, response) in self.ask_holders(snapshot, &others, |_| Request::Lend(key.clone())).await {
+        for (node, response) in self.ask_holders(&others, |_| Request::Lend(key.clone())).await {
             if let Response::Lent(body) = response
                 && let Ok((copy, is_complete)) = read_opened(&body)
-                && let Some(at) = current.index_of(&snapshot.view.nodes[usize::from(node)].id)
+                && let Some(at) = current.index_of(&self.view.nodes[usize::from(node)].id)
                 && let Some(link) = &current.nodes[at].link
             {
                 opened.extend(is_complete.then_some(copy.map(|loan| Loan::Remote(link, loan))));
             }
         }
         check_majority(opened.len(), homes).map_err(|_| Failed::Remote)?;
-        Ok(MergedCopies::new(key, opened, snapshot.view.policies[usize::from(key.database())].conflict))
+        Ok(MergedCopies::new(key, opened, self.view.policies[usize::from(key.database())].conflict))
     }
 
+    async fn read(&self, operations: Vec<Operation>, read_budget: &ReadBudget) -> Vec<Outcome> {
+        offload::begin_if(operations.len() >= OFFLOADED_KEYS_MIN).await;
+        let agreed = self.read_agreed(&operations).await;
+        let others = operations.into_iter().zip(&agreed).filter(|(_, object)| object.is_none());
+        let others: Vec<Operation> = others.map(|(operation, _)| operation).collect();
+        let mut unread = self.inspect_copies(&others, read_budget.holder.request_bytes_max()).await.into_iter();
+        let (mut outcomes, mut merged) = (Vec::with_capacity(agreed.len()), Vec::new().into_iter());
+        // The keys are charged to the budget in order, so that the first key always gets its reply.
+        for object in agreed {
+            if read_budget.is_over() {
+                outcomes.push(Outcome::Deferred);
+                continue;
+            }
+            if object.is_none() && merged.as_slice().is_empty() {
+                merged = self.merge_next(&mut unread).await.into_iter();
+            }
+            outcomes.push(match object.map(Outcome::Got).or_else(|| merged.next()) {
+                Some(Outcome::Got(object)) => read_budget.keep(object).map_or(Outcome::Deferred, Outcome::Got),
+                outcome => outcome.unwrap_or(Outcome::Deferred),
+            });
+        }
+        outcomes
+    }
+
+    /// Reads one copy of each small key whose copies are known to agree.
+    async fn read_agreed(&self, operations: &[Operation]) -> Vec<Option<Object>> {
+        let (view, mut agreed) = (&self.view, vec![None; operations.len()]);
+        let shares = by_node(operations.iter().enumerate().filter_map(|(at, Operation { key, .. })| {
+            let reachable = self.homes(key).iter().filter(|home| view.nodes[usize::from(**home)].is_reachable());
+            Some((*reachable.min_by_key(|home| usize::from(**home) != view.me)?, (at, self.agreed_digest(key)?)))
+        }));
+        let request = |share: &[(usize, Digest)]| {
+            Request::ReadSmall(share.iter().map(|(at, _)| operations[*at].key.clone()).collect())
+        };
+        for (node, response) in self.ask_holders(&shares, request).await {
+            let Response::Objects(objects) = response else { continue };
+            for ((at, digest), encoded) in shares[&node].iter().zip(objects) {
+                let object: Option<Object> = encoded.and_then(|bytes| Object::decode(&bytes).ok());
+                agreed[*at] = object.filter(|object| object.digest(&operations[*at].key) == *digest);
+            }
+        }
+        agreed
+    }
+
+    /// Fetches and merges the copies of the next few keys.
+    async fn merge_next(&self, unread: &mut IntoIter<KeyRead>) -> Vec<Outcome> {
+        let (mut reads, mut bytes) = (Vec::new(), 0);
+        while bytes < ROUND_BYTES
+            && let Some(read) = unread.next()
+        {
+            bytes += read.bytes();
+            reads.push(read);
+        }
+        while self.fetch_copies(&mut reads).await {}
+        let outcome = |read: KeyRead| {
+            read.early_outcome.unwrap_or_else(|| match check_majority(read.copies.len(), self.homes(&read.key)) {
+                Ok(()) => Outcome::Got(read.merged),
+                Err(failure) => Outcome::Failed(failure),
+            })
+        };
+        reads.into_iter().map(outcome).collect()
+    }
+
+    async fn inspect_copies(&self, operations: &[Operation], bytes_max: u64) -> Vec<KeyRead> {
+        let key = |at: &usize| operations[*at].key.clone();
+        let shares = by_node(
+            (0..operations.len()).flat_map(|at| self.homes(&operations[at].key).iter().map(move |home| (*home, at))),
+        );
+        let mut copies = vec![Vec::new(); operations.len()];
+        for (node, response) in
+            self.ask_holders(&shares, |share| Request::Inspect(share.iter().map(key).collect())).await
+        {
+            let Response::Copies(described) = response else { continue };
+            shares[&node]
+                .iter()
+                .zip(described)
+                .for_each(|(at, copy)| copies[*at].extend(copy.map(|copy| (node, copy))));
+        }
+        let start = |(Operation { key, kind, .. }, mut copies): (&Operation, Vec<(u16, CopyInfo)>)| {
+            copies.sort_by_key(|(node, _)| usize::from(*node) != self.view.me);
+            let early_outcome = if let Some(slots) = self.snapshots.replica.fenced(key) {
+                Some(Outcome::Failed(Failure::DataLost { slots }))
+            } else if matches!(kind, OperationKind::Query(_)) && copies.iter().any(|(_, copy)| copy.is_large) {
+                // An empty reply tells the caller to read the key in pieces.
+                Some(Outcome::from_replies(vec![Ok(Bytes::new())]))
+            } else {
+                copies.iter().any(|(_, copy)| copy.bytes > bytes_max).then_some(Outcome::Failed(Failure::NoMemory))
+            };
+            KeyRead { key: key.clone(), copies, merged: Object::default(), merged_digests: Vec::new(), early_outcome }
+        };
+        operations.iter().zip(copies).map(start).collect()
+    }
+
+    /// Fetches the next copy of each key, and forgets those that cannot be read. Returns false if none was left.
+    async fn fetch_copies(&self, reads: &mut [KeyRead]) -> bool {
+        let shares = by_node(
+            reads
+                .iter()
+                .enumerate()
+                .filter_map(|(at, read)| read.next_copy().map(|copy| (read.copies[copy].0, (at, copy)))),
+        );
+        let request =
+            |share: &[(usize, usize)]| Request::Read(share.iter().map(|(at, _)| reads[*at].key.clone()).collect());
+        let responses = self.ask_holders(&shares, request).await;
+        for (node, response) in responses {
+            let mut objects =
+                if let Response::Objects(objects) = response { objects.into_iter() } else { Default::default() };
+            for (at, copy) in &shares[&node] {
+                let read = &mut reads[*at];
+                if let Some(object) = objects.next().flatten().and_then(|bytes| Object::decode(&bytes).ok()) {
+                    let conflict = self.view.policies[usize::from(read.key.database())].conflict;
+                    read.merged = std::mem::take(&mut read.merged).merge(object, conflict);
+                    read.merged_digests.push(read.copies[*copy].1.digest);
+                } else {
+                    read.copies.remove(*copy);
+                }
+            }
+        }
+        !shares.is_empty()
+    }
+}
+
+impl Coordinator {
     /// Runs a batch whose [backup reads](Operation::is_backup_read) use a snapshot. Its other operations use the live
     /// data.
     pub(in crate::coordinator) async fn run_with_backup_reads(
@@ -172,139 +286,8 @@ impl Coordinator {
         let kinds: Vec<bool> = operations.iter().map(Operation::is_backup_read).collect();
         let (reads, others): (Vec<_>, Vec<_>) = operations.into_iter().partition(Operation::is_backup_read);
         let (others, times) = self.run_with_snapshots(others, caller).await;
-        let (mut others, mut reads) =
-            (others.into_iter(), self.read_snapshot(snapshot, reads, read_budget).await.into_iter());
+        let (mut others, mut reads) = (others.into_iter(), snapshot.read(reads, read_budget).await.into_iter());
         let outcomes = kinds.into_iter().filter_map(|is_read| if is_read { reads.next() } else { others.next() });
         (outcomes.collect(), Times { ended: Instant::now(), ..times })
-    }
-
-    async fn read_snapshot(
-        self: &Arc<Self>,
-        snapshot: &Snapshot,
-        operations: Vec<Operation>,
-        read_budget: &ReadBudget,
-    ) -> Vec<Outcome> {
-        offload::begin_if(operations.len() >= OFFLOADED_KEYS_MIN).await;
-        let agreed = self.read_agreed(snapshot, &operations).await;
-        let others = operations.into_iter().zip(&agreed).filter(|(_, object)| object.is_none());
-        let others: Vec<Operation> = others.map(|(operation, _)| operation).collect();
-        let mut unread = self.inspect_copies(snapshot, &others).await.into_iter();
-        let (mut outcomes, mut merged) = (Vec::with_capacity(agreed.len()), Vec::new().into_iter());
-        // The keys are charged to the budget in order, so that the first key always gets its reply.
-        for object in agreed {
-            if read_budget.is_over() {
-                outcomes.push(Outcome::Deferred);
-                continue;
-            }
-            if object.is_none() && merged.as_slice().is_empty() {
-                merged = self.merge_next(snapshot, &mut unread).await.into_iter();
-            }
-            outcomes.push(match object.map(Outcome::Got).or_else(|| merged.next()) {
-                Some(Outcome::Got(object)) => read_budget.keep(object).map_or(Outcome::Deferred, Outcome::Got),
-                outcome => outcome.unwrap_or(Outcome::Deferred),
-            });
-        }
-        outcomes
-    }
-
-    /// Reads one copy of each small key whose copies are known to agree.
-    async fn read_agreed(self: &Arc<Self>, snapshot: &Snapshot, operations: &[Operation]) -> Vec<Option<Object>> {
-        let (view, mut agreed) = (&snapshot.view, vec![None; operations.len()]);
-        let shares = by_node(operations.iter().enumerate().filter_map(|(at, Operation { key, .. })| {
-            let reachable = snapshot.homes(key).iter().filter(|home| view.nodes[usize::from(**home)].is_reachable());
-            Some((*reachable.min_by_key(|home| usize::from(**home) != view.me)?, (at, snapshot.agreed_digest(key)?)))
-        }));
-        let request = |share: &[(usize, Digest)]| {
-            Request::ReadSmall(share.iter().map(|(at, _)| operations[*at].key.clone()).collect())
-        };
-        for (node, response) in self.ask_holders(snapshot, &shares, request).await {
-            let Response::Objects(objects) = response else { continue };
-            for ((at, digest), encoded) in shares[&node].iter().zip(objects) {
-                let object: Option<Object> = encoded.and_then(|bytes| Object::decode(&bytes).ok());
-                agreed[*at] = object.filter(|object| object.digest(&operations[*at].key) == *digest);
-            }
-        }
-        agreed
-    }
-
-    /// Fetches and merges the copies of the next few keys.
-    async fn merge_next(self: &Arc<Self>, snapshot: &Snapshot, unread: &mut IntoIter<KeyRead>) -> Vec<Outcome> {
-        let (mut reads, mut bytes) = (Vec::new(), 0);
-        while bytes < ROUND_BYTES
-            && let Some(read) = unread.next()
-        {
-            bytes += read.bytes();
-            reads.push(read);
-        }
-        while self.fetch_copies(snapshot, &mut reads).await {}
-        let outcome = |read: KeyRead| {
-            read.early_outcome.unwrap_or_else(|| match check_majority(read.copies.len(), snapshot.homes(&read.key)) {
-                Ok(()) => Outcome::Got(read.merged),
-                Err(failure) => Outcome::Failed(failure),
-            })
-        };
-        reads.into_iter().map(outcome).collect()
-    }
-
-    async fn inspect_copies(self: &Arc<Self>, snapshot: &Snapshot, operations: &[Operation]) -> Vec<KeyRead> {
-        let key = |at: &usize| operations[*at].key.clone();
-        let shares = by_node(
-            (0..operations.len())
-                .flat_map(|at| snapshot.homes(&operations[at].key).iter().map(move |home| (*home, at))),
-        );
-        let mut copies = vec![Vec::new(); operations.len()];
-        for (node, response) in
-            self.ask_holders(snapshot, &shares, |share| Request::Inspect(share.iter().map(key).collect())).await
-        {
-            let Response::Copies(described) = response else { continue };
-            shares[&node]
-                .iter()
-                .zip(described)
-                .for_each(|(at, copy)| copies[*at].extend(copy.map(|copy| (node, copy))));
-        }
-        let start = |(Operation { key, kind, .. }, mut copies): (&Operation, Vec<(u16, CopyInfo)>)| {
-            copies.sort_by_key(|(node, _)| usize::from(*node) != snapshot.view.me);
-            let early_outcome = if let Some(slots) = self.replica.fenced(key) {
-                Some(Outcome::Failed(Failure::DataLost { slots }))
-            } else if matches!(kind, OperationKind::Query(_)) && copies.iter().any(|(_, copy)| copy.is_large) {
-                // An empty reply tells the caller to read the key in pieces.
-                Some(Outcome::from_replies(vec![Ok(Bytes::new())]))
-            } else {
-                copies
-                    .iter()
-                    .any(|(_, copy)| copy.bytes > self.memory.request_bytes_max())
-                    .then_some(Outcome::Failed(Failure::NoMemory))
-            };
-            KeyRead { key: key.clone(), copies, merged: Object::default(), merged_digests: Vec::new(), early_outcome }
-        };
-        operations.iter().zip(copies).map(start).collect()
-    }
-
-    /// Fetches the next copy of each key, and forgets those that cannot be read. Returns false if none was left.
-    async fn fetch_copies(self: &Arc<Self>, snapshot: &Snapshot, reads: &mut [KeyRead]) -> bool {
-        let shares = by_node(
-            reads
-                .iter()
-                .enumerate()
-                .filter_map(|(at, read)| read.next_copy().map(|copy| (read.copies[copy].0, (at, copy)))),
-        );
-        let request =
-            |share: &[(usize, usize)]| Request::Read(share.iter().map(|(at, _)| reads[*at].key.clone()).collect());
-        let responses = self.ask_holders(snapshot, &shares, request).await;
-        for (node, response) in responses {
-            let mut objects =
-                if let Response::Objects(objects) = response { objects.into_iter() } else { Default::default() };
-            for (at, copy) in &shares[&node] {
-                let read = &mut reads[*at];
-                if let Some(object) = objects.next().flatten().and_then(|bytes| Object::decode(&bytes).ok()) {
-                    let conflict = snapshot.view.policies[usize::from(read.key.database())].conflict;
-                    read.merged = std::mem::take(&mut read.merged).merge(object, conflict);
-                    read.merged_digests.push(read.copies[*copy].1.digest);
-                } else {
-                    read.copies.remove(*copy);
-                }
-            }
-        }
-        !shares.is_empty()
     }
 }

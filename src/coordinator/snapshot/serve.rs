@@ -1,7 +1,6 @@
 //! A node's part in a snapshot: it pauses, captures its store, serves reads from the result, and finally drops it.
 
-use super::state::{LocalSnapshot, RENEW_INTERVAL};
-use crate::coordinator::Coordinator;
+use super::{LocalSnapshot, RENEW_INTERVAL, Snapshots};
 use crate::domain::key::StorageKey;
 use crate::dynamo::message::keys::{KeysPage, KeysRequest};
 use crate::dynamo::message::pieces::opened_body;
@@ -32,48 +31,43 @@ const SMALL_RESPONSE_BYTES: usize = 1 << 20;
 
 type Serving = Pin<Box<dyn Future<Output = Response> + Send>>;
 
-impl Coordinator {
+impl Snapshots {
     /// Serves a request. A pause begins or ends before this returns, so those requests take effect in order.
-    pub(in crate::coordinator) fn serve_snapshot(self: &Arc<Self>, id: SnapshotId, request: Request) -> Serving {
-        let (coordinator, respond) = (self.clone(), |response| boxed(ready(response)));
+    pub(in crate::coordinator) fn serve(self: &Arc<Self>, id: SnapshotId, request: Request) -> Serving {
+        let (snapshots, respond) = (self.clone(), |response| boxed(ready(response)));
         match request {
             Request::Pause { nodes, drain, limit } => {
-                if self.snapshots.make_room() && self.write_gate.pause(id, nodes, limit) {
-                    boxed(coordinator.drain_writes(drain))
+                if self.make_room() && self.write_gate.pause(id, nodes, limit) {
+                    boxed(snapshots.drain_writes(drain))
                 } else {
                     respond(Response::Failed(Obstacle::Busy))
                 }
             }
             Request::Capture => {
-                boxed(async move { coordinator.capture(id).await.map_or_else(Response::Failed, Response::Holds) })
+                boxed(async move { snapshots.capture(id).await.map_or_else(Response::Failed, Response::Holds) })
             }
-            Request::Resume => respond(if self.write_gate.resume(id) {
-                Response::Done
-            } else {
-                Response::Failed(Obstacle::Interrupted)
-            }),
-            Request::Renew => {
-                respond(self.snapshots.renew(id).map_or(Response::Failed(Obstacle::Gone), Response::Holds))
-            }
+            Request::Resume if self.write_gate.resume(id) => respond(Response::Done),
+            Request::Resume => respond(Response::Failed(Obstacle::Interrupted)),
+            Request::Renew => respond(self.renew(id).map_or(Response::Failed(Obstacle::Gone), Response::Holds)),
             Request::Release => {
                 self.write_gate.resume(id);
-                self.snapshots.release(id);
+                self.release_here(id);
                 respond(Response::Done)
             }
-            Request::Lend(key) => boxed(async move {
-                coordinator.lend_from_snapshot(id, &key).await.unwrap_or(Response::Failed(Obstacle::Gone))
-            }),
-            Request::ReadSmall(keys) => {
-                coordinator.serve_read(id, move |replica| Response::Objects(read_small(replica, &keys)))
+            Request::Lend(key) => {
+                boxed(async move { snapshots.lend(id, &key).await.unwrap_or(Response::Failed(Obstacle::Gone)) })
             }
-            Request::List(body) => coordinator.serve_read(id, move |replica| {
+            Request::ReadSmall(keys) => {
+                snapshots.serve_read(id, move |replica| Response::Objects(read_small(replica, &keys)))
+            }
+            Request::List(body) => snapshots.serve_read(id, move |replica| {
                 let page = KeysRequest::read(&body).ok().and_then(|request| replica.keys(&request).ok()?);
                 Response::Keys(page.map(KeysPage::into_body).unwrap_or_default().into())
             }),
-            Request::Inspect(keys) => coordinator.serve_read(id, move |replica| {
+            Request::Inspect(keys) => snapshots.serve_read(id, move |replica| {
                 Response::Copies(keys.iter().map(|key| inspect(replica, key)).collect())
             }),
-            Request::Read(keys) => coordinator.serve_read(id, move |replica| {
+            Request::Read(keys) => snapshots.serve_read(id, move |replica| {
                 Response::Objects(keys.iter().map(|key| replica.object_now(key)).collect())
             }),
         }
@@ -85,19 +79,19 @@ impl Coordinator {
         read: impl FnOnce(&Replica) -> Response + Send + 'static,
     ) -> Serving {
         boxed(async move {
-            let Some(local) = self.snapshots.get(id) else { return Response::Failed(Obstacle::Gone) };
-            self.snapshots.reads.run(move || read(&local.replica)).await.unwrap_or(Response::Failed(Obstacle::Silent))
+            let Some(local) = self.get(id) else { return Response::Failed(Obstacle::Gone) };
+            self.reads.run(move || read(&local.replica)).await.unwrap_or(Response::Failed(Obstacle::Silent))
         })
     }
 
-    async fn lend_from_snapshot(&self, id: SnapshotId, key: &StorageKey) -> Option<Response> {
-        let (lent, is_complete) = open_here(&self.snapshots.get(id)?.replica, key, false).await.ok()?;
+    async fn lend(&self, id: SnapshotId, key: &StorageKey) -> Option<Response> {
+        let (lent, is_complete) = open_here(&self.get(id)?.replica, key, false).await.ok()?;
         let lent = lent.map(|collection| self.replica.loans.begin(collection));
         spawn_blocking(move || Response::Lent(opened_body(&lent, is_complete).into())).await.ok()
     }
 
     fn grace(&self) -> Duration {
-        GRACE + 3 * self.membership.round_trip()
+        GRACE + 3 * self.peers.round_trip()
     }
 
     async fn drain_writes(self: Arc<Self>, limit: Duration) -> Response {
@@ -120,31 +114,32 @@ impl Coordinator {
         if !self.write_gate.is_paused_for(id) {
             return Err(Obstacle::Interrupted);
         }
-        let view = self.view();
+        let view = self.peers.view();
         let layout = Box::new(self.layout(&view, &replica));
-        self.snapshots.insert(id, LocalSnapshot { replica, layout: layout.clone(), view, renewed_at: Instant::now() });
-        spawn(self.watch_snapshot(id, losses));
+        let local = LocalSnapshot { replica, layout: layout.clone(), view, renewed_at: Instant::now() };
+        self.held.lock().insert(id, local);
+        spawn(self.watch(id, losses));
         Ok(layout)
     }
 
     pub(super) fn layout(&self, view: &View, replica: &Replica) -> Layout {
         Layout {
             ring: xxh3_64(&encode(&*view.configuration)),
-            databases: self.databases(),
+            databases: self.peers.membership.databases(),
             flushes: std::array::from_fn(|database| replica.flush_digest(database as u8)),
         }
     }
 
     /// Drops a snapshot when its lease expires or disk space runs low.
-    async fn watch_snapshot(self: Arc<Self>, id: SnapshotId, losses: u64) {
-        while let Some(renewed_at) = self.snapshots.get(id).map(|local| local.renewed_at) {
+    async fn watch(self: Arc<Self>, id: SnapshotId, losses: u64) {
+        while let Some(renewed_at) = self.get(id).map(|local| local.renewed_at) {
             if renewed_at.elapsed() >= LEASE {
                 tracing::info!("released a snapshot that no backup or export is reading any more");
-                self.snapshots.release(id);
+                self.release_here(id);
             } else if self.replica.store().is_low_on_space() {
-                self.snapshots.release_all("it is short of disk space");
+                self.release_all("it is short of disk space");
             } else if self.replica.store().losses() != losses {
-                self.snapshots.release_all("its disk has failed");
+                self.release_all("its disk has failed");
             }
             sleep(RENEW_INTERVAL).await;
         }

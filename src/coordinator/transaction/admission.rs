@@ -20,13 +20,6 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
-/// The longest wait for a lock on a network without delay.
-const WAIT_MAX: Duration = Duration::from_secs(5);
-
-/// The longest time that a transaction waits in the queue. A backlog of transactions therefore drains within five
-/// seconds.
-const QUEUE_WAIT_MAX: Duration = Duration::from_millis(4500);
-
 /// How often a waiting command checks whether the transactions before it can still be decided.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -35,14 +28,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const FENCE_MARGIN_MS: u64 = 1000;
 
 impl Coordinator {
-    /// The longest wait for a lock. Each transaction in the queue needs several round trips.
+    /// The longest wait for a lock.
     pub fn lock_wait_max(&self) -> Duration {
-        WAIT_MAX + 50 * self.membership.round_trip()
-    }
-
-    /// The longest wait of a transaction for its keys. Only a very slow network extends it.
-    pub(super) fn queue_wait_max(&self) -> Duration {
-        QUEUE_WAIT_MAX.max(50 * self.membership.round_trip())
+        self.peers.lock_wait_max()
     }
 
     /// Waits until a batch may use its keys.

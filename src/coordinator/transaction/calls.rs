@@ -1,6 +1,6 @@
 //! Sends the requests of transactions to several nodes at once, this node included, and collects their responses.
 
-use crate::coordinator::Coordinator;
+use super::participant::Participant;
 use crate::coordinator::request::route::{homes, other_homes};
 use crate::domain::key::StorageKey;
 use crate::dynamo::message::transaction::{Request, Response, decode};
@@ -18,9 +18,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::time::{Instant, timeout_at};
-
-/// How long a round waits for the remaining home nodes once it has a majority.
-const STRAGGLER_WAIT: Duration = Duration::from_millis(100);
 
 /// Receives the response to a request.
 pub type Respond = Box<dyn FnOnce(Response) + Send>;
@@ -45,7 +42,7 @@ pub fn frame_body(encoded: Vec<u8>) -> Body {
 
 /// Starts work that may turn out to be large. It runs on the caller's task until it has to wait, which keeps the
 /// requests of one link in order, and often saves a task.
-pub(super) fn spawn_work(work: impl Future<Output = ()> + Send + 'static) {
+pub fn spawn_work(work: impl Future<Output = ()> + Send + 'static) {
     let mut work = boxed(async move { offload::scope(pin!(work)).await });
     if poll_once(&mut work).is_none() {
         spawn(work);
@@ -60,7 +57,7 @@ enum Arrived {
 
 /// One round of requests. A request that fails or is late counts as [`Response::Refused`].
 pub struct Calls<'a> {
-    coordinator: &'a Arc<Coordinator>,
+    participant: &'a Arc<Participant>,
     view: &'a View,
     /// When the round ends.
     pub deadline: Instant,
@@ -74,10 +71,10 @@ pub struct Calls<'a> {
 
 impl<'a> Calls<'a> {
     /// Starts a round that lasts at most this long.
-    pub fn new(coordinator: &'a Arc<Coordinator>, view: &'a View, time: Duration) -> Calls<'a> {
+    pub fn new(participant: &'a Arc<Participant>, view: &'a View, time: Duration) -> Calls<'a> {
         let (sender, receiver) = unbounded_channel();
         Calls {
-            coordinator,
+            participant,
             view,
             deadline: Instant::now() + time,
             silence_max: time,
@@ -124,7 +121,7 @@ impl<'a> Calls<'a> {
 
     fn send_here(&mut self, request: Request) {
         let respond = self.expect(self.view.me as u16);
-        self.coordinator.serve_transaction(request, Box::new(move |response| respond(Arrived::Decoded(response))));
+        self.participant.serve(request, Box::new(move |response| respond(Arrived::Decoded(response))));
     }
 
     /// Marks a node as pending, and returns the function that delivers its response.
@@ -160,18 +157,13 @@ impl<'a> Calls<'a> {
     /// Shortens a round that has enough responses. It no longer waits for nodes that are suspected to be down.
     pub fn wait_only_for_stragglers(&mut self, extra: Duration) {
         self.pending.retain(|node| !self.view.nodes[usize::from(*node)].health.is_suspected());
-        self.deadline = self.deadline.min(Instant::now() + self.coordinator.straggler_wait() + extra);
+        self.deadline = self.deadline.min(Instant::now() + self.participant.peers.straggler_wait() + extra);
     }
 }
 
-impl Coordinator {
-    /// [`STRAGGLER_WAIT`], plus the time that the most distant node needs.
-    pub(super) fn straggler_wait(&self) -> Duration {
-        STRAGGLER_WAIT + 2 * self.membership.round_trip()
-    }
-
+impl Participant {
     /// Sends one request and waits for its response.
-    pub(super) async fn call(self: &Arc<Self>, view: &View, to: u16, request: Request, time: Duration) -> Response {
+    pub async fn call(self: &Arc<Self>, view: &View, to: u16, request: Request, time: Duration) -> Response {
         let mut calls = Calls::new(self, view, time);
         calls.send(to, request);
         calls.next().await.map_or(Response::Refused, |(_, response)| response)
@@ -182,7 +174,7 @@ impl Coordinator {
         for to in nodes.map(usize::from) {
             match &view.nodes[to].link {
                 Some(link) => link.tell(frame_body(request.body())),
-                None if to == view.me => self.serve_transaction(request.clone(), Box::new(drop)),
+                None if to == view.me => self.serve(request.clone(), Box::new(drop)),
                 None => {}
             }
         }

@@ -1,8 +1,8 @@
 //! Tells the home nodes to apply the writes of a committed group, and counts their acknowledgements.
 
 use super::calls::Calls;
+use super::participant::Participant;
 use super::voting::{Proposal, time_to_process};
-use crate::coordinator::Coordinator;
 use crate::domain::causality::NodeTag;
 use crate::dynamo::message::transaction::{GroupHeader, Request, Response, size_of_writes};
 use crate::dynamo::transaction::homes::Nodes;
@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 /// The round that applies one group's writes.
 pub(super) struct Distribution<'a> {
-    coordinator: &'a Coordinator,
+    participant: &'a Participant,
     view: &'a View,
     group: &'a GroupHeader,
     proposal: &'a Proposal,
@@ -23,15 +23,15 @@ pub(super) struct Distribution<'a> {
 
 impl<'a> Distribution<'a> {
     pub fn new(
-        coordinator: &'a Arc<Coordinator>,
+        participant: &'a Arc<Participant>,
         view: &'a View,
         group: &'a GroupHeader,
         proposal: &'a Proposal,
     ) -> Distribution<'a> {
-        let calls = Calls::new(coordinator, view, coordinator.time_for(size_of_writes(&proposal.writes)))
+        let calls = Calls::new(participant, view, participant.peers.time_for(size_of_writes(&proposal.writes)))
             .extended(PROGRESS_MAX);
         let homes = proposal.placement.shares.iter().filter(|(_, share)| !share.is_empty());
-        Distribution { coordinator, view, group, proposal, calls, missing: homes.map(|(node, _)| *node).collect() }
+        Distribution { participant, view, group, proposal, calls, missing: homes.map(|(node, _)| *node).collect() }
     }
 
     /// Sends every home node its writes.
@@ -78,7 +78,7 @@ impl<'a> Distribution<'a> {
             }
         }
         let missed: Vec<NodeTag> = self.missing.iter().map(|node| self.view.nodes[usize::from(*node)].tag).collect();
-        missed.iter().for_each(|node| self.coordinator.replica.in_flight.miss(*node));
+        missed.iter().for_each(|node| self.participant.replica.in_flight.miss(*node));
         (missed, self.has_quorums(0))
     }
 

@@ -1,7 +1,6 @@
 //! Runs operations in a [`Workspace`], for this node's transactions or for an executor that is not a home node of their
 //! keys.
 
-use super::participant::{Hosted, HostedDrafts};
 use crate::coordinator::Coordinator;
 use crate::coordinator::request::ctx::Ctx;
 use crate::coordinator::request::read_budget::{ReadBudget, set_allowances};
@@ -14,7 +13,6 @@ use crate::replica::write::workspace::Workspace;
 use crate::runtime::memory_budget::policy::Lane;
 use crate::runtime::offload;
 use std::sync::Arc;
-use tokio::sync::Mutex;
 
 /// How many times the operations of one round wait for a new clock lease.
 const LEASES_MAX: usize = 4;
@@ -72,18 +70,9 @@ impl Coordinator {
     }
 
     /// Serves one step of another executor.
-    pub(super) async fn run_step(self: &Arc<Self>, id: GroupId, step: Step) -> Response {
-        let new = || Hosted {
-            workspace: Some(Workspace::for_group(&self.replica)),
-            next_step: 0,
-            member: step.member,
-            _memory: None,
-        };
-        let drafts = match self.participant.state.lock().groups.get_mut(&id).filter(|entry| !entry.has_ended) {
-            Some(entry) => entry.drafts.get_or_insert_with(|| Arc::new(HostedDrafts(Mutex::new(new())))).clone(),
-            None => return Response::Refused,
-        };
-        let hosted = &mut *drafts.0.lock().await;
+    pub(in crate::coordinator) async fn run_step(self: &Arc<Self>, id: GroupId, step: Step) -> Response {
+        let Some(drafts) = self.participant.hosted_drafts(id, step.member) else { return Response::Refused };
+        let hosted = &mut *drafts.lock().await;
         let Some(workspace) = hosted.workspace.as_mut().filter(|_| step.number == hosted.next_step) else {
             return Response::Refused;
         };

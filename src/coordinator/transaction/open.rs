@@ -12,7 +12,7 @@ mod commit;
 mod immediate;
 pub mod savepoint;
 
-use super::executor::GroupTurn;
+use super::executor::turn::GroupTurn;
 use super::footprint::{Footprint, LOCK_BYTES};
 use super::locks::Lock;
 use super::mode::TransactionKind;

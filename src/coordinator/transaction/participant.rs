@@ -6,23 +6,40 @@
 //!   ended.
 //! - A vote for writes locks and fences their keys, even if the lock request was lost.
 //! - A node that has missed a group's writes keeps the lock until it has [caught up](super::recovery).
-//! - A node that has lost data may have lost locks and votes too. It [abstains](super::abstention) until all earlier
+//! - A node that has lost data may have lost locks and votes too. It [abstains](abstention) until all earlier
 //!   groups have ended.
 
-use super::large_commits::Applying;
-use super::locks::LockSet;
+mod large_commits;
+mod notes;
+mod entries;
+mod copies;
+mod granting;
+mod accepting;
+mod applying;
+mod abstention;
+mod barriers;
+mod serving;
+
+use super::locks::{LockSet, Locks};
+use super::own_groups::OwnGroups;
+use crate::coordinator::first_homes::FirstHomes;
+use crate::coordinator::peers::Peers;
+use crate::coordinator::request::catch_up::CatchUps;
+use crate::coordinator::write_gate::WriteGate;
 use crate::domain::causality::{Hlc, NodeTag};
 use crate::domain::key::{StorageKey, Token};
 use crate::dynamo::lock_table::Keys;
 use crate::dynamo::message::transaction::{GroupHeader, GroupId};
 use crate::dynamo::transaction::votes::Votes;
 use crate::membership::view::View;
+use crate::replica::Replica;
 use crate::replica::gc::in_flight::EpochGuard;
 use crate::replica::write::workspace::Workspace;
-use crate::runtime::memory_budget::Share;
+use crate::runtime::memory_budget::{Memory, Share};
+use large_commits::Applying;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::Notify;
@@ -32,20 +49,56 @@ use tokio::time::Instant;
 pub const QUEUE_WAIT: Duration = Duration::from_millis(50);
 
 /// The groups in which this node takes part.
-#[derive(Default)]
 pub struct Participant {
+    pub(super) peers: Peers,
+    pub(super) replica: Arc<Replica>,
+    pub(super) first_homes: Arc<FirstHomes>,
+    memory: Arc<Memory>,
+    catch_ups: Arc<CatchUps>,
+    pub(in crate::coordinator) locks: Arc<Locks>,
+    pub(in crate::coordinator) write_gate: Arc<WriteGate>,
+    pub(super) own_groups: OwnGroups,
+    /// The number of groups whose outcome this node has decided by a recovery.
+    pub recovered: AtomicU64,
     pub(super) state: Mutex<State>,
     /// Notified when the first group is opened.
     pub(super) opened: Notify,
     /// Notified when a proposal has been applied or discarded.
-    pub(super) settled: Notify,
+    settled: Notify,
     pub(super) abstains: AtomicBool,
     pub(super) applying: Applying,
     /// For each executor, a timestamp from after this node lost its data. It is set once all earlier groups have ended.
-    pub(super) horizons: OnceLock<BTreeMap<NodeTag, Hlc>>,
+    horizons: OnceLock<BTreeMap<NodeTag, Hlc>>,
 }
 
 impl Participant {
+    /// Starts without groups. Call [`Participant::restore_groups`] next.
+    pub(in crate::coordinator) fn new(
+        peers: Peers,
+        replica: Arc<Replica>,
+        first_homes: Arc<FirstHomes>,
+        memory: Arc<Memory>,
+        catch_ups: Arc<CatchUps>,
+    ) -> Arc<Participant> {
+        Arc::new(Participant {
+            peers,
+            replica,
+            first_homes,
+            memory,
+            catch_ups,
+            locks: Arc::default(),
+            write_gate: Arc::default(),
+            own_groups: OwnGroups::default(),
+            recovered: AtomicU64::new(0),
+            state: Mutex::default(),
+            opened: Notify::new(),
+            settled: Notify::new(),
+            abstains: AtomicBool::new(false),
+            applying: Applying::default(),
+            horizons: OnceLock::new(),
+        })
+    }
+
     /// Whether this node has voted on a group that has not ended, and whose writes may therefore be partly applied.
     pub(in crate::coordinator) fn has_open_votes(&self) -> bool {
         let state = self.state.lock();
@@ -56,22 +109,52 @@ impl Participant {
     pub(super) fn is_stuck(&self, view: &View, key: Token) -> bool {
         self.state.lock().groups.values().any(|entry| entry.is_stuck(view) && entry.holds(key))
     }
+
+    /// The group that holds a key here, unless its executor is the `ignored` one.
+    pub(super) fn holder(&self, key: Token, ignored: Option<NodeTag>) -> Option<GroupId> {
+        let state = self.state.lock();
+        state.groups.iter().find(|(id, entry)| Some(id.executor) != ignored && entry.holds(key)).map(|(id, _)| *id)
+    }
+
+    /// Whether a new group would be told that it is queued if it asked for these keys without waiting.
+    pub(super) fn would_queue(&self, keys: &[StorageKey]) -> bool {
+        self.locks.are_in_use() && self.state.lock().could_deadlock(None, &tokens(keys))
+    }
+
+    /// The drafts of a group that is still running. If there are none yet, they start with the transaction `member`.
+    pub(super) fn hosted_drafts(&self, id: GroupId, member: u16) -> Option<Arc<HostedDrafts>> {
+        let new =
+            || Hosted { workspace: Some(Workspace::for_group(&self.replica)), next_step: 0, member, _memory: None };
+        let mut state = self.state.lock();
+        let entry = state.groups.get_mut(&id).filter(|entry| !entry.has_ended)?;
+        Some(entry.drafts.get_or_insert_with(|| Arc::new(new().into())).clone())
+    }
+
+    /// Whether this node holds drafts for another executor, whose group would abort without them.
+    pub fn hosts_drafts(&self) -> bool {
+        self.state.lock().groups.values().any(|entry| entry.drafts.is_some() && !entry.has_ended)
+    }
+
+    /// How many groups hold locks or votes at this node.
+    pub fn open_groups(&self) -> usize {
+        self.state.lock().groups.len()
+    }
 }
 
 #[derive(Default)]
 pub(super) struct State {
     pub(super) groups: BTreeMap<GroupId, Entry>,
-    pub(super) votes: Votes,
+    votes: Votes,
     /// The most recently released groups. A release can overtake a large request, which would otherwise reopen the
     /// group and leave it open until a recovery.
-    pub(super) released: VecDeque<GroupId>,
+    released: VecDeque<GroupId>,
 }
 
 impl State {
     /// Whether a group that asks all nodes at once could deadlock by waiting for these keys. It may wait for groups
     /// that have voted, because those have all their locks, and for younger groups that follow the same rule
     /// (wait-die). `id` is `None` for a group that has not started yet.
-    pub(super) fn could_deadlock(&self, id: Option<GroupId>, keys: &Keys) -> bool {
+    fn could_deadlock(&self, id: Option<GroupId>, keys: &Keys) -> bool {
         self.groups.iter().any(|(other, entry)| {
             let gives_way = id.is_some_and(|id| *other >= id) && !entry.waits_for_any;
             !gives_way && !self.votes.open.contains_key(other) && entry.locks.overlaps(keys)
@@ -84,25 +167,25 @@ pub(super) struct Entry {
     pub(super) group: GroupHeader,
     /// The keys whose locks were granted, by request.
     pub(super) keys: Vec<Arc<[StorageKey]>>,
-    pub(super) locks: LockSet,
+    locks: LockSet,
     /// The memory that is charged for large lock requests and votes.
-    pub(super) memory: Vec<Share>,
+    memory: Vec<Share>,
     /// When this node first heard of the group.
     pub(super) opened: Instant,
     /// The number of the group's last lock note.
-    pub(super) notes: u32,
+    notes: u32,
     /// The drafts that this node holds for another executor.
-    pub(super) drafts: Option<Arc<HostedDrafts>>,
+    drafts: Option<Arc<HostedDrafts>>,
     /// When the executor was last known to be running the group.
     pub(super) heard: Instant,
     /// Whether the group has asked to wait for its locks, whichever group holds them.
-    pub(super) waits_for_any: bool,
+    waits_for_any: bool,
     /// Whether this node has accepted writes that may have been acknowledged, and has not applied them yet.
-    pub(super) has_open_proposal: bool,
+    has_open_proposal: bool,
     /// Whether this node is applying the writes, and will unlock the keys afterwards.
-    pub(super) is_unlocking: bool,
+    is_unlocking: bool,
     /// Whether this node has applied the writes and unlocked the keys, so that only its vote is left.
-    pub(super) is_unlocked: bool,
+    is_unlocked: bool,
     /// Whether the group has ended, so that this node only has to catch up.
     pub(super) has_ended: bool,
     /// Whether a task is [resolving](super::recovery) the group.
@@ -111,12 +194,12 @@ pub(super) struct Entry {
     pub(super) is_being_recovered: bool,
     /// The unreachable nodes, if the latest attempt has failed for lack of a majority.
     pub(super) missing_nodes: Vec<NodeTag>,
-    pub(super) _epoch: Option<EpochGuard>,
+    _epoch: Option<EpochGuard>,
 }
 
 impl Entry {
     /// Whether the group cannot be recovered, because a majority that it needs is unreachable.
-    pub(super) fn is_stuck(&self, view: &View) -> bool {
+    fn is_stuck(&self, view: &View) -> bool {
         let is_down = |node: &NodeTag| view.index_of_tag(*node).is_some_and(|at| !view.nodes[at].is_reachable());
         !self.missing_nodes.is_empty() && self.missing_nodes.iter().all(is_down)
     }
@@ -127,12 +210,12 @@ impl Entry {
     }
 }
 
-pub(super) fn tokens(keys: &[StorageKey]) -> Keys {
+fn tokens(keys: &[StorageKey]) -> Keys {
     keys.iter().map(StorageKey::token).collect::<Vec<_>>().into()
 }
 
 /// The drafts that this node holds for another executor. They are not logged, so a restart aborts the group.
-pub struct HostedDrafts(pub(super) tokio::sync::Mutex<Hosted>);
+pub(super) type HostedDrafts = tokio::sync::Mutex<Hosted>;
 
 pub(super) struct Hosted {
     /// The workspace, or `None` once its writes have been collected.

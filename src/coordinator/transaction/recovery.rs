@@ -10,9 +10,8 @@
 use super::calls::homes_of;
 use super::distribution::Distribution;
 use super::footprint::LOCK_BYTES;
-use super::participant::Entry;
+use super::participant::{Entry, Participant};
 use super::voting::{Proposal, Reply, time_to_process};
-use crate::coordinator::Coordinator;
 use crate::domain::causality::NodeTag;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
@@ -21,6 +20,7 @@ use crate::dynamo::message::transaction::{Decision, Ending, GroupHeader, Request
 use crate::dynamo::transaction::homes::{Homes, Nodes};
 use crate::dynamo::transaction::votes::Tally;
 use crate::membership::view::View;
+use crate::repair::stability::StabilityDriver;
 use crate::runtime::env::{catch_panic, random_u64, spawn};
 use crate::runtime::offload;
 use std::pin::pin;
@@ -53,15 +53,8 @@ impl Unresolved {
     fn of(view: &View, mut sets: impl Iterator<Item = Homes>) -> Unresolved {
         let node = |at: u16| &view.nodes[usize::from(at)];
         let short = sets.find(|homes| !homes.has_majority(|at| node(at).is_reachable()));
-        Unresolved(
-            short
-                .iter()
-                .flat_map(Homes::all)
-                .map(node)
-                .filter(|node| !node.is_reachable())
-                .map(|node| node.tag)
-                .collect(),
-        )
+        let nodes = short.iter().flat_map(Homes::all).map(node);
+        Unresolved(nodes.filter(|node| !node.is_reachable()).map(|node| node.tag).collect())
     }
 
     fn of_keys<'a>(view: &View, keys: impl Iterator<Item = &'a StorageKey>) -> Unresolved {
@@ -69,13 +62,13 @@ impl Unresolved {
     }
 }
 
-impl Coordinator {
+impl Participant {
     /// Resolves the groups whose executors have fallen silent, forever.
-    pub(in crate::coordinator) async fn watch_groups(self: &Arc<Self>) {
+    pub async fn watch_groups(self: &Arc<Self>, stability: &StabilityDriver) {
         loop {
             let is_idle = {
-                let (view, mut state) = (self.view(), self.participant.state.lock());
-                self.tidy_up(&mut state);
+                let (view, mut state) = (self.peers.view(), self.state.lock());
+                self.tidy_up(&mut state, stability);
                 for entry in state.groups.values_mut() {
                     let is_up =
                         view.index_of_tag(entry.group.id.executor).is_some_and(|at| view.nodes[at].is_reachable());
@@ -83,17 +76,17 @@ impl Coordinator {
                         self.start_resolving(entry);
                     }
                 }
-                state.groups.is_empty() && !self.participant.abstains.load(Relaxed)
+                state.groups.is_empty() && !self.abstains.load(Relaxed)
             };
             if is_idle {
-                let _ = timeout(IDLE_TICK, self.participant.opened.notified()).await;
+                let _ = timeout(IDLE_TICK, self.opened.notified()).await;
             }
             sleep(TICK).await;
         }
     }
 
     fn silence_max(&self) -> Duration {
-        SILENCE_MAX + 3 * self.membership.round_trip()
+        SILENCE_MAX + 3 * self.peers.round_trip()
     }
 
     /// Starts one attempt to close a group at this node, unless one is running.
@@ -101,10 +94,10 @@ impl Coordinator {
         if std::mem::replace(&mut entry.is_being_resolved, true) {
             return;
         }
-        let (coordinator, group) = (self.clone(), entry.group.clone());
+        let (participant, group) = (self.clone(), entry.group.clone());
         spawn(async move {
-            let resolved = catch_panic(offload::scope(pin!(coordinator.resolve(&group)))).await;
-            if let Some(entry) = coordinator.participant.state.lock().groups.get_mut(&group.id) {
+            let resolved = catch_panic(offload::scope(pin!(participant.resolve(&group)))).await;
+            if let Some(entry) = participant.state.lock().groups.get_mut(&group.id) {
                 (entry.is_being_resolved, entry.heard) = (false, Instant::now());
                 entry.is_being_recovered = false;
                 entry.missing_nodes = resolved.ok().and_then(Result::err).unwrap_or_default().0;
@@ -114,7 +107,7 @@ impl Coordinator {
 
     /// Calls a function on a group's entry, if the group is open.
     fn with_entry<T>(&self, group: &GroupHeader, visit: impl FnOnce(&mut Entry) -> T) -> Option<T> {
-        self.participant.state.lock().groups.get_mut(&group.id).map(visit)
+        self.state.lock().groups.get_mut(&group.id).map(visit)
     }
 
     /// Whether a node says that it is executing or recovering a group. Large work can stall a node and is costly to
@@ -136,8 +129,8 @@ impl Coordinator {
 
     /// Succeeds if the group is closed, or if other work is going to end it.
     async fn resolve(self: &Arc<Self>, group: &GroupHeader) -> Result<(), Unresolved> {
-        let (_epoch, view) = (self.replica.in_flight.enter(), self.view());
-        let applying = self.participant.applying.first_keys();
+        let (_epoch, view) = (self.replica.in_flight.enter(), self.peers.view());
+        let applying = self.applying.first_keys();
         if self.with_entry(group, |entry| applying.iter().any(|key| entry.holds(key.token()))) == Some(true) {
             // A recovery or catch-up would only fetch the writes that this node is applying.
             return Ok(());
@@ -148,7 +141,7 @@ impl Coordinator {
                 return Ok(());
             }
             if is_broken(Mutation::LocksExpire) {
-                self.close_group(&mut self.participant.state.lock(), group.id);
+                self.close_group(&mut self.state.lock(), group.id);
                 return Ok(());
             }
         }
@@ -166,14 +159,14 @@ impl Coordinator {
             if !self.catch_up_with_majority(&view, &keys).await {
                 return Err(Unresolved::of_keys(&view, keys.iter()));
             }
-            self.close_group(&mut self.participant.state.lock(), group.id);
+            self.close_group(&mut self.state.lock(), group.id);
         }
         Ok(())
     }
 
     /// Decides a group's outcome, applies its writes and releases it. Returns whether it was committed.
     pub(super) async fn recover(self: &Arc<Self>, group: &GroupHeader) -> Result<bool, Unresolved> {
-        let view = self.view();
+        let view = self.peers.view();
         let is_committed = match self.decide(&view, group).await {
             Tally::Failed(_) => {
                 let read = group.acceptors.iter().filter_map(|node| Some(view.index_of_tag(*node)? as u16)).collect();
@@ -189,7 +182,7 @@ impl Coordinator {
                         return Err(Unresolved::of_keys(&view, writes.iter().map(|write| &write.key)));
                     }
                 }
-                self.stats.transactions_recovered.fetch_add(1, Relaxed);
+                self.recovered.fetch_add(1, Relaxed);
                 let (executor, is_committed) = (group.id.executor, decision != Decision::Abort);
                 tracing::info!(%executor, is_committed, "recovered a group of transactions that its node did not finish");
                 is_committed
@@ -202,12 +195,12 @@ impl Coordinator {
     }
 
     async fn decide(self: &Arc<Self>, view: &View, group: &GroupHeader) -> Tally {
-        let (deadline, mut tally) = (Instant::now() + self.request_timeout(), Tally::Failed(Ballot::default()));
+        let (deadline, mut tally) = (Instant::now() + self.peers.request_timeout(), Tally::Failed(Ballot::default()));
         for _ in 0..BALLOTS_MAX {
             let Tally::Failed(highest) = tally else { break };
             // Outbidding a running recovery would make it send the writes again, so this node yields. The executor does
             // not, because it needs to know the outcome.
-            let may_yield = highest.round > 0 && highest.by != view.own().tag && !self.executor.is_running(group.id);
+            let may_yield = highest.round > 0 && highest.by != view.own().tag && !self.own_groups.is_running(group.id);
             if may_yield && self.is_running_at(view, highest.by, group).await {
                 break;
             }

@@ -6,13 +6,15 @@
 //! because majority locks isolate a transaction on any node. A home node that is already running transactions therefore
 //! does not forward those whose keys are not locked.
 
-pub mod state;
-
-use crate::coordinator::Coordinator;
+use super::executor::Executor;
+use super::participant::Participant;
+use crate::coordinator::stats::CoordinatorStats;
+use crate::domain::causality::NodeTag;
 use crate::domain::key::Token;
 use crate::domain::policy::Policy;
 use crate::dynamo::message::data_plane::{DATA, RequestKind};
 use crate::dynamo::message::transaction::encode;
+use crate::dynamo::transaction::detours::Detours;
 use crate::dynamo::transaction::homes::majority;
 use crate::membership::view::View;
 use crate::peer::frame::PROGRESS_INTERVAL;
@@ -22,24 +24,66 @@ use crate::runtime::env::spawn;
 use crate::runtime::offload;
 use crate::util::codec::body::Body;
 use bytes::Bytes;
+use parking_lot::Mutex;
 use smallvec::SmallVec;
-use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+use tokio::task::JoinHandle;
+use tokio::time::Instant;
 
 fn homes(view: &View, key: Token, policy: Policy) -> &[u16] {
     view.ring.homes(view.ring.partitions().of(key), usize::from(policy.n))
 }
 
-impl Coordinator {
-    /// The policy of a stored database under a connection's R and W.
-    pub fn session_policy(&self, database: u8, (r, w): (Option<u8>, Option<u8>)) -> Policy {
-        let policy = self.glance().policies[usize::from(database)];
-        Policy { r: r.unwrap_or(policy.r).min(policy.n), w: w.unwrap_or(policy.w).min(policy.n), ..policy }
+/// Starts the task of a forwarded transaction, which returns the response. An empty response declines the transaction.
+pub type Execute = Box<dyn Fn(Bytes) -> JoinHandle<Vec<u8>> + Send + Sync>;
+
+/// A node's state for routing transactions.
+pub struct Routing {
+    executor: Arc<Executor>,
+    participant: Arc<Participant>,
+    stats: Arc<CoordinatorStats>,
+    execute: OnceLock<Execute>,
+    detours: Mutex<Detours>,
+    /// The origin of the detours' times, which is unset until the first collision.
+    origin: OnceLock<Instant>,
+    is_disabled: AtomicBool,
+}
+
+impl Routing {
+    pub(in crate::coordinator) fn new(
+        executor: Arc<Executor>,
+        participant: Arc<Participant>,
+        stats: Arc<CoordinatorStats>,
+    ) -> Routing {
+        let (execute, detours, origin, is_disabled) = Default::default();
+        Routing { executor, participant, stats, execute, detours, origin, is_disabled }
+    }
+
+    /// Sets the handler for the transactions of other nodes. A second call changes nothing.
+    pub fn set_handler(&self, execute: Execute) {
+        let _ = self.execute.set(execute);
+    }
+
+    /// Sets whether this node forwards transactions. Tests turn that off to choose the executor.
+    pub fn set_enabled(&self, is_enabled: bool) {
+        self.is_disabled.store(!is_enabled, Relaxed);
+    }
+
+    /// Adds a detour that this node or another has announced.
+    pub(in crate::coordinator) fn add_detour(&self, key: Token, executor: NodeTag) {
+        self.detours.lock().add(key, executor, self.now());
+    }
+
+    fn now(&self) -> Duration {
+        self.origin.get_or_init(Instant::now).elapsed()
     }
 
     /// Whether this node reaches enough home nodes to commit writes to these keys.
     pub fn can_execute(&self, keys: &[Token], policy: Policy) -> bool {
-        let view = self.glance();
+        let view = self.participant.peers.glance();
         keys.iter().all(|key| {
             let homes = homes(&view, *key, policy);
             let reachable = homes.iter().filter(|home| view.nodes[usize::from(**home)].is_reachable());
@@ -49,11 +93,11 @@ impl Coordinator {
 
     /// The link to the executor for these keys, or `None` if the transaction runs on this node.
     pub async fn choose_executor(&self, keys: &[Token], policy: Policy) -> Option<Arc<Link>> {
-        let (routing, lowest, view) = (&self.routing, *keys.iter().min()?, self.view());
-        if routing.is_disabled.load(Relaxed) || !self.can_execute(keys, policy) {
+        let (lowest, view) = (*keys.iter().min()?, self.participant.peers.view());
+        if self.is_disabled.load(Relaxed) || !self.can_execute(keys, policy) {
             return None;
         }
-        let detour = routing.origin.get().and_then(|origin| routing.detours.lock().executor(keys, origin.elapsed()));
+        let detour = self.origin.get().and_then(|origin| self.detours.lock().executor(keys, origin.elapsed()));
         let detour = detour.and_then(|executor| view.index_of_tag(executor)).map(|at| at as u16);
         if detour.is_none() && self.is_cheaper_here(&view, keys, policy) {
             return None;
@@ -64,7 +108,11 @@ impl Coordinator {
             candidates.sort_by_key(|node| !keys.iter().all(|key| homes(&view, *key, policy).contains(node)));
         }
         candidates.insert_many(0, detour);
-        let executor = self.first_homes.executor(&view, &candidates, self.request_timeout() / 2).await?;
+        let executor = self
+            .participant
+            .first_homes
+            .executor(&view, &candidates, self.participant.peers.request_timeout() / 2)
+            .await?;
         if executor == view.me {
             self.detect_collisions(keys, policy);
         }
@@ -74,32 +122,26 @@ impl Coordinator {
     /// Whether this node is running other transactions, stores all the keys, and sees no lock on them. Forwarding would
     /// then avoid no collision, and would scatter transactions that can share a group over several smaller ones.
     fn is_cheaper_here(&self, view: &View, keys: &[Token], policy: Policy) -> bool {
-        let is_busy = !self.executor.queue.lock().is_idle();
-        is_busy
-            && keys
-                .iter()
-                .all(|key| homes(view, *key, policy).contains(&(view.me as u16)) && !self.locks.is_locked(*key))
+        let is_free =
+            |key| homes(view, key, policy).contains(&(view.me as u16)) && !self.participant.locks.is_locked(key);
+        self.executor.is_busy() && keys.iter().copied().all(is_free)
     }
 
     /// Checks whether other executors hold keys of a transaction that is about to run here, and announces a detour
     /// for each key on which that keeps happening.
     pub fn detect_collisions(&self, keys: &[Token], policy: Policy) {
-        for key in keys.iter().copied().filter(|key| self.locks.is_locked(*key)) {
-            let view = self.glance();
+        for key in keys.iter().copied().filter(|key| self.participant.locks.is_locked(*key)) {
+            let view = self.participant.peers.glance();
             let me = view.own().tag;
-            let holder = {
-                let state = self.participant.state.lock();
-                state.groups.iter().find(|(id, entry)| id.executor != me && entry.holds(key)).map(|(id, _)| *id)
-            };
-            let Some(holder) = holder else { continue };
-            if !self.routing.detours.lock().collided(key, holder, self.routing.now()) {
+            let Some(holder) = self.participant.holder(key, Some(me)) else { continue };
+            if !self.detours.lock().collided(key, holder, self.now()) {
                 continue;
             }
             // A node without a copy would pay a round trip for each command on a large collection.
             let has_copy =
                 homes(&view, key, policy).iter().any(|at| view.nodes[usize::from(*at)].tag == holder.executor);
             let executor = if has_copy { me.min(holder.executor) } else { me };
-            self.routing.add_detour(key, executor);
+            self.add_detour(key, executor);
             let body = [vec![DATA, RequestKind::Detour as u8], encode(&(key.0, executor))].concat();
             for link in view.nodes.iter().filter_map(|node| node.link.as_ref()) {
                 link.tell(body.clone());
@@ -108,16 +150,16 @@ impl Coordinator {
     }
 
     /// Sends a transaction to its executor, and waits for as long as that node reports progress.
-    pub async fn forward_transaction(&self, executor: &Link, body: Vec<u8>) -> Result<Bytes, CallError> {
+    pub async fn forward(&self, executor: &Link, body: Vec<u8>) -> Result<Bytes, CallError> {
         self.stats.forwarded.fetch_add(1, Relaxed);
-        executor.ask(Body::from(body).unordered(), self.request_timeout() + PROGRESS_INTERVAL).await
+        executor.ask(Body::from(body).unordered(), self.participant.peers.request_timeout() + PROGRESS_INTERVAL).await
     }
 
     /// Executes another node's transaction. A node that is stopping waits for it.
-    pub(in crate::coordinator) fn serve_forwarded_transaction(&self, body: Bytes, mut responder: Responder) {
-        let Some(execute) = self.routing.execute.get() else { return responder.send(Vec::new()) };
+    pub(in crate::coordinator) fn serve(&self, body: Bytes, mut responder: Responder) {
+        let Some(execute) = self.execute.get() else { return responder.send(Vec::new()) };
         self.stats.forwarded_in.fetch_add(1, Relaxed);
-        let (epoch, running) = (self.replica.in_flight.enter(), execute(body));
+        let (epoch, running) = (self.participant.replica.in_flight.enter(), execute(body));
         // A large transaction can block its own task for seconds, so another task reports the progress.
         spawn(async move {
             let _epoch = epoch;

@@ -1,7 +1,7 @@
 //! Runs the phases of a group's [vote](crate::dynamo::transaction::votes), for its executor or for a recovery.
 
 use super::calls::{Calls, homes_of};
-use crate::coordinator::Coordinator;
+use super::participant::Participant;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::dynamo::message::change::Ballot;
 use crate::dynamo::message::transaction::{Decision, GroupHeader, Request, Response, Write};
@@ -88,7 +88,7 @@ impl Phase<'_> {
     }
 }
 
-impl Coordinator {
+impl Participant {
     /// Runs one phase of Paxos with the acceptors alone. It is the prepare phase if there is no decision.
     pub(super) async fn poll(
         self: &Arc<Self>,
@@ -151,7 +151,7 @@ impl Coordinator {
         // The responses to a prepare phase may carry writes of any size.
         let extra = if decision.is_some() { VOTE_TIME_MAX + time_to_process(bytes) } else { PROGRESS_MAX };
         let mut phase = Phase {
-            calls: Calls::new(self, view, self.time_for(bytes)).extended(extra),
+            calls: Calls::new(self, view, self.peers.time_for(bytes)).extended(extra),
             poll: Poll::new(group.acceptors.len(), ballot, decision.unwrap_or(Decision::Abort)),
             acceptors: Nodes::new(),
             voted: Nodes::new(),

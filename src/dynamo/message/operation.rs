@@ -45,6 +45,11 @@ pub struct LocalOptions {
 }
 
 impl Operation {
+    /// An operation that uses the R and W of its database.
+    pub fn new(key: StorageKey, kind: OperationKind) -> Operation {
+        Operation { key, kind, r: None, w: None, local: Default::default() }
+    }
+
     /// The steps of a [sequence](OperationKind::Sequence), or else the operation itself.
     pub fn steps_mut(&mut self) -> &mut [Operation] {
         match self {

@@ -4,7 +4,7 @@ use super::homes::Homes;
 use std::collections::BTreeMap;
 
 /// The nodes that store some keys.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Placement {
     /// For each node, the positions of its keys in the list.
     pub shares: BTreeMap<u16, Vec<u32>>,

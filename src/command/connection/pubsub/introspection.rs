@@ -41,7 +41,7 @@ pub fn numpat(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
 /// Queries the subscriptions of all nodes, or of only this node in the cluster view.
 fn survey_for(context: &CommandContext, survey: Survey) -> Found {
     let everywhere = context.session.port_kind == PortKind::Plain;
-    context.server.coordinator.survey(&survey, everywhere)
+    context.server.coordinator.pubsub.survey(&survey, everywhere)
 }
 
 /// Lists the channels that have at least one subscriber.

@@ -81,11 +81,11 @@ section! {
         => gauge("dynamis_first_home_stepped_back", "1 while this node leaves its keys' writes to faster nodes."),
     "pops_put_back": server.coordinator.deliveries.put_back.load(Relaxed)
         => counter("dynamis_pops_put_back_total", "Blocking pops that were undone because their reply may not have been sent."),
-    "transaction_groups": stats.transaction_groups.load(Relaxed)
+    "transaction_groups": server.coordinator.executor.committed.load(Relaxed)
         => counter("dynamis_transaction_groups_total", "Groups of transactions that this node committed."),
-    "transactions_recovered": stats.transactions_recovered.load(Relaxed)
+    "transactions_recovered": server.coordinator.participant.recovered.load(Relaxed)
         => counter("dynamis_transactions_recovered_total", "Groups whose outcome this node decided by a recovery."),
-    "transaction_groups_open": server.coordinator.open_groups()
+    "transaction_groups_open": server.coordinator.participant.open_groups()
         => gauge("dynamis_transaction_groups_open", "Groups that hold locks or votes at this node."),
     "snapshots_open": server.coordinator.snapshots.count()
         => gauge("dynamis_snapshots_open", "Snapshots that this node holds for backups and exports."),

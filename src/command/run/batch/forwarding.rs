@@ -45,7 +45,7 @@ impl<P: Presence + Sync> RequestBatch<'_, P> {
         while policy.quorums_overlap()
             && let Some(segment) = self.segment(first)
         {
-            let executor = coordinator.choose_executor(&segment.keys, policy).await;
+            let executor = coordinator.routing.choose_executor(&segment.keys, policy).await;
             if executor.is_none() && segment.shape != Shape::Mixed {
                 break;
             }
@@ -105,7 +105,7 @@ impl<P: Presence + Sync> RequestBatch<'_, P> {
 
     async fn forward(&mut self, executor: &Link, segment: &Segment) -> Verdict {
         let coordinator = &self.server.coordinator;
-        let response = coordinator.forward_transaction(executor, self.encode(segment)).await;
+        let response = coordinator.routing.forward(executor, self.encode(segment)).await;
         let mut ran = match response.map(|body| message::decode_response(&body)) {
             Ok(Some(Verdict::Ran(ran))) => ran,
             Ok(Some(verdict)) => return verdict,
@@ -117,10 +117,10 @@ impl<P: Presence + Sync> RequestBatch<'_, P> {
                 return Verdict::Ran(Ran { replies, ..Ran::default() });
             }
         };
-        ran.relayed.messages.iter().for_each(|message| drop(coordinator.publish(message)));
+        ran.relayed.messages.iter().for_each(|message| drop(coordinator.pubsub.publish(message)));
         self.session.acks.note_relayed(std::mem::take(&mut ran.relayed));
         if let Some(handover) = ran.handover.take() {
-            self.delivery = Some(Box::pin(coordinator.take_over_delivery(executor, *handover)).await);
+            self.delivery = Some(Box::pin(coordinator.deliveries.take_over(executor, *handover)).await);
         }
         Verdict::Ran(ran)
     }

@@ -13,7 +13,7 @@ use crate::command::table::{self, Found};
 use crate::command::{Server, failure, script};
 use crate::coordinator::transaction::TransactionOptions;
 use crate::coordinator::transaction::mode::TransactionKind;
-use crate::coordinator::transaction::routing::state::Execute;
+use crate::coordinator::transaction::routing::Execute;
 use crate::dynamo::message::operation::Failure;
 use crate::resp::encode::Protocol;
 use crate::resp::reply::Reply;
@@ -84,10 +84,10 @@ async fn serve(server: &Arc<Server>, session: &mut Session, body: Bytes) -> Opti
     let policy = coordinator.session_policy(databases.stored(database), (r, w));
     let agrees = databases == coordinator.databases()
         && header.fingerprint.is_none_or(|hash| hash == message::fingerprint(server, user.as_deref(), requests.iter()));
-    if !agrees || server.is_stopping() || server.is_loading() || !coordinator.can_execute(&keys, policy) {
+    if !agrees || server.is_stopping() || server.is_loading() || !coordinator.routing.can_execute(&keys, policy) {
         return None;
     }
-    coordinator.detect_collisions(&keys, policy);
+    coordinator.routing.detect_collisions(&keys, policy);
     session.swap_scope(Scope { databases, database, r, w });
     session.user = user.unwrap_or_else(|| User::anybody(true));
     session.protocol = if header.is_resp3 { Protocol::Resp3 } else { Protocol::Resp2 };

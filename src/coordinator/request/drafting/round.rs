@@ -105,7 +105,7 @@ impl Round {
                 && proposal.policy.sloppy
                 && view.nodes.len() > usize::from(proposal.policy.n)
         };
-        let time = coordinator.time_for((ROUND_BYTES_MAX - budget) as usize);
+        let time = coordinator.peers.time_for((ROUND_BYTES_MAX - budget) as usize);
         let timeout = if proposals.iter().all(has_fallback) { time * 2 / 5 } else { time };
         let state = Mutex::new(State { proposals, turn });
         let round = Arc::new(Round {

@@ -21,7 +21,9 @@ impl InFlightBatch {
         let (in_flight, epoch) = (self.clone(), self.epoch.upgrade());
         spawn(async move {
             let _epoch = epoch;
-            let mut catching_up = pin!(in_flight.coordinator.catch_up(&in_flight.view, &waiting));
+            let (coordinator, time) = (&in_flight.coordinator, in_flight.coordinator.request_timeout());
+            let mut catching_up =
+                pin!(coordinator.catch_ups.run(&coordinator.replica, time, &in_flight.view, &waiting));
             let in_time = timeout_at(in_flight.deadline(), &mut catching_up).await.ok();
             let caught_up = in_time.unwrap_or(CaughtUp::Failed);
             let cause = Cause::Peer(in_flight.ctx().tag(waiting.node), None);

@@ -56,7 +56,7 @@ impl InFlightBatch {
         let batch = Arc::new(InFlightBatch {
             coordinator: coordinator.clone(),
             view: view.clone(),
-            deadline: Mutex::new(Instant::now() + coordinator.time_for(MEMBERS_COST as usize * longest)),
+            deadline: Mutex::new(Instant::now() + coordinator.peers.time_for(MEMBERS_COST as usize * longest)),
             unanswered: Default::default(),
             generation: None,
             may_leave: false,

@@ -93,7 +93,7 @@ impl InFlightBatch {
         for (node, requests) in outbound.repairs {
             self.coordinator.stats.read_repairs.fetch_add(requests.count() as u64, Ordering::Relaxed);
             let (in_flight, epoch, body) = (self.clone(), self.epoch.upgrade(), requests.into_body());
-            let (time, done) = (self.coordinator.time_for(body.len()), move |_| {
+            let (time, done) = (self.coordinator.peers.time_for(body.len()), move |_| {
                 drop(epoch);
                 in_flight.repaired();
             });

@@ -3,7 +3,7 @@
 use super::{Alone, Commit, Open, State};
 use crate::coordinator::Coordinator;
 use crate::coordinator::request::op::lone_failure;
-use crate::coordinator::transaction::group::Replication;
+use crate::coordinator::transaction::executor::group::Replication;
 use crate::dynamo::message::operation::Failure;
 use crate::dynamo::transaction::receipt::Receipt;
 use crate::replica::gc::in_flight::EpochGuard;
@@ -19,10 +19,10 @@ use tokio::sync::oneshot;
 impl Open {
     /// Locks the keys that the transaction has used optimistically. Returns whether it has read their current state. If
     /// not, a speculative run is marked as stale, and any other transaction is aborted.
-    pub async fn confirm_reads(&self, coordinator: &Arc<Coordinator>) -> bool {
+    pub async fn confirm_reads(&self) -> bool {
         let State::Member(turn, _) = &mut *self.state.lock().await else { return true };
         offload::begin_if(turn.group().is_large()).await;
-        let is_valid = Box::pin(turn.group().validate(coordinator, self.kind.patience())).await;
+        let is_valid = Box::pin(turn.group().validate(self.kind.patience())).await;
         if !is_valid && self.is_speculating.load(Relaxed) {
             self.has_stale_reads.store(true, Relaxed);
         } else if !is_valid {
@@ -33,16 +33,12 @@ impl Open {
 
     /// Makes the transaction fail unless it was isolated: its optimistic keys must be unchanged, and it must have kept
     /// its locks while it wrote in place.
-    pub(in crate::coordinator::transaction) async fn validate(
-        &self,
-        coordinator: &Arc<Coordinator>,
-        state: &mut State,
-    ) {
+    pub(in crate::coordinator::transaction) async fn validate(&self, state: &mut State) {
         let (State::Member(turn, _), None) = (state, self.failure()) else { return };
         let group = turn.group();
         let is_valid = match group.has_outcome() {
-            true => Box::pin(group.has_kept_locks(coordinator)).await,
-            false => Box::pin(group.validate(coordinator, self.kind.patience())).await,
+            true => Box::pin(group.has_kept_locks()).await,
+            false => Box::pin(group.validate(self.kind.patience())).await,
         };
         if !is_valid {
             self.fail(Failure::Aborted);
@@ -67,7 +63,7 @@ impl Open {
             State::Member(turn, written) => {
                 let group = turn.group();
                 group.end_turn(Some(highest_w(written)));
-                match Box::pin(group.commit(coordinator)).await {
+                match Box::pin(group.commit()).await {
                     Ok(_) if !group.holds_locks() => Err(Failure::InDoubt),
                     committed => committed.map(|_| None),
                 }

@@ -50,7 +50,7 @@ impl Open {
         if outcomes.iter().any(needs_general_path) {
             return None;
         }
-        if let Some(writes) = BatchWrites::of(coordinator, operations, None, Some(self)) {
+        if let Some(writes) = BatchWrites::of(&coordinator.interests, operations, None, Some(self)) {
             writes.end(&outcomes);
             let drafts = state.size();
             if !self.footprint.update(|usage| usage.drafts = drafts).fits(self.footprint.limit()) {
@@ -82,7 +82,7 @@ impl Open {
                 if !self.is_optimistic() || (replica.has_index(key) && replica.index_state(key) == IndexState::Cold) {
                     return None;
                 }
-                poll_once(group.use_optimistically(coordinator, vec![key.clone()], false)).filter(Vec::is_empty)?;
+                poll_once(group.use_optimistically(vec![key.clone()], false)).filter(Vec::is_empty)?;
             }
             State::Ended => return None,
         }

@@ -8,11 +8,11 @@ use crate::coordinator::request::read_budget::ReadBudget;
 use crate::coordinator::request::route::policy;
 use crate::coordinator::transaction::calls::homes_of;
 use crate::coordinator::transaction::footprint::Usage;
-use crate::coordinator::transaction::group::{Locking, NotLocked};
 use crate::domain::causality::NodeTag;
 use crate::domain::key::{StorageKey, Token};
 use crate::dynamo::lock_table::Owner;
 use crate::dynamo::message::operation::{Failure, Operation, Outcome};
+use crate::dynamo::transaction::lock_round::{Locking, NotLocked};
 use crate::membership::view::View;
 use crate::replica::write::workspace::Size;
 use smallvec::SmallVec;
@@ -72,13 +72,10 @@ impl Open {
             State::Member(turn, _) => {
                 let group = turn.group();
                 if self.is_optimistic() {
-                    missing = group.use_optimistically(coordinator, missing, self.discovered_count() > MANY_KEYS).await;
+                    missing = group.use_optimistically(missing, self.discovered_count() > MANY_KEYS).await;
                 }
                 if !missing.is_empty() {
-                    group
-                        .lock(coordinator, &missing, Locking::Within(self.kind.patience()))
-                        .await
-                        .map_err(NotLocked::failure)?;
+                    group.lock(&missing, Locking::Within(self.kind.patience())).await.map_err(NotLocked::failure)?;
                 }
             }
             State::Ended => {}

@@ -4,10 +4,8 @@
 //! in batches. If one of those reads was stale, the script is rolled back and runs again with the keys locked.
 
 use super::{MANY_KEYS, Open, State};
-use crate::coordinator::Coordinator;
-use crate::coordinator::transaction::group::NotLocked;
+use crate::dynamo::transaction::lock_round::NotLocked;
 use crate::runtime::offload;
-use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 /// A state to which a transaction can return. Only its latest savepoint is valid.
@@ -54,7 +52,7 @@ impl Open {
 
     /// Stops speculating, once the script has ended and its reads were [checked](Open::confirm_reads). Returns whether
     /// it has to run again, in which case it has been rolled back and the keys that it found are locked.
-    pub async fn end_speculation(&self, coordinator: &Arc<Coordinator>, savepoint: Savepoint) -> bool {
+    pub async fn end_speculation(&self, savepoint: Savepoint) -> bool {
         self.is_speculating.store(false, Relaxed);
         if self.failure().is_some() || !self.has_stale_reads.swap(false, Relaxed) {
             return false;
@@ -63,12 +61,12 @@ impl Open {
         let State::Member(turn, _) = &mut *self.state.lock().await else { return false };
         let (group, found) = (turn.group(), self.discovered.lock()[savepoint.discovered..].to_vec());
         let borrows = found.len() > MANY_KEYS;
-        if let Err(refusal) = Box::pin(group.undo_speculation(coordinator, found, self.kind.patience())).await {
+        if let Err(refusal) = Box::pin(group.undo_speculation(found, self.kind.patience())).await {
             self.fail(NotLocked::failure(refusal));
             return false;
         }
         if borrows {
-            Box::pin(group.borrow_copies(coordinator, self.footprint.limit() / 8)).await;
+            Box::pin(group.borrow_copies(self.footprint.limit() / 8)).await;
         }
         true
     }

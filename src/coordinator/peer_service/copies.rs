@@ -1,0 +1,167 @@
+//! Serves the reads and writes of this node's copies that other nodes send.
+
+use super::stale_copy::check_stale_copies;
+use crate::coordinator::Coordinator;
+use crate::coordinator::request::route;
+use crate::domain::fault_injection::{Mutation, is_broken};
+use crate::domain::key::StorageKey;
+use crate::domain::ring_config::Phase;
+use crate::dynamo::message::data;
+use crate::peer::listener::Responder;
+use crate::replica::serve::Terms;
+use crate::runtime::env::{boxed, spawn, spawn_blocking};
+use crate::runtime::memory_budget::BUDGETED_BYTES_MIN;
+use crate::runtime::memory_budget::policy::Lane;
+use crate::runtime::offload::SLOW_COPY_BYTES;
+use crate::storage::commit::paged::deltas::IndexState;
+use std::sync::Arc;
+
+/// Serves a coordinator's frame once no transaction holds a key that it reads. Every read quorum overlaps the majority
+/// that a transaction has locked, so this also stops a first home that was down when the locks were taken.
+pub fn replicate_when_unlocked(
+    coordinator: Arc<Coordinator>,
+    requests: Vec<data::Request>,
+    only_reads: bool,
+    mut answer: Responder,
+) {
+    let waits = |request: &&data::Request| {
+        matches!(request, data::Request::Read { .. } | data::Request::Compare { .. })
+            && !is_broken(Mutation::PlainReadIgnoresLock)
+            && !is_broken(Mutation::PlainWriteIgnoresLock)
+    };
+    let keys = || requests.iter().filter(waits).map(data::Request::key);
+    if let Some(_pass) = coordinator.try_pass(keys().map(StorageKey::token), || only_reads) {
+        return replicate(&coordinator, requests, true, answer);
+    }
+    let (epoch, keys) = (coordinator.replica.in_flight.enter(), keys().cloned().collect());
+    spawn(async move {
+        let _epoch = epoch;
+        let admitted = async {
+            if only_reads { coordinator.wait_to_read(keys).await } else { coordinator.wait_for_pass(keys).await }
+        };
+        match answer.with_progress(admitted).await {
+            Ok(_pass) => replicate(&coordinator, requests, true, answer),
+            // Only the locked keys fail. The frame may also carry writes of other keys.
+            Err(_) => {
+                let (mut passes, mut locked, mut unlocked) = (Vec::new(), Vec::new(), Vec::new());
+                for (at, request) in requests.into_iter().enumerate() {
+                    let key = waits(&&request).then(|| request.key().token());
+                    match coordinator.try_pass(key.into_iter(), || only_reads) {
+                        Some(pass) => {
+                            passes.push(pass);
+                            unlocked.push(request);
+                        }
+                        None => locked.push(at),
+                    }
+                }
+                replicate_except(&coordinator, unlocked, locked, true, answer);
+            }
+        }
+    });
+}
+
+pub fn replicate(coordinator: &Arc<Coordinator>, requests: Vec<data::Request>, are_puts: bool, answer: Responder) {
+    replicate_except(coordinator, requests, Vec::new(), are_puts, answer);
+}
+
+/// Serves a frame whose requests for locked keys have been removed. The response has a refusal at each of the `locked`
+/// positions.
+fn replicate_except(
+    coordinator: &Arc<Coordinator>,
+    requests: Vec<data::Request>,
+    locked: Vec<usize>,
+    are_puts: bool,
+    mut answer: Responder,
+) {
+    let replica = &coordinator.replica;
+    let reading = replica.fetch_ahead(requests.iter().map(data::Request::key));
+    let is_slow = requests.iter().any(|request| replica.is_slow(request));
+    let is_offloaded = is_slow
+        || requests
+            .iter()
+            .any(|request| matches!(request, data::Request::Write { object, .. } if object.len() >= SLOW_COPY_BYTES));
+    if !is_offloaded
+        && reading.is_none()
+        && indexed_keys(&requests).all(|key| replica.index_state(key) != IndexState::Cold)
+    {
+        return serve(coordinator, requests, locked, are_puts, move |body| answer.send(body));
+    }
+    let (epoch, coordinator) = (replica.in_flight.enter(), coordinator.clone());
+    spawn(async move {
+        let _epoch = epoch;
+        let work = async {
+            if let Some(reading) = reading {
+                let _ = reading.await;
+            }
+            for key in indexed_keys(&requests) {
+                coordinator.replica.load_index(key).await;
+            }
+            let (respond, responded) = tokio::sync::oneshot::channel();
+            let serving = move || serve(&coordinator, requests, locked, are_puts, move |body| drop(respond.send(body)));
+            if is_offloaded {
+                drop(spawn_blocking(serving).await)
+            } else {
+                serving()
+            }
+            responded.await
+        };
+        // A node that is only waiting for its disk should count as late, so that another one replaces it.
+        match if is_slow { answer.with_progress(work).await } else { work.await } {
+            Ok(body) if is_slow => answer.send_copies(body).await,
+            Ok(body) => answer.send(body),
+            // After a panic, the call times out.
+            Err(_) => {}
+        }
+    });
+}
+
+/// The keys of the requests that are served by an index.
+fn indexed_keys(requests: &[data::Request]) -> impl Iterator<Item = &StorageKey> + Send {
+    requests.iter().filter_map(|request| match request {
+        data::Request::Compare { key, .. } | data::Request::WriteChanges { key, .. } => Some(key),
+        _ => None,
+    })
+}
+
+fn serve(
+    coordinator: &Arc<Coordinator>,
+    requests: Vec<data::Request>,
+    locked: Vec<usize>,
+    are_puts: bool,
+    respond: impl FnOnce(Vec<u8>) + Send + 'static,
+) {
+    let view = coordinator.view();
+    // Other nodes may learn of the switch to the new ring first. If this node refused their reads, fallback nodes
+    // without the data would count in its place.
+    let copies = view.phase == Phase::Transfer && !coordinator.peers.membership.is_complete(&view);
+    let copies = copies && !is_broken(Mutation::ReadWhileCopying);
+    let is_copying = |key: &StorageKey| route::is_other_home(&view, key);
+    let expanded: usize = requests.iter().filter_map(data::Request::expanded_bytes).sum();
+    let memory =
+        (expanded >= BUDGETED_BYTES_MIN).then(|| coordinator.memory.holder(Lane::Replica).try_take(expanded as u64));
+    let terms = Terms {
+        takes_patches: !matches!(memory, Some(None)),
+        policies: &view.policies,
+        takes_hints: view.is_in_ring(view.me),
+        is_copying: copies.then_some(&is_copying),
+        read_bytes_max: coordinator.memory.request_bytes_max(),
+    };
+    let respond = move |mut answers: Vec<data::Response>| {
+        locked.into_iter().for_each(|at| answers.insert(at, data::Response::Refused(data::Refusal::Locked)));
+        respond(data::responses_body(&answers));
+    };
+    let served = coordinator.clone();
+    let runtime = tokio::runtime::Handle::current();
+    coordinator.replica.serve(requests, are_puts, terms, move |mut answers, old| {
+        drop(memory);
+        if old.is_empty() {
+            return respond(answers);
+        }
+        let epoch = served.replica.in_flight.enter();
+        runtime.spawn(boxed(async move {
+            let _epoch = epoch;
+            check_stale_copies(&served.peers, &served.replica, &mut answers, old).await;
+            respond(answers);
+        }));
+    });
+}

@@ -1,0 +1,50 @@
+//! Receives the transaction requests of other nodes, and reports progress to the caller until the response is ready.
+
+use crate::coordinator::Coordinator;
+use crate::coordinator::transaction::calls::{frame_body, spawn_work};
+use crate::dynamo::message::transaction::{Request, Response, decode, encode};
+use crate::peer::listener::Responder;
+use crate::runtime::env::{spawn, spawn_blocking};
+use crate::runtime::offload;
+use bytes::Bytes;
+use std::sync::Arc;
+use tokio::sync::oneshot;
+
+/// Serves an encoded request. A small one starts before this returns, and so before the link's next frame.
+pub(super) fn serve(coordinator: Arc<Coordinator>, body: Bytes, mut responder: Responder) {
+    let is_large = offload::is_large(0, body.len());
+    let (respond, mut responded) = oneshot::channel::<Response>();
+    let start = move || {
+        let Some(request) = decode(&body) else {
+            return tracing::warn!(
+                "ignored an unreadable step of a transaction; check whether a node runs another release"
+            );
+        };
+        drop(body);
+        let respond = move |response| drop(respond.send(response));
+        match request {
+            Request::Run(id, step) => spawn_work(async move { respond(coordinator.run_step(id, step).await) }),
+            request => coordinator.participant.serve(request, Box::new(respond)),
+        }
+    };
+    if is_large {
+        drop(spawn_blocking(start))
+    } else {
+        start()
+    }
+    if let Ok(response) = responded.try_recv() {
+        return send(responder, response);
+    }
+    if !responded.is_terminated() {
+        spawn(async move {
+            if let Ok(response) = responder.with_progress(responded).await {
+                send(responder, response);
+            }
+        });
+    }
+}
+
+fn send(responder: Responder, response: Response) {
+    let is_large = offload::is_large(0, response.bytes());
+    offload::run_if(is_large, move || responder.send(frame_body(encode(&response))));
+}

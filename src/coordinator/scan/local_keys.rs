@@ -1,0 +1,56 @@
+//! Lists and counts this node's keys for the scans of any node, once it has applied the acknowledged transactions.
+
+use super::local_scans::LocalScans;
+use crate::coordinator::transaction::participant::Participant;
+use crate::dynamo::message::keys::{Count, KeysPage, KeysRequest};
+use crate::replica::Replica;
+use crate::runtime::env::spawn_blocking;
+use std::sync::Arc;
+
+pub struct LocalKeys {
+    pub replica: Arc<Replica>,
+    pub participant: Arc<Participant>,
+    pub scans: LocalScans,
+}
+
+impl LocalKeys {
+    /// Lists a page of this node's keys. Returns `None` if it cannot list them.
+    pub async fn list(&self, request: KeysRequest) -> Option<KeysPage> {
+        if !self.participant.await_proposals().await {
+            return None;
+        }
+        let replica = self.replica.clone();
+        match self.scans.run(move || replica.keys(&request)).await? {
+            Ok(page) => page,
+            Err(error) => {
+                tracing::error!(%error, "could not list keys; asking other nodes instead; check this node's disk");
+                None
+            }
+        }
+    }
+
+    /// This node's key count for each slot range; `None` if it has lost copies, has not counted them yet, or cannot
+    /// read them.
+    pub async fn count(&self, count: Count) -> Option<Vec<u64>> {
+        if self.replica.is_incomplete_in(1 << count.database, &count.slots)
+            || !count.slots.iter().all(|run| self.replica.is_counted(*run))
+            || !self.participant.await_proposals().await
+        {
+            return None;
+        }
+        let replica = self.replica.clone();
+        let counting = spawn_blocking(move || {
+            // A count that has to scan the keys sees only committed writes.
+            replica.store().commit_barrier()?;
+            count.slots.iter().map(|run| replica.count(*run, count.database)).collect()
+        });
+        match counting.await {
+            Ok(Ok(counts)) => Some(counts),
+            Ok(Err(error)) => {
+                tracing::error!(%error, "could not count keys; asking other nodes instead; check this node's disk");
+                None
+            }
+            Err(_) => None,
+        }
+    }
+}

@@ -1,0 +1,176 @@
+//! The state of one group at its executor. The submodules lock its keys, run its operations and commit it.
+
+mod hosts;
+mod locking;
+mod optimistic;
+mod commit;
+
+use crate::coordinator::transaction::participant::Participant;
+use crate::coordinator::write_gate::CommitGuard;
+use crate::domain::causality::{Hlc, NodeTag};
+use crate::domain::key::StorageKey;
+use crate::dynamo::message::operation::Failure;
+use crate::dynamo::message::transaction::{Decision, GroupHeader, GroupId};
+use crate::dynamo::transaction::locked_key::{LockedKey, LockedKeys, SharedSummary};
+use crate::membership::view::View;
+use crate::replica::gc::in_flight::EpochGuard;
+use crate::replica::write::workspace::{Size, Workspace};
+use crate::runtime::offload;
+use indexmap::IndexMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// How long a group stays in one node's queue before it tries to reach a majority without that node.
+pub const QUEUED_MAX: Duration = Duration::from_millis(300);
+
+/// The time allowed for locking one key, in addition to the request timeout.
+pub const TIME_PER_KEY: Duration = Duration::from_micros(100);
+
+/// The result of a group's commit.
+pub type Committed = Result<Replication, Failure>;
+
+/// How far the writes of a committed group have spread.
+#[derive(Clone, Debug)]
+pub enum Replication {
+    /// A majority of each key's home nodes has logged the writes of this group, and is about to apply them.
+    Logged(GroupId),
+    /// All home nodes except these have applied them.
+    Applied(Arc<[NodeTag]>),
+}
+
+/// A group that is running.
+pub struct RunningGroup {
+    /// This node's participant, through which the group reaches all home nodes.
+    participant: Arc<Participant>,
+    /// The view that determines the home nodes. A ring change waits for the group's epoch.
+    pub view: Arc<View>,
+    _epoch: EpochGuard,
+    /// Blocks snapshots from the time the group starts to commit until it ends, so any writes in place are covered too.
+    commit_guard: Option<CommitGuard>,
+    /// The group's header. Its list of acceptors is empty until the first key is locked.
+    header: GroupHeader,
+    keys: LockedKeys,
+    /// The keys that the current transaction uses without a lock, with this node's copies from before their first use.
+    optimistic: IndexMap<StorageKey, SharedSummary, foldhash::fast::RandomState>,
+    /// The nodes that may hold locks or votes for the group.
+    asked: BTreeSet<u16>,
+    /// The nodes that have reported a full disk.
+    full: BTreeSet<u16>,
+    workspace: Workspace,
+    /// For each other host, the number of its next step, and whether it has been sent a write.
+    hosts: BTreeMap<u16, (u32, bool)>,
+    hosted_bytes: usize,
+    /// The hosts that were too slow to lend their copies, each with the limit that applied to the workspace.
+    slow_lenders: BTreeMap<u16, usize>,
+    /// The position of the transaction whose turn it is.
+    member: u16,
+    discarded: Vec<u16>,
+    /// The position of the last transaction that has sent a write to another host.
+    hosted_writer: Option<u16>,
+    /// Whether an earlier transaction is waiting for its commit.
+    has_kept_turn: bool,
+    /// Whether a draft may be lost, so that the group cannot commit.
+    pub is_broken: bool,
+    /// Whether the current transaction is the group's last one.
+    pub is_closed: bool,
+    /// Whether the group has several transactions, which wait for each other.
+    pub is_shared: bool,
+    /// The highest W of the transactions that are kept.
+    w: u8,
+    /// The result of the group's commit, once that has been attempted.
+    outcome: Option<Committed>,
+    /// The committed decision, if the group still holds its locks.
+    decision: Option<Decision>,
+}
+
+impl RunningGroup {
+    /// Starts a group that has no keys yet. Fails if the clock lease cannot be renewed.
+    pub async fn start(participant: &Arc<Participant>) -> Result<Box<RunningGroup>, Failure> {
+        // The epoch must be entered before the view is loaded and the timestamp is taken.
+        let (epoch, view, clock) =
+            (participant.replica.in_flight.enter(), participant.peers.view(), &participant.replica.clock);
+        let mut timestamp = clock.timestamp(participant.replica.clock.now_ms(), Hlc(0));
+        if timestamp.is_err() {
+            clock.leased().await;
+            timestamp = clock.timestamp(participant.replica.clock.now_ms(), Hlc(0));
+        }
+        let id = GroupId { timestamp: timestamp.map_err(|_| Failure::ClockSpent)?, executor: view.own().tag };
+        participant.own_groups.running.lock().insert(id);
+        Ok(Box::new(RunningGroup {
+            participant: participant.clone(),
+            view,
+            _epoch: epoch,
+            commit_guard: None,
+            header: GroupHeader { id, acceptors: Arc::default(), needs_fsync: false },
+            keys: IndexMap::default(),
+            optimistic: IndexMap::default(),
+            asked: BTreeSet::new(),
+            full: BTreeSet::new(),
+            workspace: Workspace::for_group(&participant.replica),
+            hosts: BTreeMap::new(),
+            hosted_bytes: 0,
+            slow_lenders: BTreeMap::new(),
+            member: 0,
+            discarded: Vec::new(),
+            hosted_writer: None,
+            has_kept_turn: false,
+            is_broken: false,
+            is_closed: false,
+            is_shared: false,
+            w: 0,
+            outcome: None,
+            decision: None,
+        }))
+    }
+
+    /// Whether the current transaction may use a key.
+    pub fn covers(&self, key: &StorageKey) -> bool {
+        self.keys.contains_key(key) || self.optimistic.contains_key(key)
+    }
+
+    /// The locked and the optimistic keys.
+    pub fn keys(&self) -> impl Iterator<Item = &StorageKey> {
+        self.keys.keys().chain(self.optimistic.keys())
+    }
+
+    /// The approximate size of the drafts at all hosts.
+    pub fn size(&self) -> Size {
+        self.workspace.size().plus(Size::flat(self.hosted_bytes))
+    }
+
+    /// Whether committing or freeing the group takes long enough to be [offloaded](offload).
+    pub fn is_large(&self) -> bool {
+        offload::is_large(self.keys.len() + self.optimistic.len(), self.size().encoded)
+    }
+
+    /// Whether a majority of a locked key's home nodes have room for it to grow.
+    pub fn has_room(&self, key: &StorageKey) -> bool {
+        let has_room =
+            |locked: &LockedKey, node| !self.full.contains(&node) && locked.grants.iter().any(|grant| grant.0 == node);
+        self.full.is_empty() || self.keys.get(key).is_some_and(|key| key.homes.has_majority(|node| has_room(key, node)))
+    }
+
+    fn tag(&self, node: u16) -> NodeTag {
+        self.view.nodes[usize::from(node)].tag
+    }
+
+    /// Ends the turn of one transaction. `kept` is the W of its writes; with `None`, they are undone.
+    pub fn end_turn(&mut self, kept: Option<u8>) {
+        let is_kept = kept.is_some();
+        self.has_kept_turn |= is_kept;
+        self.w = self.w.max(kept.unwrap_or(0));
+        debug_assert!(!is_kept || self.optimistic.is_empty(), "optimistic keys are validated before a commit");
+        self.optimistic.clear();
+        self.workspace.end_transaction(is_kept);
+        self.discarded.extend((!is_kept).then_some(self.member));
+        self.member += 1;
+    }
+}
+
+/// The home nodes recover any locks that the group leaves behind.
+impl Drop for RunningGroup {
+    fn drop(&mut self) {
+        self.participant.own_groups.running.lock().remove(&self.header.id);
+    }
+}

@@ -1,0 +1,189 @@
+//! Commits a group at its executor: proposes the writes, has them applied, and releases the locks.
+
+use super::{Committed, Replication, RunningGroup};
+use crate::coordinator::transaction::distribution::Distribution;
+use crate::coordinator::transaction::footprint::COMMIT_BYTES_MAX;
+use crate::coordinator::transaction::participant::QUEUE_WAIT;
+use crate::coordinator::transaction::voting::{Proposal, Reply};
+use crate::domain::causality::NodeTag;
+use crate::domain::fault_injection::{Mutation, is_broken};
+use crate::domain::ring_config::Phase;
+use crate::dynamo::message::change::Ballot;
+use crate::dynamo::message::operation::Failure;
+use crate::dynamo::message::transaction::{Decision, Ending, Request, Write, size_of_writes};
+use crate::dynamo::transaction::homes::{Homes, Nodes, majority};
+use crate::dynamo::transaction::locked_key::LockedKey;
+use crate::dynamo::transaction::votes::Tally;
+use crate::runtime::offload;
+use std::sync::Arc;
+
+/// The most groups that a node may have acknowledged but not yet applied. Further clients wait for their writes.
+const BACKLOG_MAX: usize = 4096;
+
+/// The most keys of a group that replies early. Applying more keys would take longer than the client's next script
+/// waits for an undeclared key.
+const EARLY_KEYS_MAX: usize = 1024;
+
+type Report<'a> = &'a mut (dyn FnMut(Committed) + Send);
+
+impl RunningGroup {
+    /// Releases a group that has not proposed any writes.
+    pub fn abort(&self) {
+        self.release_at(self.asked.iter().copied(), &[]);
+    }
+
+    fn release_at(&self, nodes: impl Iterator<Item = u16>, missed: &[NodeTag]) {
+        let ending = Ending::Executed { missed: missed.to_vec() };
+        self.participant.send_one_way(&self.view, nodes, &Request::Release(self.header.clone(), ending));
+    }
+
+    /// Whether the commit has been attempted. The group then takes no further transactions.
+    pub fn has_outcome(&self) -> bool {
+        self.outcome.is_some()
+    }
+
+    /// Whether the group has committed and still holds its locks, as far as the executor knows.
+    pub fn holds_locks(&self) -> bool {
+        self.decision.is_some()
+    }
+
+    /// Commits the group and keeps its locks, so that its last transaction can continue in place.
+    pub async fn commit(&mut self) -> Committed {
+        self.commit_once(true, &mut |_| {}).await
+    }
+
+    /// Commits the group unless that has been attempted before, and releases it. Calls `report` once, as soon as the
+    /// clients may have their replies and the next group may ask for the locks.
+    pub async fn finish(&mut self, report: impl FnOnce(Committed) + Send) {
+        let mut report = Some(report);
+        let mut report_once = |committed: Committed| report.take().map_or((), |report| report(committed));
+        let committed = self.commit_once(false, &mut report_once).await;
+        self.release();
+        report_once(committed);
+    }
+
+    async fn commit_once(&mut self, keeps_locks: bool, report_early: Report<'_>) -> Committed {
+        if let Some(outcome) = &self.outcome {
+            return outcome.clone();
+        }
+        self.commit_guard = Some(self.participant.write_gate.commit().await);
+        // If this is cancelled, only a recovery may release the locks.
+        self.outcome = Some(Err(Failure::InDoubt));
+        let outcome = self.decide_and_apply(keeps_locks, report_early).await;
+        self.outcome.insert(outcome.map(|missed| Replication::Applied(missed.into()))).clone()
+    }
+
+    /// Whether the group has kept its locks since the commit. This repeats the proposal, which is outbid if a recovery
+    /// has released them.
+    pub async fn has_kept_locks(&self) -> bool {
+        let repeat = || self.participant.poll(&self.view, &self.header, Ballot::default(), self.decision.clone());
+        self.holds_locks() && (self.keys.is_empty() || matches!(repeat().await, Tally::Agreed(_)))
+    }
+
+    /// Releases the locks after a commit, or leaves a group that is in doubt to a recovery.
+    fn release(&self) {
+        match &self.outcome {
+            Some(Ok(Replication::Applied(missed))) if self.holds_locks() => {
+                self.release_at(self.asked.iter().copied(), missed)
+            }
+            // This node's watermark must not pass the group before a recovery has ended it.
+            Some(Err(Failure::InDoubt)) => self.participant.adopt(&self.header),
+            _ => {}
+        }
+    }
+
+    /// Returns the home nodes that have not acknowledged their writes.
+    async fn decide_and_apply(&mut self, keeps_locks: bool, report_early: Report<'_>) -> Result<Vec<NodeTag>, Failure> {
+        let (view, header) = (self.view.clone(), self.header.clone());
+        let writes: Arc<[Write]> =
+            self.collect_writes().await.ok_or(Failure::Aborted).inspect_err(|_| self.abort())?.into();
+        if size_of_writes(&writes) > COMMIT_BYTES_MAX {
+            self.abort();
+            return Err(Failure::TransactionTooLarge);
+        }
+        if self.keys.is_empty() || (writes.is_empty() && is_broken(Mutation::ReadsWithoutCommit)) {
+            self.decision = Some(Decision::Commit(writes));
+            return Ok(Vec::new());
+        }
+        if is_broken(Mutation::AppliesBeforeCommit) {
+            let own = writes.iter().filter(|write| self.keys[&write.key].host == view.me as u16);
+            self.participant.merge_writes(own.cloned().collect(), false).await;
+        }
+        let proposal = self.proposal(writes, keeps_locks);
+        if is_broken(Mutation::RepliesBeforeDecision) {
+            report_early(Ok(Replication::Logged(header.id)));
+        }
+        // From here on, only a decision may release the locks. Even a read-only group needs a decision, as proof that
+        // no recovery has released its locks.
+        let (tally, is_fenced) = self.participant.propose(&view, &header, Ballot::default(), &proposal).await;
+        if !matches!(tally, Tally::Agreed(_)) {
+            return self.recover_own().await;
+        }
+        if is_broken(Mutation::UnlocksBeforeApply) {
+            self.abort();
+            tokio::time::sleep(QUEUE_WAIT).await;
+        }
+        let is_early = proposal.reply == Reply::WhenDecided && is_fenced && !proposal.writes.is_empty();
+        let mut distribution = Distribution::new(&self.participant, &view, &header, &proposal);
+        distribution.refer_to_votes(is_early);
+        if is_early {
+            // The nodes that have neither a vote nor a write are no longer needed.
+            let is_idle =
+                |node: &u16| proposal.placement.share(*node).is_empty() && !header.acceptors.contains(&self.tag(*node));
+            let idle: Nodes = self.asked.iter().copied().filter(is_idle).collect();
+            self.asked.retain(|node| !idle.contains(node));
+            self.release_at(idle.into_iter(), &[]);
+            self.participant.own_groups.applies.lock().begin(header.id.timestamp);
+            report_early(Ok(Replication::Logged(header.id)));
+        }
+        let (missed, is_on_majority) = distribution.finish(self.w).await;
+        if is_early {
+            self.participant.own_groups.note_applied(header.id, &missed);
+        }
+        self.decision = is_on_majority.then(|| Decision::Commit(proposal.writes.clone()));
+        if is_on_majority { Ok(missed) } else { Err(Failure::InDoubt) }
+    }
+
+    fn proposal(&mut self, writes: Arc<[Write]>, keeps_locks: bool) -> Proposal {
+        let reply = if !keeps_locks && self.may_reply_early(&writes) { Reply::WhenDecided } else { Reply::WhenApplied };
+        let mut proposal = Proposal::new(&self.view, writes, reply);
+        if keeps_locks {
+            // The transaction may go on to write any key, so every node has to fence its locks.
+            for node in 0..self.view.nodes.len() as u16 {
+                proposal.placement.shares.entry(node).or_default();
+                self.asked.insert(node);
+            }
+            for locked in self.keys.values() {
+                proposal.placement.require(Homes::clone(&locked.homes));
+            }
+        }
+        proposal
+    }
+
+    /// Whether the votes of a majority satisfy W and meet every read quorum. A large group never replies early, because
+    /// its memory is charged to its client, and because scans would wait too long for its writes to be applied.
+    fn may_reply_early(&self, writes: &[Write]) -> bool {
+        let is_majority_enough = |write: &Write| {
+            let policy = self.view.policies[usize::from(write.key.database())];
+            let homes = usize::from(policy.n).min(self.view.nodes.len());
+            (usize::from(self.w)..=usize::from(policy.r)).contains(&majority(homes))
+        };
+        self.view.phase == Phase::Stable
+            && self.keys.len() <= EARLY_KEYS_MAX
+            && !offload::is_large(0, size_of_writes(writes))
+            && writes.iter().all(is_majority_enough)
+            && self.participant.own_groups.applies.lock().backlog() < BACKLOG_MAX
+    }
+
+    /// Finds out what has become of a proposal that too few acceptors have confirmed.
+    async fn recover_own(&self) -> Result<Vec<NodeTag>, Failure> {
+        // A recovery only guarantees that the writes are on a majority, which may be fewer than W nodes.
+        let needs_more =
+            |locked: &LockedKey| locked.homes.read.len().min(usize::from(self.w)) > majority(locked.homes.read.len());
+        match self.participant.recover(&self.header).await {
+            Ok(true) if !self.keys.values().any(needs_more) => Ok(Vec::new()),
+            Ok(false) => Err(Failure::Aborted),
+            _ => Err(Failure::InDoubt),
+        }
+    }
+}

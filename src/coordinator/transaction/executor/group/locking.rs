@@ -1,0 +1,100 @@
+//! Locks a group's keys at their home nodes, by driving a [`LockRound`].
+
+use super::{RunningGroup, TIME_PER_KEY};
+use crate::coordinator::transaction::calls::{Calls, homes_of};
+use crate::coordinator::transaction::participant::Participant;
+use crate::domain::key::StorageKey;
+use crate::dynamo::message::transaction::Response;
+use crate::dynamo::transaction::homes::{Homes, majority};
+use crate::dynamo::transaction::lock_round::{Conditions, LockRound, Locking, NotLocked};
+use crate::runtime::offload;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// How often a group checks whether the nodes that have not responded are still worth waiting for.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// A group with more keys than this fetches no copies with its locks.
+const FETCHED_KEYS_MAX: usize = 512;
+
+impl RunningGroup {
+    /// Locks keys that the group does not hold yet. After an error, some nodes keep their locks until the group ends.
+    pub async fn lock(&mut self, keys: &[StorageKey], locking: Locking) -> Result<(), NotLocked> {
+        let mut round = self.plan_round(keys, locking);
+        self.collect_grants(&mut round, locking.patience()).await?;
+        self.choose_hosts(round.wanted.iter_mut()).await.map_err(|failure| NotLocked::TooFew(failure, false))?;
+        for (node, at, object) in round.fetched {
+            if let Some((key, locked)) = round.wanted.get_index(at)
+                && locked.is_newest_at(node)
+                && !self.workspace.is_borrowed(key)
+            {
+                self.workspace.borrow(key.clone(), object);
+            }
+        }
+        match self.keys.is_empty() {
+            true => self.keys = round.wanted,
+            false => self.keys.extend(round.wanted),
+        }
+        Ok(())
+    }
+
+    fn plan_round(&mut self, keys: &[StorageKey], locking: Locking) -> LockRound {
+        let (view, me, may_fetch) = (&self.view, self.view.me as u16, self.keys.len() + keys.len() <= FETCHED_KEYS_MAX);
+        let mut round = LockRound::new(me, locking);
+        round.wanted.reserve(keys.len());
+        // Later messages could overtake a large request.
+        round.awaits_stragglers = offload::is_large(keys.len(), 0);
+        for key in keys {
+            let fetches = |homes: &Homes| may_fetch && !homes.read.contains(&me) && !self.workspace.is_borrowed(key);
+            let Some(homes) = round.add(key, || homes_of(view, key), fetches) else { continue };
+            let policy = view.policies[usize::from(key.database())];
+            if self.header.acceptors.is_empty() {
+                self.header.acceptors = homes.read.iter().map(|node| self.tag(*node)).collect();
+            }
+            self.header.needs_fsync |= policy.dw > 0;
+            // With a low W, an acknowledged write may exist only at the slowest node.
+            round.awaits_stragglers |= usize::from(policy.w) < majority(homes.read.len());
+        }
+        self.asked.extend(round.nodes());
+        round
+    }
+
+    /// Sends the lock requests, and counts the responses until no node is worth waiting for.
+    async fn collect_grants(&mut self, round: &mut LockRound, patience: Duration) -> Result<(), NotLocked> {
+        let (Participant { peers, first_homes, .. }, view) = (&*self.participant, &*self.view);
+        let (started, time_for_keys) = (Instant::now(), TIME_PER_KEY * round.wanted.len() as u32);
+        let conditions = Conditions {
+            may_be_first: &|homes, node| first_homes.may_be_first(view, homes, node),
+            is_in_service: &|node| view.nodes[usize::from(node)].is_in_service(),
+            silence_max: peers.straggler_wait() + time_for_keys,
+            timeout: peers.request_timeout() + time_for_keys,
+        };
+        let time = conditions.timeout + patience * round.nodes().len() as u32;
+        let mut calls = Calls::new(&self.participant, view, time).extended(2 * conditions.timeout);
+        while let mut now = started.elapsed()
+            && started + now < calls.deadline
+        {
+            while let Some(node) = round.next_to_ask(now, &conditions) {
+                calls.send(node, round.request(&self.header, node));
+                now = started.elapsed();
+                round.asked(node, now);
+            }
+            if round.is_over(now, &conditions) {
+                break;
+            }
+            let Some((from, response)) = calls.next_before(started + now + POLL_INTERVAL).await else {
+                round.waited(|node| first_homes.is_skipped(view, node));
+                continue;
+            };
+            if let Response::Copies(copies) | Response::CopiesAndObjects(copies, _) = &response {
+                self.full.extend((!copies.is_writable).then_some(from));
+                // Another node should take the place of one that is full or about to stop.
+                round.awaits_stragglers |= self.full.contains(&from) || view.nodes[usize::from(from)].is_leaving();
+            }
+            if round.count(from, response, started.elapsed(), &conditions)? {
+                calls.send(from, round.request(&self.header, from));
+            }
+        }
+        round.result(&conditions)
+    }
+}

@@ -1,0 +1,143 @@
+//! Merges the writes of a committed group into a home node's copies.
+//!
+//! # Contract
+//! - The writes are stored in slices, so neither a key's mutex nor the log is held for long. The group's locks hide the
+//!   intermediate states, and a recovery repeats the writes after a crash.
+//! - If a large request is repeated while the original is still running, the repeat waits for the original's result.
+
+use super::Participant;
+use crate::coordinator::transaction::calls::homes_of;
+use crate::domain::key::StorageKey;
+use crate::domain::object::delta::{encode_changes, split_changes};
+use crate::domain::object::record::inline_collection_bytes_max;
+use crate::domain::policy::Conflict;
+use crate::dynamo::message::data::Refusal;
+use crate::dynamo::message::transaction::{NewState, Response, Write, size_of_writes};
+use crate::membership::view::View;
+use crate::replica::Replica;
+use crate::runtime::env::spawn_blocking;
+use crate::runtime::memory_budget::policy::Lane;
+use crate::runtime::offload;
+use crate::storage::commit::batch::Batch;
+use bytes::Bytes;
+use std::sync::Arc;
+
+/// The approximate size of a slice.
+const SLICE_BYTES: usize = 128 << 10;
+
+/// One of the replica's ways to merge a write.
+type Merge = fn(&Replica, &mut Batch, &Write, Conflict) -> Result<(), Refusal>;
+
+impl Participant {
+    /// Responds [`Response::Done`] once all these writes are logged here.
+    pub async fn merge_writes(self: &Arc<Self>, writes: Vec<Write>, sync: bool) -> Response {
+        let bytes = size_of_writes(&writes);
+        if !offload::is_large(0, bytes) {
+            return self.merge_all(&writes, sync).await;
+        }
+        offload::begin_if(true).await;
+        let commit = self.applying.join(writes);
+        let merge = || async {
+            let _memory = self.memory.holder(Lane::Replica).take(bytes as u64);
+            Box::pin(self.merge_all(&commit.writes, false)).await
+        };
+        match commit.response.get_or_init(merge).await {
+            Response::Done => self.commit(Batch::new(), sync).await,
+            _ => Response::Refused,
+        }
+    }
+
+    async fn merge_all(self: &Arc<Self>, writes: &[Write], sync: bool) -> Response {
+        let (_epoch, view) = (self.replica.in_flight.enter(), self.peers.view());
+        let mut slices = Slices { participant: self, view: &view, batch: Batch::new(), bytes: 0, has_failed: false };
+        let mut refused = slices.merge_each(writes).await;
+        if !refused.is_empty() {
+            // The batch is stored first, because other writes of these keys would wait for it during the catch-up.
+            if !slices.store(false).await || !self.replica.is_writable() {
+                return Response::Refused;
+            }
+            let keys: Vec<StorageKey> = refused.iter().map(|write| write.key.clone()).collect();
+            let is_complete =
+                |key| homes_of(&view, key).read.contains(&(view.me as u16)) && !self.replica.is_incomplete(key);
+            if self.catch_up_with_majority(&view, &keys).await || keys.iter().all(is_complete) {
+                for write in slices.merge_each(&std::mem::take(&mut refused)).await {
+                    if !slices.merge(&write, Replica::force_committed, true).await {
+                        refused.push(write);
+                    }
+                }
+            }
+        }
+        if slices.store(sync).await && refused.is_empty() { Response::Done } else { Response::Refused }
+    }
+}
+
+/// Merges writes into a batch, and stores the batch whenever it has the size of a slice.
+struct Slices<'a> {
+    participant: &'a Participant,
+    view: &'a View,
+    batch: Batch,
+    bytes: usize,
+    /// Whether a slice could not be stored. Later ones may build on it, so they are refused.
+    has_failed: bool,
+}
+
+impl Slices<'_> {
+    /// Returns the writes that were refused.
+    async fn merge_each(&mut self, writes: &[Write]) -> Vec<Write> {
+        let mut refused = Vec::new();
+        for write in writes {
+            let is_merged = match &write.state {
+                NewState::Changes(changes) if changes.len() > SLICE_BYTES => {
+                    Box::pin(self.merge_changes(write, changes)).await.is_some()
+                }
+                state => self.merge(write, Replica::merge_committed, matches!(state, NewState::Object(_))).await,
+            };
+            refused.extend((!is_merged).then(|| write.clone()));
+        }
+        refused
+    }
+
+    /// Merges many changes to one collection. Each slice builds on the copy that the previous one has left.
+    async fn merge_changes(&mut self, write: &Write, changes: &Bytes) -> Option<()> {
+        let (mut before, slices) = split_changes(changes, SLICE_BYTES).ok()?;
+        for (deltas, context) in slices {
+            let state = NewState::Changes([encode_changes(&before, &[]), deltas].concat().into());
+            self.merge(&Write { state, ..write.clone() }, Replica::merge_committed, false).await.then_some(())?;
+            // The digest of an intermediate state is unknown, so only the context can show that a copy has that state.
+            before.seen.join(&context);
+            before.digest = Default::default();
+        }
+        Some(())
+    }
+
+    /// Returns whether the write was merged. `reads_whole` says that the merge may visit every member of the stored
+    /// copy.
+    async fn merge(&mut self, write: &Write, merge: Merge, reads_whole: bool) -> bool {
+        if self.has_failed || (self.bytes >= SLICE_BYTES && !self.store(false).await) {
+            return false;
+        }
+        let (replica, mut bytes) = (&self.participant.replica, write.bytes());
+        let conflict = self.view.policies[usize::from(write.key.database())].conflict;
+        self.bytes += bytes;
+        match reads_whole {
+            true => bytes += replica.paged_bytes(&write.key),
+            false => replica.load_index(&write.key).await,
+        }
+        if bytes <= inline_collection_bytes_max() {
+            return merge(replica, &mut self.batch, write, conflict).is_ok();
+        }
+        let (replica, write, mut batch) = (replica.clone(), write.clone(), std::mem::take(&mut self.batch));
+        let merged = spawn_blocking(move || (merge(&replica, &mut batch, &write, conflict).is_ok(), batch)).await;
+        self.has_failed = merged.is_err();
+        let (is_merged, batch) = merged.unwrap_or_default();
+        self.batch = batch;
+        is_merged
+    }
+
+    /// Returns whether all slices so far are in the log.
+    async fn store(&mut self, sync: bool) -> bool {
+        self.bytes = 0;
+        self.has_failed |= self.participant.commit(std::mem::take(&mut self.batch), sync).await != Response::Done;
+        !self.has_failed
+    }
+}

@@ -1,0 +1,99 @@
+//! Logs a home node's locks and votes, and restores them after a restart.
+//!
+//! # Format
+//! The `Meta` keyspace holds a [`Note`] under `transaction/`, the group's timestamp and executor, and a number (all
+//! big-endian). Number 0 is the vote or outcome, and each later one has the keys of one lock request.
+
+use super::{Participant, tokens};
+use crate::coordinator::transaction::calls::Respond;
+use crate::domain::fault_injection::{Mutation, is_broken};
+use crate::domain::key::StorageKey;
+use crate::dynamo::message::transaction::{Decision, GroupHeader, GroupId, Response, decode, encode};
+use crate::dynamo::paxos::Acceptor;
+use crate::storage::commit::batch::Batch;
+use crate::storage::engine::Keyspace;
+use crate::storage::error::StorageError;
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+const PREFIX: &[u8] = b"transaction/";
+
+/// The key under which a node logs that it abstains.
+pub(super) const ABSTAINS: Bytes = Bytes::from_static(PREFIX);
+
+/// A record that a node logs for a group.
+#[derive(Serialize, Deserialize)]
+pub(super) enum Note {
+    Vote(GroupHeader, Acceptor<Decision>),
+    Recovered(GroupId, bool),
+    Lock(GroupHeader, Arc<[StorageKey]>),
+    Abstains,
+}
+
+pub(super) fn note_key(id: GroupId, number: u32) -> Bytes {
+    [PREFIX, &id.timestamp.0.to_be_bytes(), &id.executor.0.to_be_bytes(), &number.to_be_bytes()].concat().into()
+}
+
+impl Participant {
+    /// Logs a note and then responds. The caller holds the state's lock, which keeps the log in order.
+    pub(super) fn log(&self, key: Bytes, note: Vec<u8>, sync: bool, response: Response, respond: Respond) {
+        let mut batch = Batch::new();
+        self.replica.store().put_meta(&mut batch, Keyspace::Meta, key, Some(note.into()));
+        self.replica.submit(batch, sync, |logged| respond(if logged.is_ok() { response } else { Response::Refused }));
+    }
+
+    pub(super) fn forget_notes(&self, keys: impl Iterator<Item = Bytes>) {
+        let mut batch = Batch::new();
+        keys.for_each(|key| self.replica.store().put_meta(&mut batch, Keyspace::Meta, key, None));
+        if !batch.is_empty() {
+            self.replica.submit(batch, false, drop);
+        }
+    }
+
+    /// Restores the locks and votes from before a restart. Call it before anything else uses the coordinator.
+    pub fn restore_groups(&self) -> Result<(), StorageError> {
+        let mut notes = Vec::new();
+        self.replica.store().scan(Keyspace::Meta, PREFIX, None, &mut |key, note| {
+            if !key.starts_with(PREFIX) {
+                return ControlFlow::Break(());
+            }
+            let number = key.last_chunk().map_or(0, |number| u32::from_be_bytes(*number));
+            // A note that cannot be read is lost data.
+            notes.push((number, decode(note).unwrap_or(Note::Abstains)));
+            ControlFlow::Continue(())
+        })?;
+        let (mut state, mut abstains) = (self.state.lock(), self.replica.is_rebuilding());
+        for (number, note) in notes {
+            match note {
+                Note::Lock(..) if is_broken(Mutation::LocksNotLogged) => {}
+                Note::Vote(..) if is_broken(Mutation::VotesNotLogged) => {}
+                Note::Lock(group, keys) => {
+                    let entry = self.open_group(&mut state, &group);
+                    entry.locks.request(&self.locks, &tokens(&keys));
+                    entry.keys.push(keys);
+                    entry.notes = number;
+                    entry.locks.fence();
+                }
+                Note::Vote(group, acceptor) => {
+                    let entry = self.open_group(&mut state, &group);
+                    if let Some((_, Decision::Commit(writes))) = &acceptor.accepted {
+                        self.fence(entry, writes);
+                        entry.has_open_proposal = !writes.is_empty();
+                    }
+                    state.votes.open.insert(group.id, acceptor);
+                }
+                Note::Recovered(id, is_committed) => drop(state.votes.recovered.insert(id, is_committed)),
+                Note::Abstains => abstains = true,
+            }
+        }
+        if abstains && !is_broken(Mutation::VotesAfterLoss) {
+            self.abstains.store(true, Relaxed);
+            self.first_homes.set_abstains(true);
+            self.log(ABSTAINS, encode(&Note::Abstains), true, Response::Done, Box::new(drop));
+        }
+        Ok(())
+    }
+}

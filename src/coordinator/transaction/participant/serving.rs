@@ -1,0 +1,65 @@
+//! Serves the transaction requests of executors and recoveries.
+
+use super::{Participant, tokens};
+use crate::coordinator::transaction::calls::{Respond, spawn_work};
+use crate::dynamo::message::change::Ballot;
+use crate::dynamo::message::transaction::{Decision, Request, Response};
+use std::sync::Arc;
+
+impl Participant {
+    /// Serves a request of an executor or of a recovering node.
+    pub fn serve(self: &Arc<Self>, request: Request, respond: Respond) {
+        let participant = self.clone();
+        match request {
+            Request::Vote(group, ..) | Request::Propose(group, _) if self.abstains_from(group.id) => {
+                respond(Response::Abstained)
+            }
+            Request::Lock(group, keys, _) | Request::LockAndFetch(group, keys, ..) if self.abstains_from(group.id) => {
+                // This node may become the first home of the keys while the group is still running.
+                let tokens = tokens(&keys);
+                let locks = self.open_group(&mut self.state.lock(), &group).locks.request(&self.locks, &tokens);
+                locks.iter().for_each(|lock| lock.fence(0));
+                respond(Response::Abstained)
+            }
+            Request::ListGroups => respond(self.list_groups()),
+            Request::Lock(group, keys, may_wait) => self.lock(group, keys, may_wait, Vec::new(), respond),
+            Request::LockAndFetch(group, keys, may_wait, fetched) => self.lock(group, keys, may_wait, fetched, respond),
+            Request::Vote(group, ballot, decision) => self.vote(group, ballot, decision, false, respond),
+            Request::Propose(group, writes) => {
+                self.vote(group, Ballot::default(), Some(Decision::Commit(writes)), true, respond)
+            }
+            Request::ApplyVote { id, positions, unlocks } => {
+                spawn_work(async move { respond(participant.apply_vote(id, &positions, unlocks).await) })
+            }
+            Request::AwaitProposals => spawn_work(async move {
+                respond(if participant.await_proposals().await { Response::Done } else { Response::Queued })
+            }),
+            Request::ListMissed(first, last) => {
+                let limit = 2 * self.peers.request_timeout();
+                spawn_work(async move { respond(participant.own_groups.list_missed(first..=last, limit).await) })
+            }
+            Request::Release(group, ending) => self.release(&group, ending),
+            Request::IsRunning(id) => {
+                let is_recovering = self.state.lock().groups.get(&id).is_some_and(|entry| entry.is_being_recovered);
+                respond(if is_recovering || self.own_groups.is_running(id) {
+                    Response::Done
+                } else {
+                    Response::Refused
+                })
+            }
+            Request::FindHolder(key) => {
+                respond(self.holder(key.token(), None).map_or(Response::Refused, Response::Holder))
+            }
+            // Only other executors send steps, and the peer service passes those to the coordinator.
+            Request::Run(..) => respond(Response::Refused),
+            Request::Inspect(keys) => {
+                spawn_work(async move { respond(Response::Copies(participant.inspect(&keys).await)) })
+            }
+            Request::Fetch(keys) => spawn_work(async move { respond(participant.lend(&keys).await) }),
+            Request::CatchUp(sources) => spawn_work(async move { respond(participant.catch_up_with(sources).await) }),
+            Request::Apply(writes, sync) => {
+                spawn_work(async move { respond(participant.merge_writes(writes, sync).await) })
+            }
+        }
+    }
+}
