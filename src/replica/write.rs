@@ -2,7 +2,8 @@
 //! [`merge`] for copies that arrive from other replicas.
 
 pub mod apply;
-pub mod draft;
+mod draft;
+pub mod offer;
 pub mod increment;
 pub mod edit;
 pub mod indexed;
@@ -29,7 +30,7 @@ use crate::domain::object::request::{actor_of, request_actor};
 use crate::domain::object::value::{Held, Metadata, Value};
 use crate::domain::object::{Object, Sibling};
 use crate::domain::policy::Conflict;
-use crate::dynamo::message::operation::{Basis, Counted, Edited, Failure, Put};
+use crate::dynamo::message::operation::{Basis, Counted, Edited, Failure, Outcome, Put};
 use crate::storage::commit::batch::Batch;
 use crate::storage::key_value::KeyValue;
 use crate::util::simulated::is_simulated;
@@ -68,6 +69,16 @@ pub struct Stored {
 }
 
 impl Stored {
+    /// Moves out the result that the client receives once the write has its quorum.
+    #[inline]
+    pub fn take_outcome(&mut self) -> Outcome {
+        match (self.counted.take(), self.edited.take()) {
+            (Some(counted), _) => Outcome::Counted(counted),
+            (None, Some(edited)) => Outcome::Edited(edited),
+            (None, None) => Outcome::Written(std::mem::take(&mut self.context)),
+        }
+    }
+
     /// A write whose record has all its values.
     #[inline]
     fn whole(record: &KeyValue, context: Context) -> Stored {
@@ -82,7 +93,7 @@ type Written = (Result<Stored, NotStored>, Option<KeyValue>);
 /// Why a write was not stored on this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NotStored {
-    /// This node has a version that the writer's read did not return ([`Basis::Seen`]).
+    /// This node has a version that the writer's read did not return.
     Raced,
     /// This node lacks a value that the writer has seen. The caller must read it and retry.
     Lacks,
@@ -95,6 +106,16 @@ pub enum NotStored {
 impl From<Failure> for NotStored {
     fn from(failure: Failure) -> NotStored {
         NotStored::Failed(failure)
+    }
+}
+
+impl From<NotStored> for Outcome {
+    fn from(reason: NotStored) -> Outcome {
+        match reason {
+            NotStored::Unchanged(edited) => Outcome::Edited(edited),
+            NotStored::Raced | NotStored::Lacks => Outcome::Raced,
+            NotStored::Failed(failure) => failure.into(),
+        }
     }
 }
 

@@ -538,8 +538,6 @@ impl<'a> Dispatch<'a> {
             Ok(stored) => stored,
             // Only other home nodes have the values that this write builds on, so they are read first.
             Err(NotStored::Lacks) if may_read => return self.read_whole_first(at, operation, policy),
-            Err(NotStored::Raced | NotStored::Lacks) => return Op::over(key, Outcome::Raced),
-            Err(NotStored::Unchanged(edited)) => return Op::over(key, Outcome::Edited(edited)),
             Err(NotStored::Failed(Failure::ClockSpent)) => {
                 self.unleased = true;
                 return Op::unleased(operation);
@@ -552,7 +550,7 @@ impl<'a> Dispatch<'a> {
             Err(NotStored::Failed(Failure::Damaged)) if may_read && operation.kind.updates().is_some() => {
                 return self.read_whole_first(at, operation, policy);
             }
-            Err(NotStored::Failed(failure)) => return Op::over(key, failure.into()),
+            Err(reason) => return Op::over(key, reason.into()),
         };
         let run = self.stored_here(at, own, machine, stored, is_home);
         let mut op = Op::new(key, run);

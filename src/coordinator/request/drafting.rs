@@ -1,6 +1,6 @@
 //! Runs plain writes in one round trip, by combining the quorum read with the write.
 //!
-//! The first home runs the commands of a key on a private [draft](crate::replica::write::draft), and offers the result
+//! The first home runs the commands of a key on a private [draft](crate::replica::write::offer), and offers the result
 //! to the other home nodes. [Their votes](crate::dynamo::quorum::draft) decide whether it stores the draft.
 //!
 //! # Contract

@@ -24,8 +24,8 @@ use crate::coordinator::transaction::locks::Pass;
 use crate::coordinator::{Caller, Coordinator};
 use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome};
 use crate::membership::view::View;
+use crate::replica::write::NotStored;
 use crate::replica::write::apply::OtherCopies;
-use crate::replica::write::{NotStored, Stored};
 use crate::storage::commit::batch::Batch;
 use crate::storage::commit::store::Committed;
 use crate::storage::error::StorageError;
@@ -138,21 +138,16 @@ fn store(coordinator: &Coordinator, view: &View, operations: &[Operation], batch
     for (at, operation) in operations.iter().enumerate() {
         let conflict = view.policies[usize::from(operation.key.database())].conflict;
         // No write starts after one that got no timestamp, so that all keep their order.
-        let stored = match unleased.is_empty() {
+        let mut stored = match unleased.is_empty() {
             true => replica.apply(batch, operation, OtherCopies::None, (conflict, None), now_ms),
             false => Err(NotStored::Failed(Failure::ClockSpent)),
         };
+        if matches!(stored, Err(NotStored::Failed(Failure::ClockSpent))) {
+            unleased.push((at, operation.clone()));
+        }
         outcomes.push(match stored {
-            Ok(Stored { edited: Some(edited), .. }) | Err(NotStored::Unchanged(edited)) => Outcome::Edited(edited),
-            Ok(Stored { counted: Some(counted), .. }) => Outcome::Counted(counted),
-            Ok(stored) => Outcome::Written(stored.context),
-            Err(NotStored::Raced | NotStored::Lacks) => Outcome::Raced,
-            Err(NotStored::Failed(failure)) => {
-                if failure == Failure::ClockSpent {
-                    unleased.push((at, operation.clone()));
-                }
-                failure.into()
-            }
+            Ok(ref mut stored) => stored.take_outcome(),
+            Err(reason) => reason.into(),
         });
     }
     (outcomes, unleased, Waits::default())

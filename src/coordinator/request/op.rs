@@ -422,11 +422,7 @@ pub fn lone_failure(error: &StorageError) -> Failure {
 fn written(machine: &put::Put, stored: Option<&mut Stored>, own_error: Option<&str>) -> Option<Outcome> {
     Some(match (machine.verdict(), stored) {
         (Verdict::Pending, _) => return None,
-        (Verdict::Won, Some(stored)) => match (stored.counted.take(), stored.edited.take()) {
-            (Some(counted), _) => Outcome::Counted(counted),
-            (None, Some(edited)) => Outcome::Edited(edited),
-            (None, None) => Outcome::Written(std::mem::take(&mut stored.context)),
-        },
+        (Verdict::Won, Some(stored)) => stored.take_outcome(),
         _ => Outcome::Failed(put_failure(machine, own_error)),
     })
 }

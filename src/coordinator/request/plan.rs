@@ -16,7 +16,7 @@ use crate::domain::causality::NodeTag;
 use crate::dynamo::message::operation::{Operation, OperationKind};
 use crate::dynamo::quorum::{Candidates, get};
 use crate::membership::view::View;
-use crate::replica::write::draft::DRAFT_BYTES_MAX;
+use crate::replica::write::offer::DRAFT_BYTES_MAX;
 
 /// What this node knows about the key of an operation.
 #[derive(Clone, Copy, Debug, Default)]

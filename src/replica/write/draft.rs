@@ -1,349 +1,464 @@
-//! A draft is a private copy of one key. The first home node runs plain commands on it before it knows whether its own
-//! copy is current.
+//! A draft is a private copy of one key, on which commands run before their result is stored. A plain write uses one
+//! for its [offer](super::offer), and a transaction keeps one per key in its [workspace](super::workspace).
 //!
 //! # Contract
-//! - Nothing changes before [`Draft::store`], so a draft that no node has stored can simply be dropped.
-//! - Until the draft is stored or dropped, the caller keeps this node from writing the key. Copies from other nodes may
-//!   still arrive, and the draft is then merged with them.
-//! - A method returns `None` when it finds something that only the general path handles, such as a large value or a
-//!   damaged record. The draft must then be dropped.
+//! - Nothing changes before [`Draft::store`], so a draft can simply be dropped.
+//! - Until then, the caller keeps this node from writing the key. The conditions of conditional writes are not checked.
+//! - A write that fails leaves the draft unchanged.
+//! - A draft is merged into the store like another replica's copy, so repair, garbage collection and compaction may
+//!   change the stored copy in the meantime.
 
+mod in_place;
+mod paged;
+pub mod size;
+
+use super::NotStored;
 use super::edit::Change;
 use super::fast_path::PackedChange;
 use super::increment::{Addition, Reading};
-use super::workspace::Workspace;
-use super::{NotStored, Stored, keyed};
+use super::update::{unchanged, work_for};
 use crate::domain::causality::Hlc;
+use crate::domain::collection::{AccessPattern, EncodedReply, Request};
 use crate::domain::key::StorageKey;
+use crate::domain::object::delta::{Delta, encode_changes};
 use crate::domain::object::digest::Digest;
-use crate::domain::object::record::{Record, inline_collection_bytes_max, is_large_collection, is_whole, object_bytes};
-use crate::domain::object::value::Value;
-use crate::domain::policy::Policy;
-use crate::dynamo::message::data::Refusal;
-use crate::dynamo::message::operation::{Counted, Edited, Failure, Operation, OperationKind, Outcome, Work};
+use crate::domain::object::indexed::Indexed;
+use crate::domain::object::record::Record;
+use crate::domain::object::summary::Summary;
+use crate::domain::object::value::{Held, Value};
+use crate::domain::object::{Object, paged_bytes_min};
+use crate::domain::policy::Conflict;
+use crate::domain::update::{self, Evaluated};
+use crate::dynamo::message::operation::{
+    Basis, Counted, Edit, EditResult, Edited, Failure, OperationKind, Outcome, Put, Work,
+};
 use crate::dynamo::message::transaction::NewState;
 use crate::replica::Replica;
-use crate::runtime::memory_budget::BUDGETED_BYTES_MIN;
+use crate::replica::read_indexed::answer;
+use crate::runtime::offload;
 use crate::storage::commit::batch::Batch;
 use crate::storage::key_value::KeyValue;
 use bytes::Bytes;
-use std::sync::atomic::Ordering;
+use paged::Paged;
+use size::Size;
 
-/// A record or command of this size or larger gets no draft, because its memory must be reserved from the budget.
-pub const DRAFT_BYTES_MAX: usize = BUDGETED_BYTES_MIN;
-
-/// The maximum size of a paged collection's changes, and of the members that a read may decode.
-const PAGED_BYTES_MAX: usize = 4 * DRAFT_BYTES_MAX;
-
-/// The maximum total number of arguments in the commands of one edit to a paged draft. The draft copies every page that
-/// it changes. For a larger edit, the copying takes longer than the round trip that the draft saves.
-const PAGED_ARGUMENTS_MAX: usize = 128;
+/// The most commands that run on a decoded draft before it is checked whether the draft needs an index.
+const DECODED_REQUESTS_MAX: usize = 64;
 
 /// The draft of one key.
-pub struct Draft {
-    /// The stored record that the draft started from. It is `None` if the key is absent or paged.
-    base: Option<Bytes>,
-    /// The version of the flush vectors from before the base was read.
-    flushed: u64,
-    policy: Policy,
+#[derive(Clone)]
+pub(super) struct Draft {
     form: Form,
+    conflict: Conflict,
+    /// Whether a write may have changed the key.
+    pub is_changed: bool,
 }
 
+#[derive(Clone)]
 enum Form {
-    /// No command has changed or decoded the base.
-    Untouched,
+    /// The stored record, if there is one. No command has changed or decoded it.
+    Untouched(Option<Bytes>),
     /// The new record, which the fast paths have built.
     Packed(KeyValue, PackedChange),
-    Decoded(Box<Decoded>),
-    /// A snapshot of the index, and the digest of the base.
-    Paged(Box<Workspace>, Digest),
-}
-
-struct Decoded {
-    before: Record,
-    /// Whether `before` lacks flushed siblings that the stored record still has.
-    has_flushed: bool,
-    after: Option<Record>,
-    /// The encoding of `after`, once the draft is finished.
-    encoded: Option<KeyValue>,
-}
-
-/// The form in which a draft is sent to the other home nodes.
-pub struct Offer {
-    /// The digest of the copy that the draft started from.
-    pub base: Digest,
-    /// The new state; `None` if nothing has changed.
-    pub state: Option<NewState>,
+    Decoded(Record),
+    Paged(Box<Paged>),
 }
 
 impl Draft {
-    /// Starts a draft from this node's copy.
-    pub fn load(replica: &Replica, key: &StorageKey, policy: Policy, now_ms: u64) -> Option<Draft> {
-        let flushed = replica.flushes.version();
-        if replica.is_incomplete(key) {
+    /// Starts from a stored record.
+    pub fn of_record(record: Option<Bytes>, conflict: Conflict) -> Draft {
+        Draft { form: Form::Untouched(record), conflict, is_changed: false }
+    }
+
+    /// Starts from another node's copy.
+    pub fn of_object(object: Object, conflict: Conflict) -> Draft {
+        Draft {
+            form: Form::Decoded(Record { actor_epoch: None, object: object.into_held() }),
+            conflict,
+            is_changed: false,
+        }
+    }
+
+    /// Starts from the index of a paged collection, if it has a current one. Also returns the collection's digest.
+    pub fn of_index(replica: &Replica, key: &StorageKey, conflict: Conflict) -> Option<(Draft, Digest)> {
+        let (indexed, pages_read) = (replica.snapshot_indexed(key)?, replica.store.pages_read());
+        let before = indexed.summary(key);
+        let digest = before.digest;
+        let paged =
+            Paged { indexed, edits: Some((before, Default::default())), deltas_size: Size::default(), pages_read };
+        Some((Draft { form: Form::Paged(Box::new(paged)), conflict, is_changed: false }, digest))
+    }
+
+    /// Decodes the draft, unless it is already decoded or paged.
+    pub fn decode(&mut self, replica: &Replica, key: &StorageKey) -> Result<(), Failure> {
+        if matches!(self.form, Form::Untouched(_) | Form::Packed(..)) {
+            self.form = Form::Decoded(self.record(replica, key)?);
+        }
+        Ok(())
+    }
+
+    /// A decoded copy of the whole draft.
+    fn record(&self, replica: &Replica, key: &StorageKey) -> Result<Record, Failure> {
+        let decoded = match &self.form {
+            Form::Untouched(None) => return Ok(Record::default()),
+            Form::Untouched(Some(record)) => Record::decode(record),
+            Form::Packed(record, _) => Record::decode(&record.shared_value().unwrap_or_default()),
+            Form::Decoded(record) => return Ok(record.clone()),
+            Form::Paged(paged) => return paged.indexed.record().ok_or(Failure::Damaged),
+        };
+        let mut record = decoded.map_err(|damage| {
+            replica.note_damage(key, &damage);
+            Failure::Damaged
+        })?;
+        replica.drop_flushed_siblings(key.database(), &mut record.object);
+        Ok(record)
+    }
+
+    /// Like [`Draft::record`], but does not copy a decoded draft.
+    pub fn into_record(self, replica: &Replica, key: &StorageKey) -> Result<Record, Failure> {
+        if let Form::Decoded(record) = self.form { Ok(record) } else { self.record(replica, key) }
+    }
+
+    /// The draft's object, if it is decoded.
+    pub fn object(&self) -> Option<&Object<Held>> {
+        if let Form::Decoded(record) = &self.form { Some(&record.object) } else { None }
+    }
+
+    /// The new record, if only the fast paths have run.
+    pub fn packed(&self) -> Option<(&KeyValue, PackedChange)> {
+        if let Form::Packed(record, change) = &self.form { Some((record, *change)) } else { None }
+    }
+
+    /// Sets the epoch of the actor under which a [decoded](Draft::decode) draft is written.
+    pub fn set_actor_epoch(&mut self, epoch: Hlc) {
+        match &mut self.form {
+            Form::Decoded(record) => record.actor_epoch = Some(epoch),
+            Form::Paged(paged) => paged.indexed.set_actor_epoch(Some(epoch)),
+            Form::Untouched(_) | Form::Packed(..) => unreachable!("the draft has been decoded"),
+        }
+    }
+
+    /// Answers a read. A paged collection is not decoded if that takes more than `bytes_max`.
+    pub fn read(
+        &mut self,
+        replica: &Replica,
+        (key, kind): (&StorageKey, &OperationKind),
+        bytes_max: u64,
+        now_ms: u64,
+    ) -> Result<Outcome, Failure> {
+        self.decode(replica, key)?;
+        if !matches!(kind, OperationKind::Get) {
+            // Without an index, each read would copy a large collection.
+            self.paged();
+        }
+        if let OperationKind::Query(request) = kind
+            && let Some(reply) = self.answer(replica, key, request, now_ms)
+        {
+            return Ok(Outcome::from_replies(vec![reply]));
+        }
+        let object = match (&self.form, kind) {
+            (Form::Paged(paged), OperationKind::GetString | OperationKind::Probe) if !paged.indexed.is_over(now_ms) => {
+                paged.indexed.part(&[]).ok_or(Failure::Damaged)?
+            }
+            (Form::Paged(paged), _) if paged.indexed.decoded_bytes() as u64 > bytes_max => {
+                return Err(Failure::NoMemory);
+            }
+            _ => self.record(replica, key)?.object,
+        };
+        match kind {
+            OperationKind::GetMetadata | OperationKind::Probe => {
+                Ok(Outcome::GotMetadata(Box::new(object.into_metadata())))
+            }
+            _ => with_values(replica, key, object, self.conflict).map(Outcome::Got).ok_or(Failure::Damaged),
+        }
+    }
+
+    /// Evaluates a read-only command without copying the collection. Returns `None` if it needs all members.
+    fn answer(&self, replica: &Replica, key: &StorageKey, request: &Request, now_ms: u64) -> Option<EncodedReply> {
+        let Form::Paged(paged) = &self.form else { return in_place::read(replica, self.object()?, request, now_ms) };
+        if matches!(request.needs, AccessPattern::All | AccessPattern::Each) || paged.indexed.is_over(now_ms) {
             return None;
         }
-        if replica.has_index(key) {
-            let form = Form::Paged(Box::new(Workspace::new(replica)), replica.summary_indexed(key, now_ms)?.digest);
-            return Some(Draft { base: None, flushed, policy, form });
-        }
-        let base = replica.store.get_without_deltas(key.as_bytes()).ok()?;
-        let is_small =
-            |record: &Bytes| record.len() < DRAFT_BYTES_MAX && is_whole(record) && !is_large_collection(record);
-        base.as_ref().is_none_or(is_small).then_some(Draft { base, flushed, policy, form: Form::Untouched })
+        answer(&paged.indexed, key, request, *replica.evaluator.get()?, now_ms).filter(|_| !paged.indexed.has_failed())
     }
 
-    /// Runs a read or a write.
-    pub fn run(&mut self, replica: &Replica, operation: &Operation, now_ms: u64) -> Option<Outcome> {
-        let Operation { key, kind, .. } = operation;
-        if let OperationKind::Sequence(steps) = kind {
-            return steps
-                .iter()
-                .map(|step| self.run(replica, step, now_ms))
-                .collect::<Option<_>>()
-                .map(Outcome::Sequence);
+    /// Runs a write.
+    pub fn write(&mut self, replica: &Replica, key: &StorageKey, kind: &OperationKind, now_ms: u64) -> Outcome {
+        let mut written =
+            self.change_packed(replica, key, kind, now_ms).unwrap_or_else(|| self.change(replica, key, kind, now_ms));
+        self.is_changed |= written.is_ok();
+        if let Err(NotStored::Unchanged(edited)) = &mut written {
+            // As in `Outcome::from_replies`, an empty context shows that nothing was changed.
+            edited.context = Default::default();
         }
-        let outcome = match &mut self.form {
-            Form::Paged(workspace, _) if kind.is_read() => read_paged(replica, workspace, operation, now_ms)?,
-            Form::Paged(..) if is_bulk_edit(kind) => return None,
-            Form::Paged(workspace, _) => workspace.write(replica, operation, self.policy, now_ms),
-            _ => {
-                self.run_packed(replica, key, kind, now_ms).or_else(|| self.run_decoded(replica, key, kind, now_ms))?
-            }
-        };
-        match outcome {
-            Outcome::Failed(Failure::WrongType | Failure::NotInteger | Failure::Overflow) => Some(outcome),
-            Outcome::Failed(_) | Outcome::Raced | Outcome::Deferred => None,
-            _ => Some(outcome),
-        }
+        written.unwrap_or_else(Outcome::from)
     }
 
-    fn run_packed(
+    /// Like [`Draft::change`], but does not decode the draft. Returns `None` if no fast path applies.
+    fn change_packed(
         &mut self,
         replica: &Replica,
         key: &StorageKey,
         kind: &OperationKind,
         now_ms: u64,
-    ) -> Option<Outcome> {
-        let (latest, earlier) = match &self.form {
-            Form::Untouched => (None, None),
-            Form::Packed(record, change) => (record.shared_value(), Some(*change)),
-            _ => return None,
+    ) -> Option<Result<Outcome, NotStored>> {
+        let (old, earlier) = match &self.form {
+            Form::Untouched(record) => (record, None),
+            Form::Packed(record, change) => (&record.shared_value(), Some(*change)),
+            Form::Decoded(_) | Form::Paged(_) => return None,
         };
-        let (old, mut change) = (latest.as_ref().or(self.base.as_ref()), None);
+        let mut change = None;
         let note = |_: &KeyValue, made: PackedChange| {
             change = Some(PackedChange { after: made.after, ..earlier.unwrap_or(made) })
         };
         let (result, record) = match kind {
-            OperationKind::Put(put) => replica.build_put(key, old, put, now_ms, note)?,
+            OperationKind::Put(put) => replica.build_put(key, old.as_ref(), put, now_ms, note)?,
             OperationKind::Edit(edit) => {
                 let reading = Reading::own(replica.gc_watermark());
-                replica.build_edit(key, old?, &Change { edit, reading }, now_ms, note)?
+                replica.build_edit(key, old.as_ref()?, &Change { edit, reading }, now_ms, note)?
             }
             _ => return None,
         };
         if let Some((record, change)) = record.zip(change) {
             self.form = Form::Packed(record, change);
         }
-        Some(
-            result.map_or_else(unwritten, |stored| {
-                stored.edited.map_or(Outcome::Written(stored.context), Outcome::Edited)
-            }),
-        )
+        Some(result.map(|mut stored| stored.take_outcome()))
     }
 
-    fn run_decoded(
+    /// Returns `Ok` only if the draft may have changed.
+    fn change(
         &mut self,
         replica: &Replica,
         key: &StorageKey,
         kind: &OperationKind,
         now_ms: u64,
-    ) -> Option<Outcome> {
-        let (conflict, reading) = (self.policy.conflict, Reading::own(replica.gc_watermark()));
-        let decoded = self.decoded(replica, key)?;
-        let record = decoded.after.as_ref().unwrap_or(&decoded.before);
-        let written = match kind {
-            OperationKind::Put(put) => {
-                let new = replica.apply_put(record, key, put, (conflict, None), now_ms).ok()??;
-                Ok((Outcome::Written(new.object.context.clone()), new))
-            }
-            OperationKind::Increment(amounts) => replica
-                .add((key, record), Addition { amounts, reading }, conflict, true, now_ms)
-                .map(|(new, (numbers, entry))| {
-                    (Outcome::Counted(Box::new(Counted { numbers, context: new.object.context.clone(), entry })), new)
-                }),
-            OperationKind::Edit(edit) => replica
-                .apply_edit((key, record), Change { edit, reading }, conflict, true, now_ms)
-                .map(|(new, made)| {
-                    let edited = Edited { result: made.result, context: new.object.context.clone(), entry: made.entry };
-                    (Outcome::Edited(Box::new(edited)), new)
-                }),
-            OperationKind::GetMetadata | OperationKind::Probe => {
-                return Some(Outcome::GotMetadata(Box::new(record.object.clone().into_metadata())));
-            }
-            OperationKind::Get | OperationKind::GetString | OperationKind::Query(_) => {
-                return record.object.clone().with(|value| value.shared().ok_or(())).ok().map(Outcome::Got);
-            }
-            OperationKind::Sequence(_) => return None,
-        };
-        match written {
-            Ok((outcome, new)) => {
-                (decoded.after.insert(new).object.encoded_bytes() < DRAFT_BYTES_MAX).then_some(outcome)
-            }
-            Err(reason) => Some(unwritten(reason)),
-        }
-    }
-
-    /// Converts a draft that is not paged to its decoded form.
-    fn decoded(&mut self, replica: &Replica, key: &StorageKey) -> Option<&mut Decoded> {
-        if matches!(self.form, Form::Untouched | Form::Packed(..)) {
-            let mut before = self.base.as_ref().map(Record::decode).transpose().ok()?.unwrap_or_default();
-            let has_flushed = replica.flushes.drop_flushed(key.database(), &mut before.object);
-            let after = match &self.form {
-                Form::Packed(record, _) => Some(Record::decode(&record.shared_value()?).ok()?),
-                _ => None,
-            };
-            self.form = Form::Decoded(Box::new(Decoded { before, has_flushed, after, encoded: None }));
-        }
-        if let Form::Decoded(decoded) = &mut self.form { Some(decoded) } else { None }
-    }
-
-    /// Encodes the draft after its last command.
-    pub fn finish(&mut self, replica: &Replica, key: &StorageKey, now_ms: u64) -> Option<Offer> {
-        let whole = |record: &KeyValue| record.shared_value().map(|record| NewState::Object(object_bytes(&record)));
-        match &self.form {
-            Form::Packed(record, change) => Some(Offer { base: change.digest_before, state: whole(record) }),
-            Form::Paged(workspace, base) => {
-                let state = Workspace::clone(workspace).into_writes(replica)?.pop().map(|write| write.state);
-                // Replicas handle anything larger on a blocking thread.
-                let is_small = match &state {
-                    Some(NewState::Changes(changes)) => changes.len() < PAGED_BYTES_MAX,
-                    Some(NewState::Object(object)) => {
-                        object.len().max(replica.paged_bytes(key)) <= inline_collection_bytes_max()
-                    }
-                    None => true,
-                };
-                // The commands read the store at different times, so check that no copy from another node has arrived
-                // in between.
-                (is_small && replica.summary_indexed(key, now_ms)?.digest == *base)
-                    .then_some(Offer { base: *base, state })
-            }
-            Form::Untouched | Form::Decoded(_) => {
-                let decoded = self.decoded(replica, key)?;
-                decoded.encoded = decoded.after.as_ref().map(|after| keyed(key, after));
-                Some(Offer { base: decoded.before.object.digest(key), state: decoded.encoded.as_ref().and_then(whole) })
-            }
-        }
-    }
-
-    /// A [patch](crate::domain::object::patch) that turns the base into `object`, if that is much smaller.
-    pub fn patch(&self, replica: &Replica, key: &StorageKey, object: &Bytes) -> Option<Bytes> {
-        replica.patch(key, self.base.as_ref()?, object)
-    }
-
-    /// Makes a finished draft visible. Returns false if that has failed.
-    pub fn store(self, replica: &Replica, batch: &mut Batch, key: &StorageKey, now_ms: u64) -> bool {
-        let Draft { base, flushed, policy, form } = self;
-        let new = match form {
-            Form::Paged(workspace, _) => return workspace.apply(replica, batch, now_ms).is_ok(),
-            Form::Packed(ref record, _) => Some(record.clone()),
-            Form::Decoded(ref decoded) => decoded.encoded.clone(),
-            Form::Untouched => None,
-        };
-        let Some(new) = new else { return true };
-        // The write was admitted when it ran, so a disk that has become full since does not refuse it.
-        batch.removing(true);
-        let stored = replica.rewrite(batch, key, (None, now_ms), |old| {
-            let is_unchanged = old == base && replica.flushes.version() == flushed;
-            match &form {
-                Form::Packed(_, change) if is_unchanged => replica.note_packed(key, &new, *change),
-                Form::Decoded(decoded) if is_unchanged && !decoded.has_flushed => {
-                    decoded
-                        .after
-                        .iter()
-                        .for_each(|after| replica.note_change(key, &decoded.before.object, &after.object));
-                }
-                _ => {
-                    return replica.change_decoded(key, old, |stored| {
-                        let Record { actor_epoch, mut object } =
-                            Record::decode(&new.shared_value().unwrap_or_default()).map_err(|_| Failure::Damaged)?;
-                        replica.drop_flushed_siblings(key.database(), &mut object);
-                        Ok(Some(Record { actor_epoch, object: stored.object.merged(object, policy.conflict) }))
-                    });
-                }
-            }
-            (Ok(Stored::default()), Some(new))
-        });
-        stored.is_ok()
-    }
-}
-
-fn is_bulk_edit(kind: &OperationKind) -> bool {
-    let OperationKind::Edit(edit) = kind else { return false };
-    let Work::Run(requests) = &edit.work else { return false };
-    requests.iter().map(|request| request.arguments.len()).sum::<usize>() > PAGED_ARGUMENTS_MAX
-}
-
-/// The outcome of a write that has left the draft unchanged.
-fn unwritten(reason: NotStored) -> Outcome {
-    match reason {
-        NotStored::Unchanged(edited) => Outcome::Edited(edited),
-        NotStored::Raced | NotStored::Lacks => Outcome::Raced,
-        NotStored::Failed(failure) => failure.into(),
-    }
-}
-
-fn read_paged(replica: &Replica, workspace: &mut Workspace, operation: &Operation, now_ms: u64) -> Option<Outcome> {
-    let Operation { key, kind, .. } = operation;
-    if matches!(kind, OperationKind::Query(request) if replica.is_listed(key, request, now_ms)) {
-        return None;
-    }
-    let whole = || (replica.decoded_bytes(key) < PAGED_BYTES_MAX).then(|| replica.read(key).ok().map(Outcome::Got))?;
-    let outcome = workspace.read(replica, (key, kind), PAGED_BYTES_MAX as u64, now_ms).or_else(|| match kind {
-        OperationKind::Query(request) => {
-            replica.answer_indexed(key, request, now_ms).map(|reply| Outcome::from_replies(vec![reply])).or_else(whole)
-        }
-        OperationKind::Probe => replica.probe_indexed(key).map(|metadata| Outcome::GotMetadata(Box::new(metadata))),
-        OperationKind::GetString => replica.sample_indexed(key).map(Outcome::Got),
-        OperationKind::Get => whole(),
-        _ => None,
-    })?;
-    // An error may mean that the read has to wait for memory.
-    let is_error = matches!(&outcome, Outcome::Edited(edited) if edited.result.replies().iter().any(Result::is_err));
-    (!is_error).then_some(outcome)
-}
-
-impl Replica {
-    /// The digest of a key, unless this node's copy is incomplete or damaged.
-    pub fn digest_as_home(&self, key: &StorageKey, now_ms: u64) -> Result<Digest, Refusal> {
-        let packed = self.read_packed(key, |held| held.digest(key)).map(|(_, digest)| digest);
-        match packed.or_else(|| Some(self.summary_indexed(key, now_ms)?.digest)) {
-            Some(digest) => Ok(digest),
-            // All members would have to be decoded.
-            None if self.paged_bytes(key) > inline_collection_bytes_max() => Err(Refusal::Large),
-            None => self.peek_as_home(key).map(|copy| copy.digest(key)),
-        }
-    }
-
-    /// Makes the next write of a key use a new actor, because another node may hold a draft that this node lacks.
-    pub fn retire_actor(&self, batch: &mut Batch, key: &StorageKey, now_ms: u64) {
-        let retire = |_: &Replica, record: &Record| {
-            Ok(record.actor_epoch.map(|_| Record { actor_epoch: None, ..record.clone() }))
-        };
-        if self.paged_bytes(key) > inline_collection_bytes_max()
-            || self.change(batch, key, (None, now_ms), retire).is_err()
+    ) -> Result<Outcome, NotStored> {
+        self.decode(replica, key)?;
+        if let Some(requests) = kind.updates()
+            && self.object().is_none_or(|object| object.has_members() || object.apart().next().is_some())
         {
-            self.retire_all_actors();
+            return self.update(replica, key, requests, now_ms);
+        }
+        if let OperationKind::Edit(edit) = kind
+            && edit.uses_index()
+            && !edit.work.deletes()
+            && !edit.work.replaces()
+            && let Some(paged) = self.paged()
+            && let Some(result) = paged.edit(replica, &edit.work, now_ms)
+        {
+            return result;
+        }
+        if let (Form::Decoded(_), OperationKind::Edit(edit)) = (&self.form, kind)
+            && let Edit { work: Work::Run(requests), seen: None, .. } = &**edit
+            && requests.len() > DECODED_REQUESTS_MAX
+        {
+            return self.run_in_pieces(replica, key, requests, now_ms);
+        }
+        if let (Form::Decoded(record), OperationKind::Edit(edit)) = (&mut self.form, kind)
+            && let Work::Run(requests) = &edit.work
+            && let [request] = &requests[..]
+            && !replica.is_incomplete(key)
+            && let Some(result) = in_place::write(replica, record, request, now_ms)
+        {
+            return result;
+        }
+        let before = match &self.form {
+            Form::Decoded(record) => record,
+            Form::Paged(paged) => &paged.part_for(kind, now_ms)?,
+            Form::Untouched(_) | Form::Packed(..) => unreachable!("the draft has been decoded"),
+        };
+        let (record, outcome) = write_record(replica, (key, before), kind, self.conflict, now_ms)?;
+        self.form = Form::Decoded(record);
+        Ok(outcome)
+    }
+
+    /// Runs many commands, all or none of them. A collection that grows large meanwhile gets an index for the remaining
+    /// ones, or their total cost would be quadratic.
+    fn run_in_pieces(
+        &mut self,
+        replica: &Replica,
+        key: &StorageKey,
+        requests: &[Request],
+        now_ms: u64,
+    ) -> Result<Outcome, NotStored> {
+        let (mut draft, mut replies) = (self.clone(), Vec::with_capacity(requests.len()));
+        let (mut context, mut entry) = (None, None);
+        for piece in requests.chunks(DECODED_REQUESTS_MAX) {
+            let edited = match draft.change(replica, key, &Edit::kind(Work::Run(piece.to_vec())), now_ms) {
+                Ok(Outcome::Edited(edited)) => {
+                    (draft.is_changed, context) = (true, Some(edited.context.clone()));
+                    edited
+                }
+                Err(NotStored::Unchanged(edited)) => edited,
+                other => return other,
+            };
+            entry = edited.entry.or(entry);
+            replies.extend(edited.result.into_replies());
+        }
+        *self = draft;
+        let edited = |context| Box::new(Edited { result: EditResult::Replies(replies), context, entry });
+        match context {
+            Some(context) => Ok(Outcome::Edited(edited(context))),
+            None => Err(NotStored::Unchanged(edited(Default::default()))),
         }
     }
 
-    /// Makes every key's next write use a new actor, as after a crash.
-    pub fn retire_all_actors(&self) {
-        self.actor_epochs_valid_from.fetch_max(self.clock.last().0 + 1, Ordering::AcqRel);
+    /// Runs updates on a collection or a large string, and reads only as much of it as they need.
+    fn update(
+        &mut self,
+        replica: &Replica,
+        key: &StorageKey,
+        requests: &[update::Request],
+        now_ms: u64,
+    ) -> Result<Outcome, NotStored> {
+        let Evaluated { replies, update } = match &self.form {
+            Form::Paged(paged) if !paged.indexed.is_over(now_ms) => {
+                replica.evaluate_on_paged(paged.indexed.expiry(), requests, now_ms)
+            }
+            Form::Decoded(Record { object, .. })
+                if object.apart().next().is_some() && requests.iter().any(|request| request.needs_value) =>
+            {
+                let object = with_values(replica, key, object.clone(), self.conflict).ok_or(Failure::Damaged)?;
+                replica.evaluate_updates((key, &object.into_held()), requests, now_ms)
+            }
+            Form::Decoded(Record { object, .. }) => replica.evaluate_updates((key, object), requests, now_ms),
+            _ => replica.evaluate_updates((key, &self.record(replica, key)?.object), requests, now_ms),
+        }?;
+        let Some(work) = work_for(update) else { return Err(unchanged(replies)) };
+        match self.change(replica, key, &Edit::kind(work), now_ms) {
+            Ok(Outcome::Edited(edited)) => {
+                Ok(Outcome::Edited(Box::new(Edited { result: EditResult::Replies(replies), ..*edited })))
+            }
+            Err(NotStored::Unchanged(_)) => Err(unchanged(replies)),
+            other => other,
+        }
     }
 
-    /// The epoch before which actors are retired. A clean shutdown has to save it.
-    pub fn actors_retired_before(&self) -> Hlc {
-        self.actor_epochs_valid_from()
+    /// Whether applying the draft may visit many members, however small its deltas are.
+    pub fn changes_expiry_of_many(&self) -> bool {
+        let Form::Paged(paged) = &self.form else { return false };
+        offload::is_large(paged.indexed.len(), 0)
+            && paged.edits.as_ref().is_some_and(|(before, _)| before.newest.1 != paged.indexed.expiry())
+    }
+
+    /// The size of the draft's contents.
+    pub fn size(&self) -> Size {
+        match &self.form {
+            Form::Untouched(record) => Size::flat(record.as_ref().map_or(0, Bytes::len)),
+            Form::Packed(record, _) => Size::flat(record.value().map_or(0, <[u8]>::len)),
+            Form::Decoded(Record { object, .. }) => {
+                let encoded = object.encoded_bytes();
+                Size { memory: encoded + size_of_val(&object.siblings[..]), encoded }
+            }
+            Form::Paged(paged) if paged.edits.is_some() => paged.deltas_size,
+            // The draft is decoded once more for the commit.
+            Form::Paged(paged) => Size { memory: paged.indexed.decoded_bytes(), encoded: paged.indexed.bytes() },
+        }
+    }
+
+    /// The draft's index. A collection that has grown large in the draft gets one, or each edit would copy it.
+    fn paged(&mut self) -> Option<&mut Paged> {
+        if let Form::Decoded(Record { actor_epoch, object }) = &self.form
+            && self.is_changed
+            && object.has_members()
+            && object.encoded_bytes() >= paged_bytes_min()
+        {
+            self.form = Form::Paged(Box::new(Paged {
+                indexed: Indexed::of_object(object, *actor_epoch)?,
+                edits: None,
+                pages_read: 0,
+                deltas_size: Size::default(),
+            }));
+        }
+        if let Form::Paged(paged) = &mut self.form { Some(paged) } else { None }
+    }
+
+    /// The form in which other replicas receive the draft. Given the `base` that they hold, a small collection becomes a
+    /// delta too. Returns `None` if a stored value cannot be read.
+    pub fn into_state(mut self, replica: &Replica, key: &StorageKey, base: Option<&Object<Held>>) -> Option<NewState> {
+        if let Form::Paged(paged) = &mut self.form
+            && let Some((before, deltas)) = paged.edits.take()
+        {
+            return Some(NewState::Changes(encode_changes(&before, &deltas.into_vec())));
+        }
+        let (conflict, record) = (self.conflict, self.into_record(replica, key).ok()?);
+        if let Some(base) = base
+            && let Some(delta) = Delta::between(base, &record.object)
+            && !delta.written.siblings.is_empty()
+            && record.object.apart().next().is_none()
+        {
+            return Some(NewState::Changes(encode_changes(&Summary::of(base, key), &[delta])));
+        }
+        let mut encoded = Vec::with_capacity(record.object.encoded_bytes());
+        with_values(replica, key, record.object, conflict)?.encode(&mut encoded);
+        Some(NewState::Object(encoded.into()))
+    }
+
+    /// Makes the draft visible, and adds it to a batch.
+    pub fn store(mut self, replica: &Replica, batch: &mut Batch, key: &StorageKey, now_ms: u64) -> Result<(), Failure> {
+        if let Form::Paged(paged) = &mut self.form {
+            if paged.apply_edits(replica, batch, key, now_ms)? || !self.is_changed {
+                return Ok(());
+            }
+        } else if !self.is_changed {
+            // The reply depends on the stored copy, so the batch has to wait until that is committed.
+            let waiting = replica.store.update(batch, key.as_bytes(), |_| ((), None));
+            return waiting.map_err(|error| Failure::Storage(error.to_string()));
+        }
+        let (conflict, Record { actor_epoch, mut object }) = (self.conflict, self.into_record(replica, key)?);
+        replica.drop_flushed_siblings(key.database(), &mut object);
+        if replica.has_index(key) && replica.merge_over_index(batch, key, &object, conflict) {
+            return Ok(());
+        }
+        let merged = replica.change(batch, key, (None, now_ms), |_, stored| {
+            Ok(Some(Record { actor_epoch, object: stored.object.merged(object, conflict) }))
+        });
+        match merged {
+            Err(NotStored::Failed(failure)) => Err(failure),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Replaces references to blob files with the values. They are looked up again, because compaction may have moved them.
+fn with_values(replica: &Replica, key: &StorageKey, mut object: Object<Held>, conflict: Conflict) -> Option<Object> {
+    if object.apart().next().is_some() {
+        object = replica.read(key).ok()?.into_held().merged(object, conflict);
+    }
+    object.with(|value| value.shared().ok_or(())).ok()
+}
+
+/// Runs a write on a decoded record, and returns the new one.
+fn write_record(
+    replica: &Replica,
+    (key, record): (&StorageKey, &Record),
+    kind: &OperationKind,
+    conflict: Conflict,
+    now_ms: u64,
+) -> Result<(Record, Outcome), NotStored> {
+    let reading = Reading::own(replica.gc_watermark());
+    match kind {
+        OperationKind::Put(put) => {
+            let basis = if put.basis.may_race() { Basis::Local } else { put.basis.clone() };
+            let put = Put { value: put.value.clone(), expiry: put.expiry, basis, id: put.id.clone() };
+            let new = replica.apply_put(record, key, &put, (conflict, None), now_ms)?;
+            let record = new.unwrap_or_else(|| record.clone());
+            let context = record.object.context.clone();
+            Ok((record, Outcome::Written(context)))
+        }
+        OperationKind::Increment(amounts) => {
+            let addition = Addition { amounts, reading };
+            let (record, (numbers, entry)) = replica.add((key, record), addition, conflict, true, now_ms)?;
+            let context = record.object.context.clone();
+            Ok((record, Outcome::Counted(Box::new(Counted { numbers, context, entry }))))
+        }
+        OperationKind::Edit(edit) => {
+            let unconditional = edit.seen.as_ref().map(|_| Edit { seen: None, ..Edit::clone(edit) });
+            let change = Change { edit: unconditional.as_ref().unwrap_or(edit), reading };
+            let (record, made) = replica.apply_edit((key, record), change, conflict, true, now_ms)?;
+            let edited = Edited { result: made.result, context: record.object.context.clone(), entry: made.entry };
+            Ok((record, Outcome::Edited(Box::new(edited))))
+        }
+        _ => unreachable!("reads are answered by Draft::read"),
     }
 }

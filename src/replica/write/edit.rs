@@ -210,48 +210,12 @@ impl Replica {
             is_changed: false,
             entry: None,
         };
-        let work_replies = match work {
-            Work::Update(_) => unreachable!("an update has been evaluated above"),
-            Work::Run(requests) => {
-                let evaluator = self.evaluator.get().ok_or(NotStored::Raced)?;
-                requests
-                    .iter()
-                    .map(|request| editing.run(request, *evaluator))
-                    .collect::<Result<Vec<EncodedReply>, Failure>>()?
-            }
-            Work::Write { if_absent: true, .. } if editing.object.shown(now_ms).is_some() => {
-                return Err(NotStored::Raced);
-            }
-            // The key's type has changed since the command read it. An index cannot hold members alongside another
-            // type.
-            Work::Write { writes, .. } if adds_other_kind(writes, &editing.object, now_ms) => {
-                return Err(Failure::WrongType.into());
-            }
-            Work::Write { writes, expiry, .. } => {
-                let found = is_simulated().then(|| editing.object.clone());
-                editing.write(writes, *expiry)?.map_err(Full::failure)?;
-                if let Some(found) = found
-                    && editing.is_changed
-                    && (work.deletes() || decided.is_some())
-                    && !found.has_members()
-                {
-                    crate::replica::inspection::note_minted(key, &editing.object.siblings[0], &found, None);
-                }
-                Vec::new()
-            }
-            Work::Resolve { kind, member, seen } => {
-                if seen.highest().ms() > now_ms + FUTURE_MS_MAX {
-                    return Err(Failure::ContextFromFuture.into());
-                }
-                let settle = |object: &mut Object<Held>, editor: &mut Editor<'_, Held>| {
-                    object.settle_member((*kind, member), seen, editor)
-                };
-                let bytes = member.name.len() + member.value.len();
-                editing.change(bytes, true, settle)?.map_err(Full::failure)?;
-                Vec::new()
-            }
-            Work::Expire(expiry) => editing.expire(*expiry).map(|()| Vec::new())?,
-        };
+        let found = (is_simulated() && matches!(work, Work::Write { .. }) && (work.deletes() || decided.is_some()))
+            .then(|| editing.object.clone());
+        let work_replies = editing.apply(work)?;
+        if let Some(found) = found.filter(|found| editing.is_changed && !found.has_members()) {
+            crate::replica::inspection::note_minted(key, &editing.object.siblings[0], &found, None);
+        }
         let RecordEdit { object, first, is_changed, entry, .. } = editing;
         let result = edit.work.result(replies.unwrap_or(work_replies), is_changed);
         if !is_changed {
@@ -303,6 +267,36 @@ enum Full {
 }
 
 impl RecordEdit<'_> {
+    /// Does the work, and returns the replies of its commands.
+    fn apply(&mut self, work: &Work) -> Result<Vec<EncodedReply>, NotStored> {
+        match work {
+            Work::Update(_) => unreachable!("the caller has evaluated the update"),
+            Work::Run(requests) => {
+                let evaluator = *self.replica.evaluator.get().ok_or(NotStored::Raced)?;
+                return Ok(requests.iter().map(|request| self.run(request, evaluator)).collect::<Result<_, _>>()?);
+            }
+            Work::Write { if_absent: true, .. } if self.object.shown(self.now_ms).is_some() => {
+                return Err(NotStored::Raced);
+            }
+            // The key's type has changed since the command read it. An index cannot hold members alongside another
+            // type.
+            Work::Write { writes, .. } if adds_other_kind(writes, &self.object, self.now_ms) => {
+                return Err(Failure::WrongType.into());
+            }
+            Work::Write { writes, expiry, .. } => self.write(writes, *expiry)?.map_err(Full::failure)?,
+            Work::Resolve { seen, .. } if seen.highest().ms() > self.now_ms + FUTURE_MS_MAX => {
+                return Err(Failure::ContextFromFuture.into());
+            }
+            Work::Resolve { kind, member, seen } => {
+                let bytes = member.name.len() + member.value.len();
+                self.change(bytes, true, |object, editor| object.settle_member((*kind, member), seen, editor))?
+                    .map_err(Full::failure)?;
+            }
+            Work::Expire(expiry) => self.expire(*expiry)?,
+        }
+        Ok(Vec::new())
+    }
+
     /// Evaluates a command on the current object, and applies its writes.
     fn run(&mut self, request: &Request, evaluator: Evaluator) -> Result<EncodedReply, Failure> {
         let Evaluation { reply, writes } =

@@ -2,7 +2,7 @@
 
 use super::task::{Access, Place, Share, Task};
 use crate::dynamo::message::operation::{Operation, OperationKind};
-use crate::replica::write::draft::DRAFT_BYTES_MAX;
+use crate::replica::write::offer::DRAFT_BYTES_MAX;
 use foldhash::HashMap;
 
 /// The maximum number of commands in a sequence. Each may copy its key, and the first home runs them without a pause.

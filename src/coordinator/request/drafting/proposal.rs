@@ -13,7 +13,7 @@ use crate::dynamo::first_home::Generation;
 use crate::dynamo::message::operation::{Failure, Operation, Outcome};
 use crate::dynamo::quorum::draft::{Decision, Effect, Vote, Votes};
 use crate::membership::view::View;
-use crate::replica::write::draft::{Draft, Offer};
+use crate::replica::write::offer::Offer;
 use crate::storage::commit::batch::Batch;
 use smallvec::SmallVec;
 use std::sync::Weak;
@@ -105,7 +105,7 @@ pub struct Proposal {
     /// Whether this node's commit has succeeded, once that is known.
     pub is_stored: Option<bool>,
     /// Present until the votes have decided.
-    pub draft: Option<(Draft, OpenKey)>,
+    pub open: Option<OpenKey>,
     /// The operations that have no reply yet.
     pub operations: Operations,
 }
@@ -122,37 +122,26 @@ impl Proposal {
     ) -> Option<Proposal> {
         let (replica, key) = (&*coordinator.replica, operations[0].operation.key.clone());
         let (mut strictest, mut effect) = (policy(view, &operations[0].operation), Effect::None);
-        let evaluated = Draft::load(replica, &key, strictest, now_ms).and_then(|mut draft| {
-            for Queued { operation, outcome, .. } in &mut operations {
-                *budget = budget.checked_sub(outcome.insert(draft.run(replica, operation, now_ms)?).bytes())?;
-                strictest.w = strictest.w.max(policy(view, operation).w);
-                effect = effect.max(effect_of(operation));
-            }
-            Some((draft.finish(replica, &key, now_ms)?, draft))
-        });
-        let Some((offer, draft)) = evaluated else {
+        for Queued { operation, .. } in &operations {
+            strictest.w = strictest.w.max(policy(view, operation).w);
+            effect = effect.max(effect_of(operation));
+        }
+        let steps = operations.iter_mut().map(|queued| (&queued.operation, &mut queued.outcome));
+        let Some(offer) = Offer::build(replica, (&key, strictest.conflict), steps, budget, now_ms) else {
             coordinator.suspend_drafts(key.token());
             declined.decline(operations);
             return None;
         };
         let effect = if offer.state.is_some() { effect } else { Effect::None };
-        Some(Proposal {
-            key,
-            offer,
-            effect,
-            votes,
-            policy: strictest,
-            is_stored: None,
-            draft: Some((draft, open)),
-            operations,
-        })
+        Some(Proposal { key, offer, effect, votes, policy: strictest, is_stored: None, open: Some(open), operations })
     }
 
     /// Acts on a vote, or on the result of this node's commit. `at` is the proposal's position in its round.
     pub fn advance(&mut self, (coordinator, view): (&Coordinator, &View), at: u32, actions: &mut Actions, now_ms: u64) {
-        if self.draft.is_some() {
+        if self.open.is_some() {
             let Some(decision) = self.votes.decision(self.effect) else { return };
             self.close((coordinator, view), decision, at, actions, now_ms);
+            self.offer.discard();
         }
         let acknowledged = self.votes.count(Vote::Accepted) + u8::from(self.is_stored == Some(true));
         if !self.operations.is_empty() && (acknowledged >= self.policy.w || self.effect == Effect::None) {
@@ -186,7 +175,7 @@ impl Proposal {
         actions: &mut Actions,
         now_ms: u64,
     ) {
-        let Some((draft, _open)) = self.draft.take() else { return };
+        let _open = self.open.take();
         let replica = &coordinator.replica;
         actions.has_closed = true;
         match decision {
@@ -217,7 +206,7 @@ impl Proposal {
         if self.effect == Effect::None {
             return;
         }
-        if draft.store(replica, &mut actions.batch, &self.key, now_ms) {
+        if self.offer.store(replica, &mut actions.batch, &self.key, now_ms) {
             actions.committing.push(at);
         } else {
             replica.retire_all_actors();

@@ -217,7 +217,7 @@ impl Round {
 impl Drop for Round {
     fn drop(&mut self) {
         // After a panic or during a shutdown, a peer may have accepted a draft that was never decided.
-        if self.state.get_mut().proposals.iter().any(|proposal| proposal.draft.is_some()) {
+        if self.state.get_mut().proposals.iter().any(|proposal| proposal.open.is_some()) {
             self.coordinator.replica.retire_all_actors();
         }
     }
@@ -234,16 +234,11 @@ fn can_vote(coordinator: &Coordinator, view: &View, node: u16) -> bool {
 fn add_offer(
     outbound: &mut Outbound,
     replica: &Replica,
-    Proposal { key, offer, votes, effect, draft, .. }: &Proposal,
+    Proposal { key, offer, votes, effect, .. }: &Proposal,
     at: u32,
     gc_watermark: Hlc,
 ) -> u64 {
-    let patch = match (&offer.state, draft) {
-        (Some(NewState::Object(object)), Some((draft, _))) if *effect != Effect::Overwrites => {
-            draft.patch(replica, key, object)
-        }
-        _ => None,
-    };
+    let patch = if *effect == Effect::Overwrites { None } else { offer.patch(replica, key) };
     for node in votes.nodes() {
         let frame = outbound.frame(node);
         frame.ops.push(at);

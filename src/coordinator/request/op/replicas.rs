@@ -105,8 +105,49 @@ impl Op {
             if !self.decided && answer == Response::Refused(Refusal::Ahead) {
                 self.give_up();
             }
-            return;
+        } else if matches!(self.state, OpState::Put { .. }) {
+            self.write_answered(node, answer, at, ctx, outbound);
+        } else {
+            self.read_answered(node, answer, at, ctx, outbound);
         }
+    }
+
+    fn write_answered(&mut self, node: u16, answer: Response, at: u32, ctx: &Ctx<'_>, outbound: &mut Outbound) {
+        let OpState::Put { machine, stored, .. } = &mut self.state else { return };
+        match answer {
+            Response::Applied { durable } => {
+                let sends = machine.applied(node, durable);
+                self.send(&sends, at, ctx, outbound);
+            }
+            Response::Refused(Refusal::Lacks) => {
+                let again = machine.send_again(node);
+                let sends_changes = stored.as_ref().is_some_and(|stored| stored.changes.is_some());
+                match again {
+                    Some(send) if sends_changes && self.catch_ups_left > 0 => {
+                        self.catch_up(node, Lagging::Other(send.home.map(|home| ctx.tag(home))), at, outbound);
+                    }
+                    // Only a catch-up can transfer a collection of this size.
+                    Some(_) if sends_changes && ctx.coordinator.replica.paged_bytes(&self.key) > whole_bytes_max() => {
+                        self.failed(node, false, at, ctx, outbound)
+                    }
+                    _ => self.send_copies(again.as_slice(), true, at, ctx, outbound),
+                }
+            }
+            Response::Behind(settled) => self.fell_behind(node, settled, at, ctx, outbound),
+            // The replica's store has failed, but may have the copy after a restart.
+            Response::Refused(Refusal::Storage) => self.failed(node, true, at, ctx, outbound),
+            _ => self.failed(node, false, at, ctx, outbound),
+        }
+    }
+
+    /// Waits for the lagging one of this node and `node` to catch up with the other.
+    fn catch_up(&mut self, node: u16, lagging: Lagging, at: u32, outbound: &mut Outbound) {
+        let waited = CATCH_UPS_MAX - self.catch_ups_left;
+        outbound.catch_ups.push(Waiting { at, node, key: self.key.clone(), lagging, waited });
+        self.catch_ups_left -= 1;
+    }
+
+    fn read_answered(&mut self, node: u16, answer: Response, at: u32, ctx: &Ctx<'_>, outbound: &mut Outbound) {
         match &mut self.state {
             _ if matches!(answer, Response::Same) => {}
             OpState::Get(read_op) => read_op.decode_own(&self.key, ctx),
@@ -129,27 +170,6 @@ impl Op {
             (OpState::Get(_) | OpState::GetMetadata(_), Response::Refused(Refusal::Locked)) => {
                 self.conclude(Outcome::Failed(Failure::Busy))
             }
-            (OpState::Put { machine, .. }, Response::Applied { durable }) => {
-                let sends = machine.applied(node, durable);
-                self.send(&sends, at, ctx, outbound);
-            }
-            (OpState::Put { machine, stored, .. }, Response::Refused(Refusal::Lacks)) => {
-                let again = machine.send_again(node);
-                let sends_changes = stored.as_ref().is_some_and(|stored| stored.changes.is_some());
-                match again {
-                    Some(send) if sends_changes && self.catch_ups_left > 0 => {
-                        let lagging = Lagging::Other(send.home.map(|home| ctx.tag(home)));
-                        let waited = CATCH_UPS_MAX - self.catch_ups_left;
-                        outbound.catch_ups.push(Waiting { at, node, key: self.key.clone(), lagging, waited });
-                        self.catch_ups_left -= 1;
-                    }
-                    // Only a catch-up can transfer a collection of this size.
-                    Some(_) if sends_changes && ctx.coordinator.replica.paged_bytes(&self.key) > whole_bytes_max() => {
-                        self.failed(node, false, at, ctx, outbound)
-                    }
-                    _ => self.send_copies(again.as_slice(), true, at, ctx, outbound),
-                }
-            }
             (OpState::Get(read_op), Response::Object(_) | Response::Refused(Refusal::Ahead))
                 if read_op.if_behind.is_some() && !self.decided =>
             {
@@ -157,11 +177,7 @@ impl Op {
             }
             (OpState::Get(_), Response::Refused(Refusal::Ahead)) if !self.decided => match self.catch_ups_left {
                 0 => outbound.read_whole(node, &self.key, at),
-                _ => {
-                    let (lagging, waited) = (Lagging::Own, CATCH_UPS_MAX - self.catch_ups_left);
-                    outbound.catch_ups.push(Waiting { at, node, key: self.key.clone(), lagging, waited });
-                    self.catch_ups_left -= 1;
-                }
+                _ => self.catch_up(node, Lagging::Own, at, outbound),
             },
             (OpState::Get(_) | OpState::GetMetadata(_), Response::Refused(Refusal::Large))
                 if !self.decided && is_home(&self.key, ctx) =>
@@ -193,9 +209,6 @@ impl Op {
             (OpState::Get(_) | OpState::GetMetadata(_), Response::Refused(Refusal::Long)) if !self.decided => {
                 self.forward(node, at, ctx, outbound);
             }
-            (OpState::Put { .. }, Response::Behind(settled)) => self.fell_behind(node, settled, at, ctx, outbound),
-            // The replica's store has failed, but may have the copy after a restart.
-            (OpState::Put { .. }, Response::Refused(Refusal::Storage)) => self.failed(node, true, at, ctx, outbound),
             // The replica may have refused only because its response was already too large.
             (OpState::Get(read_op), Response::Refused(refusal))
                 if refusal != Refusal::Damaged && !self.decided && read_op.purpose.only_reads() && ctx.is_over() =>
