@@ -314,7 +314,8 @@ impl Coordinator {
     pub fn asks(&self, key: &StorageKey) -> bool {
         let view = self.glance();
         let n = view.policies[usize::from(key.database())].n;
-        self.replica.has_index(key) || !request::route::homes(&view, key, n).any(|home| usize::from(home) == view.me)
+        self.replica.has_index(key)
+            || !request::placement::homes(&view, key, n).any(|home| usize::from(home) == view.me)
     }
 
     /// This node's copies.

@@ -11,7 +11,7 @@
 
 use super::Coordinator;
 use super::request::acks::AckLog;
-use super::request::route::first_reachable_home;
+use super::request::placement::first_reachable_home;
 use crate::domain::key::StorageKey;
 use crate::domain::object::value::Metadata;
 use crate::dynamo::expiry_events::{Expired, Expiry, ExpiryEvents};

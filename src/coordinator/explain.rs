@@ -3,7 +3,7 @@
 use super::Coordinator;
 use super::request::catch_up::copy_at;
 use super::request::evidence::Evidence;
-use super::request::route;
+use super::request::placement;
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
 use crate::membership::view::View;
@@ -52,7 +52,7 @@ impl Coordinator {
         let preference = view.ring.preference(partition).iter().copied();
         let mut homes: Vec<u16> = preference.clone().take(usize::from(policy.n)).collect();
         // During a ring change, the home nodes of both rings store the key.
-        for home in route::other_homes(&view, partition, key.database()).unwrap_or_default() {
+        for home in placement::other_homes(&view, partition, key.database()).unwrap_or_default() {
             if !homes.contains(home) {
                 homes.push(*home);
             }

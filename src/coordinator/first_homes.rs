@@ -9,7 +9,7 @@
 
 mod executor;
 
-use super::request::route::{homes, other_homes, policy};
+use super::request::placement::{homes, other_homes, policy};
 use crate::domain::causality::{NodeId, NodeTag};
 use crate::domain::key::{StorageKey, Token};
 use crate::domain::ring_config::Configuration;

@@ -1,9 +1,10 @@
 //! The request path: takes a batch of operations from routing to its outcomes.
 //!
-//! `run` takes a batch through its rounds. A batch in flight (`in_flight_batch`) holds an [`op`] with a quorum machine
-//! for each operation. `dispatch` starts each operation as [`plan`] decides, `fast_path` serves those that need no
-//! quorum, and [`combine`] merges the writes of several connections to one key. `hedge_timer` and `overdue` handle the
-//! operations that take too long. Most writes run in one round trip, through [`drafting`].
+//! `run` chooses a batch's `route`, makes its `reservation`, and takes it through its `rounds`. A batch in flight
+//! (`in_flight_batch`) holds an [`op`] with a quorum machine for each operation. `dispatch` starts each operation as
+//! [`plan`] decides, `fast_path` serves those that need no quorum, and [`combine`] merges the writes of several
+//! connections to one key. `hedge_timer` and `overdue` handle the operations that take too long. Most writes run in one
+//! round trip, through [`drafting`].
 
 pub mod acks;
 pub(super) mod catch_up;
@@ -15,7 +16,10 @@ pub mod plan;
 mod read_op;
 pub(super) mod overdue;
 pub mod hedge_timer;
-pub(super) mod route;
+pub(super) mod placement;
+mod route;
+mod reservation;
+mod rounds;
 pub mod read_budget;
 pub(super) mod in_flight_batch;
 pub(super) mod ctx;

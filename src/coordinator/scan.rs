@@ -16,7 +16,6 @@ pub(super) mod local_keys;
 mod range_quorum;
 
 use super::request::read_budget::ReadBudget;
-use super::request::route::Forwarding;
 use super::snapshot::Snapshot;
 use super::{Caller, Coordinator};
 use crate::domain::key::StorageKey;
@@ -171,8 +170,7 @@ impl Scan {
                 |key: &StorageKey| Operation { r: self.r, ..Operation::new(key.clone(), OperationKind::Probe) };
             let operations = read.iter().map(|(_, key)| operation(key)).collect();
             let caller = Caller { read_budget: Some(&read_budget), ..Caller::default() };
-            let deadline = Instant::now() + self.coordinator.request_timeout();
-            let (outcomes, _) = self.coordinator.run_placed(operations, caller, Forwarding::Once, deadline).await;
+            let (outcomes, _) = self.coordinator.run_part(operations, caller).await;
             let (now_ms, asked, left) = (self.coordinator.now_ms(), read.len(), unsure.len());
             for ((place, key), outcome) in read.into_iter().zip(outcomes) {
                 match outcome {

@@ -352,7 +352,7 @@ impl Coordinator {
             Ok(None) => return Err(operations),
             Err(failure) => return failed(failure),
         };
-        let ran = self.run_in_slices(operations, Caller { acks: Some(&acks), ..caller }).await;
+        let ran = self.run_part(operations, Caller { acks: Some(&acks), ..caller }).await;
         let committed = transaction.commit().await.await;
         caller.acks.inspect(|own| own.include(&acks));
         committed.map_or_else(failed, |_| Ok(ran))

@@ -3,7 +3,7 @@
 
 use super::Interests;
 use crate::coordinator::request::acks::AckLog;
-use crate::coordinator::request::route::policy;
+use crate::coordinator::request::placement::policy;
 use crate::coordinator::transaction::open::Open;
 use crate::domain::collection::EncodedReply;
 use crate::domain::key::StorageKey;

@@ -2,7 +2,7 @@
 
 use super::stale_copy::check_stale_copies;
 use crate::coordinator::Coordinator;
-use crate::coordinator::request::route;
+use crate::coordinator::request::placement;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::domain::ring_config::Phase;
@@ -135,7 +135,7 @@ fn serve(
     // without the data would count in its place.
     let copies = view.phase == Phase::Transfer && !coordinator.peers.membership.is_complete(&view);
     let copies = copies && !is_broken(Mutation::ReadWhileCopying);
-    let is_copying = |key: &StorageKey| route::is_other_home(&view, key);
+    let is_copying = |key: &StorageKey| placement::is_other_home(&view, key);
     let expanded: usize = requests.iter().filter_map(data::Request::expanded_bytes).sum();
     let memory =
         (expanded >= BUDGETED_BYTES_MIN).then(|| coordinator.memory.holder(Lane::Replica).try_take(expanded as u64));

@@ -18,7 +18,6 @@ use crate::domain::collection::{Change, Collection, FieldDeadlines, Held, Kind, 
 use crate::dynamo::message::operation::{Edit, Failure, NewExpiry, Operation, OperationKind, Outcome, Work};
 use crate::replica::write::edit::{COLLECTION_BYTES_MAX, COLLECTION_MEMBERS_MAX};
 use crate::runtime::env::spawn_blocking;
-use std::pin::Pin;
 use std::sync::Arc;
 use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64;
@@ -103,80 +102,81 @@ impl Iterator for Rest {
     }
 }
 
-impl Coordinator {
-    /// Like [`Coordinator::run_from`], for a batch in which an operation [needs chunks](needs_chunks).
-    pub(super) fn run_in_chunks<'a>(
-        self: &'a Arc<Self>,
-        operations: Vec<Operation>,
-        caller: Caller<'a>,
-    ) -> Pin<Box<dyn Future<Output = (Vec<Outcome>, Times)> + Send + 'a>> {
-        Box::pin(async move {
-            if self.open_transaction(caller.acks).is_some() {
-                return self.write_chunks(operations, caller).await;
-            }
-            match self.run_isolated(operations, caller).await {
-                Ok(ran) => ran,
-                Err(operations) => self.write_chunks(operations, caller).await,
-            }
-        })
+/// Runs a batch in which an operation [needs chunks](needs_chunks).
+pub(super) async fn run(
+    coordinator: &Arc<Coordinator>,
+    mut operations: Vec<Operation>,
+    caller: Caller<'_>,
+) -> (Vec<Outcome>, Times) {
+    if caller.acks.is_none_or(|acks| acks.transaction().is_none()) {
+        match coordinator.run_isolated(operations, caller).await {
+            Ok(ran) => return ran,
+            Err(all) => operations = all,
+        }
+    } else if let Err(failure) = coordinator.lock_keys(&operations, caller).await {
+        return (vec![Outcome::Failed(failure); operations.len()], Times::at(Instant::now()));
     }
+    write_chunks(coordinator, operations, caller).await
+}
 
-    async fn write_chunks(
-        self: &Arc<Self>,
-        mut operations: Vec<Operation>,
-        caller: Caller<'_>,
-    ) -> (Vec<Outcome>, Times) {
-        let (count, now) = (operations.len(), Instant::now());
-        // Large chunks suit a draft: an edit holds no mutex of the store, but copies each leaf that it touches, which
-        // in an index of scores or deadlines can be every leaf.
-        let has_draft = self.open_transaction(caller.acks).is_some_and(|open| open.kind.needs_workspace());
-        let chunk_members = if has_draft { WHOLE_MEMBERS_MAX } else { CHUNK_MEMBERS };
-        let cutting = spawn_blocking(move || {
-            let with_target =
-                |operation: &mut Operation| cut(operation, chunk_members).map(|rest| (rest, operation.clone()));
-            let rests: Vec<_> = operations.iter_mut().map(with_target).collect();
-            (operations, rests)
-        });
-        let Ok((operations, rests)) = cutting.await else {
-            let times = Times { begun: now, ended: now, waits: Default::default() };
-            return (vec![Outcome::Failed(Failure::NoMemory); count], times);
+async fn write_chunks(
+    coordinator: &Arc<Coordinator>,
+    mut operations: Vec<Operation>,
+    caller: Caller<'_>,
+) -> (Vec<Outcome>, Times) {
+    let (count, now) = (operations.len(), Instant::now());
+    // Large chunks suit a draft: an edit holds no mutex of the store, but copies each leaf that it touches, which
+    // in an index of scores or deadlines can be every leaf.
+    let has_draft = coordinator.open_transaction(caller.acks).is_some_and(|open| open.kind.needs_workspace());
+    let chunk_members = if has_draft { WHOLE_MEMBERS_MAX } else { CHUNK_MEMBERS };
+    let cutting = spawn_blocking(move || {
+        let with_target =
+            |operation: &mut Operation| cut(operation, chunk_members).map(|rest| (rest, operation.clone()));
+        let rests: Vec<_> = operations.iter_mut().map(with_target).collect();
+        (operations, rests)
+    });
+    let Ok((operations, rests)) = cutting.await else {
+        let times = Times { begun: now, ended: now, waits: Default::default() };
+        return (vec![Outcome::Failed(Failure::NoMemory); count], times);
+    };
+    let (mut outcomes, times) = coordinator.run_part(operations, caller).await;
+    for (outcome, rest) in outcomes.iter_mut().zip(rests) {
+        let Some((rest, first)) = rest else { continue };
+        let stored = match outcome {
+            Outcome::Edited(edited) => {
+                add_rest(coordinator, first, rest, caller).await.map(|context| edited.context.join(&context))
+            }
+            Outcome::Failed(doubt @ (Failure::WriteUnsure { .. } | Failure::ForwardLost)) => Err(doubt.clone()),
+            _ => continue,
         };
-        let (mut outcomes, times) = self.run_from(operations, caller, Instant::now()).await;
-        for (outcome, rest) in outcomes.iter_mut().zip(rests) {
-            let Some((rest, first)) = rest else { continue };
-            let stored = match outcome {
-                Outcome::Edited(edited) => {
-                    self.add_rest(first, rest, caller).await.map(|context| edited.context.join(&context))
-                }
-                Outcome::Failed(doubt @ (Failure::WriteUnsure { .. } | Failure::ForwardLost)) => Err(doubt.clone()),
-                _ => continue,
-            };
-            if let Err(failure) = stored {
-                *outcome = Outcome::Failed(Failure::InPart(Box::new(failure)));
-            }
+        if let Err(failure) = stored {
+            *outcome = Outcome::Failed(Failure::InPart(Box::new(failure)));
         }
-        (outcomes, Times { begun: now, ended: Instant::now(), ..times })
     }
+    (outcomes, Times { begun: now, ended: Instant::now(), ..times })
+}
 
-    /// Writes the remaining chunks, and returns the context of the last write.
-    async fn add_rest(self: &Arc<Self>, first: Operation, rest: Rest, caller: Caller<'_>) -> Result<Context, Failure> {
-        let (Operation { key, r, w, .. }, mut context) = (first, Context::new());
-        for work in rest {
-            let (chunk, mut attempts) = (
-                Operation { key: key.clone(), kind: Edit::kind(work), r, w, local: Default::default() },
-                1..ATTEMPTS_MAX,
-            );
-            context = loop {
-                match self.run_from(vec![chunk.clone()], caller, Instant::now()).await.0.pop() {
-                    Some(Outcome::Edited(edited)) => break edited.context,
-                    Some(Outcome::Failed(failure)) => return Err(failure),
-                    _ if attempts.next().is_some() => {}
-                    _ => return Err(Failure::RacedOut),
-                }
-            };
-        }
-        Ok(context)
+/// Writes the remaining chunks, and returns the context of the last write.
+async fn add_rest(
+    coordinator: &Arc<Coordinator>,
+    first: Operation,
+    rest: Rest,
+    caller: Caller<'_>,
+) -> Result<Context, Failure> {
+    let (Operation { key, r, w, .. }, mut context) = (first, Context::new());
+    for work in rest {
+        let (chunk, mut attempts) =
+            (Operation { key: key.clone(), kind: Edit::kind(work), r, w, local: Default::default() }, 1..ATTEMPTS_MAX);
+        context = loop {
+            match coordinator.run_part(vec![chunk.clone()], caller).await.0.pop() {
+                Some(Outcome::Edited(edited)) => break edited.context,
+                Some(Outcome::Failed(failure)) => return Err(failure),
+                _ if attempts.next().is_some() => {}
+                _ => return Err(Failure::RacedOut),
+            }
+        };
     }
+    Ok(context)
 }
 
 #[cfg(test)]

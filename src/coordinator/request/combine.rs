@@ -86,31 +86,35 @@ impl Member {
     }
 }
 
-impl Coordinator {
-    /// Whether a batch of this one operation gains from being combined with others.
-    pub(super) fn is_combinable(&self, operation: &Operation) -> bool {
-        let is_small = match &operation.kind {
-            OperationKind::Edit(edit) => {
-                let may_share = match &edit.work {
-                    Work::Update(requests) => requests.iter().all(|one| one.needs_value && !one.returns_value),
-                    work => matches!(work, Work::Run(_)),
-                };
-                may_share && edit.seen.is_none() && edit.bytes() <= EDIT_BYTES_MAX
-            }
-            kind => matches!(kind, OperationKind::Increment(_)),
-        };
-        // On a single node, a separate round is cheaper than joining a group, except for a paged collection or a long
-        // string.
-        let is_long =
-            || operation.kind.updates().is_some() && self.replica.store().expects_edit(operation.key.as_bytes());
-        is_small && (self.glance().nodes.len() > 1 || self.replica.has_index(&operation.key) || is_long())
-    }
+/// Whether a batch of this one operation gains from being combined with others.
+pub(super) fn is_combinable(coordinator: &Coordinator, operation: &Operation) -> bool {
+    let is_small = match &operation.kind {
+        OperationKind::Edit(edit) => {
+            let may_share = match &edit.work {
+                Work::Update(requests) => requests.iter().all(|one| one.needs_value && !one.returns_value),
+                work => matches!(work, Work::Run(_)),
+            };
+            may_share && edit.seen.is_none() && edit.bytes() <= EDIT_BYTES_MAX
+        }
+        kind => matches!(kind, OperationKind::Increment(_)),
+    };
+    // On a single node, a separate round is cheaper than joining a group, except for a paged collection or a long
+    // string.
+    let is_long =
+        || operation.kind.updates().is_some() && coordinator.replica.store().expects_edit(operation.key.as_bytes());
+    is_small && (coordinator.glance().nodes.len() > 1 || coordinator.replica.has_index(&operation.key) || is_long())
+}
 
-    /// Adds a [combinable](Coordinator::is_combinable) operation to its key's group. If it has to run by itself,
+impl BusyKeys {
+    /// Adds a [combinable](is_combinable) operation to its key's group. If it has to run by itself,
     /// returns it together with its round.
     #[expect(clippy::result_large_err, reason = "boxing it would cost an allocation per write")]
-    pub(super) fn join_group(self: &Arc<Self>, mut operation: Operation) -> Result<Member, (Operation, Round<'_>)> {
-        let mut keys = self.busy_keys.0.lock();
+    pub(super) fn join(
+        &self,
+        coordinator: &Arc<Coordinator>,
+        mut operation: Operation,
+    ) -> Result<Member, (Operation, Round<'_>)> {
+        let mut keys = self.0.lock();
         let busy = keys.entry(operation.key.clone()).or_default();
         // During a failure, a write that merges must not be refused together with one that does not.
         if let Some(group) = busy.group.as_mut().filter(|group| group.members.len() < MEMBERS_MAX)
@@ -122,40 +126,40 @@ impl Coordinator {
             return Ok(Member(ran));
         }
         busy.rounds += 1;
-        let is_quiet = busy.rounds == 1 || (busy.rounds <= LOCAL_ROUNDS_MAX && self.glance().nodes.len() == 1);
+        let is_quiet = busy.rounds == 1 || (busy.rounds <= LOCAL_ROUNDS_MAX && coordinator.glance().nodes.len() == 1);
         if is_quiet || busy.group.is_some() {
-            let round = Round { keys: &self.busy_keys, key: operation.key.clone() };
+            let round = Round { keys: self, key: operation.key.clone() };
             return Err((operation, round));
         }
         let ((member, ran), (start, started)) = (oneshot::channel(), oneshot::channel());
         // Run the group in its own task, so that it does not depend on any one connection staying open.
-        spawn(self.clone().run_combined(operation.key.clone(), started));
+        spawn(run_combined(coordinator.clone(), operation.key.clone(), started));
         busy.group = Some(CombinedWrite { members: vec![(0..operation.kind.parts(), member)], operation });
         busy.start = Some(start);
         Ok(Member(ran))
     }
+}
 
-    async fn run_combined(self: Arc<Self>, key: StorageKey, started: oneshot::Receiver<()>) {
-        let round = Round { keys: &self.busy_keys, key };
-        let _ = timeout(GATHERING_MAX, started).await;
-        let group = self.busy_keys.0.lock().get_mut(&round.key).and_then(|busy| busy.group.take());
-        let Some(CombinedWrite { operation, members }) = group else { return };
-        let (acks, read_budget) = (Arc::new(AckLog::default()), self.read_budget());
-        let caller = Caller { acks: Some(&acks), read_budget: Some(&read_budget), ..Caller::default() };
-        let mut retry = operation.kind.updates().is_some().then(|| operation.clone());
-        let (mut outcomes, mut times) = self.run_from(vec![operation], caller, Instant::now()).await;
-        // An update of a large string may have to wait for memory, and no member can widen the group's budget.
-        while matches!(outcomes[..], [Outcome::Deferred])
-            && let Some(operation) = retry.take()
-        {
-            retry = read_budget.widen(false).await.then(|| operation.clone());
-            (outcomes, times) = self.run_from(vec![operation], caller, Instant::now()).await;
-        }
-        drop(round);
-        let mut outcome = outcomes.pop().unwrap_or(Outcome::Failed(Failure::ForwardLost));
-        for (part, member) in members {
-            // The connection may have closed, but what it wrote remains in effect.
-            let _ = member.send((outcome.take_part(part), times, acks.clone()));
-        }
+async fn run_combined(coordinator: Arc<Coordinator>, key: StorageKey, started: oneshot::Receiver<()>) {
+    let round = Round { keys: &coordinator.busy_keys, key };
+    let _ = timeout(GATHERING_MAX, started).await;
+    let group = coordinator.busy_keys.0.lock().get_mut(&round.key).and_then(|busy| busy.group.take());
+    let Some(CombinedWrite { operation, members }) = group else { return };
+    let (acks, read_budget) = (Arc::new(AckLog::default()), coordinator.read_budget());
+    let caller = Caller { acks: Some(&acks), read_budget: Some(&read_budget), ..Caller::default() };
+    let mut retry = operation.kind.updates().is_some().then(|| operation.clone());
+    let (mut outcomes, mut times) = coordinator.run_part(vec![operation], caller).await;
+    // An update of a large string may have to wait for memory, and no member can widen the group's budget.
+    while matches!(outcomes[..], [Outcome::Deferred])
+        && let Some(operation) = retry.take()
+    {
+        retry = read_budget.widen(false).await.then(|| operation.clone());
+        (outcomes, times) = coordinator.run_part(vec![operation], caller).await;
+    }
+    drop(round);
+    let mut outcome = outcomes.pop().unwrap_or(Outcome::Failed(Failure::ForwardLost));
+    for (part, member) in members {
+        // The connection may have closed, but what it wrote remains in effect.
+        let _ = member.send((outcome.take_part(part), times, acks.clone()));
     }
 }

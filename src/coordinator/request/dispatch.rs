@@ -6,9 +6,9 @@ use super::last_coordinators::ShortTag;
 use super::op::{Ended, Op, OpState};
 use super::outbound::Next;
 use super::outbound::{Behind, Outbound, Ready, UNPLACED};
+use super::placement::{Forwarding, candidates, homes, policy, readable, typical_us, wanted};
 use super::plan::{KeyFacts, Plan, Readers, plan};
 use super::read_op::{Purpose, ReadOp, ReadValue};
-use super::route::{Forwarding, candidates, homes, policy, readable, typical_us, wanted};
 use smallvec::SmallVec;
 
 use crate::domain::causality::{Hlc, NodeTag};

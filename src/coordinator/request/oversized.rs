@@ -1,45 +1,13 @@
 //! Rejects oversized operations: keys that are too long to store, and values that are too large to send to other home
 //! nodes.
 
-use super::route::policy;
-use super::waits::Times;
-use crate::coordinator::{Caller, Coordinator};
+use super::placement::policy;
 use crate::domain::object::Object;
 use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome};
 use crate::membership::view::View;
-use std::pin::Pin;
-use std::sync::Arc;
-use tokio::time::Instant;
 
 /// The largest value that fits into a frame to another node. It equals Redis's limit.
 pub const SENT_BYTES_MAX: usize = 512 << 20;
-
-/// The result of [`Coordinator::run_from`].
-type Ran = (Vec<Outcome>, Times);
-
-impl Coordinator {
-    /// Like [`Coordinator::run_from`], but answers [oversized](may_be_oversized) operations without contacting a
-    /// replica. If none turns out to be oversized, returns the operations as the error, without running them.
-    pub(in crate::coordinator) fn run_others<'a>(
-        self: &'a Arc<Self>,
-        operations: Vec<Operation>,
-        caller: Caller<'a>,
-        now: Instant,
-    ) -> Pin<Box<dyn Future<Output = Result<Ran, Vec<Operation>>> + Send + 'a>> {
-        Box::pin(async move {
-            let view = self.view();
-            let known: Vec<Option<Outcome>> = operations.iter().map(|operation| outcome(&view, operation)).collect();
-            if known.iter().all(Option::is_none) {
-                return Err(operations);
-            }
-            let others = operations.into_iter().zip(&known).filter(|(_, known)| known.is_none());
-            let (ran, times) = self.run_from(others.map(|(operation, _)| operation).collect(), caller, now).await;
-            let mut ran = ran.into_iter();
-            let lost = || Outcome::Failed(Failure::ForwardLost);
-            Ok((known.into_iter().map(|known| known.or_else(|| ran.next()).unwrap_or_else(lost)).collect(), times))
-        })
-    }
-}
 
 /// Whether the operation's key or value may be too large.
 pub(in crate::coordinator) fn may_be_oversized(operation: &Operation) -> bool {
@@ -48,7 +16,7 @@ pub(in crate::coordinator) fn may_be_oversized(operation: &Operation) -> bool {
 }
 
 /// The outcome of an oversized operation; `None` if it is within the limits.
-fn outcome(view: &View, operation: &Operation) -> Option<Outcome> {
+pub(super) fn outcome(view: &View, operation: &Operation) -> Option<Outcome> {
     match operation.kind {
         _ if !may_be_oversized(operation) => None,
         OperationKind::Get | OperationKind::GetString | OperationKind::Query(_) => {

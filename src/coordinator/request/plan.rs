@@ -8,7 +8,7 @@
 //! | any other write | here, or at the fastest home node if this node is not a home node or cannot write |
 //! | a read | here, unless too few home nodes are reachable |
 
-use super::route::{
+use super::placement::{
     Forwarding, candidates, fastest_other_home, first_responsive_home, homes, is_alone, policy, reaches,
 };
 

@@ -1,245 +1,164 @@
-//! Finds the home nodes of a key and the other nodes that may take part in a request, in a given view.
+//! Chooses how a batch runs. This is a pure function, and the first row that applies wins.
 //!
-//! During a ring change, a read uses one ring and a write uses both: see [`crate::dynamo::quorum`]. Only a home node in
-//! the ring that serves reads coordinates writes, because it holds the values that they overwrite. A node that is in
-//! neither ring coordinates no writes and takes part in none.
+//! | Route | The batch |
+//! |---|---|
+//! | [`Route::BackupRead`] | reads from a snapshot |
+//! | [`Route::ValidatedRead`] | reads several keys atomically, in a cluster and outside a transaction |
+//! | [`Route::Sliced`] | has more reads than a client may have in flight |
+//! | [`Route::Chunked`] | stores a very large collection |
+//! | [`Route::InTransaction`] | belongs to an open transaction |
+//! | [`Route::AsTransaction`] | has an operation that would delay other keys |
+//! | [`Route::Local`] | needs no other node |
+//! | [`Route::Quorum`] | is any other batch |
+//!
+//! The first four only split a batch into simpler ones. They do not apply to a forwarded batch, which its sender has
+//! already split.
 
-use crate::domain::causality::NodeTag;
-use crate::domain::fault_injection::{Mutation, is_broken};
-use crate::domain::key::{Partition, StorageKey};
-use crate::domain::policy::Policy;
-use crate::domain::ring_config::Phase;
-use crate::dynamo::message::operation::{MAJORITY_OF_HOMES, Operation};
-use crate::dynamo::quorum::latency::rank;
-use crate::dynamo::quorum::{Candidate, Candidates, put};
+use super::chunked_write::needs_chunks;
+use super::placement::policy;
+use super::plan::reads_locally;
+use super::read_budget::{COLLECTION_READ_WEIGHT, READS_AT_ONCE};
+use crate::dynamo::message::operation::{Operation, OperationKind};
 use crate::membership::view::View;
-use smallvec::SmallVec;
 
-/// The maximum number of fallback nodes for one request. More would be needed only if all of these failed during it.
-const FALLBACKS_MAX: usize = 8;
+/// What this node knows about a batch and its caller.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Facts {
+    /// Whether another node has sent the batch.
+    pub is_forwarded: bool,
+    /// Whether the batch has backup reads, and the caller has a snapshot for them.
+    pub reads_snapshot: bool,
+    /// Whether the caller's reads count against a memory budget.
+    pub has_budget: bool,
+    /// Whether the caller has an open transaction on this node.
+    pub in_transaction: bool,
+    /// Whether an operation is [heavy](crate::replica::Replica::is_heavy), and the caller holds no locks.
+    pub is_heavy: bool,
+}
 
-/// Whether an operation may be forwarded to another coordinator.
+/// How a batch runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Forwarding {
-    /// It may be forwarded once, for example if this node is not a home node of the key.
-    Once,
-    /// The operation may go only to the first home, because it was already forwarded or no other node was reachable.
-    Never,
+pub enum Route {
+    /// Its backup reads go to the caller's snapshot.
+    BackupRead,
+    /// Its keys are [read twice](super::validated_read).
+    ValidatedRead,
+    /// It runs one [slice](first_slice) at a time.
+    Sliced,
+    /// Its collection is written [in chunks](super::chunked_write).
+    Chunked,
+    /// It runs in the transaction's workspace, or [directly](direct) if the transaction writes in place.
+    InTransaction,
+    /// It runs in [its own transaction](super::heavy), or [directly](direct) if there is no majority.
+    AsTransaction,
+    /// It tries the [fast path](super::fast_path), which checks each operation, before it uses quorums.
+    Local,
+    /// Each operation runs as its [plan](super::plan) says.
+    Quorum,
 }
 
-/// The policy an operation runs under: its database's, with the R and W it asks for.
-pub fn policy(view: &View, operation: &Operation) -> Policy {
-    let capped = view.policies[usize::from(operation.key.database())];
-    let w = operation.w.unwrap_or(capped.w).min(capped.n);
-    Policy { w, dw: capped.dw.min(w), ..with_r(capped, operation.r) }
-}
-
-/// A policy with the R that a read asks for.
-pub fn with_r(policy: Policy, r: Option<u8>) -> Policy {
-    match r {
-        Some(MAJORITY_OF_HOMES) => Policy { r: policy.n / 2 + 1, sloppy: false, ..policy },
-        r => Policy { r: r.unwrap_or(policy.r).min(policy.n), ..policy },
-    }
-}
-
-/// The thresholds of a write in the ring that serves reads, and in the other ring during a change. `policy` comes from
-/// [`policy`].
-pub fn wanted(view: &View, key: &StorageKey, policy: Policy, w: Option<u8>) -> put::Wanted {
-    let needs = |policy: Policy| put::Thresholds { n: policy.n, w: policy.w, dw: policy.dw };
-    if is_broken(Mutation::WriteToOneRing) {
-        return put::Wanted { needs: needs(policy), other: None, sloppy: policy.sloppy };
-    }
-    let other = view.other.as_ref().map(|other| {
-        let capped = other.policies[usize::from(key.database())];
-        let w = w.unwrap_or(capped.w).min(capped.n);
-        needs(Policy { w, dw: capped.dw.min(w), ..capped })
-    });
-    put::Wanted { needs: needs(policy), other, sloppy: policy.sloppy }
-}
-
-/// Whether this node is the key's only home node, in every ring that takes writes.
-pub fn is_alone(view: &View, key: &StorageKey, n: u8) -> bool {
-    let (me, partition) = ([view.me as u16], view.ring.partitions().of(key.token()));
-    homes(view, key, n).eq(me) && other_homes(view, partition, key.database()).is_none_or(|homes| homes == me)
-}
-
-/// During a ring change, the partition's home nodes in the ring that takes only writes.
-pub fn other_homes(view: &View, partition: Partition, database: u8) -> Option<&[u16]> {
-    let other = view.other.as_ref()?;
-    Some(other.ring.homes(partition, usize::from(other.policies[usize::from(database)].n)))
-}
-
-/// The key's `n` home nodes in the ring that serves reads.
-pub fn homes(view: &View, key: &StorageKey, n: u8) -> impl Iterator<Item = u16> {
-    let partition = view.ring.partitions().of(key.token());
-    view.ring.homes(partition, usize::from(n)).iter().copied()
-}
-
-/// Whether R of the key's home nodes are reachable. `avoid`: as in [`candidates`].
-pub fn reaches(view: &View, key: &StorageKey, policy: Policy, avoid: &[NodeTag]) -> bool {
-    homes(view, key, policy.n).filter(|node| is_reachable(view, *node, avoid)).count() >= usize::from(policy.r)
-}
-
-/// The first home node that is reachable and not about to stop. Without a lease, this is a good guess at the first
-/// home, which is enough for reads. `avoid`: as in [`candidates`].
-pub fn first_reachable_home(view: &View, key: &StorageKey, n: u8, avoid: &[NodeTag]) -> Option<u16> {
-    let serves = |node: u16| is_reachable(view, node, avoid) && !view.nodes[usize::from(node)].is_leaving();
-    homes(view, key, n).find(|node| usize::from(*node) == view.me || serves(*node))
-}
-
-/// The [`first_reachable_home`], unless that node is slow and another one is not.
-pub fn first_responsive_home(view: &View, key: &StorageKey, n: u8, avoid: &[NodeTag]) -> Option<u16> {
-    let slow = homes(view, key, n).map(|at| &view.nodes[usize::from(at)]).filter(|node| node.health.is_slow());
-    let avoided: SmallVec<[NodeTag; 8]> = slow.map(|node| node.tag).chain(avoid.iter().copied()).collect();
-    first_reachable_home(view, key, n, &avoided).or_else(|| first_reachable_home(view, key, n, avoid))
-}
-
-/// A node's usual response time in microseconds. A slow node ranks last, even if only some of its responses are slow.
-pub fn typical_us(view: &View, node: u16) -> u32 {
-    let health = &view.nodes[usize::from(node)].health;
-    if health.is_slow() { u32::MAX } else { health.typical_us() }
-}
-
-/// The fastest of the key's other reachable home nodes. A node that is about to stop comes last, because it may exit
-/// before it responds. `avoid`: as in [`candidates`].
-pub fn fastest_other_home(view: &View, key: &StorageKey, n: u8, avoid: &[NodeTag]) -> Option<u16> {
-    let serves = |node: &u16| usize::from(*node) != view.me && is_reachable(view, *node, avoid);
-    let others = || homes(view, key, n).filter(serves);
-    let quickest_us = others().map(|node| typical_us(view, node)).min()?;
-    others()
-        .min_by_key(|node| (view.nodes[usize::from(*node)].is_leaving(), rank(typical_us(view, *node), quickest_us)))
-}
-
-fn is_reachable(view: &View, node: u16, avoid: &[NodeTag]) -> bool {
-    let node = &view.nodes[usize::from(node)];
-    !avoid.contains(&node.tag) && node.is_reachable()
-}
-
-/// The nodes that may take part in a request for a key that has `n` home nodes, in preference order. This node is among
-/// them, unless it is in no ring. `avoid` lists the nodes that have just refused the request.
-pub fn candidates(view: &View, key: &StorageKey, n: u8, avoid: &[NodeTag]) -> Candidates {
-    candidates_in(view, (view.ring.partitions().of(key.token()), key.database()), n, avoid)
-}
-
-/// The [`candidates`] for all keys of a database in one partition.
-pub fn candidates_in(view: &View, (partition, database): (Partition, u8), n: u8, avoid: &[NodeTag]) -> Candidates {
-    let (me, homes) = (view.me as u16, usize::from(n));
-    let reachable = |node: u16| node == me || is_reachable(view, node, avoid);
-    let listed = view.ring.preference(partition).iter().take(homes + FALLBACKS_MAX).copied().enumerate();
-    let candidate = |(at, node)| Candidate { node, home: at < homes, other_home: false, reachable: reachable(node) };
-    let mut candidates: Candidates = listed.map(candidate).collect();
-    let takes_part = view.is_in_ring(view.me) || is_broken(Mutation::UnplacedServes);
-    if takes_part && !candidates.iter().any(|candidate| candidate.node == me) {
-        candidates.push(Candidate { node: me, home: false, other_home: false, reachable: true });
-    }
-    for node in other_homes(view, partition, database).unwrap_or_default().iter().copied() {
-        match candidates.iter_mut().find(|candidate| candidate.node == node) {
-            Some(candidate) => candidate.other_home = true,
-            None => candidates.push(Candidate { node, home: false, other_home: true, reachable: reachable(node) }),
+/// Chooses the route.
+#[inline]
+pub fn route(operations: &[Operation], facts: Facts, view: &View) -> Route {
+    if !facts.is_forwarded {
+        let is_joint = !facts.in_transaction && operations.iter().any(|operation| operation.local.joint.is_some());
+        let is_long =
+            || operations.len() * COLLECTION_READ_WEIGHT > READS_AT_ONCE && first_slice(operations) < operations.len();
+        if facts.reads_snapshot {
+            return Route::BackupRead;
+        } else if is_joint && view.nodes.len() > 1 {
+            return Route::ValidatedRead;
+        // A single node runs a joint batch in one step, and checks the read budget before each read.
+        } else if !is_joint && facts.has_budget && is_long() {
+            return Route::Sliced;
+        } else if operations.iter().any(needs_chunks) {
+            return Route::Chunked;
         }
     }
-    candidates
+    if facts.in_transaction {
+        Route::InTransaction
+    } else if facts.is_heavy && operations.iter().all(may_be_isolated) {
+        Route::AsTransaction
+    } else {
+        direct(operations, view)
+    }
 }
 
-/// Removes the home nodes of the next ring while they are still copying, because they must not be read.
-pub fn readable(view: &View, mut candidates: Candidates) -> Candidates {
-    if is_broken(Mutation::ReadWhileCopying) {
-        return candidates;
-    }
-    if view.phase == Phase::Transfer {
-        candidates.retain(|candidate| candidate.home || !candidate.other_home);
-    }
-    candidates
+/// Chooses between the last two routes, which use the replicas' stores directly.
+#[inline]
+pub fn direct(operations: &[Operation], view: &View) -> Route {
+    let is_local = |first| policy(view, first).n == 1 || reads_locally(first, view);
+    if operations.first().is_none_or(is_local) { Route::Local } else { Route::Quorum }
 }
 
-/// Whether this node is a home node of the key in the write-only ring, but not in the ring that serves reads.
-pub fn is_other_home(view: &View, key: &StorageKey) -> bool {
-    let (me, partition) = (view.me as u16, view.ring.partitions().of(key.token()));
-    let is_other = other_homes(view, partition, key.database()).is_some_and(|homes| homes.contains(&me));
-    is_other && !homes(view, key, view.policies[usize::from(key.database())].n).any(|home| home == me)
+/// How many of the operations may be in flight together.
+pub fn first_slice(operations: &[Operation]) -> usize {
+    let mut reads = 0;
+    let is_beyond = |operation: &Operation| {
+        reads += match operation.kind {
+            OperationKind::Get | OperationKind::Query(_) => COLLECTION_READ_WEIGHT,
+            _ => usize::from(operation.kind.is_read()),
+        };
+        reads > READS_AT_ONCE
+    };
+    operations.iter().position(is_beyond).unwrap_or(operations.len())
+}
+
+/// Whether an operation may run in a transaction. Those of backups and `DYN.*` commands may not, because they choose
+/// their own quorums and versions.
+fn may_be_isolated(operation: &Operation) -> bool {
+    match operation.kind.is_read() {
+        true => !operation.is_backup_read() && !operation.local.allows_fallbacks,
+        false => operation.kind.needs_first_home(),
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use super::Route::*;
     use super::*;
-    use crate::domain::causality::NodeId;
-    use crate::domain::ring::{Ring, RingMember};
-    use crate::membership::view::Placement;
-    use std::sync::Arc;
+    use crate::coordinator::request::chunked_write::WHOLE_MEMBERS_MAX;
+    use crate::domain::collection::{Collection, Held, Kind, Member, Write};
+    use crate::domain::key::StorageKey;
+    use crate::dynamo::message::operation::{Basis, Edit, Put, Work};
+    use std::num::NonZeroU32;
 
-    #[test]
-    fn forwarding_avoids_a_stopping_home_node_if_there_is_another() {
-        let view = View::five();
-        let mut forwarded = 0;
-        for at in 0..50u8 {
-            let key = StorageKey::new(0, &[at]).unwrap();
-            let homes: Vec<u16> = homes(&view, &key, 3).collect();
-            if homes.contains(&(view.me as u16)) {
-                continue;
-            }
-            forwarded += 1;
-            let view = View::five();
-            let placed = || fastest_other_home(&view, &key, 3, &[]);
-            let leave = |home: u16| view.nodes[usize::from(home)].health.leaves(1);
-            assert_eq!(placed(), Some(homes[0]));
-            leave(homes[0]);
-            assert_eq!(placed(), Some(homes[1]));
-            leave(homes[2]);
-            assert_eq!(placed(), Some(homes[1]));
-            leave(homes[1]);
-            assert_eq!(placed(), Some(homes[0]), "a stopping node is the last resort");
-        }
-        assert!(forwarded > 5);
-    }
-
-    /// The view of the first of five nodes, during a change to a ring of `members`.
-    fn changing(phase: Phase, members: &[u8]) -> View {
-        let view = View::five();
-        let ids: Vec<NodeId> = view.nodes.iter().map(|node| node.id).collect();
-        let member =
-            |n: &u8| RingMember { id: ids[usize::from(*n)], zone: String::new(), weight: 1, joined: 1, left: None };
-        let ring = Ring::new(&members.iter().map(member).collect::<Vec<_>>(), view.ring.partitions());
-        let ring = ring.indexed(&ids, |id| usize::from(id.0[0]) - 1);
-        let other = Placement { ring: Arc::new(ring), policies: view.policies };
-        View { phase, other: Some(other), ..view }
-    }
-
-    fn keys() -> impl Iterator<Item = StorageKey> {
-        (0..50u8).map(|at| StorageKey::new(0, &[at]).unwrap())
+    fn batch(kind: OperationKind, count: usize) -> Vec<Operation> {
+        vec![Operation { key: StorageKey::any(0, b"k"), kind, r: None, w: None, local: Default::default() }; count]
     }
 
     #[test]
-    fn rules_4_and_5_writes_use_both_rings_and_reads_use_one() {
-        for phase in [Phase::Transfer, Phase::Switched] {
-            let view = changing(phase, &[1, 2, 3]);
-            for key in keys() {
-                let candidates = candidates(&view, &key, 3, &[]);
-                let of = |is: &dyn Fn(&Candidate) -> bool| -> Vec<u16> {
-                    let mut nodes: Vec<u16> = candidates.iter().filter(|of| is(of)).map(|of| of.node).collect();
-                    nodes.sort_unstable();
-                    nodes
-                };
-                let mut read: Vec<u16> = homes(&view, &key, 3).collect();
-                read.sort_unstable();
-                assert_eq!((of(&|of| of.home), of(&|of| of.other_home)), (read.clone(), vec![1, 2, 3]));
-                let asked = readable(&view, candidates.clone());
-                let copies = asked.iter().any(|of| of.other_home && !of.home);
-                assert_eq!(copies, phase == Phase::Switched && read != [1, 2, 3], "a node that is copying is not read");
-                let wanted = wanted(&view, &key, Policy { w: 3, ..view.policies[0] }, Some(3));
-                assert_eq!((wanted.needs.w, wanted.other.map(|needs| needs.w)), (3, Some(3)));
-            }
-        }
-    }
+    fn a_batch_takes_the_first_route_that_applies() {
+        let put = |basis| batch(OperationKind::Put(Put { value: Some("v".into()), expiry: None, basis, id: None }), 1);
+        let (set, sibling) = (put(Basis::Local), put(Basis::Nothing));
+        let gets = batch(OperationKind::GetString, READS_AT_ONCE + 1);
+        let mut mget = gets.clone();
+        mget.iter_mut().for_each(|get| get.local.joint = Some(NonZeroU32::MIN));
+        let members = vec![Member { name: "".into(), value: "v".into() }; WHOLE_MEMBERS_MAX + 1];
+        let writes = vec![Write::Replace(Held::Collection(Collection::new(Kind::List, members)))];
+        let huge = batch(Edit::kind(Work::Write { writes, expiry: None, if_absent: false }), 1);
 
-    #[test]
-    fn rule_17_a_node_outside_both_rings_takes_part_in_no_write() {
-        let view = changing(Phase::Switched, &[1, 2, 3]);
-        assert!(view.is_in_ring(0));
-        let other = view.other.unwrap();
-        let view = View { ring: other.ring, other: None, phase: Phase::Stable, ..View::five() };
-        assert!(!view.is_in_ring(0) && view.is_in_ring(1));
-        for key in keys() {
-            assert!(candidates(&view, &key, 3, &[]).iter().all(|candidate| candidate.node != 0));
+        let client = Facts { has_budget: true, ..Facts::default() };
+        let (heavy, open) = (Facts { is_heavy: true, ..client }, Facts { in_transaction: true, ..client });
+        let (cluster, mut single) = (View::five(), View::five());
+        single.nodes.truncate(1);
+        single.policies[0].n = 1;
+        let rows = [
+            (&set[..], client, [Quorum, Local]),
+            (&set, heavy, [AsTransaction; 2]),
+            (&sibling, heavy, [Quorum, Local]),
+            (&set, Facts { is_heavy: true, ..open }, [InTransaction; 2]),
+            (&gets[1..], client, [Quorum, Local]),
+            (&gets, client, [Sliced; 2]),
+            (&gets, Facts::default(), [Quorum, Local]),
+            (&mget, client, [ValidatedRead, Local]),
+            (&mget, open, [Sliced; 2]),
+            (&mget, Facts { reads_snapshot: true, ..client }, [BackupRead; 2]),
+            (&huge, open, [Chunked; 2]),
+            (&huge, Facts { is_forwarded: true, ..heavy }, [AsTransaction; 2]),
+        ];
+        for (row, (operations, facts, expected)) in rows.into_iter().enumerate() {
+            assert_eq!([&cluster, &single].map(|view| route(operations, facts, view)), expected, "row {row}");
         }
     }
 }

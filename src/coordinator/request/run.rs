@@ -1,59 +1,30 @@
-//! Runs a batch: reserves memory and a concurrency slot if it is large, then runs rounds until every operation has an
-//! outcome.
+//! The entry points for batches. Each batch gets a [route](super::route), reserves what it needs, loads its keys, and
+//! runs.
 
 use super::acks::AckLog;
-use super::chunked_write;
-use super::fast_path::{self, Written};
-use super::in_flight_batch::{InFlightBatch, Started};
-use super::large_write_limiter;
-use super::op::Ended;
-use super::oversized;
-use super::plan::reads_locally;
-use super::read_budget::{COLLECTION_READ_WEIGHT, READS_AT_ONCE, ReadBudget, set_allowances};
-use super::route::Forwarding;
-use super::route::policy;
+use super::placement::Forwarding;
+use super::read_budget::{ReadBudget, set_allowances};
+use super::reservation::Reservation;
+use super::rounds::Rounds;
+use super::route::{Facts, Route, direct, first_slice, route};
 use super::waits::{Times, Waits};
-use crate::coordinator::first_homes::Assignment;
+use super::{chunked_write, combine, heavy, large_write_limiter, oversized, validated_read};
 use crate::coordinator::interest::writes::BatchWrites;
 use crate::coordinator::{Caller, Coordinator};
-use crate::domain::causality::NodeTag;
-use crate::dynamo::first_home::TICK;
 use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome};
-use crate::peer::outbox::Size;
 use crate::runtime::memory_budget::policy::Lane;
 use crate::storage::commit::paged::deltas::IndexState;
+use futures_util::future::BoxFuture;
 use smallvec::SmallVec;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How many times an operation is planned again because its coordinator was unreachable or had no clock lease.
-const PLACINGS_MAX: usize = 4;
-
-/// How long a forwarded write waits for memory at its first home.
-const MEMORY_WAIT_MAX: Duration = Duration::from_secs(60);
-
-/// The longest pause between two attempts of such a write.
-const MEMORY_PAUSE_MAX: Duration = Duration::from_millis(500);
-
-/// The state that the rounds of a batch share.
-struct Rounds {
-    /// With `None`, everything runs here, even if another node is the first home.
-    forwarding: Option<Forwarding>,
-    deadline: Instant,
-    /// The nodes that have refused an operation.
-    avoid: SmallVec<[NodeTag; 4]>,
-    /// The nodes that have refused a write. A node that has refused only a read is still the first home of its keys.
-    not_writing: SmallVec<[NodeTag; 4]>,
-    /// Whether the previous round has declined to run an operation on a draft.
-    was_declined: bool,
-}
-
 impl Coordinator {
     /// Runs a batch. `acks` records the acknowledgements of the connection's writes, for WAIT.
     pub async fn run(self: &Arc<Self>, operations: Vec<Operation>, acks: &AckLog) -> Vec<Outcome> {
-        self.run_from(operations, Caller { acks: Some(acks), ..Caller::default() }, Instant::now()).await.0
+        self.run_batch(operations, Caller { acks: Some(acks), ..Caller::default() }, Instant::now()).await.0
     }
 
     /// Like [`Coordinator::run`], but also returns the batch's times. Reads that exceed the read budget are
@@ -65,18 +36,13 @@ impl Coordinator {
         read_budget: &Arc<ReadBudget>,
     ) -> (Vec<Outcome>, Times) {
         let caller = Caller { acks: Some(acks), read_budget: Some(read_budget), ..Caller::default() };
-        if operations.iter().any(Operation::is_backup_read)
-            && let Some(snapshot) = acks.snapshot()
-        {
-            return Box::pin(self.run_with_backup_reads(&snapshot, operations, caller, read_budget)).await;
-        }
         let mut _round = None;
         if operations.len() == 1
             && acks.writer() == 0
             && self.open_transaction(Some(acks)).is_none()
-            && let Some(operation) = operations.pop_if(|operation| self.is_combinable(operation))
+            && let Some(operation) = operations.pop_if(|operation| combine::is_combinable(self, operation))
         {
-            match self.join_group(operation) {
+            match self.busy_keys.join(self, operation) {
                 Ok(member) => return member.ran(acks).await,
                 Err((operation, round)) => {
                     operations.push(operation);
@@ -84,32 +50,33 @@ impl Coordinator {
                 }
             }
         }
-        if operations.iter().any(|operation| operation.local.joint.is_some()) && acks.transaction().is_none() {
-            // A single node runs the batch in one step, and checks the read budget before each read.
-            if self.is_single_node() {
-                return self.run_from(operations, caller, Instant::now()).await;
-            }
-            return Box::pin(self.run_with_snapshots(operations, caller)).await;
-        }
-        if operations.len() * COLLECTION_READ_WEIGHT > READS_AT_ONCE && first_slice(&operations) < operations.len() {
-            return Box::pin(self.run_in_slices(operations, caller)).await;
-        }
-        self.run_from(operations, caller, Instant::now()).await
+        self.run_batch(operations, caller, Instant::now()).await
     }
 
-    /// Runs at most [`READS_AT_ONCE`] reads at a time, in order. Replicas respond to every read that they receive, so
-    /// the read budget can stop a batch only between two slices.
-    pub(in crate::coordinator) async fn run_in_slices(
+    /// Answers the backup reads from the caller's snapshot, and runs the other operations as usual.
+    async fn run_with_backup_reads(
         self: &Arc<Self>,
         operations: Vec<Operation>,
         caller: Caller<'_>,
     ) -> (Vec<Outcome>, Times) {
+        let (snapshot, read_budget) =
+            caller.acks.and_then(AckLog::snapshot).zip(caller.read_budget).expect("the route requires both");
+        let positions: Vec<usize> = (0..operations.len()).filter(|at| operations[*at].is_backup_read()).collect();
+        let (reads, others) = operations.into_iter().partition(Operation::is_backup_read);
+        let (others, times) = self.run_part(others, caller).await;
+        let reads = Answered(positions.into_iter().zip(snapshot.read(reads, read_budget).await).collect());
+        (reads.insert_into(others), Times { ended: Instant::now(), ..times })
+    }
+
+    /// Runs one slice at a time, in order. Replicas respond to every read that they receive, so the read budget can
+    /// stop a batch only between two slices.
+    async fn run_in_slices(self: &Arc<Self>, operations: Vec<Operation>, caller: Caller<'_>) -> (Vec<Outcome>, Times) {
         let mut times = Times::at(Instant::now());
         let mut outcomes = Vec::with_capacity(operations.len());
         let mut rest = operations.into_iter();
         while !rest.as_slice().is_empty() {
             let count = first_slice(rest.as_slice());
-            let (more, slice) = self.run_from(rest.by_ref().take(count).collect(), caller, Instant::now()).await;
+            let (more, slice) = self.run_part(rest.by_ref().take(count).collect(), caller).await;
             let begun = if outcomes.is_empty() { slice.begun } else { times.begun };
             times = Times { begun, ended: slice.ended, waits: times.waits.and(slice.waits) };
             outcomes.extend(more);
@@ -141,77 +108,104 @@ impl Coordinator {
         outcomes
     }
 
-    /// Like [`Coordinator::run_timed`], for a caller that has just read the clock.
-    pub async fn run_from(
+    /// Runs a batch by itself, for a caller that has just read the clock.
+    pub async fn run_batch(
         self: &Arc<Self>,
         mut operations: Vec<Operation>,
         caller: Caller<'_>,
         now: Instant,
     ) -> (Vec<Outcome>, Times) {
-        if operations.iter().any(oversized::may_be_oversized) {
-            match self.run_others(operations, caller, now).await {
-                Ok(ran) => return ran,
-                Err(all) => operations = all,
-            }
-        }
-        let transaction = self.open_transaction(caller.acks);
-        if let (Some(open), Some(acks)) = (&transaction, caller.acks) {
-            match Box::pin(open.prepare(self, &operations)).await {
-                Ok(replicas) => replicas.into_iter().for_each(|count| acks.note_ended(count)),
-                Err(failure) => return (vec![Outcome::Failed(failure); operations.len()], Times::at(now)),
-            }
-        }
-        let written = large_write_limiter::written_bytes(&operations);
-        if large_write_limiter::is_large(written) && operations.iter().any(chunked_write::needs_chunks) {
-            return self.run_in_chunks(operations, caller).await;
-        }
-        let holder = caller
-            .read_budget
-            .map(|read_budget| &read_budget.holder)
-            .filter(|_| large_write_limiter::is_large(written));
-        // Reserve memory first, so that a batch never waits for memory while it holds a large-write permit.
-        if let Some(holder) = holder
-            && (written as u64 > holder.request_bytes_max() || holder.ensure(written as u64).await.is_err())
+        let oversized = match operations.iter().any(oversized::may_be_oversized) {
+            true => Answered::take(&mut operations, |operation| oversized::outcome(&self.glance(), operation)),
+            false => Answered::default(),
+        };
+        let (outcomes, times) = match self.route(&operations, caller, Forwarding::Once) {
+            Route::BackupRead => Box::pin(self.run_with_backup_reads(operations, caller)).await,
+            Route::ValidatedRead => Box::pin(validated_read::run(self, operations, caller)).await,
+            Route::Sliced => Box::pin(self.run_in_slices(operations, caller)).await,
+            Route::Chunked => Box::pin(chunked_write::run(self, operations, caller)).await,
+            route => self.run_whole(route, operations, caller, now).await,
+        };
+        (oversized.insert_into(outcomes), times)
+    }
+
+    /// Runs a batch that was formed from another one. The future is boxed because it is recursive.
+    pub(in crate::coordinator) fn run_part<'a>(
+        self: &'a Arc<Self>,
+        operations: Vec<Operation>,
+        caller: Caller<'a>,
+    ) -> BoxFuture<'a, (Vec<Outcome>, Times)> {
+        Box::pin(self.run_batch(operations, caller, Instant::now()))
+    }
+
+    #[inline]
+    fn route(&self, operations: &[Operation], caller: Caller<'_>, forwarding: Forwarding) -> Route {
+        let (in_transaction, has_budget) =
+            (caller.acks.and_then(AckLog::transaction).is_some(), caller.read_budget.is_some());
+        let facts = Facts {
+            is_forwarded: forwarding == Forwarding::Never,
+            reads_snapshot: has_budget
+                && operations.iter().any(Operation::is_backup_read)
+                && caller.acks.and_then(AckLog::snapshot).is_some(),
+            has_budget,
+            in_transaction,
+            is_heavy: !in_transaction && !caller.holds_locks && self.is_heavy(operations),
+        };
+        route(operations, facts, &self.glance())
+    }
+
+    fn is_heavy(&self, operations: &[Operation]) -> bool {
+        operations.iter().any(|operation| self.replica.is_heavy(&operation.key, &operation.kind))
+    }
+
+    /// Locks the keys of a batch in the caller's transaction, if there is one.
+    pub(super) async fn lock_keys(
+        self: &Arc<Self>,
+        operations: &[Operation],
+        caller: Caller<'_>,
+    ) -> Result<(), Failure> {
+        if let Some(acks) = caller.acks
+            && let Some(open) = acks.transaction()
         {
-            let ended = Instant::now();
-            let waits = Waits { turn_us: (ended - now).as_micros() as u64, ..Waits::default() };
-            return (vec![Outcome::Failed(Failure::NoMemory); operations.len()], Times { begun: now, ended, waits });
+            open.prepare(self, operations).await?.into_iter().for_each(|count| acks.note_ended(count));
         }
-        // A transaction takes no permit, because the batches that hold the permits may be waiting for it.
-        let turn = if transaction.is_some() { None } else { self.large_writes.take(written).await };
-        let mut begun = now;
-        if turn.is_some() {
-            // The store or a link may have fallen behind while this batch waited.
-            self.writable(Size::Long).await;
-            begun = Instant::now();
+        Ok(())
+    }
+
+    /// Runs a client's batch that needs no splitting.
+    async fn run_whole(
+        self: &Arc<Self>,
+        route: Route,
+        operations: Vec<Operation>,
+        caller: Caller<'_>,
+        now: Instant,
+    ) -> (Vec<Outcome>, Times) {
+        let transaction = caller.acks.and_then(AckLog::transaction);
+        if transaction.is_some()
+            && let Err(failure) = Box::pin(self.lock_keys(&operations, caller)).await
+        {
+            return (vec![Outcome::Failed(failure); operations.len()], Times::at(now));
         }
-        // A transaction passes the write gate later, when it commits.
-        let (mut _write, mut _commit) = (None, None);
-        if transaction.is_none() && operations.iter().any(|operation| !operation.kind.is_read()) {
-            if self.needs_exclusion(operations.iter()) {
-                _commit = Some(self.write_gate.commit().await);
-                begun = Instant::now();
-            } else if let Some(write) = self.write_gate.try_write() {
-                _write = Some(write);
-            } else {
-                _write = Some(self.write_gate.write().await);
-                begun = Instant::now();
+        let reserved = match Reservation::reserve(self, &operations, caller, transaction.is_some()).await {
+            Ok(reserved) => reserved,
+            Err(failure) => {
+                let ended = Instant::now();
+                let waits = Waits { turn_us: (ended - now).as_micros() as u64, ..Waits::default() };
+                return (vec![Outcome::Failed(failure); operations.len()], Times { begun: now, ended, waits });
             }
-        }
-        let allowed = self.peers.time_for(written);
+        };
+        let begun = if reserved.has_waited { Instant::now() } else { now };
         let writes = BatchWrites::of(&self.interests, &operations, caller.acks, transaction.as_deref());
-        let (outcomes, waits) = self.run_placed(operations, caller, Forwarding::Once, begun + allowed).await;
+        let (outcomes, waits) =
+            self.execute(route, operations, caller, (Forwarding::Once, begun + reserved.allowed)).await;
         if let Some(writes) = writes {
             writes.end(&outcomes);
         }
-        holder.iter().for_each(|holder| holder.give_back());
         let ended = Instant::now();
         let took = ended - begun;
-        if !caller.acks.is_some_and(AckLog::is_background) {
+        reserved.release(took);
+        if caller.acks.is_some_and(|acks| !acks.is_background()) {
             self.replica.throttle.observe(took);
-        }
-        if let Some(turn) = turn {
-            turn.ended(took, allowed);
         }
         let turn_us = if begun > now { (begun - now).as_micros() as u64 } else { 0 };
         (outcomes, Times { begun, ended, waits: Waits { turn_us, ..waits } })
@@ -237,8 +231,9 @@ impl Coordinator {
         let is_read: SmallVec<[bool; 16]> = operations.iter().map(|operation| operation.kind.is_read()).collect();
         let read_budget = ReadBudget::new(holder);
         let caller = Caller { read_budget: Some(&read_budget), holds_locks, ..Caller::default() };
-        let (mut outcomes, _) =
-            self.run_placed(operations, caller, Forwarding::Never, Instant::now() + self.peers.time_for(written)).await;
+        let (route, deadline) =
+            (self.route(&operations, caller, Forwarding::Never), Instant::now() + self.peers.time_for(written));
+        let (mut outcomes, _) = self.execute(route, operations, caller, (Forwarding::Never, deadline)).await;
         // Any node can repeat a deferred read, but a deferred write has to be sent to this node again.
         for (outcome, is_read) in outcomes.iter_mut().zip(is_read) {
             if matches!(outcome, Outcome::Deferred) && !is_read {
@@ -248,12 +243,13 @@ impl Coordinator {
         outcomes
     }
 
-    pub(in crate::coordinator) async fn run_placed(
+    /// Loads the keys of a batch, and runs it on its route.
+    async fn execute(
         self: &Arc<Self>,
+        mut route: Route,
         mut operations: Vec<Operation>,
         mut caller: Caller<'_>,
-        forwarding: Forwarding,
-        mut deadline: Instant,
+        (forwarding, mut deadline): (Forwarding, Instant),
     ) -> (Vec<Outcome>, Waits) {
         caller.read_budget.inspect(|read_budget| set_allowances(&mut operations, read_budget));
         if let Some(reading) = self.replica.fetch_ahead(operations.iter().map(|operation| &operation.key)) {
@@ -262,83 +258,37 @@ impl Coordinator {
         if operations.iter().any(|operation| self.needs_loading(operation)) {
             // Another home node may take as long to load its own indexes.
             deadline += 2 * Box::pin(self.load_indexes(&operations)).await;
+            // Only a loaded index shows how many members an operation touches.
+            route = self.route(&operations, caller, forwarding);
         }
-        if let Some(open) = self.open_transaction(caller.acks) {
+        let mut sequences = Answered::default();
+        if route == Route::InTransaction
+            && let Some(open) = caller.acks.and_then(AckLog::transaction)
+        {
             if let Some(outcomes) = Box::pin(open.run(self, &operations, caller.read_budget)).await {
                 return (outcomes, Waits::default());
             }
-            caller.holds_locks = true;
-        }
-        if self.is_heavy(&operations, caller) {
-            let remaining = deadline.saturating_duration_since(Instant::now());
-            match self.run_heavy(operations, caller, (forwarding, deadline)).await {
-                Ok(ran) => return ran,
-                Err(all) => (operations, deadline) = (all, Instant::now() + remaining),
+            (caller.holds_locks, route) = (true, direct(&operations, &self.glance()));
+        } else if route == Route::AsTransaction {
+            // A transaction cannot run sequences, so their steps have to be sent again separately.
+            sequences = Answered::take(&mut operations, |one| {
+                matches!(one.kind, OperationKind::Sequence(_)).then_some(Outcome::Raced)
+            });
+            if self.is_heavy(&operations) {
+                let remaining = deadline.saturating_duration_since(Instant::now());
+                match Box::pin(heavy::run(self, operations, caller)).await {
+                    Ok((outcomes, waits)) => return (sequences.insert_into(outcomes), waits),
+                    Err(all) => (operations, deadline) = (all, Instant::now() + remaining),
+                }
             }
+            route = direct(&operations, &self.glance());
         }
-        if operations.iter().all(|operation| operation.kind.is_read())
-            && operations.first().is_none_or(|first| reads_locally(first, &self.glance()))
-        {
-            let outcomes = match self.admit(&operations, caller).await {
-                Ok(_pass) => fast_path::read(self, &operations, caller),
-                Err(failure) => Some(refused(&operations, failure).0),
-            };
-            if let Some(outcomes) = outcomes {
-                return (outcomes, Waits::default());
-            }
-        }
-        let mut rounds = Rounds {
-            forwarding: Some(forwarding),
-            deadline,
-            avoid: SmallVec::new(),
-            not_writing: SmallVec::new(),
-            was_declined: false,
+        let mut rounds = Rounds::new(self, caller, route == Route::Local, forwarding, deadline);
+        let (outcomes, waits) = match rounds.run_round(operations).await {
+            (outcomes, not_started, waits) if not_started.is_empty() => (outcomes, waits),
+            first => Box::pin(rounds.plan_again(first)).await,
         };
-        match self.in_flight(operations, caller, &mut rounds).await {
-            (outcomes, unplaced, waits) if unplaced.is_empty() => (outcomes, waits),
-            first => Box::pin(self.plan_again(first, caller, rounds)).await,
-        }
-    }
-
-    /// Runs further rounds for the operations that have not started. Each of them has a provisional outcome, which is
-    /// returned if the operation never starts.
-    async fn plan_again(
-        self: &Arc<Self>,
-        (mut outcomes, mut unplaced, mut waits): Written,
-        caller: Caller<'_>,
-        mut rounds: Rounds,
-    ) -> (Vec<Outcome>, Waits) {
-        let (started, mut placings) = (Instant::now(), 0);
-        while !unplaced.is_empty() {
-            let any_has = |cause: Failure| {
-                unplaced.iter().any(|(at, _)| matches!(&outcomes[*at], Outcome::Failed(failure) if *failure == cause))
-            };
-            let (was_refused, lacks_memory) =
-                (any_has(Failure::ForwardLost) || any_has(Failure::ClockSpent), any_has(Failure::NoMemory));
-            let (places, operations): (Vec<usize>, Vec<Operation>) = unplaced.into_iter().unzip();
-            if was_refused {
-                placings += 1;
-                if placings > PLACINGS_MAX || Instant::now() >= rounds.deadline {
-                    break;
-                }
-                rounds.forwarding = rounds.forwarding.filter(|_| placings < PLACINGS_MAX);
-            } else if started.elapsed() >= if lacks_memory { MEMORY_WAIT_MAX } else { self.lock_wait_max() } {
-                break;
-            } else {
-                if lacks_memory {
-                    tokio::time::sleep((started.elapsed() / 2).clamp(TICK, MEMORY_PAUSE_MAX)).await;
-                }
-                self.wait_for_drafts(&operations).await;
-                rounds.deadline = Instant::now() + self.peers.time_for(large_write_limiter::written_bytes(&operations));
-            }
-            let (more, still, waited) = self.in_flight(operations, caller, &mut rounds).await;
-            waits = waits.and(waited);
-            for (place, outcome) in places.iter().zip(more) {
-                outcomes[*place] = outcome;
-            }
-            unplaced = still.into_iter().map(|(at, operation)| (places[at], operation)).collect();
-        }
-        (outcomes, waits)
+        (sequences.insert_into(outcomes), waits)
     }
 
     pub(in crate::coordinator) fn needs_loading(&self, operation: &Operation) -> bool {
@@ -369,124 +319,32 @@ impl Coordinator {
         }
         begun.elapsed()
     }
+}
 
-    /// Runs one round. Also returns the operations that have to be planned again, with their positions.
-    async fn in_flight(
-        self: &Arc<Self>,
-        operations: Vec<Operation>,
-        caller: Caller<'_>,
-        rounds: &mut Rounds,
-    ) -> Written {
-        self.replica.clock.leased().await;
-        if operations.first().is_none_or(|first| policy(&self.glance(), first).n == 1) {
-            let written = match self.admit(&operations, caller).await {
-                Ok(pass) => fast_path::write(self, &operations, caller.acks, pass).await,
-                Err(failure) => Some(refused(&operations, failure)),
-            };
-            if let Some(written) = written {
-                return written;
-            }
-        }
-        let (forwarding, mut first_homes) = match rounds.forwarding {
-            Some(forwarding) => {
-                (forwarding, self.first_homes.assign(&operations, &rounds.not_writing, rounds.deadline).await)
-            }
-            None => (Forwarding::Never, Assignment::default()),
-        };
-        // A forwarded operation waits at its first home.
-        let pass = match self.try_admit(first_homes.running_here(&operations), caller) {
-            Some(pass) => pass,
-            None => {
-                let (since, generation) = (Instant::now(), first_homes.turn.take().map(|turn| turn.generation));
-                let admitted = Box::pin(self.wait_for_admission(first_homes.running_here(&operations).collect())).await;
-                rounds.deadline += since.elapsed();
-                first_homes.turn = generation.and_then(|generation| self.first_homes.resume(generation));
-                match admitted {
-                    Ok(pass) if first_homes.turn.is_some() == generation.is_some() => pass,
-                    Ok(_) => {
-                        return (
-                            refused(&operations, Failure::Busy).0,
-                            operations.into_iter().enumerate().collect(),
-                            Waits::default(),
-                        );
-                    }
-                    Err(failure) => return refused(&operations, failure),
-                }
-            }
-        };
-        // A batch without writes here needs drafts only to read a key that has an open one.
-        let may_draft = !std::mem::take(&mut rounds.was_declined)
-            && !caller.holds_locks
-            && (first_homes.turn.is_some() || !self.locks.drafts.is_empty())
-            && self.can_draft(&operations);
-        let started = InFlightBatch::start(
-            self,
-            operations,
-            &caller,
-            forwarding,
-            rounds.deadline,
-            (first_homes, &rounds.avoid),
-            may_draft,
-        );
-        drop(pass);
-        let (all_ended, waits) = match started {
-            Started::Over(ended) => (ended, Waits::default()),
-            Started::Going(in_flight) => {
-                in_flight.ended().await;
-                let ended = in_flight.take();
-                caller.acks.inspect(|acks| acks.note(in_flight));
-                ended
-            }
-        };
-        let mut outcomes = Vec::with_capacity(all_ended.len());
-        let mut unplaced = Vec::new();
-        for (at, ended) in all_ended.into_iter().enumerate() {
-            outcomes.push(match ended {
-                Ended::Outcome(outcome) => outcome,
-                Ended::NotStarted(operation, node) => {
-                    if !rounds.avoid.contains(&node) {
-                        rounds.avoid.push(node);
-                    }
-                    if !operation.kind.is_read() && !rounds.not_writing.contains(&node) {
-                        rounds.not_writing.push(node);
-                    }
-                    unplaced.push((at, *operation));
-                    Outcome::Failed(Failure::ForwardLost)
-                }
-                Ended::Postponed(operation, failure) => {
-                    unplaced.push((at, *operation));
-                    Outcome::Failed(failure)
-                }
-                Ended::Declined(operation) => {
-                    rounds.was_declined = true;
-                    caller.read_budget.inspect(|read_budget| read_budget.claim_again());
-                    unplaced.push((at, *operation));
-                    Outcome::Failed(Failure::Busy)
-                }
-                Ended::Unleased(operation) => {
-                    unplaced.push((at, *operation));
-                    Outcome::Failed(Failure::ClockSpent)
-                }
-            });
-        }
-        (outcomes, unplaced, waits)
+/// The outcomes of operations that were taken out of a batch, with their positions.
+#[derive(Default)]
+struct Answered(Vec<(usize, Outcome)>);
+
+impl Answered {
+    /// Removes the operations for which `answer` has an outcome.
+    fn take(operations: &mut Vec<Operation>, mut answer: impl FnMut(&Operation) -> Option<Outcome>) -> Answered {
+        let (mut answered, mut positions) = (Vec::new(), 0..);
+        operations
+            .retain(|operation| positions.next().zip(answer(operation)).map(|known| answered.push(known)).is_none());
+        Answered(answered)
     }
-}
 
-/// The result of a round in which no operation started.
-fn refused(operations: &[Operation], failure: Failure) -> Written {
-    (vec![Outcome::Failed(failure); operations.len()], Vec::new(), Waits::default())
-}
-
-/// How many of the operations may be in flight together.
-fn first_slice(operations: &[Operation]) -> usize {
-    let mut reads = 0;
-    let is_beyond = |operation: &Operation| {
-        reads += match operation.kind {
-            OperationKind::Get | OperationKind::Query(_) => COLLECTION_READ_WEIGHT,
-            _ => usize::from(operation.kind.is_read()),
-        };
-        reads > READS_AT_ONCE
-    };
-    operations.iter().position(is_beyond).unwrap_or(operations.len())
+    /// Merges these outcomes with those of the remaining operations.
+    #[inline]
+    fn insert_into(self, others: Vec<Outcome>) -> Vec<Outcome> {
+        if self.0.is_empty() {
+            return others;
+        }
+        let (mut all, mut others) = (Vec::new(), others.into_iter());
+        for (at, outcome) in self.0 {
+            all.extend(others.by_ref().take(at - all.len()).chain([outcome]));
+        }
+        all.extend(others);
+        all
+    }
 }

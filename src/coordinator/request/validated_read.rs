@@ -1,59 +1,58 @@
-//! Snapshot reads in a cluster, for commands such as `MGET` that read several keys in one round.
+//! Validated reads in a cluster, for commands such as `MGET` that read several keys in one round.
 //!
 //! This is a *double collect*. The keys are read, and then their versions are read again. If none has changed, all the
 //! values were current at the moment between the two rounds. Only after a conflict are the keys locked and read again.
 
-use super::route::policy;
+use super::placement::policy;
 use super::waits::Times;
 use crate::coordinator::{Caller, Coordinator};
 use crate::domain::key::StorageKey;
 use crate::domain::object::digest::Digest;
-use crate::dynamo::message::operation::Failure;
-use crate::dynamo::message::operation::{Operation, OperationKind, Outcome};
+use crate::dynamo::message::operation::{Failure, LocalOptions, Operation, OperationKind, Outcome};
 use foldhash::HashSet;
 use std::sync::Arc;
 
-impl Coordinator {
-    /// Runs a batch that has [joint](crate::dynamo::message::operation::LocalOptions::joint) operations.
-    pub(in crate::coordinator) async fn run_with_snapshots(
-        self: &Arc<Self>,
-        operations: Vec<Operation>,
-        caller: Caller<'_>,
-    ) -> (Vec<Outcome>, Times) {
-        let reads = operations.iter().enumerate().filter(|(_, operation)| operation.kind.is_read());
-        let reads: Vec<(usize, Operation)> = reads.map(|(at, operation)| (at, operation.clone())).collect();
-        let (mut outcomes, mut times) = self.run_in_slices(operations, caller).await;
+/// Runs a batch that has [joint](crate::dynamo::message::operation::LocalOptions::joint) operations.
+pub async fn run(
+    coordinator: &Arc<Coordinator>,
+    mut operations: Vec<Operation>,
+    caller: Caller<'_>,
+) -> (Vec<Outcome>, Times) {
+    let reads = operations.iter().enumerate().filter(|(_, operation)| operation.kind.is_read());
+    let reads: Vec<(usize, Operation)> = reads.map(|(at, operation)| (at, operation.clone())).collect();
+    operations.iter_mut().for_each(|operation| operation.local.joint = None);
+    let (mut outcomes, mut times) = coordinator.run_part(operations, caller).await;
 
-        let (view, mut checked, mut probes) = (self.view(), Vec::new(), Vec::new());
-        for (at, read) in &reads {
-            if read.local.joint.is_some()
-                && policy(&view, read).quorums_overlap()
-                && let Some(version) = version(&read.key, &outcomes[*at])
-            {
-                checked.push((*at, read, version));
-                probes.push(Operation { kind: OperationKind::Probe, ..read.clone() });
-            }
-        }
-        let (probed, more) = self.run_in_slices(probes, caller).await;
-        times = times.and(more);
-        let mut conflicts = HashSet::default();
-        for ((at, read, before), outcome) in checked.into_iter().zip(probed) {
-            match version(&read.key, &outcome) {
-                Some(after) => conflicts.extend((after != before).then_some(read.local.joint)),
-                // Only fallback nodes have this key, so it could not be locked either.
-                None if matches!(outcome, Outcome::Failed(Failure::ValueUnknown)) => {}
-                None => outcomes[at] = outcome,
-            }
-        }
-        let (positions, repeated) = to_repeat(&reads, |read| conflicts.contains(&read.local.joint));
-        if !repeated.is_empty()
-            && let Ok((again, more)) = self.run_isolated(repeated, caller).await
+    let (view, mut checked, mut probes) = (coordinator.view(), Vec::new(), Vec::new());
+    for (at, read) in &reads {
+        if read.local.joint.is_some()
+            && policy(&view, read).quorums_overlap()
+            && let Some(version) = version(&read.key, &outcomes[*at])
         {
-            positions.into_iter().zip(again).for_each(|(at, outcome)| outcomes[at] = outcome);
-            times = times.and(more);
+            checked.push((*at, read, version));
+            let local = LocalOptions { joint: None, ..read.local };
+            probes.push(Operation { kind: OperationKind::Probe, local, ..read.clone() });
         }
-        (outcomes, times)
     }
+    let (probed, more) = coordinator.run_part(probes, caller).await;
+    times = times.and(more);
+    let mut conflicts = HashSet::default();
+    for ((at, read, before), outcome) in checked.into_iter().zip(probed) {
+        match version(&read.key, &outcome) {
+            Some(after) => conflicts.extend((after != before).then_some(read.local.joint)),
+            // Only fallback nodes have this key, so it could not be locked either.
+            None if matches!(outcome, Outcome::Failed(Failure::ValueUnknown)) => {}
+            None => outcomes[at] = outcome,
+        }
+    }
+    let (positions, repeated) = to_repeat(&reads, |read| conflicts.contains(&read.local.joint));
+    if !repeated.is_empty()
+        && let Ok((again, more)) = coordinator.run_isolated(repeated, caller).await
+    {
+        positions.into_iter().zip(again).for_each(|(at, outcome)| outcomes[at] = outcome);
+        times = times.and(more);
+    }
+    (outcomes, times)
 }
 
 fn version(key: &StorageKey, outcome: &Outcome) -> Option<Digest> {

@@ -1,6 +1,6 @@
 //! Queries nodes about ranges of the ring, by driving [`crate::dynamo::scan::range_quorum`].
 
-use crate::coordinator::request::route::{candidates_in, readable, typical_us, with_r};
+use crate::coordinator::request::placement::{candidates_in, readable, typical_us, with_r};
 use crate::domain::causality::Hlc;
 use crate::domain::key::Slots;
 use crate::domain::policy::Policy;

@@ -6,8 +6,6 @@
 
 use super::Snapshot;
 use crate::coordinator::request::read_budget::ReadBudget;
-use crate::coordinator::request::waits::Times;
-use crate::coordinator::{Caller, Coordinator};
 use crate::domain::key::{Partition, StorageKey};
 use crate::domain::object::Object;
 use crate::domain::object::digest::Digest;
@@ -25,10 +23,8 @@ use crate::repair::pieces::merged::MergedCopies;
 use crate::runtime::offload;
 use bytes::Bytes;
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 use std::vec::IntoIter;
-use tokio::time::Instant;
 
 /// The longest wait for a node that keeps reporting progress.
 const READ_WAIT_MAX: Duration = Duration::from_secs(30);
@@ -151,7 +147,11 @@ impl Snapshot {
         Ok(MergedCopies::new(key, opened, self.view.policies[usize::from(key.database())].conflict))
     }
 
-    async fn read(&self, operations: Vec<Operation>, read_budget: &ReadBudget) -> Vec<Outcome> {
+    pub(in crate::coordinator) async fn read(
+        &self,
+        operations: Vec<Operation>,
+        read_budget: &ReadBudget,
+    ) -> Vec<Outcome> {
         offload::begin_if(operations.len() >= OFFLOADED_KEYS_MIN).await;
         let agreed = self.read_agreed(&operations).await;
         let others = operations.into_iter().zip(&agreed).filter(|(_, object)| object.is_none());
@@ -270,24 +270,5 @@ impl Snapshot {
             }
         }
         !shares.is_empty()
-    }
-}
-
-impl Coordinator {
-    /// Runs a batch whose [backup reads](Operation::is_backup_read) use a snapshot. Its other operations use the live
-    /// data.
-    pub(in crate::coordinator) async fn run_with_backup_reads(
-        self: &Arc<Self>,
-        snapshot: &Snapshot,
-        operations: Vec<Operation>,
-        caller: Caller<'_>,
-        read_budget: &ReadBudget,
-    ) -> (Vec<Outcome>, Times) {
-        let kinds: Vec<bool> = operations.iter().map(Operation::is_backup_read).collect();
-        let (reads, others): (Vec<_>, Vec<_>) = operations.into_iter().partition(Operation::is_backup_read);
-        let (others, times) = self.run_with_snapshots(others, caller).await;
-        let (mut others, mut reads) = (others.into_iter(), snapshot.read(reads, read_budget).await.into_iter());
-        let outcomes = kinds.into_iter().filter_map(|is_read| if is_read { reads.next() } else { others.next() });
-        (outcomes.collect(), Times { ended: Instant::now(), ..times })
     }
 }

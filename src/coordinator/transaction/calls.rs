@@ -1,7 +1,7 @@
 //! Sends the requests of transactions to several nodes at once, this node included, and collects their responses.
 
 use super::participant::Participant;
-use crate::coordinator::request::route::{homes, other_homes};
+use crate::coordinator::request::placement::{homes, other_homes};
 use crate::domain::key::StorageKey;
 use crate::dynamo::message::transaction::{Request, Response, decode};
 use crate::dynamo::transaction::homes::Homes;

@@ -3,8 +3,8 @@
 
 use crate::coordinator::Coordinator;
 use crate::coordinator::request::ctx::Ctx;
+use crate::coordinator::request::placement::policy;
 use crate::coordinator::request::read_budget::{ReadBudget, set_allowances};
-use crate::coordinator::request::route::policy;
 use crate::domain::collection::AccessPattern;
 use crate::dynamo::message::forward;
 use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome};

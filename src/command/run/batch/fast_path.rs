@@ -133,7 +133,7 @@ pub async fn run(
         takes_packed: true,
         holds_locks: false,
     };
-    let (mut outcomes, Times { ended, waits, .. }) = server.coordinator.run_from(operations, caller, started).await;
+    let (mut outcomes, Times { ended, waits, .. }) = server.coordinator.run_batch(operations, caller, started).await;
     if session.read_budget.is_over() {
         let left_out = outcomes.iter().position(|outcome| matches!(outcome, Outcome::Deferred));
         outcomes.truncate(left_out.unwrap_or(outcomes.len()));

@@ -4,7 +4,7 @@ use crate::coordinator::Coordinator;
 use crate::coordinator::draft_gate::OpenKey;
 use crate::coordinator::request::dispatch::Unreplicated;
 use crate::coordinator::request::in_flight_batch::InFlightBatch;
-use crate::coordinator::request::route::policy;
+use crate::coordinator::request::placement::policy;
 use crate::coordinator::request::waits::Cause;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;

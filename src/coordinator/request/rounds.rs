@@ -1,0 +1,219 @@
+//! Runs a batch on the replicas' stores, in rounds, until every operation has an outcome. Most batches need one round.
+
+use super::fast_path::{self, Written};
+use super::in_flight_batch::{InFlightBatch, Started};
+use super::large_write_limiter;
+use super::op::Ended;
+use super::placement::Forwarding;
+use super::waits::Waits;
+use crate::coordinator::first_homes::Assignment;
+use crate::coordinator::{Caller, Coordinator};
+use crate::domain::causality::NodeTag;
+use crate::dynamo::first_home::TICK;
+use crate::dynamo::message::operation::{Failure, Operation, Outcome};
+use smallvec::SmallVec;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// How many times an operation is planned again because its coordinator was unreachable or had no clock lease.
+const PLACINGS_MAX: usize = 4;
+
+/// How long a forwarded write waits for memory at its first home.
+const MEMORY_WAIT_MAX: Duration = Duration::from_secs(60);
+
+/// The longest pause between two attempts of such a write.
+const MEMORY_PAUSE_MAX: Duration = Duration::from_millis(500);
+
+/// The state that the rounds of a batch share.
+pub struct Rounds<'a> {
+    coordinator: &'a Arc<Coordinator>,
+    caller: Caller<'a>,
+    /// Whether to try the [fast path](fast_path).
+    is_local: bool,
+    /// With `None`, everything runs here, even if another node is the first home.
+    forwarding: Option<Forwarding>,
+    deadline: Instant,
+    /// The nodes that have refused an operation.
+    avoid: SmallVec<[NodeTag; 4]>,
+    /// The nodes that have refused a write. A node that has refused only a read is still the first home of its keys.
+    not_writing: SmallVec<[NodeTag; 4]>,
+    /// Whether the previous round has declined to run an operation on a draft.
+    was_declined: bool,
+}
+
+impl<'a> Rounds<'a> {
+    /// Prepares the first round.
+    pub fn new(
+        coordinator: &'a Arc<Coordinator>,
+        caller: Caller<'a>,
+        is_local: bool,
+        forwarding: Forwarding,
+        deadline: Instant,
+    ) -> Rounds<'a> {
+        let (avoid, not_writing) = Default::default();
+        Rounds {
+            coordinator,
+            caller,
+            is_local,
+            forwarding: Some(forwarding),
+            deadline,
+            avoid,
+            not_writing,
+            was_declined: false,
+        }
+    }
+
+    /// Runs one round. Also returns the operations that have to be planned again, with their positions.
+    pub async fn run_round(&mut self, operations: Vec<Operation>) -> Written {
+        let Rounds { coordinator, caller, .. } = *self;
+        let reads_here = self.is_local && operations.iter().all(|operation| operation.kind.is_read());
+        if !reads_here {
+            coordinator.replica.clock.leased().await;
+        }
+        if self.is_local {
+            let written = match coordinator.admit(&operations, caller).await {
+                Ok(_pass) if reads_here => fast_path::read(coordinator, &operations, caller)
+                    .map(|outcomes| (outcomes, Vec::new(), Waits::default())),
+                Ok(pass) => fast_path::write(coordinator, &operations, caller.acks, pass).await,
+                Err(failure) => Some(refused(&operations, failure)),
+            };
+            if let Some(written) = written {
+                return written;
+            }
+        }
+        let (forwarding, mut first_homes) = match self.forwarding {
+            Some(forwarding) => {
+                (forwarding, coordinator.first_homes.assign(&operations, &self.not_writing, self.deadline).await)
+            }
+            None => (Forwarding::Never, Assignment::default()),
+        };
+        // A forwarded operation waits at its first home.
+        let pass = match coordinator.try_admit(first_homes.running_here(&operations), caller) {
+            Some(pass) => pass,
+            None => {
+                let (since, generation) = (Instant::now(), first_homes.turn.take().map(|turn| turn.generation));
+                let admitted =
+                    Box::pin(coordinator.wait_for_admission(first_homes.running_here(&operations).collect())).await;
+                self.deadline += since.elapsed();
+                first_homes.turn = generation.and_then(|generation| coordinator.first_homes.resume(generation));
+                match admitted {
+                    Ok(pass) if first_homes.turn.is_some() == generation.is_some() => pass,
+                    Ok(_) => {
+                        return (
+                            refused(&operations, Failure::Busy).0,
+                            operations.into_iter().enumerate().collect(),
+                            Waits::default(),
+                        );
+                    }
+                    Err(failure) => return refused(&operations, failure),
+                }
+            }
+        };
+        // A batch without writes here needs drafts only to read a key that has an open one.
+        let may_draft = !std::mem::take(&mut self.was_declined)
+            && !caller.holds_locks
+            && (first_homes.turn.is_some() || !coordinator.locks.drafts.is_empty())
+            && coordinator.can_draft(&operations);
+        let started = InFlightBatch::start(
+            coordinator,
+            operations,
+            &caller,
+            forwarding,
+            self.deadline,
+            (first_homes, &self.avoid),
+            may_draft,
+        );
+        drop(pass);
+        let (all_ended, waits) = match started {
+            Started::Over(ended) => (ended, Waits::default()),
+            Started::Going(in_flight) => {
+                in_flight.ended().await;
+                let ended = in_flight.take();
+                caller.acks.inspect(|acks| acks.note(in_flight));
+                ended
+            }
+        };
+        self.collect(all_ended, waits)
+    }
+
+    /// Separates the outcomes from the operations that have not started, and records why they have not.
+    fn collect(&mut self, all_ended: Vec<Ended>, waits: Waits) -> Written {
+        let mut outcomes = Vec::with_capacity(all_ended.len());
+        let mut not_started = Vec::new();
+        for (at, ended) in all_ended.into_iter().enumerate() {
+            outcomes.push(match ended {
+                Ended::Outcome(outcome) => outcome,
+                Ended::NotStarted(operation, node) => {
+                    if !self.avoid.contains(&node) {
+                        self.avoid.push(node);
+                    }
+                    if !operation.kind.is_read() && !self.not_writing.contains(&node) {
+                        self.not_writing.push(node);
+                    }
+                    not_started.push((at, *operation));
+                    Outcome::Failed(Failure::ForwardLost)
+                }
+                Ended::Postponed(operation, failure) => {
+                    not_started.push((at, *operation));
+                    Outcome::Failed(failure)
+                }
+                Ended::Declined(operation) => {
+                    self.was_declined = true;
+                    self.caller.read_budget.inspect(|read_budget| read_budget.claim_again());
+                    not_started.push((at, *operation));
+                    Outcome::Failed(Failure::Busy)
+                }
+                Ended::Unleased(operation) => {
+                    not_started.push((at, *operation));
+                    Outcome::Failed(Failure::ClockSpent)
+                }
+            });
+        }
+        (outcomes, not_started, waits)
+    }
+
+    /// Runs further rounds for the operations that have not started. Each of them has a provisional outcome, which is
+    /// returned if the operation never starts.
+    pub async fn plan_again(&mut self, (mut outcomes, mut not_started, mut waits): Written) -> (Vec<Outcome>, Waits) {
+        let (coordinator, started, mut placings) = (self.coordinator, Instant::now(), 0);
+        while !not_started.is_empty() {
+            let any_has = |cause: Failure| {
+                not_started
+                    .iter()
+                    .any(|(at, _)| matches!(&outcomes[*at], Outcome::Failed(failure) if *failure == cause))
+            };
+            let (was_refused, lacks_memory) =
+                (any_has(Failure::ForwardLost) || any_has(Failure::ClockSpent), any_has(Failure::NoMemory));
+            let (places, operations): (Vec<usize>, Vec<Operation>) = not_started.into_iter().unzip();
+            if was_refused {
+                placings += 1;
+                if placings > PLACINGS_MAX || Instant::now() >= self.deadline {
+                    break;
+                }
+                self.forwarding = self.forwarding.filter(|_| placings < PLACINGS_MAX);
+            } else if started.elapsed() >= if lacks_memory { MEMORY_WAIT_MAX } else { coordinator.lock_wait_max() } {
+                break;
+            } else {
+                if lacks_memory {
+                    tokio::time::sleep((started.elapsed() / 2).clamp(TICK, MEMORY_PAUSE_MAX)).await;
+                }
+                coordinator.wait_for_drafts(&operations).await;
+                self.deadline =
+                    Instant::now() + coordinator.peers.time_for(large_write_limiter::written_bytes(&operations));
+            }
+            let (more, still, waited) = self.run_round(operations).await;
+            waits = waits.and(waited);
+            for (place, outcome) in places.iter().zip(more) {
+                outcomes[*place] = outcome;
+            }
+            not_started = still.into_iter().map(|(at, operation)| (places[at], operation)).collect();
+        }
+        (outcomes, waits)
+    }
+}
+
+/// The result of a round in which no operation started.
+fn refused(operations: &[Operation], failure: Failure) -> Written {
+    (vec![Outcome::Failed(failure); operations.len()], Vec::new(), Waits::default())
+}
