@@ -9,6 +9,7 @@
 pub mod categories;
 pub mod check;
 pub mod configured;
+mod counterparts;
 pub mod file;
 pub mod log;
 pub mod refusals;

@@ -1,6 +1,7 @@
 //! Tests that `ACL` replies as in Redis 7.
 
 use super::hold;
+use crate::harness::cluster::Cluster;
 use crate::harness::table::Row;
 
 /// Creates and deletes users. Each table starts and ends with only the default user.
@@ -107,4 +108,29 @@ const LIMITED: &[Row] = &[
 #[test]
 fn users_and_rules() {
     hold(&[USERS, REFUSALS, LIMITED]);
+}
+
+#[test]
+fn dyn_commands_follow_the_rules_for_their_counterparts() {
+    let cluster = Cluster::single(&[]);
+    let (mut operator, mut tenant) = (cluster.connect(0), cluster.connect(0));
+    for (rules, denied, allowed) in [
+        ("+@all -@keyspace", "DYN.SCAN 0|DYN.DEL k|DYN.DUMP k|DYN.EXPLAIN k", "DYN.GET k"),
+        ("+@all -@dangerous -scan -randomkey", "DYN.SCAN 0", "DYN.DUMP k"),
+        ("+@all -@string", "DYN.GET k|DYN.SET k v", "DYN.DEL k"),
+        ("+@string", "DYN.GET k FIELD f|DYN.SET k FIELD f v", "DYN.GET k|DYN.SET k v"),
+        // Early releases stored lists of commands in this form.
+        ("-@all +@keyspace +@string -del -scan -set", "DYN.DEL k|DYN.SCAN 0|DYN.SET k v", "DYN.GET k"),
+        ("+dyn.scan +dyn.get|k", "SCAN 0|DYN.DUMP k", "DYN.SCAN 0|DYN.GET k"),
+        ("+@all -set +dyn.set", "SET k v", "DYN.SET k v"),
+    ] {
+        operator.done(&format!("ACL SETUSER tenant reset on nopass ~k {rules}"));
+        tenant.done("AUTH tenant x");
+        for request in denied.split('|') {
+            assert!(tenant.run(request).to_string().contains("NOPERM"), "{rules} allows {request}");
+        }
+        for request in allowed.split('|') {
+            tenant.done(request);
+        }
+    }
 }

@@ -3,6 +3,7 @@
 //! Contract: a single selector must allow the whole request. If none does, the error matches Redis's: it names the
 //! command if no selector allows the command, and otherwise the last argument that a selector rejected.
 
+use super::counterparts;
 use crate::command::admin::command_info::access;
 use crate::command::table::{Entry, flag, sort};
 use crate::resp::reply::Reply;
@@ -37,6 +38,9 @@ fn check_selector(selector: &Selector, entry: &Entry, arguments: &[Bytes]) -> Re
     let first = if entry.name.contains('|') { 2 } else { 1 };
     let is_open = entry.command.is(flag::NO_AUTH);
     if !is_open && !selector.allows(entry.number, arguments.get(first).map(|word| &word[..])) {
+        return Err(Denied::Command);
+    }
+    if counterparts::are_denied(selector, entry, arguments) {
         return Err(Denied::Command);
     }
     if selector.keys.is_some() {

@@ -17,11 +17,13 @@ const CHANGES: u16 = ADMIN | LOADING;
 pub(super) const COMMANDS: &[Command] = &[
     command("dyn.get", -2, READONLY | FAST, Group::Dynamis)
         .one_key(&["RO", "access"])
+        .categories(&["string"])
         .help(SINCE, "Returns all siblings of a key and their causal context.")
         .takes_arguments(&[KEY, FIELD, R, token("local", "LOCAL").optional()]),
     command("dyn.set", -3, WRITE | DENYOOM, Group::Dynamis)
         .emits(b'$', "set")
         .one_key(&["OW", "update"])
+        .categories(&["string"])
         .help(
             SINCE,
             "Writes a value that replaces the siblings covered by the context. Without a context, adds a sibling.",
@@ -47,6 +49,7 @@ pub(super) const COMMANDS: &[Command] = &[
         ]),
     command("dyn.del", -2, WRITE, Group::Dynamis)
         .one_key(&["RM", "delete"])
+        .categories(&["keyspace"])
         .help(
             SINCE,
             "Deletes the siblings covered by the context. Without a context, deletes all that the coordinator holds.",
@@ -55,6 +58,7 @@ pub(super) const COMMANDS: &[Command] = &[
     command("dyn.scan", -2, READONLY, Group::Dynamis)
         .tips(&["nondeterministic_output"])
         .costs("O(N) in the number of returned keys")
+        .categories(&["keyspace"])
         .help(SINCE, "Lists keys with their digests, in storage order, from a majority of their home nodes.")
         .takes_arguments(&[
             string("cursor"),
@@ -65,6 +69,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .one_key(&["RO", "access"])
         .tips(&["nondeterministic_output"])
         .costs("O(N) in the length of the value")
+        .categories(&["keyspace"])
         .help(SINCE, "Returns a key's digest and its RDB record, from a majority of its home nodes.")
         .takes_arguments(&[
             KEY,
@@ -72,7 +77,7 @@ pub(super) const COMMANDS: &[Command] = &[
         ]),
     command("dyn.restore", -4, WRITE | DENYOOM, Group::Dynamis)
         .one_key(&["RW", "update"])
-        .categories(&["dangerous"])
+        .categories(&["keyspace", "dangerous"])
         .costs("O(N) in the number of records")
         .help(SINCE, "Adds a piece to a stream or a hash that is being restored.")
         .takes_arguments(&[
@@ -97,6 +102,7 @@ pub(super) const COMMANDS: &[Command] = &[
             &[token("create", "CREATE"), string("use-id").after("USE"), string("release-id").after("RELEASE")],
         )]),
     command("dyn.stable", 2, NO_MULTI, Group::Dynamis)
+        .categories(&["connection"])
         .help(SINCE, "Waits until every earlier write is on the disks of all its home nodes.")
         .takes_arguments(&[integer("timeout-ms")]),
     command("dyn.backedup", 2, ADMIN, Group::Dynamis)
@@ -109,6 +115,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .one_key(&["RO", "access"])
         .tips(&["nondeterministic_output"])
         .costs("O(N) in the number of replicas")
+        .categories(&["keyspace"])
         .help(SINCE, "Returns the replicas of a key and what each of them stores.")
         .takes_arguments(&[KEY, FIELD, integer("count").after("PREVIEW").optional()]),
     command("dyn.quorum", -1, FAST, Group::Dynamis)
