@@ -14,7 +14,7 @@ pub mod file;
 pub mod log;
 pub mod refusals;
 pub mod rules;
-mod unsupported;
+pub mod unsupported;
 pub mod users;
 
 use super::admin::shared_settings;

@@ -5,6 +5,7 @@
 
 use super::permission;
 use crate::command::acl::check::Denied;
+use crate::command::acl::unsupported;
 use crate::command::arguments::wrong_number_of_arguments;
 use crate::command::connection::pubsub;
 use crate::command::handlers::{Handler, handler};
@@ -74,6 +75,9 @@ fn not_found(arguments: &[Bytes]) -> String {
         }
         shown.push_str(&format!("'{}' ", text(printed(&argument[..argument.len().min(SHOWN_BYTES - shown.len())]))));
     }
+    if let Some(feature) = unsupported::feature(&arguments[0]) {
+        shown += &format!("(Dynamis does not support {feature}; nothing was changed; keep that data in Redis)");
+    }
     format!("ERR unknown command '{}', with args beginning with: {shown}", first(&arguments[0]))
 }
 
@@ -112,6 +116,10 @@ mod tests {
     #[test]
     fn rejections_match_redis() {
         assert_eq!(refusal("foo a b", true), "ERR unknown command 'foo', with args beginning with: 'a' 'b' ");
+        for (name, feature) in [("FT.SEARCH", "search"), ("ts.add", "time series"), ("VADD", "vector sets")] {
+            let start = format!("ERR unknown command '{name}', with args beginning with: ");
+            assert!(refusal(name, true).starts_with(&format!("{start}(Dynamis does not support {feature};")));
+        }
         assert_eq!(refusal("FOO", true), "ERR unknown command 'FOO', with args beginning with: ");
         assert_eq!(refusal("client foo", true), "ERR unknown subcommand 'foo'. Try CLIENT HELP.");
         assert_eq!(
