@@ -12,6 +12,7 @@ use dynamis::command::acl::rules::{ParseOptions, Unknown, describe, read};
 use dynamis::command::arguments::Form;
 use dynamis::command::rdb::file_reader::{FileReader, Item};
 use dynamis::command::rdb::file_writer::FileWriter;
+use dynamis::command::rdb::module::{cbor, json};
 use dynamis::command::rdb::payload;
 use dynamis::command::run::update;
 use dynamis::command::types::bloom::{chunks, filter::Filter, layer::Item as BloomItem};
@@ -195,4 +196,13 @@ pub fn files(bytes: &[u8]) {
             && record.rest.members == 0;
         assert!(again.key == record.key && (!is_exact || again == record));
     }
+}
+
+/// Binary JSON that converts must give a document that can be stored, within the memory that was claimed for it.
+pub fn binary_json(bytes: &[u8]) {
+    let Ok(text) = cbor::to_text(bytes) else { return };
+    assert!(text.len() <= cbor::text_bytes_max(bytes));
+    let parse = |text: &[u8]| serde_json::from_slice::<serde_json::Value>(text).unwrap();
+    assert_eq!(parse(&json::members(&text).unwrap()[0].value), parse(&text));
+    assert!(cbor::to_text(&bytes[..bytes.len() - 1]).is_err(), "a truncated document is accepted");
 }

@@ -2,7 +2,7 @@
 //!
 //! `FUZZ_SEED` selects different mutations, and `FUZZ_ROUNDS` sets their number. `cargo test --test fuzz -- --ignored`
 //! generates the corpus from data that this release encodes and from a fixed list of requests. The corpus of `files` is not
-//! generated; most of it was saved by Redis. Nor is that of `json`, which is plain text.
+//! generated; most of it was saved by Redis. Nor are those of `json` and `binary_json`.
 
 mod json;
 mod properties;
@@ -113,6 +113,11 @@ fn files() {
 #[test]
 fn json() {
     check_property("json", json::commands);
+}
+
+#[test]
+fn binary_json() {
+    check_property("binary_json", properties::binary_json);
 }
 
 #[test]

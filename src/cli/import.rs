@@ -119,8 +119,8 @@ impl Findings {
                 Some(kind) if skipped.contains(kind) => return self.skipped += 1,
                 Some(kind) if unsupported == Some(Unsupported::JsonEncoding) => (
                     format!(
-                        "JSON documents that are not stored as text, such as RedisJSON's encoding 4 (copy them from a \
-                         running Redis with `migrate`, or leave them out with --skip {kind})"
+                        "JSON documents in an unknown encoding (copy them from a running Redis with `migrate`, or \
+                         leave them out with --skip {kind})"
                     ),
                     shown(&record.key),
                 ),

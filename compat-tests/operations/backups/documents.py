@@ -23,8 +23,15 @@ from operations.stage import Stage
 SAVED = Path(__file__).parents[2] / "fuzz/corpus/files/json.rdb"
 DOCUMENT = '{"z":[1,2.5,1e21,null],"a":"é"}'.encode()
 
-# The module ID of ReJSON-RL in encoding 4, one opaque string, and the end of the value.
-BINARY_VALUE = bytes.fromhex("81 45e25238df912c04 0501ff 00")
+# Redis 8.8 has dumped this document in its binary encoding.
+BINARY_TEXT = b'{"name":"milk","count":1,"tags":["a",null,true],"price":0.1}'
+BINARY_DUMP = bytes.fromhex(
+    "07 8145e25238df912c04 052b a4646e616d65646d696c6b65636f756e74016474616773836161f6f5657072696365fb3fb999999999999a 00"
+    "0e00 257cc041285f9572"
+)
+
+# The module ID of ReJSON-RL in encoding 9, one opaque string, and the end of the value.
+UNKNOWN_VALUE = bytes.fromhex("81 45e25238df912c09 0501ff 00")
 
 
 def versions(cluster: Cluster) -> dict[bytes, tuple[str, list[bytes], int]]:
@@ -52,11 +59,11 @@ def json_documents(stage: Stage) -> None:
     compare(stage, source.url(), imported.url()).summary()
 
 
-class RecentRedisJson(Relay):
-    """Makes the string `doc` of a plain Redis look like a document whose DUMP has the binary encoding."""
+class LaterRedisJson(Relay):
+    """Makes the string `doc` of a plain Redis look like a document whose DUMP has an unknown encoding."""
 
     def forward(self, source: socket.socket, target: socket.socket) -> None:
-        payload = b"\x07" + BINARY_VALUE + b"\x0c\x00" + bytes(8)
+        payload = b"\x07" + UNKNOWN_VALUE + b"\x0c\x00" + bytes(8)
         with suppress(OSError):
             while received := source.recv(1 << 16):
                 received = received.replace(b"DUMP\r\n$3\r\ndoc", b"ECHO\r\n$%d\r\n%s" % (len(payload), payload))
@@ -65,13 +72,19 @@ class RecentRedisJson(Relay):
 
 
 def binary_json(stage: Stage) -> None:
-    """An import refuses the binary encoding by name, and a migration reads the text instead."""
+    """Redis 8.8's encoding loads. An import refuses an unknown one, and a migration reads the text instead."""
     source, target, file = Server(stage), Cluster(stage, 1), stage.path("binary.rdb")
-    file.write_bytes(b"REDIS0012\x07\x03doc" + BINARY_VALUE + b"\xff" + bytes(8))
+    connection = target.connect()
+    connection("RESTORE", "restored", 0, BINARY_DUMP)
+    expect(import_files(target, [SAVED.with_name("binary-json.rdb")]).summary(), written=1)
+    assert connection("JSON.MGET", "restored", "doc", ".") == [BINARY_TEXT] * 2
+    connection("DEL", "restored", "doc")
+
+    file.write_bytes(b"REDIS0012\x07\x03doc" + UNKNOWN_VALUE + b"\xff" + bytes(8))
     message = import_files(target, [file]).error()
-    assert "encoding 4" in message and "migrate" in message, message
+    assert "unknown encoding" in message and "migrate" in message, message
     source("SET", "doc", DOCUMENT, "PXAT", 1 << 42)
-    relay = RecentRedisJson(stage, source.port)
+    relay = LaterRedisJson(stage, source.port)
     expect(Subcommand(stage, "migrate", "--from", relay.url, *target.urls("--to")).summary(), written=1)
     assert versions(target) == {b"doc": ("ReJSON-RL", [DOCUMENT], 1 << 42)}
 

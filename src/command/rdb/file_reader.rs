@@ -50,7 +50,7 @@ pub struct Unreadable {
 pub enum Unsupported {
     /// The value belongs to a module, and its type or encoding is not built in.
     Module,
-    /// The value is a JSON document that is not stored as text.
+    /// The value is a JSON document in an unknown encoding.
     JsonEncoding,
     /// The value has the array type of Redis 8.8.
     Array,
@@ -291,9 +291,7 @@ impl<R: BufRead> FileReader<R> {
         let (held, unsupported) = match number {
             module::TYPE => match self.decode(what, |bytes, limits| Some(module::open(bytes, limits)))? {
                 Some(Ok(collection)) => (Held::Collection(collection), None),
-                Some(Err(Problem::Unsupported(module::json::OTHER_ENCODING))) => {
-                    (Held::Nothing, Some(Unsupported::JsonEncoding))
-                }
+                Some(Err(module::cbor::UNKNOWN_ENCODING)) => (Held::Nothing, Some(Unsupported::JsonEncoding)),
                 Some(Err(Problem::Unsupported(_))) => (Held::Nothing, Some(Unsupported::Module)),
                 Some(Err(Problem::Damaged)) => return Err(invalid(format!("{} is damaged", what()))),
                 Some(Err(Problem::Oversized(_))) | None => return Ok(None),

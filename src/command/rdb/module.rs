@@ -8,6 +8,7 @@
 //! A type provides a [`Format`], and lists it in [`FORMATS`].
 
 mod bloom;
+pub mod cbor;
 pub mod format;
 pub mod json;
 

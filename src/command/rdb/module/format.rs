@@ -97,6 +97,11 @@ impl<'a, 'b> Items<'a, 'b> {
         self.begin(STRING).and_then(|()| open_string(self.bytes, self.limits)).ok_or(Problem::Damaged)
     }
 
+    /// Accounts for the memory that converting an item takes.
+    pub fn count_bytes(&mut self, bytes: usize) -> Result<(), Problem> {
+        self.limits.meter.add(bytes).map_err(|_| Problem::Damaged)
+    }
+
     /// Accounts for the memory of `count` more members.
     pub fn count_members(&mut self, count: usize) -> Result<(), Problem> {
         self.limits.count_items(count).ok_or(Problem::Damaged)
