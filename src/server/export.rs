@@ -14,10 +14,11 @@ use crate::command::Server;
 use crate::command::dynamis::backup::generation;
 use crate::command::failure;
 use crate::command::rdb::file_writer::FileWriter;
-use crate::command::rdb::large_record;
 use crate::command::rdb::record::Record;
+use crate::command::rdb::{large_record, module};
 use crate::command::run::batch::ClientReply;
 use crate::coordinator::scan::Scan;
+use crate::domain::collection::Kind;
 use crate::domain::key::{DATABASES, StorageKey};
 use crate::dynamo::message::operation::{Failure, MAJORITY_OF_HOMES, Operation, Outcome};
 use crate::dynamo::message::snapshot::Obstacle;
@@ -27,6 +28,7 @@ use crate::runtime::env::random_bytes;
 use crate::runtime::throttle::task::Task;
 use crate::session::Session;
 use bytes::Bytes;
+use std::collections::BTreeSet;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -56,12 +58,15 @@ struct Export<'a> {
     file: FileWriter,
     /// When reads began to fail.
     failing_since: Option<Instant>,
+    /// The modules that Redis needs for the keys so far.
+    modules: BTreeSet<&'static str>,
 }
 
 /// Exports the keys in some slots. The connection has to be closed afterwards.
 pub(super) async fn run(server: &Arc<Server>, session: &Session, writer: &mut ReplyWriter, slots: SlotRanges) {
     session.acks.set_snapshot(None);
-    let mut export = Export { server, session, writer, file: FileWriter::default(), failing_since: None };
+    let mut export =
+        Export { server, session, writer, file: FileWriter::default(), failing_since: None, modules: BTreeSet::new() };
     let result = match server.exports.try_acquire() {
         Ok(_permit) => export.send_file(slots).await,
         Err(_) => {
@@ -190,7 +195,11 @@ impl Export<'_> {
             if let Outcome::Got(object) = outcome {
                 match Record::of(Bytes::copy_from_slice(key.user_key()), &object, now_ms) {
                     Some(record) if large_record::expands_too_much(&record) => large.push(key),
-                    record => record.iter().for_each(|record| record.encode(&mut self.file.out)),
+                    Some(record) => {
+                        self.warn_of_module(record.kind());
+                        record.encode(&mut self.file.out);
+                    }
+                    None => {}
                 }
                 continue;
             } else if let Outcome::Edited(_) = outcome {
@@ -230,6 +239,7 @@ impl Export<'_> {
             }
         };
         self.failing_since = None;
+        self.warn_of_module(piece.kind);
         loop {
             self.file.out.extend_from_slice(&piece.bytes);
             self.flush().await?;
@@ -237,6 +247,18 @@ impl Export<'_> {
                 return Ok(());
             }
             piece = pieces.recv().await.ok_or(large_record::INTERRUPTED)?;
+        }
+    }
+
+    /// Logs the first key that needs a module. The protocol has no way to warn the client.
+    fn warn_of_module(&mut self, kind: Option<Kind>) {
+        if let Some(name) = kind.and_then(module::format_of).map(|format| format.module)
+            && self.modules.insert(name)
+        {
+            tracing::warn!(
+                client = self.session.client.address,
+                "an RDB export has keys that need the module {name}; a server without it will refuse the whole file"
+            );
         }
     }
 

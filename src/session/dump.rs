@@ -1,5 +1,6 @@
 //! The state of a client that reads the RDB record of a large collection in pieces.
 
+use crate::domain::collection::Kind;
 use crate::domain::key::StorageKey;
 use crate::domain::object::digest::Digest;
 use bytes::Bytes;
@@ -11,6 +12,8 @@ use tokio::sync::{Mutex, mpsc};
 pub struct RecordPiece {
     /// The digest of the whole key.
     pub digest: Digest,
+    /// The type of the key, if it is a collection.
+    pub kind: Option<Kind>,
     /// The bytes.
     pub bytes: Bytes,
     /// Whether the record ends here.

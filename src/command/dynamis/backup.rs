@@ -177,7 +177,7 @@ fn dump_piece(context: &mut CommandContext, key: &StorageKey, cursor: i64) -> Re
         match pieces.lock().await.get_or_insert_with(|| large_record::start(&coordinator, &acks, &key)).recv().await {
             None => Reply::error(format!("TRYAGAIN {}; start again from cursor 0", large_record::INTERRUPTED)),
             Some(piece) if piece.bytes.is_empty() && cursor == 0 => Reply::Null,
-            Some(RecordPiece { digest, bytes, is_last }) => Reply::Array(vec![
+            Some(RecordPiece { digest, bytes, is_last, .. }) => Reply::Array(vec![
                 digest_reply(digest),
                 Reply::Bulk(bytes),
                 Reply::Integer(if is_last { 0 } else { cursor + 1 }),

@@ -88,7 +88,7 @@ pub async fn write(
     sender: mpsc::Sender<RecordPiece>,
 ) -> Result<(), Failed> {
     let (object, name) = (copies.object()?, Bytes::copy_from_slice(key.user_key()));
-    let mut out = Output { bytes: Vec::new(), digest: object.digest(key), sender };
+    let mut out = Output { bytes: Vec::new(), digest: object.digest(key), kind: None, sender };
     if let Some(kind) = copies.large_kind() {
         let mut source = Source { copies, kind, now_ms };
         let mut survey = source.survey(&[]).await?;
@@ -99,6 +99,7 @@ pub async fn write(
             if std::mem::replace(&mut source.kind, kind) != kind {
                 survey = source.survey(&[]).await?;
             }
+            out.kind = Some(kind);
             out.digest = of_members(survey.digests.wrapping_add(object.digests()), object.lifetime, key);
             let extensions = if kind == Kind::Stream { stream_extensions(source).await? } else { Vec::new() };
             let held = Held::Collection(Collection::new(kind, extensions.clone()));
@@ -114,6 +115,7 @@ pub async fn write(
         }
     }
     let Some(record) = Record::of(name, &object, now_ms) else { return out.send(true).await };
+    out.kind = record.kind();
     if let Held::Collection(collection) = &record.held
         && let Some(format) = module::format_of(collection.kind).filter(|_| expands_too_much(&record))
     {
@@ -128,12 +130,18 @@ pub async fn write(
 struct Output {
     bytes: Vec<u8>,
     digest: Digest,
+    kind: Option<Kind>,
     sender: mpsc::Sender<RecordPiece>,
 }
 
 impl Output {
     async fn send(&mut self, is_last: bool) -> Result<(), Failed> {
-        let piece = RecordPiece { digest: self.digest, bytes: std::mem::take(&mut self.bytes).into(), is_last };
+        let piece = RecordPiece {
+            digest: self.digest,
+            kind: self.kind,
+            bytes: std::mem::take(&mut self.bytes).into(),
+            is_last,
+        };
         self.sender.send_timeout(piece, WAIT_MAX).await.map_err(|_| Failed::Abandoned)
     }
 

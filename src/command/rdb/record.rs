@@ -91,6 +91,11 @@ impl Record {
         Some(Record { key, held, expiry, older, rest: Spool::default() })
     }
 
+    /// The type of the value, if it is a collection.
+    pub fn kind(&self) -> Option<Kind> {
+        if let Held::Collection(collection) = &self.held { Some(collection.kind) } else { None }
+    }
+
     /// The number of hash fields and older siblings of them that have a deadline.
     pub fn field_deadlines(&self) -> usize {
         let Held::Collection(hash) = &self.held else { return 0 };

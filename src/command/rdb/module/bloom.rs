@@ -14,7 +14,8 @@ use bytes::Bytes;
 
 const ENCODING: u64 = 4;
 
-pub(super) const FORMAT: Format = Format { kind: Kind::Bloom, encoding: ENCODING, read, write, large: Some(&LARGE) };
+pub(super) const FORMAT: Format =
+    Format { kind: Kind::Bloom, module: "RedisBloom", encoding: ENCODING, read, write, large: Some(&LARGE) };
 
 const LARGE: Large = Large { bytes: bitmap_bytes, header: HEADER, sections, rebuild };
 

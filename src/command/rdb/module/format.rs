@@ -15,6 +15,8 @@ const STRING: u8 = 5;
 pub struct Format {
     /// The type, whose name identifies it in RDB.
     pub kind: Kind,
+    /// The module that Redis needs to load the type.
+    pub module: &'static str,
     /// The number of the encoding that `write` produces.
     pub encoding: u64,
     /// Reads a value in the given encoding. Equal values must give equal members, which `compare` relies on.

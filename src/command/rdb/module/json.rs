@@ -15,7 +15,7 @@ const TEXT: u64 = 3;
 const BINARY: u64 = 4;
 
 /// The format of JSON documents.
-pub const FORMAT: Format = Format { kind: Kind::Json, encoding: TEXT, read, write, large: None };
+pub const FORMAT: Format = Format { kind: Kind::Json, module: "RedisJSON", encoding: TEXT, read, write, large: None };
 
 fn read(encoding: u64, items: &mut Items<'_, '_>) -> Result<Vec<Member>, Problem> {
     match encoding {
