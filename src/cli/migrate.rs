@@ -7,7 +7,8 @@
 //! - A pass starts only while every primary is being followed, and starts again whenever changes may have been missed.
 //! - Every key that differs is dirty, is waiting, is set aside, or lies ahead of a pass. The exception is a stream
 //!   whose pending entries were delivered again, which Redis does not replicate. The cut-over checks such streams.
-//! - The cut-over needs a verifying pass that has found no other difference.
+//! - The cut-over needs a verifying pass that has found no other difference, and no second primary among the
+//!   named servers.
 
 mod changes;
 mod copier;
@@ -179,7 +180,7 @@ impl Migration<'_> {
         while !self.settle()? {
             patience.wait("the nodes keep failing to confirm some writes; check their logs")?;
         }
-        Ok(())
+        self.copier.source.require_no_split()
     }
 
     fn follow(&mut self) -> Result<(), String> {
@@ -420,10 +421,9 @@ impl Migration<'_> {
         self.copy_dirty()?;
         self.copier.copy_all(self.copier.consumed_streams.clone(), true)?;
         self.copier.copy_functions(true)?;
-        Ok(self.settle()?
-            && self.catch_up()?
-            && self.is_complete()
-            && self.shared.changes.lock().written_at == written_at)
+        let is_settled = self.settle()?;
+        self.copier.source.require_no_split()?;
+        Ok(is_settled && self.catch_up()? && self.is_complete() && self.shared.changes.lock().written_at == written_at)
     }
 
     fn show(&mut self) {

@@ -72,6 +72,26 @@ def several_sources(stage: Stage) -> None:
     assert_refused()
 
 
+def promoted_replica(stage: Stage) -> None:
+    """The old primary keeps running, so only the replica itself can reveal that it has taken writes."""
+    primary, replica = Server(stage), Server(stage)
+    replica("REPLICAOF", "127.0.0.1", primary.port)
+    wait_until_replicating(replica)
+    before, split, unreachable = (
+        Migration(primary, Cluster(stage, 1), "--from", replica.url(), "--follow", "--timeout", 10) for _ in range(3)
+    )
+    for migration in (before, split, unreachable):
+        migration.wait_until_ready()
+    before.cut_over()
+    replica("REPLICAOF", "NO", "ONE")
+    replica("SET", "only here", 1)
+    split.process.send_signal(signal.SIGUSR1)
+    assert f"lacks the writes to 127.0.0.1:{replica.port}" in split.error()
+    replica.kill()
+    unreachable.process.send_signal(signal.SIGUSR1)
+    assert "is still a replica" in unreachable.error()
+
+
 def several_nodes(stage: Stage) -> None:
     """Any nodes of one cluster may be named, and the libraries of all shards count."""
     source, target = Shards(stage), Cluster(stage, 2)
@@ -98,4 +118,4 @@ def compared_libraries(stage: Stage) -> None:
         expect(compare(stage, source.url(), target.url(), *options).summary(), functions=[])
 
 
-SCENARIOS = [early_input, retrying_consumer, several_sources, several_nodes, compared_libraries]
+SCENARIOS = [early_input, retrying_consumer, several_sources, promoted_replica, several_nodes, compared_libraries]
