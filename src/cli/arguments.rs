@@ -80,7 +80,7 @@ pub fn command() -> Command {
                 option(
                     "keep-if-full",
                     "N",
-                    "If the storage is full, DELETE old backups and retry, but keep at least N",
+                    "If the storage is full, DELETE old backups if that makes enough room, but keep at least N",
                 )
                 .value_parser(value_parser!(u32).range(1..)),
             ),

@@ -10,6 +10,7 @@ mod store;
 mod directory;
 #[cfg(feature = "s3")]
 mod s3;
+mod dry_run;
 mod lease;
 mod manifest;
 mod repository;

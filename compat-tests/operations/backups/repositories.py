@@ -121,6 +121,22 @@ def full_repository(stage: Stage) -> None:
     contents.assert_same(restored(stage), contents.read(cluster.connect()), "the backup on a disk that was full")
 
 
+def making_room(stage: Stage) -> None:
+    """The disk holds four backups and a half. An increment is deleted only together with its base."""
+    mount_repository(stage, 9 << 19)
+    cluster = Cluster(stage, 1)
+    connection = cluster.connect()
+    connection("SET", "usual", os.urandom(1 << 20))
+    old = [backup(cluster, *options).summary()["id"] for options in ([], [], *[["--full"]] * 3)]
+    connection("SET", "huge", os.urandom(4 << 20))
+    error = backup(cluster, "--keep-if-full", 1).error()
+    assert ids(stage) == old and "would free only" in error and "unchanged" in error, error
+    connection("DEL", "huge")
+    summary = backup(cluster, "--full", "--keep-if-full", 1).summary()
+    assert summary["pruned"] == old[:2] and ids(stage) == [*old[2:], summary["id"]]
+    expect(manage(stage, "verify").summary(), backups=4)
+
+
 def released_repository(stage: Stage) -> None:
     """A repository that release 0bff53c1 wrote restores, and takes an increment."""
     if not RELEASED.exists():
@@ -155,4 +171,4 @@ def entry_point(stage: Stage) -> None:
         assert re.search(rf"Usage: \S+ {name} ", stage.run([*program, name, "--help"]))
 
 
-SCENARIOS = [second_run, other_cluster, foreign_files, full_repository, released_repository, entry_point]
+SCENARIOS = [second_run, other_cluster, foreign_files, full_repository, making_room, released_repository, entry_point]

@@ -3,8 +3,9 @@
 use super::manifest::{Manifest, Part, Segment};
 use super::names::{BACKUPS, COPIES, DATA, UNFINISHED, manifest_name};
 use super::part::{self, Shared};
+use super::prune::{self, Surplus};
 use super::repository::Repository;
-use super::{plan, prune, settings};
+use super::{plan, settings};
 use crate::cli::arguments;
 use crate::cli::cluster::Cluster;
 use crate::cli::progress::{Progress, Summary, notice, seconds};
@@ -28,7 +29,14 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(2);
 pub fn run(options: &ArgMatches) -> Result<Summary, String> {
     let (started, mut repository, mut cluster) =
         (Instant::now(), Repository::open(options)?, arguments::cluster(options, "from")?);
-    let (manifest, is_resumed) = attempt_until_it_fits(&mut repository, &mut cluster, options)?;
+    let mut pruned = Vec::new();
+    let result = attempt_until_it_fits(&mut repository, &mut cluster, options, &mut pruned);
+    let losses =
+        (!pruned.is_empty()).then(|| format!("These backups were deleted to make room: {}.", pruned.join(", ")));
+    let (manifest, is_resumed) = result.map_err(|error| {
+        let earlier = losses.as_deref().unwrap_or("The earlier ones are unchanged.");
+        format!("{error}\nThe backup is not complete. {earlier}")
+    })?;
     let age_ms = wall_ms().saturating_sub(manifest.started_ms).to_string();
     if let Err(error) = delete_progress_files(&repository).and(cluster.call(0, &["DYN.BACKEDUP", &age_ms])) {
         notice(&format!("the backup is complete, but: {error}"));
@@ -41,51 +49,98 @@ pub fn run(options: &ArgMatches) -> Result<Summary, String> {
         HumanBytes(bytes)
     );
     manifest.degraded.iter().for_each(|why| text += &format!("\nIt is degraded: {why}."));
+    losses.iter().for_each(|losses| text += &format!("\n{losses}"));
     let fields = json!({
         "id": id, "kind": kind, "resumed": is_resumed, "degraded": manifest.degraded.is_some(), "keys": keys,
         "keys_written": written, "keys_deleted": deleted, "bytes_written": bytes, "seconds": seconds,
-        "degraded_reason": manifest.degraded, "point_in_time": manifest.point_in_time,
+        "degraded_reason": manifest.degraded, "point_in_time": manifest.point_in_time, "pruned": pruned,
     });
     Ok(Summary { text, fields, status: if manifest.degraded.is_some() { 3 } else { 0 } })
 }
 
-/// Takes a backup. With `--keep-if-full`, a full storage makes it delete the older half of the backups and retry, but
-/// it keeps at least the number of backups that the option specifies.
+/// The result of trying to take a backup.
+enum Attempt {
+    /// The manifest, and whether the backup has reused the files of an interrupted one.
+    Complete(Box<Manifest>, bool),
+    /// The error of a full storage, and the space that the attempt had filled before it was discarded.
+    Full(String, u64),
+}
+
+/// Takes a backup. With `--keep-if-full`, it makes room in a full storage, and adds the IDs of the backups that this
+/// costs to `pruned`.
 fn attempt_until_it_fits(
     repository: &mut Repository,
     cluster: &mut Cluster,
     options: &ArgMatches,
+    pruned: &mut Vec<String>,
 ) -> Result<(Manifest, bool), String> {
-    let (kept_min, mut kept) = (options.get_one("keep-if-full").copied().unwrap_or(u32::MAX), u32::MAX);
+    // The data may grow after it was measured, so this can repeat. Each round deletes some old files or fails.
     loop {
-        let error = match attempt(repository, cluster, options) {
-            Err(error) if repository.is_full() && kept > kept_min => error,
-            result => return result,
+        let (error, filled) = match attempt(repository, cluster, options)? {
+            Attempt::Complete(manifest, is_resumed) => return Ok((*manifest, is_resumed)),
+            Attempt::Full(error, filled) => (error, filled),
         };
-        kept = (kept.min(repository.ids(BACKUPS)?.len() as u32) / 2).max(kept_min);
-        let cause = error.lines().next().unwrap_or_default();
-        notice(&format!("{cause}; deleting all but the newest {kept} backups, and trying again"));
-        notice(&prune::keep_newest(repository, kept)?.text);
+        let remedy = "Free some space, and run the same command again.";
+        let Some(&kept) = options.get_one::<u32>("keep-if-full") else {
+            return Err(format!("{error}\n{remedy} `backup prune` deletes old backups."));
+        };
+        notice(&format!("{error}; measuring how much space the backup needs"));
+        missing_bytes(repository, cluster, options, filled)
+            .and_then(|missing| make_room(repository, missing, kept, pruned))
+            .map_err(|why| format!("{error}\n{why}\n{remedy}"))?;
     }
 }
 
-/// Takes a backup. Returns its manifest, and whether it has reused the files of an interrupted one.
-fn attempt(
-    repository: &mut Repository,
+fn attempt(repository: &mut Repository, cluster: &mut Cluster, options: &ArgMatches) -> Result<Attempt, String> {
+    match repository.lock() {
+        Err(error) if repository.is_full() => return Ok(Attempt::Full(error, 0)),
+        locked => locked?,
+    }
+    let (mut manifest, is_resumed) = plan::begin(repository, cluster, options)?;
+    match complete(repository, cluster, &mut manifest) {
+        Ok(()) => Ok(Attempt::Complete(Box::new(manifest), is_resumed)),
+        Err(error) if repository.is_full() => {
+            // Keeping the files would leave the storage full for every program that uses it.
+            let discarded = prune::written_by(repository, &manifest)
+                .and_then(|files| prune::delete(repository, &files).map(|()| repository.space_of(&files)));
+            let filled = discarded.map_err(|why| format!("{error}\n{why}"))?;
+            Ok(Attempt::Full(error, filled))
+        }
+        Err(error) => Err(format!("{error}\nRun the same command again to continue.")),
+    }
+}
+
+/// Measures a backup without storing it, and returns how much more space it needs. `filled` bytes are known to fit.
+fn missing_bytes(
+    repository: &Repository,
     cluster: &mut Cluster,
     options: &ArgMatches,
-) -> Result<(Manifest, bool), String> {
-    repository.lock()?;
-    let (mut manifest, is_resumed) = plan::begin(repository, cluster, options)?;
-    let Err(error) = complete(repository, cluster, &mut manifest) else { return Ok((manifest, is_resumed)) };
-    let remedy = if repository.is_full() {
-        // Keeping the files would leave the storage full for every program that uses it.
-        prune::discard(repository, &manifest).unwrap_or_else(|error| notice(&error));
-        "Free some space, for example with `backup prune`, and run the same command again."
-    } else {
-        "Run the same command again to continue."
-    };
-    Err(format!("{error}\nThe backup is not complete, and the earlier ones are unchanged. {remedy}"))
+    filled: u64,
+) -> Result<u64, String> {
+    let dry_run = repository.dry_run();
+    let (mut manifest, _) = plan::begin(&dry_run, cluster, options)?;
+    complete(&dry_run, cluster, &mut manifest)?;
+    let needed = repository.space_of(&prune::written_by(&dry_run, &manifest)?);
+    // If the disk reports enough space, the backup has hit a quota.
+    let free = repository.free_bytes().filter(|free| *free < needed).unwrap_or(filled);
+    Ok(needed.saturating_sub(free).max(1))
+}
+
+/// Deletes just enough old backups to free `missing` bytes, or none if that would leave fewer than `kept`.
+fn make_room(repository: &mut Repository, missing: u64, kept: u32, pruned: &mut Vec<String>) -> Result<(), String> {
+    let mut surplus = Surplus::beyond(repository, kept)?;
+    let available = repository.space_of(&surplus.files);
+    if available < missing {
+        return Err(format!(
+            "The backup needs {} more, but deleting all but the newest {kept} backups would free only {}.",
+            HumanBytes(missing),
+            HumanBytes(available)
+        ));
+    }
+    surplus.reduce_to(repository, missing)?;
+    surplus.backups.iter().for_each(|id| notice(&format!("deleting the backup {id} to make room")));
+    pruned.extend(surplus.backups);
+    prune::delete(repository, &surplus.files)
 }
 
 fn complete(repository: &Repository, cluster: &mut Cluster, manifest: &mut Manifest) -> Result<(), String> {

@@ -15,6 +15,9 @@ use std::time::UNIX_EPOCH;
 /// The file that a run locks. It is empty and never deleted, so locking it needs no disk space.
 const LOCK: &str = "dynamis.lock";
 
+/// The block size of most file systems. Some report a much larger one than they use for small files.
+const BLOCK_BYTES: u64 = 4096;
+
 /// A repository at this path.
 pub struct Directory(pub PathBuf);
 
@@ -73,6 +76,14 @@ impl Store for Directory {
             }
             Err(error) => Err(error.into()),
         }
+    }
+
+    fn free_bytes(&self) -> Option<u64> {
+        rustix::fs::statvfs(&self.0).ok().map(|disk| disk.f_bavail.saturating_mul(disk.f_frsize))
+    }
+
+    fn block_bytes(&self) -> u64 {
+        BLOCK_BYTES
     }
 
     fn get(&self, name: &str, bytes_max: u64) -> io::Result<Bytes> {

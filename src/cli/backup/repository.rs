@@ -1,6 +1,7 @@
 //! A repository: finds manifests, and reads files only if they match their hashes. Every error names its file.
 
 use super::directory::Directory;
+use super::dry_run::DryRun;
 use super::lease::Lease;
 use super::manifest::{Manifest, Needed, hash, is_plain};
 use super::names::{BACKUPS, COPIES, UNFINISHED, is_id, manifest_name};
@@ -66,13 +67,26 @@ impl Repository {
             None if !place.is_empty() => Arc::new(Directory(place.into())),
             _ => return Err("a repository must be a directory or s3://bucket/prefix".to_owned()),
         };
-        Ok(Repository {
-            place: place.trim_end_matches('/').to_owned(),
-            store,
-            locked_file: None,
-            lease: None,
-            is_full: AtomicBool::new(false),
-        })
+        Ok(Repository::new(place.trim_end_matches('/'), store))
+    }
+
+    fn new(place: &str, store: Arc<dyn Store>) -> Repository {
+        Repository { place: place.to_owned(), store, locked_file: None, lease: None, is_full: AtomicBool::new(false) }
+    }
+
+    /// A view of the repository that lists the files written to it, but does not store them.
+    pub fn dry_run(&self) -> Repository {
+        Repository::new(&self.place, Arc::new(DryRun::new(self.store.clone())))
+    }
+
+    /// See [`Store::free_bytes`].
+    pub fn free_bytes(&self) -> Option<u64> {
+        self.store.free_bytes()
+    }
+
+    /// The space that these files take.
+    pub fn space_of(&self, files: &[(String, Stored)]) -> u64 {
+        files.iter().map(|(_, stored)| stored.bytes.next_multiple_of(self.store.block_bytes())).sum()
     }
 
     /// Keeps other runs from changing the repository until it is dropped.

@@ -26,6 +26,16 @@ pub trait Store: Send + Sync {
         Ok(None)
     }
 
+    /// The free space, if the storage reports it. A quota may allow less.
+    fn free_bytes(&self) -> Option<u64> {
+        None
+    }
+
+    /// The unit in which files take space.
+    fn block_bytes(&self) -> u64 {
+        1
+    }
+
     /// Reads a file. If it exceeds `bytes_max`, the result may be truncated just past that limit.
     fn get(&self, name: &str, bytes_max: u64) -> io::Result<Bytes>;
 
