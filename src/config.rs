@@ -29,6 +29,7 @@ pub mod flags;
 pub mod inert;
 pub mod keyspace_events;
 pub mod load;
+pub mod modules;
 pub mod output;
 pub mod percentiles;
 pub mod range;

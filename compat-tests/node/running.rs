@@ -134,7 +134,7 @@ fn a_misplaced_secret_is_not_printed() {
 #[test]
 fn a_configuration_file_in_the_wrong_format_gets_a_specific_error() {
     let error = refusal_of_file("# Redis\nbind 127.0.0.1 -::1\nport 6379\nloadmodule x\n");
-    assert!(error.contains("line 4: loadmodule: there are no modules"), "{error}");
+    assert!(error.contains("line 4: loadmodule: only rejson.so and redisbloom.so are built in"), "{error}");
     let error = refusal_of_file("port = 7001\ntimeout 5\n");
     assert!(error.contains("line 2") && error.contains("write timeout = "), "{error}");
     assert!(refusal_of_file("port =\u{a0}1\n").contains("non-breaking"));

@@ -6,6 +6,7 @@ pub mod timings;
 
 pub mod scheduler;
 pub mod batch;
+mod bloom_defaults;
 pub mod collection;
 pub mod stream;
 pub mod update;

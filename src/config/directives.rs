@@ -5,7 +5,7 @@
 
 use super::range::Range;
 use super::redis_conf::Directive;
-use super::{Config, ConfigError, fixed, inert};
+use super::{Config, ConfigError, fixed, inert, modules};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
@@ -29,7 +29,7 @@ const NEWER: &str = "active-defrag-cycle-us aof-load-corrupt-tail-max-size aof-r
     rdma-completion-vector rdma-rx-size repl-mptcp repl-rdb-channel replica-full-sync-buffer-limit server-cpulist \
     slot-migration-max-failover-repl-bytes slowlog-entry-max-argc slowlog-entry-max-string-len \
     tls-auto-reload-interval use-exit-on-panic vset-force-single-threaded-execution \
-    watchdog-period";
+    watchdog-period cf-bucket-size cf-expansion-factor cf-initial-size cf-max-expansions cf-max-iterations";
 
 /// The directives that are refused: their names, the values with which they have no effect, and the remedy.
 const REFUSED: &[(&str, &[&str], &str)] = &[
@@ -43,7 +43,6 @@ const REFUSED: &[(&str, &[&str], &str)] = &[
         &[],
         "commands cannot be renamed; remove it, and restrict the command with an ACL rule such as -flushall",
     ),
-    ("loadmodule", &[], "there are no modules; remove it if your application uses none of their commands"),
     (
         "min-replicas-to-write min-slaves-to-write",
         &["0"],
@@ -91,7 +90,11 @@ const PATHS: [&str; 8] = [
 /// The names of the known directives that are not Dynamis settings and that `CONFIG GET` does not show.
 pub fn other_names() -> impl Iterator<Item = &'static str> {
     let refused = REFUSED.iter().flat_map(|(names, ..)| names.split(' '));
-    NEWER.split(' ').chain(refused).chain(["availability-zone"]).filter(|name| fixed::find(name).is_none())
+    NEWER
+        .split(' ')
+        .chain(refused)
+        .chain(["availability-zone", "loadmodule"])
+        .filter(|name| fixed::find(name).is_none())
 }
 
 /// Translates a value that only a later Redis or Valkey has, if Dynamis has a harmless substitute.
@@ -105,7 +108,9 @@ pub(super) fn equivalent<'a>(name: &str, value: &'a str) -> &'a str {
 
 /// Adds a flag's value, which replaces what an earlier flag said about the same thing.
 pub(super) fn add_override(overrides: &mut Vec<(String, String)>, name: &str, value: String) {
-    let earlier = overrides.iter().position(|(known, _)| known == name).map(|at| overrides.remove(at).1);
+    // Each `--loadmodule` names another module.
+    let earlier =
+        overrides.iter().position(|(known, _)| known == name && name != "loadmodule").map(|at| overrides.remove(at).1);
     let value = match (earlier, super::setting(name).map(|setting| setting.range)) {
         // Dropping `--user default off` because another user follows would leave the node open.
         (Some(earlier), Some(Range::Users)) => {
@@ -160,6 +165,8 @@ pub struct FromRedis {
     pub is_file: bool,
     /// The names of the ignored directives.
     pub ignored: BTreeSet<String>,
+    /// The settings that the arguments of `loadmodule` give.
+    pub(super) module_settings: BTreeSet<String>,
     /// The data to import on the first start; `None` unless a file or a flag of Redis was given.
     pub files: Option<RedisFiles>,
     /// The refused directives, each with its place and its remedy.
@@ -213,6 +220,12 @@ impl FromRedis {
             // Later versions allow values that Redis 7.0 does not, and none of them has an effect here.
             _ if self.is_file && inert::find(name).is_some() => drop(set(name, value)),
             _ if inert::find(name).is_some() => set(name, value)?,
+            "loadmodule" => {
+                for (name, value) in modules::load(value).map_err(|why| format!("loadmodule: {why}"))? {
+                    set(name, value)?;
+                    self.module_settings.insert(name.to_owned());
+                }
+            }
             "cluster-enabled" => self.clustered = is(&"yes").then(|| place.clone()),
             "databases" if value.parse::<u64>().is_ok_and(|count| count <= 16) => {}
             "databases" => return Err("databases: there are only 16; write 16, and move the keys of higher ones with `dynamis-server import --db`".to_owned()),
@@ -263,7 +276,11 @@ impl FromRedis {
 
     /// The sentence about the ignored directives, if there are any.
     pub fn notice(&self) -> Option<String> {
-        let names = self.ignored.iter().map(String::as_str).collect::<Vec<_>>().join(", ");
+        let names = self.ignored.iter().map(|name| match name.as_str() {
+            "loadmodule" => "loadmodule (JSON.* and BF.* are built in, but RedisBloom's other types are missing)",
+            name => name,
+        });
+        let names = names.collect::<Vec<_>>().join(", ");
         (!names.is_empty()).then(|| format!("these Redis directives do not apply to Dynamis, and are ignored: {names}"))
     }
 }

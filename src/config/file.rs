@@ -4,6 +4,7 @@
 //! mean yes and no, and a number is accepted wherever a string like "512mb" is.
 
 use super::database::DatabaseSettings;
+use super::range::Range;
 use super::{Config, ConfigError};
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -107,6 +108,9 @@ fn flag_text(key: &str, value: &Value) -> Result<String, ConfigError> {
         Value::String(text) => return Ok(text.clone()),
         Value::Integer(number) => return Ok(number.to_string()),
         Value::Boolean(yes) => return Ok(if *yes { "yes" } else { "no" }.to_string()),
+        Value::Float(number) if super::setting(key).is_some_and(|setting| setting.range == Range::Fraction) => {
+            return Ok(number.to_string());
+        }
         Value::Float(_) => "a number with a fraction",
         Value::Datetime(_) => "a date",
         Value::Array(_) => "a list",

@@ -96,6 +96,7 @@ pub fn load(
             None => redis.apply(&mut config, &Directive { place: "on the command line".to_owned(), name, value }),
         }
     }
+    given.append(&mut redis.module_settings);
     redis.finish(&config)?;
     config.check().map_err(|error| redis.locate(error))?;
     let dev_cluster = dev_cluster.map(|nodes| DevCluster::new(nodes, &overrides)).transpose()?;

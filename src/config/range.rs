@@ -13,6 +13,8 @@ pub enum Range {
     Memory(u64, u64),
     /// An integer with this minimum.
     AtLeast(i64),
+    /// A number between 0 and 1, exclusive.
+    Fraction,
     /// Redis's classes of clients, each with hard and soft bytes and seconds.
     OutputLimits,
     /// Numbers from 0 to 100, separated by spaces; may be empty.
@@ -61,6 +63,7 @@ impl Display for Range {
                 write!(f, "{} to {}; units k, kb, m, mb, g, gb as in Redis", memory(*least), memory(*most))
             }
             Range::AtLeast(least) => write!(f, "{least} and above"),
+            Range::Fraction => write!(f, "above 0 and below 1"),
             Range::OutputLimits => {
                 write!(f, "one or more groups of class (normal, replica or pubsub), hard limit, soft limit and seconds")
             }

@@ -5,6 +5,7 @@
 
 use super::database::DatabaseSettings;
 use super::keyspace_events::KeyspaceEvents;
+use super::modules::Fraction;
 use super::output::OutputLimits;
 use super::percentiles::Percentiles;
 use super::range::{Range, Refusal};
@@ -230,6 +231,15 @@ settings! {
         stream_idmp_maxsize("stream-idmp-maxsize"): u64 = "100", "entries", Range::Between(1, 10_000), mutable,
             "The most idempotent IDs that a new stream remembers for each producer; the oldest are dropped first. \
              CONFIG SET changes it on all nodes, and they persist it. XCFGSET changes it for an existing stream.";
+        bf_error_rate("bf-error-rate"): Fraction = "0.01", "", Range::Fraction, mutable,
+            "The false positive rate of a new Bloom filter whose command gives none. A lower rate takes more space. \
+             CONFIG SET changes it on all nodes, and they persist it.";
+        bf_initial_size("bf-initial-size"): u32 = "100", "items", Range::Between(1, 1 << 30), mutable,
+            "The capacity of a new Bloom filter whose command gives none. A filter that outgrows it adds layers, \
+             which slow lookups down. CONFIG SET changes it on all nodes, and they persist it.";
+        bf_expansion_factor("bf-expansion-factor"): u32 = "2", "", Range::Between(0, 32_768), mutable,
+            "The factor by which the layers of a new Bloom filter grow, unless its command gives one. With 0, a full \
+             filter refuses further items. CONFIG SET changes it on all nodes, and they persist it.";
         slowlog_log_slower_than("slowlog-log-slower-than"): i64 = "10000", "us", Range::AtLeast(-1), mutable,
             "Commands that take at least this long are recorded in SLOWLOG. The time runs from the start of the \
              command to its reply, including waits for other nodes. 0 records every command, and -1 none. Pipelined \

@@ -182,6 +182,29 @@ def redis_flags(stage: Stage) -> None:
         assert flags[0].removeprefix("--") in error, error
 
 
+def built_in_modules(stage: Stage) -> None:
+    modules = ["loadmodule ./modules/rejson.so", 'loadmodule "/opt/my redis/redisbloom.so" INITIAL_SIZE 400 CF_MAX_EXPANSIONS 8']
+    options = ["bf-error-rate 0.002", "bf-expansion-factor 3", "cf-bucket-size 4"]
+    server = Server(stage, write_file(stage.folder, "redis.conf", "bind 127.0.0.1", *modules, *options), "--dir", new_folder(stage))
+    connection = server.connect()
+    assert "built in" in server.messages()
+    connection("BF.INSERT", "explicit", "CAPACITY", 400, "ERROR", 0.002, "EXPANSION", 3, "ITEMS", "a")
+    assert connection("BF.ADD", "add", "a") == 1 and connection("BF.MADD", "madd", "a", "a") == [1, 0]
+    connection("BF.INSERT", "insert", "ITEMS", "a")
+    connection("BF.RESERVE", "reserve", 0.002, 400)
+    connection.pipeline(("BF.ADD", key, "a") for key in ["reserve", *["pipeline"] * 20])
+    connection("EVAL", "return redis.call('BF.ADD', KEYS[1], 'a')", 1, "script")
+    for key in connection("KEYS", "*"):
+        assert connection("DUMP", key) == connection("DUMP", "explicit"), key
+    connection("BF.INSERT", "own", "CAPACITY", 7, "ITEMS", "a")
+    assert connection("BF.INFO", "own", "CAPACITY") == [7]
+
+    flags = ["--loadmodule", "/lib/redisbloom.so", "ERROR_RATE", 0.1, "--loadmodule", "/lib/rejson.so"]
+    assert_settings(Server(stage, "--dir", new_folder(stage), *flags).connect(), {"bf-error-rate": "0.1"})
+    for wrong in (["--loadmodule", "/lib/redisearch.so"], ["--loadmodule", "redisbloom.so", "SIZE", 1], ["--bf-error-rate", 1]):
+        assert wrong[0].removeprefix("--") in Server(stage, "--dir", new_folder(stage), *wrong, *flags).refusal()
+
+
 def toml_named_conf(stage: Stage) -> None:
     file = write_file(stage.folder, "node.conf", "# Written in TOML.", 'bind = "127.0.0.1"', f'dir = "{new_folder(stage)}"', "timeout = 123")
     connection = Server(stage, file).connect()
@@ -190,4 +213,4 @@ def toml_named_conf(stage: Stage) -> None:
     assert tomllib.loads(file.read_text())["timeout"] == 124
 
 
-SCENARIOS = [syntax, converted_stock_file, refused_directives, redis_flags, toml_named_conf]
+SCENARIOS = [syntax, converted_stock_file, refused_directives, redis_flags, built_in_modules, toml_named_conf]

@@ -1,7 +1,7 @@
 //! The settings that apply to the whole cluster, and are kept in the shared registers under their own names.
 //!
 //! A subscriber on one node should receive the keyspace events of all nodes, and an eviction deletes a key on all of
-//! them. A new stream should get the same limits whichever node creates it.
+//! them. A new stream or Bloom filter should get the same limits whichever node creates it.
 //!
 //! # Contract
 //! - `CONFIG SET` changes such a setting on every node, and the change survives restarts.
@@ -17,8 +17,15 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// The names of the cluster-wide settings.
-pub const NAMES: [&str; 4] =
-    ["notify-keyspace-events", "maxmemory-policy", "stream-idmp-duration", "stream-idmp-maxsize"];
+pub const NAMES: [&str; 7] = [
+    "notify-keyspace-events",
+    "maxmemory-policy",
+    "stream-idmp-duration",
+    "stream-idmp-maxsize",
+    "bf-error-rate",
+    "bf-initial-size",
+    "bf-expansion-factor",
+];
 
 /// Gives a setting the value that it has in `config`, on all nodes.
 pub async fn spread(server: &Server, config: &Config, name: &str) -> Result<(), NotDone> {

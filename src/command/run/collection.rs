@@ -177,6 +177,20 @@ pub fn request(entry: &Entry, arguments: &[Bytes], needs: AccessPattern, protoco
     }
 }
 
+/// Builds the [request] of a client, with the settings that its evaluator needs.
+pub fn configured_request(
+    context: &CommandContext,
+    entry: &Entry,
+    arguments: &[Bytes],
+    needs: AccessPattern,
+) -> Request {
+    let mut request = request(entry, arguments, needs, context.session.protocol);
+    if entry.command.group == Group::Bloom && entry.command.is(flag::WRITE) {
+        super::bloom_defaults::add(&context.server.config.load(), entry.command.name, &mut request.arguments);
+    }
+    request
+}
+
 /// Whether a command always runs as an edit of the key in `arguments[1]`, whatever its other arguments are.
 pub fn edits_one_key(entry: &Entry) -> bool {
     let Command { keys, .. } = entry.command;
@@ -199,7 +213,7 @@ fn begin(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Repl
         AccessPattern::All
     };
 
-    let request = request(entry, arguments, needs, context.session.protocol);
+    let request = configured_request(context, entry, arguments, needs);
     match (writes, &places[..]) {
         (true, [place]) if !command.uses_further_keys(arguments) => {
             let operation = context.operation(&arguments[*place], Edit::kind(Work::Run(vec![request])))?;

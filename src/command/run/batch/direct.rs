@@ -95,7 +95,7 @@ fn may_take_long(context: &CommandContext, Entry { command, .. }: &Entry, operat
 /// Runs a command such as `HSET`, which needs none of the decisions that its handler makes.
 fn edit_members(context: &CommandContext, call: &DirectCall<'_>) -> Option<Reply> {
     let (entry, arguments, session) = (call.entry, call.arguments, &*context.session);
-    let request = collection::request(entry, arguments, (entry.command.needs)(arguments), session.protocol);
+    let request = collection::configured_request(context, entry, arguments, (entry.command.needs)(arguments));
     let mut operations = [context.operation(&arguments[1], Edit::kind(Work::Run(vec![request]))).ok()?];
     if call.is_inline && may_take_long(context, entry, &operations) {
         return None;

@@ -26,15 +26,15 @@ const AT_LIMIT: &str = "ERR this Bloom filter cannot grow beyond 134217728 bytes
     add further items to another key";
 
 /// The parameters of a filter that a command may create.
-#[derive(Clone, Copy)]
-struct Options {
-    capacity: i64,
-    error: f64,
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) struct Options {
+    pub capacity: i64,
+    pub error: f64,
     /// 0 if the filter does not grow.
-    expansion: i64,
+    pub expansion: i64,
 }
 
-const DEFAULTS: Options = Options { capacity: 100, error: 0.01, expansion: 2 };
+pub(crate) const DEFAULTS: Options = Options { capacity: 100, error: 0.01, expansion: 2 };
 
 impl Options {
     fn create(self, filter: &mut Filter<'_>, seed: u64) -> Result<(), Reply> {
@@ -120,7 +120,16 @@ fn for_each_item(
 
 /// `BF.ADD key item`
 pub fn add(call: &Call<'_>, members: &dyn Ordered) -> Result<Effect, Reply> {
-    let mut filter = open_or_create(call, members, DEFAULTS)?;
+    // The client's node appends the `bf-*` settings if they differ from the defaults.
+    let options = match &call.arguments[3..] {
+        [capacity, error, expansion] => Options {
+            capacity: integer_from(1, capacity, "ERR bad capacity")?,
+            error: double_or(error, "ERR bad error rate")?,
+            expansion: integer_from(0, expansion, "ERR bad expansion")?,
+        },
+        _ => DEFAULTS,
+    };
+    let mut filter = open_or_create(call, members, options)?;
     Ok(Effect { reply: add_one(call, &mut filter, &call.arguments[2])?, writes: filter.finish() })
 }
 

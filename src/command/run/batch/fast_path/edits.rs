@@ -102,7 +102,8 @@ fn operation(
 ) -> Operation {
     let session = &*context.session;
     let arguments = |at: &u32| &requests[*at as usize].arguments[..];
-    let request = |arguments| collection::request(entry, arguments, (entry.command.needs)(arguments), session.protocol);
+    let request =
+        |arguments| collection::configured_request(context, entry, arguments, (entry.command.needs)(arguments));
     let kind = match path {
         FastPath::Increment { sign } => {
             OperationKind::Increment(group.iter().filter_map(|at| amount(arguments(at), sign)).collect())
