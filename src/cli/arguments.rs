@@ -4,6 +4,7 @@ use super::cluster::Cluster;
 use super::connection::Endpoint;
 use super::pace::Pace;
 use super::selection::{Selection, mapping};
+use crate::config::modules::BLOOM_SETTINGS;
 use crate::config::value::memory;
 use crate::runtime::tls::{self, client::Verified};
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
@@ -118,6 +119,14 @@ pub fn command() -> Command {
         .mut_arg("to", |to| to.required(false).required_unless_present("check"))
         .args(selecting())
         .args(loading())
+        .arg(
+            option("source-version", "MAJOR", "The version of the Redis that wrote an append-only file")
+                .value_parser(value_parser!(u32)),
+        )
+        .args(
+            BLOOM_SETTINGS
+                .map(|(name, _)| option(name, "VALUE", "The setting with which that Redis created Bloom filters")),
+        )
         .arg(flag("check", "Only check the files"))
         .arg(skip.clone());
     let with_source = |name, about, timeout_s| {

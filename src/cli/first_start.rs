@@ -119,7 +119,7 @@ fn discard_partial_import(node: &LocalNode, marker: &Path) -> Result<(), String>
 fn run(loaded: &Loaded, path: &Path, marker: &Path) -> Result<String, String> {
     let (started, config) = (Instant::now(), &loaded.config);
     let (origin, is_repeated) = (Origin::of(&config.dir, path)?, marker.exists());
-    let mut import = Import::of_everything(RedisFile::open(path)?, &config.dir)?;
+    let mut import = Import::of_everything(RedisFile::open(path)?, config)?;
     import.check()?;
     let created = fs::create_dir_all(marker).and_then(|()| File::open(&config.dir)?.sync_all());
     created.map_err(|error| format!("cannot create {}: {error}", marker.display()))?;

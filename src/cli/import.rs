@@ -4,6 +4,9 @@
 //! silently.
 
 pub mod aof;
+mod logged;
+mod placeholder;
+mod player;
 mod replay;
 mod translate;
 
@@ -15,12 +18,13 @@ use super::skipped::Skipped;
 use crate::command::function::check_library;
 use crate::command::rdb::file_reader::{FileReader, Item, Unsupported};
 use crate::command::script::catalog;
+use crate::config::Config;
 use crate::domain::collection::Held;
 use crate::domain::key::DATABASES;
 use crate::runtime::env::wall_ms;
 use aof::RedisFile;
 use clap::ArgMatches;
-use replay::Replayed;
+use replay::{LogSource, Replayed};
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -139,6 +143,7 @@ pub struct Import<'a> {
     inputs: Vec<Input>,
     selection: Selection,
     skipped: Skipped<'a>,
+    source: LogSource,
     bytes: u64,
     state_dir: PathBuf,
     /// Identifies the keys and their order, for the checkpoint.
@@ -151,9 +156,11 @@ impl<'a> Import<'a> {
         files: Vec<RedisFile>,
         selection: Selection,
         skipped: Skipped<'a>,
+        source: LogSource,
         state_dir: &Path,
     ) -> Result<Import<'a>, String> {
-        let (mut description, mut bytes, mut inputs) = (format!("import {selection:?} {skipped:?}"), 0, Vec::new());
+        let (mut description, mut bytes, mut inputs) =
+            (format!("import {selection:?} {skipped:?} {source:?}"), 0, Vec::new());
         for path in files.iter().flat_map(RedisFile::paths) {
             let facts = path.metadata().map_err(|error| format!("cannot read {}: {error}", path.display()))?;
             description += &format!("{:?} {} {:?}", path.canonicalize().ok(), facts.len(), facts.modified().ok());
@@ -163,21 +170,21 @@ impl<'a> Import<'a> {
             inputs.push(match file {
                 RedisFile::Dump(path) => Input::Dump(path),
                 RedisFile::Log(paths) => {
-                    Input::Log(paths[paths.len() - 1].clone(), Replayed::new(&paths, state_dir, &skipped)?)
+                    Input::Log(paths[paths.len() - 1].clone(), Replayed::new(&paths, state_dir, &skipped, &source)?)
                 }
             });
         }
-        Ok(Import { inputs, selection, skipped, bytes, state_dir: state_dir.to_owned(), description })
+        Ok(Import { inputs, selection, skipped, source, bytes, state_dir: state_dir.to_owned(), description })
     }
 
-    /// An import that leaves nothing out.
-    pub fn of_everything(file: RedisFile, state_dir: &Path) -> Result<Import<'a>, String> {
-        Import::new(vec![file], Selection::default(), Skipped::default(), state_dir)
+    /// An import that leaves nothing out, from the server whose configuration this is.
+    pub fn of_everything(file: RedisFile, config: &Config) -> Result<Import<'a>, String> {
+        Import::new(vec![file], Selection::default(), Skipped::default(), LogSource::of_config(config), &config.dir)
     }
 
     /// Reads everything, and fails if some of it cannot be stored.
     pub fn check(&mut self) -> Result<Findings, String> {
-        let Import { inputs, selection, skipped, bytes, state_dir, .. } = self;
+        let Import { inputs, selection, skipped, source, bytes, state_dir, .. } = self;
         let (mut findings, progress) = (Findings::default(), Progress::new("checking", *bytes));
         for input in inputs {
             let earlier = findings.clone();
@@ -188,7 +195,8 @@ impl<'a> Import<'a> {
             let ending = examine(input)?;
             let Input::Dump(path) = input else { continue };
             if ending.has_tail {
-                *input = Input::Log(path.clone(), Replayed::new(std::slice::from_ref(path), state_dir, skipped)?);
+                *input =
+                    Input::Log(path.clone(), Replayed::new(std::slice::from_ref(path), state_dir, skipped, source)?);
                 examine(input)?;
             } else if let Some(version) = ending.unknown_version {
                 notice(&format!(
@@ -259,7 +267,9 @@ pub fn run(options: &ArgMatches) -> Result<Summary, String> {
     // Connect first, so that a wrong address is reported before the long check.
     let cluster = (!options.get_flag("check")).then(|| arguments::cluster(options, "to")).transpose()?;
     let unwritten = |error| format!("{error}\nNothing was written.");
-    let mut import = Import::new(files, selection, skipped, arguments::state_dir(options)).map_err(unwritten)?;
+    let mut import =
+        Import::new(files, selection, skipped, LogSource::of_options(options), arguments::state_dir(options))
+            .map_err(unwritten)?;
     let found = import.check().map_err(unwritten)?;
     let Some(cluster) = cluster else {
         let (Findings { keys, skipped, libraries, .. }, seconds) = (found, seconds(started));

@@ -103,6 +103,8 @@ pub fn manifest(text: &[u8]) -> Result<Vec<String>, String> {
 pub enum Entry {
     /// An item of its RDB preamble.
     Item(Item),
+    /// The major version of the Redis that wrote the preamble.
+    Version(u32),
     /// A command. The commands of a transaction are yielded only after its `EXEC` has been read.
     Command(Vec<Bytes>),
 }
@@ -118,6 +120,9 @@ pub fn read(
         let mut preamble = FileReader::open(&mut input)?;
         while let (offset, Some(item)) = (preamble.offset(), preamble.next_item()?) {
             visit(Entry::Item(item), offset)?;
+        }
+        if let Some(version) = preamble.redis_version() {
+            visit(Entry::Version(version), preamble.offset() - 1)?;
         }
     }
     // The offset of an open `MULTI`, and its commands.

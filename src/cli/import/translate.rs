@@ -77,6 +77,10 @@ pub fn translate(command: Vec<Bytes>, now_ms: u64) -> Vec<Vec<Bytes>> {
             let at = if is_relative { deadline(duration, b"PX", now_ms) } else { duration.clone() };
             vec![[&[word("RESTORE"), key.clone(), at, payload.clone(), word("ABSTTL")], options].concat()]
         }
+        // Separate commands let the replay leave out one oversized key, and keep the others.
+        (b"MSET" | b"MSETNX", pairs @ [_, ..]) if pairs.len().is_multiple_of(2) => {
+            pairs.chunks_exact(2).map(|pair| set(&pair[0], &pair[1], &[], now_ms)).collect()
+        }
         (b"DELEX" | b"DELIFEQ", [key, ..]) => vec![vec![word("DEL"), key.clone()]],
         (b"MSETEX", [count, rest @ ..]) => {
             let length = parse_integer(count).and_then(|count| usize::try_from(count).ok()?.checked_mul(2));

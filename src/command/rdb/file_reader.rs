@@ -81,6 +81,7 @@ pub struct FileReader<R> {
     input: Input<R>,
     version: u16,
     is_valkey: bool,
+    redis_version: Option<u32>,
     database: u64,
     /// Where the latest item starts.
     start: u64,
@@ -139,7 +140,16 @@ pub fn read_payload(key: Bytes, payload: &[u8], expiry: Option<u64>) -> io::Resu
 
 impl<R: BufRead> FileReader<R> {
     fn headless(input: Input<R>, version: u16, is_valkey: bool) -> FileReader<R> {
-        FileReader { input, version, is_valkey, database: 0, start: 0, budget: Arc::default(), chunk_bytes: usize::MAX }
+        FileReader {
+            input,
+            version,
+            is_valkey,
+            redis_version: None,
+            database: 0,
+            start: 0,
+            budget: Arc::default(),
+            chunk_bytes: usize::MAX,
+        }
     }
 
     /// Reads the header.
@@ -159,6 +169,11 @@ impl<R: BufRead> FileReader<R> {
     /// The file's version, if it is newer than those that this release knows.
     pub fn unknown_version(&self) -> Option<u16> {
         Some(self.version).filter(|version| *version > if self.is_valkey { VALKEY_VERSION } else { REDIS_VERSION_MAX })
+    }
+
+    /// The major version of the Redis that saved the file, once the field that names it has been read.
+    pub fn redis_version(&self) -> Option<u32> {
+        self.redis_version
     }
 
     /// The number of bytes that have been read.
@@ -189,6 +204,12 @@ impl<R: BufRead> FileReader<R> {
                             || invalid("the siblings of a key are damaged, or were written by a later release");
                         older = siblings.map(|siblings| open_siblings(siblings).ok_or_else(damaged)).transpose()?;
                     }
+                    (Some(name), Some(text)) if name == "redis-ver" => {
+                        self.redis_version =
+                            String::from_utf8_lossy(&text).split('.').next().and_then(|major| major.parse().ok());
+                    }
+                    // Valkey was forked from Redis 7.2.
+                    (Some(name), _) if name == "valkey-ver" => self.redis_version = Some(7),
                     _ => {}
                 },
                 // These are size hints and access statistics.
