@@ -216,3 +216,45 @@ fn field_that_a_running_script_extends_never_appears_expired() {
         });
     }
 }
+
+#[test]
+fn expiry_of_a_newer_sibling_invalidates_caches() {
+    let cluster = Cluster::single(&[]);
+    let mut writer = cluster.connect(0);
+    for size in SIZES {
+        // On a slow machine, the value may expire before it is cached.
+        let mut keys = (0..).map(|attempt| format!("h{size}-{attempt}"));
+        let (key, mut cache) = wait::found("the newer value is cached", VIEW_SECONDS, || {
+            let (key, mut cache) = (keys.next()?, cluster.connect(0));
+            cache.run_lines(["HELLO 3", "CLIENT TRACKING ON NOLOOP"]);
+            cache.done(&format!("HSET {key} {}", pairs("f", size)));
+            let now_s: u64 = writer.done("TIME").items()[0].text().parse().unwrap();
+            cache.done(&format!("DYN.RESTORE {key} SIBLING f0 newer {}", now_s * 1000 + 1500));
+            (cache.done(&format!("HGET {key} f0")).text() == "newer").then_some((key, cache))
+        });
+        let push = cache.receive().unwrap().to_string();
+        assert!(push.contains("invalidate") && push.contains(&key), "{push}");
+        assert_eq!(writer.done(&format!("HGET {key} f0")).text(), "1");
+    }
+}
+
+#[test]
+fn delayed_extension_publishes_no_event() {
+    const SCRIPT: &str = "for _ = 1, 60000000 do end return redis.call('HPERSIST', KEYS[1], 'FIELDS', 1, 'f0')[1]";
+    for nodes in [1, 3] {
+        let cluster = Cluster::start(nodes, &[("notify-keyspace-events", "Eh")]);
+        let (mut client, mut subscriber) = (cluster.connect(0), cluster.connect(0));
+        subscriber.done("SUBSCRIBE __keyevent@0__:hexpired");
+        for size in SIZES {
+            // In the second hash, another field has the same deadline and really expires.
+            for (key, fields) in [(format!("{{h}}alone{size}"), "1 f0"), (format!("{{h}}pair{size}"), "2 f0 f")] {
+                client.done(&format!("HSET {key} {} f 1", pairs("f", size)));
+                client.done(&format!("HPEXPIRE {key} 60 FIELDS {fields}"));
+                let was_extended = client.ask(&["EVAL", SCRIPT, "1", &key]).to_string() == ":1";
+                if !was_extended || key.contains("pair") {
+                    assert_eq!(subscriber.receive().unwrap().items()[2].text(), key);
+                }
+            }
+        }
+    }
+}

@@ -4,15 +4,17 @@
 //! # Contract
 //! - [`crate::dynamo::expiry_events`] decides which home node publishes an event: the first reachable one.
 //! - No event is published for a key that has expired only on this node. R home nodes are read first, because the key's
-//!   expiry may have been extended elsewhere. `hexpired` events for a hash that still exists rely on this node's copy,
-//!   because confirming each would read the whole hash.
+//!   expiry may have been extended elsewhere. Of a hash that still exists, only one expired field is read. If that field
+//!   was extended, the others are found again when the extension arrives here.
 //! - The task runs only while these events or [reports](super::interest) are wanted, and after each step of a search it
 //!   sleeps for as long as that step took.
 
 use super::Coordinator;
 use super::request::acks::AckLog;
 use super::request::placement::first_reachable_home;
+use crate::domain::collection::{AccessPattern, Request};
 use crate::domain::key::StorageKey;
+use crate::domain::object::Object;
 use crate::domain::object::value::Metadata;
 use crate::dynamo::expiry_events::{Expired, Expiry, ExpiryEvents};
 use crate::dynamo::message::keys::State;
@@ -72,13 +74,17 @@ impl Coordinator {
         for due in due.chunks(ASKED) {
             for (expiry, has_expired) in due.iter().zip(self.have_expired(due).await) {
                 match has_expired {
+                    _ if events.is_announced(expiry) => continue,
                     Some(true) => {
                         on_expired(expiry);
-                        self.interests.report(Some(std::slice::from_ref(&expiry.key)), 0);
                         events.mark_announced(expiry);
                     }
                     Some(false) => {}
                     None => events.notice(expiry.clone()),
+                }
+                // Other fields may have expired even if this one has not, and a needless invalidation is harmless.
+                if has_expired == Some(true) || expiry.what == Expired::Fields {
+                    self.interests.report(Some(std::slice::from_ref(&expiry.key)), 0);
                 }
             }
         }
@@ -86,23 +92,30 @@ impl Coordinator {
 
     /// Confirms each expiry with R home nodes. An entry is `None` if its read has failed.
     async fn have_expired(self: &Arc<Self>, due: &[Expiry]) -> Vec<Option<bool>> {
-        let is_trusted = |expiry: &Expiry| expiry.is_replaced || expiry.what == Expired::Fields;
-        let looked_at: Vec<&Expiry> = due.iter().filter(|expiry| !is_trusted(expiry)).collect();
-        let look = |expiry: &&Expiry| Operation::new(expiry.key.clone(), OperationKind::GetMetadata);
-        let outcomes = match looked_at.is_empty() {
-            true => Vec::new(),
-            false => self.run(looked_at.iter().map(look).collect(), &AckLog::default()).await,
-        };
+        let reads: Vec<Option<Operation>> = due.iter().map(confirming_read).collect();
+        let operations: Vec<Operation> = reads.iter().flatten().cloned().collect();
+        let outcomes = if operations.is_empty() { Vec::new() } else { self.run(operations, &AckLog::default()).await };
         let (mut outcomes, now_ms) = (outcomes.into_iter(), self.now_ms());
-        let answer = |expiry: &Expiry| match is_trusted(expiry) {
-            true => Some(true),
-            false => match outcomes.next()? {
-                Outcome::GotMetadata(head) => Some(has_expired(&head, now_ms)),
-                _ => None,
-            },
+        let mut confirm = |expiry: &Expiry| match outcomes.next()? {
+            Outcome::GotMetadata(head) => Some(has_expired(&head, now_ms)),
+            Outcome::Got(hash) => Some(!expiry.is_refuted_by(&hash)),
+            Outcome::Edited(edited) => {
+                let part = Object::decode(edited.result.replies().first()?.as_ref().ok()?).ok()?;
+                Some(!expiry.is_refuted_by(&part))
+            }
+            _ => None,
         };
-        due.iter().map(answer).collect()
+        due.iter().zip(reads).map(|(expiry, read)| if read.is_some() { confirm(expiry) } else { Some(true) }).collect()
     }
+}
+
+/// The read that shows whether an expiry has really happened, or `None` if no read can.
+fn confirming_read(expiry: &Expiry) -> Option<Operation> {
+    let kind = match expiry.is_replaced || expiry.what == Expired::Fields {
+        true => OperationKind::Query(Box::new(Request::excerpt(AccessPattern::Siblings, [expiry.field.clone()?]))),
+        false => OperationKind::GetMetadata,
+    };
+    Some(Operation::new(expiry.key.clone(), kind))
 }
 
 /// Whether the key has expired, rather than been deleted first. A key that has been garbage-collected everywhere counts

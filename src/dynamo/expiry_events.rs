@@ -10,7 +10,10 @@
 //! - Keys that expired before this node started watching produce no event.
 //! - Memory is bounded: if more than [`NOTICED_MAX`] expiries are pending at once, the latest ones are not published.
 
+use crate::domain::collection::Kind;
 use crate::domain::key::StorageKey;
+use crate::domain::object::Object;
+use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// How long a home node remembers an expiry that another should publish. This exceeds the time to detect a failed node.
@@ -39,9 +42,21 @@ pub struct Expiry {
     pub at_ms: u64,
     /// The part that expired.
     pub what: Expired,
+    /// One hash field that has this deadline, unless its name is too long to keep.
+    pub field: Option<Bytes>,
     /// Whether the expired key has since been overwritten or garbage-collected. If not, other home nodes may have a
     /// later expiry that has not arrived here.
     pub is_replaced: bool,
+}
+
+impl Expiry {
+    /// Whether a newer copy of the hash shows that the field was extended or rewritten before its deadline.
+    pub fn is_refuted_by(&self, hash: &Object) -> bool {
+        let Some(name) = &self.field else { return false };
+        let values = || hash.siblings.iter().filter(|sibling| sibling.is_named(Kind::Hash, name));
+        values().all(|value| value.field_expiry.deadline() != Some(self.at_ms))
+            && values().any(|value| value.dot.hlc.ms() < self.at_ms)
+    }
 }
 
 /// The expiries that one home node has noticed and published.
@@ -49,7 +64,8 @@ pub struct Expiry {
 pub struct ExpiryEvents {
     /// Expiries before this time are not published.
     from_ms: u64,
-    noticed: BTreeMap<(u64, StorageKey), (Expired, bool)>,
+    /// Fields with the same deadline are kept apart, because only some of them may have been extended.
+    noticed: BTreeMap<(u64, StorageKey, Option<Bytes>), (Expired, bool)>,
     announced: BTreeSet<(u64, StorageKey)>,
     /// The latest field deadline that was published for each hash. Its event covers all earlier deadlines too.
     announced_fields: BTreeMap<StorageKey, u64>,
@@ -71,7 +87,7 @@ impl ExpiryEvents {
     pub fn looked(&mut self, at_ms: u64) -> u64 {
         self.from_ms = self.from_ms.max(at_ms.saturating_sub(KEPT_MS));
         let is_kept = |at_ms: u64| at_ms >= self.from_ms;
-        while self.noticed.first_key_value().is_some_and(|((at_ms, _), _)| !is_kept(*at_ms)) {
+        while self.noticed.first_key_value().is_some_and(|((at_ms, ..), _)| !is_kept(*at_ms)) {
             self.noticed.pop_first();
         }
         while self.announced.first().is_some_and(|(at_ms, _)| !is_kept(*at_ms)) {
@@ -85,28 +101,39 @@ impl ExpiryEvents {
     }
 
     /// Records that a local copy has expired. Repeated calls are harmless.
-    pub fn notice(&mut self, Expiry { key, at_ms, what, is_replaced }: Expiry) {
-        if what == Expired::Fields && self.announced_fields.get(&key).is_some_and(|last| at_ms <= *last) {
-            return;
-        }
-        let place = (at_ms, key);
-        if at_ms >= self.from_ms && !self.announced.contains(&place) && self.noticed.len() < NOTICED_MAX {
-            let noticed = self.noticed.entry(place).or_insert((what, is_replaced));
+    pub fn notice(&mut self, expiry: Expiry) {
+        if expiry.at_ms >= self.from_ms && !self.is_announced(&expiry) && self.noticed.len() < NOTICED_MAX {
+            let Expiry { key, at_ms, what, field, is_replaced } = expiry;
+            let noticed = self.noticed.entry((at_ms, key, field)).or_insert((what, is_replaced));
             *noticed = (what, is_replaced).max(*noticed);
         }
+    }
+
+    /// Whether an event that was already published covers this expiry.
+    pub fn is_announced(&self, Expiry { key, at_ms, what, .. }: &Expiry) -> bool {
+        (*what == Expired::Fields && self.announced_fields.get(key).is_some_and(|last| at_ms <= last))
+            || self.announced.contains(&(*at_ms, key.clone()))
     }
 
     /// Takes the expiries that this node should publish now. `is_first` returns whether it is a key's first reachable
     /// home node.
     pub fn due(&mut self, is_first: impl Fn(&StorageKey) -> bool) -> Vec<Expiry> {
         let mut due = Vec::new();
-        self.noticed.retain(|(at_ms, key), (what, is_replaced)| {
+        self.noticed.retain(|(at_ms, key, field), (what, is_replaced)| {
             let is_due = is_first(key);
             if is_due {
-                due.push(Expiry { key: key.clone(), at_ms: *at_ms, what: *what, is_replaced: *is_replaced });
+                due.push(Expiry {
+                    key: key.clone(),
+                    at_ms: *at_ms,
+                    what: *what,
+                    field: field.clone(),
+                    is_replaced: *is_replaced,
+                });
             }
             !is_due
         });
+        // The end of a whole key comes first, because its event covers the fields that expire with it.
+        due.sort_by_key(|expiry| (expiry.at_ms, std::cmp::Reverse(expiry.what)));
         due
     }
 
@@ -127,7 +154,7 @@ mod tests {
     use proptest::prelude::*;
 
     fn expiry(key: u8, at_ms: u64) -> Expiry {
-        Expiry { key: StorageKey::new(0, &[key]).unwrap(), at_ms, what: Expired::Key, is_replaced: false }
+        Expiry { key: StorageKey::new(0, &[key]).unwrap(), at_ms, what: Expired::Key, field: None, is_replaced: false }
     }
 
     /// Publishes all due expiries and returns their number.

@@ -11,6 +11,7 @@
 
 use crate::domain::causality::Hlc;
 use crate::util::codec::{Damaged, Reader, put_u64};
+use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_128;
 
 /// The expiry register of a hash field. Of two registers, the greater one wins.
@@ -97,12 +98,25 @@ impl FieldExpiry {
 }
 
 /// The field deadlines of a hash that are nearest to some moment, in Unix milliseconds.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NearestDeadlines {
-    /// The latest deadline that has passed.
-    pub passed: Option<u64>,
+    /// The latest deadline that has passed, and the name of one field that has it.
+    pub passed: Option<(u64, Bytes)>,
     /// The earliest deadline that has not.
     pub next: Option<u64>,
+}
+
+impl NearestDeadlines {
+    /// Takes the deadline of another field into account.
+    pub(super) fn add(&mut self, name: &Bytes, register: FieldExpiry, now_ms: u64) {
+        match register.deadline() {
+            Some(at) if at > now_ms => self.next = earlier(self.next, Some(at)),
+            Some(at) if self.passed.as_ref().is_none_or(|(last, _)| at > *last) => {
+                self.passed = Some((at, name.clone()))
+            }
+            _ => {}
+        }
+    }
 }
 
 /// The earlier of two deadlines, where `None` means never.

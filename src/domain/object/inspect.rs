@@ -88,8 +88,11 @@ impl<V: Value> Object<V> {
 
     /// The field deadlines on either side of `now_ms`.
     pub fn nearest_deadlines(&self, now_ms: u64) -> NearestDeadlines {
-        let all = || self.siblings.iter().filter_map(|sibling| sibling.field_expiry.deadline());
-        NearestDeadlines { passed: all().filter(|at| *at <= now_ms).max(), next: all().filter(|at| *at > now_ms).min() }
+        let mut nearest = NearestDeadlines::default();
+        for sibling in &self.siblings {
+            sibling.name.iter().for_each(|name| nearest.add(&name.name, sibling.field_expiry, now_ms));
+        }
+        nearest
     }
 
     /// Whether the key's expiry applies to any value. The deadlines of hash fields do not count.

@@ -106,7 +106,10 @@ impl Replica {
                     self.expired.found(key, &object, at_ms, false);
                 } else if object.has_members() {
                     let from_index = || {
-                        self.store.read_indexed(key.as_bytes(), |index| index.nearest_deadlines(now_ms)).ok().flatten()
+                        self.store
+                            .read_indexed(key.as_bytes(), |index| index.nearest_sibling_deadlines(now_ms))
+                            .ok()
+                            .flatten()
                     };
                     let nearest =
                         value.is_none().then(from_index).flatten().unwrap_or_else(|| object.nearest_deadlines(now_ms));

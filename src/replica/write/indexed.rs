@@ -282,7 +282,9 @@ impl Replica {
         }
         let digest = indexed.summary(key).digest;
         let first_field_deadline = indexed.first_field_deadline();
-        let state = KeyState::until(indexed.expiry()).with_fields(first_field_deadline);
+        // The deadline tree omits the earlier deadlines of a field with siblings.
+        let written = deltas.iter().filter_map(|delta| delta.written.first_field_deadline());
+        let state = KeyState::until(indexed.expiry()).with_fields(written.chain(first_field_deadline).min());
         let after = || Share::living(state, digest);
         if self.backfill.counts_share(key, after) {
             self.trees.replace(key, before.digest, digest);

@@ -53,13 +53,23 @@ impl Indexed {
         self.deadline_at(0)
     }
 
-    /// The field deadlines on either side of `now_ms`.
+    /// The field deadlines on either side of `now_ms`. A field with rivals counts only with its last deadline.
     pub fn nearest_deadlines(&self, now_ms: u64) -> NearestDeadlines {
         let expired = self.expired_len(now_ms);
-        NearestDeadlines {
-            passed: expired.checked_sub(1).and_then(|rank| self.deadline_at(rank)),
-            next: self.deadline_at(expired),
+        let last = expired.checked_sub(1).and_then(|rank| self.scores.range(rank..expired).next());
+        NearestDeadlines { passed: last.map(|(at, pair)| (at, pair.member().name)), next: self.deadline_at(expired) }
+    }
+
+    /// The nearest deadlines of any sibling, because an older value reappears when a newer one expires. This looks up
+    /// every field that has rivals, which is too slow for the path of a write.
+    pub fn nearest_sibling_deadlines(&self, now_ms: u64) -> NearestDeadlines {
+        let mut nearest = self.nearest_deadlines(now_ms);
+        if self.may_have_deadlines() {
+            for name in self.rivals.names() {
+                self.siblings_of(name).iter().for_each(|sibling| nearest.add(name, sibling.field_expiry, now_ms));
+            }
         }
+        nearest
     }
 
     /// When the key ceases to exist, because it expires or the last of its fields does.

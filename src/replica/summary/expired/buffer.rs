@@ -1,12 +1,13 @@
 //! A bounded buffer of the keys that have expired, from which expiry events are published.
 
-use crate::domain::key::StorageKey;
+use crate::domain::key::{KEY_BYTES_MAX, StorageKey};
 use crate::domain::object::Object;
 use crate::domain::object::field_expiry::NearestDeadlines;
 use crate::domain::object::indexed::Indexed;
 use crate::domain::object::value::Value;
 use crate::dynamo::expiry_events::{Expired, Expiry};
 use crate::replica::summary::slot_counter::KeyState;
+use bytes::Bytes;
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -74,15 +75,21 @@ impl ExpiredKeys {
         at_ms: u64,
         is_replaced: bool,
     ) {
-        let what =
-            if object.nearest_deadlines(at_ms).passed == Some(at_ms) { Expired::LastField } else { Expired::Key };
-        self.record(Expiry { key, at_ms, what, is_replaced });
+        let field = object.nearest_deadlines(at_ms).passed.filter(|(at, _)| *at == at_ms).map(|(_, name)| name);
+        let what = if field.is_some() { Expired::LastField } else { Expired::Key };
+        self.record(Expiry { key, at_ms, what, field, is_replaced });
     }
 
     /// Records the field that has expired last, if any, in a hash that still exists.
     pub(in crate::replica::summary) fn found_fields(&self, key: &StorageKey, nearest: NearestDeadlines) {
-        if let Some(at_ms) = nearest.passed {
-            self.record(Expiry { key: key.clone(), at_ms, what: Expired::Fields, is_replaced: false });
+        if let Some((at_ms, name)) = nearest.passed {
+            self.record(Expiry {
+                key: key.clone(),
+                at_ms,
+                what: Expired::Fields,
+                field: Some(name),
+                is_replaced: false,
+            });
         }
     }
 
@@ -99,7 +106,10 @@ impl ExpiredKeys {
         if expiry.at_ms >= self.from_ms() && is_wanted {
             let mut noted = self.noted.lock();
             if noted.len() < NOTED_MAX && noted.last() != Some(&expiry) {
-                noted.push(expiry);
+                // Copy the name, so that it does not keep its record or page in memory.
+                let field =
+                    expiry.field.as_deref().filter(|name| name.len() <= KEY_BYTES_MAX).map(Bytes::copy_from_slice);
+                noted.push(Expiry { field, ..expiry });
             }
         }
     }
