@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from comparisons.cpu_races import System, wait_until_idle
-from comparisons.queue_races import TIMEOUT_S, Connection
+from comparisons.queue_races import TIMEOUT_S, connect
 
 STRINGS = 400_000
 STRING_BYTES = 100
@@ -124,16 +124,12 @@ def measure(system: System, action: Callable[[], object]) -> Cost:
 
 
 def scan(system: System, keys: int) -> None:
-    found, cursor = 0, ""
+    found, cursor = 0, b""
     with ExitStack() as stack:
-        connection = Connection(system.ports[0], stack)
-        while cursor != "0":
-            connection.send(f"SCAN {cursor or 0} COUNT {SCAN_COUNT}")
-            connection.expect("*2")
-            _, cursor, length = (connection.replies.readline().decode().strip() for _ in range(3))
-            for _ in range(2 * int(length[1:])):
-                connection.replies.readline()
-            found += int(length[1:])
+        connection = connect(system.ports[0], stack)
+        while cursor != b"0":
+            cursor, page = connection("SCAN", cursor or 0, "COUNT", SCAN_COUNT)
+            found += len(page)
     expect("the number of keys that SCAN returned", found, keys)
 
 

@@ -3,13 +3,14 @@
 `benches/versus` starts the servers and passes them in, with Dynamis last. CPU time is measured as in `cpu_races`.
 """
 
-import socket
 import statistics
 import subprocess
 import time
 from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
+
+from operations.connection import Connection
 
 from comparisons.cpu_races import PIPELINE, Load, System, cpu_us, seed
 from comparisons.transaction_races import cpu_row
@@ -46,47 +47,42 @@ def xadd(systems: Sequence[System], load: Load, requests: int) -> str:
     return cpu_row(f"`XADD`, {PIPELINE} per pipeline, one node", systems, cpu_us(systems, "XADD", turn, requests))
 
 
-class Connection:
-    """A connection that sends inline commands."""
+def connect(port: int, stack: ExitStack) -> Connection:
+    connection = Connection(port)
+    stack.enter_context(connection.socket)
+    stack.enter_context(connection.file)
+    return connection
 
-    def __init__(self, port: int, stack: ExitStack) -> None:
-        self.socket = stack.enter_context(socket.create_connection(("127.0.0.1", port), TIMEOUT_S))
-        self.replies = stack.enter_context(self.socket.makefile("rb"))
 
-    def send(self, command: str) -> None:
-        self.socket.sendall(f"{command}\r\n".encode())
+def expect(connection: Connection, reply: object) -> None:
+    if (found := connection.receive()) != reply:
+        raise RuntimeError(f"expected the reply {reply!r}, but got {found!r}")
 
-    def expect(self, *lines: str) -> None:
-        for line in lines:
-            if (found := self.replies.readline().decode().strip()) != line:
-                raise RuntimeError(f"expected the reply {line!r}, but got {found!r}")
 
-    def blocked_clients(self) -> int:
-        self.send("INFO clients")
-        info = self.replies.read(int(self.replies.readline()[1:]) + 2).decode()
-        return int(info.partition("\nblocked_clients:")[2].split()[0])
+def blocked_clients(nodes: Sequence[Connection]) -> int:
+    return sum(int(node.info("clients")["blocked_clients"]) for node in nodes)
 
 
 def wake_up(system: System, samples: int) -> str:
     """Times a push until a client at another node has the element, and then a SET. Each sample uses new keys."""
     wake_ups, sets = [], []
     with ExitStack() as stack:
-        connections = [Connection(port, stack) for port in system.ports]
+        connections = [connect(port, stack) for port in system.ports]
         for sample in range(samples):
             pusher, waiter = (connections[(sample + step) % len(connections)] for step in range(2))
             key = f"wake:{sample}"
-            waiter.send(f"BLPOP {key} 0")
+            waiter.send("BLPOP", key, 0)
             time.sleep(BLOCKING_S)
             start = time.perf_counter()
-            pusher.send(f"LPUSH {key} job")
-            waiter.expect("*2", f"${len(key)}", key, "$3", "job")
+            pusher.send("LPUSH", key, "job")
+            expect(waiter, [key.encode(), b"job"])
             wake_ups.append(time.perf_counter() - start)
-            pusher.expect(":1")
+            expect(pusher, 1)
             # The SET finds the nodes as idle as the push did.
             time.sleep(BLOCKING_S)
             start = time.perf_counter()
-            pusher.send(f"SET plain:{sample} job")
-            pusher.expect("+OK")
+            pusher.send("SET", f"plain:{sample}", "job")
+            expect(pusher, "OK")
             sets.append(time.perf_counter() - start)
     theirs, ours = (statistics.median(times) * 1e6 for times in (sets, wake_ups))
     load = "From a push at one of three nodes to the wake-up at another, median µs"
@@ -104,16 +100,16 @@ def idle(system: System) -> str:
     """The CPU time of all nodes together, without clients and then with clients that are spread over the nodes."""
     without = idle_percent(system)
     with ExitStack() as stack:
-        observers = [Connection(port, stack) for port in system.ports]
+        observers = [connect(port, stack) for port in system.ports]
         for client in range(BLOCKED_CLIENTS):
-            Connection(system.ports[client % len(system.ports)], stack).send(f"BLPOP idle:{client % BLOCKED_KEYS} 0")
+            connect(system.ports[client % len(system.ports)], stack).send("BLPOP", f"idle:{client % BLOCKED_KEYS}", 0)
         deadline = time.monotonic() + TIMEOUT_S
-        while (blocked := sum(observer.blocked_clients() for observer in observers)) < BLOCKED_CLIENTS:
+        while (blocked := blocked_clients(observers)) < BLOCKED_CLIENTS:
             if time.monotonic() > deadline:
                 raise RuntimeError(f"only {blocked} of {BLOCKED_CLIENTS} clients are blocked after {TIMEOUT_S} s")
             time.sleep(0.1)
         percent = idle_percent(system)
-        if sum(observer.blocked_clients() for observer in observers) != BLOCKED_CLIENTS:
+        if blocked_clients(observers) != BLOCKED_CLIENTS:
             raise RuntimeError("some clients did not stay blocked")
     load = f"{BLOCKED_CLIENTS:,} blocked clients on {BLOCKED_KEYS:,} keys, three nodes together, % of a core"
     return f"| {load} | no clients | {without:.1f} | {percent:.1f} | |"

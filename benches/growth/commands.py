@@ -13,7 +13,8 @@ from contextlib import suppress
 from functools import partial
 
 import data
-from rig import WRITE_BACK_S, Failed, Result, Rig, encode
+from operations.client import encode
+from rig import WRITE_BACK_S, Failed, Result, Rig
 
 # For each data set: the commands whose cost should not depend on its size, and those whose cost should be linear.
 COMMANDS = {

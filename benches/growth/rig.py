@@ -1,25 +1,19 @@
 """A cluster of three nodes, and the measurement of one piece of work on it."""
 
-import importlib.machinery
 import itertools
 import re
-import shutil
 import socket
-import sys
+import tempfile
 import threading
 import time
-import types
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
-BENCHES = Path(__file__).resolve().parents[1]
-sys.path.append(str(BENCHES))
-versus: Any = types.ModuleType("versus")
-versus.__file__ = str(BENCHES / "versus")
-importlib.machinery.SourceFileLoader("versus", versus.__file__).exec_module(versus)
+from operations.cluster import Cluster
+from operations.lab import wait_until
+from operations.stage import Stage
 
 TIMEOUT_S = 90
 BYSTANDER_PAUSE_S = 0.02
@@ -34,11 +28,6 @@ END = b"end-of-replies\r\n"
 
 class Failed(Exception):
     """A command or a tool has returned an error."""
-
-
-def encode(*words: object) -> bytes:
-    parts = [word if isinstance(word, bytes) else str(word).encode() for word in words]
-    return b"*%d\r\n" % len(parts) + b"".join(b"$%d\r\n%s\r\n" % (len(part), part) for part in parts)
 
 
 def exchange(connection: socket.socket, requests: bytes) -> bytes:
@@ -72,24 +61,28 @@ class Result:
 class Rig(ExitStack):
     """Stops its nodes and deletes their files when it is closed."""
 
-    def __init__(self, scratch: str, settings: Sequence[str]) -> None:
+    def __init__(self, binary: str, settings: Sequence[str]) -> None:
         super().__init__()
-        self.system = versus.dynamis_many(scratch, "everysec", 3, settings)
-        self.callback(self.stop)
-        self.system.wait_until(lambda: all(versus.ask(port, "MSET", "a", "1", "b", "1") == "OK" for port in self.system.ports), "writes")
+        # If the cluster does not start, this stack stops the nodes that did.
+        with ExitStack() as starting:
+            scratch = starting.enter_context(tempfile.TemporaryDirectory(prefix="dynamis-growth-"))
+            self.stage = starting.enter_context(Stage(binary, Path(scratch, "stage"), is_short=False))
+            self.cluster = Cluster(self.stage, 3, ("--bind", "127.0.0.1", *settings), base=())
+            wait_until("all nodes accept writes", lambda: all(node.client()("MSET", "a", 1, "b", 1) for node in self.cluster.nodes))
+            self.push(starting.pop_all())
+        self.ports = [node.port for node in self.cluster.nodes]
+        self.pids = [int(self.info("process_id", node)) for node in range(len(self.ports))]
         time.sleep(0.5)
-        before = self.system.cpu_s()
+        before = self.cpu_s()
         time.sleep(0.5)
-        self.idle_share: float = (self.system.cpu_s() - before) / 0.5
+        self.idle_share: float = (self.cpu_s() - before) / 0.5
 
-    def stop(self) -> None:
-        for process, _ in self.system.processes:
-            process.kill()
-            process.wait()
-        shutil.rmtree(self.system.directory)
+    def cpu_s(self) -> float:
+        """Sums the nodes' CPU clocks, whose IDs are computed as in clock_getcpuclockid(3). Ticks would be too coarse."""
+        return sum(time.clock_gettime(~pid << 3 | 2) for pid in self.pids)
 
     def connect(self, node: int = 0) -> socket.socket:
-        return socket.create_connection(("127.0.0.1", self.system.ports[node]), TIMEOUT_S)
+        return socket.create_connection(("127.0.0.1", self.ports[node]), TIMEOUT_S)
 
     def send(self, requests: bytes, node: int = 0) -> bytes:
         with self.connect(node) as connection:
@@ -107,26 +100,26 @@ class Rig(ExitStack):
         """Waits until the nodes have been idle for `quiet_s`, but not indefinitely."""
         start = busy = time.monotonic()
         while time.monotonic() < min(busy + quiet_s, start + SETTLING_S_MAX):
-            before = self.system.cpu_s()
+            before = self.cpu_s()
             time.sleep(POLL_S)
-            if self.system.cpu_s() - before > (IDLE_SHARE + self.idle_share) * POLL_S:
+            if self.cpu_s() - before > (IDLE_SHARE + self.idle_share) * POLL_S:
                 busy = time.monotonic()
 
     def wait_for_write_back(self) -> None:
         """Waits until the nodes have stopped writing pages, so that this work is not charged to the next row."""
         before = None
-        while before != (before := [self.info("pages_written", node) for node in range(len(self.system.ports))]):
+        while before != (before := [self.info("pages_written", node) for node in range(len(self.ports))]):
             time.sleep(WRITE_BACK_S)
         self.settle()
 
     def measure(self, work: Callable[[], object], settles: bool = True) -> Result:
         """Runs `work` beside a client that writes other keys. With `settles`, it includes the work of replicas that lag."""
         result, done = Result(), threading.Event()
-        for process, _ in self.system.processes:
+        for pid in self.pids:
             # Resets the peak of the resident memory.
-            Path(f"/proc/{process.pid}/clear_refs").write_text("5")
+            Path(f"/proc/{pid}/clear_refs").write_text("5")
         bystander = threading.Thread(target=self.write_other_keys, args=(result, done))
-        before, start = self.system.cpu_s(), time.monotonic()
+        before, start = self.cpu_s(), time.monotonic()
         bystander.start()
         try:
             work()
@@ -137,9 +130,9 @@ class Rig(ExitStack):
         finally:
             done.set()
             bystander.join()
-        used = self.system.cpu_s() - before
+        used = self.cpu_s() - before
         result.cpu_s = max(used - self.idle_share * (time.monotonic() - start), used / 2)
-        statuses = [Path(f"/proc/{process.pid}/status").read_text() for process, _ in self.system.processes]
+        statuses = [Path(f"/proc/{pid}/status").read_text() for pid in self.pids]
         result.peak_mib = max(int(status.partition("VmHWM:")[2].split()[0]) for status in statuses) >> 10
         return result
 

@@ -10,21 +10,22 @@ depend on the size, so 1 is ideal. The exit status is 1 if any request fails or 
 import argparse
 import re
 import sys
-import tempfile
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+sys.path.append(str(Path(__file__).resolve().parents[2] / "compat-tests"))
+
 import commands
 import workloads
-from rig import Failed, Result, Rig, versus
+from rig import Failed, Result, Rig
 
 
 class Run:
     """The options of a run, and whether anything has failed."""
 
-    def __init__(self, options: argparse.Namespace, scratch: str) -> None:
+    def __init__(self, options: argparse.Namespace) -> None:
         self.small, self.large = (int(size) for size in options.sizes.split(","))
-        self.is_wanted, self.scratch = re.compile(options.only).search, scratch
+        self.is_wanted, self.binary = re.compile(options.only).search, str(Path(options.binary).resolve())
         self.settings = ["--maxmemory", options.maxmemory] if options.maxmemory else []
         self.has_failed = False
         # The column titles of a table that has no row yet.
@@ -42,7 +43,7 @@ class Run:
 
     def measure(self, prepare: Callable[[Rig, int], workloads.Work], size: int, settings: Sequence[str]) -> tuple[Result, int]:
         """Runs a workload on a new cluster. Also returns the memory that the indexes of one node used before it."""
-        with Rig(self.scratch, settings or self.settings) as rig:
+        with Rig(self.binary, settings or self.settings) as rig:
             try:
                 work = prepare(rig, size)
             except (Failed, OSError) as error:
@@ -60,13 +61,13 @@ class Run:
     def walk(self, name: str) -> None:
         if not (rows := list(commands.selected(name, self.is_wanted))):
             return
-        with Rig(self.scratch, self.settings) as rig:
+        with Rig(self.binary, self.settings) as rig:
             if missing := commands.missing(rig):
                 print(f"add these commands to benches/growth/commands.py: {' '.join(missing)}", file=sys.stderr)
                 self.has_failed = True
             walk = commands.Walk(rig, name, self.small)
             results = [walk.run(*row[1:]) for row in rows]
-        with Rig(self.scratch, self.settings) as rig:
+        with Rig(self.binary, self.settings) as rig:
             walk = commands.Walk(rig, name, self.large)
             for (title, line, is_linear, in_script), first in zip(rows, results, strict=True):
                 self.report(title, first, walk.run(line, is_linear, in_script), is_linear)
@@ -93,13 +94,11 @@ def main() -> int:
     parser.add_argument("--only", metavar="REGEX", default="", help="runs the rows whose titles match, such as '^work' or 'ZADD.*plain'")
     parser.add_argument("--maxmemory", metavar="SIZE", help="limits the nodes of the rows that have no settings of their own")
     options = parser.parse_args()
-    versus.SERVER = str(Path(options.binary).resolve())
-    with tempfile.TemporaryDirectory() as scratch:
-        run = Run(options, scratch)
-        run.run_workloads()
-        for name in commands.COMMANDS:
-            run.walk(name)
-        run.exceed_index()
+    run = Run(options)
+    run.run_workloads()
+    for name in commands.COMMANDS:
+        run.walk(name)
+    run.exceed_index()
     return int(run.has_failed)
 
 

@@ -4,13 +4,15 @@ import random
 import subprocess
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 
 import data
-from rig import BENCHES, Failed, Rig, encode, versus
+from operations.client import encode
+from rig import Failed, Rig
 
 Work = Callable[[], object]
 
-BULLMQ = str(BENCHES.parent / "compat-tests/clients/queues/bullmq-drain.mjs")
+BULLMQ = str(Path(__file__).resolve().parents[2] / "compat-tests/clients/queues/bullmq-drain.mjs")
 PROGRAM_TIMEOUT_S = 1200
 
 DRAIN = """for i = 0, ARGV[1] - 1 do
@@ -53,14 +55,10 @@ def program(*command: str) -> None:
         raise Failed(" ".join(ended.stderr.split()[-20:]))
 
 
-def tool(*arguments: str) -> None:
-    program(versus.SERVER, *arguments)
-
-
 def drain(rig: Rig, size: int) -> Work:
     """This needs the packages that compat-tests/install provides."""
-    program("node", BULLMQ, str(rig.system.ports[0]), str(size // 5))
-    return partial(program, "node", BULLMQ, str(rig.system.ports[0]))
+    program("node", BULLMQ, str(rig.ports[0]), str(size // 5))
+    return partial(program, "node", BULLMQ, str(rig.ports[0]))
 
 
 def remove_half(rig: Rig, size: int) -> Work:
@@ -70,24 +68,24 @@ def remove_half(rig: Rig, size: int) -> Work:
 
 def backup(rig: Rig, size: int) -> Work:
     rig.send_each(data.requests("hash", size))
-    return partial(tool, "backup", "create", f"{rig.system.directory}/backup", "--from", f"redis://127.0.0.1:{rig.system.ports[0]}")
+    return partial(program, rig.stage.binary, "backup", "create", f"{rig.stage.folder}/backup", "--from", rig.cluster.url())
 
 
 def restore(rig: Rig, size: int) -> Work:
     backup(rig, size)()
     rig.send(b"FLUSHALL\r\n")
-    return partial(tool, "restore", f"{rig.system.directory}/backup", "--to", f"redis://127.0.0.1:{rig.system.ports[0]}")
+    return partial(program, rig.stage.binary, "restore", f"{rig.stage.folder}/backup", "--to", rig.cluster.url())
 
 
 def export_rdb(rig: Rig, size: int) -> Work:
     rig.send_each(data.requests("hash", size))
-    return partial(program, "redis-cli", "-h", "127.0.0.1", "-p", str(rig.system.ports[0]), "--rdb", f"{rig.system.directory}/dump.rdb")
+    return partial(program, "redis-cli", "-h", "127.0.0.1", "-p", str(rig.ports[0]), "--rdb", f"{rig.stage.folder}/dump.rdb")
 
 
 def import_rdb(rig: Rig, size: int) -> Work:
     export_rdb(rig, size)()
     rig.send(b"FLUSHALL\r\n")
-    return partial(tool, "import", f"{rig.system.directory}/dump.rdb", "--to", f"redis://127.0.0.1:{rig.system.ports[0]}")
+    return partial(program, rig.stage.binary, "import", f"{rig.stage.folder}/dump.rdb", "--to", rig.cluster.url())
 
 
 def copy(rig: Rig, size: int) -> Work:

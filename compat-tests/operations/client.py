@@ -3,6 +3,12 @@
 import socket
 
 
+def encode(*words: object) -> bytes:
+    """Returns a request in RESP."""
+    encoded = [word if isinstance(word, bytes) else str(word).encode() for word in words]
+    return b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%s\r\n" % (len(word), word) for word in encoded)
+
+
 class Client:
     """One connection."""
 
@@ -14,9 +20,7 @@ class Client:
 
     def send(self, *words) -> None:
         """Sends a request and does not wait for the answer."""
-        encoded = [word if isinstance(word, bytes) else str(word).encode() for word in words]
-        parts = [b"$%d\r\n%s\r\n" % (len(word), word) for word in encoded]
-        self.socket.sendall(b"*%d\r\n" % len(words) + b"".join(parts))
+        self.socket.sendall(encode(*words))
 
     def __call__(self, *words):
         """Sends a request; gives the answer. An error is raised."""

@@ -13,10 +13,10 @@ SETTINGS = ("--request-timeout-ms", "10000", "--first-home-timeout-ms", "3000", 
 
 
 class Cluster:
-    """The constructor returns when all nodes serve clients."""
+    """The constructor returns when all nodes serve clients. With an empty `base`, they have the server's defaults."""
 
-    def __init__(self, stage: Stage, size: int, settings: tuple[str, ...] = ()):
-        self.stage, self.settings = stage, (*SETTINGS, *settings)
+    def __init__(self, stage: Stage, size: int, settings: tuple[str, ...] = (), base: tuple[str, ...] = SETTINGS):
+        self.stage, self.settings = stage, (*base, *settings)
         self.seeds = [stage.port() for _ in range(size)]
         self.nodes: list[Node] = []
         stage.callback(self.close)
