@@ -1,8 +1,7 @@
 """The mixed load of compat-tests/upgrade: short sequences of commands whose replies are known in advance.
 
-Each command goes through a random node, so old and new nodes work on the same keys. The load expects only what release
-0bff53c1 guarantees: a client sees its own writes, and transactions are isolated from each other. A sequence therefore has
-keys of its own, and only scripts touch the one key that the clients share.
+Each command goes through a random node, so old and new nodes work on the same keys. A sequence has keys of its own,
+and only scripts touch the one key that the clients share.
 """
 
 import itertools
@@ -16,6 +15,7 @@ from operations.nodes import Node
 
 TRANSFER = "return{redis.call('DECRBY',KEYS[1],ARGV[1]),redis.call('INCRBY',KEYS[2],ARGV[1])}"
 TAKE_TICKET = "EVAL redis.call('SET',KEYS[1],(redis.call('GET',KEYS[1])or(0))+1)return(redis.call('GET',KEYS[1])) 1 tickets"
+YEAR_2100 = 4_102_444_800
 ENTRIES = [["1-0", ["f", "x"]], ["2-0", ["f", "y"]]]
 
 # `@` stands for a new key prefix, and `;` separates commands on one connection. Each sequence ends with a read, which
@@ -59,6 +59,21 @@ PLAIN = {
         ("ZUNIONSTORE @z 2 @z @s", 2),
         ("ZRANGE @z 0 -1", ["y", "x"]),
     ],
+    "field expiry": [
+        (f"HSETEX @h EXAT {YEAR_2100} FIELDS 3 a 1 b 2 c 3", 1),
+        ("HPERSIST @h FIELDS 1 b", [1]),
+        ("HGETEX @h EXAT 1 FIELDS 1 c", ["3"]),
+        ("HINCRBY @h a 1", 2),
+        ("HEXPIRETIME @h FIELDS 3 a b c", [YEAR_2100, -1, -2]),
+    ],
+    "JSON": [
+        ('JSON.SET @j $ {"a":1,"b":[],"c":null}', "OK"),
+        ("JSON.NUMINCRBY @j $.a 2", "[3]"),
+        ("JSON.ARRAPPEND @j $.b 4 5", [2]),
+        ("JSON.DEL @j $.c", 1),
+        ("JSON.GET @j", '{"a":3,"b":[4,5]}'),
+    ],
+    "Bloom filters": [("BF.ADD @f x", 1), ("BF.MADD @f x y", [0, 1]), ("BF.MEXISTS @f x y z", [1, 1, 0])],
 }
 TRANSACTIONAL = {
     "MULTI": [
@@ -72,6 +87,14 @@ TRANSACTIONAL = {
         ("MGET @a @b", ["-3", "3"]),
     ],
     "locks": [("SET @a x NX", "OK"), ("SET @a y NX", None), ("DEL @a", 1), ("SET @a z NX", "OK"), ("GET @a", "z")],
+    "conditions": [
+        ("SET @a 1 IFNE 0", "OK"),
+        ("SET @a 2 IFEQ 1", "OK"),
+        ("HSETEX @h FNX EX 3600 FIELDS 1 f v", 1),
+        ("JSON.SET @j $ 1 NX", "OK"),
+        ("MULTI; JSON.DEL @j; BF.ADD @f x; HPERSIST @h FIELDS 1 f; EXEC", [1, 1, [1]]),
+        ("EXISTS @a @h @j @f", 3),
+    ],
     "streams": [
         ("XADD @x 1 f x", "1-0"),
         ("XGROUP CREATE @x g 0", "OK"),
@@ -149,16 +172,22 @@ class MixedLoad(threading.Thread):
         assert self.is_alive(), f"{self.name} failed; see its traceback above"
 
 
+def verify_sequences(completed: list[tuple[str, str]], node: Node) -> None:
+    """Repeats the last read of each sequence."""
+    for kind, prefix in completed:
+        read, expected = SEQUENCES[kind][-1]
+        reply = send(node, read.replace("@", prefix))
+        assert reply == expected, f"{kind} at {prefix} reads {reply!r} on port {node.port} instead of {expected!r}"
+
+
 def verify(loads: list[MixedLoad], nodes: list[Node]) -> None:
     """Checks the upgraded cluster after the loads have stopped. No error is tolerated any more."""
     for load in loads:
         assert not load.has_failed, f"{load.name} failed or did not stop"
         for kind in SEQUENCES:
             load.play(kind, ())
-        for (kind, prefix), node in itertools.product(load.completed, nodes):
-            read, expected = SEQUENCES[kind][-1]
-            reply = send(node, read.replace("@", prefix))
-            assert reply == expected, f"{kind} at {prefix} reads {reply!r} on port {node.port} instead of {expected!r}"
+        for node in nodes:
+            verify_sequences(load.completed, node)
     tickets = [ticket for load in loads for ticket in load.tickets]
     abandoned = sum(len(load.abandoned) for load in loads)
     assert len(set(tickets)) == len(tickets), "two scripts took the same ticket"
