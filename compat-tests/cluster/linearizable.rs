@@ -2,7 +2,7 @@
 //!
 //! Clients send random commands, transactions and scripts to the same pair of keys through all nodes ([`commands`],
 //! [`workload`], [`clients`]). The test then searches for an order of each pair's [`history`] ([`checker`]) in which a
-//! sequential [`model`] returns the same replies. The nodes have default settings, unequal links and wrong clocks.
+//! sequential [`model`] returns the same replies. The nodes have unequal links and wrong clocks.
 //!
 //! `LINEARIZABLE_SEED` selects other commands, but the interleaving still depends on the machine. `LINEARIZABLE_ROUNDS`
 //! multiplies the number of rounds.
@@ -59,8 +59,8 @@ struct Test {
 }
 
 impl Test {
-    fn start(nodes: usize) -> Test {
-        let mut cluster = Cluster::prepared_linked(nodes, &[]);
+    fn start(nodes: usize, settings: &[(&str, &str)]) -> Test {
+        let mut cluster = Cluster::prepared_linked(nodes, settings);
         for (node, ahead_ms) in CLOCKS_AHEAD_MS.into_iter().filter(|(node, _)| *node < nodes) {
             cluster.nodes[node].set_clock_ms(ahead_ms);
         }
@@ -167,33 +167,49 @@ fn on_one_node_with_two_threads() {
     clients.check("on one node");
 }
 
-fn through_a_restart_and_a_join(nodes: usize) {
-    let mut test = Test::start(nodes);
+fn through_a_restart_and_a_join(nodes: usize, settings: &[(&str, &str)]) {
+    let mut test = Test::start(nodes, settings);
     test.stay_healthy();
     test.crash();
     test.restart();
     test.join();
+    let policy = test.cluster.connect(nodes).done("DYN.DATABASE 0");
+    for (name, value) in settings {
+        assert_eq!(policy.field(name).integer().to_string(), *value, "the new node has another {name}");
+    }
 }
 
 #[test]
 fn on_three_nodes() {
-    through_a_restart_and_a_join(3);
+    through_a_restart_and_a_join(3, &[]);
 }
 
 /// Here some nodes hold no copy of a key, and fallback nodes store the writes that the crashed node misses.
 #[test]
 fn on_five_nodes() {
-    through_a_restart_and_a_join(5);
+    through_a_restart_and_a_join(5, &[]);
+}
+
+/// Drafts need DW = 0, so here every write takes the route that is otherwise only the fallback.
+#[test]
+fn with_durable_writes() {
+    through_a_restart_and_a_join(3, &[("dw", "1")]);
+}
+
+/// Drafts also need R = 2. Here a quorum needs two nodes besides the first home node.
+#[test]
+fn with_five_replicas() {
+    through_a_restart_and_a_join(5, &[("n", "5"), ("r", "3"), ("w", "3")]);
 }
 
 #[test]
 fn while_the_first_home_leaves() {
-    Test::start(5).leave();
+    Test::start(5, &[]).leave();
 }
 
 #[test]
 fn while_the_first_home_rebuilds() {
-    let mut test = Test::start(3);
+    let mut test = Test::start(3, &[]);
     test.crash();
     std::fs::remove_dir_all(test.cluster.nodes[VICTIM].dir.join("objects")).expect("the store can be removed");
     test.restart();

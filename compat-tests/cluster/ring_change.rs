@@ -4,6 +4,7 @@
 //! node that was killed. `MOVING_RING_KEYS=200000` runs the same tests with that many additional keys.
 
 mod load;
+mod queued_writes;
 
 use crate::harness::cluster::{CHANGE_SECONDS, Cluster};
 use crate::harness::disk::BadDisk;
