@@ -10,6 +10,8 @@ import threading
 import time
 from pathlib import Path
 
+from operations import panics
+
 # Client ports; the cluster view, the bus and the port for TLS lie at fixed distances above, all below the ports of outgoing connections.
 FIRST_PORT, PORTS, VIEW_ABOVE, BUS_ABOVE, TLS_ABOVE = 14_000, 900, 1_000, 2_000, 3_000
 READY_SECONDS = 60
@@ -51,7 +53,10 @@ class Cluster:
         for process in self.processes:
             process.kill()
             process.wait()
-        shutil.rmtree(self.home, ignore_errors=True)
+        try:
+            panics.check(self.home)
+        finally:
+            shutil.rmtree(self.home, ignore_errors=True)
 
     def ended(self) -> str:
         """The log of a node that ended by itself, or nothing."""

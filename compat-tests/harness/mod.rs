@@ -6,6 +6,7 @@
 //! # Contract
 //! - [`cluster::Cluster`] starts the built `dynamis-server` as separate processes, each with its own directory, and
 //!   stops them when it is dropped, including during a panic. If the test process dies, the kernel kills its nodes.
+//! - A panic in a node's log fails the test when the node is dropped ([`panics`]).
 //! - [`network::Network`] gives every node a network namespace, so that traffic between any two nodes can be dropped
 //!   silently ([`network::Network::cut`]) while the test still reaches both.
 //! - [`links::Links`] gives each link a round-trip time or cuts it, without root
@@ -27,6 +28,7 @@ pub mod info;
 pub mod links;
 pub mod network;
 pub mod node;
+pub mod panics;
 pub mod permits;
 pub mod prometheus;
 mod proxy;

@@ -1,7 +1,7 @@
 //! One node: one process of the real binary, with its directory and its log.
 
 use super::resp::Connection;
-use super::{faketime, wait};
+use super::{faketime, panics, wait};
 use rustix::process::{Pid, Resource, Rlimit, Signal, kill_process, prlimit};
 use std::fs::{File, OpenOptions};
 use std::io::{Read, Seek, SeekFrom};
@@ -285,6 +285,7 @@ impl Drop for Node {
         if std::thread::panicking() {
             eprintln!("---- the log of {} ends with:\n{}", self.address, self.log_tail());
         }
+        panics::check(&self.log);
     }
 }
 

@@ -4,11 +4,15 @@ use super::cluster::{Cluster, free_port};
 use super::node::{self, is_serving};
 use super::resp::Connection;
 use super::table::{Row, check};
-use super::{skipped, wait};
+use super::{panics, skipped, wait};
+use std::fs::File;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use tempfile::TempDir;
+
+/// The log of [`Reference::OneNode`], in its temporary directory.
+const LOG: &str = "node.log";
 
 /// A server to compare with. `compat-tests/install` provides Redis and Valkey.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -30,8 +34,11 @@ impl Reference {
         let mut command = self.command()?;
         command.args(["--bind", "127.0.0.1", "--port", &port.to_string(), "--enable-debug-command", "yes"]);
         command.current_dir(&dir).stdout(Stdio::null());
+        if self == Reference::OneNode {
+            command.stderr(File::create(dir.path().join(LOG)).expect("a log can be written"));
+        }
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-        let server = ReferenceServer { address, process: command.spawn().expect("the server starts"), _dir: dir };
+        let server = ReferenceServer { address, process: command.spawn().expect("the server starts"), dir };
         wait::until(&format!("{self:?} replies"), 30, || is_serving(address));
         Some(server)
     }
@@ -53,7 +60,7 @@ impl Reference {
                     "--cluster-view-port",
                     "0",
                 ]);
-                command.args(["--cluster-port", &free_port().to_string()]).stderr(Stdio::null());
+                command.args(["--cluster-port", &free_port().to_string()]);
                 return Some(command);
             }
         };
@@ -94,7 +101,7 @@ pub struct ReferenceServer {
     /// The address for clients.
     pub address: SocketAddr,
     process: Child,
-    _dir: TempDir,
+    dir: TempDir,
 }
 
 impl ReferenceServer {
@@ -108,5 +115,6 @@ impl Drop for ReferenceServer {
     fn drop(&mut self) {
         let _ = self.process.kill();
         let _ = self.process.wait();
+        panics::check(&self.dir.path().join(LOG));
     }
 }

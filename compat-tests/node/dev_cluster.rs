@@ -5,7 +5,7 @@ use crate::harness::http::get;
 use crate::harness::node::{binary, command};
 use crate::harness::permits::Permit;
 use crate::harness::resp::Connection;
-use crate::harness::wait;
+use crate::harness::{panics, wait};
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs::File;
 use std::io::{BufRead, BufReader};
@@ -89,6 +89,8 @@ impl Drop for DevCluster {
             let log = std::fs::read_to_string(self.dir.path().join("log")).unwrap_or_default();
             eprintln!("---- the log of the dev cluster:\n{log}");
         }
+        panics::check(&self.dir.path().join("log"));
+        self.nodes.iter().for_each(|node| panics::check(&node.dir.with_extension("log")));
     }
 }
 

@@ -48,6 +48,16 @@ impl Drop for Process {
     }
 }
 
+/// Tests the harness, because no command makes a node panic.
+#[test]
+#[should_panic(expected = "a node panicked")]
+fn a_panic_in_the_log_fails_the_test() {
+    let cluster = Cluster::prepared(2, &[], None);
+    for node in &cluster.nodes {
+        std::fs::write(&node.log, "ERROR a thread panicked; this is a bug, please report it: injected\n").unwrap();
+    }
+}
+
 /// Returns the error of a start that must fail.
 fn refusal(arguments: &[&str]) -> String {
     let printed = run(&binary().to_string_lossy(), arguments);

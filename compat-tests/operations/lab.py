@@ -13,6 +13,7 @@ import time
 import urllib.request
 from pathlib import Path
 
+from operations import panics
 from operations.client import Client, Refused
 
 # A hardware address that nobody has: packets to it leave and arrive nowhere, as with a pulled cable.
@@ -133,7 +134,10 @@ class Lab:
         for namespace in self.namespaces:
             run("ip", "netns", "del", namespace, is_sure=False)
         run("ip", "link", "del", self.bridge, is_sure=False)
-        shutil.rmtree(self.folder, ignore_errors=True)
+        try:
+            panics.check(self.folder)
+        finally:
+            shutil.rmtree(self.folder, ignore_errors=True)
 
 
 class Node:

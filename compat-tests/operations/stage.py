@@ -7,6 +7,7 @@ import threading
 from contextlib import ExitStack
 from pathlib import Path
 
+from operations import panics
 from operations.nodes import free_ports
 
 # A port stays reserved for the whole run, because a node that a scenario has killed needs it again.
@@ -19,7 +20,7 @@ class Skipped(Exception):
 
 
 class Stage(ExitStack):
-    """Kills the scenario's processes when it is closed."""
+    """Kills the scenario's processes when it is closed, and then fails if any of them logged a panic."""
 
     def __init__(self, binary: str, folder: Path, is_short: bool):
         super().__init__()
@@ -27,6 +28,7 @@ class Stage(ExitStack):
         self.numbers = itertools.count()
         self.repository = folder / "repository"
         folder.mkdir()
+        self.callback(panics.check, folder)
 
     def path(self, name: str) -> Path:
         """Returns a path that has not been used yet."""

@@ -29,7 +29,7 @@ pub const HISTORIES: &[(Mutation, History)] = &[
 /// Runs a history, optionally with a mutation.
 pub fn run_history(history: History, mutation: Option<Mutation>) -> Result<(), String> {
     mutate(mutation);
-    let held = history();
+    let held = crate::panics::forbid(history);
     simulation::leave();
     held
 }

@@ -32,6 +32,7 @@ mod histories;
 mod latency_histories;
 mod machine;
 mod moves;
+mod panics;
 #[path = "../harness/resp.rs"]
 #[expect(dead_code, reason = "the black box tests use more of it")]
 mod resp;

@@ -7,7 +7,7 @@ use crate::faults::{CLIENTS, End, Fault, Plan};
 use crate::machine::{Machine, name};
 use crate::moves::{self, Asked, Move};
 use crate::resp::Value;
-use crate::{availability, counting, documents, field_expiry, gathering, serializability};
+use crate::{availability, counting, documents, field_expiry, gathering, panics, serializability};
 use dynamis::domain::fault_injection::{Mutation, mutate};
 use dynamis::domain::key::StorageKey;
 use dynamis::runtime::env::simulation;
@@ -64,7 +64,7 @@ pub struct Summary {
 pub fn run(plan: Plan, mutation: Option<Mutation>) -> Result<Summary, String> {
     mutate(mutation);
     simulation::double_one_in(plan.doubled);
-    let result = Run::new(plan).and_then(Run::execute);
+    let result = panics::forbid(|| Run::new(plan).and_then(Run::execute));
     simulation::leave();
     result
 }

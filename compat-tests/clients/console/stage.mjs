@@ -2,7 +2,7 @@
 
 import { spawn } from "node:child_process";
 import { once } from "node:events";
-import { existsSync, mkdtempSync, openSync, rmSync } from "node:fs";
+import { existsSync, mkdtempSync, openSync, readFileSync, rmSync } from "node:fs";
 import { createServer } from "node:net";
 import { tmpdir } from "node:os";
 import { delimiter, join } from "node:path";
@@ -49,11 +49,12 @@ export class Stage {
     const node = {
       flags,
       bus,
+      log: `${dir}.log`,
       address: `127.0.0.1:${port}`,
       url: `http://127.0.0.1:${admin}/`,
       client: new Redis(port, "127.0.0.1", { retryStrategy: () => 100, maxRetriesPerRequest: 0 }).on("error", () => {}),
       start() {
-        const stdio = ["ignore", "ignore", openSync(`${dir}.log`, "a")];
+        const stdio = ["ignore", "ignore", openSync(node.log, "a")];
         node.process = spawn(process.env.COMPAT_BINARY, [...all, ...node.flags], { stdio });
       },
       kill: () => node.process.kill("SIGKILL") && once(node.process, "exit"),
@@ -89,9 +90,12 @@ export class Stage {
     }
   }
 
+  /** Stops everything, and fails if a node has logged a panic. */
   async close() {
     await this.browser?.close();
     this.nodes.forEach((node) => node.client.disconnect());
     await Promise.all(this.nodes.map((node) => node.kill()));
+    const panics = this.nodes.flatMap((node) => readFileSync(node.log, "utf8").match(/^.*panicked.*/gm) ?? []);
+    if (panics.length > 0) throw new Error(`a node panicked: ${panics[0]}`);
   }
 }

@@ -6,6 +6,7 @@
 use crate::harness::cluster::Cluster;
 use crate::harness::disk::calls::{Call, Interceptor};
 use crate::harness::node::Node;
+use crate::harness::panics;
 use crate::harness::resp::{Connection, request};
 use crate::harness::{info, wait};
 use rustix::io::Errno;
@@ -214,6 +215,7 @@ impl Bench<'_> {
 
     fn reset(&mut self, saved: Option<&Path>) {
         fs::remove_dir_all(&self.root).and_then(|()| fs::create_dir(&self.root)).unwrap();
+        panics::check(&self.node().log);
         fs::write(&self.node().log, "").unwrap();
         if let Some(saved) = saved {
             copy(saved, &self.node().dir);
@@ -237,7 +239,7 @@ impl Bench<'_> {
         let failed = calls.iter().position(|call| call.failed);
         self.failed = failed.map(|at| (calls[at].clone(), errno));
         let (log, dir) = (self.node().log(), self.node().dir.clone());
-        assert!(!log.contains("panicked") && !log.contains("empty directory") && !log.contains("corrupt"));
+        assert!(!log.contains("empty directory") && !log.contains("corrupt"));
         for entry in fs::read_dir(dir).into_iter().flatten() {
             let name = entry.unwrap().file_name().to_string_lossy().into_owned();
             assert!(name != "lost" && !name.starts_with("objects.corrupt"), "the node left {name}");
