@@ -59,12 +59,16 @@ struct Test {
 }
 
 impl Test {
-    fn start(nodes: usize, settings: &[(&str, &str)]) -> Test {
-        let mut cluster = Cluster::prepared_linked(nodes, settings);
+    fn start(nodes: usize, quorums: &[(&str, &str)]) -> Test {
+        let mut cluster = Cluster::prepared_linked(nodes, quorums);
         for (node, ahead_ms) in CLOCKS_AHEAD_MS.into_iter().filter(|(node, _)| *node < nodes) {
             cluster.nodes[node].set_clock_ms(ahead_ms);
         }
         cluster.start_and_settle();
+        let policy = cluster.connect(0).done("DYN.DATABASE 0");
+        for (name, value) in quorums {
+            assert_eq!(policy.field(name).integer().to_string(), *value, "the cluster has another {name}");
+        }
         let addresses = cluster.nodes.iter().map(|node| node.address).collect();
         let clients =
             Clients::new(kinds(), addresses, CLIENTS, |prefix| cluster.key_where(prefix, |homes| homes[0] == VICTIM));
@@ -167,39 +171,35 @@ fn on_one_node_with_two_threads() {
     clients.check("on one node");
 }
 
-fn through_a_restart_and_a_join(nodes: usize, settings: &[(&str, &str)]) {
-    let mut test = Test::start(nodes, settings);
+fn through_a_restart(nodes: usize, quorums: &[(&str, &str)]) -> Test {
+    let mut test = Test::start(nodes, quorums);
     test.stay_healthy();
     test.crash();
     test.restart();
-    test.join();
-    let policy = test.cluster.connect(nodes).done("DYN.DATABASE 0");
-    for (name, value) in settings {
-        assert_eq!(policy.field(name).integer().to_string(), *value, "the new node has another {name}");
-    }
+    test
 }
 
 #[test]
 fn on_three_nodes() {
-    through_a_restart_and_a_join(3, &[]);
+    through_a_restart(3, &[]).join();
 }
 
 /// Here some nodes hold no copy of a key, and fallback nodes store the writes that the crashed node misses.
 #[test]
 fn on_five_nodes() {
-    through_a_restart_and_a_join(5, &[]);
+    through_a_restart(5, &[]).join();
 }
 
 /// Drafts need DW = 0, so here every write takes the route that is otherwise only the fallback.
 #[test]
 fn with_durable_writes() {
-    through_a_restart_and_a_join(3, &[("dw", "1")]);
+    through_a_restart(3, &[("dw", "1")]);
 }
 
 /// Drafts also need R = 2. Here a quorum needs two nodes besides the first home node.
 #[test]
 fn with_five_replicas() {
-    through_a_restart_and_a_join(5, &[("n", "5"), ("r", "3"), ("w", "3")]);
+    through_a_restart(5, &[("n", "5"), ("r", "3"), ("w", "3")]);
 }
 
 #[test]

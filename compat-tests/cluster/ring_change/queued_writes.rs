@@ -1,9 +1,12 @@
 //! A write may start with one list of nodes and finish with another, in which the nodes have other positions.
 
 use crate::harness::cluster::Cluster;
+use crate::harness::wait;
 use dynamis::domain::causality::NodeId;
 use dynamis::storage::data_dir::DataDir;
 use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
 use std::thread;
 
 /// An overloaded machine must not look like a failure.
@@ -11,7 +14,7 @@ const SETTINGS: &[(&str, &str)] =
     &[("request-timeout-ms", "10000"), ("first-home-timeout-ms", "3000"), ("partitions", "64")];
 /// With long links and several clients, some write to each key is always waiting for the draft of an earlier one.
 const ROUND_TRIP_MS: u64 = 40;
-const CLIENTS_PER_KEY: usize = 4;
+const CLIENTS_PER_KEY: usize = 6;
 const KEYS: usize = 6;
 
 #[test]
@@ -28,6 +31,7 @@ fn writes_that_wait_for_a_draft_survive_a_join() {
     nodes.sort_by_cached_key(|node| cluster.connect(*node).done("CLUSTER MYID").text());
     cluster.links().set_round_trip(&[nodes[0]], &[nodes[1]], 2 * ROUND_TRIP_MS);
 
+    let total = &AtomicUsize::new(0);
     let writes: Vec<usize> = thread::scope(|scope| {
         // A failed join also drops this, so the clients always stop.
         let joining = Arc::new(());
@@ -39,11 +43,13 @@ fn writes_that_wait_for_a_draft_survive_a_join() {
                 while joining.strong_count() > 0 {
                     connection.done(&format!("SET {key} {client}:{writes}"));
                     writes += 1;
+                    total.fetch_add(1, Relaxed);
                 }
                 writes
             })
         };
         let clients: Vec<_> = (0..KEYS * CLIENTS_PER_KEY).map(start_client).collect();
+        wait::until("the clients have reached a steady pace", 60, || total.load(Relaxed) >= 10 * clients.len());
         cluster.start_and_settle();
         drop(joining);
         clients.into_iter().map(|client| client.join().expect("every write succeeds")).collect()
