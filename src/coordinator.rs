@@ -97,7 +97,7 @@ use request::overdue::Overdue;
 use request::read_budget::ReadBudget;
 use scan::local_keys::LocalKeys;
 use scan::local_scans::LocalScans;
-use snapshot::{Snapshot, Snapshots};
+use snapshot::Snapshots;
 use stats::CoordinatorStats;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Arc, Weak};
@@ -367,13 +367,5 @@ impl Coordinator {
     /// The time in Unix milliseconds.
     pub fn now_ms(&self) -> u64 {
         self.replica.clock.now_ms()
-    }
-
-    /// The digest of a database's flush vector, in a snapshot or now.
-    pub fn flush_digest(&self, snapshot: Option<&Snapshot>, database: u8) -> u64 {
-        snapshot.map_or_else(
-            || self.replica.flush_digest(database),
-            |snapshot| snapshot.layout.flushes[usize::from(database)],
-        )
     }
 }

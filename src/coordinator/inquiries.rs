@@ -15,7 +15,7 @@ pub type ServeScripts = Box<dyn Fn(ScriptRequest) -> Vec<u8> + Send + Sync>;
 /// Reports this node's status to itself or to another node.
 pub type ServeStatus = Box<dyn Fn(StatusRequest) -> Vec<u8> + Send + Sync>;
 
-/// Sends these requests, and holds this node's handlers for them.
+/// Sends requests about scripts and status, and holds this node's handlers for them.
 pub struct Inquiries {
     peers: Peers,
     scripts: OnceLock<ServeScripts>,
@@ -63,13 +63,11 @@ impl Inquiries {
     pub async fn ask_status(&self, nodes: &[&Node], request: StatusRequest) -> Vec<Result<Bytes, String>> {
         let timeout = self.peers.request_timeout();
         let ask = |node: &&Node| {
-            let link = node.link.clone()?;
-            let is_reachable = node.is_reachable();
+            let (link, is_reachable) = (node.link.clone()?, node.is_reachable());
             Some(spawn(async move {
                 if !is_reachable {
                     return Err("it is unreachable".to_owned());
                 }
-
                 link.ask(request.body(), timeout).await.map_err(|error| error.to_string())
             }))
         };

@@ -16,7 +16,7 @@ pub(super) mod local_keys;
 mod range_quorum;
 
 use super::request::read_budget::ReadBudget;
-use super::snapshot::Snapshot;
+use super::snapshot::{Snapshot, flush_digest};
 use super::{Caller, Coordinator};
 use crate::domain::key::StorageKey;
 use crate::dynamo::message::keys::{KeysPage, KeysRequest};
@@ -131,7 +131,8 @@ impl Scan {
             Some(snapshot) => snapshot.pages(database, &at, &partition_ranges, keys_max).await?,
             None => self.pages(&view, &at, &partition_ranges, keys_max).await?,
         };
-        let merged = merge(pages, coordinator.flush_digest(self.snapshot.as_deref(), database), coordinator.now_ms());
+        let flush_digest = flush_digest(&coordinator.replica, self.snapshot.as_deref(), database);
+        let merged = merge(pages, flush_digest, coordinator.now_ms());
         self.snapshot.iter().for_each(|snapshot| snapshot.note_listed(&merged.keys));
         let next = match &merged.until {
             Some(until) if *until <= at => return Err(Failure::ReadShort { answered: 0, needed: 1 }),
@@ -140,11 +141,7 @@ impl Scan {
         };
         self.window = Some(match &next {
             Some(next) if partition_ranges.last().is_some_and(|last| next.slot() <= last.slots.last) => {
-                partition_ranges
-                    .iter()
-                    .filter(|partition_range| partition_range.slots.last < next.slot())
-                    .count()
-                    .max(1)
+                partition_ranges.iter().filter(|range| range.slots.last < next.slot()).count().max(1)
             }
             _ => asked * 2,
         });

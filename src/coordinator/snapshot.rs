@@ -147,3 +147,8 @@ impl Snapshots {
         spawn_blocking(move || drop(released));
     }
 }
+
+/// The digest of a database's flush vector, in a snapshot or now.
+pub fn flush_digest(replica: &Replica, snapshot: Option<&Snapshot>, database: u8) -> u64 {
+    snapshot.map_or_else(|| replica.flush_digest(database), |snapshot| snapshot.layout.flushes[usize::from(database)])
+}

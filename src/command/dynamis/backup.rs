@@ -13,7 +13,7 @@ use crate::command::rdb::{large_record, module};
 use crate::command::step::{Outcomes, Step, Then};
 use crate::command::{CommandContext, Server, done, failure};
 use crate::coordinator::scan::Scan;
-use crate::coordinator::snapshot::Snapshot;
+use crate::coordinator::snapshot::{Snapshot, flush_digest};
 use crate::domain::key::{SLOTS, Slots, StorageKey};
 use crate::domain::object::digest::Digest;
 use crate::dynamo::message::operation::{Failure, MAJORITY_OF_HOMES, OperationKind, Outcome};
@@ -47,7 +47,7 @@ pub fn cursor_at(position: &Position) -> String {
 /// Identifies the contents of a database. It changes when the database is flushed or swapped.
 pub fn generation(server: &Server, snapshot: Option<&Snapshot>, stored: u8) -> String {
     let coordinator = &server.coordinator;
-    format!("{:x}-{stored}-{:x}", coordinator.view().cluster_id, coordinator.flush_digest(snapshot, stored))
+    format!("{:x}-{stored}-{:x}", coordinator.view().cluster_id, flush_digest(coordinator.replica(), snapshot, stored))
 }
 
 /// The seconds since the last complete backup began.

@@ -179,11 +179,8 @@ impl Round<'_> {
                 if let (Outcome::GotMetadata(head), now_ms) = (outcome, coordinator.now_ms())
                     && usage_of(key, &head, 0, now_ms).is_some_and(|usage| is_chosen(&usage))
                 {
-                    let edit = Edit {
-                        work: Work::deletion(),
-                        seen: Some(WatchVersion::of_live(key, &head, now_ms)),
-                        is_atomic: false,
-                    };
+                    let seen = Some(WatchVersion::of_live(key, &head, now_ms));
+                    let edit = Edit { work: Work::deletion(), seen, is_atomic: false };
                     deletes.push(Operation::new(key.clone(), OperationKind::Edit(Box::new(edit))));
                 }
             }

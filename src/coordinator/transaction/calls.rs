@@ -72,16 +72,8 @@ pub struct Calls<'a> {
 impl<'a> Calls<'a> {
     /// Starts a round that lasts at most this long.
     pub fn new(participant: &'a Arc<Participant>, view: &'a View, time: Duration) -> Calls<'a> {
-        let (sender, receiver) = unbounded_channel();
-        Calls {
-            participant,
-            view,
-            deadline: Instant::now() + time,
-            silence_max: time,
-            pending: SmallVec::new(),
-            sender,
-            receiver,
-        }
+        let ((sender, receiver), deadline) = (unbounded_channel(), Instant::now() + time);
+        Calls { participant, view, deadline, silence_max: time, pending: SmallVec::new(), sender, receiver }
     }
 
     /// Lets the round last longer while the nodes report progress, by at most `time` or [`PROGRESS_MAX`].

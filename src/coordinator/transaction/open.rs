@@ -102,6 +102,12 @@ pub(super) struct Alone {
     pub(super) commit_guard: Option<CommitGuard>,
 }
 
+impl Alone {
+    fn covers(&self, key: &StorageKey) -> bool {
+        self.declared.covers(key.token()) || self.others.1.contains(&key.token())
+    }
+}
+
 impl Open {
     pub(super) fn new(
         kind: TransactionKind,

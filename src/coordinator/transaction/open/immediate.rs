@@ -64,10 +64,8 @@ impl Open {
     fn try_cover(&self, coordinator: &Coordinator, state: &mut State, key: &StorageKey) -> Option<()> {
         match state {
             _ if !key.is_storable() => return None,
-            State::Alone(Alone { declared, others, .. }) => {
-                if declared.covers(key.token()) || others.1.contains(&key.token()) {
-                    return Some(());
-                }
+            State::Alone(alone) if alone.covers(key) => return Some(()),
+            State::Alone(Alone { others, .. }) => {
                 let lock = coordinator.locks.request(Owner::Transaction, vec![key.token()]);
                 poll_once(lock.granted())?;
                 others.0.push(lock);

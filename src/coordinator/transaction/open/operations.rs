@@ -46,9 +46,7 @@ impl Open {
         operations: &[Operation],
     ) -> Result<(), Failure> {
         let is_missing = |state: &mut State, key: &StorageKey| match state {
-            State::Alone(Alone { declared, others, .. }) => {
-                !declared.covers(key.token()) && !others.1.contains(&key.token())
-            }
+            State::Alone(alone) => !alone.covers(key),
             State::Member(turn, _) => !turn.group().covers(key),
             State::Ended => false,
         };
@@ -64,9 +62,8 @@ impl Open {
         match state {
             State::Alone(Alone { others, .. }) => {
                 let tokens: Vec<Token> = missing.iter().map(StorageKey::token).collect();
-                others
-                    .0
-                    .push(coordinator.locks.acquire(Owner::Transaction, tokens.clone(), self.kind.patience()).await?);
+                let lock = coordinator.locks.acquire(Owner::Transaction, tokens.clone(), self.kind.patience()).await?;
+                others.0.push(lock);
                 others.1.extend(tokens);
             }
             State::Member(turn, _) => {

@@ -8,6 +8,7 @@ use crate::domain::causality::NodeTag;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::dynamo::message::transaction::{Ending, GroupHeader, GroupId, Request, Response, encode};
+use crate::dynamo::transaction::homes::Nodes;
 use crate::membership::view::View;
 use crate::repair::stability::StabilityDriver;
 use crate::runtime::env::spawn_blocking;
@@ -126,10 +127,8 @@ impl Participant {
             return self.locks.is_locked(key.token()).then_some(view.own().tag);
         }
         let mut calls = Calls::new(self, view, self.peers.straggler_wait());
-        homes_of(view, key)
-            .all()
-            .filter(|_| key.is_storable())
-            .for_each(|home| calls.send(home, Request::FindHolder(key.clone())));
+        let homes: Nodes = homes_of(view, key).all().filter(|_| key.is_storable()).collect();
+        calls.send_to_all(&homes, &Request::FindHolder(key.clone()));
         loop {
             if let (_, Response::Holder(id)) = calls.next().await? {
                 return Some(id.executor);
