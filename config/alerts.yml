@@ -2,6 +2,19 @@
 groups:
   - name: dynamis
     rules:
+      # The number of nodes that report metrics, for each cluster seen in the last day. "up" would not do, because service
+      # discovery drops dead targets. If other labels tell your clusters apart, add them to both lists.
+      - record: cluster:dynamis:nodes_up
+        expr: >-
+          count by (job, namespace, app) (dynamis_members)
+          or 0 * count by (job, namespace, app) (count_over_time(dynamis_members[1d]))
+          or 0 * absent_over_time(dynamis_members[1d])
+      - alert: DynamisAllNodesDown
+        expr: cluster:dynamis:nodes_up == 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "No node of the cluster reports metrics; start the nodes, or check that Prometheus can reach them"
       - alert: DynamisMemberDown
         expr: dynamis_members_down > 0
         for: 2m

@@ -150,6 +150,14 @@ pub const RULES: &[Rule] = &[
         problem: "The last complete backup is more than 26 hours old.",
         remedy: "Check the log of the backup job, and run dynamis-server backup create.",
     },
+    // Only Prometheus computes this metric, so the rule never fires on a node.
+    Rule {
+        name: "DynamisAllNodesDown",
+        severity: "critical",
+        conditions: &[Condition::Zero("cluster:dynamis:nodes_up")],
+        problem: "No node of the cluster reports metrics.",
+        remedy: "Start the nodes, or check that Prometheus can reach them.",
+    },
 ];
 
 #[cfg(test)]
