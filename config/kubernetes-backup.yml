@@ -1,12 +1,12 @@
-# Backs up the cluster of kubernetes.yml to S3 every day, verifies the new backup, and then deletes all but the newest 30.
-# While the bucket is full, it deletes the older half of the backups, but keeps 2.
+# Generated from the Helm chart by config/helm/generate.
 #
-# Set the image and the repository below. The secret dynamis-backup holds the AWS_* variables; for a provider other than AWS,
-# add AWS_ENDPOINT to it. Then:
+# Backs up the cluster of kubernetes.yml to S3 every day, verifies the new backup, and then deletes old ones. Set the
+# image and the repository in your copy of this file. For a provider other than AWS, add AWS_ENDPOINT to the secret.
 #
 #   kubectl create secret generic dynamis-backup --from-literal=AWS_REGION=… \
 #     --from-literal=AWS_ACCESS_KEY_ID=… --from-literal=AWS_SECRET_ACCESS_KEY=…
-#   kubectl apply -f config/kubernetes-backup.yml
+#   kubectl apply -f kubernetes-backup.yml
+---
 apiVersion: batch/v1
 kind: CronJob
 metadata:
@@ -27,10 +27,12 @@ spec:
           labels: { app: dynamis-backup }
         spec:
           restartPolicy: Never
-          securityContext: { runAsNonRoot: true, runAsUser: 999 }
+          automountServiceAccountToken: false
+          securityContext: { runAsNonRoot: true, runAsUser: 999, fsGroup: 999, seccompProfile: { type: RuntimeDefault } }
           containers:
             - name: backup
-              image: dynamis
+              image: "dynamis"
+              securityContext: { allowPrivilegeEscalation: false, capabilities: { drop: [ALL] } }
               command:
                 - sh
                 - -ec
@@ -41,12 +43,14 @@ spec:
                   dynamis-server backup prune "$REPOSITORY" --keep 30
               env:
                 - name: REPOSITORY
-                  value: s3://my-bucket/dynamis
+                  value: "s3://my-bucket/dynamis"
                 - name: DYNAMIS_PASSWORD
                   valueFrom: { secretKeyRef: { name: dynamis, key: password } }
               envFrom:
                 - secretRef: { name: dynamis-backup }
               # A backup needs about 512 MiB plus a few times the largest key.
               resources:
-                requests: { memory: 512Mi }
-                limits: { memory: 2Gi }
+                limits:
+                  memory: 2Gi
+                requests:
+                  memory: 512Mi

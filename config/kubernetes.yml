@@ -1,18 +1,54 @@
-# Three nodes for Kubernetes: a StatefulSet whose headless service provides the seed names. A pod that restarts with a
-# new address is still the same node, as long as it keeps its volume.
+# Generated from the Helm chart by config/helm/generate. docs/kubernetes.md explains how to connect and scale.
 #
-# Build the image with config/Dockerfile, push it to a registry that the cluster can pull from, and set its name below.
-# Then:
+# Three nodes for Kubernetes. Build config/Dockerfile, push the image to your registry, and set its name in your copy of
+# this file. Then:
 #
 #   kubectl create secret generic dynamis --from-literal=password=… --from-literal=secret=…
-#   kubectl apply -f config/kubernetes.yml
-#
-# Sentinel clients ask dynamis-0.dynamis-nodes:26379, and the same port of the other pods, for the master "mymaster".
-#
-# To add a node: kubectl scale statefulset dynamis --replicas=4. To remove one: send DYN.LEAVE to the last pod, wait until its
-# container has exited, and scale down. Kubernetes keeps the pod's volume, and scaling up again reuses it for a new node. To free
-# the volume instead: kubectl delete pvc data-dynamis-3. Volumes are never deleted automatically, because scaling to 0 would then
-# delete all data.
+#   kubectl apply -f kubernetes.yml
+---
+# When the StatefulSet changes, the API server evaluates this policy for each pod, which it calls "params".
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: dynamis-scale-down
+spec:
+  paramKind: { apiVersion: v1, kind: Pod }
+  matchConstraints:
+    resourceRules:
+      - apiGroups: [apps]
+        apiVersions: [v1]
+        operations: [UPDATE]
+        resources: [statefulsets, statefulsets/scale]
+        resourceNames: [dynamis]
+  variables:
+    - { name: before, expression: "oldObject.spec.?replicas.orValue(0)" }
+    - { name: after, expression: "object.spec.?replicas.orValue(0)" }
+    - name: isLeftOut
+      expression: >-
+        variables.after > 0 && params.metadata.name.matches('^dynamis-[0-9]+$') &&
+        int(params.metadata.name.find('[0-9]+$')) >= variables.after
+  validations:
+    - expression: >-
+        variables.after >= variables.before || !variables.isLeftOut ||
+        params.metadata.?annotations[?'dynamis/removed'].orValue('') == 'true' ||
+        params.status.?containerStatuses.orValue([]).exists(container, container.name == 'dynamis' &&
+        78 in [container.?state.?terminated.?exitCode.orValue(0), container.?lastState.?terminated.?exitCode.orValue(0)])
+      messageExpression: >-
+        params.metadata.name + ' has not left the cluster, so the StatefulSet was not changed. Keep replicas at ' +
+        string(variables.before) + ', or send DYN.LEAVE to that pod and retry once its log says that it has left'
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: dynamis-scale-down
+spec:
+  policyName: dynamis-scale-down
+  validationActions: [Deny]
+  paramRef:
+    selector:
+      matchLabels: { app: dynamis }
+    parameterNotFoundAction: Allow
+---
 apiVersion: v1
 kind: Service
 metadata:
@@ -24,10 +60,11 @@ spec:
   publishNotReadyAddresses: true
   selector: { app: dynamis }
   ports:
-    - { name: nodes, port: 16379 }
     - { name: cluster-view, port: 7379 }
-    - { name: sentinel, port: 26379 }
     - { name: metrics, port: 9121 }
+    - { name: nodes, port: 16379 }
+    - { name: redis, port: 6379 }
+    - { name: sentinel, port: 26379 }
 ---
 # For clients: any node accepts any command.
 apiVersion: v1
@@ -56,6 +93,7 @@ metadata:
   name: dynamis
 spec:
   serviceName: dynamis-nodes
+  # Change the number of nodes here, because the next apply would try to undo a "kubectl scale".
   replicas: 3
   # Start all pods at once. A node is not ready until it reaches a quorum, so the first pod would otherwise wait forever.
   podManagementPolicy: Parallel
@@ -70,7 +108,8 @@ spec:
     spec:
       # A node fsyncs all its data before it exits.
       terminationGracePeriodSeconds: 60
-      securityContext: { runAsNonRoot: true, runAsUser: 999, fsGroup: 999 }
+      automountServiceAccountToken: false
+      securityContext: { runAsNonRoot: true, runAsUser: 999, fsGroup: 999, seccompProfile: { type: RuntimeDefault } }
       affinity:
         podAntiAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:
@@ -84,7 +123,13 @@ spec:
         # new node start on the volume. This runs only for a new pod, so the container restarts between DYN.LEAVE and scaling
         # down do not bring the node back. You can delete the former-member-* directories.
         - name: reuse-volume
-          image: dynamis
+          image: "dynamis"
+          securityContext: { allowPrivilegeEscalation: false, capabilities: { drop: [ALL] } }
+          resources:
+            limits:
+              memory: 2Gi
+            requests:
+              memory: 2Gi
           command:
             - sh
             - -ec
@@ -103,15 +148,30 @@ spec:
             - { name: data, mountPath: /data }
       containers:
         - name: dynamis
-          image: dynamis
+          image: "dynamis"
+          securityContext: { allowPrivilegeEscalation: false, capabilities: { drop: [ALL] } }
+          command:
+            - sh
+            - -ec
+            - |
+              if [ -e /data/removed ]; then
+                echo "This node has left its cluster. Scale down, or delete the pod to start a new node." >&2
+                # The scale-down guard looks for this status.
+                exit 78
+              fi
+              exec dynamis-server "$@"
+            - sh
           args:
-            - --seeds
-            - dynamis-0.dynamis-nodes:16379,dynamis-1.dynamis-nodes:16379,dynamis-2.dynamis-nodes:16379
-            - --cluster-announce-ip
-            - $(POD_IP)
-            - --cluster-announce-hostname
-            - $(POD_NAME).dynamis-nodes
+            - --dir=/data
+            - --bind=* -::*
+            - --admin-port=9121
+            - --admin-bind=* -::*
+            - --cluster-name=dynamis
+            - --seeds=dynamis-0.dynamis-nodes:16379,dynamis-1.dynamis-nodes:16379,dynamis-2.dynamis-nodes:16379
+            - --cluster-announce-ip=$(POD_IP)
+            - --cluster-announce-hostname=$(POD_NAME).dynamis-nodes
             - --sentinel-port=26379
+            - --sentinel-master-name=mymaster
             - --metrics-auth=no
             - --requirepass=$(PASSWORD)
             - --cluster-secret=$(SECRET)
@@ -126,15 +186,17 @@ spec:
               valueFrom: { secretKeyRef: { name: dynamis, key: secret } }
           # The node sizes its caches and buffers to fit the limit; 256Mi is the minimum.
           resources:
-            requests: { memory: 2Gi }
-            limits: { memory: 2Gi }
+            limits:
+              memory: 2Gi
+            requests:
+              memory: 2Gi
           ports:
-            - { name: redis, containerPort: 6379 }
             - { name: cluster-view, containerPort: 7379 }
-            - { name: sentinel, containerPort: 26379 }
-            - { name: nodes, containerPort: 16379 }
             - { name: metrics, containerPort: 9121 }
-          # A node answers probes only after it has opened its store and replayed its log. This allows it an hour.
+            - { name: nodes, containerPort: 16379 }
+            - { name: redis, containerPort: 6379 }
+            - { name: sentinel, containerPort: 26379 }
+          # A node answers probes only after it has opened its store and replayed its log.
           startupProbe:
             httpGet: { path: /healthz, port: metrics }
             periodSeconds: 5
@@ -148,6 +210,7 @@ spec:
             failureThreshold: 6
           volumeMounts:
             - { name: data, mountPath: /data }
+  # Volumes are never deleted automatically, because scaling to 0 would then delete all data.
   volumeClaimTemplates:
     - metadata:
         name: data

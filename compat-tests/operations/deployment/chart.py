@@ -1,0 +1,110 @@
+"""Checks the Helm chart without Kubernetes, and turns its containers into commands for a lab."""
+
+import os
+import re
+import shutil
+import subprocess
+import tempfile
+from contextlib import closing
+from pathlib import Path
+
+import yaml
+
+from operations import conda
+from operations.certificates import Authority
+from operations.deployment import CONFIG
+from operations.lab import Lab, Node, run, wait_until
+
+CHART = str(CONFIG / "helm")
+ALL_OPTIONS = str(Path(__file__).with_name("all-options.yml"))
+# The scale-down guard accepts this exit status as proof that a node has left.
+LEFT_STATUS = 78
+
+
+def command(container, fields, secrets):
+    """Returns the command that a kubelet would run, given the pod's fields and the contents of its Secret."""
+    values = {}
+    for variable in container["env"]:
+        match variable:
+            case {"valueFrom": {"fieldRef": {"fieldPath": path}}}:
+                values[variable["name"]] = fields.get(path, "")
+            case {"valueFrom": {"secretKeyRef": {"key": key}}}:
+                values[variable["name"]] = secrets[key]
+            case _:
+                values[variable["name"]] = variable["value"]
+    words = [re.sub(r"\$\((\w+)\)", lambda name: values[name[1]], word) for word in container["command"] + container.get("args", [])]
+    return ["env", *(f"{name}={value}" for name, value in values.items()), *words]
+
+
+def relocate(words, places):
+    """Replaces a container's paths with those of the lab."""
+    pattern = "|".join(map(re.escape, places))
+    return [re.sub(pattern, lambda path: str(places[path[0]]), word) for word in words]
+
+
+def check_all_options(binary, objects):
+    """Runs the pods and the backup job of the release "shop" with zones, and with TLS only."""
+    [container] = objects["StatefulSet"]["spec"]["template"]["spec"]["containers"]
+    [backup] = objects["CronJob"]["spec"]["jobTemplate"]["spec"]["template"]["spec"]["containers"]
+    secrets = {"password": "pass word", "secret": "sesame"}
+    with closing(Lab(3)) as lab:
+        tls = Authority(lab.folder / "tls")
+        settings = tls.folder / "settings"
+        settings.write_text(settings.read_text().replace("DNS:localhost", "DNS:shop"))
+        tls.sign("tls")
+        for name in ("tls", "ca"):
+            shutil.copy(tls.folder / f"{name}.pem", tls.folder / f"{name}.crt")
+        places = {"dynamis-server": binary, "/tls/": f"{tls.folder}/", "s3://bucket": lab.folder / "bucket"}
+        lab.set_names({f"shop-{at}.shop-nodes": lab.address(at) for at in range(3)} | {"shop": lab.address(0)})
+
+        def pod(at, zone):
+            fields = {"status.podIP": lab.address(at), "metadata.name": f"shop-{at}", "metadata.labels['topology.kubernetes.io/zone']": zone}
+            return relocate(command(container, fields, secrets), places | {"/data": lab.folder / f"data-{at}"})
+
+        def ask(at, *words, port=6380):
+            files = relocate(["--cacert", "/tls/ca.crt", "--cert", "/tls/tls.crt", "--key", "/tls/tls.key"], places)
+            return run("redis-cli", "-h", lab.address(at), "-p", str(port), "--tls", *files, "-a", secrets["password"], *words, is_sure=False)
+
+        def has_formed():
+            for node in lab.nodes:
+                assert node.process.poll() is None, node.lines()
+            ready = {"members_up:3", "loading:0", "ring_phase:stable"}
+            return all(ready <= set(ask(at, "INFO", "everything").split()) for at in range(3))
+
+        refused = subprocess.run(lab.command(0, pod(0, "")), capture_output=True, text=True, timeout=60, check=False)
+        assert refused.returncode and "this pod has no label" in refused.stderr, refused
+        for at in range(3):
+            lab.give_address(at, lab.address(at))
+            Node(lab, at, pod(at, f"zone-{at}")).start()
+        wait_until("the pods form a cluster", has_formed)
+        for at in range(3):
+            assert ask(at, "CONFIG", "GET", "zone").split() == ["zone", f"zone-{at}"]
+        assert ask(0, "SET", "key", "value") == "OK\n"
+        assert ask(1, "CONFIG", "GET", "hint-ttl-ms").split() == ["hint-ttl-ms", "86400000"]
+        wait_until("Sentinel names a TLS port", lambda: "6380" in ask(2, "SENTINEL", "GET-MASTER-ADDR-BY-NAME", "orders", port=26379))
+        listening = {int(line.split()[3].rsplit(":", 1)[1]) for line in run(*lab.command(0, ["ss", "-Hltn"])).splitlines()}
+        assert listening == {port["containerPort"] for port in container["ports"]}, listening
+        run(*lab.command(0, relocate(command(backup, {}, secrets), places)))
+
+
+def check(binary):
+    try:
+        programs = conda.install("kubernetes-helm")
+    except conda.Unavailable as error:
+        print(f"SKIPPED: the Helm chart: {error}")
+        return
+    helm = str(programs / "helm")
+    everything = ["--values", ALL_OPTIONS, "--set=monitoring.podMonitor=true", f"--set-file=monitoring.rules={CONFIG}/alerts.yml"]
+    for options in ([], everything):
+        subprocess.run([helm, "lint", "--strict", "--quiet", CHART, *options], check=True)
+    for mistake in ("replicas=2", "replicaCount=5", "tls.enabled=true", "backup.repository=/backups"):
+        done = subprocess.run([helm, "template", CHART, "--set", mistake], capture_output=True, text=True, check=False)
+        assert "schema" in done.stderr, f"the chart accepts {mistake}"
+    with tempfile.TemporaryDirectory() as folder:
+        run("env", f"PATH={programs}:{os.environ['PATH']}", f"{CHART}/generate", folder)
+        for name in ("kubernetes.yml", "kubernetes-backup.yml"):
+            assert Path(folder, name).read_text() == (CONFIG / name).read_text(), f"{name} is outdated; run config/helm/generate"
+    objects = {part["kind"]: part for part in yaml.safe_load_all(run(helm, "template", "shop", CHART, *everything))}
+    assert objects["PrometheusRule"]["spec"] == yaml.safe_load((CONFIG / "alerts.yml").read_text())
+    check_all_options(binary, objects)
+    print("== helm: the manifests are current, and pods and backups work with TLS and zones", flush=True)
