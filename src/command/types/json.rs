@@ -4,8 +4,8 @@
 //! finds values by scanning that text and edits it by splicing, so it never builds a tree.
 //!
 //! # Contract
-//! - Every edit writes the whole document. Concurrent edits therefore become siblings, and each of them is a document that a
-//!   client has produced.
+//! - Every edit replaces the whole member, although it is logged and sent as a patch. Concurrent edits therefore become
+//!   siblings, and each of them is a document that a client has produced.
 //! - A command that exceeds one of the [`limits`] fails and changes nothing. They also bound every recursion.
 //! - Replies match RedisJSON 2.8, with the exceptions in `docs/json.md`.
 
@@ -16,6 +16,7 @@ mod parse;
 mod splice;
 mod path;
 mod pattern;
+mod outline;
 mod select;
 mod job;
 mod printer;

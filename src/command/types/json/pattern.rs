@@ -1,9 +1,12 @@
-//! The regular expressions of `=~`. Neither compiling nor matching can be interrupted, so the budget is charged for their worst
-//! case in advance.
+//! The regular expressions of `=~`. Compiling cannot be interrupted, so the budget is charged for its worst case in advance.
+//! Matching steps through a lazy DFA, and is charged for each transition that it has to compute.
 
 use super::limits::{Budget, PATTERN_BYTES_MAX, too_expensive};
 use crate::resp::reply::Reply;
-use regex::bytes::{Regex, RegexBuilder};
+use regex_automata::Input;
+use regex_automata::hybrid::dfa::{Cache, DFA};
+use regex_automata::nfa::thompson::pikevm::{self, PikeVM};
+use regex_automata::nfa::thompson::{NFA, WhichCaptures};
 use regex_syntax::ast::ErrorKind;
 use regex_syntax::hir::{Class, Hir, HirKind};
 use regex_syntax::{Error, ParserBuilder};
@@ -12,7 +15,10 @@ use regex_syntax::{Error, ParserBuilder};
 const NESTING_MAX: u32 = 32;
 
 /// The memory for the states that are built while matching.
-const CACHE_BYTES: usize = 128 << 10;
+const CACHE_BYTES: usize = 512 << 10;
+
+/// The maximum size of a compiled pattern.
+const NFA_BYTES_MAX: usize = 10 << 20;
 
 /// The steps for parsing one byte of a pattern. Two bytes can name a class with hundreds of ranges.
 const PARSE_STEPS: usize = 4096;
@@ -27,8 +33,13 @@ const RANGE_BYTES: usize = 64;
 /// The steps for advancing one state over one byte.
 const MATCH_STEPS: usize = 4;
 
+/// The steps for storing a new transition of the DFA.
+const TRANSITION_STEPS: usize = 64;
+
 pub struct Pattern {
-    regex: Regex,
+    dfa: (DFA, Cache),
+    /// Takes over where the DFA gives up, which is when a pattern with word boundaries meets text that is not ASCII.
+    fallback: (PikeVM, pikevm::Cache),
     /// How many states can be active at once.
     states: usize,
 }
@@ -52,15 +63,50 @@ impl Pattern {
         let ranges = size(&parsed, |class| if let Class::Unicode(class) = class { class.ranges().len() } else { 1 });
         budget.spend(ranges.saturating_mul(RANGE_STEPS))?;
         budget.reserve(ranges * RANGE_BYTES + CACHE_BYTES)?;
-        let regex = RegexBuilder::new(text).dfa_size_limit(CACHE_BYTES).build().map_err(|_| too_expensive())?;
-        // Plain text is found by a substring search, without an automaton.
-        let states = if parsed.properties().is_literal() { 1 } else { size(&parsed, |_| 1) };
-        Ok(Some(Pattern { regex, states }))
+        Pattern::build(&parsed).map(Some).ok_or_else(too_expensive)
     }
 
-    pub fn is_match(&self, text: &[u8], budget: &Budget<'_>) -> Result<bool, Reply> {
+    fn build(parsed: &Hir) -> Option<Pattern> {
+        let config = NFA::config().utf8(false).which_captures(WhichCaptures::None).nfa_size_limit(Some(NFA_BYTES_MAX));
+        let nfa = NFA::compiler().configure(config).build_from_hir(parsed).ok()?;
+        let config =
+            DFA::config().cache_capacity(CACHE_BYTES).skip_cache_capacity_check(true).unicode_word_boundary(true);
+        let dfa = DFA::builder().configure(config).build_from_nfa(nfa.clone()).ok()?;
+        let fallback = PikeVM::new_from_nfa(nfa).ok()?;
+        let (dfa_cache, fallback_cache) = (dfa.create_cache(), fallback.create_cache());
+        Some(Pattern { dfa: (dfa, dfa_cache), fallback: (fallback, fallback_cache), states: size(parsed, |_| 1) })
+    }
+
+    pub fn is_match(&mut self, text: &[u8], budget: &Budget<'_>) -> Result<bool, Reply> {
+        budget.spend(text.len() * MATCH_STEPS)?;
+        if let Some(is_match) = self.run_dfa(text, budget) {
+            return Ok(is_match);
+        }
         budget.spend((text.len() + 1).saturating_mul(self.states * MATCH_STEPS))?;
-        Ok(self.regex.is_match(text))
+        let (fallback, cache) = &mut self.fallback;
+        Ok(fallback.is_match(cache, text))
+    }
+
+    /// Returns `None` if the DFA gives up or the budget is spent.
+    fn run_dfa(&mut self, text: &[u8], budget: &Budget<'_>) -> Option<bool> {
+        let (dfa, cache) = &mut self.dfa;
+        let mut state = dfa.start_state_forward(cache, &Input::new(text)).ok()?;
+        for &byte in text {
+            if state.is_tagged() {
+                break;
+            }
+            let mut next = dfa.next_state_untagged(cache, state, byte);
+            if next.is_unknown() {
+                budget.spend(TRANSITION_STEPS + self.states * MATCH_STEPS).ok()?;
+                next = dfa.next_state(cache, state, byte).ok()?;
+            }
+            state = next;
+        }
+        // A tagged state has matched, can no longer match, or has given up.
+        if !state.is_tagged() {
+            state = dfa.next_eoi_state(cache, state).ok()?;
+        }
+        (!state.is_quit()).then(|| state.is_match())
     }
 }
 

@@ -39,18 +39,18 @@ pub fn get(job: Job<'_>) -> Result<Effect, Reply> {
     let Some(document) = stored(job.keys, 0)? else { return Effect::reply(Reply::Null) };
     let text = match paths[..] {
         [] | [b"."] => document.clone(),
-        [path] => Bytes::from(text_at(job, Node::root(document), path, is_legacy(path))?),
+        [path] => Bytes::from(text_at(job, &mut Search::new(job.budget), Node::root(document), path, is_legacy(path))?),
         _ => Bytes::from(text_by_path(job, Node::root(document), &paths)?),
     };
     Effect::reply(Reply::Bulk(if style == Style::default() { text } else { style.print(&text, job.budget)?.into() }))
 }
 
 /// An object with one member for each path.
-fn text_by_path(job: Job<'_>, root: Node<'_>, paths: &[&[u8]]) -> Result<Vec<u8>, Reply> {
+fn text_by_path<'a>(job: Job<'a>, root: Node<'a>, paths: &[&[u8]]) -> Result<Vec<u8>, Reply> {
     let are_legacy = paths.iter().all(|path| is_legacy(path));
-    let (mut out, mut seen) = (vec![b'{'], HashSet::new());
+    let (mut out, mut seen, mut search) = (vec![b'{'], HashSet::new(), Search::new(job.budget));
     for path in paths.iter().filter(|path| seen.insert(**path)) {
-        let text = text_at(job, root, path, are_legacy)?;
+        let text = text_at(job, &mut search, root, path, are_legacy)?;
         begin_entry(&mut out, &quote(&String::from_utf8_lossy(path)));
         out.extend(text);
     }
@@ -58,9 +58,15 @@ fn text_by_path(job: Job<'_>, root: Node<'_>, paths: &[&[u8]]) -> Result<Vec<u8>
     Ok(out)
 }
 
-fn text_at(job: Job<'_>, root: Node<'_>, path: &[u8], only_first: bool) -> Result<Vec<u8>, Reply> {
+fn text_at<'a>(
+    job: Job<'a>,
+    search: &mut Search<'a>,
+    root: Node<'a>,
+    path: &[u8],
+    only_first: bool,
+) -> Result<Vec<u8>, Reply> {
     let path = Path::parse(path, job.budget)?;
-    text_of(job, &job.select(root, &path)?, only_first)?.ok_or_else(|| path.not_found(""))
+    text_of(job, &search.select(root, &path.segments)?, only_first)?.ok_or_else(|| path.not_found(""))
 }
 
 /// The text of the first match, if there is one, or of an array of all matches.

@@ -1,6 +1,7 @@
 //! Finds the values that a path matches, in the order of RFC 9535, and charges all work to the command's budget.
 
 use super::limits::{Budget, VALUE_STEPS};
+use super::outline::{Outline, Outlines};
 use super::path::{Filter, Operand, Operator, Segment, Selector};
 use super::pattern::Pattern;
 use super::text::{Node, Type, inside, unquote};
@@ -11,22 +12,31 @@ use std::collections::BTreeMap;
 
 pub type Matches<'a> = SmallVec<[Node<'a>; 1]>;
 
-/// Evaluates one path, on any number of documents.
+/// Evaluates any number of paths on any number of documents.
 pub struct Search<'a> {
     budget: &'a Budget<'a>,
     root: Node<'a>,
     /// The results of the `$` paths inside filters, which are the same for every candidate.
     absolute: BTreeMap<usize, Matches<'a>>,
     patterns: BTreeMap<Vec<u8>, Option<Pattern>>,
+    outlines: Outlines<'a>,
 }
 
 impl<'a> Search<'a> {
     pub fn new(budget: &'a Budget<'a>) -> Search<'a> {
-        Search { budget, root: Node::root(&[]), absolute: BTreeMap::new(), patterns: BTreeMap::new() }
+        Search {
+            budget,
+            root: Node::root(&[]),
+            absolute: BTreeMap::new(),
+            patterns: BTreeMap::new(),
+            outlines: Outlines::default(),
+        }
     }
 
     pub fn select(&mut self, root: Node<'a>, segments: &[Segment<'_>]) -> Result<Matches<'a>, Reply> {
-        self.root = root;
+        if !std::ptr::eq(self.root.text, root.text) {
+            (self.root, self.outlines) = (root, Outlines::default());
+        }
         self.absolute.clear();
         self.follow(root, segments)
     }
@@ -66,28 +76,52 @@ impl<'a> Search<'a> {
     fn apply(&mut self, node: Node<'a>, segment: &Segment<'_>, found: &mut Matches<'a>) -> Result<(), Reply> {
         let budget = self.budget;
         for selector in &segment.selectors {
-            match (selector, node.kind()) {
-                (Selector::Name(name), Type::Object) => {
+            let outline = self.outlines.visit(node, budget)?;
+            match (selector, node.kind(), outline.as_deref()) {
+                (Selector::Name(name), Type::Object, Some(outline)) => self.add(outline.named(name, budget)?, found)?,
+                (Selector::Name(name), Type::Object, None) => {
                     self.add(node.find(budget, |member| inside(member.name) == &name[..])?, found)?;
                 }
-                (Selector::Index(index), Type::Array) => {
-                    let index = if *index < 0 { index + node.children(budget)?.count() as i64 } else { *index };
+                (Selector::Index(index), Type::Array, outline) => {
+                    let index = if *index < 0 { index + self.length(node, outline)? } else { *index };
                     let mut indexes = 0..;
-                    self.add(node.find(budget, |_| indexes.next() == Some(index))?, found)?;
+                    let element = match outline {
+                        Some(outline) => usize::try_from(index).ok().and_then(|index| outline.get(index)),
+                        None => node.find(budget, |_| indexes.next() == Some(index))?,
+                    };
+                    self.add(element, found)?;
                 }
-                (Selector::Slice { start, end, step }, Type::Array) if *step != 0 => {
-                    self.slice(node, (*start, *end, *step), found)?;
+                (Selector::Slice { start, end, step }, Type::Array, outline) if *step != 0 => {
+                    self.slice((node, outline), (*start, *end, *step), found)?;
                 }
-                (Selector::Wildcard, _) => self.add(node.children(budget)?, found)?,
-                (Selector::Filter(filter), _) => {
+                (Selector::Wildcard, ..) => self.add(node.children(budget)?, found)?,
+                (Selector::Filter(filter), _, Some(outline)) => {
+                    self.filter(filter, (0..).map_while(|index| outline.get(index)), found)?;
+                }
+                (Selector::Filter(filter), _, None) => {
                     // Unlike the RFC, RedisJSON tests a scalar itself.
-                    for candidate in node.children(budget)?.chain((!node.is_container()).then_some(node)) {
-                        if self.test(filter, candidate)? {
-                            self.add([candidate], found)?;
-                        }
-                    }
+                    self.filter(filter, node.children(budget)?.chain((!node.is_container()).then_some(node)), found)?;
                 }
                 _ => budget.spend(VALUE_STEPS)?,
+            }
+        }
+        Ok(())
+    }
+
+    fn length(&self, array: Node<'a>, outline: Option<&Outline<'a>>) -> Result<i64, Reply> {
+        Ok(if let Some(outline) = outline { outline.len() } else { array.children(self.budget)?.count() } as i64)
+    }
+
+    fn filter(
+        &mut self,
+        filter: &Filter<'_>,
+        candidates: impl Iterator<Item = Node<'a>>,
+        found: &mut Matches<'a>,
+    ) -> Result<(), Reply> {
+        for candidate in candidates {
+            self.budget.spend(candidate.name.len())?;
+            if self.test(filter, candidate)? {
+                self.add([candidate], found)?;
             }
         }
         Ok(())
@@ -106,11 +140,11 @@ impl<'a> Search<'a> {
 
     fn slice(
         &self,
-        array: Node<'a>,
+        (array, outline): (Node<'a>, Option<&Outline<'a>>),
         (start, end, step): (Option<i64>, Option<i64>, i64),
         found: &mut Matches<'a>,
     ) -> Result<(), Reply> {
-        let length = array.children(self.budget)?.count() as i64;
+        let length = self.length(array, outline)?;
         let resolve = |index: i64| if index < 0 { index + length } else { index };
         let (first, range) = if step > 0 {
             let first = start.map_or(0, resolve).max(0);
@@ -120,8 +154,15 @@ impl<'a> Search<'a> {
             (first, end.map_or(-1, resolve).saturating_add(1)..first + 1)
         };
         let is_wanted = |index: i64| range.contains(&index) && (index - first) % step == 0;
-        let (elements, before) = (array.children(self.budget)?.zip(0..range.end), found.len());
-        self.add(elements.filter_map(|(element, index)| is_wanted(index).then_some(element)), found)?;
+        let before = found.len();
+        if let Some(outline) = outline {
+            let indexes = range.start.max(0)..range.end.min(length);
+            self.budget.spend(indexes.size_hint().0)?;
+            self.add(indexes.filter(|index| is_wanted(*index)).filter_map(|index| outline.get(index as usize)), found)?;
+        } else {
+            let elements = array.children(self.budget)?.zip(0..range.end);
+            self.add(elements.filter_map(|(element, index)| is_wanted(index).then_some(element)), found)?;
+        }
         if step < 0 {
             found[before..].reverse();
         }
@@ -197,7 +238,8 @@ impl<'a> Search<'a> {
             let compiled = Pattern::compile(&String::from_utf8_lossy(&unquote(pattern)), self.budget)?;
             self.patterns.insert(pattern.to_vec(), compiled);
         }
-        self.patterns[pattern].as_ref().map_or(Ok(false), |pattern| pattern.is_match(&unquote(string), self.budget))
+        let compiled = self.patterns.get_mut(pattern).and_then(Option::as_mut);
+        compiled.map_or(Ok(false), |pattern| pattern.is_match(&unquote(string), self.budget))
     }
 }
 

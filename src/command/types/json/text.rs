@@ -123,6 +123,20 @@ impl<'a> Node<'a> {
         Ok(Children::of(*self))
     }
 
+    /// The child whose entry is at this offset of the text. `end` finds the end of a value from its start.
+    #[inline]
+    pub fn child(&self, mut start: usize, end: impl FnOnce(usize) -> usize) -> Option<Node<'a>> {
+        let (text, mut name): (_, &[u8]) = (self.text, &[]);
+        if start + 1 >= text.len() {
+            return None;
+        }
+        if text[0] == b'{' {
+            name = &text[start..string_end(text, start)];
+            start += name.len() + 1;
+        }
+        Some(Node { text: text.get(start..end(start))?, name, start: self.start + start, depth: self.depth + 1 })
+    }
+
     /// The first child that is wanted. The budget is charged only for the text up to its end.
     pub fn find(
         &self,
@@ -187,18 +201,12 @@ impl<'a> Iterator for Children<'a> {
 
     #[inline]
     fn next(&mut self) -> Option<Node<'a>> {
-        let (text, mut start) = (self.parent.text, self.at);
-        if start + 1 >= text.len() {
-            return None;
-        }
-        let mut name: &[u8] = &[];
-        if text[0] == b'{' {
-            name = &text[start..string_end(text, start)];
-            start += name.len() + 1;
-        }
-        let end = value_end(text, start);
-        self.at = end + 1;
-        Some(Node { text: text.get(start..end)?, name, start: self.parent.start + start, depth: self.parent.depth + 1 })
+        let parent = self.parent;
+        parent.child(self.at, |start| {
+            let end = value_end(parent.text, start);
+            self.at = end + 1;
+            end
+        })
     }
 }
 
