@@ -39,13 +39,13 @@ fn a_filter_works_with_the_generic_commands_and_respects_its_limit() {
     check(
         &mut cluster.connect(0),
         &[
-            ("BF.RESERVE f 0.01 98000000", "-ERR a Bloom filter cannot exceed 134217728 bytes…"),
+            ("BF.RESERVE f 0.01 147000000", "-ERR a Bloom filter cannot exceed 201326592 bytes…"),
             ("BF.INSERT f CAPACITY 9223372036854775807 ERROR 1e-300 ITEMS a", "-ERR a Bloom filter cannot exceed…"),
             ("EXISTS f", ":0"),
             ("BF.INSERT f CAPACITY 1 EXPANSION 1000000000 ITEMS a b", "[:1, -ERR this Bloom filter cannot grow…"),
             ("BF.CARD f", ":1"),
             ("SET f string", "+OK"),
-            ("BF.RESERVE large 0.01 97000000", "+OK"),
+            ("BF.RESERVE large 0.01 146000000", "+OK"),
             ("DYN.DUMP large SMALL", "+LARGE"),
             ("EXPIRE large 1000", ":1"),
             ("BF.MADD large a b c d e f", "[:1, :1, :1, :1, :1, :1]"),
@@ -195,7 +195,8 @@ fn the_header_of_a_filter_that_cannot_be_stored_is_refused() {
     let mut connection = cluster.connect(0);
     connection.done("BF.RESERVE model 0.01 97000000");
     let model = bytes(&connection.done("BF.SCANDUMP model 0").items()[1]);
-    for (items, is_accepted) in [(97_000_000u64, false), (10, true)] {
+    // With 60,500 items in each layer, only the names of the blocks take the filter beyond the limit.
+    for (items, is_accepted) in [(97_000_000u64, false), (60_500, false), (10, true)] {
         let layer = [&model[20..36], &items.to_le_bytes(), &model[44..]].concat();
         let header = [&model[..8], &3u32.to_le_bytes(), &model[12..20], &layer.repeat(3)].concat();
         let reply = connection.ask(&[&b"BF.LOADCHUNK"[..], b"f", b"1", &header]);

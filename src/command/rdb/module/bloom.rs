@@ -23,7 +23,7 @@ fn problem(invalid: Invalid) -> Problem {
     match invalid {
         Invalid::Damaged => Problem::Damaged,
         Invalid::TooLarge => {
-            Problem::Oversized("Bloom filter of more than 128 MiB per layer, 512 MiB in total or 4096 layers")
+            Problem::Oversized("Bloom filter of more than 192 MiB per layer, 512 MiB in total or 4096 layers")
         }
         Invalid::NarrowHashes => Problem::Unsupported("Bloom filter with 32-bit hashes"),
     }

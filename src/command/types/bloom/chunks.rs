@@ -8,10 +8,11 @@
 //! ```
 
 use super::filter::{Filter, has_bits};
-use super::layer::{BYTES_MAX, LAYERS_MAX, Layer, MERGED_FACTOR, bits_per_item};
+use super::layer::{BYTES_MAX, LOADED_BYTES_MAX, LOADED_LAYERS_MAX, Layer, bits_per_item};
 use crate::command::arguments::integer_from;
 use crate::command::types::{Call, Effect};
 use crate::domain::collection::Ordered;
+use crate::domain::object::encode::member_bytes;
 use crate::replica::write::edit::COLLECTION_BYTES_MAX;
 use crate::resp::reply::Reply;
 use bytes::{Buf, BufMut, Bytes};
@@ -21,15 +22,15 @@ const CHUNK_BYTES: usize = 256 << 10;
 const HEADER_BYTES: usize = 20;
 const LAYER_BYTES: usize = 53;
 
-/// A lower bound on what a stored block takes besides its bits.
-const BLOCK_OVERHEAD_BYTES: usize = 22;
+/// An upper bound on the stored size of a layer's description and counter, and of its share of the key's context.
+const LAYER_OVERHEAD_BYTES: usize = 1024;
 
 /// RedisBloom's options.
 const EXACT_SIZE: u32 = 1;
 const WIDE_HASHES: u32 = 4;
 const NON_SCALING: u32 = 8;
 
-const TOO_LARGE: &str = "ERR a Bloom filter cannot exceed 134217728 bytes per layer, 536870912 bytes in total, \
+const TOO_LARGE: &str = "ERR a Bloom filter cannot exceed 201326592 bytes per layer, 536870912 bytes in total, \
     268435456 bytes in use or 4096 layers when it is loaded; nothing was changed; spread its items over several keys";
 
 /// Why a filter cannot be loaded.
@@ -68,9 +69,7 @@ impl Loader {
         if !layer.is_valid() || !fits_exponent || layer.capacity < self.last_capacity || items > i64::MAX as u64 {
             return Err(Invalid::Damaged);
         }
-        if layer.bytes > BYTES_MAX.min(MERGED_FACTOR * BYTES_MAX - self.bytes)
-            || self.layers >= MERGED_FACTOR * LAYERS_MAX
-        {
+        if layer.bytes > BYTES_MAX.min(LOADED_BYTES_MAX - self.bytes) || self.layers >= LOADED_LAYERS_MAX {
             return Err(Invalid::TooLarge);
         }
         let layer = Layer { expansion: self.expansion, ..layer };
@@ -121,17 +120,19 @@ pub fn load_header(filter: &mut Filter<'_>, header: &[u8]) -> Result<(), Invalid
         let (hashes, capacity) = (u64::from(fields.get_u32_le()), fields.get_u64_le());
         let layer = Layer { id: 0, capacity, error, bits, bytes, hashes, expansion: 0 };
         filter.push(loader.admit(layer, fields.get_u8().into(), items)?, items);
-        stored_bytes += expected_bytes(&layer, items);
+        stored_bytes += stored_bytes_max(&layer, items);
     }
     // Refusing a later chunk would leave a filter that misses items.
     if stored_bytes > COLLECTION_BYTES_MAX { Err(Invalid::TooLarge) } else { Ok(()) }
 }
 
-/// The expected stored size of a layer with this many items. Empty blocks take no space.
-fn expected_bytes(layer: &Layer, items: u64) -> usize {
-    let blocks = layer.bytes.div_ceil(layer.block_bytes());
-    let used_share = 1.0 - (-(items as f64) * layer.hashes as f64 / blocks as f64).exp();
-    (used_share * (layer.bytes + blocks * BLOCK_OVERHEAD_BYTES) as f64) as usize
+/// An upper bound on the stored size of a layer with this many items. Empty blocks take no space.
+fn stored_bytes_max(layer: &Layer, items: u64) -> usize {
+    let blocks = layer.bytes.div_ceil(layer.block_bytes()) as f64;
+    let expected = blocks * (1.0 - (-(items as f64) * layer.hashes as f64 / blocks).exp());
+    // The margin is more than nine standard deviations.
+    let used = (expected + 3.0 * blocks.sqrt()).min(blocks) as usize;
+    LAYER_OVERHEAD_BYTES + used * member_bytes(layer.block_name(0).len() + layer.block_bytes(), 0)
 }
 
 /// The layer and the offset in it at which the chunk after this cursor starts.

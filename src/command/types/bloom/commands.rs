@@ -19,10 +19,10 @@ const SLOW_PROBES: u64 = 1 << 15;
 const TOO_MANY_ITEMS: &str = "ERR this command would test or set more than 16777216 bits of a Bloom filter; nothing was \
     changed; send fewer items at a time";
 
-const TOO_LARGE: &str = "ERR a Bloom filter cannot exceed 134217728 bytes or 1024 layers; nothing was changed; \
+const TOO_LARGE: &str = "ERR a Bloom filter cannot exceed 201326592 bytes or 1024 layers; nothing was changed; \
     use a lower capacity, a higher error rate or several keys";
 
-const AT_LIMIT: &str = "ERR this Bloom filter cannot grow beyond 134217728 bytes or 1024 layers; the item was not added; \
+const AT_LIMIT: &str = "ERR this Bloom filter cannot grow beyond 201326592 bytes or 1024 layers; the item was not added; \
     add further items to another key";
 
 /// The parameters of a filter that a command may create.

@@ -14,12 +14,15 @@ use crate::util::murmur::murmur;
 use bytes::Bytes;
 use std::f64::consts::LN_2;
 
-/// No layer is larger than this, and no command makes a filter grow beyond it.
-pub const BYTES_MAX: usize = 128 << 20;
+/// No layer is larger than this, and no command makes a filter grow beyond it. With the names and dots of its blocks, a
+/// full filter still fits into a collection.
+pub const BYTES_MAX: usize = 192 << 20;
 /// The maximum number of layers to which a filter grows.
 pub const LAYERS_MAX: usize = 1024;
-/// A filter that is loaded may exceed both limits by this factor, because it may be the merge of several others.
-pub const MERGED_FACTOR: usize = 4;
+/// The maximum size of a filter that is loaded. It is larger, because the filter may be the merge of several others.
+pub const LOADED_BYTES_MAX: usize = 512 << 20;
+/// The maximum number of layers of a filter that is loaded.
+pub const LOADED_LAYERS_MAX: usize = 4096;
 
 /// The prefix of all members except the blocks.
 pub const HEADER: &[u8] = &[0];
