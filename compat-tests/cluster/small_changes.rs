@@ -16,18 +16,17 @@ const CASES: &[(&str, usize, &str, &str)] = &[
     ("RPUSH list $1000", 20, "RPUSH list $100", "LRANGE list 0 -1"),
     ("XADD paged * f $1000", 20, "XADD paged * f $100", "XRANGE paged - +"),
     ("XADD capped * f $100", 40, "XADD capped MAXLEN 40 * f $100", "XRANGE capped - +"),
+    ("JSON.SET document . [8,\"$1200000\",8]", 1, "JSON.NUMINCRBY document [*] 1", "JSON.GET document"),
 ];
 
 const CHANGES: usize = 21;
 
 fn run(connection: &mut Connection, template: &str, number: usize, random: &mut Random) {
     let fill = |word: &str| -> String {
-        match word.strip_prefix('$') {
-            Some(length) => {
-                (0..length.parse::<usize>().unwrap()).map(|_| char::from(b'0' + random.below(64) as u8)).collect()
-            }
-            None => word.replace('#', &number.to_string()),
-        }
+        let Some((before, rest)) = word.split_once('$') else { return word.replace('#', &number.to_string()) };
+        let (length, after) = rest.split_at(rest.bytes().take_while(u8::is_ascii_digit).count());
+        let text = (0..length.parse::<usize>().unwrap()).map(|_| char::from(b'a' + random.below(26) as u8));
+        before.chars().chain(text).chain(after.chars()).collect()
     };
     let reply = connection.ask(&template.split(' ').map(fill).collect::<Vec<_>>());
     assert!(!reply.is_error(), "{template}: {}", reply.error());
@@ -108,6 +107,43 @@ fn a_replica_that_missed_a_change_gets_the_whole_value() {
     cluster.nodes[0].kill9();
     let expected = Value::Bulk(expected.into_bytes());
     until("the others return all changes", 60, || cluster.connect(1).run(&format!("GET {key}")) == expected);
+}
+
+#[test]
+fn an_item_of_a_large_filter_sends_and_logs_only_its_bits() {
+    let cluster = Cluster::start_linked(3, &[], 0);
+    let (mut connection, mut random) = (cluster.connect(cluster.homes(0, 0, "f")[0]), Random::new(1));
+    connection.done("BF.RESERVE f 0.01 10000000");
+    connection.done("DYN.QUORUM W 3");
+    let add = format!("BF.MADD f{}", " $9".repeat(100));
+    until("an item takes at most 250 bytes on the links and in each log", 30, || {
+        let before = (cluster.links().bytes(), logged_bytes(&cluster));
+        run(&mut connection, &add, 0, &mut random);
+        cluster.links().bytes() < before.0 + 25_000 && logged_bytes(&cluster) < before.1 + 3 * 25_000
+    });
+}
+
+#[test]
+fn patched_documents_and_filters_survive_missed_changes_and_crashes() {
+    let mut cluster = Cluster::start(3, &[]);
+    let (homes, mut random) = (cluster.homes(0, 0, "{k}"), Random::new(1));
+    let mut connection = cluster.connect(homes[0]);
+    run(&mut connection, r#"JSON.SET {k}document . [0,"$50000",0,0]"#, 0, &mut random);
+    connection.done("BF.INSERT {k}filter CAPACITY 100000 ITEMS a b c d e f g h");
+    for (down, at) in [(homes[1], 0), (homes[2], 2), (homes[1], 3)] {
+        cluster.nodes[down].kill9();
+        for change in [format!("JSON.SET {{k}}document [{at}] 10"), format!("BF.ADD {{k}}filter {at}")] {
+            until("the change is acknowledged", 60, || !connection.run(&change).is_error());
+        }
+        cluster.nodes[down].restart();
+    }
+    let reads = ["JSON.GET {k}document $[0,2,3]", "BF.MEXISTS {k}filter a 0 2 3", "DUMP {k}document", "DUMP {k}filter"];
+    let expected = reads.map(|read| connection.done(read));
+    assert_eq!([expected[0].text(), expected[1].to_string()], ["[10,10,10]", "[:1, :1, :1, :1]"]);
+    cluster.nodes[homes[0]].kill9();
+    cluster.nodes[homes[2]].kill9();
+    cluster.nodes[homes[2]].restart();
+    until("the others return all changes", 60, || reads.map(|read| cluster.connect(homes[1]).run(read)) == expected);
 }
 
 #[test]

@@ -84,7 +84,9 @@ fn the_documented_differences_from_redisjson_hold() {
 fn input_beyond_a_limit_is_refused_and_changes_nothing() {
     let cluster = Cluster::single(&[]);
     let client = &mut cluster.connect(0);
-    let document = format!(r#"{{"deep":{},"text":"{}"}}"#, nested(126), "a".repeat(10_000));
+    // The text never repeats, so a regular expression cannot reuse its states.
+    let text = (0..1000).map(|n| format!("{n:010b}")).collect::<String>().replace('0', "a").replace('1', "b");
+    let document = format!(r#"{{"deep":{},"text":"{text}"}}"#, nested(126));
     expect(client, &["JSON.SET", "k", "$", &document], "+OK");
     expect(client, &["JSON.RESP", "k"], "*");
 
@@ -117,6 +119,58 @@ fn input_beyond_a_limit_is_refused_and_changes_nothing() {
         expect(client, &["JSON.DEL", "k", &path], error);
     }
     assert_eq!(client.done("JSON.GET k").text(), document);
+}
+
+#[test]
+fn many_paths_and_short_regular_expressions_work_on_a_megabyte() {
+    let cluster = Cluster::single(&[]);
+    let client = &mut cluster.connect(0);
+    let line = |id: i64| json!({ "id": id, "text": format!("{}user{id}@example.com", "request served; ".repeat(10)) });
+    let document = json!({ "line": 0, "lines": (0..5000).map(line).collect::<Json>(), "words": ["é ab", "éab"] });
+    expect(client, &["JSON.SET", "k", "$", &document.to_string()], "+OK");
+    let mut expected = serde_json::Map::new();
+    for id in (0..5000).step_by(50) {
+        expected.insert(format!("$.lines[{id}].id"), json!([id]));
+        expected.insert(format!("$.lines[{}].id", -1 - id), json!([4999 - id]));
+        expected.insert(format!("$.lines[{}:{id}:-2].id", id + 3), json!([id + 3, id + 1]));
+    }
+    for (path, found) in [
+        ("$.lines[5000,-5001]", json!([])),
+        ("$.word", json!([])),
+        ("$.lines[?@.text=~'[a-z]{2,64}77@[a-z.]{2,64}$'].id", json!([77])),
+        ("$.lines[?@.text=~'(?i)[0-9a-f]{40}|USER12@'].id", json!([12])),
+        (r"$.words[?@=~'\\bab']", json!(["é ab"])),
+    ] {
+        expected.insert(path.to_owned(), found);
+    }
+    let request: Vec<&str> = ["JSON.GET", "k"].into_iter().chain(expected.keys().map(String::as_str)).collect();
+    assert_eq!(serde_json::from_str::<Json>(&client.ask(&request).text()).unwrap(), Json::Object(expected));
+}
+
+#[test]
+fn many_edits_of_a_large_document_in_one_script_count_as_one_copy() {
+    let cluster = Cluster::start(3, &[("maxmemory", "256mb")]);
+    let client = &mut cluster.connect(0);
+    expect(client, &["JSON.SET", "k", "$", &format!(r#"[0,"{}"]"#, "x".repeat(500_000))], "+OK");
+    let script =
+        "for n = 1, 100 do redis.call('JSON.SET', KEYS[1], '[0]', n) redis.call('EXPIRE', KEYS[1], 900 + n) end";
+    expect(client, &["EVAL", script, "1", "k"], "nil");
+    for node in 0..3 {
+        check(&mut cluster.connect(node), &[("JSON.GET k [0]", r#""100""#), ("TTL k", "(:910..1000)")]);
+        assert_eq!(cluster.connect(node).done("DYN.GET k").items()[1].items().len(), 1);
+    }
+}
+
+#[test]
+fn concurrent_edits_of_large_documents_wait_for_memory() {
+    let cluster = Cluster::single(&[("maxmemory", "256mb")]);
+    let document = format!(r#"[0,"{}"]"#, "x".repeat(10_000_000));
+    let mut clients: Vec<_> = (0..12).map(|key| (key.to_string(), cluster.connect(0))).collect();
+    clients.iter_mut().for_each(|(key, client)| expect(client, &["JSON.SET", key, "$", &document], "+OK"));
+    clients.iter_mut().for_each(|(key, client)| client.send(&["JSON.NUMINCRBY", key, "[0]", "1"]).unwrap());
+    clients.iter_mut().for_each(|(_, client)| assert_eq!(client.receive().unwrap().text(), "1"));
+    // A server that is built for tests has tens of megabytes more code.
+    assert!(cluster.nodes[0].peak_kib() < 300 << 10, "{} KiB", cluster.nodes[0].peak_kib());
 }
 
 #[test]

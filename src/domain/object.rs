@@ -26,6 +26,7 @@
 //! passes: the reader decides what has expired.
 
 mod inspect;
+pub mod changes;
 pub mod counter;
 pub mod delta;
 pub mod digest;
@@ -37,6 +38,7 @@ pub mod flush;
 pub mod indexed;
 pub mod lifetime;
 pub mod watch_version;
+pub mod member_patch;
 pub mod members;
 mod merge;
 mod put;

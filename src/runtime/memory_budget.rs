@@ -202,6 +202,13 @@ impl Holder {
         granted
     }
 
+    /// Like [`Holder::try_reserve`], but also claims the lane's overdraft if no other holder has it.
+    pub fn try_reserve_with_overdraft(&self, bytes: u64) -> bool {
+        let granted = self.lock_state().admission.try_overdraw(self.lane, self.id, bytes);
+        self.spare_bytes.fetch_add(if granted { bytes } else { 0 }, Ordering::AcqRel);
+        granted
+    }
+
     /// Accounts for memory that is already allocated, even if it exceeds the budget. The share comes out of the
     /// reservation if that is large enough.
     pub fn take(self: &Arc<Self>, bytes: u64) -> Share {

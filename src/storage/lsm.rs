@@ -38,6 +38,7 @@ mod fjall_reset;
 mod table_errors;
 mod blobs;
 mod blob_edits;
+mod blob_stubs;
 mod edited_keys;
 mod memtable;
 mod fsync_failure;
@@ -80,6 +81,7 @@ use super::engine::{Background, Engine, Keyspace, ObjectSnapshot, Pending, Visit
 use super::error::{OpenError, StorageError};
 use super::key_value::KeyValue;
 use blob_edits::BlobEdits;
+use blob_stubs::scan_entries;
 use blobs::Blobs;
 use disk_tables::{DiskTables, FLUSHED_KEY, OBJECTS_FOLDER};
 use readers::Readers;
@@ -333,7 +335,10 @@ fn flushed(tables: &DiskTables, folder: &Path) -> Result<u64, OpenError> {
 
 impl Engine for DiskEngine {
     fn get(&self, space: Keyspace, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        self.state.get(space, key)
+        match space {
+            Keyspace::Objects => self.state.blobs.get_entry(|| self.state.get(space, key)),
+            _ => self.state.get(space, key),
+        }
     }
 
     fn fetch_ahead(&self, keys: &[&[u8]]) -> Option<Pending> {
@@ -419,7 +424,7 @@ impl Engine for DiskEngine {
             return Ok(());
         }
         if space == Keyspace::Objects {
-            return self.state.scan_objects(from, to, visit);
+            return scan_entries(|see| self.state.scan_objects(from, to, see), |key| self.get(space, key), visit);
         }
         let read_snapshot = self.state.read_snapshot(space, from, to);
         let layers = read_snapshot.in_memory.iter().map(|part| merge::layer(part.entries())).collect();
@@ -428,8 +433,11 @@ impl Engine for DiskEngine {
     }
 
     fn scan_logged(&self, visit: &mut Visit<'_>) -> Result<(), StorageError> {
-        self.state.scan_logged(visit);
-        Ok(())
+        let scan = |see: &mut Visit<'_>| {
+            self.state.scan_logged(see);
+            Ok(())
+        };
+        scan_entries(scan, |key| self.get(Keyspace::Objects, key), visit)
     }
 
     fn value(&self, apart: &BlobValue) -> Result<Option<Bytes>, StorageError> {

@@ -21,7 +21,9 @@ pub mod body;
 pub mod small_bytes;
 pub mod integer;
 pub mod patch;
+pub mod varint;
 pub mod diff;
+pub mod bit_diff;
 
 use bytes::Bytes;
 
@@ -98,6 +100,12 @@ impl<'a> Reader<'a> {
             Some(byte) if *byte > 1 => Err(Damaged::Malformed("boolean")),
             _ => Ok(self.u8()? == 1),
         }
+    }
+
+    /// Takes a `u32` if it has this value, and returns whether it did.
+    #[inline]
+    pub fn take_marker(&mut self, marker: u32) -> bool {
+        self.rest.strip_prefix(&marker.to_le_bytes()).map(|rest| self.rest = rest).is_some()
     }
 
     /// Takes `N` bytes by value, such as an ID or a digest.

@@ -6,8 +6,18 @@ use crate::coordinator::{Caller, Coordinator};
 use crate::dynamo::message::operation::{Failure, Operation};
 use crate::peer::outbox::Size;
 use crate::runtime::memory_budget::Holder;
+use crate::runtime::offload;
 use crate::util::grace_period::Section;
 use std::time::Duration;
+
+/// The memory that a batch needs for its writes. Edits of large documents run one after another, and each needs its old
+/// and its new text. That part is an estimate, so it never makes a batch too large.
+#[inline]
+pub fn reserved_bytes(coordinator: &Coordinator, operations: &[Operation]) -> usize {
+    let rebuilt = operations.iter().map(|Operation { key, kind, .. }| coordinator.replica.rebuilt_bytes(key, kind));
+    let rebuilt = rebuilt.max().filter(|bytes| offload::is_large(0, *bytes)).unwrap_or_default();
+    written_bytes(operations).max((2 * rebuilt).min(coordinator.memory.request_bytes_max() as usize))
+}
 
 /// The resources that a batch holds while it runs.
 #[derive(Default)]
@@ -31,7 +41,7 @@ impl<'a> Reservation<'a> {
         caller: Caller<'a>,
         in_transaction: bool,
     ) -> Result<Reservation<'a>, Failure> {
-        let written = written_bytes(operations);
+        let written = reserved_bytes(coordinator, operations);
         let memory = caller.read_budget.map(|read_budget| &*read_budget.holder).filter(|_| is_large(written));
         // Reserve memory first, so that a batch never waits for memory while it holds a permit.
         if let Some(holder) = memory

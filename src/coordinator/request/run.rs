@@ -4,7 +4,7 @@
 use super::acks::AckLog;
 use super::placement::Forwarding;
 use super::read_budget::{ReadBudget, set_allowances};
-use super::reservation::Reservation;
+use super::reservation::{Reservation, reserved_bytes};
 use super::rounds::Rounds;
 use super::route::{Facts, Route, direct, first_slice, route};
 use super::waits::{Times, Waits};
@@ -222,10 +222,9 @@ impl Coordinator {
         requests.for_each(|request| self.replica.find_access_pattern(request));
         self.stats.forwarded_in.fetch_add(operations.len() as u64, Ordering::Relaxed);
         let holder = self.memory.holder(Lane::Forwarded);
-        let written = large_write_limiter::written_bytes(&operations);
+        let written = reserved_bytes(self, &operations);
         // Waiting here could deadlock with other forwarded batches, so the sender waits instead.
-        let memory = large_write_limiter::is_large(written).then(|| holder.try_overdraw(written as u64));
-        if matches!(memory, Some(None)) {
+        if large_write_limiter::is_large(written) && !holder.try_reserve_with_overdraft(written as u64) {
             return vec![Outcome::Failed(Failure::Deferred); operations.len()];
         }
         let is_read: SmallVec<[bool; 16]> = operations.iter().map(|operation| operation.kind.is_read()).collect();
@@ -234,6 +233,7 @@ impl Coordinator {
         let (route, deadline) =
             (self.route(&operations, caller, Forwarding::Never), Instant::now() + self.peers.time_for(written));
         let (mut outcomes, _) = self.execute(route, operations, caller, (Forwarding::Never, deadline)).await;
+        read_budget.holder.give_back();
         // Any node can repeat a deferred read, but a deferred write has to be sent to this node again.
         for (outcome, is_read) in outcomes.iter_mut().zip(is_read) {
             if matches!(outcome, Outcome::Deferred) && !is_read {

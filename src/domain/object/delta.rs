@@ -11,6 +11,7 @@
 //! 1..9  xxh3_64 of the record or the previous block, u64
 //! 9..   deltas until the end, each:
 //!         u64   the epoch of this node's actor for the key
+//!         u32   (optional) 2³² − 1, and a piece with member patches; the rest omits those members and their bases
 //!         list  removed siblings: HLC u64, node tag u64, epoch u64; then u8 1 and a piece (its name), or u8 0 (tombstone)
 //!         piece an object: the new context and lifetime, and the siblings that were written
 //! end   CRC32 of all preceding bytes (`codec::seal`)
@@ -19,30 +20,27 @@
 //! A sibling that a delta both removes and writes has been incremented or given a deadline. A delta may also be an
 //! [`ExpiryRewrite`].
 //!
-//! Other replicas receive only the changes ([`encode_changes`]):
-//!
-//! ```text
-//!       the `Summary` of the object that the changes were applied to
-//!       until the end, for each change: the list and the piece, as above
-//! ```
+//! Other replicas receive the deltas as [changes](super::changes).
 
 use super::expiry_rewrite::ExpiryRewrite;
+use super::member_patch::{self, Base, Encoder, Patches, candidate};
 use super::record::Record;
-use super::summary::Summary;
-use super::value::Held;
+use super::value::{Held, Value};
 use super::{Object, Sibling};
 use crate::domain::causality::{Actor, Context, Dot, Hlc, NodeTag};
-use crate::util::codec::{self, Damaged, Reader, put_bytes, put_count, put_flag, put_u8, put_u64};
+use crate::util::codec::{self, Damaged, Reader, put_bytes, put_count, put_flag, put_u8, put_u32, put_u64};
 use bytes::Bytes;
-use std::collections::BTreeMap;
+use foldhash::HashMap;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 use xxhash_rust::xxh3::xxh3_64;
 
 const VERSION: u8 = 7;
 const HEADER_BYTES: usize = 9;
 const DOT_BYTES: usize = 24;
 
-/// Enough capacity for a summary with three actors.
-const SUMMARY_BYTES: usize = 128;
+/// Marks a delta with [member patches](member_patch). No list of removed siblings has this length.
+const PATCHED: u32 = u32::MAX;
 
 /// If more than `1 / CHANGED_PART_MIN` of the siblings have changed, a delta saves little over the whole object.
 const CHANGED_PART_MIN: usize = 4;
@@ -65,12 +63,14 @@ pub struct Removed {
     pub dot: Dot,
     /// The member's name, or `None` for a tombstone.
     pub name: Option<Bytes>,
+    /// The member's value, if it was the only sibling of its name and may be the base of a patch. It is never encoded.
+    pub value: Option<Bytes>,
 }
 
 impl Removed {
     /// Describes the removal of `sibling`.
     pub fn of<V>(sibling: &Sibling<V>) -> Removed {
-        Removed { dot: sibling.dot, name: sibling.name.as_ref().map(|name| name.name.clone()) }
+        Removed { dot: sibling.dot, name: sibling.name.as_ref().map(|name| name.name.clone()), value: None }
     }
 }
 
@@ -87,47 +87,80 @@ fn read_removed(reader: &mut Reader<'_>) -> Result<Vec<Removed>, Damaged> {
     let removed = (0..reader.count(DOT_BYTES)?).map(|_| {
         let dot = read_dot(reader)?;
         let name = if reader.flag()? { Some(reader.shared()?) } else { None };
-        Ok(Removed { dot, name })
+        Ok(Removed { dot, name, value: None })
     });
     removed.collect()
 }
 
-/// Encodes changes to one key for other replicas, with a summary of the object that they were applied to.
-pub fn encode_changes(before: &Summary, changes: &[Delta]) -> Bytes {
-    let mut out = Vec::with_capacity(changes.iter().map(Delta::encoded_bytes).sum::<usize>() + SUMMARY_BYTES);
-    before.encode(&mut out);
-    changes.iter().for_each(|delta| delta.encode(&mut out));
-    Bytes::from(out)
+/// Skips a delta that has no patches, and returns its encoded object.
+pub(super) fn skip(reader: &mut Reader<'_>) -> Result<Bytes, Damaged> {
+    read_removed(reader)?;
+    reader.shared()
 }
 
-/// Decodes the output of [`encode_changes`].
-pub fn read_changes(bytes: &Bytes) -> Result<(Summary, Vec<Delta>), Damaged> {
-    let mut reader = Reader::over(bytes);
-    let before = Summary::read(&mut reader)?;
-    let mut changes = Vec::new();
-    while reader.remaining() > 0 {
-        let removed = read_removed(&mut reader)?;
-        let written = Object::<Bytes>::decode(&reader.shared()?)?.into_held();
-        changes.push(Delta { actor_epoch: Hlc::default(), removed, written });
-    }
-    Ok((before, changes))
+/// A decoded delta whose patched members, if it has any, have yet to be rebuilt.
+#[derive(Clone, Debug)]
+pub struct PatchedDelta {
+    /// The delta without the patched members and their bases.
+    rest: Delta,
+    patches: Patches,
 }
 
-/// Cuts the output of [`encode_changes`] into its summary and runs of whole deltas, each of about `slice_bytes`. Each
-/// run comes with the context of its last delta.
-pub fn split_changes(bytes: &Bytes, slice_bytes: usize) -> Result<(Summary, Vec<(Bytes, Context)>), Damaged> {
-    let mut reader = Reader::over(bytes);
-    let before = Summary::read(&mut reader)?;
-    let (mut slices, mut start) = (Vec::new(), bytes.len() - reader.remaining());
-    while reader.remaining() > 0 {
-        read_removed(&mut reader)?;
-        let (written, end) = (reader.shared()?, bytes.len() - reader.remaining());
-        if end - start >= slice_bytes || end == bytes.len() {
-            slices.push((bytes.slice(start..end), Object::<Bytes>::decode(&written)?.context));
-            start = end;
+impl PatchedDelta {
+    /// Reads a delta. `V` decides which forms of values it may have.
+    pub(super) fn read<V: Value>(
+        reader: &mut Reader<'_>,
+        actor_epoch: Hlc,
+        into_held: fn(Object<V>) -> Object<Held>,
+    ) -> Result<PatchedDelta, Damaged> {
+        let patches =
+            if reader.take_marker(PATCHED) { Patches::decode(&reader.shared()?)? } else { Patches::default() };
+        let (removed, written) = (read_removed(reader)?, into_held(Object::decode(&reader.shared()?)?));
+        if !patches.members().all(|member| written.context.covers(&member.dot)) {
+            return Err(Damaged::Malformed("patch outside its context"));
         }
+        Ok(PatchedDelta { rest: Delta { actor_epoch, removed, written }, patches })
     }
-    Ok((before, slices))
+
+    /// Whether the delta has patched members.
+    pub fn has_patches(&self) -> bool {
+        !self.patches.is_empty()
+    }
+
+    /// The new context and lifetime, and the siblings that are not patched.
+    pub fn unpatched(&self) -> &Object<Held> {
+        &self.rest.written
+    }
+
+    /// All written siblings, in no particular order. The values of the patched ones are meaningless.
+    pub fn siblings(&self) -> impl Iterator<Item = &Sibling<Held>> {
+        self.rest.written.siblings.iter().chain(self.patches.members())
+    }
+
+    /// The timestamp of the delta's newest write.
+    pub fn newest(&self) -> Hlc {
+        self.patches.members().map(|member| member.dot.hlc).fold(self.rest.written.newest(), Hlc::max)
+    }
+
+    /// Drops the patches if a copy with this context has seen their members, and has therefore removed their bases.
+    pub(super) fn without_seen(self, seen: &Context) -> PatchedDelta {
+        let is_seen = self.patches.members().all(|member| seen.covers(&member.dot));
+        if is_seen { PatchedDelta { patches: Patches::default(), ..self } } else { self }
+    }
+
+    /// Rebuilds the patched members. `find` returns the newest sibling of a name. Returns `None` if a base is missing.
+    pub fn resolve(self, find: &dyn Fn(&Bytes) -> Option<Base>) -> Option<Delta> {
+        let PatchedDelta { rest: mut delta, patches } = self;
+        if patches.is_empty() {
+            return Some(delta);
+        }
+        for (member, base) in patches.apply(find)? {
+            delta.removed.extend(base.map(|(dot, _)| Removed { dot, ..Removed::of(&member) }));
+            delta.written.siblings.push(member);
+        }
+        delta.written.siblings.sort_by_key(|sibling| sibling.dot);
+        delta.written.siblings.is_sorted_by(|one, next| one.dot < next.dot).then_some(delta)
+    }
 }
 
 impl Delta {
@@ -166,10 +199,50 @@ impl Delta {
         Some(Delta { actor_epoch: Hlc::default(), removed, written })
     }
 
+    /// A cheap test that rules out patches for most deltas.
+    pub fn may_have_patches(&self) -> bool {
+        self.written.siblings.iter().any(|sibling| candidate(sibling).is_some())
+    }
+
+    /// Like [`Delta::encode`], but uses patches where they are much smaller. Returns their [cost](patch_cost).
+    pub(super) fn encode_patched(&self, out: &mut Vec<u8>) -> usize {
+        let Some((patches, rest)) = self.may_have_patches().then(|| self.split_off_patches()).flatten() else {
+            self.encode(out);
+            return 0;
+        };
+        put_u32(out, PATCHED);
+        put_bytes(out, &patches);
+        rest.encode(out);
+        member_patch::cost(&patches)
+    }
+
+    /// Returns the encoded patches and the rest of the delta, unless no member has a small patch.
+    fn split_off_patches(&self) -> Option<(Vec<u8>, Delta)> {
+        let mut bases: HashMap<&Bytes, (Dot, &[u8])> = HashMap::default();
+        bases.extend(
+            self.removed.iter().filter_map(|one| Some((one.name.as_ref()?, (one.dot, &one.value.as_ref()?[..])))),
+        );
+        let (mut encoder, mut used, mut siblings) = (Encoder::default(), Vec::new(), Vec::new());
+        for sibling in &self.written.siblings {
+            let base = sibling.name.as_ref().and_then(|name| bases.remove(&name.name));
+            // A sibling that keeps its dot stays whole, because a replica that has seen the dot skips its patch.
+            if base.is_none_or(|(dot, _)| dot != sibling.dot) && encoder.push(sibling, base) {
+                used.extend(base.map(|(dot, _)| dot));
+            } else {
+                siblings.push(sibling.clone());
+            }
+        }
+        let patches = encoder.finish()?;
+        used.sort_unstable();
+        let removed = self.removed.iter().filter(|one| used.binary_search(&one.dot).is_err()).cloned().collect();
+        let written = Object { context: self.written.context.clone(), siblings, lifetime: self.written.lifetime };
+        Some((patches, Delta { actor_epoch: self.actor_epoch, removed, written }))
+    }
+
     /// Appends the encoded delta, without the actor epoch.
-    fn encode(&self, out: &mut Vec<u8>) {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
         put_count(out, self.removed.len());
-        for Removed { dot, name } in &self.removed {
+        for Removed { dot, name, .. } in &self.removed {
             put_dot(out, dot);
             put_flag(out, name.is_some());
             name.iter().for_each(|name| put_bytes(out, name));
@@ -231,14 +304,12 @@ impl Block {
         Some(Block { body: body.to_vec() })
     }
 
-    /// Turns this into the empty block that follows it, and keeps the buffer.
-    pub fn advance(&mut self) {
-        codec::seal_behind(&mut self.body, 0);
-        let before = hash(&self.body);
+    /// Turns this into the empty block that follows it, and keeps the buffer. `sealed` is this block's stored form.
+    pub fn advance(&mut self, sealed: &[u8]) {
         self.body.clear();
         self.body.shrink_to(super::paged_bytes_min());
         put_u8(&mut self.body, VERSION);
-        put_u64(&mut self.body, before);
+        put_u64(&mut self.body, hash(sealed));
     }
 
     /// The [`hash`] of the preceding record or block.
@@ -246,10 +317,10 @@ impl Block {
         u64::from_le_bytes(std::array::from_fn(|at| self.body[1 + at]))
     }
 
-    /// Adds a change.
-    pub fn push(&mut self, delta: &Delta) {
+    /// Adds a change that an index has just made, and returns the [cost](patch_cost) of its patches.
+    pub fn push(&mut self, delta: &Delta) -> usize {
         put_u64(&mut self.body, delta.actor_epoch.0);
-        delta.encode(&mut self.body);
+        delta.encode_patched(&mut self.body)
     }
 
     /// How many bytes of deltas the block has.
@@ -288,15 +359,67 @@ pub fn is_block(bytes: &[u8]) -> bool {
 }
 
 /// The deltas of a block.
-pub fn read_block(block: &Bytes) -> Result<Vec<Delta>, Damaged> {
+pub fn read_block(block: &Bytes) -> Result<Vec<PatchedDelta>, Damaged> {
     let mut reader = Reader::within(codec::unseal(block)?, block);
     reader.slice(HEADER_BYTES)?;
     let mut deltas = Vec::new();
     while reader.remaining() > 0 {
-        let (actor_epoch, removed) = (Hlc(reader.u64()?), read_removed(&mut reader)?);
-        deltas.push(Delta { actor_epoch, removed, written: Object::decode(&reader.shared()?)? });
+        let actor_epoch = Hlc(reader.u64()?);
+        deltas.push(PatchedDelta::read(&mut reader, actor_epoch, |object| object)?);
     }
     Ok(deltas)
+}
+
+/// The cost of rebuilding the patched members of a block, as the size of whole members that take as long to replay.
+pub fn patch_cost(block: &Bytes) -> usize {
+    let mut reader = Reader::within(block.get(HEADER_BYTES..).unwrap_or_default(), block);
+    let mut next = || {
+        reader.u64()?;
+        let cost = if reader.take_marker(PATCHED) { member_patch::cost(reader.bytes()?) } else { 0 };
+        skip(&mut reader).map(|_| cost)
+    };
+    std::iter::from_fn(|| next().ok()).sum()
+}
+
+/// The siblings of a record during a [`replay`].
+struct Replayed {
+    by_dot: BTreeMap<Dot, Sibling<Held>>,
+    /// The members' names and dots, newest first. Only patches need them.
+    by_name: Option<BTreeSet<NameKey>>,
+}
+
+/// `None` sorts before all dots of a name.
+type NameKey = (Bytes, Option<Reverse<Dot>>);
+
+fn name_key(sibling: &Sibling<Held>) -> Option<NameKey> {
+    Some((sibling.name.as_ref()?.name.clone(), Some(Reverse(sibling.dot))))
+}
+
+impl Replayed {
+    fn resolve(&mut self, delta: PatchedDelta) -> Option<Delta> {
+        if delta.has_patches() && self.by_name.is_none() {
+            self.by_name = Some(self.by_dot.values().filter_map(name_key).collect());
+        }
+        delta.resolve(&|name| {
+            let (_, newest) =
+                self.by_name.as_ref()?.range((name.clone(), None)..).next().filter(|(own, _)| own == name)?;
+            let base = self.by_dot.get(&newest.as_ref()?.0)?;
+            Some((base.dot, base.value.clone()?.shared()?))
+        })
+    }
+
+    fn remove(&mut self, dot: &Dot) {
+        if let (Some(sibling), Some(by_name)) = (self.by_dot.remove(dot), &mut self.by_name)
+            && let Some(key) = name_key(&sibling)
+        {
+            by_name.remove(&key);
+        }
+    }
+
+    fn insert(&mut self, sibling: Sibling<Held>) {
+        self.by_name.iter_mut().for_each(|by_name| by_name.extend(name_key(&sibling)));
+        self.by_dot.insert(sibling.dot, sibling);
+    }
 }
 
 /// Applies the delta blocks that follow a record, and returns the updated record.
@@ -304,32 +427,21 @@ pub fn replay(mut record: Record, blocks: &[Bytes]) -> Result<Record, Damaged> {
     if blocks.is_empty() {
         return Ok(record);
     }
-    // Every write (`Some`) and removal (`None`) of a sibling, in order.
-    let mut events: Vec<(Dot, Option<Sibling<Held>>)> = Vec::new();
-    let written = |sibling: Sibling<Held>| (sibling.dot, Some(sibling));
-    events.extend(std::mem::take(&mut record.object.siblings).into_iter().map(written));
+    let by_dot = std::mem::take(&mut record.object.siblings).into_iter().map(|one| (one.dot, one)).collect();
+    let mut siblings = Replayed { by_dot, by_name: None };
     for block in blocks {
         for delta in read_block(block)? {
+            let delta = siblings.resolve(delta).ok_or(Damaged::Malformed("base of a patch"))?;
             if let Some(rewrite) = delta.expiry_rewrite() {
-                let members =
-                    events.iter_mut().filter_map(|(_, sibling)| sibling.as_mut()).filter(|one| one.name.is_some());
+                let members = siblings.by_dot.values_mut().filter(|one| one.name.is_some());
                 members.for_each(|member| member.expiry = rewrite.applied_to(member.expiry));
             }
-            events.extend(delta.removed.into_iter().map(|removed| (removed.dot, None)));
-            events.extend(delta.written.siblings.into_iter().map(written));
+            delta.removed.iter().for_each(|removed| siblings.remove(&removed.dot));
+            delta.written.siblings.into_iter().for_each(|sibling| siblings.insert(sibling));
             record.actor_epoch = (delta.actor_epoch != Hlc::default()).then_some(delta.actor_epoch);
             (record.object.context, record.object.lifetime) = (delta.written.context, delta.written.lifetime);
         }
     }
-    // The last event for each dot wins. Sorting is cheap because most events are already in dot order.
-    events.sort_by_key(|(dot, _)| *dot);
-    events.dedup_by(|later, kept| {
-        let is_same = later.0 == kept.0;
-        if is_same {
-            std::mem::swap(later, kept);
-        }
-        is_same
-    });
-    record.object.siblings = events.into_iter().filter_map(|(_, sibling)| sibling).collect();
+    record.object.siblings = siblings.by_dot.into_values().collect();
     Ok(record)
 }

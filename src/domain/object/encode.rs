@@ -150,6 +150,11 @@ impl<'a> Siblings<'a> {
         Ok((empty, Siblings { bytes, context, count, first: bytes.len() - reader.remaining() }))
     }
 
+    /// The number of siblings.
+    pub(super) fn count(&self) -> usize {
+        self.count
+    }
+
     /// Passes each sibling to `see`, with the positions of its bytes. Fails where [`Object::decode`] would.
     pub(super) fn for_each(&self, mut see: impl FnMut(&Sibling<Held>, Range<usize>)) -> Result<(), Damaged> {
         let (mut reader, mut last) = (self.reader_at(self.first), Vec::with_capacity(2));

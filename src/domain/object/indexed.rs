@@ -23,6 +23,7 @@ use super::delta::{Delta, Removed};
 use super::digest::of_members;
 use super::field_expiry::FieldExpiry;
 use super::lifetime::Deadlines;
+use super::member_patch::Base;
 use super::record::Record;
 use super::summary::Summary;
 use super::value::Held;
@@ -279,6 +280,11 @@ impl Indexed {
         self.unless_failed(collection::Held::Collection(Collection { kind: self.kind, members, deadlines }))
     }
 
+    /// The dot and the stored value of the newest sibling with this name.
+    pub fn base(&self, name: &[u8]) -> Option<Base> {
+        self.entry(name).map(|entry| (entry.dot, entry.pair.member().value))
+    }
+
     fn entry(&self, name: &[u8]) -> Option<Cow<'_, IndexEntry>> {
         self.members.get(entry::key(self.kind, name))
     }
@@ -468,6 +474,8 @@ impl Indexed {
     fn exchange(&mut self, mut removed: Vec<Removed>, written: &[Sibling<Held>]) -> Option<Vec<Removed>> {
         removed.sort_unstable_by_key(|one| one.dot);
         removed.dedup_by_key(|one| one.dot);
+        // The bases in the writer's copy may have rivals in this one.
+        removed.iter_mut().for_each(|one| one.value = None);
         let (mut is_replaced, mut others) = (vec![false; removed.len()], Vec::with_capacity(written.len()));
         for sibling in written {
             // Replace a member in place if it has no rivals, so that no other entry has to move.
@@ -477,7 +485,8 @@ impl Indexed {
             match old {
                 Some((name, at)) if !is_replaced[at] => {
                     is_replaced[at] = true;
-                    self.replace_entry(name, IndexEntry::of(sibling));
+                    let old = self.replace_entry(name, IndexEntry::of(sibling));
+                    removed[at].value = old.and_then(|old| old.patch_base(self.kind));
                 }
                 _ => others.push(sibling),
             }

@@ -69,7 +69,7 @@ pub fn size_of_writes(writes: &[Write]) -> usize {
 pub enum NewState {
     /// The whole object, encoded.
     Object(Bytes),
-    /// The [changes](crate::domain::object::delta::encode_changes) to a large collection.
+    /// The [changes](crate::domain::object::changes) to a large collection.
     Changes(Bytes),
 }
 

@@ -26,6 +26,9 @@ const LOOKUPS_PER_ARGUMENT: usize = 8;
 /// Scanning this much JSON text takes tens of milliseconds.
 const SCANNED_BYTES_MIN: usize = 16 << 20;
 
+/// An edit may scan this many times as much, because a transaction would also log and send the whole document.
+const EDIT_FACTOR: usize = 6;
+
 /// Parsing JSON text takes about as long as scanning it this many times.
 const PARSING_PASSES: usize = 8;
 
@@ -51,6 +54,13 @@ impl Replica {
                 self.store.read_indexed(key.as_bytes(), |index| self.is_heavy_on(key, index, kind)),
                 Ok(Some(true))
             )
+    }
+
+    /// The size of the paged document that an edit rebuilds, however small its arguments are. It is zero for any other
+    /// operation.
+    #[inline]
+    pub fn rebuilt_bytes(&self, key: &StorageKey, kind: &OperationKind) -> usize {
+        if !kind.is_read() && scanned_bytes(kind, 0) > 0 { self.paged_bytes(key) } else { 0 }
     }
 
     fn is_heavy_on(&self, key: &StorageKey, indexed: &Indexed, kind: &OperationKind) -> bool {
@@ -103,7 +113,7 @@ fn scanned_bytes(kind: &OperationKind, paged_bytes: usize) -> usize {
         OperationKind::Query(request) => of_request(request, paged_bytes),
         OperationKind::Edit(edit) => {
             let Work::Run(requests) = &edit.work else { return 0 };
-            let document_bytes = paged_bytes.max(paged_bytes_min());
+            let document_bytes = (paged_bytes / EDIT_FACTOR).max(paged_bytes_min());
             requests.iter().map(|request| of_request(request, document_bytes)).fold(0, usize::saturating_add)
         }
         OperationKind::Sequence(steps) => {

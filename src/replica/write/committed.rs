@@ -5,7 +5,7 @@
 
 use crate::domain::causality::Hlc;
 use crate::domain::object::Object;
-use crate::domain::object::delta::read_changes;
+use crate::domain::object::changes::read_changes;
 use crate::domain::object::summary::Summary;
 use crate::domain::object::value::Value;
 use crate::domain::policy::Conflict;

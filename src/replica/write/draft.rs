@@ -20,7 +20,8 @@ use super::update::{unchanged, work_for};
 use crate::domain::causality::Hlc;
 use crate::domain::collection::{AccessPattern, EncodedReply, Request};
 use crate::domain::key::StorageKey;
-use crate::domain::object::delta::{Delta, encode_changes};
+use crate::domain::object::changes::encode_changes;
+use crate::domain::object::delta::Delta;
 use crate::domain::object::digest::Digest;
 use crate::domain::object::indexed::Indexed;
 use crate::domain::object::record::Record;
@@ -392,6 +393,16 @@ impl Draft {
         let mut encoded = Vec::with_capacity(record.object.encoded_bytes());
         with_values(replica, key, record.object, conflict)?.encode(&mut encoded);
         Some(NewState::Object(encoded.into()))
+    }
+
+    /// Like [`Draft::into_state`], for replicas that can catch up with this node, and may therefore get patches.
+    pub fn patched_state(&self, replica: &Replica, key: &StorageKey) -> Option<NewState> {
+        if let Form::Paged(paged) = &self.form
+            && let Some((before, deltas)) = &paged.edits
+        {
+            return Some(NewState::Changes(replica.encode_changes(before, &deltas.clone().into_vec())));
+        }
+        self.clone().into_state(replica, key, None)
     }
 
     /// Makes the draft visible, and adds it to a batch.

@@ -5,8 +5,8 @@
 //! - The outcome, timestamps, Merkle trees and key counters are the same as with [`Replica::edit`], which handles every
 //!   command that needs the whole collection.
 //! - A command that deletes or replaces the key [overwrites](super::overwrite) it.
-//! - The other home nodes receive only the changes, not the collection. A node that has missed an earlier change
-//!   refuses them ([`Refusal::Lacks`]) and has to [catch up](Replica::merge_difference).
+//! - The other home nodes receive only the changes, not the collection. A node that has missed an earlier change, or
+//!   lacks the base of a patch, refuses them ([`Refusal::Lacks`]) and has to [catch up](Replica::merge_difference).
 
 use super::edit::{Size, TOO_LONG};
 use super::{NotStored, Stored, keyed};
@@ -16,8 +16,9 @@ use crate::domain::collection::{
 };
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
+use crate::domain::object::changes::{read_patched_changes, resolve};
 use crate::domain::object::counter::Entry;
-use crate::domain::object::delta::{Delta, encode_changes, read_changes};
+use crate::domain::object::delta::{Delta, PatchedDelta};
 use crate::domain::object::edit::{Editor, NotEdited};
 use crate::domain::object::gc::gone;
 use crate::domain::object::indexed::Indexed;
@@ -133,7 +134,7 @@ impl Replica {
                 self.edit_index(indexed, &edit.work, now_ms).map_err(|why| stop = why).ok()?;
             let changed = deltas.last().map(|delta| {
                 let sent = if matches!(edit.work, Work::Expire(_)) { std::slice::from_ref(delta) } else { &deltas };
-                let changes = is_replicated.then(|| encode_changes(&before, sent));
+                let changes = is_replicated.then(|| self.encode_changes(&before, sent));
                 // If nearly all members were removed, the remaining collection is smaller than the changes.
                 (
                     delta.written.newest(),
@@ -182,8 +183,6 @@ impl Replica {
         let mut editing =
             IndexEdit { replica: self, indexed, now_ms, first: None, deltas: Vec::new(), unlogged, entry: None };
         let replies: Result<Vec<EncodedReply>, Stop> = match work {
-            // Every edit replaces the only member, which an index cannot do, so it would be evaluated twice.
-            Work::Run(_) if editing.indexed.kind() == Kind::Json => Err(Stop::NeedsAll),
             Work::Run(requests) => requests.iter().map(|request| editing.run(request, evaluator)).collect(),
             Work::Write { writes, .. } => editing.write(writes).map(|()| Vec::new()),
             Work::Update(_) => Err(Stop::NeedsAll),
@@ -205,12 +204,12 @@ impl Replica {
         gc_watermark: Hlc,
         home: Option<NodeTag>,
     ) -> Result<(), Refusal> {
-        let (before, deltas) = read_changes(changes).map_err(|_| Refusal::Malformed)?;
+        let (before, deltas) = read_patched_changes(changes).map_err(|_| Refusal::Malformed)?;
         if home.is_none() && !self.can_evaluate(gc_watermark) {
             return Err(Refusal::Rebuilding);
         }
-        deltas.iter().for_each(|delta| self.hear(&delta.written));
-        let timestamps = || deltas.iter().map(|delta| delta.written.newest());
+        deltas.iter().for_each(|delta| self.hear(delta.unpatched()));
+        let timestamps = || deltas.iter().map(PatchedDelta::newest);
         let settled = self.collectable_up_to();
         if timestamps().max().is_none_or(|newest| newest <= settled) {
             return Err(Refusal::Behind);
@@ -221,15 +220,14 @@ impl Replica {
                 && sibling.dot.hlc.max(sibling.field_expiry.set) <= settled
                 && sibling.increments.iter().all(|(_, hlc, _)| *hlc <= settled)
         };
-        if deltas.iter().flat_map(|delta| &delta.written.siblings).any(is_settled) {
+        if deltas.iter().flat_map(PatchedDelta::siblings).any(is_settled) {
             return Err(Refusal::Lacks);
         }
         let now_ms = self.clock.now_ms();
         // A field that only gets a new deadline takes no more space.
-        let mut values =
-            deltas.iter().flat_map(|delta| &delta.written.siblings).filter(|sibling| sibling.value.is_some());
+        let values = || deltas.iter().flat_map(PatchedDelta::siblings).filter(|sibling| sibling.value.is_some());
         batch.removing(
-            values.all(|field| before.seen.covers(&field.dot) && field.field_expiry.set > before.seen.highest()),
+            values().all(|field| before.seen.covers(&field.dot) && field.field_expiry.set > before.seen.highest()),
         );
         let apply = |indexed: &mut Indexed| {
             if !self.is_current(key, indexed, now_ms) {
@@ -238,6 +236,7 @@ impl Replica {
             self.expired.note_index(key, indexed, now_ms);
             let own = indexed.summary(key);
             let before = if is_broken(Mutation::ChangesAppliedUnseen) { own.clone() } else { before };
+            let deltas = resolve(deltas, indexed.context(), &|name| indexed.base(name))?;
             let mut lifetimes = deltas.iter().map(|delta| delta.written.lifetime);
             let is_slow = lifetimes.any(|new| new > own.newest && is_slow_to_expire(indexed, new.1, now_ms));
             let deltas = offload::run_if(is_slow, || indexed.apply(key, &before, deltas))?;

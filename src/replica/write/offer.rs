@@ -86,6 +86,8 @@ impl Offer {
                 budget.checked_sub(outcome.insert(run(replica, &mut draft, is_paged, operation, now_ms)?).bytes())?;
         }
         if is_paged {
+            // Patches are small, but the draft holds their members whole.
+            *budget = budget.checked_sub(draft.size().encoded as u64)?;
             offer.finish_paged(replica, key, draft)?
         } else {
             offer.finish_record(replica, key, draft)?
@@ -98,8 +100,8 @@ impl Offer {
             return Some(());
         }
         // Replicas handle anything larger on a blocking thread.
-        let is_small = match self.state.insert(draft.clone().into_state(replica, key, None)?) {
-            NewState::Changes(changes) => changes.len() < PAGED_BYTES_MAX,
+        let is_small = match self.state.insert(draft.patched_state(replica, key)?) {
+            NewState::Changes(_) => draft.size().encoded < PAGED_BYTES_MAX,
             NewState::Object(object) => object.len().max(replica.paged_bytes(key)) <= inline_collection_bytes_max(),
         };
         self.result = Some(Finished::Paged(Box::new(draft)));
@@ -183,6 +185,7 @@ fn run(replica: &Replica, draft: &mut Draft, is_paged: bool, operation: &Operati
         ),
         OperationKind::Query(request) if replica.is_listed(key, request, now_ms) => return None,
         OperationKind::Edit(edit) if edit.seen.is_some() || (is_paged && is_bulk(&edit.work)) => return None,
+        _ if is_paged && replica.rebuilt_bytes(key, kind) >= PAGED_BYTES_MAX => return None,
         _ if kind.is_read() => draft.read(replica, (key, kind), PAGED_BYTES_MAX as u64, now_ms).ok()?,
         _ => draft.write(replica, key, kind, now_ms),
     };

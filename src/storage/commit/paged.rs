@@ -9,7 +9,7 @@
 //!   be evicted;
 //! - the collection has been idle for a second, and has no pages yet or has changed by 64 KiB, so that the next start
 //!   has little to replay. At most 65,536 collections are queued for this, and each may use 4,096 commits before the
-//!   next one has its turn.
+//!   next one has its turn. Member patches first accumulate until they cost as much as their pages.
 //!
 //! When memory is short, the index keeps only a *patch* with a leaf's changed members, so random writes share their
 //! page writes even in a collection much larger than `index-bytes`. A lookup by name searches a page without decoding

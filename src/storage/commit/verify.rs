@@ -18,6 +18,7 @@ use crate::storage::error::StorageError;
 use crate::storage::key_value::KeyValue;
 use crate::storage::reopen::count_hints;
 use crate::util::btree::Pages;
+use crate::util::codec::unseal;
 
 impl Store {
     /// Returns the engine, for read-only checks.
@@ -44,8 +45,8 @@ impl Store {
         Ok(())
     }
 
-    /// Reads the pages of a paged collection one at a time and returns their total size, or `None` if one is missing.
-    /// Returns zero for a key that holds no paged collection.
+    /// Reads the pages of a paged collection one at a time and returns their total size, or `None` if one of them
+    /// or a delta block is missing or damaged. Returns zero for a key that holds no paged collection.
     pub fn verify_pages(&self, key: &[u8]) -> Result<Option<u64>, StorageError> {
         let shared = &*self.shared;
         let unchanged = shared.pending_writes.lock(key);
@@ -54,7 +55,9 @@ impl Store {
         let pinned = stored.pages.pin();
         drop(unchanged);
         let numbers = stored.root(pinned.clone()).and_then(|root| root.pages());
-        let bytes = numbers.and_then(|all| all.into_iter().map(|number| Some(pinned.read(number)?.len() as u64)).sum());
+        let size = |sealed: &Bytes| unseal(sealed).ok().map(|_| sealed.len() as u64);
+        let numbers = numbers.filter(|_| stored.chain.blocks.iter().all(|block| size(block).is_some()));
+        let bytes = numbers.and_then(|all| all.into_iter().map(|number| size(&pinned.read(number)?)).sum());
         match stored.pages.failure() {
             Some(Failure::Unreadable(error)) => Err(error.clone()),
             _ => Ok(bytes),

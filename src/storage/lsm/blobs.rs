@@ -40,6 +40,7 @@ use quick_cache::Weighter;
 use quick_cache::sync::Cache;
 
 use super::blob_gc::{Blob, BlobGc, Gone, Named};
+use super::blob_stubs::{self, is_stub, needs_stub};
 use crate::domain::object::record::{self, Record};
 use crate::domain::object::value::{BlobRef, BlobValue, Held};
 use crate::runtime::env::Instant;
@@ -47,6 +48,7 @@ use crate::storage::damage_log;
 use crate::storage::data_dir::checksummed_file::{At, FileError};
 use crate::storage::data_dir::directories;
 use crate::storage::engine::{Keyspace, Write};
+use crate::storage::error::StorageError;
 use crate::storage::key_value::KeyValue;
 use crate::storage::uncached_file::UncachedFile;
 use crate::util::codec::diff;
@@ -245,7 +247,9 @@ impl Blobs {
         let Some(Ready { record, head, file }) = ready else {
             return self.separate(keyed, &mut self.active.lock(), true);
         };
-        self.cache_values(&record, &head);
+        if !head.value().is_some_and(is_stub) {
+            self.cache_values(&record, &head);
+        }
         // The file still holds a blob, so closing it deletes nothing.
         let _stays = self.blob_gc.lock().closed(file);
         Ok(Some(head))
@@ -267,6 +271,9 @@ impl Blobs {
     /// none.
     fn separate(&self, keyed: &KeyValue, active: &mut Option<ActiveFile>, keep: bool) -> io::Result<Option<KeyValue>> {
         let (Some(value), key) = (keyed.shared_value(), keyed.key()) else { return Ok(None) };
+        if needs_stub(&value) {
+            return Ok(Some(blob_stubs::stub(key, &value, self.write(active, key, &value)?)));
+        }
         let head = record::separate(&value, key, BLOB_BYTES_MIN, &mut |value| {
             let apart = self.write(active, key, value)?;
             if keep {
@@ -407,6 +414,28 @@ impl Blobs {
     /// Reads a value. Returns `None` if it is deleted or corrupted.
     pub(super) fn read(&self, value: &BlobValue) -> io::Result<Option<Bytes>> {
         Ok(self.read_blobs(value)?.and_then(|stored| with_inline_diff(stored, value)))
+    }
+
+    /// Returns the entry that `get` finds, with a [stub](blob_stubs) replaced by its blob. The blob is not cached, because
+    /// the collection's index keeps its members.
+    #[inline]
+    pub(super) fn get_entry(
+        &self,
+        get: impl Fn() -> Result<Option<Bytes>, StorageError>,
+    ) -> Result<Option<Bytes>, StorageError> {
+        let mut found = get()?;
+        while let Some((prefix, blob)) = found.as_ref().filter(|entry| is_stub(entry)).and_then(blob_stubs::open) {
+            if let Some(entry) =
+                self.read_blob(&blob, 0).map_err(|error| StorageError::Read { why: error.to_string() })?
+            {
+                return Ok(Some(entry.into()));
+            }
+            // The blob is damaged, unless the entry has just been replaced.
+            if std::mem::replace(&mut found, get()?) == found {
+                return Ok(Some(prefix));
+            }
+        }
+        Ok(found)
     }
 
     /// Like [`Blobs::read`], but does not apply the diff that is stored in the record.

@@ -1,11 +1,12 @@
 //! A snapshot of the on-disk engine: its unflushed records, one version of the SSTables, and a pin on the blob files.
 //!
-//! Taking one copies no data. The pages and deltas of large collections are ordinary entries, so they need no pin.
+//! Taking one copies no data. The pages and deltas of large collections are ordinary entries, so they need no other pin.
 
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 
+use super::blob_stubs::scan_entries;
 use super::blobs::BlobPin;
 use super::memtable::MemtableSnapshot;
 use super::merge;
@@ -40,13 +41,20 @@ impl DiskSnapshot {
 impl ObjectSnapshot for DiskSnapshot {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         let state = self.state()?;
-        self.unflushed.get(&state.memtable, key).map_or_else(|| self.tables.get(key), |entry| Ok(entry.shared_value()))
+        state.blobs.get_entry(|| {
+            self.unflushed
+                .get(&state.memtable, key)
+                .map_or_else(|| self.tables.get(key), |entry| Ok(entry.shared_value()))
+        })
     }
 
     fn scan(&self, from: &[u8], to: Option<&[u8]>, visit: &mut Visit<'_>) -> Result<(), StorageError> {
         let state = self.state()?;
         let unflushed = self.unflushed.range(&state.memtable, from, to).map(|entry| (entry.key(), entry.value()));
-        merge::visit(vec![merge::layer(unflushed)], self.tables.range(from, to), visit).map(drop)
+        let scan = |see: &mut Visit<'_>| {
+            merge::visit(vec![merge::layer(unflushed)], self.tables.range(from, to), see).map(drop)
+        };
+        scan_entries(scan, |key| self.get(key), visit)
     }
 
     fn value(&self, blob: &BlobValue) -> Result<Option<Bytes>, StorageError> {

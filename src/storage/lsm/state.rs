@@ -13,6 +13,7 @@ use bytes::Bytes;
 use parking_lot::{Condvar, Mutex, RwLock};
 
 use super::blob_gc::{Blob, Named};
+use super::blob_stubs::{LiveStubs, is_stub};
 use super::blobs::{BLOB_BYTES_MIN, Blobs};
 use super::disk_tables::{DiskTables, FLUSHED_KEY, Snapshot};
 use super::edited_keys::EditedKeys;
@@ -61,6 +62,7 @@ pub(super) struct EngineState {
     pub(super) preallocated: PreallocatedSegments,
     pub(super) values: ValueFiles,
     pub(super) blobs: Blobs,
+    stubs: LiveStubs,
     pub(super) edited: EditedKeys,
     pub(super) read_ahead: ReadAhead,
     /// Keys of records with large values that an older release left in its tables.
@@ -131,6 +133,7 @@ impl EngineState {
             preallocated: PreallocatedSegments::new(log_folder.clone()),
             values: ValueFiles::new(log_folder.clone()),
             blobs,
+            stubs: LiveStubs::default(),
             edited: EditedKeys::default(),
             read_ahead: ReadAhead::default(),
             misplaced: Mutex::default(),
@@ -294,12 +297,14 @@ impl EngineState {
 
     /// Applies one commit to the memtables. Must not be called concurrently.
     pub(super) fn apply(&self, writes: &[Write]) {
-        let objects = writes.iter().filter(|write| write.space == Keyspace::Objects);
-        self.memtable.apply(objects.map(|write| &write.keyed), &mut |new, old| {
+        let objects = writes.iter().filter(|write| write.space == Keyspace::Objects).map(|write| &write.keyed);
+        let mut replaced = |new: &KeyValue, old: &Bytes| {
             if self.is_replayed.load(Ordering::Relaxed) {
                 self.blobs.replaced(new.key(), old, new.shared_value().as_ref(), self.newest_segment());
             }
-        });
+        };
+        self.memtable.apply(objects.clone(), &mut replaced);
+        self.stubs.apply(objects, &mut replaced);
         let mut others = writes.iter().filter(|write| write.space != Keyspace::Objects).peekable();
         if others.peek().is_some() {
             let mut memory = self.memory.write();
@@ -353,8 +358,12 @@ impl EngineState {
             Ok(None) => false,
             Err(_) => true,
         };
+        let newest = self.get(Keyspace::Objects, key);
+        if matches!(&newest, Ok(Some(entry)) if is_stub(entry)) {
+            self.stubs.found(key, || self.get(Keyspace::Objects, key).ok()?);
+        }
         match blob {
-            _ if names(self.get(Keyspace::Objects, key)) => Named::ByNewest,
+            _ if names(newest) => Named::ByNewest,
             _ if names(self.tables.get(Keyspace::Objects, key)) => Named::ByTables,
             _ => Named::Nowhere,
         }

@@ -6,7 +6,7 @@
 //!
 //! ```text
 //! bytes  field
-//! 8      "DYNLOG", a zero byte and the format, 3
+//! 8      "DYNLOG", a zero byte and the format, 4
 //! 8      the sequence number of the segment's first record
 //! 4      CRC32 of the preceding 16 bytes
 //! ```
@@ -36,7 +36,8 @@ use crate::storage::engine::Write;
 const OUTDATED: &str = "outdated";
 
 pub(super) const MAGIC: [u8; 7] = *b"DYNLOG\0";
-pub(super) const FORMAT: u8 = 3;
+/// Format 4 has the layout of format 3. It keeps older releases from mistaking member patches and stubs for damage.
+pub(super) const FORMAT: u8 = 4;
 pub(super) const HEADER_BYTES: usize = 20;
 
 /// The writer of the log.

@@ -15,6 +15,7 @@
 //!   moved far.
 //! - The decoders do not trust the diff.
 
+use super::varint;
 use memchr::memmem;
 
 /// The minimum length of a match.
@@ -23,7 +24,7 @@ const MATCH_BYTES_MIN: usize = 16;
 /// A match of this length is accepted without searching for a better one.
 const GOOD_MATCH_BYTES: usize = 256;
 
-/// How far past the previous match the old string is searched. This is the longest removal that a diff can skip.
+/// How far past the previous match the old string is searched. This is the longest removal that [`encode`] skips.
 const WINDOW_BYTES: usize = 8 << 10;
 
 /// Most changes in place affect one integer field of at most this size.
@@ -73,6 +74,25 @@ pub fn encode(old: &[u8], new: &[u8], out: &mut Vec<u8>) -> bool {
     })
 }
 
+/// Like [`encode`], for a few edits of long and repetitive text. It prefers long matches, because a short one may belong
+/// to a similar record nearby, and it skips removals of any length.
+pub fn encode_far(old: &[u8], new: &[u8], out: &mut Vec<u8>) -> bool {
+    let find = |old_at: usize, new_at: usize| {
+        let skips = std::iter::successors(Some(0), |skip| Some(2 * skip + MATCH_BYTES_MIN));
+        let mut probes = skips.map_while(|skip| Some((skip, new.get(new_at + skip..)?.get(..GOOD_MATCH_BYTES)?)));
+        let moved = probes.find_map(|(skip, probe)| {
+            // The window grows with the distance, so the total work stays linear.
+            let window = &old[old_at..old.len().min(old_at + WINDOW_BYTES + 4 * skip)];
+            Match::at((old, old_at + memmem::find(window, probe)?), (new, new_at + skip))
+        });
+        moved.or_else(|| {
+            let tail = new.len().checked_sub(MATCH_BYTES_MIN).filter(|tail| *tail >= new_at)?;
+            Match::at((old, old.len().checked_sub(MATCH_BYTES_MIN)?), (new, tail))
+        })
+    };
+    (old.len() > WINDOW_BYTES && encode_with(old, new, out, find)) || encode(old, new, out)
+}
+
 /// Like [`encode`], but never moves a range, so that the diff can be [applied in place](apply_in_place).
 pub fn encode_in_place(old: &[u8], new: &[u8], out: &mut Vec<u8>) -> bool {
     encode_with(old, new, out, |_, from| {
@@ -93,10 +113,9 @@ fn encode_with(old: &[u8], new: &[u8], out: &mut Vec<u8>, find: impl Fn(usize, u
             return false;
         }
         last = Match { old: found.old - back, new: found.new - back, length: found.length + back };
-        put_varint(out, literal.len());
-        out.extend_from_slice(literal);
-        put_varint(out, last.old);
-        put_varint(out, last.length);
+        varint::put_bytes(out, literal);
+        varint::put_length(out, last.old);
+        varint::put_length(out, last.length);
     }
     true
 }
@@ -142,25 +161,7 @@ fn common_prefix(one: &[u8], other: &[u8]) -> usize {
 
 /// Returns a step's literal bytes, and the offset and length of its range.
 fn take_step<'a>(diff: &mut &'a [u8]) -> Option<(&'a [u8], usize, usize)> {
-    let length = take_varint(diff)?;
-    let (literal, rest) = diff.split_at_checked(length)?;
-    *diff = rest;
-    Some((literal, take_varint(diff)?, take_varint(diff)?))
-}
-
-/// Appends a number in LEB128.
-fn put_varint(out: &mut Vec<u8>, mut number: usize) {
-    while number >= 0x80 {
-        out.push(number as u8 | 0x80);
-        number >>= 7;
-    }
-    out.push(number as u8);
-}
-
-fn take_varint(bytes: &mut &[u8]) -> Option<usize> {
-    let (digits, rest) = bytes.split_at(bytes.iter().take(5).position(|byte| *byte < 0x80)? + 1);
-    *bytes = rest;
-    Some(digits.iter().rev().fold(0, |number, digit| number << 7 | usize::from(digit & 0x7f)))
+    Some((varint::take_bytes(diff)?, varint::take_length(diff)?, varint::take_length(diff)?))
 }
 
 #[cfg(test)]
@@ -194,6 +195,25 @@ mod tests {
     }
 
     proptest! {
+        #[test]
+        fn a_few_edits_of_similar_records_have_a_small_diff(
+            edits in vec((0usize..2000, 0usize..2, 0usize..2), 1..4),
+            removed in prop_oneof![Just(0), 1usize..900],
+        ) {
+            let record = |id| format!(r#"{{"id":{id},"count":9,"text":"{}"}},"#, "request served; ".repeat(5));
+            let mut records: Vec<String> = (0..3000).map(record).collect();
+            let old = records.concat();
+            records.drain(2050..2050 + removed);
+            for (at, removed, added) in edits {
+                records.splice(at..at + removed, vec![record(at).replace(":9,", ":10,"); added]);
+            }
+            let (new, mut diff, mut applied) = (records.concat(), Vec::new(), Vec::new());
+            prop_assert!(encode_far(old.as_bytes(), new.as_bytes(), &mut diff));
+            prop_assert!(diff.len() < 2000, "{}", diff.len());
+            apply(old.as_bytes(), &diff, new.len(), &mut applied);
+            prop_assert!(applied == new.as_bytes());
+        }
+
         #[test]
         fn applying_a_diff_reproduces_the_new_string(
             old in vec(0u8..3, 0..900),

@@ -8,7 +8,7 @@
 use super::Participant;
 use crate::coordinator::transaction::calls::homes_of;
 use crate::domain::key::StorageKey;
-use crate::domain::object::delta::{encode_changes, split_changes};
+use crate::domain::object::changes::{encode_changes, split_changes};
 use crate::domain::object::record::inline_collection_bytes_max;
 use crate::domain::policy::Conflict;
 use crate::dynamo::message::data::Refusal;

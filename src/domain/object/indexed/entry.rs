@@ -21,6 +21,7 @@ use crate::domain::object::encode::{
     member_bytes, put_actor, put_increments, put_register, read_actor, read_increments, read_register,
 };
 use crate::domain::object::field_expiry::FieldExpiry;
+use crate::domain::object::member_patch::is_worthwhile;
 use crate::domain::object::value::{Held, Value};
 use crate::domain::object::{Name, Register, Sibling};
 use crate::util::btree::{Entry, Key};
@@ -240,6 +241,12 @@ impl IndexEntry {
             increments: self.increments().to_vec(),
             counter: self.extras.as_ref().is_some_and(|extras| extras.counter),
         }
+    }
+
+    /// The value, if the member that replaces this one may be a patch against it.
+    #[inline]
+    pub(super) fn patch_base(&self, kind: Kind) -> Option<Bytes> {
+        is_worthwhile(kind, self.pair.value()).then(|| self.pair.member().value)
     }
 
     pub(super) fn into_name(self) -> Bytes {

@@ -75,7 +75,7 @@ impl Indexed {
                 self.rewrite(rewrite)?;
                 let mut delta = self.written(Vec::new());
                 delta.written.lifetime = lifetime;
-                delta.removed.push(Removed { dot: rewrite.marker(), name: None });
+                delta.removed.push(Removed { dot: rewrite.marker(), name: None, value: None });
                 deltas.push(delta);
                 // If the new deadline has already passed, `merge_lifetime` would refuse the rewritten members as expired.
                 (self.lifetime, self.newest) = (lifetime, lifetime);

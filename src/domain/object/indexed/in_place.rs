@@ -58,13 +58,20 @@ impl Unlogged {
         }
     }
 
-    fn note_gone(&mut self, entry: IndexEntry) {
+    fn note_gone(&mut self, kind: Kind, entry: IndexEntry) {
         if entry.field_expiry().is_set() {
             self.rescheduled.remove(&entry.dot);
         }
-        match self.has_written(entry.dot) {
-            true => self.undone.push(entry.dot.hlc),
-            false => self.removed.push(Removed { dot: entry.dot, name: Some(entry.into_name()) }),
+        let (dot, value) = (entry.dot, entry.patch_base(kind));
+        if !self.has_written(dot) {
+            return self.removed.push(Removed { dot, name: Some(entry.into_name()), value });
+        }
+        self.undone.push(dot.hlc);
+        // A batch of edits must not keep every version of a large member in memory.
+        if value.is_some()
+            && let Ok(at) = self.written.binary_search_by_key(&dot, |sibling| sibling.dot)
+        {
+            (self.written[at].name, self.written[at].value) = (None, None);
         }
     }
 }
@@ -82,8 +89,8 @@ fn is_ordered_mix(changes: &[Change]) -> bool {
 
 impl Indexed {
     /// Applies a simple write in place. It must consist of puts, pushes and deadlines, of removals, or of a stream's mix of both.
-    /// It must name no member with rivals, and leave at least one member untouched. For any other write, this returns
-    /// `false` and changes nothing.
+    /// It must name no member with rivals, and be a single put or leave at least one member untouched. For any other
+    /// write, this returns `false` and changes nothing.
     /// After an error, discard the index if it has [changed](Indexed::changes).
     pub fn edit_in_place(
         &mut self,
@@ -104,7 +111,8 @@ impl Indexed {
             Change::Add(..) | Change::Insert { .. } | Change::PutSibling(..) => false,
         };
         let available = if removes { self.live_len(editor.now_ms) } else { self.len() };
-        if *kind != self.kind || changes.len() >= available || !changes.iter().all(is_simple) {
+        let keeps_key = changes.len() < available || matches!(changes[..], [Change::Put(_)]);
+        if *kind != self.kind || !keeps_key || !changes.iter().all(is_simple) {
             return Ok(false);
         }
         let (length, now_ms, mut deadlines_set) = (self.len(), editor.now_ms, None);
@@ -138,7 +146,7 @@ impl Indexed {
                 }
                 Change::Add(..) | Change::Insert { .. } | Change::PutSibling(..) => None,
             };
-            gone.into_iter().for_each(|entry| unlogged.note_gone(entry));
+            gone.into_iter().for_each(|entry| unlogged.note_gone(*kind, entry));
         }
         if removes && self.len() < length {
             self.changes += 1;

@@ -23,16 +23,20 @@ use super::expiry_bounds::ExpiryBounds;
 use crate::domain::causality::{Context, Hlc, NodeTag};
 use crate::domain::collection::Kind;
 use crate::domain::fault_injection::{Mutation, is_broken};
-use crate::domain::object::delta::{self, Delta, Removed};
+use crate::domain::object::delta::{self, Delta, PatchedDelta, Removed};
 use crate::domain::object::digest::Digest;
-use crate::domain::object::record::{ROOT, is_root};
+use crate::domain::object::encode::Siblings;
+use crate::domain::object::record::{ROOT, is_large_collection, is_root, object_bytes};
 use crate::domain::object::summary::Summary;
 use crate::domain::object::value::Held;
 use crate::domain::object::{Object, Sibling};
-use crate::util::btree::{Pages, RankedMap, Size, Unwritten, entries_in};
+use crate::util::btree::{Entry, Pages, RankedMap, Size, Unwritten, entries_in};
 use crate::util::codec::{self, Damaged, Reader, put_u8, put_u64};
 use bytes::Bytes;
 use std::sync::Arc;
+
+/// A member of this size has a page to itself.
+const LARGE_MEMBER_BYTES: usize = 8 << 10;
 
 /// Locates the pages and delta blocks that follow a large collection's record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -212,7 +216,8 @@ impl Indexed {
     }
 
     /// Replays a stored delta. Returns `None` if the collection can no longer be indexed.
-    pub fn redo(&mut self, delta: Delta) -> Option<()> {
+    pub fn redo(&mut self, delta: PatchedDelta) -> Option<()> {
+        let delta = delta.resolve(&|name| self.base(name))?;
         if let Some(rewrite) = delta.expiry_rewrite() {
             self.rewrite(rewrite)?;
         }
@@ -235,13 +240,22 @@ pub fn writes_in(stored: &Bytes) -> Vec<(NodeTag, Hlc)> {
     let write = |sibling: &Sibling<Held>| (sibling.writer, sibling.dot.hlc);
     if delta::is_block(stored) {
         let deltas = delta::read_block(stored).unwrap_or_default();
-        return deltas.iter().flat_map(|delta| &delta.written.siblings).map(write).collect();
+        return deltas.iter().flat_map(PatchedDelta::siblings).map(write).collect();
     }
     if is_root(stored) {
         let Ok(indexed) = Indexed::read(stored, Arc::new(NoPages)) else { return Vec::new() };
         return indexed.rivals.iter().chain(&indexed.tombstones).map(write).collect();
     }
     entries_in::<IndexEntry>(stored).iter().map(|entry| (entry.writer, entry.dot.hlc)).collect()
+}
+
+/// Whether a very large stored entry may owe its size to a few members. That is true of any page or delta block.
+pub fn has_large_members(stored: &Bytes) -> bool {
+    let has_few =
+        || Siblings::of(&object_bytes(stored)).is_ok_and(|(_, all)| all.count() <= stored.len() / LARGE_MEMBER_BYTES);
+    delta::is_block(stored)
+        || stored.first() == Some(&IndexEntry::FORMAT)
+        || (is_large_collection(stored) && !is_root(stored) && has_few())
 }
 
 /// An empty page store, for reading a root record on its own.

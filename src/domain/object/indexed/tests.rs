@@ -5,7 +5,8 @@ use super::*;
 use crate::domain::causality::{Actor, NodeTag};
 use crate::domain::collection::{AccessPattern, Request};
 use crate::domain::object::Name;
-use crate::domain::object::delta::{Block, encode_changes, hash, read_changes, replay};
+use crate::domain::object::changes::{encode_changes, read_changes};
+use crate::domain::object::delta::{Block, hash, replay};
 use crate::domain::object::edit::Editor;
 use crate::domain::object::gc::GcBounds;
 use crate::domain::policy::Conflict;
@@ -14,6 +15,7 @@ use proptest::prelude::*;
 
 mod field_expiry;
 mod paged;
+mod patches;
 
 const ACTOR: Actor = Actor { node: NodeTag(7), actor_epoch: Hlc(1) };
 
@@ -204,7 +206,7 @@ proptest! {
                     let base = held.encode();
                     prop_assert_eq!(nodes[at].record().unwrap().object, held.object.merge(whole, Conflict::Siblings));
                     let mut block = Block::behind(hash(&base));
-                    deltas.iter().for_each(|delta| block.push(delta));
+                    deltas.iter().for_each(|delta| _ = block.push(delta));
                     prop_assert_eq!(replay(Record::decode(&base).unwrap(), &[block.sealed().into()]).unwrap(), nodes[at].record().unwrap());
                 }
                 Event::Write { at, step, adds } => {
@@ -233,7 +235,7 @@ proptest! {
                         (applied, Some(deltas)) => {
                             prop_assert_eq!(&applied.record().unwrap().object, &merged);
                             let mut block = Block::behind(hash(&base));
-                            deltas.iter().for_each(|delta| block.push(delta));
+                            deltas.iter().for_each(|delta| _ = block.push(delta));
                             prop_assert_eq!(replay(Record::decode(&base).unwrap(), &[block.sealed().into()]).unwrap(), applied.record().unwrap());
                             let fresh = Indexed::of(applied.record().unwrap()).unwrap();
                             prop_assert_eq!(applied.summary(&key).digest, fresh.summary(&key).digest);
@@ -406,7 +408,7 @@ proptest! {
             }
             let delta = writer.delta_of(unlogged);
             prop_assert_eq!(delta.is_some(), is_changed);
-            delta.iter().for_each(|delta| block.push(delta));
+            delta.iter().for_each(|delta| _ = block.push(delta));
             prop_assert_eq!(&replay(Record::decode(&base).unwrap(), &[block.sealed().into()]).unwrap(), &whole);
             let (before, deltas) = read_changes(&encode_changes(&before, delta.as_slice())).unwrap();
             prop_assert!(reader.apply(&key, &before, deltas.clone()).and(reader.apply(&key, &before, deltas)).is_some());

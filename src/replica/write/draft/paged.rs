@@ -4,7 +4,8 @@ use super::size::Size;
 use crate::domain::key::StorageKey;
 use crate::domain::object::delta::Delta;
 use crate::domain::object::indexed::Indexed;
-use crate::domain::object::record::Record;
+use crate::domain::object::paged_bytes_min;
+use crate::domain::object::record::{Record, inline_collection_bytes_max};
 use crate::domain::object::summary::Summary;
 use crate::dynamo::message::operation::{Basis, Edited, Failure, OperationKind, Outcome, Put, Work};
 use crate::replica::Replica;
@@ -16,7 +17,7 @@ use crate::util::shared_log::SharedLog;
 #[derive(Clone)]
 pub(super) struct Paged {
     pub indexed: Indexed,
-    /// The stored state, and the deltas since then. `None` if the index was built in the draft.
+    /// The stored state, and the deltas since then. `None` if the whole collection is to be stored.
     pub edits: Option<(Summary, SharedLog<Delta>)>,
     pub deltas_size: Size,
     /// The store's count of page reads when the snapshot was taken.
@@ -47,6 +48,14 @@ impl Paged {
         if let Some((_, earlier)) = &mut self.edits {
             self.deltas_size = deltas.iter().map(Size::of_delta).fold(self.deltas_size, Size::plus);
             earlier.extend(deltas);
+        }
+        // Every edit of a document adds a whole version to the deltas, but only the last one is needed.
+        let bytes = self.indexed.bytes();
+        if self.indexed.len() == 1
+            && bytes >= paged_bytes_min()
+            && self.deltas_size.encoded > bytes + inline_collection_bytes_max() / 2
+        {
+            self.edits = None;
         }
         Some(Ok(Outcome::Edited(edited)))
     }

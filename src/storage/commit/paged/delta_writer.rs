@@ -6,6 +6,7 @@
 //!   [`HURRIED_BYTES_MAX`] more under memory pressure. No change waits for the whole collection to be written.
 //! - While a collection is busy and memory is sufficient, the deltas between two write-backs grow to twice the size of
 //!   the pages that they changed. This amortizes the cost of writing pages over many changes.
+//! - A [member patch](crate::domain::object::member_patch) counts with the cost of its replay, not only with its size.
 
 use super::delta_chain::{Chain, Strays, block_key, note, note_key};
 use super::pages::PagesOf;
@@ -59,6 +60,9 @@ const SPARED_MAX: usize = 1 << 18;
 /// A collection is quiet, and can be written back, if it had fewer changes than this since the last check.
 const QUIET_CHANGES: u64 = 64;
 
+/// An idle collection keeps patches of at most this cost. Replaying them takes a second or two.
+const IDLE_PATCH_COST_MAX: usize = 32 << 20;
+
 /// An index of this size takes milliseconds to free, so another thread frees it.
 const FREED_ASIDE_BYTES: usize = 16 << 20;
 
@@ -80,8 +84,10 @@ pub(in crate::storage::commit) struct Open {
     number: u64,
     /// All stored blocks have lower numbers than this.
     end: u64,
-    /// The size of the deltas that no write-back covers yet.
+    /// The size of the deltas that no write-back covers yet, including `patch_cost`.
     logged_bytes: usize,
+    /// The [cost](delta::patch_cost) of their patches.
+    patch_cost: usize,
     /// The index's dirty memory after the last change. `changes_seen` is its change count at the last check.
     dirty_bytes: usize,
     changes_seen: u64,
@@ -117,7 +123,9 @@ impl Open {
     ) -> Open {
         let Chain { layout, blocks, end } = chain;
         let next = layout.first_block + blocks.len() as u64;
-        let (block, number) = match blocks.last().map(|last| (Block::resume(last), last)) {
+        let patch_cost = blocks.iter().map(delta::patch_cost).sum();
+        let resume = |last: &Bytes| (last.len() < block_bytes()).then(|| Block::resume(last)).flatten();
+        let (block, number) = match blocks.last().map(|last| (resume(last), last)) {
             Some((Some(block), _)) => (block, next - 1),
             Some((None, last)) => (Block::behind(delta::hash(last)), next),
             None => (Block::behind(layout.before), next),
@@ -133,7 +141,8 @@ impl Open {
             block,
             number,
             end: *end,
-            logged_bytes: chain.bytes(),
+            logged_bytes: chain.bytes() + patch_cost,
+            patch_cost,
             strays: strays.keys,
             obsolete: strays.obsolete,
             removed: None,
@@ -161,15 +170,22 @@ impl Open {
         self.write_back.is_none() && self.logged_bytes + self.indexed.dirty().bytes <= piece_bytes()
     }
 
-    /// Whether the collection should be written back once it is quiet.
-    pub(in crate::storage::commit) fn wants_write_back(&self) -> bool {
-        !self.is_cheap_to_rebuild() || self.layout.next_page == 0 || (self.has_shrunk() && self.logged_bytes > 0)
+    /// Whether the collection should be written back once it is quiet. A patch of a few bytes dirties a whole page, so
+    /// patches accumulate first, unless memory is short.
+    pub(in crate::storage::commit) fn wants_write_back(&self, is_under_pressure: bool) -> bool {
+        let may_wait = !is_under_pressure
+            && self.write_back.is_none()
+            && self.patch_cost > 0
+            && self.logged_bytes < self.indexed.dirty().bytes.min(IDLE_PATCH_COST_MAX);
+        !(may_wait || self.is_cheap_to_rebuild())
+            || self.layout.next_page == 0
+            || (self.has_shrunk() && self.logged_bytes > 0)
     }
 
     /// Whether a write-back is running, or may start because the collection has been quiet since the last call.
-    pub(in crate::storage::commit) fn may_write_back(&mut self) -> bool {
+    pub(in crate::storage::commit) fn may_write_back(&mut self, is_under_pressure: bool) -> bool {
         let changes = self.indexed.changes() - std::mem::replace(&mut self.changes_seen, self.indexed.changes());
-        self.write_back.is_some() || (changes < QUIET_CHANGES && self.wants_write_back())
+        self.write_back.is_some() || (changes < QUIET_CHANGES && self.wants_write_back(is_under_pressure))
     }
 
     /// Whether blocks or pages of the previous root still have to be removed.
@@ -258,16 +274,19 @@ impl Open {
         is_under_pressure: bool,
         is_committed: IsCommitted<'_>,
     ) -> Written {
-        if self.block.delta_bytes() >= block_bytes() {
-            self.turn();
-        }
         let before = self.block.delta_bytes();
-        deltas.iter().for_each(|delta| self.block.push(delta));
-        let logged = self.block.delta_bytes() - before;
+        let patch_cost: usize = deltas.iter().map(|delta| self.block.push(delta)).sum();
+        let logged = self.block.delta_bytes() - before + patch_cost;
+        self.patch_cost += patch_cost;
         self.logged_bytes += logged;
         self.end = self.end.max(self.number + 1);
         let name = block_key(key, self.layout.name, self.number);
-        let block = Some(KeyValue::new(self.block.sealed_behind(&name).into(), name.len()));
+        let sealed = self.block.sealed_behind(&name);
+        // A full block may hold a large member, so it must not stay in memory until the next change.
+        if self.block.delta_bytes() >= block_bytes() {
+            self.turn(&sealed[name.len()..]);
+        }
+        let block = Some(KeyValue::new(sealed.into(), name.len()));
 
         let removed = self.take_obsolete(key, is_committed);
         let mut bytes = WRITTEN_PER_LOGGED * logged;
@@ -293,8 +312,8 @@ impl Open {
     }
 
     /// Starts the next block. The previous one needs no write, because every change already wrote it.
-    fn turn(&mut self) {
-        self.block.advance();
+    fn turn(&mut self, sealed: &[u8]) {
+        self.block.advance(sealed);
         self.number += 1;
     }
 
@@ -336,14 +355,14 @@ impl Open {
 
     fn begin_write_back(&mut self, key: &[u8]) -> WriteBack {
         if self.block.delta_bytes() > 0 {
-            self.turn();
+            self.turn(&self.block.sealed());
         }
         let next_page = self.pages.next.load(Relaxed);
         let mut layout = Layout { first_block: self.number, before: self.block.before(), next_page, ..self.layout };
         let size = self.indexed.dirty();
         let shadow = self.indexed.write_back(&mut layout);
         self.pages.next.store(layout.next_page, Relaxed);
-        (self.logged_bytes, self.dirty_bytes) = (0, 0);
+        (self.logged_bytes, self.patch_cost, self.dirty_bytes) = (0, 0, 0);
         WriteBack::new(key, layout, size, shadow)
     }
 }

@@ -299,7 +299,7 @@ impl Store {
         let changing = shared.pending_writes.lock_narrowly(key);
         let Some(mut open) = shared.open(key)? else { return Ok(false) };
         open.is_queued = false;
-        if !may_write || !(open.may_remove_obsolete() || open.may_write_back()) {
+        if !may_write || !(open.may_remove_obsolete() || open.may_write_back(shared.indexes.is_under_pressure())) {
             shared.keep(key, open);
             return Ok(false);
         }

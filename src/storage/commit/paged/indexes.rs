@@ -294,8 +294,14 @@ impl Indexes {
         self.is_under_pressure.load(Ordering::Relaxed)
     }
 
+    /// Takes the keys that wait for a write-back. Under pressure, they include those whose write-back was put off.
     pub(in crate::storage::commit) fn take_queue(&self) -> Vec<Bytes> {
-        self.slots.lock().queue.drain(..).collect()
+        let Slots { slots, queue, .. } = &mut *self.slots.lock();
+        if self.is_under_pressure() {
+            let dirty = slots.iter().filter(|(_, (slot, _))| slot.dirty_bytes() > 0).map(|(key, _)| key.clone());
+            queue.extend(dirty.take(QUEUED_MAX));
+        }
+        queue.drain(..).collect()
     }
 
     fn may_have(&self, key: &[u8]) -> bool {
@@ -424,7 +430,8 @@ impl Indexes {
     /// Returns an index to the cache, and evicts pages and other indexes to fit the budget. Requires the key's lock.
     pub(in crate::storage::commit) fn keep(&self, key: &[u8], mut open: Box<Open>) {
         let evicted = self.change(|slots| {
-            open.is_queued = open.is_queued || ((open.wants_write_back() || open.has_obsolete()) && slots.enqueue(key));
+            open.is_queued =
+                open.is_queued || ((open.wants_write_back(false) || open.has_obsolete()) && slots.enqueue(key));
             slots.put(key, Slot::Open(open));
             self.is_under_pressure.store(slots.dirty_bytes > slots.budget / 3 * 2, Ordering::Relaxed);
             slots.evict_beside(key)

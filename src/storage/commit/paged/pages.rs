@@ -23,6 +23,9 @@ use std::sync::{Arc, OnceLock, Weak};
 /// The maximum size of the removed pages that are retained for one transfer.
 const TRANSFER_BYTES_MAX: u64 = 16 << 20;
 
+/// A page of this size takes nearly all of its buffer, so a copy would save no memory.
+const UNCOPIED_BYTES_MIN: usize = 1 << 20;
+
 /// The pages of all collections.
 pub(in crate::storage::commit) struct PageStore {
     engine: Arc<dyn Engine>,
@@ -93,7 +96,7 @@ impl PageStore {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         let page = self.pending_writes.look(key).map_or_else(|| self.engine.get(Keyspace::Objects, key), Ok)?;
         // Copy the page, so that cached members do not keep one of the engine's blocks alive.
-        Ok(page.map(|page| Bytes::copy_from_slice(&page)))
+        Ok(page.map(|page| if page.len() < UNCOPIED_BYTES_MIN { Bytes::copy_from_slice(&page) } else { page }))
     }
 
     /// Retains pages for the collection's pinned readers. Call it before the `removed` keys are deleted.

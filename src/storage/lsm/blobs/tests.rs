@@ -300,3 +300,31 @@ fn a_logged_diff_without_its_base_loses_the_key_and_reports_it() {
     let engine = open(folder.path());
     assert_eq!((listing(&engine).into_keys().collect::<Vec<_>>(), engine.log_damage().lost.len()), (vec![2], 1));
 }
+
+#[test]
+fn a_very_large_block_is_read_through_its_stub_and_reclaimed_after_a_restart() {
+    let (folder, block) = (tempfile::tempdir().unwrap(), Bytes::from(vec![7; 2 << 20]));
+    let engine = open(folder.path());
+    engine.commit(&[Write::put(Keyspace::Objects, b"block", &block)], true).unwrap();
+    engine.give_back().unwrap();
+    drop(engine);
+
+    let (engine, mut scanned) = (open(folder.path()), Vec::new());
+    engine.give_back().unwrap();
+    let mut note = |_: &[u8], value: &[u8]| {
+        scanned.push(value == block);
+        ControlFlow::Continue(())
+    };
+    engine.scan(Keyspace::Objects, &[], None, &mut note).unwrap();
+    engine.snapshot().unwrap().scan(&[], None, &mut note).unwrap();
+    assert_eq!(scanned, [true, true]);
+
+    let file = std::fs::File::options().write(true).open(&files(folder.path())[0]).unwrap();
+    std::os::unix::fs::FileExt::write_all_at(&file, b"damage", 1 << 20).unwrap();
+    assert_eq!(engine.get(Keyspace::Objects, b"block").unwrap(), Some(block.slice(..16)));
+
+    engine.state.forget_cached();
+    engine.commit(&[write(KeyValue::removed(b"block"))], true).unwrap();
+    engine.give_back().unwrap();
+    assert_eq!(allocated(folder.path()), 0);
+}

@@ -54,7 +54,7 @@ fn by_index(
     let mut indexed = index(object, now_ms)?;
     let base = indexed.record().unwrap().encode();
     let (deltas, mut block) = (change(&mut indexed)?, Block::behind(hash(&base)));
-    deltas.iter().for_each(|delta| block.push(delta));
+    deltas.iter().for_each(|delta| _ = block.push(delta));
     *object = replay(Record::decode(&base).unwrap(), &[block.sealed().into()]).unwrap().object;
     assert_eq!((&indexed.record().unwrap().object, indexed.summary(&key())), (&*object, Summary::of(object, &key())));
     Some(deltas)

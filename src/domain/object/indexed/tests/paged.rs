@@ -41,7 +41,7 @@ impl StoredIndex {
     }
 
     fn log(&mut self, deltas: &[Delta]) {
-        deltas.iter().for_each(|delta| self.block.push(delta));
+        deltas.iter().for_each(|delta| _ = self.block.push(delta));
     }
 }
 
