@@ -13,7 +13,7 @@ while (($#)); do
             COMPAT_BINARY=$(realpath "$2")
             export COMPAT_BINARY
             # Cargo builds this checkout's server with every benchmark, so use the optimized profile that takes least time.
-            profile=tuning
+            profile=quick
             shift 2
             ;;
         *) options+=("$1"); shift ;;

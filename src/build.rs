@@ -16,7 +16,7 @@ dependencies.lua-src = "=551.1.1"
 
 fn main() {
     if let Err(error) = hash_whole_strings_in_lua() {
-        println!("cargo::warning=scripts will be slow on long, similar strings; could not patch Lua: {error:?}");
+        println!("cargo::error=could not patch Lua, whose scripts would be slow on long, similar strings: {error:?}");
     }
     println!("cargo::rerun-if-env-changed=DYNAMIS_COMMIT");
     // A build without the repository, such as the container image, passes the commit in the environment.
