@@ -237,3 +237,77 @@ impl Replica {
         self.actor_epochs_valid_from()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::domain::causality::{Actor, Dot, NodeTag};
+    use crate::domain::object::Sibling;
+    use crate::dynamo::message::operation::{Basis, Put};
+    use crate::replica::clock::wall_ms;
+    use crate::replica::tests::{key, put, replica, value};
+
+    fn set(text: &'static str) -> OperationKind {
+        OperationKind::Put(value(text, Basis::Local))
+    }
+
+    fn incr() -> OperationKind {
+        OperationKind::Increment([1].into_iter().collect())
+    }
+
+    fn build(replica: &Replica, kinds: &[OperationKind]) -> Option<Offer> {
+        let mut steps: Vec<_> = kinds.iter().map(|kind| (Operation::new(key(), kind.clone()), None)).collect();
+        let steps = steps.iter_mut().map(|(operation, outcome)| (&*operation, outcome));
+        Offer::build(replica, (&key(), Conflict::Siblings), steps, &mut (1 << 20), wall_ms())
+    }
+
+    fn values(replica: &Replica) -> Vec<Bytes> {
+        replica.read(&key()).unwrap().shown_siblings(wall_ms()).map(|(_, value)| value).collect()
+    }
+
+    /// Commands that leave a draft of the value 1 packed, decoded, or first one and then the other, with their result.
+    fn histories() -> [(Vec<OperationKind>, &'static str); 4] {
+        [
+            (vec![set("4"), set("5")], "5"),
+            (vec![incr(), incr()], "3"),
+            (vec![set("7"), incr()], "8"),
+            (vec![OperationKind::Get, set("9")], "9"),
+        ]
+    }
+
+    #[test]
+    fn an_offer_names_its_base_and_stores_exactly_the_state_that_it_sends() {
+        for (kinds, expected) in histories() {
+            let replica = replica();
+            put(&replica, &value("1", Basis::Local)).unwrap();
+            let mut offer = build(&replica, &kinds).unwrap();
+            assert_eq!(values(&replica), ["1"], "nothing changes before the offer is stored");
+            assert_eq!(offer.base, replica.read(&key()).unwrap().digest(&key()));
+            assert!(offer.store(&replica, &mut Batch::new(), &key(), wall_ms()));
+            let Some(NewState::Object(sent)) = &offer.state else { panic!("a string is sent whole") };
+            assert_eq!(Object::<Bytes>::decode(sent).unwrap(), replica.read(&key()).unwrap());
+            assert_eq!(values(&replica), [expected]);
+        }
+    }
+
+    #[test]
+    fn a_copy_that_arrives_while_an_offer_is_open_is_kept() {
+        for (kinds, expected) in histories() {
+            let (replica, mut copy, batch) = (replica(), Object::default(), &mut Batch::new());
+            put(&replica, &value("1", Basis::Local)).unwrap();
+            let mut offer = build(&replica, &kinds).unwrap();
+            let dot = Dot { hlc: Hlc(5), actor: Actor { node: NodeTag(1), actor_epoch: Hlc(5) } };
+            copy.overwrite(Sibling::new(dot, NodeTag(1), Some(Bytes::from("other")), None));
+            replica.merge(batch, &key(), copy, Hlc(1), Conflict::Siblings, None).unwrap();
+            assert!(offer.store(&replica, batch, &key(), wall_ms()));
+            assert_eq!(values(&replica), ["other", expected]);
+        }
+    }
+
+    #[test]
+    fn a_read_offers_no_state_and_a_large_result_gets_no_offer() {
+        assert!(build(&replica(), &[OperationKind::Get]).unwrap().state.is_none());
+        let large = Put { value: Some(vec![0; DRAFT_BYTES_MAX].into()), ..value("", Basis::Local) };
+        assert!(build(&replica(), &[OperationKind::Put(large)]).is_none());
+    }
+}
