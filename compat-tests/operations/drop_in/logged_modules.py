@@ -25,10 +25,11 @@ def log(stage: Stage, commands: list[str], version: str = "", records: str = "")
 def emptied_documents(stage: Stage) -> None:
     cluster = Cluster(stage, 1)
     connection = cluster.connect()
-    assert "--source-version" in import_files(cluster, log(stage, [*EMPTIED, "JSON.SET cart $ 1"])).error()
+    for version in ["", "7.4.0"]:
+        assert "--source-version" in import_files(cluster, log(stage, [*EMPTIED, "JSON.SET cart $ 1"], version)).error()
     for version, options, later, expected in [
         ("8.0.0", [], [], [None, -2]),
-        ("7.4.0", [], [], [b"{}", 9000000000]),
+        ("7.4.0", ["--source-version", 7], [], [b"{}", 9000000000]),
         ("7.4.0", ["--source-version", 8], ["JSON.SET cart $ 1"], [b"1", -1]),
         ("7.4.0", [], ["JSON.SET cart $ 1 NX"], [b"1", -1]),
         ("", [], ["JSON.SET cart $ 1 NX"], [b"1", -1]),

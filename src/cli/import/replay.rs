@@ -96,7 +96,9 @@ impl Replayed {
         let facts = |version| Facts { now_ms, version, knows_capacity, ..Facts::default() };
         let mut first = Replayed::start(dir.clone(), source, facts(source.version))?;
         let played = first.play(paths, skipped);
-        let is_in_doubt = if played.is_ok() { first.facts.version.is_none() } else { first.facts.is_contradicted };
+        // A later Redis may have appended to the log since its preamble was written.
+        let is_in_doubt =
+            if played.is_ok() { first.facts.version < Some(DELETING_VERSION) } else { first.facts.is_contradicted };
         let Some(key) = first.facts.emptied.as_deref().filter(|_| is_in_doubt && source.version.is_none()).map(shown)
         else {
             return played.map(|()| first);
@@ -107,8 +109,9 @@ impl Replayed {
         let mut second = Replayed::start(dir.with_extension("second.replay"), source, facts(Some(other)))?;
         match (played, second.play(paths, skipped)) {
             (Ok(()), Ok(())) if first.digest()? != second.digest()? => Err(format!(
-                "{} does not say which Redis wrote it, and the data depends on that: since Redis 8, JSON.DEL deletes a \
-                 document that it has emptied, such as {key}. Import it with --source-version 7 or --source-version 8",
+                "{} does not say which Redis wrote its commands, and the data depends on that: since Redis 8, JSON.DEL \
+                 deletes a document that it has emptied, such as {key}. Import it with --source-version 7 or \
+                 --source-version 8",
                 paths[0].display()
             )),
             (_, Err(error)) if !second.facts.is_contradicted => Err(error),
