@@ -150,14 +150,6 @@ pub const RULES: &[Rule] = &[
         problem: "The last complete backup is more than 26 hours old.",
         remedy: "Check the log of the backup job, and run dynamis-server backup create.",
     },
-    // Only Prometheus computes this metric, so the rule never fires on a node.
-    Rule {
-        name: "DynamisAllNodesDown",
-        severity: "critical",
-        conditions: &[Condition::Zero("cluster:dynamis:nodes_up")],
-        problem: "No node of the cluster reports metrics.",
-        remedy: "Start the nodes, or check that Prometheus can reach them.",
-    },
 ];
 
 #[cfg(test)]
@@ -190,6 +182,10 @@ mod tests {
         let mut names = BTreeSet::new();
         for text in include_str!("../../../../config/alerts.yml").split("- alert: ").skip(1) {
             let name = text.lines().next().unwrap();
+            // No node can report that all nodes are down.
+            if name == "DynamisAllNodesDown" {
+                continue;
+            }
             let rule = RULES.iter().find(|rule| rule.name == name).unwrap_or_else(|| panic!("RULES lacks {name}"));
             assert!(text.contains(&format!("severity: {}", rule.severity)), "{name}");
             let expression = text.lines().find_map(|line| line.trim().strip_prefix("expr: ")).unwrap();
