@@ -9,8 +9,8 @@
 //!
 //! # The map
 //!
-//! **A module imports only from the modules listed before it**, and no files import each other in a cycle.
-//! `compat-tests/checks/layers.rs` checks both rules.
+//! **A module imports only from the modules listed before it**, and no files import each other in a cycle, except
+//! that those of `coordinator::request` import their parent. `compat-tests/checks/layers.rs` checks both rules.
 //!
 //! | module | job |
 //! |---|---|
