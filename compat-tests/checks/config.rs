@@ -23,6 +23,10 @@ fn every_file_loads() {
     let mut files = 0;
     for entry in std::fs::read_dir(folder()).expect("config/ is there") {
         let path = entry.expect("config/ can be listed").path();
+        // compat-tests/deployment checks the chart and the packages.
+        if path.is_dir() {
+            continue;
+        }
         let name = path.file_name().and_then(|name| name.to_str()).expect("a name in ASCII").to_string();
         if name.ends_with(".toml") {
             loaded(&name);
