@@ -92,7 +92,7 @@ pub enum Held {
     Collection(Collection),
 }
 
-/// The serialized form of [`Held`]. Deadlines have their own variant, so that release 0bff53c1 can read all others.
+/// The serialized form of [`Held`]. Deadlines have their own variant, so that release 0.3 can read all others.
 #[derive(Serialize, Deserialize)]
 enum SerializedHeld<S, C, D> {
     Nothing,

@@ -32,14 +32,14 @@ use subtle::ConstantTimeEq;
 pub const PROTOCOL_VERSION: u16 = 1;
 
 /// The messages that a release understands. Each level sets one more bit, because older releases test the bits
-/// separately. Release 179e777 sends no level.
+/// separately. Release 0.1 sends no level.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Level(pub u32);
 
 impl Level {
-    /// The level of release a1d3d6c3, which is the oldest that this release accepts.
+    /// The level of release 0.4, which is the oldest that this release accepts.
     pub const V4: Level = Level((1 << 16) - 1);
-    /// The level of the release after a1d3d6c3.
+    /// The level of release 0.5.
     pub const V5: Level = Level((1 << 17) - 1);
 }
 
@@ -112,8 +112,8 @@ pub enum Refusal {
     /// The node with this address has too old a protocol level. That node could not decode this variant, so [`refuse`]
     /// sends [`Refusal::Version`] instead.
     #[error(
-        "the node at {0:?} runs a release older than a1d3d6c3, which cannot share a cluster with this release; nothing was \
-         changed; upgrade every node to release a1d3d6c3 first, then to this release"
+        "the node at {0:?} runs a release older than 0.4, which cannot share a cluster with this release; nothing was \
+         changed; upgrade every node to release 0.4 first, then to this release"
     )]
     OldRelease(String),
 }
@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn the_hello_extends_that_of_release_a1d3d6c3_and_later_levels_are_accepted() {
+    fn the_hello_extends_that_of_release_0_4_and_later_levels_are_accepted() {
         assert_eq!(hello_bytes(&identity(2), [2; 16]), released_hello(&encode(&0x1ffffu32)));
         let level = |level: u32| read_hello(&identity(1), &released_hello(&encode(&level))).unwrap().level;
         assert_eq!([0xffff, 0x1ffff, 0x3ffff].map(level), [Level::V4, Level::V5, Level(0x3ffff)]);
@@ -340,10 +340,10 @@ mod tests {
     }
 
     #[test]
-    fn release_179e777_is_refused_in_both_directions() {
+    fn release_0_1_is_refused_in_both_directions() {
         let (new, old) = (identity(1), released_hello(&[]));
         let refusal = Refusal::OldRelease("127.0.0.1:17000".into());
-        assert!(refusal.to_string().contains("upgrade every node to release a1d3d6c3 first"));
+        assert!(refusal.to_string().contains("upgrade every node to release 0.4 first"));
 
         let accepted = Acceptor::start(&new, [1; 16], &encode(&Handshake::Hello(&old)));
         assert_eq!(accepted.err(), Some(HandshakeError::Ours(refusal.clone())));
@@ -353,7 +353,7 @@ mod tests {
         let welcomed = dialer.welcome(&new, &encode(&Handshake::Welcome { hello: &old, seal }));
         assert_eq!(welcomed.err(), Some(HandshakeError::Ours(refusal.clone())));
 
-        // Release 179e777 decodes these bytes as `Refused(Version(1))`.
+        // Release 0.1 decodes these bytes as `Refused(Version(1))`.
         assert_eq!(refuse(&refusal), [4, 1, 1]);
     }
 

@@ -29,7 +29,7 @@ def ids(stage: Stage) -> list[str]:
 
 
 def as_released(stage: Stage) -> None:
-    """Removes what release 0bff53c1 did not write."""
+    """Removes what release 0.3 did not write."""
     for file in stage.repository.glob("backups/*.toml"):
         text = re.sub(r"(?m)^(# |is_cluster_checked =|point_in_time =|interrupted =).*\n", "", file.read_text())
         file.write_text(f"# {hashlib.sha256(text.encode()).hexdigest()}\n{text}")
@@ -70,7 +70,7 @@ def other_cluster(stage: Stage) -> None:
 
     stray = backup(new, "--new-cluster").summary()["id"]
     expect(restore(new).summary(), id=stray)
-    # Release 0bff53c1 took such a backup without being asked.
+    # Release 0.3 took such a backup without being asked.
     as_released(stage)
     assert real in restore(new).error()
     assert "another cluster" in backup(new).error()
@@ -138,7 +138,7 @@ def making_room(stage: Stage) -> None:
 
 
 def released_repository(stage: Stage) -> None:
-    """A repository that release 0bff53c1 wrote restores, and takes an increment."""
+    """A repository that release 0.3 wrote restores, and takes an increment."""
     if not RELEASED.exists():
         raise Skipped(f"{RELEASED} does not exist")
     with tarfile.open(RELEASED) as archive:

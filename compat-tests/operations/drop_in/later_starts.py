@@ -59,7 +59,7 @@ def dump_after_empty_start(stage: Stage) -> None:
     run_redis(stage, folder, "no", ("SET", "key", "new"))
     assert "dump.rdb" in Server(stage, "--dir", folder, "--appendonly", "no").refusal()
 
-    # The file's time matters only in a directory of 0bff53c1, which has no record of its first start.
+    # The file's time matters only in a directory of 0.3, which has no record of its first start.
     os.utime(folder / "dump.rdb", (1, 1))
     assert "dump.rdb" in Server(stage, "--dir", folder, "--appendonly", "no").refusal()
     (folder / "redis-origin").unlink()

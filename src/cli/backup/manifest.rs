@@ -34,7 +34,7 @@ pub struct Manifest {
     pub interrupted: BTreeSet<String>,
     pub cluster_name: String,
     pub cluster_id: String,
-    /// Whether the repository had admitted the cluster. Release 0bff53c1 did not check that.
+    /// Whether the repository had admitted the cluster. Release 0.3 did not check that.
     #[serde(default)]
     pub is_cluster_checked: bool,
     /// The start time, in Unix milliseconds.

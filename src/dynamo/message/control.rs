@@ -267,9 +267,9 @@ pub enum Refusal {
     /// The responding node is overloaded or stopping.
     #[error("this node cannot handle the message now; nothing changed; retry later")]
     Busy,
-    /// Only release 36286b7 sends this: it refuses its first ring change until it has connected to these nodes.
+    /// Only release 0.2 sends this: it refuses its first ring change until it has connected to these nodes.
     #[error(
-        "the ring cannot change yet, because a node of release 36286b7 has not connected to {0}; nothing changed; retry when \
+        "the ring cannot change yet, because a node of release 0.2 has not connected to {0}; nothing changed; retry when \
          those nodes are up"
     )]
     OlderRelease(String),

@@ -443,7 +443,7 @@ mod tests {
     }
 
     #[test]
-    fn excerpts_and_edit_results_have_the_bytes_of_release_36286b7() {
+    fn excerpts_and_edit_results_have_the_bytes_of_release_0_2() {
         let excerpt = Request::excerpt(AccessPattern::Least(3), [Bytes::from_static(b"m")]);
         let bytes = [3, 0, 2, 7, 3, 1, b'm', 0, 0, 0, 0, 0];
         assert_eq!(encode_query(&excerpt).unwrap(), bytes);

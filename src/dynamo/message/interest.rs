@@ -1,5 +1,5 @@
 //! The messages with which nodes [report changes](crate::dynamo::interest) to each other, encoded with postcard. Release
-//! 36286b7 does not know them.
+//! 0.2 does not know them.
 
 use super::data_plane::{DATA, RequestKind};
 use crate::domain::key::{StorageKey, Token};

@@ -372,7 +372,7 @@ pub enum Basis {
     Nothing,
     /// The object that a command read before it decided to write. If the coordinator holds a version that this read did
     /// not return, nothing is written and the outcome is [`Outcome::Raced`], so the command has to read again. Only
-    /// nodes of release a1d3d6c3 send it, to delete the old key of a `RENAME`.
+    /// nodes of release 0.4 send it, to delete the old key of a `RENAME`.
     Seen(Box<Object>),
 }
 

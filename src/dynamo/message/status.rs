@@ -1,4 +1,4 @@
-//! The messages with which one node collects the status of all nodes, encoded with postcard. Release 36286b7 does not
+//! The messages with which one node collects the status of all nodes, encoded with postcard. Release 0.2 does not
 //! know them.
 
 use super::data_plane::{DATA, RequestKind};

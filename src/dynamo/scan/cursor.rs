@@ -12,7 +12,7 @@
 //! - A scan resumes at the first token of the cursor's cell, and all keys before that token have been returned. The
 //!   keys of one cell are returned together.
 //! - As in Redis, every number is a valid cursor.
-//! - Only release 0bff53c1 returns long cursors. They stay valid, so that a saved cursor survives an upgrade.
+//! - Only release 0.3 returns long cursors. They stay valid, so that a saved cursor survives an upgrade.
 
 /// The number of bits of a token below its cell.
 const CELL_SHIFT: u32 = 30;

@@ -10,7 +10,7 @@
 //! ```
 //! A file below 4 MiB holds these bytes twice, one copy after the other, because no other node can supply a node's
 //! identity, its vote or the list of its tables. [`read`] repairs a damaged copy from the intact one. Releases up to
-//! 36286b7 wrote a single copy.
+//! 0.2 wrote a single copy.
 //!
 //! # Contract
 //! [`write`](fn@write) writes a temporary file, fsyncs it, renames it and fsyncs the directory, so a crash leaves

@@ -11,7 +11,7 @@
 //! # Why objects are not in a fjall keyspace
 //! fjall's compaction cannot be adapted. Each level is ten times larger than the previous one, which rewrites a byte
 //! ten times. It runs one step per ingestion, on a thread that exits at the first error. The tables of objects still
-//! use fjall's format, so the `objects` keyspace of release 179e777 is adopted without rewriting when it is first
+//! use fjall's format, so the `objects` keyspace of release 0.1 is adopted without rewriting when it is first
 //! opened.
 //!
 //! # Unused features of fjall
@@ -435,7 +435,7 @@ mod tests {
         assert!(tables.disk_bytes() > 0);
     }
 
-    /// Release 179e777 can leave overlapping runs and tombstones, which may or may not have been compacted.
+    /// Release 0.1 can leave overlapping runs and tombstones, which may or may not have been compacted.
     #[test]
     fn the_objects_of_a_fjall_keyspace_are_adopted() {
         let folder = tempfile::tempdir().unwrap();

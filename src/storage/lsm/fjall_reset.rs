@@ -40,7 +40,7 @@ pub(super) fn open_tables(
             opened => return opened,
         },
     };
-    // Release 179e777 kept the objects in fjall's database, too.
+    // Release 0.1 kept the objects in fjall's database, too.
     let can_reset = DiskTables::has_separate_objects(folder)? && log_folder.try_exists().at(log_folder)?;
     let Some(synced) = synced.filter(|_| can_reset) else { return Err(error) };
     let Some(first) = wal_replay::oldest_sequence(log_folder)? else { return Err(error) };

@@ -1,4 +1,4 @@
-//! Value files: each holds one large value, written before the write-ahead log refers to it. Release 179e777 used them
+//! Value files: each holds one large value, written before the write-ahead log refers to it. Release 0.1 used them
 //! instead of [`blobs`](super::blobs). They are still written for a large record that has no value to move to a blob
 //! file.
 //!

@@ -214,7 +214,7 @@ impl Indexed {
 
     /// Returns about `count` members from a cursor on, and the next cursor.
     fn page(&self, cursor: u64, count: usize) -> (Vec<Member>, u64) {
-        // Release 0bff53c1 uses whole hashes, and takes a short cursor for a position near the start. A scan that has
+        // Release 0.3 uses whole hashes, and takes a short cursor for a position near the start. A scan that has
         // been on such a node keeps its long cursors, so that it starts over at most once.
         let is_short = cursor >> CURSOR_BITS == 0 && !self.kind.is_ordered();
         let shift = if is_short { entry::HASH_BITS - CURSOR_BITS } else { 0 };

@@ -4,7 +4,7 @@
 //! tables. Its body, in the terms of [`codec`](crate::util::codec), is:
 //!
 //! ```text
-//! u8    format, 2; release 36286b7 wrote 1
+//! u8    format, 2; release 0.2 wrote 1
 //! list  (format 2) compression dictionaries, each a list of pieces: its symbols
 //! u64   the id of the next table, or higher
 //! list  tables: id u64, checksum 2 × u64 (low half first), offset added to its sequence numbers u64
