@@ -11,7 +11,7 @@ use std::fs::File;
 use std::io::{BufRead, BufReader};
 use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::sync::{Mutex, PoisonError};
 use tempfile::TempDir;
 
@@ -167,12 +167,12 @@ fn the_nodes_use_the_port_and_dir_flags() {
     }
 }
 
-/// The README suggests killing one node, so the other two must keep serving.
+/// The README suggests killing one node, so the other two must keep serving, and the printed command must restart it.
 #[test]
-fn a_node_killed_by_hand_does_not_stop_the_others() {
+fn a_node_killed_by_hand_does_not_stop_the_others_and_can_be_restarted() {
     let _permit = Permit::take(3);
     let _ports = PORTS.lock().unwrap_or_else(PoisonError::into_inner);
-    let mut cluster = DevCluster::start();
+    let mut cluster = DevCluster::start_with(&["--dir", "it's$here"]);
     Connection::open(cluster.nodes[0].address).unwrap().done("SET k v");
     kill_process(Pid::from_raw(cluster.nodes[1].pid).expect("a process id"), Signal::KILL).unwrap();
     for node in [0, 2] {
@@ -183,6 +183,19 @@ fn a_node_killed_by_hand_does_not_stop_the_others() {
         connection.done("SET k v");
     }
     assert!(cluster.parent.try_wait().unwrap().is_none(), "the parent keeps running");
+
+    let line = wait::found("the command is printed", 20, || {
+        let terminal = std::fs::read_to_string(cluster.dir.path().join("log")).unwrap();
+        Some(terminal.split_once("in the same directory: ")?.1.split_once('\n')?.0.to_owned())
+    });
+    let log = File::options().append(true).open(cluster.nodes[1].dir.with_extension("log")).unwrap();
+    let mut restarted =
+        Command::new("sh").args(["-c", &format!("exec {line}")]).current_dir(&cluster.dir).stderr(log).spawn().unwrap();
+    cluster.nodes[1].pid = restarted.id().cast_signed();
+    let mut connection = Connection::open(cluster.nodes[0].address).unwrap();
+    wait::until("the node is back", 60, || connection.done("INFO dynamo").text().contains("members_down:0"));
+    restarted.kill().unwrap();
+    restarted.wait().unwrap();
 }
 
 #[test]

@@ -95,6 +95,8 @@ struct DevNode {
     dir: PathBuf,
     log: NodeLog,
     child: Child,
+    /// The advice on restarting the node, until it has been printed.
+    restart_advice: Option<String>,
 }
 
 /// Starts the nodes, prints where they are, waits for Ctrl-C, and stops them.
@@ -145,18 +147,49 @@ async fn start_and_watch(
         if nodes.iter_mut().all(|node| matches!(node.child.try_wait(), Ok(Some(_)))) {
             return check_running(nodes);
         }
+        print_exits(nodes);
     }
 }
 
 /// Prints the warnings and errors that the nodes have logged since the last call, each labelled with its node.
 fn print_warnings(nodes: &mut [DevNode]) {
     for node in nodes {
-        let name = node.dir.file_name().unwrap_or_default().to_string_lossy();
         while let Some(line) = node.log.next_warning() {
-            // The terminal may have been closed; the line is still in the file.
-            let _ = writeln!(std::io::stderr(), "[{name}] {line}");
+            print_labelled(node, &line);
         }
     }
+}
+
+/// Says how to restart each node that has exited since the last call, unless it has left the cluster.
+fn print_exits(nodes: &mut [DevNode]) {
+    for node in nodes {
+        if let Ok(Some(status)) = node.child.try_wait()
+            && let Some(advice) = node.restart_advice.take()
+            && !node.dir.join(REMOVED_FILE).exists()
+        {
+            print_labelled(node, &format!("exited ({status}). {advice}"));
+        }
+    }
+}
+
+fn print_labelled(node: &DevNode, line: &str) {
+    let line = format!("[{}] {line}\n", node.dir.file_name().unwrap_or_default().display());
+    // The terminal may have been closed.
+    let _ = std::io::stderr().write_all(line.as_bytes());
+}
+
+/// Describes a node's command as a line for the shell. Flags with secrets are only named.
+fn restart_advice(command: &std::process::Command, secrets: &[&(String, String)]) -> String {
+    let words = std::iter::once(command.get_program()).chain(command.get_args());
+    let words: Vec<_> = words.map(|word| shell_quoted(&word.to_string_lossy())).collect();
+    let secrets: Vec<_> = secrets.iter().map(|(name, _)| format!("--{name}")).collect();
+    let addition = if secrets.is_empty() { String::new() } else { format!(" with your {}", secrets.join(" and ")) };
+    format!("To restart it, run this{addition} in the same directory: {}", words.join(" "))
+}
+
+fn shell_quoted(word: &str) -> String {
+    let is_plain = word.chars().all(|letter| letter.is_alphanumeric() || "-_./:,=".contains(letter));
+    if is_plain { word.to_owned() } else { format!("'{}'", word.replace('\'', r"'\''")) }
 }
 
 fn log_of(dir: &Path) -> PathBuf {
@@ -184,7 +217,7 @@ fn spawn(index: u16, cluster: DevCluster, base: &Path, loaded: &Loaded) -> Resul
     for (name, value) in flags {
         command.arg(format!("--{name}={value}"));
     }
-    let hidden = hidden_flags::hidden(secrets.into_iter().map(|(name, value)| (&**name, value.as_bytes())));
+    let hidden = hidden_flags::hidden(secrets.iter().map(|(name, value)| (&**name, value.as_bytes())));
     command.env(hidden_flags::VARIABLE, hidden);
     command.args(["--port", &port.to_string(), "--bind", "127.0.0.1", "--seeds", &seeds.join(",")]);
     command.args(["--cluster-port", &(port + CLUSTER_PORT_OFFSET).to_string()]).arg("--dir").arg(&dir);
@@ -213,7 +246,8 @@ fn spawn(index: u16, cluster: DevCluster, base: &Path, loaded: &Loaded) -> Resul
     let opened = std::fs::create_dir_all(base).and_then(|()| NodeLog::open(&path));
     let (writer, log) = opened.map_err(|why| DevClusterError::Log { path, why })?;
     let child = command.stderr(writer).spawn().map_err(|why| DevClusterError::Spawn { port, why })?;
-    Ok(DevNode { port, admin_port, sentinel_port, dir, log, child })
+    let restart_advice = Some(restart_advice(command.as_std(), &secrets));
+    Ok(DevNode { port, admin_port, sentinel_port, dir, log, child, restart_advice })
 }
 
 /// Returns `preferred`, or another port if that one is in use. The user did not choose this port, so a conflict must
