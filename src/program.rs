@@ -17,10 +17,12 @@ use std::process::{Command, ExitCode};
 use tokio::signal::unix::{SignalKind, signal};
 
 /// The smallest cache for which the process uses transparent huge pages.
+#[cfg(target_os = "linux")]
 const HUGE_PAGES_FROM_BYTES: u64 = 1 << 30;
 
 /// Huge pages speed up a large cache, but each thread then takes memory 2 MiB at a time: an idle node needs 48 MB
 /// instead of 6.
+#[cfg(target_os = "linux")]
 fn choose_page_size(sizes: Sizes) {
     if sizes.cache_bytes < HUGE_PAGES_FROM_BYTES {
         // If the kernel refuses, the node only takes more memory.
@@ -64,6 +66,7 @@ pub fn run(leave_memory: fn(), set_freed_memory: fn(FreedMemory)) -> ExitCode {
             .map_or_else(|error| refuse(&error), |()| ExitCode::SUCCESS);
     }
     let sizes = Sizes::of(&loaded.config);
+    #[cfg(target_os = "linux")]
     choose_page_size(sizes);
     let has_little_memory = sizes.allowed_bytes < KEEPS_FREED_MEMORY_FROM_BYTES;
     if has_little_memory {
