@@ -295,8 +295,9 @@ impl Server {
 
     /// The current slot map for cluster clients.
     pub fn cluster_map(&self) -> Arc<ClusterMap> {
-        self.cluster_maps
-            .current(self.coordinator.membership(), self.coordinator.registers.get(), || self.coordinator.now_ms())
+        let (registers, endpoints) =
+            (self.coordinator.registers.get(), self.config.load().cluster_preferred_endpoint_type);
+        self.cluster_maps.current(self.coordinator.membership(), registers, endpoints, || self.coordinator.now_ms())
     }
 }
 

@@ -36,6 +36,7 @@ pub mod range;
 pub mod redact;
 pub mod redis_conf;
 pub mod rewrite;
+mod secret_files;
 pub mod table;
 pub mod value;
 
@@ -50,8 +51,8 @@ pub use load::{Asked, Loaded, load};
 pub use output::{OutputLimit, OutputLimits};
 pub use table::Config;
 pub use value::{
-    AclPubsubDefault, AppendFsync, BestEffort, Conflict, DebugCommand, LogFormat, LogLevel, PortChoice, StorageEngine,
-    TlsAuthClients, TlsCluster, UserLines,
+    AclPubsubDefault, AppendFsync, BestEffort, Conflict, DebugCommand, EndpointType, LogFormat, LogLevel, PortChoice,
+    StorageEngine, TlsAuthClients, TlsCluster, UserLines,
 };
 
 use table::{ChangedBy, SETTINGS, Setting};

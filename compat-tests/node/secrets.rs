@@ -1,6 +1,9 @@
 //! Tests that secrets never appear in logs, INFO, CONFIG GET, errors, SLOWLOG, MONITOR, ACL LOG, metrics or the process
 //! list.
 
+mod files;
+mod rotation;
+
 use crate::harness::cluster::{Cluster, free_port};
 use crate::harness::http::get;
 use crate::harness::wait;
@@ -17,6 +20,7 @@ fn secrets_appear_in_no_output() {
         &[
             ("requirepass", "sesame-default"),
             ("cluster-secret", "sesame-cluster"),
+            ("previous-cluster-secret", "sesame-previous"),
             ("tls-key-file-pass", "sesame-key"),
             ("user", "alice on >sesame-alice ~* +@all"),
             ("admin-port", &admin_port.to_string()),

@@ -6,6 +6,7 @@ use crate::harness::resp::{Connection, Value};
 use crate::harness::wait;
 use std::collections::BTreeMap;
 
+mod endpoints;
 mod libraries;
 mod returning;
 mod stopping;

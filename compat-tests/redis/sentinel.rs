@@ -83,6 +83,17 @@ fn the_port_answers_like_a_sentinel_and_reaches_no_data() {
 }
 
 #[test]
+fn the_port_returns_host_names_if_they_are_preferred() {
+    let settings = [("cluster-announce-hostname", "node.example"), ("cluster-preferred-endpoint-type", "hostname")];
+    let mut cluster = Cluster::prepared(1, &settings, None);
+    let mut client = connect(start(&mut cluster)[0]);
+    assert_eq!(client.done(ASK).items()[0].text(), "node.example");
+    assert_eq!(client.done("SENTINEL MASTER mymaster").field("ip").text(), "node.example");
+    cluster.connect(0).done("CONFIG SET cluster-preferred-endpoint-type unknown-endpoint");
+    wait::until("the address is returned", VIEW_SECONDS, || client.done(ASK).items()[0].text() == "127.0.0.1");
+}
+
+#[test]
 fn the_port_has_its_own_password() {
     let mut cluster = Cluster::prepared(1, &[("sentinel-password", "sesame"), ("requirepass", "data")], None);
     let mut client = connect(start(&mut cluster)[0]);

@@ -10,6 +10,10 @@ impl Config {
     pub fn check(&self) -> Result<(), ConfigError> {
         check_quorums(self).map_err(ConfigError::Contradiction)?;
         check_addresses(self).map_err(ConfigError::Contradiction)?;
+        if self.cluster_secret.is_empty() && !self.previous_cluster_secret.is_empty() {
+            let message = "previous-cluster-secret is set without cluster-secret; set that to the new secret";
+            return Err(ConfigError::Contradiction(message.to_owned()));
+        }
         for (at, database) in self.databases.iter().enumerate() {
             let index = database.index;
             if self.databases[..at].iter().any(|other| other.index == index) {

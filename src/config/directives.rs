@@ -54,11 +54,6 @@ const REFUSED: &[(&str, &[&str], &str)] = &[
         "a certificate cannot log a client in; remove it, and give the users passwords",
     ),
     (
-        "cluster-preferred-endpoint-type",
-        &["ip"],
-        "cluster clients are always given IP addresses; remove it if they can reach those",
-    ),
-    (
         "cluster-announce-client-ipv4 cluster-announce-client-ipv6 cluster-announce-client-port cluster-announce-client-tls-port",
         &["", "0"],
         "use cluster-announce-ip, cluster-announce-port or cluster-announce-tls-port instead",
@@ -75,17 +70,10 @@ const REFUSED: &[(&str, &[&str], &str)] = &[
 /// The directives that say which of Redis's files hold its data.
 const PERSISTENCE: [&str; 5] = ["appendonly", "appendfilename", "appenddirname", "dbfilename", "save"];
 
-/// The settings whose relative paths start at `dir`.
-const PATHS: [&str; 8] = [
-    "aclfile",
-    "unixsocket",
-    "tls-cert-file",
-    "tls-key-file",
-    "tls-client-cert-file",
-    "tls-client-key-file",
-    "tls-ca-cert-file",
-    "tls-ca-cert-dir",
-];
+/// Whether a setting is a path that starts at `dir` if it is relative.
+fn is_path(name: &str) -> bool {
+    name.ends_with("-file") || ["aclfile", "unixsocket", "tls-ca-cert-dir"].contains(&name)
+}
 
 /// The names of the known directives that are not Dynamis settings and that `CONFIG GET` does not show.
 pub fn other_names() -> impl Iterator<Item = &'static str> {
@@ -196,7 +184,7 @@ impl FromRedis {
             }
             self.apply(config, &directive);
         }
-        for (name, path) in values.iter().filter(|(name, path)| PATHS.contains(&&**name) && !path.is_empty()) {
+        for (name, path) in values.iter().filter(|(name, path)| is_path(name) && !path.is_empty()) {
             let path = config.dir.join(path);
             let (place, value) = (self.places[name].clone(), path.to_string_lossy().into_owned());
             self.apply(config, &Directive { place, name: name.clone(), value });

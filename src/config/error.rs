@@ -93,6 +93,14 @@ pub enum ConfigError {
         /// The reason, usually from the operating system.
         why: String,
     },
+    /// A secret's file cannot be used. Its path is not shown, because it may be the secret itself by mistake.
+    #[error("cannot use the file that {name}-file names: {why}; correct the path or the file")]
+    SecretFile {
+        /// The secret setting.
+        name: &'static str,
+        /// What is wrong with the file.
+        why: String,
+    },
     /// The file cannot be written.
     #[error("the configuration file {} cannot be written: {why}; the file is unchanged", path.display())]
     Unwritable {

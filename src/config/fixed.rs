@@ -71,7 +71,6 @@ const BY_REASON: &[Reason] = &[
             ("cluster-allow-replica-migration", "no"),
         ],
     ),
-    ("clients are given IP addresses, with host names in addition", &[("cluster-preferred-endpoint-type", "ip")]),
     ("the member list is stored in dir", &[("cluster-config-file", "")]),
     ("tls-cluster controls whether nodes use TLS with each other", &[("tls-replication", "no")]),
     (

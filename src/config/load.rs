@@ -6,7 +6,7 @@ use super::directives::{self, FromRedis};
 use super::flags::{self, Flags};
 use super::redis_conf::{self, Directive, Files};
 use super::rewrite::rewritten;
-use super::{Config, ConfigError, DevCluster, file};
+use super::{Config, ConfigError, DevCluster, file, secret_files};
 use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::fs::{self, OpenOptions};
@@ -98,6 +98,7 @@ pub fn load(
     }
     given.append(&mut redis.module_settings);
     redis.finish(&config)?;
+    secret_files::apply(&mut config, contents)?;
     config.check().map_err(|error| redis.locate(error))?;
     let dev_cluster = dev_cluster.map(|nodes| DevCluster::new(nodes, &overrides)).transpose()?;
     Ok(Asked::Run(Box::new(Loaded { config, dev_cluster, watch, file, given, overrides, redis })))
@@ -118,15 +119,18 @@ impl Files for Disk {
 
 /// Reads a file of at most [`FILE_BYTES_MAX`] bytes.
 fn read(path: &Path) -> Result<Vec<u8>, ConfigError> {
-    let unreadable = |why: String| ConfigError::Unreadable { path: path.to_path_buf(), why };
+    contents(path).map_err(|why| ConfigError::Unreadable { path: path.to_path_buf(), why })
+}
+
+fn contents(path: &Path) -> Result<Vec<u8>, String> {
     let mut bytes = Vec::new();
-    let opened = std::fs::File::open(path).map_err(|error| unreadable(error.to_string()))?;
-    opened.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes).map_err(|error| unreadable(error.to_string()))?;
+    let opened = std::fs::File::open(path).map_err(|error| error.to_string())?;
+    opened.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes).map_err(|error| error.to_string())?;
     if bytes.len() as u64 > FILE_BYTES_MAX {
-        return Err(unreadable(format!("it is longer than {FILE_BYTES_MAX} bytes")));
+        return Err(format!("it is longer than {FILE_BYTES_MAX} bytes"));
     }
     if bytes.starts_with(b"\xff\xfe") || bytes.starts_with(b"\xfe\xff") {
-        return Err(unreadable("it is encoded in UTF-16; save it as UTF-8".to_owned()));
+        return Err("it is encoded in UTF-16; save it as UTF-8".to_owned());
     }
     Ok(bytes)
 }
@@ -148,6 +152,7 @@ pub fn store(path: &Path, running: &Config) -> Result<(), ConfigError> {
     if file::is_redis_conf(path, &old) {
         return Err(ConfigError::RedisConf.in_file(path));
     }
+    secret_files::check_saved(running, contents)?;
     let old = utf8(path, old)?;
     let new = rewritten(&old, running).map_err(|error| error.in_file(path))?;
     if new == old {

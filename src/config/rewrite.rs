@@ -6,10 +6,10 @@
 //! - A key whose value already equals the running one is not touched ("512mb" stays "512mb"). A missing key is added
 //!   after the other top-level keys, unless its running value is the default. Comments, order and `[[database]]` tables
 //!   are preserved.
-//! - Settings without effect ([`super::inert`]) are not written.
+//! - Settings without effect ([`super::inert`]) and secrets that come from their own files are not written.
 
 use super::table::SETTINGS;
-use super::{Config, ConfigError, file};
+use super::{Config, ConfigError, file, secret_files};
 use toml_edit::{DocumentMut, Item, Value};
 
 /// Returns the file's text, updated with the running settings. Fails if an edit since startup has made the file
@@ -18,7 +18,7 @@ pub fn rewritten(text: &str, running: &Config) -> Result<String, ConfigError> {
     let written = file::parse(text)?;
     let mut document: DocumentMut =
         text.parse().map_err(|error: toml_edit::TomlError| ConfigError::Syntax(error.message().replace('\n', "; ")))?;
-    for setting in SETTINGS {
+    for setting in SETTINGS.iter().filter(|setting| secret_files::path(running, setting).is_none()) {
         let [old, new] = [&written, running].map(|config| (setting.get)(config, &setting.range));
         if old != new {
             set_key(&mut document, setting.name, &new);

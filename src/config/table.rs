@@ -10,8 +10,8 @@ use super::output::OutputLimits;
 use super::percentiles::Percentiles;
 use super::range::{Range, Refusal};
 use super::value::{
-    AclPubsubDefault, AppendFsync, BestEffort, ClusterViewEvents, Conflict, DebugCommand, EvictionPolicy, LogFormat,
-    LogLevel, PortChoice, StorageEngine, TlsAuthClients, TlsCluster, UserLines, Value,
+    AclPubsubDefault, AppendFsync, BestEffort, ClusterViewEvents, Conflict, DebugCommand, EndpointType, EvictionPolicy,
+    LogFormat, LogLevel, PortChoice, StorageEngine, TlsAuthClients, TlsCluster, UserLines, Value,
 };
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -95,7 +95,7 @@ macro_rules! settings {
             secret: matches!(
                 $name.as_bytes(),
                 b"requirepass" | b"cluster-secret" | b"user" | b"tls-key-file-pass" | b"tls-client-key-file-pass"
-                    | b"sentinel-password"
+                    | b"sentinel-password" | b"previous-cluster-secret"
             ),
             get: |config, range| config.$field.show(range),
             set: |config, text, range| config.$field.parse_over(text, range).map(|value| config.$field = value),
@@ -136,6 +136,9 @@ settings! {
             "The password of the default user, which clients send with AUTH. If it is empty, no password is required. \
              A change applies to new connections. Once ACL SETUSER has modified the default user, that definition \
              takes precedence on all nodes, and CONFIG SET requirepass updates it.";
+        requirepass_file("requirepass-file"): String = "", "", Range::Text(4096), at_start,
+            "A file that contains requirepass; set only one of the two. One final line break is ignored. The node \
+             refuses to start if the file is missing or empty.";
         users("user"): UserLines = "", "", Range::Users, at_start,
             "Users and their permissions, in Redis's ACL syntax. For example: user = [\"alice on >secret ~app:* \
              +@read\"]. At startup the node adds the users that the cluster does not know, and applies the edits made \
@@ -308,6 +311,8 @@ settings! {
         sentinel_password("sentinel-password"): String = "", "", Range::Text(512), at_start,
             "The password of sentinel-port, which reveals only the nodes' addresses. If it is empty, that port needs \
              no password, even if requirepass is set. Protected mode refuses other machines if both are empty.";
+        sentinel_password_file("sentinel-password-file"): String = "", "", Range::Text(4096), at_start,
+            "A file that contains sentinel-password. It is read in the same way as requirepass-file.";
         sentinel_spread_clients("sentinel-spread-clients"): bool = "yes", "", Range::YesNo, at_start,
             "Whether Sentinel clients are spread over the nodes by their IP addresses. With no, all of them are sent \
              to the same node. Choose no if the nodes see one client under different addresses, as they may behind \
@@ -329,6 +334,8 @@ settings! {
              the node.";
         tls_key_file_pass("tls-key-file-pass"): String = "", "", Range::Text(512), mutable,
             "The password of tls-key-file, if the key is encrypted (PKCS#8, as written by openssl pkcs8 -topk8).";
+        tls_key_file_pass_file("tls-key-file-pass-file"): String = "", "", Range::Text(4096), at_start,
+            "A file that contains tls-key-file-pass. It is read in the same way as requirepass-file.";
         tls_client_cert_file("tls-client-cert-file"): String = "", "", Range::Text(4096), mutable,
             "The certificate that this node presents when it connects to other nodes. If it is empty, tls-cert-file \
              is used. Set it if your certificates are valid only for servers or only for clients.";
@@ -336,6 +343,8 @@ settings! {
             "The private key of tls-client-cert-file, in PEM format. The two must be set together.";
         tls_client_key_file_pass("tls-client-key-file-pass"): String = "", "", Range::Text(512), mutable,
             "The password of tls-client-key-file, if the key is encrypted (PKCS#8).";
+        tls_client_key_file_pass_file("tls-client-key-file-pass-file"): String = "", "", Range::Text(4096), at_start,
+            "A file that contains tls-client-key-file-pass. It is read in the same way as requirepass-file.";
         tls_ca_cert_file("tls-ca-cert-file"): String = "", "", Range::Text(4096), mutable,
             "The certificates of the certificate authorities (CAs) that sign client and node certificates, in PEM \
              format. It is required unless tls-auth-clients is no. A self-signed certificate may serve as its own CA.";
@@ -431,6 +440,12 @@ settings! {
         cluster_announce_hostname("cluster-announce-hostname"): String = "", "", Range::HostName, mutable,
             "A host name that CLUSTER SLOTS, SHARDS and NODES return along with this node's address; empty for none. \
              It is for clients that prefer to connect by name, for example to verify certificates.";
+        cluster_preferred_endpoint_type("cluster-preferred-endpoint-type"): EndpointType = "ip", "",
+            Range::OneOf(EndpointType::WORDS), mutable,
+            "How this node names all nodes in CLUSTER SLOTS, SHARDS, MOVED and on the Sentinel port. ip: by address. \
+             hostname: by their cluster-announce-hostname, which TLS clients can verify, or by address if they have \
+             none. unknown-endpoint: by port only, so that cluster clients keep the host that they connected to; \
+             Sentinel clients get the address. Use the same value on all nodes.";
         cluster_announce_port("cluster-announce-port"): u16 = "0", "", Range::Between(0, 65535), mutable,
             "The client port that CLUSTER SLOTS, SHARDS and NODES return for this node. 0 means cluster-view-port, or \
              port if the cluster view is disabled. Set it if NAT changes ports.";
@@ -463,6 +478,13 @@ settings! {
             "The shared secret with which nodes authenticate each other. They prove that they know it in the \
              handshake, and use it to protect all later traffic from tampering. If it is empty, anyone who can reach \
              the bus port may join. It must be the same on all nodes.";
+        cluster_secret_file("cluster-secret-file"): String = "", "", Range::Text(4096), at_start,
+            "A file that contains cluster-secret. It is read in the same way as requirepass-file.";
+        previous_cluster_secret("previous-cluster-secret"): String = "", "", Range::Text(512), at_start,
+            "A second secret that this node accepts while cluster-secret is being replaced. Restart each node in turn \
+             with the new secret in cluster-secret and the old one here. Then restart each node without this setting.";
+        previous_cluster_secret_file("previous-cluster-secret-file"): String = "", "", Range::Text(4096), at_start,
+            "A file that contains previous-cluster-secret. It is read in the same way as requirepass-file.";
         seeds("seeds"): Vec<String> = "", "", Range::Endpoints, at_start,
             "The bus addresses (host:cluster-port) of the nodes through which a node with an empty directory joins. \
              Names are resolved again on each attempt. If the list is empty, the node founds a cluster of one. Give \

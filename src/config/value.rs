@@ -78,6 +78,15 @@ words! {
         /// Only events for keys in this node's own slots.
         Own = "own",
     }
+    /// How nodes are named to clients.
+    EndpointType {
+        /// By address.
+        Ip = "ip",
+        /// By host name.
+        Hostname = "hostname",
+        /// Only by port.
+        Unknown = "unknown-endpoint",
+    }
     /// When the write-ahead log is fsynced. The values mean the same as in Redis.
     AppendFsync {
         /// Before each write is acknowledged.

@@ -116,6 +116,7 @@ fn settings(me: JoinRequest, seeds: &[u16]) -> Settings {
     let identity = Identity {
         cluster_name: me.cluster_name.clone(),
         secret: b"sesame".to_vec(),
+        previous_secret: None,
         node_id: me.id,
         start_number: me.start_number,
         host: me.host.clone(),

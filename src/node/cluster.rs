@@ -36,6 +36,7 @@ pub(super) fn peer_settings(config: &Config, opened: &Opened, memory: Arc<Memory
     let identity = Identity {
         cluster_name: config.cluster_name.clone(),
         secret: config.cluster_secret.clone().into_bytes(),
+        previous_secret: Some(config.previous_cluster_secret.clone().into_bytes()).filter(|secret| !secret.is_empty()),
         node_id: opened.node_id,
         start_number: opened.start_number,
         host: config.announced_host().to_owned(),

@@ -16,6 +16,11 @@
 //! If the cluster has a secret, everything after the handshake travels in [records with a MAC](super::seal). Their keys
 //! are derived like the seals, with their own labels.
 //!
+//! # Replacing the secret
+//! A node may have a previous secret too, and two nodes connect if they share either. Such an acceptor seals its welcome
+//! with the previous secret, and appends the seal of the current one, which release 0.4 ignores. The dialer continues
+//! with the newest of its secrets that matches one of the seals.
+//!
 //! # Protocol levels
 //! A rolling upgrade works only from the previous release. Each hello is followed by the sender's protocol level, a bit
 //! mask, and a node refuses a peer whose level is too old. A release that adds messages sets one more bit for all of them.
@@ -158,19 +163,19 @@ impl Dialer {
         identity: &Identity,
         handshake: &[u8],
     ) -> Result<(Hello, Option<SealKeys>, Vec<u8>), HandshakeError> {
-        let Handshake::Welcome { hello: theirs, seal } = decode(handshake)? else {
+        let (Handshake::Welcome { hello: theirs, seal }, second_seal) = decode(handshake)? else {
             return Err(HandshakeError::Ours(Refusal::Unreadable));
         };
         let hello = read_hello(identity, theirs).map_err(HandshakeError::Ours)?;
-        check(&seal, &seal_of(identity, b"accept", &self.hello, theirs)).map_err(HandshakeError::Ours)?;
-        let proof = seal_of(identity, b"dial", &self.hello, theirs);
-        let keys = seal_keys(identity, &self.hello, theirs);
+        let is_shared = |ours: &Derived| bool::from(ours.welcome.ct_eq(&seal) | ours.welcome[..].ct_eq(second_seal));
+        let shared = derive(identity, &self.hello, theirs).into_iter().find(is_shared);
+        let Derived { proof, keys, .. } = shared.ok_or(HandshakeError::Ours(Refusal::Secret))?;
         Ok((hello, keys, encode(&Handshake::Proof(proof))))
     }
 
     /// Checks that the acceptor has accepted the proof.
     pub fn accepted(&self, handshake: &[u8]) -> Result<(), HandshakeError> {
-        match decode(handshake)? {
+        match decode(handshake)?.0 {
             Handshake::Accepted => Ok(()),
             _ => Err(HandshakeError::Ours(Refusal::Unreadable)),
         }
@@ -180,8 +185,7 @@ impl Dialer {
 /// The accepting side, after its welcome.
 pub struct Acceptor {
     hello: Hello,
-    proof: Seal,
-    keys: Option<SealKeys>,
+    offered: Vec<Derived>,
 }
 
 impl Acceptor {
@@ -191,24 +195,29 @@ impl Acceptor {
         nonce: [u8; 16],
         handshake: &[u8],
     ) -> Result<(Acceptor, Vec<u8>), HandshakeError> {
-        let Handshake::Hello(theirs) = decode(handshake)? else {
+        let Handshake::Hello(theirs) = decode(handshake)?.0 else {
             return Err(HandshakeError::Ours(Refusal::Unreadable));
         };
         let hello = read_hello(identity, theirs).map_err(HandshakeError::Ours)?;
         let ours = hello_bytes(identity, nonce);
-        let seal = seal_of(identity, b"accept", theirs, &ours);
-        let proof = seal_of(identity, b"dial", theirs, &ours);
-        // The dialer's outgoing key is the acceptor's incoming key.
-        let keys = seal_keys(identity, theirs, &ours).map(|keys| SealKeys { out: keys.into, into: keys.out });
-        Ok((Acceptor { hello, proof, keys }, encode(&Handshake::Welcome { hello: &ours, seal })))
+        let offered = derive(identity, theirs, &ours);
+        let (oldest, newer) = offered.split_last().expect("the current secret is always offered");
+        let mut welcome = encode(&Handshake::Welcome { hello: &ours, seal: oldest.welcome });
+        welcome.extend(newer.iter().flat_map(|derived| derived.welcome));
+        Ok((Acceptor { hello, offered }, welcome))
     }
 
     /// Checks the dialer's proof. Returns its authenticated hello, the session keys if there is a secret, and the next
     /// message to send.
     pub fn proof(self, handshake: &[u8]) -> Result<(Hello, Option<SealKeys>, Vec<u8>), HandshakeError> {
-        let Handshake::Proof(seal) = decode(handshake)? else { return Err(HandshakeError::Ours(Refusal::Unreadable)) };
-        check(&seal, &self.proof).map_err(HandshakeError::Ours)?;
-        Ok((self.hello, self.keys, encode(&Handshake::Accepted)))
+        let Handshake::Proof(seal) = decode(handshake)?.0 else {
+            return Err(HandshakeError::Ours(Refusal::Unreadable));
+        };
+        let shared = self.offered.into_iter().find(|offered| offered.proof.ct_eq(&seal).into());
+        let Derived { keys, .. } = shared.ok_or(HandshakeError::Ours(Refusal::Secret))?;
+        // The dialer's outgoing key is the acceptor's incoming key.
+        let keys = keys.map(|keys| SealKeys { out: keys.into, into: keys.out });
+        Ok((self.hello, keys, encode(&Handshake::Accepted)))
     }
 }
 
@@ -255,8 +264,26 @@ fn read_hello(identity: &Identity, bytes: &[u8]) -> Result<Hello, Refusal> {
     Ok(Hello { level, ..hello })
 }
 
-fn seal_of(identity: &Identity, label: &[u8], dialer: &[u8], acceptor: &[u8]) -> Seal {
-    let mut mac = Hmac::<Sha256>::new_from_slice(&identity.secret).expect("HMAC takes keys of any length");
+/// The seals and keys that one secret yields for one pair of hellos.
+struct Derived {
+    welcome: Seal,
+    proof: Seal,
+    /// The keys as the dialer sees them; `None` if the cluster has no secret.
+    keys: Option<SealKeys>,
+}
+
+/// Derives the seals and keys from each of this node's secrets, starting with the current one.
+fn derive(identity: &Identity, dialer: &[u8], acceptor: &[u8]) -> Vec<Derived> {
+    let with_secret = |secret: &Vec<u8>| {
+        let seal = |label: &[u8]| seal_of(secret, label, dialer, acceptor);
+        let keys = (!secret.is_empty()).then(|| SealKeys { out: seal(b"from dialer"), into: seal(b"from acceptor") });
+        Derived { welcome: seal(b"accept"), proof: seal(b"dial"), keys }
+    };
+    std::iter::once(&identity.secret).chain(&identity.previous_secret).map(with_secret).collect()
+}
+
+fn seal_of(secret: &[u8], label: &[u8], dialer: &[u8], acceptor: &[u8]) -> Seal {
+    let mut mac = Hmac::<Sha256>::new_from_slice(secret).expect("HMAC takes keys of any length");
     for part in [label, dialer, acceptor] {
         mac.update(&(part.len() as u64).to_le_bytes());
         mac.update(part);
@@ -264,27 +291,15 @@ fn seal_of(identity: &Identity, label: &[u8], dialer: &[u8], acceptor: &[u8]) ->
     mac.finalize().into_bytes().into()
 }
 
-/// The keys as the dialer sees them; `None` if the cluster has no secret.
-fn seal_keys(identity: &Identity, dialer: &[u8], acceptor: &[u8]) -> Option<SealKeys> {
-    if identity.secret.is_empty() {
-        return None;
-    }
-    let key = |label| seal_of(identity, label, dialer, acceptor);
-    Some(SealKeys { out: key(b"from dialer"), into: key(b"from acceptor") })
-}
-
-fn check(seal: &Seal, expected: &Seal) -> Result<(), Refusal> {
-    if bool::from(seal.ct_eq(expected)) { Ok(()) } else { Err(Refusal::Secret) }
-}
-
 fn encode<T: Serialize>(value: &T) -> Vec<u8> {
     postcard::to_allocvec(value).expect("plain data in memory is always written")
 }
 
-fn decode(handshake: &[u8]) -> Result<Handshake<'_>, HandshakeError> {
-    match postcard::from_bytes(handshake) {
-        Ok(Handshake::Refused(refusal)) => Err(HandshakeError::Theirs(refusal)),
-        Ok(handshake) => Ok(handshake),
+/// Returns a message, and the bytes that follow it.
+fn decode(handshake: &[u8]) -> Result<(Handshake<'_>, &[u8]), HandshakeError> {
+    match postcard::take_from_bytes(handshake) {
+        Ok((Handshake::Refused(refusal), _)) => Err(HandshakeError::Theirs(refusal)),
+        Ok(decoded) => Ok(decoded),
         Err(_) => Err(HandshakeError::Ours(Refusal::Unreadable)),
     }
 }
@@ -298,6 +313,7 @@ mod tests {
         Identity {
             cluster_name: "town".into(),
             secret: b"sesame".to_vec(),
+            previous_secret: None,
             node_id: NodeId([node; 20]),
             start_number: 7,
             host: "127.0.0.1".into(),
@@ -349,12 +365,28 @@ mod tests {
         assert_eq!(accepted.err(), Some(HandshakeError::Ours(refusal.clone())));
 
         let (dialer, _) = Dialer::start(&new, [1; 16]);
-        let seal = seal_of(&new, b"accept", &dialer.hello, &old);
+        let seal = seal_of(&new.secret, b"accept", &dialer.hello, &old);
         let welcomed = dialer.welcome(&new, &encode(&Handshake::Welcome { hello: &old, seal }));
         assert_eq!(welcomed.err(), Some(HandshakeError::Ours(refusal.clone())));
 
         // Release 0.1 decodes these bytes as `Refused(Version(1))`.
         assert_eq!(refuse(&refusal), [4, 1, 1]);
+    }
+
+    #[test]
+    fn nodes_connect_exactly_if_they_share_a_secret() {
+        let stages: [&[&str]; 6] = [&[""], &["a"], &["b", "a"], &["b"], &["c", "b"], &["c", "d"]];
+        let node = |id, secrets: &[&str]| Identity {
+            secret: secrets[0].as_bytes().to_vec(),
+            previous_secret: secrets.get(1).map(|secret| secret.as_bytes().to_vec()),
+            ..identity(id)
+        };
+        for dialer in stages {
+            for acceptor in stages {
+                let shares_one = dialer.iter().any(|secret| acceptor.contains(secret));
+                assert_eq!(run(&node(1, dialer), &node(2, acceptor)).is_ok(), shares_one, "{dialer:?} {acceptor:?}");
+            }
+        }
     }
 
     #[test]
@@ -376,7 +408,7 @@ mod tests {
     fn an_acceptor_rejects_its_own_reflected_seal() {
         let (_, handshake) = Dialer::start(&identity(1), [1; 16]);
         let (acceptor, welcome) = Acceptor::start(&identity(2), [2; 16], &handshake).unwrap();
-        let Ok(Handshake::Welcome { seal, .. }) = decode(&welcome) else { panic!("no welcome") };
+        let Ok((Handshake::Welcome { seal, .. }, _)) = decode(&welcome) else { panic!("no welcome") };
         let sent_back = acceptor.proof(&encode(&Handshake::Proof(seal)));
         assert_eq!(sent_back.err(), Some(HandshakeError::Ours(Refusal::Secret)));
     }

@@ -24,6 +24,8 @@ pub struct Identity {
     pub cluster_name: String,
     /// The cluster's secret; it never crosses the wire.
     pub secret: Vec<u8>,
+    /// The secret that is being replaced, which other nodes may still use.
+    pub previous_secret: Option<Vec<u8>>,
     /// This node.
     pub node_id: NodeId,
     /// This node's incarnation, which increases with every start.

@@ -443,6 +443,7 @@ mod tests {
         let identity = Identity {
             cluster_name: "town".into(),
             secret: Vec::new(),
+            previous_secret: None,
             node_id: B,
             start_number: 1,
             host: "b".into(),

@@ -148,11 +148,6 @@ fn unsupported_values_are_refused() {
         ("save", "\"900 1\"", "it is always '' here"),
         ("replicaof", "\"127.0.0.1 1\"", "it is always '' here"),
         ("tls-replication", "yes", "it is always 'no' here, because tls-cluster controls"),
-        (
-            "cluster-preferred-endpoint-type",
-            "hostname",
-            "it is always 'ip' here, because clients are given IP addresses",
-        ),
         ("min-replicas-to-write", "1", "it is always '0' here, because W and DW set"),
     ] {
         let refused = connection.run(&format!("CONFIG SET timeout 77 {name} {value}")).to_string();

@@ -2,8 +2,8 @@
 //!
 //! # Contract
 //! - [`ClusterMapCache::current`] never blocks, and returns a map that matches the current membership.
-//! - The map is rebuilt only when the membership, the assignment of home nodes or the set of nodes in service changes.
-//!   Each reply is rendered at most once, on first use.
+//! - The map is rebuilt only when the membership, the assignment of home nodes, the set of nodes in service or the
+//!   endpoint type changes. Each reply is rendered at most once, on first use.
 //! - Nodes that see the same nodes in service return the same `SLOTS` and `SHARDS`, and the same `NODES` except for the
 //!   `myself` flag. There is one exception: a node that listens on all interfaces and has no announced address reports
 //!   its own address as the one that the client connected to ([`ClusterMap::texts`]).
@@ -12,6 +12,7 @@
 
 use super::returned_slots::{LocalSlotMap, ReturnedSlots};
 use super::tls_ports;
+use crate::config::EndpointType;
 use crate::domain::key::Slots;
 use crate::domain::slot_map::SlotOwners;
 use crate::dynamo::gossip::registers::Registers;
@@ -45,6 +46,7 @@ pub struct ClusterMap {
     view: Arc<View>,
     statuses: NodeStatuses,
     is_cut_off: bool,
+    endpoints: EndpointType,
     slot_owners: SlotOwners,
     /// The slots that keyspace-wide commands cover on this node.
     own: SlotRanges,
@@ -93,6 +95,7 @@ impl ClusterMapCache {
         &self,
         membership: &Membership,
         registers: Arc<Registers>,
+        endpoints: EndpointType,
         now_ms: impl Fn() -> u64,
     ) -> Arc<ClusterMap> {
         let view = membership.view();
@@ -104,12 +107,13 @@ impl ClusterMapCache {
         };
         let statuses: NodeStatuses = view.nodes.iter().enumerate().map(status).collect();
         let (before, is_cut_off) = (self.cluster_map.load_full(), view.is_cut_off());
-        if let Some(cluster_map) =
-            before.as_ref().filter(|map| map.is_cut_off == is_cut_off && map.is_current(&view, &statuses, &registers))
+        if let Some(cluster_map) = &before
+            && (cluster_map.is_cut_off, cluster_map.endpoints) == (is_cut_off, endpoints)
+            && cluster_map.is_current(&view, &statuses, &registers)
         {
             return cluster_map.clone();
         }
-        let cluster_map = ClusterMap::new(view, statuses, is_cut_off, registers);
+        let cluster_map = ClusterMap::new(view, statuses, is_cut_off, endpoints, registers);
         let cluster_map = Arc::new(match before {
             Some(before) if self.had_cluster_clients.load(Ordering::Relaxed) => {
                 cluster_map.following(&before, now_ms())
@@ -143,7 +147,13 @@ fn status(node: &Node) -> NodeStatus {
 }
 
 impl ClusterMap {
-    fn new(view: Arc<View>, statuses: NodeStatuses, is_cut_off: bool, registers: Arc<Registers>) -> ClusterMap {
+    fn new(
+        view: Arc<View>,
+        statuses: NodeStatuses,
+        is_cut_off: bool,
+        endpoints: EndpointType,
+        registers: Arc<Registers>,
+    ) -> ClusterMap {
         // The cluster view has only database 0, so that database's replica count applies.
         let homes = usize::from(view.policies[0].n);
         let mut in_service: Vec<bool> =
@@ -159,7 +169,7 @@ impl ClusterMap {
         };
         let own = SlotRanges::of(led.into_iter().map(|(first, last)| Slots { first, last }));
         let (returned_slots, texts) = Default::default();
-        ClusterMap { view, statuses, is_cut_off, slot_owners, own, returned_slots, registers, texts }
+        ClusterMap { view, statuses, is_cut_off, endpoints, slot_owners, own, returned_slots, registers, texts }
     }
 
     /// Records the slots that this node has returned since the previous map.
@@ -218,7 +228,8 @@ impl ClusterMap {
     /// The `MOVED` error that redirects a client to the slot's master.
     pub fn moved(&self, slot: u16, is_tls: bool) -> Reply {
         let master = &self.view.nodes[usize::from(self.slot_owners.owners(slot)[0])];
-        Reply::Error(format!("MOVED {slot} {}:{}", master.host, self.port(master, is_tls)))
+        let host = endpoint(self.endpoints, master, &master.host).unwrap_or_default();
+        Reply::Error(format!("MOVED {slot} {host}:{}", self.port(master, is_tls)))
     }
 
     /// The client port to report for a node, or 0 if it has none.
@@ -263,10 +274,15 @@ impl ClusterMap {
     fn write_slots(&self, texts: &Texts) -> Reply {
         let entry = |owner: u16| {
             let node = &self.view.nodes[usize::from(owner)];
-            let named = !node.announced.hostname.is_empty();
-            let metadata = if named { vec![field("hostname", Reply::text(&*node.announced.hostname))] } else { vec![] };
+            let (host, mut metadata) = (self.host(usize::from(owner), texts), Vec::new());
+            if self.endpoints != EndpointType::Ip {
+                metadata.push(field("ip", Reply::text(host)));
+            }
+            if self.endpoints != EndpointType::Hostname && !node.announced.hostname.is_empty() {
+                metadata.push(field("hostname", Reply::text(&*node.announced.hostname)));
+            }
             Reply::Array(vec![
-                Reply::text(self.host(usize::from(owner), texts)),
+                endpoint(self.endpoints, node, host).map_or(Reply::Null, Reply::text),
                 Reply::Integer(self.port(node, texts.is_tls).into()),
                 Reply::text(node.id.to_string()),
                 Reply::Map(metadata),
@@ -301,7 +317,7 @@ impl ClusterMap {
             field("id", Reply::text(node.id.to_string())),
             field(if texts.is_tls { "tls-port" } else { "port" }, Reply::Integer(self.port(node, texts.is_tls).into())),
             field("ip", Reply::text(host)),
-            field("endpoint", Reply::text(host)),
+            field("endpoint", Reply::text(endpoint(self.endpoints, node, host).unwrap_or_default())),
         ];
         if !node.announced.hostname.is_empty() {
             fields.push(field("hostname", Reply::text(&*node.announced.hostname)));
@@ -346,6 +362,16 @@ impl ClusterMap {
         }
         line.push('\n');
         line
+    }
+}
+
+/// The host at which clients should reach a node, or `None` if they should keep the one that they connected to. A node
+/// without a name gets its address, where Redis returns `?`, so that it stays reachable while names are introduced.
+pub fn endpoint<'a>(preferred: EndpointType, node: &'a Node, address: &'a str) -> Option<&'a str> {
+    match preferred {
+        EndpointType::Hostname if !node.announced.hostname.is_empty() => Some(&node.announced.hostname),
+        EndpointType::Hostname | EndpointType::Ip => Some(address),
+        EndpointType::Unknown => None,
     }
 }
 

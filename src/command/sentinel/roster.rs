@@ -34,7 +34,7 @@ pub enum Status {
 pub struct Sentinel {
     /// Its node ID.
     pub id: NodeId,
-    /// Its announced address.
+    /// Its announced address or host name.
     pub host: String,
     /// Its ports.
     pub ports: Ports,

@@ -4,6 +4,7 @@
 //! meanwhile. It therefore confirms its own quorum before it reports another node as down.
 
 use crate::command::Server;
+use crate::command::cluster::cluster_map::endpoint;
 use crate::command::sentinel::ports::{self, Ports};
 use crate::command::sentinel::roster::{Probation, Roster, Sentinel};
 use crate::membership::view::Node;
@@ -50,6 +51,7 @@ fn observe(server: &Server, probation: &mut Probation, now: Duration) -> Roster 
         probation.observe(view.own().id, false, now);
         return Roster::default();
     }
+    let endpoints = server.config.load().cluster_preferred_endpoint_type;
     let sentinel = |(at, node): (usize, &Node)| {
         let ports = Ports::of(&registers, &node.id)?;
         let is_stopping = if at == view.me { server.is_stopping() } else { node.is_leaving() };
@@ -57,7 +59,8 @@ fn observe(server: &Server, probation: &mut Probation, now: Duration) -> Roster 
         // clients.
         let is_healthy = node.responds() && !node.health.stays_suspected();
         let serves = is_healthy && !is_stopping && ports.incarnation == node.incarnation && view.is_in_ring(at);
-        Some(Sentinel { id: node.id, host: node.host.clone(), ports, status: probation.observe(node.id, serves, now) })
+        let host = endpoint(endpoints, node, &node.host).unwrap_or(&node.host).to_owned();
+        Some(Sentinel { id: node.id, host, ports, status: probation.observe(node.id, serves, now) })
     };
     Roster(view.nodes.iter().enumerate().filter_map(sentinel).collect())
 }
