@@ -29,6 +29,8 @@ spec:
           restartPolicy: Never
           automountServiceAccountToken: false
           securityContext: { runAsNonRoot: true, runAsUser: 999, fsGroup: 999, seccompProfile: { type: RuntimeDefault } }
+          volumes:
+            - { name: secrets, secret: { secretName: dynamis, items: [{ key: password, path: password }] } }
           containers:
             - name: backup
               image: "dynamis"
@@ -38,14 +40,12 @@ spec:
                 - -ec
                 - |
                   # Status 3 means that the backup is complete but degraded.
-                  dynamis-server backup create "$REPOSITORY" --from redis://dynamis:6379 --keep-if-full 2 || [ $? -eq 3 ]
+                  dynamis-server backup create "$REPOSITORY" --from redis://dynamis:6379 --password-file /secrets/password --keep-if-full 2 || [ $? -eq 3 ]
                   dynamis-server backup verify "$REPOSITORY" --newest
                   dynamis-server backup prune "$REPOSITORY" --keep 30
               env:
                 - name: REPOSITORY
                   value: "s3://my-bucket/dynamis"
-                - name: DYNAMIS_PASSWORD
-                  valueFrom: { secretKeyRef: { name: dynamis, key: password } }
               envFrom:
                 - secretRef: { name: dynamis-backup }
               # A backup needs about 512 MiB plus a few times the largest key.
@@ -54,3 +54,5 @@ spec:
                   memory: 2Gi
                 requests:
                   memory: 512Mi
+              volumeMounts:
+                - { name: secrets, mountPath: /secrets, readOnly: true }

@@ -110,6 +110,8 @@ spec:
       terminationGracePeriodSeconds: 60
       automountServiceAccountToken: false
       securityContext: { runAsNonRoot: true, runAsUser: 999, fsGroup: 999, seccompProfile: { type: RuntimeDefault } }
+      volumes:
+        - { name: secrets, secret: { secretName: dynamis } }
       affinity:
         podAntiAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:
@@ -159,6 +161,7 @@ spec:
                 # The scale-down guard looks for this status.
                 exit 78
               fi
+              [ ! -s /secrets/previous-secret ] || set -- "$@" --previous-cluster-secret-file=/secrets/previous-secret
               exec dynamis-server "$@"
             - sh
           args:
@@ -173,17 +176,13 @@ spec:
             - --sentinel-port=26379
             - --sentinel-master-name=mymaster
             - --metrics-auth=no
-            - --requirepass=$(PASSWORD)
-            - --cluster-secret=$(SECRET)
+            - --requirepass-file=/secrets/password
+            - --cluster-secret-file=/secrets/secret
           env:
             - name: POD_IP
               valueFrom: { fieldRef: { fieldPath: status.podIP } }
             - name: POD_NAME
               valueFrom: { fieldRef: { fieldPath: metadata.name } }
-            - name: PASSWORD
-              valueFrom: { secretKeyRef: { name: dynamis, key: password } }
-            - name: SECRET
-              valueFrom: { secretKeyRef: { name: dynamis, key: secret } }
           # The node sizes its caches and buffers to fit the limit; 256Mi is the minimum.
           resources:
             limits:
@@ -210,6 +209,7 @@ spec:
             failureThreshold: 6
           volumeMounts:
             - { name: data, mountPath: /data }
+            - { name: secrets, mountPath: /secrets, readOnly: true }
   # Volumes are never deleted automatically, because scaling to 0 would then delete all data.
   volumeClaimTemplates:
     - metadata:

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import yaml
 
+from operations.deployment import chart
 from operations.lab import Lab, run, wait_until
 
 CONFIG = Path(__file__).resolve().parents[2] / "config"
@@ -71,15 +72,12 @@ def kubernetes_job(lab: Lab, node_labels: dict[str, str]) -> Job:
     pod = cron["jobTemplate"]["spec"]["template"]
     assert not node_labels.items() <= pod["metadata"]["labels"].items(), "the services would send clients to the backup's pod"
     [container] = pod["spec"]["containers"]
-    secrets = {("dynamis", "password"): lab.nodes[0].password}
-    environment = {}
-    for variable in container["env"]:
-        secret = variable.get("valueFrom", {}).get("secretKeyRef")
-        environment[variable["name"]] = secrets[secret["name"], secret["key"]] if secret else variable["value"]
+    mounted = chart.mount_secret(pod["spec"], {"password": lab.nodes[0].password}, lab.folder / "job-secret")
+    environment = {variable["name"]: variable["value"] for variable in container["env"]}
     assert environment["REPOSITORY"].startswith("s3://"), "the repository would be deleted with the pod"
     repository = private_directory(lab, "bucket")
     environment["REPOSITORY"] = str(repository)
-    return Job("kubernetes-backup.yml", [shlex.join(container["command"])], environment, {0}, repository)
+    return Job("kubernetes-backup.yml", [shlex.join(chart.relocate(container["command"], mounted))], environment, {0}, repository)
 
 
 def check_recovery(lab: Lab, job: Job) -> None:

@@ -15,6 +15,7 @@ scaleDownGuard:
   anyNamespace: false
 
 # An existing Secret with the keys "password", for clients, and "secret", for the nodes. Empty means the release's name.
+# While you replace "secret", keep the old one in "previous-secret".
 secretName: ""
 
 # Further settings of config/dynamis.toml, such as { appendfsync: always }. They are visible in the pod's arguments.
@@ -44,7 +45,7 @@ zones:
 
 tls:
   # An existing Secret with tls.crt, tls.key and ca.crt, which turns on TLS at port 6380. The certificate must be valid
-  # for both server and client authentication, and must include the release's name.
+  # for both server and client authentication, and must include the names RELEASE and *.RELEASE-nodes.NAMESPACE.svc.
   secretName: ""
   # Whether clients must present a certificate.
   authClients: true

@@ -21,19 +21,27 @@ ALL_OPTIONS = str(Path(__file__).with_name("all-options.yml"))
 LEFT_STATUS = 78
 
 
-def command(container, fields, secrets):
-    """Returns the command that a kubelet would run, given the pod's fields and the contents of its Secret."""
+def command(container, fields):
+    """Returns the command that a kubelet would run, given the pod's fields."""
     values = {}
     for variable in container["env"]:
         match variable:
             case {"valueFrom": {"fieldRef": {"fieldPath": path}}}:
                 values[variable["name"]] = fields.get(path, "")
-            case {"valueFrom": {"secretKeyRef": {"key": key}}}:
-                values[variable["name"]] = secrets[key]
             case _:
                 values[variable["name"]] = variable["value"]
     words = [re.sub(r"\$\((\w+)\)", lambda name: values[name[1]], word) for word in container["command"] + container.get("args", [])]
     return ["env", *(f"{name}={value}" for name, value in values.items()), *words]
+
+
+def mount_secret(pod, secrets, folder):
+    """Writes the keys of the Secret that a pod mounts to a new folder, and returns the places for `relocate`."""
+    [volume] = [volume["secret"] for volume in pod["volumes"] if volume["name"] == "secrets"]
+    [path] = [mount["mountPath"] for mount in pod["containers"][0]["volumeMounts"] if mount["name"] == "secrets"]
+    folder.mkdir()
+    for item in volume.get("items", [{"key": key, "path": key} for key in secrets]):
+        (folder / item["path"]).write_text(secrets[item["key"]])
+    return {f"{path}/": f"{folder}/"}
 
 
 def relocate(words, places):
@@ -43,9 +51,10 @@ def relocate(words, places):
 
 
 def check_all_options(binary, objects):
-    """Runs the pods and the backup job of the release "shop" with zones, and with TLS only."""
-    [container] = objects["StatefulSet"]["spec"]["template"]["spec"]["containers"]
-    [backup] = objects["CronJob"]["spec"]["jobTemplate"]["spec"]["template"]["spec"]["containers"]
+    """Runs the pods and the backup job of the release "shop" with zones, with TLS only, and while the secret is being replaced."""
+    nodes = objects["StatefulSet"]["spec"]["template"]["spec"]
+    job = objects["CronJob"]["spec"]["jobTemplate"]["spec"]["template"]["spec"]
+    [container], [backup] = nodes["containers"], job["containers"]
     secrets = {"password": "pass word", "secret": "sesame"}
     with closing(Lab(3)) as lab:
         tls = Authority(lab.folder / "tls")
@@ -55,11 +64,13 @@ def check_all_options(binary, objects):
         for name in ("tls", "ca"):
             shutil.copy(tls.folder / f"{name}.pem", tls.folder / f"{name}.crt")
         places = {"dynamis-server": binary, "/tls/": f"{tls.folder}/", "s3://bucket": lab.folder / "bucket"}
+        replaced = secrets | {"secret": "new", "previous-secret": secrets["secret"]}
+        mounts = [mount_secret(nodes, replaced if at else secrets, lab.folder / f"secret-{at}") for at in range(3)]
         lab.set_names({f"shop-{at}.shop-nodes": lab.address(at) for at in range(3)} | {"shop": lab.address(0)})
 
         def pod(at, zone):
             fields = {"status.podIP": lab.address(at), "metadata.name": f"shop-{at}", "metadata.labels['topology.kubernetes.io/zone']": zone}
-            return relocate(command(container, fields, secrets), places | {"/data": lab.folder / f"data-{at}"})
+            return relocate(command(container, fields), places | mounts[at] | {"/data": lab.folder / f"data-{at}"})
 
         def ask(at, *words, port=6380):
             files = relocate(["--cacert", "/tls/ca.crt", "--cert", "/tls/tls.crt", "--key", "/tls/tls.key"], places)
@@ -81,10 +92,11 @@ def check_all_options(binary, objects):
             assert ask(at, "CONFIG", "GET", "zone").split() == ["zone", f"zone-{at}"]
         assert ask(0, "SET", "key", "value") == "OK\n"
         assert ask(1, "CONFIG", "GET", "hint-ttl-ms").split() == ["hint-ttl-ms", "86400000"]
-        wait_until("Sentinel names a TLS port", lambda: "6380" in ask(2, "SENTINEL", "GET-MASTER-ADDR-BY-NAME", "orders", port=26379))
+        question = ("SENTINEL", "GET-MASTER-ADDR-BY-NAME", "orders")
+        wait_until("Sentinel returns a name and a TLS port", lambda: ".shop-nodes.store.svc\n6380" in ask(2, *question, port=26379))
         listening = {int(line.split()[3].rsplit(":", 1)[1]) for line in run(*lab.command(0, ["ss", "-Hltn"])).splitlines()}
         assert listening == {port["containerPort"] for port in container["ports"]}, listening
-        run(*lab.command(0, relocate(command(backup, {}, secrets), places)))
+        run(*lab.command(0, relocate(command(backup, {}), places | mount_secret(job, secrets, lab.folder / "job"))))
 
 
 def check(binary):
@@ -104,7 +116,7 @@ def check(binary):
         run("env", f"PATH={programs}:{os.environ['PATH']}", f"{CHART}/generate", folder)
         for name in ("kubernetes.yml", "kubernetes-backup.yml"):
             assert Path(folder, name).read_text() == (CONFIG / name).read_text(), f"{name} is outdated; run config/helm/generate"
-    objects = {part["kind"]: part for part in yaml.safe_load_all(run(helm, "template", "shop", CHART, *everything))}
+    objects = {part["kind"]: part for part in yaml.safe_load_all(run(helm, "template", "shop", CHART, "--namespace=store", *everything))}
     assert objects["PrometheusRule"]["spec"] == yaml.safe_load((CONFIG / "alerts.yml").read_text())
     check_all_options(binary, objects)
     print("== helm: the manifests are current, and pods and backups work with TLS and zones", flush=True)

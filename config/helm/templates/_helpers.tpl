@@ -33,10 +33,6 @@ securityContext: { runAsNonRoot: true, runAsUser: 999, fsGroup: 999, seccompProf
 {{ $field }}: {{ toJson $value }}
 {{- end }}
 {{- end }}
-{{- with .Values.tls.secretName }}
-volumes:
-  - { name: tls, secret: { secretName: {{ . }} } }
-{{- end }}
 {{- end }}
 
 {{/* The "restricted" Pod Security Standard requires this of every container. */}}

@@ -24,6 +24,11 @@ spec:
         spec:
           restartPolicy: Never
           {{- include "dynamis.pod" . | nindent 10 }}
+          volumes:
+            - { name: secrets, secret: { secretName: {{ include "dynamis.secret" . }}, items: [{ key: password, path: password }] } }
+            {{- with .Values.tls.secretName }}
+            - { name: tls, secret: { secretName: {{ . }} } }
+            {{- end }}
           containers:
             - name: backup
               image: {{ .Values.image | quote }}
@@ -33,20 +38,19 @@ spec:
                 - -ec
                 - |
                   # Status 3 means that the backup is complete but degraded.
-                  dynamis-server backup create "$REPOSITORY" --from {{ $source }} --keep-if-full {{ .Values.backup.keepIfFull }} || [ $? -eq 3 ]
+                  dynamis-server backup create "$REPOSITORY" --from {{ $source }} --password-file /secrets/password --keep-if-full {{ .Values.backup.keepIfFull }} || [ $? -eq 3 ]
                   dynamis-server backup verify "$REPOSITORY" --newest
                   dynamis-server backup prune "$REPOSITORY" --keep {{ .Values.backup.keep }}
               env:
                 - name: REPOSITORY
                   value: {{ .Values.backup.repository | quote }}
-                - name: DYNAMIS_PASSWORD
-                  valueFrom: { secretKeyRef: { name: {{ include "dynamis.secret" . }}, key: password } }
               envFrom:
                 - secretRef: { name: {{ .Values.backup.secretName | default (printf "%s-backup" .Release.Name) }} }
               # A backup needs about 512 MiB plus a few times the largest key.
               resources: {{- toYaml .Values.backup.resources | nindent 16 }}
-              {{- if .Values.tls.secretName }}
               volumeMounts:
+                - { name: secrets, mountPath: /secrets, readOnly: true }
+                {{- if .Values.tls.secretName }}
                 - { name: tls, mountPath: /tls, readOnly: true }
-              {{- end }}
+                {{- end }}
 {{- end }}

@@ -32,6 +32,11 @@ spec:
       # A node fsyncs all its data before it exits.
       terminationGracePeriodSeconds: 60
       {{- include "dynamis.pod" . | nindent 6 }}
+      volumes:
+        - { name: secrets, secret: { secretName: {{ include "dynamis.secret" . }} } }
+        {{- with .Values.tls.secretName }}
+        - { name: tls, secret: { secretName: {{ . }} } }
+        {{- end }}
       {{- if .Values.zones.enabled }}
       topologySpreadConstraints:
         - topologyKey: topology.kubernetes.io/zone
@@ -88,6 +93,7 @@ spec:
               {{- if .Values.zones.enabled }}
               : "${ZONE:?this pod has no label {{ .Values.zones.podLabel }}; see zones.podLabel in the chart}"
               {{- end }}
+              [ ! -s /secrets/previous-secret ] || set -- "$@" --previous-cluster-secret-file=/secrets/previous-secret
               exec dynamis-server "$@"
             - sh
           args:
@@ -99,7 +105,7 @@ spec:
             {{- /* The seeds do not depend on the number of replicas, so that scaling restarts no pod. */}}
             - --seeds={{ range until 3 }}{{ if . }},{{ end }}{{ $.Release.Name }}-{{ . }}.{{ $.Release.Name }}-nodes:16379{{ end }}
             - --cluster-announce-ip=$(POD_IP)
-            - --cluster-announce-hostname=$(POD_NAME).{{ .Release.Name }}-nodes
+            - --cluster-announce-hostname=$(POD_NAME).{{ .Release.Name }}-nodes{{ if .Values.tls.secretName }}.{{ .Release.Namespace }}.svc{{ end }}
             {{- if .Values.zones.enabled }}
             - --zone=$(ZONE)
             {{- end }}
@@ -111,6 +117,7 @@ spec:
             - --metrics-auth=no
             {{- end }}
             {{- if .Values.tls.secretName }}
+            - --cluster-preferred-endpoint-type=hostname
             - --tls-port=6380
             - --tls-cert-file=/tls/tls.crt
             - --tls-key-file=/tls/tls.key
@@ -127,8 +134,8 @@ spec:
             {{- /* Without toJson, Helm prints large numbers with an exponent. */}}
             - {{ printf "--%s=%s" $name (kindIs "string" $value | ternary $value (toJson $value)) | quote }}
             {{- end }}
-            - --requirepass=$(PASSWORD)
-            - --cluster-secret=$(SECRET)
+            - --requirepass-file=/secrets/password
+            - --cluster-secret-file=/secrets/secret
           env:
             - name: POD_IP
               valueFrom: { fieldRef: { fieldPath: status.podIP } }
@@ -138,10 +145,6 @@ spec:
             - name: ZONE
               valueFrom: { fieldRef: { fieldPath: "metadata.labels['{{ .Values.zones.podLabel }}']" } }
             {{- end }}
-            - name: PASSWORD
-              valueFrom: { secretKeyRef: { name: {{ include "dynamis.secret" . }}, key: password } }
-            - name: SECRET
-              valueFrom: { secretKeyRef: { name: {{ include "dynamis.secret" . }}, key: secret } }
           # The node sizes its caches and buffers to fit the limit; 256Mi is the minimum.
           resources: {{- toYaml .Values.resources | nindent 12 }}
           ports:
@@ -162,6 +165,7 @@ spec:
             failureThreshold: 6
           volumeMounts:
             - { name: data, mountPath: /data }
+            - { name: secrets, mountPath: /secrets, readOnly: true }
             {{- if .Values.tls.secretName }}
             - { name: tls, mountPath: /tls, readOnly: true }
             {{- end }}
