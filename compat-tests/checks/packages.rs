@@ -1,4 +1,4 @@
-//! `cargo install --git URL` works without a package name only if exactly one package in the repository has binaries.
+//! Checks what a release is installed from.
 
 use std::path::Path;
 use std::process::Command;
@@ -9,6 +9,15 @@ fn output(program: &str, arguments: &[&str]) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
+#[test]
+fn the_chart_and_the_changelog_have_this_version() {
+    let (version, chart) = (env!("CARGO_PKG_VERSION"), include_str!("../../config/helm/Chart.yaml"));
+    assert!(chart.contains(&format!("\nversion: {version}\nappVersion: {version}\n")), "update Chart.yaml");
+    let heading = format!("\n## {}\n", version.strip_suffix(".0").unwrap_or(version));
+    assert!(include_str!("../../docs/changelog.md").contains(&heading), "update docs/changelog.md");
+}
+
+/// `cargo install --git URL` works without a package name only if exactly one package in the repository has binaries.
 #[test]
 fn cargo_install_finds_one_package_with_binaries() {
     let manifests = output("git", &["ls-files", "--cached", "--others", "--exclude-standard", "*Cargo.toml"]);

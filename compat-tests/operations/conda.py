@@ -11,7 +11,7 @@ from pathlib import Path
 
 FOLDER = Path(__file__).resolve().parent.parent / ".conda"
 # harness/reference.rs names the same versions of Redis and Valkey.
-VERSIONS = {"garage": "2.2.0", "redis-server": "8.8.0", "valkey-server": "9.1.0"}
+VERSIONS = {"garage": "2.2.0", "mdbook": "0.5.2", "redis-server": "8.8.0", "valkey-server": "9.1.0"}
 VERSIONS |= {"etcd": "3.4.16", "kubernetes-client": "1.34.3", "kubernetes-helm": "4.2.0", "kubernetes-server": "1.34.3"}
 
 
