@@ -178,6 +178,12 @@ fn heals(seed: u64, prefixes: &[&[&str]]) {
         cluster.nodes[2].sigterm();
         let mut tables = Vec::new();
         for prefix in *round {
+            // If an earlier round destroyed a blob's record, the rebuild has stored the value again. The old copy is
+            // garbage that nothing reads, so the flip must hit the newest copy.
+            if *prefix == "objects/blobs/" {
+                flip_text(&dir, prefix, &blob(random.below(BLOBS)));
+                continue;
+            }
             let is_of_kind = |path: &&PathBuf| path.strip_prefix(&dir).unwrap().to_str().unwrap().starts_with(prefix);
             let all = files(&dir);
             let path = all.iter().find(is_of_kind).unwrap_or_else(|| panic!("there is no {prefix}"));
