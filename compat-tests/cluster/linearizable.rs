@@ -2,7 +2,8 @@
 //!
 //! Clients send random commands, transactions and scripts to the same pair of keys through all nodes ([`commands`],
 //! [`workload`], [`clients`]). The test then searches for an order of each pair's [`history`] ([`checker`]) in which a
-//! sequential [`model`] returns the same replies. The nodes have unequal links and wrong clocks.
+//! sequential [`model`] returns the same replies. The nodes have unequal links and wrong clocks. [`one_fault`] does
+//! the same while one node or link fails.
 //!
 //! `LINEARIZABLE_SEED` selects other commands, but the interleaving still depends on the machine. `LINEARIZABLE_ROUNDS`
 //! multiplies the number of rounds.
@@ -13,8 +14,8 @@
 //!   earlier read saw.
 //! - A pipeline is ordered per key.
 //! - After `WATCH`, `EXEC` may abort without a reason, but must not commit if the key has changed.
-//! - A command that gets `NOREPLICAS`, `BUSY` or `LOADING` has no effect. After `NOQUORUM` or a closed connection, it
-//!   may take effect at any later time, or never. At most 2% of the operations may end in these ways.
+//! - A command that gets `NOREPLICAS`, `BUSY`, `LOADING` or `MISCONF` has no effect. After `NOQUORUM` or a closed
+//!   connection, it may take effect at any later time, or never. At most 2% of the operations may end in these ways.
 //!
 //! # Reading a failure
 //! A failure prints the end of the longest valid order, and marks with `!` the operations that cannot come next. If
@@ -25,9 +26,12 @@ mod checker;
 mod client;
 mod clients;
 mod commands;
+mod faults;
 mod history;
 mod model;
+mod one_fault;
 mod redis_8;
+mod report;
 mod workload;
 
 use crate::harness::cluster::Cluster;
@@ -52,6 +56,22 @@ fn kinds() -> Vec<Kind> {
     commands::kinds().into_iter().chain(redis_8::kinds()).collect()
 }
 
+fn skew_clocks(cluster: &mut Cluster) {
+    for (node, ahead_ms) in CLOCKS_AHEAD_MS {
+        if let Some(node) = cluster.nodes.get_mut(node) {
+            node.set_clock_ms(ahead_ms);
+        }
+    }
+}
+
+fn delay_links(cluster: &Cluster) {
+    for (one, one_ms) in DISTANCES_MS.iter().enumerate() {
+        for (other, other_ms) in DISTANCES_MS.iter().enumerate() {
+            cluster.links().set_round_trip(&[one], &[other], one_ms + other_ms);
+        }
+    }
+}
+
 /// A cluster and its clients. Each step checks the history so far, so a failure names the step that caused it.
 struct Test {
     cluster: Cluster,
@@ -61,9 +81,7 @@ struct Test {
 impl Test {
     fn start(nodes: usize, quorums: &[(&str, &str)]) -> Test {
         let mut cluster = Cluster::prepared_linked(nodes, quorums);
-        for (node, ahead_ms) in CLOCKS_AHEAD_MS.into_iter().filter(|(node, _)| *node < nodes) {
-            cluster.nodes[node].set_clock_ms(ahead_ms);
-        }
+        skew_clocks(&mut cluster);
         cluster.start_and_settle();
         let policy = cluster.connect(0).done("DYN.DATABASE 0");
         for (name, value) in quorums {
@@ -73,11 +91,7 @@ impl Test {
         let clients =
             Clients::new(kinds(), addresses, CLIENTS, |prefix| cluster.key_where(prefix, |homes| homes[0] == VICTIM));
         assert!(info::total(&cluster, "indexes_bytes") > 0, "no collection is large enough to be paged");
-        for (one, one_ms) in DISTANCES_MS.iter().enumerate() {
-            for (other, other_ms) in DISTANCES_MS.iter().enumerate() {
-                cluster.links().set_round_trip(&[one], &[other], one_ms + other_ms);
-            }
-        }
+        delay_links(&cluster);
         Test { cluster, clients }
     }
 

@@ -58,6 +58,14 @@ impl Links {
         self.update(these, those, |direction| direction.set_cut(true));
     }
 
+    /// Holds back the bytes that `senders` send to `receivers`, but not those in the opposite direction.
+    pub fn cut_one_way(&self, senders: &[usize], receivers: &[usize]) {
+        let mut table = self.table.lock();
+        for sender in senders {
+            receivers.iter().for_each(|receiver| table.between(*sender, *receiver)[0].set_cut(true));
+        }
+    }
+
     /// Ends a cut. The links keep their round-trip times.
     pub fn heal(&self, these: &[usize], those: &[usize]) {
         self.update(these, those, |direction| direction.set_cut(false));

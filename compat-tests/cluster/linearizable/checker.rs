@@ -1,98 +1,146 @@
 //! Searches for a valid order of the operations on one pair of keys.
 //!
 //! In a valid order, the model returns the recorded replies, [`Operation::precedes`] holds, and no key changes between
-//! its `WATCH` and an `EXEC` that committed. The search is depth-first and visits each position once.
+//! its `WATCH` and an `EXEC` that committed. The search is depth-first and visits each position once. It tries all
+//! orders without the operations whose outcome is unknown, then all orders with one of them, and so on.
 
 use super::history::{Form, Operation, abridged};
 use super::model::{Model, State};
 use std::collections::{HashMap, HashSet};
+use std::time::Duration;
 
-/// The index of a round, and of an operation in it.
-type Id = (usize, usize);
+/// The search fails after this many positions. Only a history with many unknown outcomes has that many.
+const POSITIONS_MAX: usize = 20_000;
 
-/// A point in the search. Every operation of the first `rounds` rounds has been applied, except those in `pending`.
+/// The index of an operation.
+type Id = usize;
+
+/// A point in the search.
 #[derive(Clone, Default, PartialEq, Eq, Hash)]
 struct Position {
-    rounds: usize,
+    /// The operations that have not been applied, in the order in which they were sent.
     pending: Vec<Id>,
     /// The `WATCH` commands whose `EXEC` is pending.
     watches: Vec<Id>,
     state: State,
 }
 
-/// The history of one pair of keys, as a list of rounds that do not overlap in time.
+/// The history of one pair of keys.
 pub struct Checker {
     keys: [String; 2],
-    rounds: Vec<Vec<Operation>>,
+    operations: Vec<Operation>,
     /// The model's results, so that checking the history again costs little.
     steps: HashMap<(Id, State), Result<State, String>>,
 }
 
 impl Checker {
     pub fn new(keys: [String; 2]) -> Checker {
-        Checker { keys, rounds: Vec::new(), steps: HashMap::new() }
+        Checker { keys, operations: Vec::new(), steps: HashMap::new() }
     }
 
-    /// Adds a round that began after all earlier ones had ended.
-    pub fn record(&mut self, mut round: Vec<Operation>) {
-        // The search tries this order first, because it is usually close to the right one.
-        round.sort_by_key(|operation| (operation.replies.is_none(), operation.returned));
-        self.rounds.push(round);
+    pub fn record(&mut self, operations: Vec<Operation>) {
+        self.operations.extend(operations);
     }
 
     pub fn operations(&self) -> impl Iterator<Item = &Operation> {
-        self.rounds.iter().flatten()
+        self.operations.iter()
+    }
+
+    /// The operations whose outcome is unknown.
+    pub fn in_doubt(&self) -> impl Iterator<Item = &Operation> {
+        self.operations().filter(|operation| operation.replies.is_none())
     }
 
     /// Checks the history. The error shows the end of the longest valid order, and why nothing can follow it.
     pub fn check(&mut self, model: &mut Model) -> Result<(), String> {
-        // The model cannot know which members an SPOP without a reply has removed, so the check stops before the first
-        // round that contains such an SPOP.
-        let is_unknown_pop = |pop: &Operation| pop.replies.is_none() && pop.action.commands[0][0] == b"SPOP";
-        let end = self.rounds.iter().take_while(|round| !round.iter().any(is_unknown_pop)).count();
-        let (mut position, mut order) = (Position::default(), Vec::new());
-        let (mut furthest, mut seen, mut untried) = (None::<(Position, Vec<Id>)>, HashSet::new(), Vec::new());
-        loop {
-            while position.pending.iter().all(|id| self.operation(*id).replies.is_none()) {
-                if position.rounds == end {
-                    return Ok(());
-                }
-                position.pending.extend((0..self.rounds[position.rounds].len()).map(|at| (position.rounds, at)));
-                position.rounds += 1;
+        let (mut position, mut order) = (Position { pending: self.checkable(), ..Position::default() }, Vec::new());
+        let (mut visited, mut seen) = (Vec::<(Position, Vec<Id>)>::new(), HashSet::new());
+        let (mut untried, mut deferred) = (Vec::new(), Vec::new());
+        'search: while visited.len() < POSITIONS_MAX {
+            self.apply_reads(model, &mut position, &mut order);
+            if self.answered(&position.pending).next().is_none() {
+                return Ok(());
             }
             if seen.insert(position.clone()) {
-                let ready = position.pending.iter().rev().filter(|id| self.is_ready(&position, **id));
-                untried.extend(ready.map(|id| (position.clone(), order.len(), *id)));
-                if furthest.as_ref().is_none_or(|(_, longest)| order.len() > longest.len()) {
-                    furthest = Some((position, order.clone()));
+                for id in self.ready(&position).into_iter().rev() {
+                    let stack = if self.operations[id].replies.is_some() { &mut untried } else { &mut deferred };
+                    stack.push((visited.len(), id));
                 }
+                visited.push((position, order));
             }
-            position = loop {
-                let Some((from, depth, id)) = untried.pop() else {
-                    let (position, order) = furthest.expect("the first position was visited");
-                    return Err(self.describe(model, &position, &order));
-                };
-                if let Ok(next) = self.apply(model, from, id) {
-                    order.truncate(depth);
-                    order.push(id);
-                    break next;
+            (position, order) = loop {
+                if untried.is_empty() {
+                    untried.append(&mut deferred);
+                }
+                let Some((from, id)) = untried.pop() else { break 'search };
+                let (from, order) = &visited[from];
+                // If an operation in doubt changes nothing here, it might as well never take effect.
+                if let Ok(next) = self.apply(model, from.clone(), id)
+                    && (self.operations[id].replies.is_some() || next.state != from.state)
+                {
+                    break (next, [order, &[id][..]].concat());
                 }
             };
         }
+        let furthest = visited.iter().min_by_key(|(position, _)| self.answered(&position.pending).count());
+        let (position, order) = furthest.expect("the first position was visited");
+        let note =
+            if visited.len() == POSITIONS_MAX { "The search gave up, so a valid order may exist.\n" } else { "" };
+        Err(format!("{note}{}", self.describe(model, position, order)))
     }
 
-    fn operation(&self, (round, at): Id) -> &Operation {
-        &self.rounds[round][at]
+    /// The operations to check, in the order in which they were sent. The model cannot know which members an `SPOP`
+    /// without a reply has removed, so they end at the last idle moment before such an `SPOP`.
+    fn checkable(&self) -> Vec<Id> {
+        let mut ids: Vec<Id> = (0..self.operations.len()).collect();
+        ids.sort_by_key(|id| self.operations[*id].sent);
+        let (mut busy_until, mut last_idle) = (Duration::ZERO, 0);
+        for (at, operation) in ids.iter().map(|id| &self.operations[*id]).enumerate() {
+            if operation.sent > busy_until {
+                last_idle = at;
+            }
+            if operation.replies.is_none() && operation.action.is_random() {
+                return ids[..last_idle].to_vec();
+            }
+            busy_until = busy_until.max(operation.returned);
+        }
+        ids
     }
 
-    fn is_ready(&self, position: &Position, id: Id) -> bool {
-        let must_wait_for = |other: &Id| self.operation(*other).precedes(self.operation(id), &self.keys);
-        !position.pending.iter().filter(|other| other.0 == id.0).any(must_wait_for)
+    fn answered(&self, ids: &[Id]) -> impl Iterator<Item = &Operation> {
+        ids.iter().map(|id| &self.operations[*id]).filter(|operation| operation.replies.is_some())
+    }
+
+    /// The operations that wait for no other. They are in the order of their replies, which is usually almost right.
+    fn ready(&self, position: &Position) -> Vec<Id> {
+        // Nothing is ready that was sent after a pending write to each key had returned.
+        let [one, other] = self.keys.each_ref().map(|key| {
+            let write = self.answered(&position.pending).find(|next| !next.action.is_read() && next.action.uses(key));
+            write.map_or(Duration::MAX, |write| write.returned)
+        });
+        let early = position.pending.partition_point(|id| self.operations[*id].sent <= one.max(other));
+        let early = &position.pending[..early];
+        let is_ready = |id: &Id| !self.answered(early).any(|first| first.precedes(&self.operations[*id], &self.keys));
+        let mut ready: Vec<Id> = early.iter().copied().filter(is_ready).collect();
+        ready.sort_by_key(|id| self.operations[*id].returned);
+        ready
+    }
+
+    /// Applies every read that can come next. A read changes nothing, so delaying it could never help.
+    fn apply_reads(&mut self, model: &mut Model, position: &mut Position, order: &mut Vec<Id>) {
+        for id in self.ready(position) {
+            if self.operations[id].action.form == Form::Read
+                && let Ok(next) = self.apply(model, position.clone(), id)
+            {
+                *position = next;
+                order.push(id);
+            }
+        }
     }
 
     /// Returns the position after an operation, or the reason why the operation cannot come next.
     fn apply(&mut self, model: &mut Model, mut position: Position, id: Id) -> Result<Position, String> {
-        let operation = &self.rounds[id.0][id.1];
+        let operation = &self.operations[id];
         position.pending.retain(|pending| *pending != id);
         match operation.action.form {
             Form::Watch => {
@@ -100,9 +148,7 @@ impl Checker {
                 position.watches.sort_unstable();
                 return Ok(position);
             }
-            Form::Multi => {
-                position.watches.retain(|watch| watch.0 != id.0 || self.operation(*watch).client != operation.client);
-            }
+            Form::Multi => position.watches.retain(|watch| self.operations[*watch].sequence != operation.sequence),
             _ => {}
         }
         let step = self.steps.entry((id, position.state.clone())).or_insert_with(|| {
@@ -111,7 +157,7 @@ impl Checker {
         });
         let state = step.clone()?;
         for (at, key) in self.keys.iter().enumerate() {
-            let is_watched = position.watches.iter().any(|watch| self.operation(*watch).action.uses(key));
+            let is_watched = position.watches.iter().any(|watch| self.operations[*watch].action.uses(key));
             if is_watched && state.watched_part(at) != position.state.watched_part(at) {
                 return Err(format!("it changes {key} between a WATCH and an EXEC that committed"));
             }
@@ -120,19 +166,30 @@ impl Checker {
     }
 
     fn describe(&mut self, model: &mut Model, position: &Position, order: &[Id]) -> String {
-        let mut lines = vec![format!("The longest valid order for {} ends with:", self.keys.join(" and "))];
-        // Rounds of writes alternate with rounds that read both keys, so the listing starts from a known state.
-        let first_round = position.rounds.saturating_sub(2) / 2 * 2;
-        let shown = order.iter().skip_while(|id| id.0 < first_round);
-        lines.extend(shown.map(|id| format!("  {}", self.operation(*id))));
+        let stuck = self.answered(&position.pending).map(|operation| operation.returned).min().unwrap_or_default();
+        // The listing starts from a known state, which is the last sequence that only read and was still correct.
+        let begins_inspection = |id: &Id| {
+            let first = &self.operations[*id];
+            let mut sequence = self.operations().filter(|operation| operation.sequence == first.sequence);
+            first.index == 0
+                && sequence.all(|read| read.action.form == Form::Read && read.returned < stuck)
+                && self.operations().any(|read| read.sequence == first.sequence && read.action.uses(&self.keys[1]))
+        };
+        let start = order.iter().rposition(begins_inspection).unwrap_or(0);
+        let earlier_in_doubt = order[..start].iter().filter(|id| self.operations[**id].replies.is_none());
+        let mut lines = vec!["The longest valid order ends with:".to_owned()];
+        lines.extend(earlier_in_doubt.map(|id| format!("  (earlier) {}", self.operations[*id])));
+        lines.extend(order[start..].iter().map(|id| format!("  {}", self.operations[*id])));
         lines.push("No remaining operation can come next:".to_owned());
+        let ready = self.ready(position);
         for id in &position.pending {
-            lines.push(match self.is_ready(position, *id).then(|| self.apply(model, position.clone(), *id)) {
-                Some(Err(reason)) => format!("! {}\n      but {reason}", self.operation(*id)),
-                _ => format!("  {}", self.operation(*id)),
-            });
+            match ready.contains(id).then(|| self.apply(model, position.clone(), *id)) {
+                Some(Err(reason)) => lines.push(format!("! {}\n      but {reason}", self.operations[*id])),
+                _ if self.operations[*id].sent <= stuck => lines.push(format!("  {}", self.operations[*id])),
+                _ => {}
+            }
         }
-        lines.join("\n")
+        lines.join("\n").replace(&self.keys[0], "A").replace(&self.keys[1], "B")
     }
 }
 
@@ -146,16 +203,19 @@ mod tests {
     use std::ops::Range;
     use std::time::Duration;
 
-    /// Checks one round. Each row has a client, a period, a command and its integer reply.
+    /// Stands for the reply of an operation whose outcome is unknown.
+    const UNKNOWN: i64 = -1;
+
+    /// Checks a history. Each row has a sequence, a period, a command and its integer reply.
     fn is_valid(rows: &[(usize, Range<u64>, Form, &str, i64)]) -> bool {
-        let round = rows.iter().cloned().enumerate().map(|(index, (client, period, form, line, reply))| Operation {
+        let round = rows.iter().cloned().enumerate().map(|(index, (sequence, period, form, line, reply))| Operation {
             action: Action { form, commands: vec![words(line)] },
-            client,
+            sequence,
             index,
             node: 0,
             sent: Duration::from_millis(period.start),
             returned: Duration::from_millis(period.end),
-            replies: Some(vec![Value::Integer(reply)]),
+            replies: (reply != UNKNOWN).then(|| vec![Value::Integer(reply)]),
         });
         let mut checker = Checker::new(["a", "b"].map(str::to_owned));
         checker.record(round.collect());
@@ -167,6 +227,15 @@ mod tests {
         for (end, expected) in [(9, true), (3, false)] {
             let rows =
                 [(0, 0..end, Write, "INCR a", 1), (1, 1..2, Read, "EXISTS a", 1), (1, 4..5, Read, "EXISTS a", 0)];
+            assert_eq!(is_valid(&rows), expected);
+        }
+    }
+
+    #[test]
+    fn a_write_in_doubt_takes_effect_at_most_once() {
+        for (last, expected) in [(2, true), (3, true), (4, false), (1, false)] {
+            let rows =
+                [(0, 0..1, Write, "INCR a", UNKNOWN), (1, 2..3, Write, "INCR a", 1), (2, 4..5, Write, "INCR a", last)];
             assert_eq!(is_valid(&rows), expected);
         }
     }

@@ -1,6 +1,6 @@
 //! A client that sends sequences of actions and records their outcomes.
 
-use super::history::{Action, Form, Operation, Request};
+use super::history::{Action, Failure, Form, Operation, Request};
 use super::workload::Sequence;
 use crate::harness::node::is_serving;
 use crate::harness::resp::{Connection, Value, request};
@@ -26,65 +26,89 @@ end
 return replies";
 
 /// The errors which promise that nothing was changed.
-const REFUSALS: [&str; 3] = ["NOREPLICAS ", "BUSY ", "LOADING "];
+const REFUSALS: [&str; 4] = ["NOREPLICAS ", "BUSY ", "LOADING ", "MISCONF "];
+
+/// A sequence, and where to send it.
+pub struct Errand {
+    pub number: usize,
+    pub sequence: Sequence,
+    pub keys: [String; 2],
+    pub nodes: Vec<SocketAddr>,
+    /// If this node is down, the client uses the next one that is up.
+    pub preferred: usize,
+    pub faulty: Option<usize>,
+}
+
+/// What a reply says about the effect of an action.
+enum Outcome {
+    Replies(Vec<Value>),
+    Refused(String),
+    Unknown(String),
+}
+
+impl Outcome {
+    fn of(reply: Value, form: Form) -> Outcome {
+        let replies = match (reply, form) {
+            (Value::Array(replies), Form::Multi | Form::Script { .. }) => replies,
+            (reply, _) => vec![reply],
+        };
+        let has = |reply: &Value, prefix: &str| reply.is_error() && reply.error().contains(prefix);
+        let is_in_doubt = |reply: &Value| has(reply, "NOQUORUM ");
+        let is_refusal = |reply: &Value| !is_in_doubt(reply) && REFUSALS.iter().any(|prefix| has(reply, prefix));
+        match replies.iter().find(|reply| is_in_doubt(reply) || is_refusal(reply)) {
+            None => Outcome::Replies(replies),
+            Some(failed) if replies.iter().all(is_refusal) => Outcome::Refused(failed.error().to_owned()),
+            Some(failed) => Outcome::Unknown(failed.error().to_owned()),
+        }
+    }
+}
 
 /// One client, with a connection to each node that it has used.
 pub struct Client {
-    /// A description of each action that was refused or has an unknown outcome.
-    pub failures: Vec<String>,
-    number: usize,
+    pub failures: Vec<Failure>,
     start: Instant,
     connections: HashMap<usize, Connection>,
 }
 
 impl Client {
-    pub fn new(number: usize, start: Instant) -> Client {
-        Client { failures: Vec::new(), number, start, connections: HashMap::new() }
+    pub fn new(start: Instant) -> Client {
+        Client { failures: Vec::new(), start, connections: HashMap::new() }
     }
 
-    /// Sends a sequence to the preferred node, or to the next one that is up. Refused actions and aborted transactions
-    /// are left out of the result, so the check fails if one of them has had an effect.
-    pub fn send(
-        &mut self,
-        nodes: &[SocketAddr],
-        preferred: usize,
-        keys: &[String],
-        sequence: &Sequence,
-    ) -> Vec<Operation> {
+    /// Sends a sequence. Refused actions and aborted transactions are left out of the result, so the check fails if one
+    /// of them has had an effect.
+    pub fn send(&mut self, Errand { number, sequence, keys, nodes, preferred, faulty }: Errand) -> Vec<Operation> {
         let mut candidates = (preferred..nodes.len()).chain(0..preferred);
         let connect = |node: usize| Some((node, self.take_connection(node, nodes[node])?));
         let (node, mut connection) = candidates.find_map(connect).expect("some node is up");
         let (mut operations, earlier_failures) = (Vec::<Operation>::new(), self.failures.len());
         let is_watching = sequence.actions[0].form == Form::Watch;
         for batch in sequence.actions.chunks(if sequence.is_pipelined { usize::MAX } else { 1 }) {
-            let bytes = batch.iter().map(|action| encode(action, keys)).collect::<Vec<_>>().concat();
+            let bytes = batch.iter().map(|action| encode(action, &keys)).collect::<Vec<_>>().concat();
             let sent = self.start.elapsed();
             // If the write fails, so does the read.
             let _ = connection.write(&bytes);
             for action in batch {
-                let reply = receive(&mut connection, action);
-                let returned = self.start.elapsed();
-                let mut fail = |error: &str| self.failures.push(format!("node {node}: {action} -> {error}"));
-                let replies = match (reply, action.form) {
-                    (Err(error), _) => {
+                let outcome = match receive(&mut connection, action) {
+                    Ok(Value::Nil) if action.form == Form::Multi && is_watching => continue,
+                    // Without a quorum, a blocking command waits until its timeout instead of returning an error.
+                    Ok(Value::Nil) if faulty == Some(node) && action.blocks() => continue,
+                    Ok(reply) => Outcome::of(reply, action.form),
+                    Err(error) => {
                         assert_ne!(error.kind(), io::ErrorKind::WouldBlock, "node {node} never replied to {action}");
-                        fail(&error.to_string());
-                        None
+                        Outcome::Unknown(error.to_string())
                     }
-                    (Ok(Value::Error(error)), _) if error.contains("NOQUORUM ") => {
-                        fail(&error);
-                        None
-                    }
-                    (Ok(Value::Error(error)), _) if REFUSALS.iter().any(|prefix| error.contains(prefix)) => {
-                        fail(&error);
-                        continue;
-                    }
-                    (Ok(Value::Nil), Form::Multi) if is_watching => continue,
-                    (Ok(Value::Array(replies)), Form::Multi | Form::Script { .. }) => Some(replies),
-                    (Ok(reply), _) => Some(vec![reply]),
                 };
-                let (action, client, index) = (action.clone(), self.number, operations.len());
-                operations.push(Operation { action, client, index, node, sent, returned, replies });
+                let (action, index, returned) = (action.clone(), operations.len(), self.start.elapsed());
+                let operation = Operation { action, sequence: number, index, node, sent, returned, replies: None };
+                match outcome {
+                    Outcome::Replies(replies) => operations.push(Operation { replies: Some(replies), ..operation }),
+                    Outcome::Refused(error) => self.failures.push(Failure { operation, error }),
+                    Outcome::Unknown(error) => {
+                        operations.push(operation.clone());
+                        self.failures.push(Failure { operation, error });
+                    }
+                }
             }
             if self.failures.len() > earlier_failures {
                 break;

@@ -262,6 +262,7 @@ const MIXED_READS: &[&str] = &[
 ];
 
 /// A type of value, with the commands for it.
+#[derive(Clone)]
 pub struct Kind {
     pub name: String,
     /// The commands that create the key named `filled`, whose value replaces `$dump`.

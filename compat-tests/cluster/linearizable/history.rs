@@ -36,16 +36,38 @@ impl Action {
         self.commands.iter().flatten().any(|argument| argument == key.as_bytes())
     }
 
-    fn is_read(&self) -> bool {
+    /// Whether this is a plain command that waits for data until its timeout.
+    pub fn blocks(&self) -> bool {
+        matches!(self.form, Form::Read | Form::Write) && is_blocking(&self.to_string())
+    }
+
+    /// Whether only the reply reveals what the action has changed.
+    pub fn is_random(&self) -> bool {
+        self.commands[0][0] == b"SPOP"
+    }
+
+    pub fn is_read(&self) -> bool {
         matches!(self.form, Form::Read | Form::Watch)
     }
 }
 
+/// Whether a command line or a template is that of a blocking command.
+pub fn is_blocking(line: &str) -> bool {
+    ["BL", "BR", "BZ", "XREAD BLOCK"].iter().any(|prefix| line.starts_with(prefix))
+}
+
+/// An action that was refused, or has an unknown outcome.
+pub struct Failure {
+    pub operation: Operation,
+    pub error: String,
+}
+
 /// An action that has, or may have, taken effect. Times count from the start of the test.
+#[derive(Clone)]
 pub struct Operation {
     pub action: Action,
-    /// Each client sends one sequence of actions per round, on one connection.
-    pub client: usize,
+    /// Identifies the sequence of actions, which one client sent on one connection.
+    pub sequence: usize,
     /// The action's index in its sequence.
     pub index: usize,
     pub node: usize,
@@ -56,7 +78,7 @@ pub struct Operation {
 }
 
 impl Operation {
-    /// Whether this operation must take effect before another one of the same round.
+    /// Whether this operation must take effect before another one.
     ///
     /// Writes and transactions are ordered by real time, and a pipeline is ordered per key. A plain read is ordered
     /// only against the writes to its own keys: a quorum read may see a write that is still in progress, and the next
@@ -67,7 +89,7 @@ impl Operation {
         }
         let shares_key = keys.iter().any(|key| self.action.uses(key) && other.action.uses(key));
         let is_earlier = self.returned < other.sent;
-        let is_earlier_in_sequence = self.client == other.client && self.index < other.index;
+        let is_earlier_in_sequence = self.sequence == other.sequence && self.index < other.index;
         match (self.action.is_read(), other.action.is_read()) {
             _ if self.action.form == Form::Watch && is_earlier_in_sequence => true,
             (true, true) => false,
@@ -99,8 +121,8 @@ impl fmt::Display for Operation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let [sent, returned] = [self.sent, self.returned].map(|time| time.as_secs_f64() * 1000.0);
         let replies = self.replies.as_deref().map_or("unknown".to_owned(), abridged);
-        let Operation { client, node, action, .. } = self;
-        write!(f, "{sent:.1}..{returned:.1} ms, client {client}, node {node}: {action} -> {replies}")
+        let Operation { sequence, node, action, .. } = self;
+        write!(f, "{sent:.1}..{returned:.1} ms, sequence {sequence}, node {node}: {action} -> {replies}")
     }
 }
 

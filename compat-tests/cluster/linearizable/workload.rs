@@ -1,7 +1,7 @@
 //! Draws random commands for a pair of keys, and combines them into pipelines, transactions and scripts.
 
 use super::commands::{ANY_TYPE_READS, ANY_TYPE_WRITES, Kind};
-use super::history::{Action, Form, Request};
+use super::history::{Action, Form, Request, is_blocking};
 use crate::harness::random::Random;
 use std::time::UNIX_EPOCH;
 
@@ -9,8 +9,6 @@ use std::time::UNIX_EPOCH;
 pub const EXPIRY_STEP_S: i64 = 10_000;
 /// A slow script runs for longer than `first-home-timeout-ms`, so that waiting for it could be mistaken for a failure.
 const SLOW_SCRIPT_MS: u64 = 350;
-/// The prefixes of the commands that Redis 7.0 refuses in scripts: other scripts, and commands that block.
-const NOT_IN_SCRIPTS: [&str; 5] = ["EVAL", "BL", "BR", "BZ", "XREAD BLOCK"];
 
 /// The actions that one client sends in one round.
 pub struct Sequence {
@@ -85,7 +83,8 @@ impl Workload {
         let mut commands = Vec::new();
         while commands.len() < 2 {
             let ((_, template), key) = (self.template(), self.key());
-            let is_allowed = form == Form::Multi || !NOT_IN_SCRIPTS.iter().any(|prefix| template.starts_with(prefix));
+            // Redis 7.0 refuses other scripts and blocking commands in a script.
+            let is_allowed = form == Form::Multi || !(template.starts_with("EVAL") || is_blocking(template));
             // The model can replay SPOP only as a plain command, not inside a transaction or a script.
             if is_allowed && !template.starts_with("SPOP") {
                 commands.push(self.request(template, key));
