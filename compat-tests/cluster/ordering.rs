@@ -6,6 +6,7 @@
 mod conditions;
 mod failures;
 mod long_links;
+mod one_fault;
 mod overwrites;
 mod pipelines;
 mod transactions;

@@ -155,6 +155,58 @@ fn a_best_effort_database_answers_from_fallback_nodes() {
     check(&mut connection, NEED_A_HOME_NODE);
 }
 
+/// Writes that compute from the old value and cannot merge, with their replies if they succeed.
+const EDITS: &[Row] = &[
+    ("APPEND {k}lock !", ":6"),
+    ("JSON.SET {k}document $[0] 2", "+OK"),
+    ("JSON.ARRAPPEND {k}document $ 3", "[:2]"),
+    ("LPOP {k}list", r#""a""#),
+    ("SPOP {k}set", r#""a""#),
+    ("ZPOPMIN {k}ranks", r#"["a", "1"]"#),
+];
+
+/// Separates the first home node and one fallback node from the other three. Also returns those two, and another node.
+fn with_a_lone_home_node(best_effort: &str) -> (Cluster, [usize; 2], usize) {
+    let (cluster, homes, fallbacks) = filled_cluster();
+    cluster.set_policy(0, 0, &format!("BEST-EFFORT {best_effort}"));
+    for line in ["JSON.SET {k}document $ [1]", "SADD {k}set a", "ZADD {k}ranks 1 a", "DYN.STABLE 15000"] {
+        cluster.connect(homes[0]).done(line);
+    }
+    let minority = [homes[0], fallbacks[0]];
+    partition(&cluster, &minority);
+    (cluster, minority, homes[1])
+}
+
+#[test]
+fn a_lone_home_node_refuses_edits_but_serves_reads_and_writes_that_merge() {
+    let (cluster, minority, other) = with_a_lone_home_node("auto");
+    let refused: Vec<Row> = EDITS.iter().map(|(edit, _)| (*edit, REFUSED)).collect();
+    for node in minority {
+        check(&mut cluster.connect(node), &[&refused, UNCHANGED].concat());
+    }
+    for node in [minority[0], minority[1], other] {
+        for line in ["SET {k}string value", &format!("HSET {{k}}hash {node} 1"), "INCR {k}counter"] {
+            cluster.connect(node).done(line);
+        }
+    }
+    let mut connection = cluster.connect(other);
+    check(&mut connection, EDITS);
+    heal(&cluster);
+    connection.done("DYN.QUORUM R 3");
+    check(
+        &mut connection,
+        &[("GET {k}counter", r#""1003""#), ("HLEN {k}hash", ":3"), ("JSON.GET {k}document", r#""[2,3]""#)],
+    );
+}
+
+#[test]
+fn a_lone_home_node_accepts_edits_in_a_best_effort_database() {
+    let (cluster, minority, _) = with_a_lone_home_node("yes");
+    let mut connection = cluster.connect(minority[0]);
+    check(&mut connection, EDITS);
+    check(&mut connection, &[("SET {k}string value", "+OK"), ("HSET {k}hash a 1", ":1"), ("INCR {k}counter", ":1001")]);
+}
+
 #[test]
 fn lmove_stays_atomic_when_a_node_fails_after_another_was_rebuilt() {
     let mut cluster = Cluster::start_linked(3, &[], 1);

@@ -1,0 +1,76 @@
+//! A node that returns neither runs old requests nor trusts its old copies.
+//!
+//! `linearizable/one_fault.rs` covers the other faults. It lets a write in doubt take effect at any time, and its
+//! random commands reach a node that has just started only by chance.
+
+use super::failures::heal;
+use super::others;
+use crate::harness::cluster::{Cluster, VIEW_SECONDS};
+use crate::harness::resp::Value;
+use crate::harness::table::check;
+use crate::harness::wait;
+use std::thread;
+use std::time::Duration;
+
+/// Repeats a command until a node accepts it.
+fn insist(cluster: &Cluster, node: usize, line: &str) -> Value {
+    wait::found(&format!("node {node} accepts {line}"), VIEW_SECONDS, || {
+        Some(cluster.nodes[node].try_connect().ok()?.run(line)).filter(|reply| !reply.is_error())
+    })
+}
+
+#[test]
+fn a_request_that_waited_in_a_paused_node_does_not_replace_a_later_write() {
+    let cluster = Cluster::start_linked(3, &[], 2);
+    let homes = cluster.homes(0, 0, "k");
+    let (paused, other) = (&cluster.nodes[homes[0]], homes[1]);
+    let writes = ["SET {k}plain #", "GETSET {k}computed #", "MSET {k}one # {k}two #"];
+    let write_all = |value: &str| writes.map(|write| insist(&cluster, other, &write.replace('#', value)));
+    write_all("new");
+    let mut connections = writes.map(|_| cluster.connect(other));
+    paused.freeze();
+    for (connection, write) in connections.iter_mut().zip(writes) {
+        connection.send_lines(&[&write.replace('#', "pending")]);
+    }
+    // Whether these succeed or time out, the paused node still has them in its socket.
+    connections.iter_mut().for_each(|connection| drop(connection.receive().expect("the node replies")));
+    write_all("paid");
+    cluster.wait_until_reachable(other, &homes[1..]);
+    paused.thaw();
+    heal(&cluster);
+    insist(&cluster, other, "DYN.STABLE 15000");
+    let values = insist(&cluster, other, "MGET {k}plain {k}computed {k}one {k}two");
+    assert_eq!(values.to_string(), r#"["paid", "paid", "paid", "paid"]"#);
+}
+
+#[test]
+fn a_restarted_node_that_reaches_only_a_fallback_node_does_not_use_its_old_copies() {
+    let mut cluster = Cluster::start_linked(5, &[], 2);
+    let homes = cluster.homes(0, 0, "k");
+    let (victim, rest) = (homes[0], others(&cluster, &homes[..1]));
+    check(&mut cluster.connect(victim), &[("SET {k}deleted old", "+OK"), ("JSON.SET {k}document $ []", "+OK")]);
+    cluster.nodes[victim].sigterm();
+    rest.iter().for_each(|node| cluster.wait_until_reachable(*node, &rest));
+    for line in ["SET {k}created new", "DEL {k}deleted", "JSON.ARRAPPEND {k}document $ 1"] {
+        cluster.connect(homes[1]).done(line);
+    }
+    let uninformed = wait::found("a fallback node has the missed writes", VIEW_SECONDS, || {
+        let mut fallbacks = others(&cluster, &homes);
+        fallbacks.sort_by_cached_key(|node| cluster.info(*node, "hints_taken"));
+        (cluster.info(fallbacks[1], "hints_taken") > 0).then_some(fallbacks[0])
+    });
+    cluster.links().cut(&[victim], &others(&cluster, &[uninformed]));
+    cluster.nodes[victim].start();
+    let cluster = &cluster;
+    wait::until("the node listens", VIEW_SECONDS, || cluster.nodes[victim].try_connect().is_ok());
+    let replies = thread::scope(|scope| {
+        let lines = ["GET {k}created", "GET {k}deleted", "JSON.ARRAPPEND {k}document $ 2"];
+        let clients = lines.map(|line| scope.spawn(move || insist(cluster, victim, line).to_string()));
+        // The other links come up this late if their first packets are lost.
+        thread::sleep(Duration::from_millis(1500));
+        heal(cluster);
+        clients.map(|client| client.join().expect("no client panics"))
+    });
+    let document = insist(cluster, homes[1], "JSON.GET {k}document").text();
+    assert!(replies[..2] == [r#""new""#, "nil"] && document.starts_with("[1,2"), "{replies:?}, and then {document}");
+}
