@@ -1,7 +1,8 @@
 //! Measures the cost of faults and prints a Markdown table.
 //!
 //! ```text
-//! benches/faults/run [--keys 200000] [--million 1000000] [--seconds 10] [--only kill,wipe,cut,difference,takeover]
+//! benches/faults/run [--keys 200000] [--million 1000000] [--seconds 10] [--runs 3] [--times 20]
+//!                    [--only kill,wipe,cut,difference,takeover,redis-benchmark]
 //! ```
 //!
 //! The benchmark runs three nodes of a release build (N=3, R=W=2), each in its own network namespace. Clients of every
@@ -22,12 +23,13 @@
 //! changed while the third node is down. The row shows how long anti-entropy takes to repair that node, and how many
 //! bytes the exchanges of all nodes transfer in that time.
 //!
-//! A further table shows how soon another node takes over from a first home node: see [`takeover`].
+//! Two further tables show what the clients of healthy nodes notice: see [`takeover`] and [`redis_benchmark`].
 
 #[path = "../../compat-tests/harness/mod.rs"]
 #[expect(dead_code, reason = "shared with the tests, `cargo test --test compat`, which use the rest of it")]
 mod harness;
 mod load;
+mod redis_benchmark;
 mod standstill;
 mod takeover;
 
@@ -78,7 +80,10 @@ fn main() {
         converge(number("million"));
     }
     if wanted(&matches, "takeover") {
-        takeover::measure(Duration::from_secs(seconds), &standstills);
+        takeover::measure(Duration::from_secs(seconds), number("runs"), &standstills);
+    }
+    if wanted(&matches, "redis-benchmark") && !redis_benchmark::always_finishes(number("times")) {
+        std::process::exit(1);
     }
 }
 
@@ -92,7 +97,9 @@ fn command() -> Command {
         number("keys", "200000").help("Keys that are there before the fault"),
         number("million", "1000000").help("Keys of the difference row"),
         number("seconds", "10").help("How long the node is away; cut off: three times that"),
-        Arg::new("only").long("only").default_value("kill,wipe,cut,difference,takeover"),
+        number("runs", "3").help("Runs for each row of the takeover table"),
+        number("times", "20").help("Runs of redis-benchmark, which alternate between a kill and a pause"),
+        Arg::new("only").long("only").default_value("kill,wipe,cut,difference,takeover,redis-benchmark"),
     ])
 }
 

@@ -1,149 +1,172 @@
-//! Measures what clients notice when the first home node of their keys is killed or stopped.
+//! Measures the longest pause that the clients of two healthy nodes see when the third node fails.
 //!
-//! Clients send `INCR` and `HSET` to two of three nodes at a fixed rate. Each request uses an idle connection, or opens
-//! a new one, so a request that is stuck does not delay later ones. The third node is killed (`kill -9`) or stopped
-//! (`SIGSTOP`) for `--seconds`. The figures cover that time, and exclude pauses of the whole machine.
+//! Each client repeats one command on its own key without a break, so a fault always hits requests in flight. The third
+//! node is the first home node of half of the keys, and fails for `--seconds`. Each run uses a new cluster.
 //!
-//! - *errors*: the requests that got an error or no reply. *Later* requests were sent more than 100 ms after the signal.
-//! - *longest gap*: the longest time between two successful replies for keys whose first home node is the third node.
-//! - *slowest*: the longest time that a request waited for its reply, whether that was an error or not.
+//! - A *pause* is the time between two successful replies to one client, without pauses of the whole machine. The table
+//!   gives the median and the range of each run's longest pause. The pauses that begin when the node returns have their
+//!   own column.
+//! - *errors*: the requests of all runs that got an error.
 //! - *wrong counters*: after the node has returned, the counters that are below their number of acknowledged
 //!   increments, or above their number of attempts.
 
 use crate::harness::cluster::Cluster;
-use crate::harness::resp::{Connection, Value};
+use crate::harness::resp::Connection;
+use crate::harness::still_disk::StillDisk;
 use crate::standstill::Standstills;
-use std::net::SocketAddr;
-use std::sync::Mutex;
+use crate::{NODES, VICTIM};
+use std::ops::Range;
+use std::sync::{Arc, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
 
-const VICTIM: usize = 2;
-/// The number of counters, and of hashes.
-const KEYS: usize = 300;
-/// The time between two requests.
-const INTERVAL: Duration = Duration::from_millis(2);
-/// How long the load runs before the signal, and again after the node is told to return.
-const MARGIN: Duration = Duration::from_secs(3);
-/// Requests that are sent this long after the signal count as later requests.
-const LATER: Duration = Duration::from_millis(100);
+/// How long the load runs before the fault, and again after the node has returned.
+const MARGIN: Duration = Duration::from_secs(1);
+/// The commands of each column: plain writes, reads and transactions. `#` stands for the key.
+const COMMANDS: [&[&str]; 3] = [
+    &["SET # value", "INCR #", "SETRANGE # 0 value"],
+    &["GET #"],
+    &["EVAL return(redis.call('INCR',KEYS[1])) 1 #", "MSET # value #:other value"],
+];
 
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq)]
 enum Fault {
+    Nothing,
     Kill,
     Stop,
+    HungDisk,
 }
 
-/// One request. Even keys are counters, and odd keys are hashes.
-struct Sample {
-    key: usize,
-    sent: Instant,
-    returned: Instant,
-    succeeded: bool,
+/// One client, and what it has seen.
+struct Client {
+    column: usize,
+    key: String,
+    line: String,
+    connection: Connection,
+    /// The times of the start, of each successful reply, and of the end.
+    progress: Vec<Instant>,
+    errors: usize,
+}
+
+struct Run {
+    /// The longest pause for each column of [`COMMANDS`], and then the longest one after the node's return.
+    pauses: Vec<Duration>,
+    errors: usize,
+    wrong_counters: usize,
 }
 
 /// Prints the table.
-pub fn measure(down: Duration, standstills: &Standstills) {
+pub fn measure(down: Duration, runs: usize, standstills: &Standstills) {
     println!(
-        "\n| first home node | requests | errors | errors, later requests | longest gap (ms) | slowest later request (ms) | slowest before the signal (ms) | wrong counters |"
+        "\n| Fault | Plain writes, ms | Reads, ms | Transactions, ms | On its return, ms | Errors | Wrong counters |"
     );
-    println!("|---|--:|--:|--:|--:|--:|--:|--:|");
-    row("kill -9", Fault::Kill, down, standstills);
-    row("SIGSTOP", Fault::Stop, down, standstills);
+    println!("|---|--:|--:|--:|--:|--:|--:|");
+    for (name, fault) in [
+        ("None", Fault::Nothing),
+        ("`kill -9`", Fault::Kill),
+        ("`SIGSTOP`", Fault::Stop),
+        ("Hung disk", Fault::HungDisk),
+    ] {
+        let runs: Vec<Run> = (0..runs.max(1)).map(|_| run(fault, down, standstills)).collect();
+        let cell = |column: usize| {
+            let mut pauses: Vec<u128> = runs.iter().map(|run| run.pauses[column].as_millis()).collect();
+            pauses.sort_unstable();
+            format!("{} ({}–{})", pauses[pauses.len() / 2], pauses[0], pauses[pauses.len() - 1])
+        };
+        println!(
+            "| {name} | {} | {} | {} |",
+            (0..=COMMANDS.len()).map(cell).collect::<Vec<_>>().join(" | "),
+            runs.iter().map(|run| run.errors).sum::<usize>(),
+            runs.iter().map(|run| run.wrong_counters).sum::<usize>(),
+        );
+    }
 }
 
-fn row(name: &str, fault: Fault, down: Duration, standstills: &Standstills) {
-    let mut cluster = Cluster::start(3, &[]);
-    let is_victims: Vec<bool> = (0..2 * KEYS).map(|key| cluster.homes(0, 0, &key_name(key))[0] == VICTIM).collect();
-    let nodes = [cluster.nodes[0].address, cluster.nodes[1].address];
-    let (samples, signalled, resumed) = thread::scope(|scope| {
-        let load = scope.spawn(|| load(nodes, down + 2 * MARGIN));
-        let victim = &mut cluster.nodes[VICTIM];
+fn run(fault: Fault, down: Duration, standstills: &Standstills) -> Run {
+    let mut cluster = Cluster::prepared(NODES, &[], None);
+    let mount = || StillDisk::mount(&cluster.nodes[VICTIM].dir, 2048).expect("a disk that can hang needs root");
+    let disk = (fault == Fault::HungDisk).then(mount);
+    cluster.start_and_settle();
+    cluster.connect(0).done("DYN.STABLE 15000");
+    let mut clients = clients(&cluster);
+    let outage = thread::scope(|scope| {
+        // A panic also drops this, so the clients always stop.
+        let running = Arc::new(());
+        for client in &mut clients {
+            let running = Arc::downgrade(&running);
+            scope.spawn(move || client.repeat(&running));
+        }
         thread::sleep(MARGIN);
-        let signalled = Instant::now();
+        let (victim, failed) = (&mut cluster.nodes[VICTIM], Instant::now());
         match fault {
             Fault::Kill => victim.kill9(),
             Fault::Stop => victim.freeze(),
+            Fault::Nothing | Fault::HungDisk => {}
         }
-        thread::sleep(down);
-        let resumed = Instant::now();
-        match fault {
-            Fault::Kill => victim.restart(),
-            Fault::Stop => victim.thaw(),
+        match &disk {
+            Some(disk) => drop(disk.stand_still(down.as_secs_f64()).wait()),
+            None => thread::sleep(down),
         }
-        (load.join().expect("the load does not panic"), signalled, resumed)
+        let outage = failed..Instant::now();
+        if fault == Fault::Stop {
+            victim.thaw();
+        }
+        cluster.start_all();
+        thread::sleep(MARGIN);
+        outage
     });
-    cluster.start_all();
-
-    let ms = |from: Instant, to: Instant| (to - from - standstills.within(from, to)).as_secs_f64() * 1000.0;
-    let sent_within =
-        |from: Instant, to: Instant| samples.iter().filter(move |sample| (from..to).contains(&sample.sent));
-    let errors = |from, to| sent_within(from, to).filter(|sample| !sample.succeeded).count();
-    let slowest = |from, to| sent_within(from, to).map(|sample| ms(sample.sent, sample.returned)).fold(0.0, f64::max);
-    let served = samples.iter().filter(|sample| sample.succeeded && is_victims[sample.key]);
-    let mut successes: Vec<Instant> = served.map(|sample| sample.returned.clamp(signalled, resumed)).collect();
-    successes.sort();
-    let start = samples[0].sent;
-    println!(
-        "| {name} | {} | {} | {} | {:.0} | {:.0} | {:.0} | {} |",
-        sent_within(signalled, resumed).count(),
-        errors(start, resumed),
-        errors(signalled + LATER, resumed),
-        successes.windows(2).map(|pair| ms(pair[0], pair[1])).fold(0.0, f64::max),
-        slowest(signalled + LATER, resumed),
-        slowest(start, signalled - LATER),
-        wrong_counters(&cluster, &samples),
-    );
-}
-
-fn key_name(key: usize) -> String {
-    format!("key:{key}")
-}
-
-/// Sends requests at a fixed rate, each from its own thread.
-fn load(nodes: [SocketAddr; 2], duration: Duration) -> Vec<Sample> {
-    let idle = nodes.map(|_| Mutex::new(Vec::new()));
-    let samples = Mutex::new(Vec::new());
-    let start = Instant::now();
-    thread::scope(|scope| {
-        for turn in 0..duration.div_duration_f64(INTERVAL) as usize {
-            thread::sleep((INTERVAL * turn as u32).saturating_sub(start.elapsed()));
-            // Each node gets both commands, and a key changes nodes with every pass.
-            let (key, pass) = (turn % (2 * KEYS), turn / (2 * KEYS));
-            let node = (key / 2 + pass) % 2;
-            let (idle, samples) = (&idle[node], &samples);
-            scope.spawn(move || {
-                let sample = send(nodes[node], idle, key, pass);
-                samples.lock().expect("no client panics").push(sample);
-            });
-        }
-    });
-    let mut samples = samples.into_inner().expect("no client panics");
-    samples.sort_by_key(|sample| sample.sent);
-    samples
-}
-
-fn send(node: SocketAddr, idle: &Mutex<Vec<Connection>>, key: usize, pass: usize) -> Sample {
-    let (name, field) = (key_name(key), (pass % 10).to_string());
-    let request: &[&str] = if key.is_multiple_of(2) { &["INCR", &name] } else { &["HSET", &name, &field, "value"] };
-    let sent = Instant::now();
-    let connection = idle.lock().expect("no client panics").pop();
-    let mut connection = connection.unwrap_or_else(|| Connection::open(node).expect("the node accepts connections"));
-    let reply = connection.try_ask(request);
-    let returned = Instant::now();
-    if reply.is_ok() {
-        idle.lock().expect("no client panics").push(connection);
-    }
-    Sample { key, sent, returned, succeeded: matches!(reply, Ok(Value::Integer(_))) }
-}
-
-fn wrong_counters(cluster: &Cluster, samples: &[Sample]) -> usize {
-    let mut connection = cluster.connect(0);
-    connection.done("DYN.QUORUM R 3");
-    let is_wrong = |key: &usize| {
-        let attempts = || samples.iter().filter(|sample| sample.key == *key);
-        let value: usize = connection.ask(&["GET", &key_name(*key)]).text().parse().expect("a counter is a number");
-        !(attempts().filter(|sample| sample.succeeded).count()..=attempts().count()).contains(&value)
+    let longest = |column: usize| {
+        let counts = |client: &Client, pause: &Range<Instant>| {
+            pause.end > outage.start && column == if pause.start < outage.end { client.column } else { COMMANDS.len() }
+        };
+        let pauses = clients.iter().flat_map(|client| client.pauses().filter(move |pause| counts(client, pause)));
+        pauses.map(|Range { start, end }| end - start - standstills.within(start, end)).max().unwrap_or_default()
     };
-    (0..2 * KEYS).step_by(2).filter(is_wrong).count()
+    Run {
+        pauses: (0..=COMMANDS.len()).map(longest).collect(),
+        errors: clients.iter().map(|client| client.errors).sum(),
+        wrong_counters: clients.iter().filter(|client| client.has_wrong_counter(&cluster)).count(),
+    }
+}
+
+/// Creates a client for each command and healthy node, both with and without the victim as its key's first home node.
+fn clients(cluster: &Cluster) -> Vec<Client> {
+    let mut clients = Vec::new();
+    for (column, commands) in COMMANDS.into_iter().enumerate() {
+        for command in commands {
+            for (node, first_home) in [(0, VICTIM), (1, VICTIM), (0, 1), (1, 0)] {
+                let key = cluster.key_where(&clients.len().to_string(), |homes| homes[0] == first_home);
+                let (mut connection, line) = (cluster.connect(node), command.replace('#', &key));
+                connection.done(&format!("SET {key} 0"));
+                clients.push(Client { column, key, line, connection, progress: Vec::new(), errors: 0 });
+            }
+        }
+    }
+    clients
+}
+
+impl Client {
+    fn repeat(&mut self, running: &Weak<()>) {
+        self.progress.push(Instant::now());
+        while running.strong_count() > 0 {
+            match self.connection.run(&self.line).is_error() {
+                true => self.errors += 1,
+                false => self.progress.push(Instant::now()),
+            }
+        }
+        self.progress.push(Instant::now());
+    }
+
+    fn pauses(&self) -> impl Iterator<Item = Range<Instant>> {
+        self.progress.windows(2).map(|pair| pair[0]..pair[1])
+    }
+
+    fn has_wrong_counter(&self, cluster: &Cluster) -> bool {
+        if !self.line.contains("INCR") {
+            return false;
+        }
+        let [_, value] = cluster.connect(0).run_lines(["DYN.QUORUM R 3", &format!("GET {}", self.key)]);
+        let acknowledged = self.progress.len() - 2;
+        !(acknowledged..=acknowledged + self.errors).contains(&value.text().parse().expect("a counter is a number"))
+    }
 }
