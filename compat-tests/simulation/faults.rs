@@ -32,7 +32,7 @@ const FORGETTING_COUNTS_EACH: u64 = 4 * COUNTING_EACH;
 pub enum End {
     /// The node shuts down cleanly.
     Stopped,
-    /// The node is killed, and loses up to this fraction of its unsynced commits.
+    /// The node is killed, and loses up to this fraction of its unsynced commits. Above zero, its machine reboots.
     Crashed(f64),
     /// The node is killed, and its disk is erased.
     Wiped,
@@ -157,7 +157,7 @@ impl Plan {
                 match random.random_range(0..6) {
                     0 => return Plan { doubled: 0, ..plan },
                     1 => {
-                        // Transactions guarantee nothing after a power failure that loses their log.
+                        // This checker allows no lost transaction; `atomicity_histories` covers `everysec`.
                         plan.appendfsync = "always";
                         plan.cut(random);
                         plan.end(random, 5_000);

@@ -15,6 +15,7 @@
 //! | `DYNAMIS_MUTATION` | deliberately breaks a rule; the value names a `Mutation` |
 //! | `SIMULATION_LOG` | a filter such as `debug`; prints the nodes' logs with node names and the simulated time |
 
+mod atomicity_histories;
 mod availability;
 mod checker;
 mod clients;
@@ -263,6 +264,7 @@ fn scripted_histories() -> impl Iterator<Item = &'static (Mutation, histories::H
         .iter()
         .chain(latency_histories::HISTORIES)
         .chain(routing_histories::HISTORIES)
+        .chain(atomicity_histories::HISTORIES)
         .chain(ring_histories::HISTORIES)
         .chain(collection_histories::HISTORIES)
         .chain(draft_histories::HISTORIES)

@@ -154,7 +154,7 @@ impl Run {
     }
 
     /// Lets the latest writes reach all their home nodes, and fsyncs them.
-    fn sync_disks(&mut self) -> Result<(), String> {
+    pub fn sync_disks(&mut self) -> Result<(), String> {
         self.pass(50)?;
         self.machines.iter().try_for_each(|machine| machine.disk.sync().map_err(|error| error.to_string()))
     }
@@ -461,6 +461,9 @@ impl Run {
                 let unsynced = (machine.disk.unsynced() as f64 * share) as usize;
                 let lost = if unsynced == 0 { 0 } else { self.random.random_range(0..=unsynced) };
                 machine.disk.lose_unsynced(lost);
+                if share > 0.0 {
+                    machine.host.reboot();
+                }
             }
             End::Wiped => machine.disk.wipe(),
             End::Truncated(commits) => machine.disk.truncate(commits),

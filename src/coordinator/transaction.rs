@@ -308,7 +308,7 @@ impl Coordinator {
         };
         let chosen = match choose(no_majority, can_lock, false) {
             chosen @ (Mode::Isolated | Mode::InPlace) => {
-                match self.executor.take_turn(keys, sharing, first_attempt).await {
+                match self.executor.take_turn(keys, writes, sharing, first_attempt).await {
                     Ok(turn) => return Ok(Some((State::Member(turn, Vec::new()), chosen))),
                     Err(NotLocked::TooFew(failure @ Failure::NoReplicas { .. }, has_lost_data)) => {
                         choose(Some(failure), false, has_lost_data)

@@ -164,6 +164,14 @@ pub enum Mutation {
     FlushIgnoresVotes,
     /// A node that has lost its store takes part in transactions at once.
     VotesAfterLoss,
+    /// A transaction whose keys have different home nodes is not fsynced.
+    SpreadCommitNotSynced,
+    /// A node grants locks after a power failure as if it had lost nothing.
+    VotesAfterReboot,
+    /// A recovery applies writes whose home nodes have lost the state that they build on.
+    RecoversForgottenWrites,
+    /// A transaction that writes in place checks its locks only at its end.
+    WritesWithoutLocks,
     /// A forwarded transaction runs again if its response is lost.
     RepeatsLostForward,
     /// An executor forgets popped elements before the client's node has logged them.
@@ -193,7 +201,7 @@ pub enum Mutation {
 
 impl Mutation {
     /// Every mutation.
-    pub const ALL: [Mutation; 89] = [
+    pub const ALL: [Mutation; 93] = [
         Mutation::MergeDropsSibling,
         Mutation::PutIsMerge,
         Mutation::ActorSurvivesCrash,
@@ -271,6 +279,10 @@ impl Mutation {
         Mutation::ScansIgnoreVotes,
         Mutation::FlushIgnoresVotes,
         Mutation::VotesAfterLoss,
+        Mutation::SpreadCommitNotSynced,
+        Mutation::VotesAfterReboot,
+        Mutation::RecoversForgottenWrites,
+        Mutation::WritesWithoutLocks,
         Mutation::RepeatsLostForward,
         Mutation::HandsOverUnconfirmed,
         Mutation::OverwritesUnread,

@@ -126,6 +126,7 @@ impl Node {
         coordinator.first_homes.set_timeout_ms(config.first_home_timeout_ms);
         // This must happen before peers are served, and before garbage collection or a ring change can proceed.
         coordinator.participant.restore_groups().map_err(|error| StartError::of_store(&opened, error))?;
+        coordinator.participant.detect_reboot(&opened).map_err(|error| StartError::of_store(&opened, error))?;
         let watcher = coordinator.clone();
         tasks.push(spawn_supervised("watching requests", move || {
             let watcher = watcher.clone();

@@ -10,6 +10,7 @@
 //!
 //! This module makes no decisions and keeps no state.
 
+pub mod boot;
 pub mod net;
 pub mod open_files;
 pub mod simulation;

@@ -66,6 +66,9 @@ fn vote(coordinator: &Coordinator, requests: Vec<Request>, responder: Responder)
         if frame_pass.is_none() {
             key_passes.push(coordinator.locks.try_pass(std::iter::once(key.token())).ok_or(Refusal::Locked)?);
         }
+        if coordinator.participant.is_unsure() {
+            return Err(Refusal::Rebuilding);
+        }
         if write.is_some_and(|write| coordinator.replica.is_slow(write)) {
             return Err(Refusal::Large);
         }

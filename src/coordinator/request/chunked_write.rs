@@ -6,17 +6,20 @@
 //! # Contract
 //! - The key is locked until the last chunk is written. The result equals that of a single write, except for the order
 //!   of members in an unordered collection.
-//! - Conditions apply to the first chunk. If a later chunk fails, the earlier ones remain, and if the first chunk's
-//!   outcome is unknown, it may remain alone. Both cases return [`Failure::InPart`].
+//! - Conditions apply to the first chunk.
+//! - The chunks go to a transaction's draft, which commits all of them or none. Only if the transaction writes in place
+//!   or runs unisolated can a failure leave some of them, and it then returns [`Failure::InPart`].
 //! - A chunk with an unknown outcome is not retried, because it could take effect after the command, and after a later
 //!   removal of its members.
 
 use super::waits::Times;
 use crate::coordinator::{Caller, Coordinator};
+use crate::domain::allowance::DECODED_MEMBER_BYTES;
 use crate::domain::causality::Context;
 use crate::domain::collection::{Change, Collection, FieldDeadlines, Held, Kind, Member, Write};
 use crate::dynamo::message::operation::{Edit, Failure, NewExpiry, Operation, OperationKind, Outcome, Work};
 use crate::replica::write::edit::{COLLECTION_BYTES_MAX, COLLECTION_MEMBERS_MAX};
+use crate::replica::write::workspace::Size;
 use crate::runtime::env::spawn_blocking;
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -45,10 +48,22 @@ struct Rest {
 /// Whether an operation must be split into chunks. An operation that exceeds the size limits of a collection is not
 /// split, so that it is refused as a whole.
 pub fn needs_chunks(operation: &Operation) -> bool {
-    let OperationKind::Edit(edit) = &operation.kind else { return false };
-    let Edit { work: Work::Write { writes, .. }, is_atomic: false, .. } = &**edit else { return false };
-    let [write @ Write::Replace(Held::Collection(Collection { members, .. }))] = &writes[..] else { return false };
-    (WHOLE_MEMBERS_MAX + 1..=COLLECTION_MEMBERS_MAX).contains(&members.len()) && write.bytes() <= COLLECTION_BYTES_MAX
+    chunked_members(operation) > 0
+}
+
+/// The memory that the draft of a chunked write takes in addition to its encoded members.
+pub fn draft_overhead(operation: &Operation) -> Size {
+    Size { memory: chunked_members(operation) * DECODED_MEMBER_BYTES, encoded: 0 }
+}
+
+/// The number of members that an operation writes in chunks.
+fn chunked_members(operation: &Operation) -> usize {
+    let OperationKind::Edit(edit) = &operation.kind else { return 0 };
+    let Edit { work: Work::Write { writes, .. }, is_atomic: false, .. } = &**edit else { return 0 };
+    let [write @ Write::Replace(Held::Collection(Collection { members, .. }))] = &writes[..] else { return 0 };
+    let is_chunked = (WHOLE_MEMBERS_MAX + 1..=COLLECTION_MEMBERS_MAX).contains(&members.len())
+        && write.bytes() <= COLLECTION_BYTES_MAX;
+    if is_chunked { members.len() } else { 0 }
 }
 
 /// Leaves the first chunk in an operation that [needs chunks](needs_chunks), and returns the rest, which yields chunks
@@ -127,8 +142,8 @@ async fn write_chunks(
     let (count, now) = (operations.len(), Instant::now());
     // Large chunks suit a draft: an edit holds no mutex of the store, but copies each leaf that it touches, which
     // in an index of scores or deadlines can be every leaf.
-    let has_draft = coordinator.open_transaction(caller.acks).is_some_and(|open| open.kind.needs_workspace());
-    let chunk_members = if has_draft { WHOLE_MEMBERS_MAX } else { CHUNK_MEMBERS };
+    let drafting = || coordinator.open_transaction(caller.acks).filter(|open| !open.is_in_place());
+    let chunk_members = if drafting().is_some() { WHOLE_MEMBERS_MAX } else { CHUNK_MEMBERS };
     let cutting = spawn_blocking(move || {
         let with_target =
             |operation: &mut Operation| cut(operation, chunk_members).map(|rest| (rest, operation.clone()));
@@ -150,7 +165,14 @@ async fn write_chunks(
             _ => continue,
         };
         if let Err(failure) = stored {
-            *outcome = Outcome::Failed(Failure::InPart(Box::new(failure)));
+            *outcome = Outcome::Failed(match drafting() {
+                Some(open) => {
+                    // The earlier chunks must not commit.
+                    open.fail(failure.clone());
+                    failure
+                }
+                None => Failure::InPart(Box::new(failure)),
+            });
         }
     }
     (outcomes, Times { begun: now, ended: Instant::now(), ..times })

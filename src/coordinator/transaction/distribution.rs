@@ -2,7 +2,7 @@
 
 use super::calls::Calls;
 use super::participant::Participant;
-use super::voting::{Proposal, time_to_process};
+use super::voting::{Proposal, Reply, time_to_process};
 use crate::domain::causality::NodeTag;
 use crate::dynamo::message::transaction::{GroupHeader, Request, Response, size_of_writes};
 use crate::dynamo::transaction::homes::Nodes;
@@ -39,12 +39,17 @@ impl<'a> Distribution<'a> {
         let proposal = self.proposal;
         let has_all = |node: &u16| proposal.placement.share(*node).len() == proposal.writes.len();
         let (complete, partial): (Nodes, Nodes) = self.missing.iter().copied().partition(has_all);
-        self.calls.send_to_all(&complete, &Request::Apply(proposal.writes.to_vec(), self.group.needs_fsync));
+        self.calls.send_to_all(&complete, &Request::Apply(proposal.writes.to_vec(), self.needs_fsync()));
         partial.into_iter().for_each(|node| self.send_writes_to(node));
     }
 
+    /// A recovering node may have the header from before the executor found that the group needs fsyncs.
+    fn needs_fsync(&self) -> bool {
+        self.group.needs_fsync || (self.proposal.reply == Reply::Never && self.proposal.writes.len() > 1)
+    }
+
     fn send_writes_to(&mut self, node: u16) {
-        self.calls.send(node, Request::Apply(self.proposal.writes_of(node), self.group.needs_fsync));
+        self.calls.send(node, Request::Apply(self.proposal.writes_of(node), self.needs_fsync()));
     }
 
     /// Tells the nodes to apply the writes that they have accepted from the executor, and optionally to unlock the

@@ -61,6 +61,7 @@ pub struct Executor {
 
 struct Member {
     keys: Vec<StorageKey>,
+    writes: bool,
     /// The start of the transaction's first attempt, by which the queue is ordered.
     arrived: Instant,
     turn: oneshot::Sender<Result<GroupTurn, NotLocked>>,
@@ -81,13 +82,14 @@ impl Executor {
     pub(super) async fn take_turn(
         self: &Arc<Self>,
         keys: Vec<StorageKey>,
+        writes: bool,
         sharing: Sharing,
         first_attempt: Option<Instant>,
     ) -> Result<GroupTurn, NotLocked> {
         let (turn, taken) = oneshot::channel();
         let wait = self.participant.peers.queue_wait_max() + 3 * TIME_PER_KEY * keys.len() as u32;
         let tokens = keys.iter().map(StorageKey::token).collect();
-        let member = Member { keys, arrived: first_attempt.unwrap_or_else(Instant::now), turn };
+        let member = Member { keys, writes, arrived: first_attempt.unwrap_or_else(Instant::now), turn };
         self.queue.lock().waiting.push_back(Waiting { keys: tokens, sharing, member });
         if !self.is_scheduled.swap(true, SeqCst) {
             let executor = self.clone();
@@ -187,7 +189,7 @@ impl Executor {
         }
         offload::begin_if(offload::is_large(keys.len(), 0)).await;
         let asked_at = Instant::now();
-        let mut group = match self.lock_group(&keys).await {
+        let mut group = match self.lock_group(&keys, &members.make_contiguous()[..count]).await {
             Ok(group) => group,
             Err(refusal @ NotLocked::TooFew(..)) if count == 1 => {
                 drop(members.pop_front()?.member.turn.send(Err(refusal)));
@@ -218,13 +220,20 @@ impl Executor {
         Some((group, count))
     }
 
-    async fn lock_group(&self, keys: &[StorageKey]) -> Result<Box<RunningGroup>, NotLocked> {
+    async fn lock_group(
+        &self,
+        keys: &[StorageKey],
+        members: &[Waiting<Member>],
+    ) -> Result<Box<RunningGroup>, NotLocked> {
         // Asking all nodes at once is futile if this node already has a queue, and too costly to repeat for many keys.
         let must_wait = offload::is_large(keys.len(), 0) || self.participant.would_queue(keys);
         let in_order = Locking::InOrder(QUEUED_MAX + 30 * self.participant.peers.round_trip());
         for locking in [Locking::Try, in_order].into_iter().skip(usize::from(must_wait)) {
             let mut group =
                 RunningGroup::start(&self.participant).await.map_err(|failure| NotLocked::TooFew(failure, false))?;
+            for Waiting { member, .. } in members.iter().filter(|waiting| waiting.member.writes) {
+                group.expect_writes(&member.keys);
+            }
             match group.lock(keys, locking).await.inspect_err(|_| group.abort()) {
                 Err(NotLocked::Contended) => {}
                 locked => return locked.map(|()| group),

@@ -5,7 +5,7 @@
 //! - A transaction that has [failed](Open::failure) runs no more operations, and cannot commit.
 //! - If an operation does not fit into the workspace, a script or stream write fails. Any other transaction commits what it
 //!   has and continues *in place*: it keeps its locks, and writes directly to the replicas. It stays isolated, but a crash
-//!   can leave it incomplete.
+//!   can leave it incomplete. It confirms its locks before each batch of writes, and stops if they are gone.
 
 mod operations;
 mod commit;
@@ -137,6 +137,11 @@ impl Open {
     /// The transaction's failure, if any.
     pub fn failure(&self) -> Option<&Failure> {
         self.failure.get()
+    }
+
+    /// Whether the transaction has left its workspace.
+    pub fn is_in_place(&self) -> bool {
+        self.is_in_place.load(Relaxed)
     }
 
     /// Whether the running script has to stop, because it can no longer commit.

@@ -7,7 +7,7 @@
 //! - A vote for writes locks and fences their keys, even if the lock request was lost.
 //! - A node that has missed a group's writes keeps the lock until it has [caught up](super::recovery).
 //! - A node that has lost data may have lost locks and votes too. It [abstains](abstention) until all earlier
-//!   groups have ended.
+//!   groups have ended. After a power failure, it [compares](reboot) each key before it grants the lock.
 
 mod large_commits;
 mod notes;
@@ -17,6 +17,7 @@ mod granting;
 mod accepting;
 mod applying;
 mod abstention;
+mod reboot;
 mod barriers;
 mod serving;
 
@@ -66,6 +67,7 @@ pub struct Participant {
     /// Notified when a proposal has been applied or discarded.
     settled: Notify,
     pub(super) abstains: AtomicBool,
+    boot: reboot::Boot,
     pub(super) applying: Applying,
     /// For each executor, a timestamp from after this node lost its data. It is set once all earlier groups have ended.
     horizons: OnceLock<BTreeMap<NodeTag, Hlc>>,
@@ -94,6 +96,7 @@ impl Participant {
             opened: Notify::new(),
             settled: Notify::new(),
             abstains: AtomicBool::new(false),
+            boot: reboot::Boot::default(),
             applying: Applying::default(),
             horizons: OnceLock::new(),
         })

@@ -76,7 +76,7 @@ impl Participant {
                         self.start_resolving(entry);
                     }
                 }
-                state.groups.is_empty() && !self.abstains.load(Relaxed)
+                state.groups.is_empty() && !self.abstains.load(Relaxed) && !self.is_unsure()
             };
             if is_idle {
                 let _ = timeout(IDLE_TICK, self.opened.notified()).await;
@@ -175,6 +175,7 @@ impl Participant {
             Tally::Ended(is_committed) => is_committed,
             Tally::Agreed(decision) => {
                 if let Decision::Commit(writes) = &decision {
+                    let writes = self.surviving_writes(&view, group, writes).await;
                     let proposal = Proposal::new(&view, writes.clone(), Reply::Never);
                     let mut distribution = Distribution::new(self, &view, group, &proposal);
                     distribution.send_writes();

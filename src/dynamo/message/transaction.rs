@@ -172,6 +172,10 @@ pub enum Request {
     AwaitProposals,
     /// Asks an executor which nodes have missed writes of its groups in this inclusive range of timestamps.
     ListMissed(Hlc, Hlc),
+    /// Like [`Request::Inspect`], but gets [`Response::Queued`] if a group other than these holds one of the keys.
+    InspectUnlocked(Vec<StorageKey>, Vec<GroupId>),
+    /// Gets [`Response::Abstained`] if the node may have lost a group's locks in a power failure.
+    Remembers(GroupId),
 }
 
 /// The response to a [`Request`].
@@ -209,6 +213,8 @@ pub enum Response {
     NoVote,
     /// These nodes have missed writes.
     Missed(Vec<NodeTag>),
+    /// Like [`Response::Copies`], from a node that may have lost its latest writes.
+    UnsureCopies(Copies),
 }
 
 /// A node's copies of some keys.
@@ -224,7 +230,7 @@ impl Response {
     /// The approximate size of its data.
     pub fn bytes(&self) -> usize {
         match self {
-            Response::Copies(copies) => size_of_val(&copies.summaries[..]),
+            Response::Copies(copies) | Response::UnsureCopies(copies) => size_of_val(&copies.summaries[..]),
             Response::Outcomes(body) => body.len(),
             Response::Writes(writes) => size_of_writes(writes),
             Response::Promised(Some((_, decision))) => decision.bytes(),

@@ -23,6 +23,13 @@ pub fn majority(nodes: usize) -> usize {
     nodes / 2 + 1
 }
 
+/// Whether some lists of home nodes differ in more than their order.
+pub fn are_spread<T: PartialEq>(mut lists: impl Iterator<Item = impl AsRef<[T]>>) -> bool {
+    let Some(first) = lists.next() else { return false };
+    let first = first.as_ref();
+    lists.any(|list| list.as_ref().len() != first.len() || !first.iter().all(|node| list.as_ref().contains(node)))
+}
+
 impl Homes {
     /// Every home node, once.
     pub fn all(&self) -> impl Iterator<Item = u16> {

@@ -138,6 +138,11 @@ impl LockRound {
         self.placement.shares.keys().copied()
     }
 
+    /// The distinct sets of home nodes.
+    pub fn homes(&self) -> &[Homes] {
+        &self.placement.homes
+    }
+
     /// The request for one node.
     pub fn request(&self, header: &GroupHeader, node: u16) -> Request {
         let keys = self.placement.share(node).iter().map(|at| self.wanted.keys()[*at as usize].clone()).collect();

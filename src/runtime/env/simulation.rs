@@ -14,7 +14,7 @@ use rand::rngs::StdRng;
 use rand::{Rng, RngExt, SeedableRng};
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::runtime::{Handle, Id};
 
@@ -27,13 +27,23 @@ const DUPLICATE_DELAY_MS_MAX: u64 = 3_000;
 /// The state of a simulated machine that survives a restart of its node.
 pub struct Host {
     skew_ms: AtomicI64,
+    boots: AtomicU64,
     random: Mutex<StdRng>,
 }
 
 impl Host {
     /// Creates a machine without clock skew, and seeds its random number generator.
     pub fn new(seed: u64) -> Arc<Host> {
-        Arc::new(Host { skew_ms: AtomicI64::new(0), random: Mutex::new(StdRng::seed_from_u64(seed)) })
+        Arc::new(Host {
+            skew_ms: AtomicI64::new(0),
+            boots: AtomicU64::new(1),
+            random: Mutex::new(StdRng::seed_from_u64(seed)),
+        })
+    }
+
+    /// Makes the machine's next node find that it has rebooted.
+    pub fn reboot(&self) {
+        self.boots.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Sets how far its wall clock is ahead of the simulation's, in milliseconds.
@@ -121,6 +131,11 @@ pub fn wall_ms() -> u64 {
     let now = 0_u64;
     let skew_ms = current().map_or(0, |host| host.skew_ms.load(Ordering::Relaxed));
     now.saturating_add_signed(skew_ms)
+}
+
+/// How many times the host has booted.
+pub fn boots() -> u64 {
+    current().map_or(0, |host| host.boots.load(Ordering::Relaxed))
 }
 
 /// Draws bytes from the host's random number generator.

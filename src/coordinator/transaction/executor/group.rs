@@ -3,6 +3,7 @@
 mod hosts;
 mod locking;
 mod optimistic;
+mod durability;
 mod commit;
 
 use crate::coordinator::transaction::participant::Participant;
@@ -10,7 +11,7 @@ use crate::coordinator::write_gate::CommitGuard;
 use crate::domain::causality::{Hlc, NodeTag};
 use crate::domain::key::StorageKey;
 use crate::dynamo::message::operation::Failure;
-use crate::dynamo::message::transaction::{Decision, GroupHeader, GroupId};
+use crate::dynamo::message::transaction::{GroupHeader, GroupId};
 use crate::dynamo::transaction::locked_key::{LockedKey, LockedKeys, SharedSummary};
 use crate::membership::view::View;
 use crate::replica::gc::in_flight::EpochGuard;
@@ -80,8 +81,13 @@ pub struct RunningGroup {
     w: u8,
     /// The result of the group's commit, once that has been attempted.
     outcome: Option<Committed>,
-    /// The committed decision, if the group still holds its locks.
-    decision: Option<Decision>,
+    /// Whether the group has committed and still holds its locks, as far as the executor knows.
+    holds_locks: bool,
+    /// Whether one of the transactions with which the group started may write.
+    may_write: bool,
+    /// Whether a key whose home nodes are not the acceptors was locked without an fsync. The acceptors fsync their
+    /// locks with their votes.
+    has_unsynced_witnesses: bool,
 }
 
 impl RunningGroup {
@@ -120,7 +126,9 @@ impl RunningGroup {
             is_shared: false,
             w: 0,
             outcome: None,
-            decision: None,
+            holds_locks: false,
+            may_write: false,
+            has_unsynced_witnesses: false,
         }))
     }
 

@@ -3,8 +3,10 @@
 use super::{Alone, Commit, Open, State};
 use crate::coordinator::Coordinator;
 use crate::coordinator::request::op::lone_failure;
-use crate::coordinator::transaction::executor::group::Replication;
+use crate::coordinator::transaction::executor::group::{Replication, RunningGroup};
+use crate::domain::causality::NodeTag;
 use crate::dynamo::message::operation::Failure;
+use crate::dynamo::transaction::homes::are_spread;
 use crate::dynamo::transaction::receipt::Receipt;
 use crate::replica::gc::in_flight::EpochGuard;
 use crate::replica::write::workspace::{Size, Workspace};
@@ -62,7 +64,8 @@ impl Open {
         let result = match state {
             State::Member(turn, written) => {
                 let group = turn.group();
-                group.end_turn(Some(highest_w(written)));
+                let w = prepare_commit(group, written);
+                group.end_turn(Some(w));
                 match Box::pin(group.commit()).await {
                     Ok(_) if !group.holds_locks() => Err(Failure::InDoubt),
                     committed => committed.map(|_| None),
@@ -90,10 +93,11 @@ impl State {
                 None => Box::pin(async { Ok(None) }),
             };
         }
-        let State::Member(turn, written) = std::mem::replace(self, State::Ended) else {
+        let State::Member(mut turn, written) = std::mem::replace(self, State::Ended) else {
             return Box::pin(async { Ok(None) });
         };
-        let committed = turn.keep(highest_w(&written));
+        let w = prepare_commit(turn.group(), &written);
+        let committed = turn.keep(w);
         Box::pin(async move {
             let missed = match committed.await.unwrap_or(Err(Failure::InDoubt))? {
                 Replication::Applied(missed) => missed,
@@ -117,7 +121,11 @@ impl State {
     }
 }
 
-fn highest_w<T>(written: &[(T, u8)]) -> u8 {
+/// Makes a group fsync if a transaction's writes have different home nodes, and returns their highest W.
+fn prepare_commit(group: &mut RunningGroup, written: &[(impl AsRef<[NodeTag]>, u8)]) -> u8 {
+    if are_spread(written.iter().map(|(homes, _)| homes.as_ref())) {
+        group.require_fsync();
+    }
     written.iter().map(|(_, w)| *w).max().unwrap_or(0)
 }
 

@@ -2,13 +2,15 @@
 
 use super::{Alone, MANY_KEYS, Open, State, lock_bytes};
 use crate::coordinator::Coordinator;
-use crate::coordinator::request::chunked_write::needs_chunks;
+use crate::coordinator::request::chunked_write::draft_overhead;
 use crate::coordinator::request::large_write_limiter::written_bytes;
 use crate::coordinator::request::placement::policy;
 use crate::coordinator::request::read_budget::ReadBudget;
 use crate::coordinator::transaction::calls::homes_of;
+use crate::coordinator::transaction::executor::group::RunningGroup;
 use crate::coordinator::transaction::footprint::Usage;
 use crate::domain::causality::NodeTag;
+use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::{StorageKey, Token};
 use crate::dynamo::lock_table::Owner;
 use crate::dynamo::message::operation::{Failure, Operation, Outcome};
@@ -119,7 +121,8 @@ impl Open {
         let fits = self.kind.needs_workspace() || {
             let usage = self.footprint.update(|_| {});
             let drafts = usage.drafts.plus(Size::flat(written_bytes(operations)));
-            Usage { drafts, ..usage }.fits(self.footprint.limit()) && !operations.iter().any(needs_chunks)
+            let drafts = operations.iter().map(draft_overhead).fold(drafts, Size::plus);
+            Usage { drafts, ..usage }.fits(self.footprint.limit())
         };
         if fits { Ok(()) } else { Err(Failure::TransactionTooLarge) }
     }
@@ -141,7 +144,12 @@ impl Open {
                 return Some(vec![Outcome::Failed(Failure::Aborted); operations.len()]);
             }
             State::Member(turn, written) => {
-                let group = Some(turn.group()).filter(|group| !group.has_outcome())?;
+                let group = turn.group();
+                if group.has_outcome() {
+                    let may_run = Box::pin(may_run_in_place(group, operations)).await;
+                    return (!may_run)
+                        .then(|| vec![Outcome::Failed(self.fail_with(Failure::Aborted)); operations.len()]);
+                }
                 note_writes(&group.view, operations, written);
                 let outcomes = group.run(coordinator, operations, read_budget, self.now_ms).await;
                 // Unlike a type error, these failures must prevent the rest of the transaction from committing.
@@ -165,6 +173,17 @@ impl Open {
         self.charge_memory().await;
         Some(outcomes)
     }
+}
+
+/// Whether a group may send operations directly to the replicas. The replicas cannot decide that, because a write is
+/// stored at its coordinator first, and repair would spread it from there.
+async fn may_run_in_place(group: &mut RunningGroup, operations: &[Operation]) -> bool {
+    if operations.iter().all(|operation| operation.kind.is_read()) || is_broken(Mutation::WritesWithoutLocks) {
+        return true;
+    }
+    // The deletion that ends a `RENAME` must not reach a disk before the new key does.
+    let deletes = operations.iter().any(|operation| operation.kind.frees_space());
+    (!deletes || group.fsync_homes().await) && group.has_kept_locks().await
 }
 
 /// Adds the home nodes and the W of each write to `written`.

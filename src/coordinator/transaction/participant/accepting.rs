@@ -10,6 +10,7 @@ use crate::dynamo::message::change::Ballot;
 use crate::dynamo::message::transaction::{Decision, GroupHeader, GroupId, Response, Write, encode};
 use crate::dynamo::paxos::Acceptor;
 use crate::runtime::offload;
+use crate::storage::commit::batch::Batch;
 use std::sync::Arc;
 
 impl Participant {
@@ -90,13 +91,14 @@ impl Participant {
         };
         let writes: Option<Vec<Write>> = positions.iter().map(|at| accepted.get(*at as usize).cloned()).collect();
         let response = match writes {
-            Some(writes) => self.merge_writes(writes, sync).await,
+            Some(writes) => self.merge_writes(writes, false).await,
             None => Response::NoVote,
         };
         if unlocks {
             self.finish_unlocking(id, response == Response::Done);
         }
-        response
+        // The vote covers the writes until they are fsynced, so the next group's lock can share this fsync.
+        if sync && response == Response::Done { self.commit(Batch::new(), true).await } else { response }
     }
 
     fn finish_unlocking(self: &Arc<Self>, id: GroupId, is_applied: bool) {

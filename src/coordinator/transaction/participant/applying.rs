@@ -1,7 +1,8 @@
 //! Merges the writes of a committed group into a home node's copies.
 //!
 //! # Contract
-//! - The writes are stored in slices, so neither a key's mutex nor the log is held for long. The group's locks hide the
+//! - Small commits are one record of the log, which survives a power failure completely or not at all.
+//! - Large ones are stored in slices, so neither a key's mutex nor the log is held for long. The group's locks hide the
 //!   intermediate states, and a recovery repeats the writes after a crash.
 //! - If a large request is repeated while the original is still running, the repeat waits for the original's result.
 
@@ -33,13 +34,13 @@ impl Participant {
     pub async fn merge_writes(self: &Arc<Self>, writes: Vec<Write>, sync: bool) -> Response {
         let bytes = size_of_writes(&writes);
         if !offload::is_large(0, bytes) {
-            return self.merge_all(&writes, sync).await;
+            return self.merge_all(&writes, usize::MAX, sync).await;
         }
         offload::begin_if(true).await;
         let commit = self.applying.join(writes);
         let merge = || async {
             let _memory = self.memory.holder(Lane::Replica).take(bytes as u64);
-            Box::pin(self.merge_all(&commit.writes, false)).await
+            Box::pin(self.merge_all(&commit.writes, SLICE_BYTES, false)).await
         };
         match commit.response.get_or_init(merge).await {
             Response::Done => self.commit(Batch::new(), sync).await,
@@ -47,9 +48,10 @@ impl Participant {
         }
     }
 
-    async fn merge_all(self: &Arc<Self>, writes: &[Write], sync: bool) -> Response {
+    async fn merge_all(self: &Arc<Self>, writes: &[Write], bytes_max: usize, sync: bool) -> Response {
         let (_epoch, view) = (self.replica.in_flight.enter(), self.peers.view());
-        let mut slices = Slices { participant: self, view: &view, batch: Batch::new(), bytes: 0, has_failed: false };
+        let mut slices =
+            Slices { participant: self, view: &view, batch: Batch::new(), bytes: 0, bytes_max, has_failed: false };
         let mut refused = slices.merge_each(writes).await;
         if !refused.is_empty() {
             // The batch is stored first, because other writes of these keys would wait for it during the catch-up.
@@ -77,6 +79,7 @@ struct Slices<'a> {
     view: &'a View,
     batch: Batch,
     bytes: usize,
+    bytes_max: usize,
     /// Whether a slice could not be stored. Later ones may build on it, so they are refused.
     has_failed: bool,
 }
@@ -113,7 +116,7 @@ impl Slices<'_> {
     /// Returns whether the write was merged. `reads_whole` says that the merge may visit every member of the stored
     /// copy.
     async fn merge(&mut self, write: &Write, merge: Merge, reads_whole: bool) -> bool {
-        if self.has_failed || (self.bytes >= SLICE_BYTES && !self.store(false).await) {
+        if self.has_failed || (self.bytes >= self.bytes_max && !self.store(false).await) {
             return false;
         }
         let (replica, mut bytes) = (&self.participant.replica, write.bytes());

@@ -118,6 +118,9 @@ impl Participant {
             self.abstains.store(false, Relaxed);
             self.forget_notes([ABSTAINS].into_iter());
         }
+        if self.is_unsure() && !stability.status().in_round {
+            self.become_sure();
+        }
         self.first_homes.set_abstains(self.abstains.load(Relaxed) && self.horizons().is_none());
     }
 

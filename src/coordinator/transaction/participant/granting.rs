@@ -52,6 +52,11 @@ impl Participant {
             if timeout(QUEUE_WAIT, granted).await.is_err() {
                 return respond(Response::Queued);
             }
+            if participant.is_unsure()
+                && let Err(response) = Box::pin(participant.compare_with_homes(group.id, &keys)).await
+            {
+                return respond(response);
+            }
             let after_ms = participant.replica.clock.now_ms().saturating_sub(CLOCK_SKEW_MS);
             let (copies, deadline) = participant.inspect_with_deadline(&keys, after_ms).await;
             // A transaction's clock is frozen, so it may still extend a key or a field after its deadline. No read may

@@ -55,6 +55,10 @@ impl Participant {
             Request::Inspect(keys) => {
                 spawn_work(async move { respond(Response::Copies(participant.inspect(&keys).await)) })
             }
+            Request::InspectUnlocked(keys, known) => {
+                spawn_work(async move { respond(participant.inspect_unlocked(&keys, &known).await) })
+            }
+            Request::Remembers(id) => respond(self.remembers(id)),
             Request::Fetch(keys) => spawn_work(async move { respond(participant.lend(&keys).await) }),
             Request::CatchUp(sources) => spawn_work(async move { respond(participant.catch_up_with(sources).await) }),
             Request::Apply(writes, sync) => {

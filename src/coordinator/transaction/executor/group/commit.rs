@@ -10,7 +10,7 @@ use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::ring_config::Phase;
 use crate::dynamo::message::change::Ballot;
 use crate::dynamo::message::operation::Failure;
-use crate::dynamo::message::transaction::{Decision, Ending, Request, Write, size_of_writes};
+use crate::dynamo::message::transaction::{Ending, Request, Write, size_of_writes};
 use crate::dynamo::transaction::homes::{Homes, Nodes, majority};
 use crate::dynamo::transaction::locked_key::LockedKey;
 use crate::dynamo::transaction::votes::Tally;
@@ -44,7 +44,7 @@ impl RunningGroup {
 
     /// Whether the group has committed and still holds its locks, as far as the executor knows.
     pub fn holds_locks(&self) -> bool {
-        self.decision.is_some()
+        self.holds_locks
     }
 
     /// Commits the group and keeps its locks, so that its last transaction can continue in place.
@@ -73,11 +73,9 @@ impl RunningGroup {
         self.outcome.insert(outcome.map(|missed| Replication::Applied(missed.into()))).clone()
     }
 
-    /// Whether the group has kept its locks since the commit. This repeats the proposal, which is outbid if a recovery
-    /// has released them.
+    /// Whether the group has kept its locks since the commit.
     pub async fn has_kept_locks(&self) -> bool {
-        let repeat = || self.participant.poll(&self.view, &self.header, Ballot::default(), self.decision.clone());
-        self.holds_locks() && (self.keys.is_empty() || matches!(repeat().await, Tally::Agreed(_)))
+        self.holds_locks() && (self.keys.is_empty() || self.participant.is_unchallenged(&self.view, &self.header).await)
     }
 
     /// Releases the locks after a commit, or leaves a group that is in doubt to a recovery.
@@ -102,8 +100,12 @@ impl RunningGroup {
             return Err(Failure::TransactionTooLarge);
         }
         if self.keys.is_empty() || (writes.is_empty() && is_broken(Mutation::ReadsWithoutCommit)) {
-            self.decision = Some(Decision::Commit(writes));
+            self.holds_locks = true;
             return Ok(Vec::new());
+        }
+        if !self.secure_locks(&writes).await {
+            self.abort();
+            return Err(Failure::Aborted);
         }
         if is_broken(Mutation::AppliesBeforeCommit) {
             let own = writes.iter().filter(|write| self.keys[&write.key].host == view.me as u16);
@@ -140,7 +142,7 @@ impl RunningGroup {
         if is_early {
             self.participant.own_groups.note_applied(header.id, &missed);
         }
-        self.decision = is_on_majority.then(|| Decision::Commit(proposal.writes.clone()));
+        self.holds_locks = is_on_majority;
         if is_on_majority { Ok(missed) } else { Err(Failure::InDoubt) }
     }
 

@@ -55,6 +55,16 @@ impl RunningGroup {
             // With a low W, an acknowledged write may exist only at the slowest node.
             round.awaits_stragglers |= usize::from(policy.w) < majority(homes.read.len());
         }
+        let is_acceptor = |node: &u16| self.header.acceptors.contains(&self.tag(*node));
+        let are_acceptors =
+            |homes: &Homes| homes.read.len() == self.header.acceptors.len() && homes.read.iter().all(is_acceptor);
+        if !round.homes().iter().all(are_acceptors) {
+            // Undeclared keys probably make their transaction spread, and a later fsync would cost a round trip.
+            if self.may_write && matches!(locking, Locking::Within(_)) {
+                self.require_fsync();
+            }
+            self.has_unsynced_witnesses |= !self.header.needs_fsync;
+        }
         self.asked.extend(round.nodes());
         round
     }

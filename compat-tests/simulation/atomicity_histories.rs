@@ -1,0 +1,273 @@
+//! Histories in which power failures, pauses and partitions must not leave half of a transaction.
+
+use crate::checker;
+use crate::clients::PORT;
+use crate::connection::{Connection, split};
+use crate::faults::{End, Fault};
+use crate::histories::{History, run_history, with_defaults};
+use crate::machine::name;
+use crate::resp::Value;
+use crate::round_trips::commands;
+use crate::run::{Awaited, Run, TIMING};
+use crate::{variable, with_logging};
+use dynamis::coordinator::Coordinator;
+use dynamis::domain::fault_injection::Mutation;
+use dynamis::domain::key::StorageKey;
+use dynamis::storage::engine::{Engine, Keyspace};
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+use std::cell::Cell;
+use std::ops::ControlFlow;
+use std::rc::Rc;
+use std::sync::Arc;
+
+/// Mutations, each with a history that detects it.
+pub const HISTORIES: &[(Mutation, History)] = &[
+    (Mutation::SpreadCommitNotSynced, all_nodes_lose_power_after_renames),
+    (Mutation::VotesAfterReboot, the_only_copy_of_a_lock_is_far_away),
+    (Mutation::RecoversForgottenWrites, a_vote_outlives_the_transaction_that_it_builds_on),
+    (Mutation::WritesWithoutLocks, the_executor_pauses_while_it_writes_in_place),
+];
+
+fn node(run: &Run, node: usize) -> Arc<Coordinator> {
+    run.machines[node].node.borrow().clone().expect("the node is running")
+}
+
+fn ensure(holds: bool, otherwise: &str) -> Result<(), String> {
+    if holds { Ok(()) } else { Err(otherwise.to_owned()) }
+}
+
+/// Wraps commands that are separated by commas in `MULTI` and `EXEC`.
+fn multi(lines: &str) -> Vec<Vec<String>> {
+    format!("MULTI, {lines}, EXEC").split(", ").map(split).collect()
+}
+
+/// Waits for a reply, which must not be an error.
+fn succeed(run: &mut Run, awaited: &Awaited) -> Result<(), String> {
+    let reply = run.reply(awaited)?;
+    ensure(!reply.is_error(), &format!("setup failed: {reply:?}"))
+}
+
+/// Starts a cluster in which the history decides what is fsynced.
+fn without_fsyncs(nodes: usize) -> Result<Run, String> {
+    let mut run = with_defaults(nodes)?;
+    run.ask(0, &["DYN.STABLE", "20000"])?;
+    (0..nodes).try_for_each(|at| run.ask(at, &["CONFIG", "SET", "appendfsync", "no"]).map(drop))?;
+    run.sync_disks()?;
+    Ok(run)
+}
+
+/// Cuts a machine's power. It loses up to this many of its unsynced commits.
+fn cut_power(run: &mut Run, node: usize, commits: usize) {
+    run.machines[node].disk.lose_unsynced(commits);
+    run.begin(&Fault::Down(node, End::Crashed(1.0)));
+}
+
+fn boot(run: &mut Run, nodes: &[usize]) -> Result<(), String> {
+    nodes.iter().for_each(|node| run.end(&Fault::Down(*node, End::Stopped)));
+    ensure(run.wait(10_000, |run| nodes.iter().all(|node| run.machines[*node].is_up()))?, "the nodes did not start")
+}
+
+/// Starts the nodes that are down, and waits until no group is open and the replicas of the keys agree.
+fn settle(run: &mut Run, keys: &[impl AsRef<str>]) -> Result<(), String> {
+    let nodes: Vec<usize> = (0..run.machines.len()).collect();
+    boot(run, &nodes)?;
+    let keys: Vec<_> = keys.iter().map(|key| StorageKey::any(0, key.as_ref().as_bytes())).collect();
+    for _ in 0..300 {
+        run.pass(200)?;
+        if checker::unsettled(&run.machines, &keys).is_none() {
+            return Ok(());
+        }
+    }
+    Err(checker::unsettled(&run.machines, &keys).unwrap_or_default())
+}
+
+/// Each value is renamed twice, so that a transaction which survives may build on one with other home nodes.
+fn all_nodes_lose_power_after_renames() -> Result<(), String> {
+    let mut run = with_defaults(5)?;
+    let chains: Vec<_> = (0..8).map(|at| ["first", "second", "third"].map(|name| format!("{name}{at}"))).collect();
+    chains.iter().try_for_each(|keys| run.ask(0, &["SET", &keys[0], "v"]).map(drop))?;
+    run.sync_disks()?;
+    for step in 0..2 {
+        let sent: Vec<_> = chains.iter().map(|keys| run.send(0, &["RENAME", &keys[step], &keys[step + 1]])).collect();
+        sent.iter().try_for_each(|awaited| succeed(&mut run, awaited))?;
+    }
+    run.pass(50)?;
+    (0..5).for_each(|at| cut_power(&mut run, at, if at == 0 { 0 } else { usize::MAX }));
+    settle(&mut run, chains.as_flattened())?;
+    chains.iter().try_for_each(|[first, second, third]| {
+        let count = run.ask(0, &["EXISTS", first, second, third])?.integer();
+        ensure(count == 1, &format!("the value of {first} exists {count} times"))
+    })
+}
+
+fn the_only_copy_of_a_lock_is_far_away() -> Result<(), String> {
+    let mut run = without_fsyncs(3)?;
+    let homes = run.preference_list("lock");
+    run.ask(homes[0], &["SET", "lock", "ann", "NX"])?;
+    run.pass(50)?;
+    for near in &homes[..2] {
+        cut_power(&mut run, *near, usize::MAX);
+        run.begin(&Fault::Slow(*near, homes[2], 150));
+    }
+    boot(&mut run, &homes[..2])?;
+    for _ in 0..200 {
+        if let Ok(reply) = run.ask(homes[0], &["SET", "lock", "bob", "NX"]) {
+            return ensure(reply == Value::Nil, "the lock was granted twice");
+        }
+    }
+    Err("transactions did not resume".to_owned())
+}
+
+/// Two unrelated transactions share a group. Only an acceptor that is no home node of the second one keeps its log.
+fn a_vote_outlives_the_transaction_that_it_builds_on() -> Result<(), String> {
+    let mut run = without_fsyncs(5)?;
+    let homes = run.preference_list("{pair}");
+    let (executor, acceptor) = (homes[0], homes[3]);
+    let suits = |key: &String| [executor, acceptor].iter().all(|at| run.preference_list(key)[..3].contains(at));
+    let other = (0..200).map(|at| format!("other{at}")).find(suits).ok_or("setup failed: no key suits")?;
+    node(&run, executor).routing.set_enabled(false);
+    run.ask(executor, &["MSET", "{pair}a", "1", "{pair}b", "1"])?;
+    homes[1..].iter().for_each(|peer| run.begin(&Fault::Slow(executor, *peer, 40)));
+    // Both transactions queue behind the reader.
+    for lines in [&format!("GET {other}, GET {{pair}}b"), &format!("SETNX {other} v"), "APPEND {pair}b marker"] {
+        run.send_all(executor, multi(lines));
+        run.pass(30)?;
+    }
+    run.wait(1_000, |run| {
+        let mut has_vote = false;
+        let mut visit = |_: &[u8], note: &[u8]| {
+            has_vote |= String::from_utf8_lossy(note).contains("marker");
+            ControlFlow::Continue(())
+        };
+        run.machines[acceptor].disk.scan(Keyspace::Meta, b"transaction/", None, &mut visit).is_ok() && has_vote
+    })?;
+    (0..5).for_each(|at| cut_power(&mut run, at, if at == acceptor { 0 } else { usize::MAX }));
+    settle(&mut run, &["{pair}a", "{pair}b"])?;
+    ensure(run.ask(0, &["EXISTS", "{pair}a", "{pair}b"])?.integer() != 1, "half of the MSET is left")
+}
+
+fn the_executor_pauses_while_it_writes_in_place() -> Result<(), String> {
+    let mut run = with_defaults(3)?;
+    run.ask(0, &["CONFIG", "SET", "request-timeout-ms", "10000"])?;
+    node(&run, 0).routing.set_enabled(false);
+    let renames = "RENAME a b, RENAME b a, ".repeat(10);
+    let awaited = run.send_all(0, multi(&format!("SET a v, DBSIZE, {renames}DBSIZE, SET last v")));
+    let has_begun = |run: &Run| node(run, 1).local(&StorageKey::any(0, b"b")).is_ok_and(|copy| !copy.is_empty());
+    ensure(run.wait(5_000, has_begun)?, "setup failed: nothing was renamed")?;
+    let holds = [Fault::Hold(0, 1), Fault::Hold(0, 2)];
+    holds.iter().for_each(|hold| run.begin(hold));
+    ensure(run.wait(10_000, |run| node(run, 1).participant.open_groups() == 0)?, "the locks were not released")?;
+    holds.iter().for_each(|hold| run.end(hold));
+    ensure(run.reply(&awaited)?.is_error(), "the transaction did not notice that it had lost its locks")?;
+    settle(&mut run, &["last"])?;
+    ensure(run.ask(1, &["GET", "last"])? == Value::Nil, "the transaction went on writing without its locks")
+}
+
+/// Runs a history with several seeds, which it reads from [`TIMING`].
+fn with_seeds(count: u64, history: History) {
+    let from = variable("SIMULATION_FROM").unwrap_or(0);
+    for seed in from..from + variable("SIMULATION_SEEDS").unwrap_or(count) {
+        TIMING.set(seed);
+        assert_eq!(with_logging(|| run_history(history, None)), Ok(()), "seed {seed}");
+    }
+}
+
+/// Sends transfers between random accounts until the node fails or `is_over` is set.
+async fn transfer(node: usize, accounts: Vec<String>, seed: u64, is_over: Rc<Cell<bool>>) -> turmoil::Result {
+    let (mut connection, mut random) = (Connection::open((name(node), PORT)).await?, StdRng::seed_from_u64(seed));
+    while !is_over.get() {
+        let [from, to] = [(); 2].map(|()| &accounts[random.random_range(0..accounts.len())]);
+        let amount = random.random_range(1..1_000_000);
+        // The read keeps the transaction from running unisolated.
+        let lines = multi(&format!("GET {from}, DECRBY {from} {amount}, INCRBY {to} {amount}"));
+        if connection.ask_all(&lines).await.is_err() {
+            break;
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn transfers_stay_whole_when_any_nodes_lose_power() {
+    with_seeds(12, || {
+        let (mut random, nodes) = (StdRng::seed_from_u64(TIMING.get()), 3 + TIMING.get() as usize % 3);
+        let (mut run, is_over) = (with_defaults(nodes)?, Rc::new(Cell::new(false)));
+        let accounts: Vec<String> = (0..12).map(|at| format!("{{bank{}}}{at}", at / 3)).collect();
+        // Transfers within one bank are not fsynced.
+        let banks = accounts.chunks(if random.random_bool(0.5) { 3 } else { accounts.len() });
+        for (client, bank) in banks.cycle().take(6).enumerate() {
+            run.spawn_client(transfer(client % nodes, bank.to_vec(), random.random(), is_over.clone()));
+        }
+        run.pass(random.random_range(1_500..2_500))?;
+        is_over.set(true);
+        let spared = if random.random_bool(0.5) { 0 } else { random.random_range(0..(1 << nodes) - 1) };
+        (0..nodes).filter(|at| (spared >> at) & 1 == 0).for_each(|at| run.begin(&Fault::Down(at, End::Crashed(1.0))));
+        settle(&mut run, &accounts)?;
+        let reads: Vec<String> = accounts.iter().map(|account| format!("INCRBY {account} 0")).collect();
+        let awaited = run.send_all(0, multi(&reads.join(", ")));
+        let balances: Vec<i64> = run.reply(&awaited)?.items().iter().map(Value::integer).collect();
+        ensure(balances.iter().any(|balance| *balance != 0), "no transfer has survived")?;
+        ensure(balances.iter().sum::<i64>() == 0, &format!("the balances do not add up: {balances:?}"))
+    });
+}
+
+#[test]
+fn rebooted_nodes_wait_longer_for_an_absent_one_if_it_may_have_the_only_durable_copy() {
+    with_seeds(2, || {
+        let (mut run, dw) = (without_fsyncs(3)?, TIMING.get() % 2);
+        run.ask(0, &["DYN.DATABASE", "0", "DW", &dw.to_string()])?;
+        run.ask(0, &["SET", "order", "paid"])?;
+        run.pass(50)?;
+        (0..3).for_each(|at| cut_power(&mut run, at, if at == 2 { 0 } else { usize::MAX }));
+        boot(&mut run, &[0, 1])?;
+        run.pass(2_000)?;
+        ensure(run.ask(0, &["SETNX", "order", "new"]).is_err(), "the nodes did not wait")?;
+        run.pass(30_000)?;
+        ensure(run.ask(0, &["SETNX", "other", "v"]).is_ok() == (dw == 0), "the wait must end only without DW")?;
+        settle(&mut run, &["order"])?;
+        ensure(run.ask(0, &["SETNX", "order", "new"])? == Value::Integer(0), "the write is lost")?;
+        ensure(run.wait(20_000, |run| !node(run, 0).participant.is_unsure())?, "the node stays unsure")
+    });
+}
+
+/// The write-only transactions run unisolated on the side without a majority, and may overtake the others' locks.
+#[test]
+fn forwarded_transactions_stay_whole_beside_unisolated_ones_in_a_partition() {
+    with_seeds(6, || {
+        let (mut random, mut run) = (StdRng::seed_from_u64(TIMING.get()), with_defaults(5)?);
+        let keys = ["stream", "count", "set"].map(|name| format!("{name}{}", TIMING.get()));
+        let [stream, count, set] = &keys;
+        let members: Vec<String> = (0..100).map(|at| format!("{at:0100}")).collect();
+        let filled =
+            run.send_all(0, commands(&[format!("SET {count} 0"), format!("SADD {set} {}", members.join(" "))]));
+        succeed(&mut run, &filled)?;
+        let first = random.random_range(0..5);
+        let (partition, mut sent) = (Fault::Split(vec![first, (first + random.random_range(1..5)) % 5]), Vec::new());
+        for at in 0..30 {
+            let lines = format!("XADD {stream} * n {at}, INCRBY {count} {}, SADD {set} {at}", 1 << at);
+            sent.push(run.send_all(at % 5, multi(&lines)));
+            let merging = format!("INCRBY {count} {}, SADD {set} other{at}", 1 << 30);
+            sent.push(run.send_all(random.random_range(0..5), multi(&merging)));
+            run.pass(random.random_range(0..if at <= 10 { 60 } else { 500 }))?;
+            if at == 10 {
+                run.begin(&partition);
+            }
+        }
+        run.end(&partition);
+        ensure(run.wait(30_000, |_| sent.iter().all(|reply| reply.borrow().is_some()))?, "a client got no reply")?;
+        settle(&mut run, &keys)?;
+        let (entries, members) = (run.ask(0, &["XRANGE", stream, "-", "+"])?, run.ask(0, &["SMEMBERS", set])?);
+        let bits = run.ask(0, &["INCRBY", count, "0"])?.integer();
+        ensure(!entries.items().is_empty(), "no transaction has committed")?;
+        (0..30).try_for_each(|at| {
+            let found = [
+                entries.items().iter().any(|entry| entry.items()[1].items()[1].text() == at.to_string()),
+                (bits >> at) & 1 == 1,
+                members.items().iter().any(|member| member.text() == at.to_string()),
+            ];
+            let has_failed = sent[2 * at].borrow().as_ref().is_some_and(Value::is_error);
+            ensure(found == [true; 3] || (has_failed && found == [false; 3]), &format!("transaction {at}: {found:?}"))
+        })
+    });
+}
