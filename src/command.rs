@@ -74,6 +74,7 @@ use observe::slowlog::log::SlowLog;
 use observe::stats::Stats;
 use observe::traffic::Traffic;
 use parking_lot::Mutex;
+use run::concurrency_limit::ConcurrencyLimit;
 use script::tally::Tally;
 
 use script::cache::Scripts;
@@ -137,6 +138,8 @@ pub struct Server {
     pub tls: Arc<Tls>,
     /// The slot map for cluster clients, and the number of those clients.
     pub cluster_maps: ClusterMapCache,
+    /// Bounds the client batches that run at once.
+    pub concurrency_limit: Arc<ConcurrencyLimit>,
     /// The state of `CLIENT PAUSE`.
     pub pause: Pause,
     /// The clients that are blocked on keys.
@@ -221,6 +224,7 @@ impl Server {
         let saves = Saves::new(coordinator.now_ms() / 1000);
         let clients = Clients::new();
         Arc::new(Server {
+            concurrency_limit: ConcurrencyLimit::new(coordinator.membership().clone(), config.io_threads.into()),
             tracker: Tracker::new(coordinator.clone(), clients.clone(), &config),
             scripts: Scripts::new(coordinator.memory.request_bytes_max().min(SCRIPT_BYTES_MAX) as usize),
             script_commands,

@@ -33,7 +33,7 @@
 //!   Four scans of all keys run at a time.
 //! - Between 1 and 16 batches that write more than 64 KiB run at a time, and the others wait for them.
 //! - A writer waits for capacity in the store's queue until the store fails, and in a link's queue until the link
-//!   closes or its peer is marked as unreachable. It waits 1 s for a timestamp within the clock lease.
+//!   closes or its peer is marked as unreachable. It waits up to 10 s for a timestamp within the clock lease.
 //! - A request for a key that a transaction holds gets `BUSY` after at most 5 s plus 50 round trips.
 //! - A node that holds a lock or a vote asks the executor about the group after 400 ms of silence, or after 100 ms if
 //!   the executor is down. Unless the group is still running, the node recovers it, which needs a majority of the home

@@ -6,6 +6,7 @@ pub mod message;
 pub mod paxos;
 pub mod gossip;
 pub mod quorum;
+pub mod disk_watch;
 pub mod first_home;
 pub mod lock_table;
 pub mod transaction;

@@ -47,6 +47,7 @@ pub mod desired_state;
 pub mod meeting;
 
 mod swap_databases;
+mod disks;
 mod driver;
 mod control_service;
 mod peer_table;
@@ -66,7 +67,7 @@ use crate::domain::ring_config::Quorums;
 use crate::dynamo::gossip::detector;
 use crate::dynamo::gossip::state::StateError;
 use crate::dynamo::message::change::{Ballot, Progress, Proposal, VoteRequest, VoteResponse};
-use crate::dynamo::message::control::{Control, JoinRequest, Reached, Refusal};
+use crate::dynamo::message::control::{Control, DiskState, JoinRequest, Reached, Refusal};
 use crate::peer::handshake::Level;
 use crate::peer::settings::PeerSettings;
 use crate::replica::clock::NodeClock;
@@ -195,6 +196,7 @@ pub struct Membership {
     detector: detector::Settings,
     counters: Counters,
     leaving: AtomicBool,
+    disk: Mutex<DiskState>,
     round_trip_ms: AtomicU64,
     is_network_local: AtomicBool,
     /// The lowest protocol level that a peer has reported.

@@ -17,6 +17,7 @@
 mod error;
 mod cluster;
 pub mod dev_cluster;
+mod disk_watch;
 mod founding;
 pub mod hidden_flags;
 mod listen;

@@ -351,6 +351,17 @@ impl Replica {
         self.store.is_writable()
     }
 
+    /// Whether the disk has [stalled](crate::dynamo::disk_watch). The replica is then not writable either.
+    pub fn is_stalled(&self) -> bool {
+        self.store.is_disk_stalled()
+    }
+
+    /// Sets [`Replica::is_stalled`], and wakes the writers that wait for the store's queue or for the clock lease.
+    pub fn set_stalled(&self, is_stalled: bool) {
+        self.store.set_disk_stalled(is_stalled);
+        self.clock.set_stalled(is_stalled);
+    }
+
     /// Whether the store accepts an operation. A full disk still accepts writes that free space.
     pub fn takes(&self, kind: &OperationKind) -> bool {
         kind.is_read() || self.is_writable() || (kind.frees_space() && self.store.takes_removals())
@@ -397,7 +408,11 @@ enum CopyReadError {
 fn refusal(what: &str, error: &StorageError) -> Refusal {
     if !matches!(
         error,
-        StorageError::DiskFull { .. } | StorageError::Poisoned | StorageError::Closed | StorageError::Corrupt { .. }
+        StorageError::DiskFull { .. }
+            | StorageError::Poisoned
+            | StorageError::Unresponsive
+            | StorageError::Closed
+            | StorageError::Corrupt { .. }
     ) {
         tracing::error!(%error, "{what}");
     }

@@ -42,6 +42,7 @@
 
 pub mod commit;
 pub mod error;
+mod io_gauge;
 pub mod key_value;
 mod uncached_file;
 pub mod damage_log;

@@ -40,10 +40,18 @@ impl StillDisk {
 
     /// Freezes the file system before returning. A child process thaws it after `seconds`, even if the test has ended.
     pub fn stand_still(&self, seconds: f64) -> Child {
-        const SCRIPT: &str =
-            r#"trap "" PIPE INT TERM; fsfreeze --freeze "$0" && echo; sleep "$1"; fsfreeze --unfreeze "$0""#;
+        self.freeze_during(&format!("sleep {seconds}"))
+    }
+
+    /// Freezes the file system until the returned process is waited for or dropped, or the test has ended.
+    pub fn freeze(&self) -> Child {
+        self.freeze_during("cat")
+    }
+
+    fn freeze_during(&self, command: &str) -> Child {
+        const SCRIPT: &str = r#"trap "" PIPE INT TERM; fsfreeze --freeze "$0" && echo; $1; fsfreeze --unfreeze "$0""#;
         let mut freezer = Command::new("sh");
-        freezer.args(["-c", SCRIPT]).arg(&self.dir).arg(seconds.to_string()).stdout(Stdio::piped());
+        freezer.args(["-c", SCRIPT]).arg(&self.dir).arg(command).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut freezer = freezer.spawn().expect("a shell");
         let frozen = freezer.stdout.as_mut().map(|output| output.read_exact(&mut [0]));
         assert!(matches!(frozen, Some(Ok(()))), "{} cannot be frozen", self.dir.display());

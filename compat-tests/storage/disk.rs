@@ -1,6 +1,7 @@
 //! Tests a node whose disk fills up, fails or is slow. Writes continue on the other nodes and reads continue on all
 //! nodes. When the disk recovers, the node recovers without operator action.
 
+mod hung;
 mod set_aside;
 mod start_errors;
 
@@ -318,7 +319,7 @@ fn slow_fsyncs_of_one_node_delay_no_client() {
 fn a_frozen_disk_blocks_no_client() {
     let mut cluster = Cluster::prepared(3, &[], None);
     let Some(disk) = StillDisk::mount(&cluster.nodes[BAD].dir, 1024) else { return };
-    cluster.start_all();
+    cluster.start_and_settle();
     let mut connections = [cluster.connect(BAD), cluster.connect(BAD)];
     let mut insisting = cluster.connect(BAD);
     let mut frozen = disk.stand_still(10.0);

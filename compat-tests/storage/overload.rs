@@ -163,3 +163,23 @@ fn many_large_pipelines_at_once_are_slowed_down_and_not_failed() {
         }
     });
 }
+
+/// Each of these batches writes, and then waits forever. Together they need far more permits than the node has.
+#[test]
+fn batches_that_wait_forever_keep_no_other_client_waiting() {
+    const CLIENTS: usize = 80;
+    const WRITES: usize = 100;
+    let cluster = Cluster::start(3, &[("request-timeout-ms", "15000"), ("io-threads", "1")]);
+    let mut waiting: Vec<_> = (0..CLIENTS).map(|_| cluster.connect(0)).collect();
+    for (client, connection) in waiting.iter_mut().enumerate() {
+        let batch = format!("INCR counter:{client}\r\n").repeat(WRITES) + "WAIT 9 0\r\n";
+        connection.write(batch.as_bytes()).expect("the requests are sent");
+    }
+    let mut other = cluster.connect(0);
+    for client in 0..CLIENTS {
+        wait::until("the batch has run", 60, || {
+            other.done(&format!("GET counter:{client}")).to_string() == format!("\"{WRITES}\"")
+        });
+    }
+    assert!(info(&cluster, 0, "batches_delayed") > 0, "all batches ran at once");
+}

@@ -8,5 +8,6 @@ pub mod scheduler;
 pub mod batch;
 mod bloom_defaults;
 pub mod collection;
+pub mod concurrency_limit;
 pub mod stream;
 pub mod update;

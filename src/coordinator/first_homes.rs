@@ -297,8 +297,11 @@ impl FirstHomes {
         }
         state.has_returned =
             state.has_returned || self.origin.elapsed() >= RETURN_DELAY + 6 * self.membership.round_trip();
-        let is_able =
-            state.has_returned && !state.abstains && self.replica.is_writable() && !self.replica.is_rebuilding();
+        let is_able = state.has_returned
+            && !state.abstains
+            && !self.replica.is_stalled()
+            && self.replica.is_writable()
+            && !self.replica.is_rebuilding();
         state.leases.observe(state.ring, is_able && !self.membership.is_leaving());
         view
     }

@@ -23,6 +23,7 @@ impl Membership {
     pub fn handle(&self, from: NodeId, message: Control, answer: Responder) {
         match message {
             Control::Ping => return answer(Control::Pong.encode()),
+            Control::Disk(state) => return answer(self.heard_disk(from, state).encode()),
             // Bypass the queue, because a delay would distort the clock reading.
             Control::Clock => return answer(Control::ClockShows(wall_ms()).encode()),
             _ => {}

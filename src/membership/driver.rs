@@ -91,6 +91,7 @@ impl Membership {
             detector: settings.detector,
             counters: Counters::default(),
             leaving: AtomicBool::new(false),
+            disk: Mutex::default(),
             round_trip_ms: Default::default(),
             is_network_local: AtomicBool::new(true),
             lowest_level: u32::MAX.into(),

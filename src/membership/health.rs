@@ -26,6 +26,9 @@ pub const LATE_MAX: u32 = 3;
 /// The tail latency is recomputed after this many responses.
 const ANSWERS_PER_TAIL: u32 = 16;
 
+/// For how many seconds a report of a stalled disk counts. The node repeats it several times a second.
+const STALLED_SECONDS: u32 = 3;
+
 /// What is known of one member's reachability.
 #[derive(Debug)]
 pub struct Health {
@@ -40,6 +43,7 @@ pub struct Health {
     suspected: AtomicBool,
     silent: AtomicBool,
     slow: AtomicBool,
+    stalled_seconds_left: AtomicU32,
     stays_suspected: AtomicBool,
     /// The incarnation (start number) in which the node announced its shutdown, or 0 if it has not.
     left_incarnation: AtomicU64,
@@ -71,6 +75,7 @@ impl Default for Health {
             suspected: AtomicBool::new(false),
             silent: AtomicBool::new(false),
             slow: AtomicBool::new(false),
+            stalled_seconds_left: AtomicU32::new(0),
             stays_suspected: AtomicBool::new(false),
             left_incarnation: AtomicU64::new(0),
             link_since_ms: AtomicU64::new(0),
@@ -112,6 +117,16 @@ impl Health {
     /// Whether the peer has been suspected for longer than a refutation takes.
     pub fn stays_suspected(&self) -> bool {
         self.stays_suspected.load(Ordering::Relaxed)
+    }
+
+    /// Whether the peer has recently reported that its disk has stalled.
+    pub fn is_stalled(&self) -> bool {
+        self.stalled_seconds_left.load(Ordering::Relaxed) > 0
+    }
+
+    /// Records the peer's report about its disk.
+    pub(super) fn set_stalled(&self, is_stalled: bool) {
+        self.stalled_seconds_left.store(if is_stalled { STALLED_SECONDS } else { 0 }, Ordering::Relaxed);
     }
 
     /// Whether the member has said that it is about to stop, in this incarnation or a later one.
@@ -192,8 +207,10 @@ impl Health {
         self.typical_us.store(latency.typical_us(), Ordering::Relaxed);
     }
 
-    /// Decays the latency samples. Call this once a second.
+    /// Decays the latency samples and the report of a stalled disk. Call this once a second.
     pub fn age(&self) {
+        let _ =
+            self.stalled_seconds_left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1));
         let mut latency = self.latency.lock();
         latency.age();
         self.typical_us.store(latency.typical_us(), Ordering::Relaxed);
@@ -205,8 +222,9 @@ impl Health {
     }
 
     /// Whether the node has been much slower than the other peers for seconds, if only in some of its responses.
+    /// A node whose disk has stalled counts as slow too, because its copies are falling behind.
     pub fn is_slow(&self) -> bool {
-        self.slow.load(Ordering::Relaxed)
+        self.slow.load(Ordering::Relaxed) || self.is_stalled()
     }
 
     /// Sets the result of [`Health::is_slow`].

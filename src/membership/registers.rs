@@ -3,19 +3,20 @@
 //! # Contract
 //! - [`SharedRegisters::change`] completes when every reachable node has saved the change. An unreachable node
 //!   learns of it when it returns.
-//! - A local or received change is saved *before* it is published, acted on or acknowledged.
+//! - A local or received change is saved *before* it is published, acted on or acknowledged, unless the disk does not
+//!   respond. The change then takes effect and is saved later, so that a revoked password stops working here too. A
+//!   received change is still acknowledged, because its sender has saved it.
 //! - Every second this node compares a hash of its registers with one other node. It also compares with each node
 //!   as soon as that node comes up.
 //! - Registers belong to a cluster. A node that joins another cluster discards its registers first, and sends them to
 //!   no node.
-//! - If the disk stalls, changes from other nodes are refused after two seconds instead of queueing up.
 //! - This module runs independently of the membership driver.
 
 use super::call::ask;
 use super::{Membership, NotDone, Saving};
 use crate::domain::causality::NodeId;
 use crate::dynamo::gossip::registers::{Registers, RegistersError};
-use crate::dynamo::message::control::{Control, Refusal};
+use crate::dynamo::message::control::{Control, DiskState, Refusal};
 use crate::membership::Responder;
 use crate::peer::link::Link;
 use crate::runtime::env::{boxed, spawn};
@@ -24,7 +25,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
-use tokio::time::{MissedTickBehavior, interval, timeout};
+use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 
 /// How often this node compares with another one.
 const COMPARE_EVERY: Duration = Duration::from_secs(1);
@@ -34,6 +35,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How long a node may take to compare digests, or to save the state that it was sent.
 const TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long a received change waits for the disk. This leaves time to respond within [`TIMEOUT`].
+const SAVE_WAIT: Duration = Duration::from_secs(1);
 
 /// A callback that durably replaces the saved registers.
 pub type Save = Box<dyn Fn(Vec<u8>) -> Saving + Send + Sync>;
@@ -47,9 +51,29 @@ pub struct SharedRegisters {
     /// The id of the cluster that the registers belong to, and the registers.
     current: ArcSwap<(u64, Arc<Registers>)>,
     /// Serializes changes to the registers.
-    turn: Mutex<()>,
-    save: Save,
+    file: Mutex<File>,
     followers: parking_lot::Mutex<Vec<Follower>>,
+}
+
+/// The saved copy of the registers.
+struct File {
+    save: Save,
+    /// The unfinished save. The next one waits for it, so that older registers never replace newer ones.
+    saving: Option<Saving>,
+    /// Whether the registers in effect may not have been saved.
+    is_behind: bool,
+}
+
+impl File {
+    /// Replaces the contents. This method is cancel safe.
+    async fn write(&mut self, bytes: Vec<u8>) -> Result<(), Refusal> {
+        if let Some(earlier) = &mut self.saving {
+            drop(earlier.await);
+        }
+        let saved = self.saving.insert((self.save)(bytes)).await;
+        self.saving = None;
+        saved.map_err(Refusal::NotSaved)
+    }
 }
 
 impl SharedRegisters {
@@ -64,8 +88,9 @@ impl SharedRegisters {
             Some((cluster_id, registers)) => (u64::from_le_bytes(*cluster_id), Arc::new(Registers::decode(registers)?)),
             None => Default::default(),
         };
-        let (current, turn) = (ArcSwap::from_pointee(current), Mutex::default());
-        Ok(SharedRegisters { membership, current, turn, save, followers: parking_lot::Mutex::default() })
+        let (current, file) =
+            (ArcSwap::from_pointee(current), Mutex::new(File { save, saving: None, is_behind: false }));
+        Ok(SharedRegisters { membership, current, file, followers: parking_lot::Mutex::default() })
     }
 
     /// Returns a snapshot of all registers.
@@ -83,8 +108,11 @@ impl SharedRegisters {
 
     /// Changes the registers, and waits until every reachable node has saved them.
     pub async fn change(&self, change: impl FnOnce(&mut Registers)) -> Result<(), NotDone> {
-        let encoded = {
-            let _turn = self.turn.lock().await;
+        let (encoded, is_unsaved) = {
+            let mut file = self.file.lock().await;
+            if self.membership.disk() == DiskState::Stalled {
+                return Err(NotDone::NothingChanged(Refusal::NotSaved("the disk has stalled".to_owned()).to_string()));
+            }
             let before = self.get();
             let mut registers = Registers::clone(&before);
             change(&mut registers);
@@ -92,7 +120,8 @@ impl SharedRegisters {
                 return Ok(());
             }
             registers.check().map_err(|error| NotDone::NothingChanged(error.to_string()))?;
-            self.adopt(registers).await.map_err(|refusal| NotDone::NothingChanged(refusal.to_string()))?
+            let adopted = self.adopt(&mut file, registers, self.disk_stalled()).await;
+            (adopted.map_err(|refusal| NotDone::NothingChanged(refusal.to_string()))?, file.is_behind)
         };
         let mut tasks = JoinSet::new();
         for (id, link) in self.others() {
@@ -107,6 +136,10 @@ impl SharedRegisters {
             }));
         }
         let failed: Vec<String> = tasks.join_all().await.into_iter().flatten().collect();
+        if is_unsaved {
+            let why = "the change is in effect and will spread, but this node has not saved it yet; check its disk";
+            return Err(NotDone::NotEverywhere(why.to_owned()));
+        }
         if failed.is_empty() {
             return Ok(());
         }
@@ -117,11 +150,21 @@ impl SharedRegisters {
         )))
     }
 
-    /// Saves and then publishes the registers, and returns their encoding. The caller must hold `turn`.
-    async fn adopt(&self, registers: Registers) -> Result<Vec<u8>, Refusal> {
+    async fn disk_stalled(&self) {
+        while self.membership.disk() != DiskState::Stalled {
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Publishes the registers once they are saved or `patience` has ended, and returns their encoding.
+    async fn adopt(&self, file: &mut File, registers: Registers, patience: impl Future) -> Result<Vec<u8>, Refusal> {
         let (cluster_id, encoded) = (self.membership.glance().cluster_id, registers.encode());
         let saved = [&cluster_id.to_le_bytes()[..], &encoded].concat();
-        (self.save)(saved).await.map_err(Refusal::NotSaved)?;
+        file.is_behind = tokio::select! {
+            biased;
+            written = file.write(saved) => written.map(|()| false)?,
+            _ = patience => true,
+        };
         let registers = Arc::new(registers);
         self.current.store(Arc::new((cluster_id, registers.clone())));
         self.followers.lock().iter().for_each(|follower| follower(&registers));
@@ -130,9 +173,9 @@ impl SharedRegisters {
 
     /// Discards the registers if they belong to another cluster.
     async fn discard_if_foreign(&self) {
-        let _turn = self.turn.lock().await;
+        let mut file = self.file.lock().await;
         if self.current.load().0 != self.membership.glance().cluster_id
-            && let Err(refusal) = self.adopt(Registers::default()).await
+            && let Err(refusal) = self.adopt(&mut file, Registers::default(), self.disk_stalled()).await
         {
             tracing::error!(
                 "could not remove the users and settings of this node's previous cluster: {refusal}; check this \
@@ -141,15 +184,27 @@ impl SharedRegisters {
         }
     }
 
+    /// Saves the changes that took effect while the disk did not respond.
+    async fn save_if_behind(&self) {
+        let mut file = self.file.lock().await;
+        if file.is_behind
+            && self.membership.disk() == DiskState::Responsive
+            && let Err(refusal) = self.adopt(&mut file, Registers::clone(&self.get()), sleep(SAVE_WAIT)).await
+        {
+            tracing::error!("could not store the cluster's users and settings: {refusal}; will retry");
+        }
+    }
+
     /// Merges another node's registers into the local ones.
     async fn merge(&self, bytes: &[u8]) -> Result<(), Refusal> {
         let theirs = Registers::decode(bytes).map_err(|error| Refusal::Malformed(error.to_string()))?;
         // After this timeout the sender has given up, and will send them again.
-        let _turn = timeout(TIMEOUT, self.turn.lock()).await.map_err(|_| Refusal::Busy)?;
+        let mut file = timeout(TIMEOUT, self.file.lock()).await.map_err(|_| Refusal::Busy)?;
         let mut registers = Registers::clone(&self.get());
         if registers.merge(&theirs) {
             registers.check().map_err(|error| Refusal::Malformed(error.to_string()))?;
-            self.adopt(registers).await?;
+            let wait = if file.is_behind { Duration::ZERO } else { SAVE_WAIT };
+            self.adopt(&mut file, registers, timeout(wait, self.disk_stalled())).await?;
         }
         Ok(())
     }
@@ -217,7 +272,7 @@ impl SharedRegisters {
             if self.membership.view().nodes.iter().all(|node| node.link.is_none()) {
                 return;
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -229,6 +284,7 @@ impl SharedRegisters {
         for turn in 0usize.. {
             ticks.tick().await;
             self.discard_if_foreign().await;
+            self.save_if_behind().await;
             let others = self.others();
             // A node that has just become reachable goes first.
             let next =

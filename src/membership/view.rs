@@ -113,7 +113,7 @@ impl Node {
 
     /// Whether cluster clients are to be sent to the node.
     pub fn is_in_service(&self) -> bool {
-        self.is_reachable() && !self.health.is_suspected() && !self.is_leaving()
+        self.is_reachable() && !self.health.is_suspected() && !self.is_leaving() && !self.health.is_stalled()
     }
 
     /// The port where cluster clients find the node.

@@ -7,7 +7,7 @@ use super::logging::LogHandle;
 use super::notify;
 use super::protection::{self, Protection, is_exposed};
 use super::recovery::{engine, fsync, open_storage, restore_clock, take_gc_watermark, take_sums};
-use super::{Node, note_removal, upgrade};
+use super::{Node, disk_watch, note_removal, upgrade};
 use crate::command::admin::shared_settings;
 use crate::command::cluster::tls_ports;
 use crate::command::connection::pubsub::local_subscribers::LocalSubscribers;
@@ -107,7 +107,14 @@ impl Node {
         }
         let stability = StabilityDriver::new(opened.node_id.tag(), peers.clone(), replica.clone());
         let protection = Protection::new(peers.clone(), data_dir.clone(), is_exposed);
-        let membership = start_membership(&config, given, &opened, &replica, peers).await?;
+        let membership = start_membership(&config, given, &opened, &replica, peers.clone()).await?;
+        // The simulated disk never hangs.
+        if !is_simulated() {
+            let (watched, members, place) = (replica.clone(), membership.clone(), data_dir.clone());
+            tasks.push(spawn_supervised("watching the disk", move || {
+                disk_watch::run(watched.clone(), members.clone(), peers.clone(), place.clone())
+            }));
+        }
         let config = with_place(config, given, membership.view().own());
         let registers = shared_registers(&membership, &data_dir)?;
         let coordinator = Coordinator::new(
@@ -500,7 +507,7 @@ async fn persist_lease(replica: &Replica, data_dir: &Arc<DataDir>) -> Result<(),
 }
 
 /// Keeps renewing the clock's lease before it runs out. If the disk stalls, the clock stops issuing timestamps at the
-/// end of the lease, and writes fail with a clear error.
+/// end of the lease, and [`disk_watch`] makes the node unavailable.
 async fn renew_lease(replica: Arc<Replica>, data_dir: Arc<DataDir>) {
     let mut ticks = tokio::time::interval(Duration::from_millis(LEASE_RENEW_MS));
     loop {
@@ -514,6 +521,7 @@ async fn renew_lease(replica: Arc<Replica>, data_dir: Arc<DataDir>) {
         match spawn_blocking(move || data_dir.write_lease(lease)).await {
             Ok(Ok(())) => replica.clock.extend(lease),
             Ok(Err(error)) => {
+                replica.clock.renewal_failed();
                 tracing::error!(%error, "could not renew the clock lease; if this continues, writes will be refused within seconds; check \
                      this node's disk")
             }

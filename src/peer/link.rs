@@ -249,6 +249,11 @@ impl Link {
         self.state.lock().round_trip.estimate()
     }
 
+    /// The shortest round trip ever measured. Unlike [`Link::round_trip`], it does not grow under lasting load.
+    pub fn least_round_trip(&self) -> Option<Duration> {
+        self.state.lock().round_trip.least
+    }
+
     /// Whether the network's own delay to the peer is below a millisecond.
     pub fn is_local(&self) -> bool {
         self.state.lock().round_trip.is_local()

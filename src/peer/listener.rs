@@ -27,6 +27,7 @@ use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::io;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Once};
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -66,7 +67,7 @@ pub struct Responder {
 
 impl Responder {
     /// Runs work that may outlast the caller's timeout, and reports progress so that the caller keeps waiting, for at
-    /// most [`PROGRESS_MAX`]. The work must bound its own memory.
+    /// most [`PROGRESS_MAX`] and only while the disk has not stalled. The work must bound its own memory.
     pub async fn with_progress<T>(&mut self, work: impl Future<Output = T>) -> T {
         let mut work = std::pin::pin!(work);
         for _ in 0..PROGRESS_MAX.as_millis() / PROGRESS_INTERVAL.as_millis() {
@@ -76,6 +77,9 @@ impl Responder {
             // The work may be waiting for a later frame of this connection, such as the release of a lock.
             self.release();
             self._memory = None;
+            if self.settings.withholds_progress.load(Relaxed) {
+                continue;
+            }
             // If the queue is full, the call times out.
             let _ = self.outbox.push(OutgoingFrame::new(Kind::Progress, self.id, Body::default().unordered()));
         }

@@ -104,6 +104,8 @@ pub struct PeerSettings {
     removed: ArcSwap<BTreeSet<NodeId>>,
     /// Whether another node has refused this one because it was removed.
     pub was_removed: AtomicBool,
+    /// Whether this node reports no progress, so that its callers time out. Its work may be stuck on a stalled disk.
+    pub withholds_progress: AtomicBool,
     random: Mutex<StdRng>,
 }
 
@@ -113,7 +115,7 @@ impl PeerSettings {
     pub fn new(identity: Identity, limits: Limits, memory: Arc<Memory>, seed: [u8; 32]) -> PeerSettings {
         let random = Mutex::new(StdRng::from_seed(seed));
         let (stats, inbound, own_address, tls, protected_mode) = Default::default();
-        let (removed, was_removed) = Default::default();
+        let (removed, was_removed, withholds_progress) = Default::default();
         PeerSettings {
             identity,
             limits,
@@ -125,6 +127,7 @@ impl PeerSettings {
             protected_mode,
             removed,
             was_removed,
+            withholds_progress,
             random,
         }
     }

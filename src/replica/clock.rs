@@ -4,13 +4,14 @@ pub mod cluster_time;
 
 use crate::domain::causality::clock::LeaseSpent;
 use crate::domain::causality::{Hlc, HybridClock, NodeId};
+use crate::dynamo::disk_watch::LEASE_WAIT_MAX;
 use crate::dynamo::gossip::median_clock::MEMBERS_LEAST;
 use cluster_time::ClusterTime;
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::Notify;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 pub use crate::runtime::env::wall_ms;
 
@@ -33,6 +34,7 @@ pub struct NodeClock {
     pub time: ClusterTime,
     /// Whether timestamps are being refused, or soon will be, until the lease is renewed.
     needs_lease: AtomicBool,
+    is_stalled: AtomicBool,
     /// Wakes the task that renews the lease.
     wanted: Notify,
     /// Wakes the writers that are waiting for a renewal.
@@ -48,6 +50,7 @@ impl NodeClock {
             timestamps,
             time: ClusterTime::new(drift_ms_max),
             needs_lease: AtomicBool::new(false),
+            is_stalled: AtomicBool::new(false),
             wanted: Notify::new(),
             renewed: Notify::new(),
         }
@@ -82,15 +85,29 @@ impl NodeClock {
         self.wanted.notified().await;
     }
 
-    /// If the lease is exhausted, waits up to one renewal interval for a new one. Otherwise returns at once.
-    pub async fn leased(&self) {
-        if self.needs_lease.load(Ordering::Acquire) {
-            let renewed = self.renewed.notified();
-            if self.needs_lease.load(Ordering::Acquire) {
-                // After a timeout, the write itself fails and reports the reason.
-                drop(timeout(Duration::from_millis(LEASE_RENEW_MS), renewed).await);
-            }
+    /// If the lease is exhausted, waits until a renewal ends or the disk stalls. Returns how long it has waited.
+    pub async fn leased(&self) -> Duration {
+        let must_wait = || self.needs_lease.load(Ordering::Acquire) && !self.is_stalled.load(Ordering::Acquire);
+        if !must_wait() {
+            return Duration::ZERO;
         }
+        let (renewed, since) = (self.renewed.notified(), Instant::now());
+        if must_wait() {
+            // Without a lease, the write itself fails and reports the reason.
+            drop(timeout(LEASE_WAIT_MAX, renewed).await);
+        }
+        since.elapsed()
+    }
+
+    /// Wakes the writers that are waiting for a renewal that has failed.
+    pub fn renewal_failed(&self) {
+        self.renewed.notify_waiters();
+    }
+
+    /// Sets whether the disk has stalled, in which case no writer waits for a renewal.
+    pub(super) fn set_stalled(&self, is_stalled: bool) {
+        self.is_stalled.store(is_stalled, Ordering::Release);
+        self.renewed.notify_waiters();
     }
 
     /// The time, in Unix milliseconds: see [`ClusterTime`].

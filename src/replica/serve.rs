@@ -113,7 +113,7 @@ impl Replica {
             }
             answers.push(answer);
         }
-        if batch.is_empty() && !sync {
+        if batch.is_empty() && (!sync || self.is_stalled()) {
             return reply(answers, old);
         }
         let done = move |result: Result<crate::storage::commit::store::Committed, _>| {

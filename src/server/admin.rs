@@ -175,6 +175,7 @@ fn unready(server: &Server, config: &Config) -> Option<&'static str> {
     let is_full = server.clients.count() + server.sentinel_clients.count() >= config.maxclients as usize;
     http::not_serving(server)
         .or(server.coordinator.view().is_cut_off().then_some("the node cannot reach a quorum"))
+        .or(server.coordinator.replica().is_stalled().then_some("the disk has stalled"))
         .or(is_full.then_some("the number of clients has reached maxclients"))
 }
 

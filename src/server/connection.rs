@@ -2,6 +2,8 @@
 //!
 //! # Contract
 //! - Replies are sent in request order. Nothing is read while a batch is running or replies are unwritten.
+//! - A batch waits for a [permit](crate::command::run::concurrency_limit), and returns it before its replies are written
+//!   or its client blocks.
 //! - While a client is blocked on keys, a limited amount is read ahead, so that its disconnection is noticed at once.
 //! - A malformed request gets an error after the replies to the requests before it, and closes the connection. A web
 //!   browser's request (`POST`, `Host:`) closes it without a reply.
@@ -17,6 +19,7 @@ use super::progress::Progress;
 use super::reply_writer::ReplyWriter;
 use crate::command::observe::phases::Phase;
 use crate::command::run::batch::{self, ClientReply, Presence};
+use crate::command::table::{self, Entry, Found, flag};
 use crate::command::{Server, failure};
 use crate::config::Config;
 use crate::coordinator::deliveries::Delivery;
@@ -127,6 +130,16 @@ fn limits(config: &Config) -> Limits {
         request_bytes: bytes(config.client_query_buffer_limit),
         ..Limits::default()
     }
+}
+
+/// Whether a request works on keys or channels, unlike `PING`, `INFO` and the commands of operators.
+fn uses_peers(request: &Request) -> bool {
+    let Found::Command(Entry { command, .. }) = table::find(&request.arguments) else { return false };
+    command.is(flag::WRITE | flag::READONLY)
+        || command.key_specifications().next().is_some()
+        || command.runs_script()
+        || command.runs_queue()
+        || command.publishes()
 }
 
 struct Connection {
@@ -256,6 +269,16 @@ impl Connection {
         }
         let mut was_blocked = false;
         loop {
+            let mut permit = self.server.concurrency_limit.try_admit(self.requests.len());
+            // A single node has no peers to starve, and no calls that could time out.
+            if permit.is_none() && !self.server.coordinator.is_single_node() && self.requests.iter().any(uses_peers) {
+                tokio::select! {
+                    biased;
+                    () = self.session.client.killed() => return Err(Ended::Asked),
+                    admitted = self.server.concurrency_limit.admit(self.requests.len()) => permit = Some(admitted),
+                    () = self.dismissal.quorum_lost(self.session.scope()) => return Err(Ended::CutOff),
+                }
+            }
             let holder = self.session.read_budget.holder.clone();
             let presence = Watched::new(&mut self.writer, &self.stop, Some(holder));
             let (count, scope) = (self.requests.len(), self.session.scope());
@@ -270,6 +293,7 @@ impl Connection {
                 ran = batch::run(&self.server, &mut self.session, &mut self.requests, &presence) => ran,
                 never = dismiss => never,
             };
+            drop(permit);
             if let Some(ended) = presence.ended() {
                 return Err(ended);
             }

@@ -37,6 +37,7 @@ use crate::domain::causality::{Hlc, NodeId};
 use crate::runtime::env::random_bytes;
 
 use super::error::OpenError;
+use super::io_gauge::IoGauge;
 use checksummed_file::{At, FileError};
 use commit_id::CommitId;
 use double_buffered_file::DoubleBufferedFile;
@@ -60,6 +61,7 @@ pub struct DataDir {
     lease_found: Hlc,
     commit_id_found: Option<CommitId>,
     lease: Mutex<DoubleBufferedFile<8>>,
+    lease_writes: IoGauge,
     commit_id: Mutex<Option<DoubleBufferedFile<12>>>,
     writing: Mutex<()>,
     _lock: File,
@@ -103,6 +105,7 @@ impl DataDir {
             lease_found,
             commit_id_found,
             lease: Mutex::new(lease),
+            lease_writes: IoGauge::default(),
             commit_id: Mutex::new(commit_id),
             writing: Mutex::new(()),
             _lock: lock,
@@ -188,10 +191,17 @@ impl DataDir {
         // Write the lease to both slots. If one is damaged later, an older lease in the other would let the clock
         // repeat timestamps.
         for _ in 0..2 {
+            self.lease_writes.begin();
             slots.write(lease.0.to_be_bytes())?;
             slots.sync()?;
+            self.lease_writes.end();
         }
         Ok(())
+    }
+
+    /// The number of the unfinished write of the lease, if any. A failed write is unfinished until a retry succeeds.
+    pub fn unfinished_lease(&self) -> Option<u64> {
+        self.lease_writes.unfinished()
     }
 
     pub(super) fn write_commit_id(&self, commit_id: CommitId) -> Result<(), FileError> {

@@ -61,6 +61,9 @@ pub enum StorageError {
         /// The length of the wait.
         waited_ms: u64,
     },
+    /// The disk has [stalled](crate::dynamo::disk_watch).
+    #[error("the disk does not respond; nothing was changed; check this node's disk")]
+    Unresponsive,
     /// The key is empty or exceeds the engine's maximum key length.
     #[error("a storage key must have between 1 and 65535 bytes, not {bytes}; nothing was changed")]
     KeyLength {

@@ -67,13 +67,13 @@ impl<'a> Rounds<'a> {
     /// Runs one round. Also returns the operations that have to be planned again, with their positions.
     pub async fn run_round(&mut self, operations: Vec<Operation>) -> Written {
         let Rounds { coordinator, caller, .. } = *self;
-        let reads_here = self.is_local && operations.iter().all(|operation| operation.kind.is_read());
-        if !reads_here {
-            coordinator.replica.clock.leased().await;
+        let only_reads = operations.iter().all(|operation| operation.kind.is_read());
+        if !only_reads {
+            self.deadline += coordinator.replica.clock.leased().await;
         }
         if self.is_local {
             let written = match coordinator.admit(&operations, caller).await {
-                Ok(_pass) if reads_here => fast_path::read(coordinator, &operations, caller)
+                Ok(_pass) if only_reads => fast_path::read(coordinator, &operations, caller)
                     .map(|outcomes| (outcomes, Vec::new(), Waits::default())),
                 Ok(pass) => fast_path::write(coordinator, &operations, caller.acks, pass).await,
                 Err(failure) => Some(refused(&operations, failure)),

@@ -124,7 +124,7 @@ impl Routing {
     fn is_cheaper_here(&self, view: &View, keys: &[Token], policy: Policy) -> bool {
         let is_free =
             |key| homes(view, key, policy).contains(&(view.me as u16)) && !self.participant.locks.is_locked(key);
-        self.executor.is_busy() && keys.iter().copied().all(is_free)
+        self.executor.is_busy() && !self.participant.replica.is_stalled() && keys.iter().copied().all(is_free)
     }
 
     /// Checks whether other executors hold keys of a transaction that is about to run here, and announces a detour
@@ -157,7 +157,9 @@ impl Routing {
 
     /// Executes another node's transaction. A node that is stopping waits for it.
     pub(in crate::coordinator) fn serve(&self, body: Bytes, mut responder: Responder) {
-        let Some(execute) = self.execute.get() else { return responder.send(Vec::new()) };
+        let Some(execute) = self.execute.get().filter(|_| !self.participant.replica.is_stalled()) else {
+            return responder.send(Vec::new());
+        };
         self.stats.forwarded_in.fetch_add(1, Relaxed);
         let (epoch, running) = (self.participant.replica.in_flight.enter(), execute(body));
         // A large transaction can block its own task for seconds, so another task reports the progress.

@@ -98,6 +98,20 @@ pub enum Control {
     /// A [`Control::SetState`] or [`Control::Vote`], encoded as a patch against the sender's cluster state. It is
     /// answered like that message, or by [`Control::Pull`] if the receiver has a different state.
     Patched(Patched),
+    /// The state of the sender's disk. Answered by the same message with the receiver's state. It needs level V5.
+    Disk(DiskState),
+}
+
+/// How a node's disk responds.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum DiskState {
+    /// No operation is taking long.
+    #[default]
+    Responsive,
+    /// An operation is taking long, and writes may be waiting for it.
+    Busy,
+    /// The node has stopped waiting for its disk, and refuses writes.
+    Stalled,
 }
 
 /// A message that is encoded as a patch against an encoded cluster state.

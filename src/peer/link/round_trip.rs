@@ -17,15 +17,15 @@ const BUSY_LOCAL_MAX: Duration = Duration::from_millis(10);
 pub(super) struct RoundTrip {
     /// The latest samples, newest first.
     samples: [Option<Duration>; 3],
-    /// Whether any sample has been below [`LOCAL_MAX`].
-    was_local: bool,
+    /// The least of all samples.
+    pub(super) least: Option<Duration>,
 }
 
 impl RoundTrip {
     pub(super) fn record(&mut self, sample: Duration) {
         self.samples.rotate_right(1);
         self.samples[0] = Some(sample.min(ESTIMATE_MAX));
-        self.was_local |= sample < LOCAL_MAX;
+        self.least = Some(self.least.unwrap_or(ESTIMATE_MAX).min(sample));
     }
 
     pub(super) fn estimate(&self) -> Duration {
@@ -34,7 +34,7 @@ impl RoundTrip {
 
     /// The estimate alone cannot answer this, because lasting load delays all of the latest samples.
     pub(super) fn is_local(&self) -> bool {
-        self.was_local && self.estimate() < BUSY_LOCAL_MAX
+        self.least.is_some_and(|least| least < LOCAL_MAX) && self.estimate() < BUSY_LOCAL_MAX
     }
 }
 

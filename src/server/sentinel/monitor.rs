@@ -55,9 +55,11 @@ fn observe(server: &Server, probation: &mut Probation, now: Duration) -> Roster 
     let sentinel = |(at, node): (usize, &Node)| {
         let ports = Ports::of(&registers, &node.id)?;
         let is_stopping = if at == view.me { server.is_stopping() } else { node.is_leaving() };
+        let is_stalled =
+            if at == view.me { server.coordinator.replica().is_stalled() } else { node.health.is_stalled() };
         // After a partition, gossip briefly reports healthy nodes as suspected, so only a lasting suspicion moves
         // clients.
-        let is_healthy = node.responds() && !node.health.stays_suspected();
+        let is_healthy = node.responds() && !node.health.stays_suspected() && !is_stalled;
         let serves = is_healthy && !is_stopping && ports.incarnation == node.incarnation && view.is_in_ring(at);
         let host = endpoint(endpoints, node, &node.host).unwrap_or(&node.host).to_owned();
         Some(Sentinel { id: node.id, host, ports, status: probation.observe(node.id, serves, now) })

@@ -261,7 +261,7 @@ impl GroupCommit {
             return Err(StorageError::Poisoned);
         }
         shared.stall.wait(&*shared.engine)?;
-        shared.engine.commit(&self.writes, sync).inspect_err(|error| self.recovery.broke(shared, &self.writes, error))
+        shared.commit(&self.writes, sync).inspect_err(|error| self.recovery.broke(shared, &self.writes, error))
     }
 
     /// Records that the writes were committed as batch `next`. With `sync`, they include its commit id and are fsynced.
@@ -303,7 +303,7 @@ impl GroupCommit {
         self.synced_at = begun;
         self.sync_failed = true;
         let commit_id = [self.last.write()];
-        shared.engine.commit(&commit_id, true).inspect_err(|error| self.recovery.broke(shared, &commit_id, error))?;
+        shared.commit(&commit_id, true).inspect_err(|error| self.recovery.broke(shared, &commit_id, error))?;
         let took = self.synced(shared, self.last, begun);
         self.waited += took;
         self.unsaved = Some(self.last);
@@ -368,7 +368,7 @@ impl GroupCommit {
         let mut io_task = IoTask { sync: None, begun: now, awaited: false };
         if sync {
             self.synced_at = now;
-            match shared.engine.commit(&[self.last.write()], false) {
+            match shared.commit(&[self.last.write()], false) {
                 Ok(()) => io_task.sync = Some(self.last),
                 Err(error) => self.sync_failed(shared, &error),
             }
@@ -412,7 +412,7 @@ impl GroupCommit {
     fn recover(&mut self, shared: &Shared, now: Instant) {
         let Some(found) = self.recovery.try_again(shared, self.last, now) else { return };
         self.last = found;
-        match shared.engine.commit(&[found.write()], true) {
+        match shared.commit(&[found.write()], true) {
             Ok(()) => {
                 self.synced(shared, found, now);
                 self.unsaved = Some(found);

@@ -45,7 +45,7 @@ pub(super) struct IoDone {
 
 impl IoTask {
     pub(super) fn run(self, shared: &Shared) -> IoDone {
-        let synced = self.sync.map_or(Ok(()), |_| shared.engine.sync());
+        let synced = self.sync.map_or(Ok(()), |_| shared.fsyncs.during(|| shared.engine.sync()));
         if self.awaited {
             return IoDone { io_task: self, synced };
         }

@@ -16,8 +16,9 @@ use super::reservations::Reservations;
 use super::settings::{Fsync, StoreSettings};
 use super::stall::WriteStall;
 use crate::storage::data_dir::DataDir;
-use crate::storage::engine::{Engine, Keyspace};
+use crate::storage::engine::{Engine, Keyspace, Write};
 use crate::storage::error::StorageError;
+use crate::storage::io_gauge::IoGauge;
 use crate::storage::stats::Counters;
 
 /// A disk with less free space than this is nearly full, however low the configured minimum is.
@@ -42,6 +43,11 @@ pub(super) struct Shared {
     /// Notified when the number of queued bytes falls.
     pub room: Notify,
     pub disk_full: AtomicBool,
+    /// Whether the disk has [stalled](crate::dynamo::disk_watch).
+    pub disk_stalled: AtomicBool,
+    pub commits: IoGauge,
+    /// The fsyncs that the I/O worker runs.
+    pub fsyncs: IoGauge,
     /// Whether the engine has failed and has not been reopened yet.
     pub broken: AtomicBool,
     /// The error with which the engine last failed.
@@ -78,6 +84,9 @@ impl Shared {
             synced: Notify::new(),
             room: Notify::new(),
             disk_full: AtomicBool::new(false),
+            disk_stalled: AtomicBool::new(false),
+            commits: IoGauge::default(),
+            fsyncs: IoGauge::default(),
             broken: AtomicBool::new(false),
             last_failure: Mutex::default(),
             free_bytes: AtomicU64::new(u64::MAX),
@@ -99,6 +108,11 @@ impl Shared {
     /// The record of a key that has no pending write.
     pub(super) fn committed(&self, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         self.engine.get(Keyspace::Objects, key)
+    }
+
+    /// Commits writes to the engine. The caller holds the group commit lock.
+    pub(super) fn commit(&self, writes: &[Write], sync: bool) -> Result<(), StorageError> {
+        self.commits.during(|| self.engine.commit(writes, sync))
     }
 
     /// Changes when commits are fsynced, from the next group on.
@@ -137,6 +151,9 @@ impl Shared {
         }
         if self.disk_full.load(Ordering::Relaxed) && !frees_space {
             return Err(StorageError::DiskFull { free_bytes_min: self.free_bytes_min.load(Ordering::Relaxed) });
+        }
+        if self.disk_stalled.load(Ordering::Relaxed) {
+            return Err(StorageError::Unresponsive);
         }
         self.stall.check(&*self.engine)?;
         if self.clean_stop.load(Ordering::Relaxed) { Err(StorageError::Stopped) } else { Ok(()) }

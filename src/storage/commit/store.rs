@@ -295,12 +295,13 @@ impl Store {
     }
 
     /// Applies backpressure: waits while more than [`StoreSettings::queued_bytes_max`] bytes are queued. Returns at
-    /// once if the engine has failed, because writes are then refused anyway.
+    /// once if the engine has failed or the disk has stalled, because writes are then refused anyway.
     pub fn wait_for_capacity(&self) -> impl Future<Output = ()> + Send + '_ {
         let shared = &*self.shared;
         wait_until(&shared.room, move || {
             shared.counters.queued_bytes.load(Ordering::Acquire) <= shared.settings.queued_bytes_max
                 || shared.broken.load(Ordering::Acquire)
+                || shared.disk_stalled.load(Ordering::Acquire)
         })
     }
 
@@ -390,14 +391,30 @@ impl Store {
         self.shared.stall.set_limit(limit);
     }
 
-    /// Whether edits are accepted: the disk has space and the engine has not failed. Cheap.
+    /// Whether edits are accepted: the disk responds and has space, and the engine has not failed. Cheap.
     pub fn is_writable(&self) -> bool {
-        !self.shared.broken.load(Ordering::Relaxed) && !self.shared.disk_full.load(Ordering::Relaxed)
+        self.takes_removals() && !self.shared.disk_full.load(Ordering::Relaxed)
     }
 
     /// Whether a batch that only [removes](Batch::removing) data is accepted. Cheap.
     pub fn takes_removals(&self) -> bool {
-        !self.shared.broken.load(Ordering::Relaxed)
+        !self.shared.broken.load(Ordering::Relaxed) && !self.is_disk_stalled()
+    }
+
+    /// The numbers of the unfinished commit and the unfinished background fsync, if any.
+    pub fn unfinished_io(&self) -> [Option<u64>; 2] {
+        [self.shared.commits.unfinished(), self.shared.fsyncs.unfinished()]
+    }
+
+    /// Whether edits are refused because the disk has [stalled](crate::dynamo::disk_watch). Cheap.
+    pub fn is_disk_stalled(&self) -> bool {
+        self.shared.disk_stalled.load(Ordering::Relaxed)
+    }
+
+    /// Sets [`Store::is_disk_stalled`]. The batches that were already submitted keep waiting for the disk.
+    pub fn set_disk_stalled(&self, is_stalled: bool) {
+        self.shared.disk_stalled.store(is_stalled, Ordering::Release);
+        self.shared.room.notify_waiters();
     }
 
     /// Sets the callback that runs when the engine is reopened after a disk error. Only the first call has an effect.

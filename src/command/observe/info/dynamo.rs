@@ -257,6 +257,9 @@ section! {
         => counter("dynamis_fsyncs_total", "Fsyncs of the log."),
     "fsync_last_us": store.sync_last_us
         => gauge("dynamis_fsync_last_seconds", "Duration of the last fsync of the log.").per(1_000_000.0),
+    "batches_delayed": server.concurrency_limit.delayed()
+        => counter("dynamis_batches_delayed_total",
+            "Client batches that waited because too many others were running."),
     "command_races": server.stats.races.sum()
         => counter("dynamis_command_races_total",
             "Commands retried because of a concurrent write."),

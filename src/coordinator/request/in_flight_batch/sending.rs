@@ -203,7 +203,9 @@ impl InFlightBatch {
             in_flight.event(&ops, Cause::Peer(tag, None), |op, ctx, _, _| match &mut outcomes {
                 Ok(outcomes) => match outcomes.next().unwrap_or(Outcome::Failed(Failure::ForwardLost)) {
                     // The write did not start there, so it counts as not sent.
-                    Outcome::Failed(Failure::NotHome | Failure::Storage(_)) => op.unforwarded(tag, &CallError::NotSent),
+                    Outcome::Failed(Failure::NotHome | Failure::ClockSpent | Failure::Storage(_)) => {
+                        op.unforwarded(tag, &CallError::NotSent)
+                    }
                     // Nothing was applied, and the next home node may do better than the first.
                     Outcome::Failed(Failure::Damaged | Failure::NoReplicas { .. }) if op.is_at_first_home() => {
                         op.unforwarded(tag, &CallError::NotSent)

@@ -21,6 +21,19 @@ impl Participant {
                 locks.iter().for_each(|lock| lock.fence(0));
                 respond(Response::Abstained)
             }
+            // A stalled disk cannot log anything, and the groups that are stuck on it have to be recovered by others.
+            Request::Lock(..)
+            | Request::LockAndFetch(..)
+            | Request::Vote(..)
+            | Request::Propose(..)
+            | Request::Apply(..)
+            | Request::ApplyVote { .. }
+            | Request::CatchUp(_)
+            | Request::IsRunning(_)
+                if self.replica.is_stalled() =>
+            {
+                respond(Response::Refused)
+            }
             Request::ListGroups => respond(self.list_groups()),
             Request::Lock(group, keys, may_wait) => self.lock(group, keys, may_wait, Vec::new(), respond),
             Request::LockAndFetch(group, keys, may_wait, fetched) => self.lock(group, keys, may_wait, fetched, respond),

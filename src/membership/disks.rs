@@ -1,0 +1,57 @@
+//! Exchanges the [states of the nodes' disks](crate::dynamo::disk_watch). Only a node with an overdue disk asks.
+
+use super::Membership;
+use super::view::Node;
+use crate::domain::causality::NodeId;
+use crate::domain::key::Partition;
+use crate::dynamo::message::control::{Control, DiskState};
+use crate::dynamo::transaction::homes::majority;
+use crate::peer::handshake::Level;
+use futures_util::future::join_all;
+use std::time::Duration;
+
+/// How long a peer may take to respond, in addition to two round trips.
+const TIMEOUT: Duration = Duration::from_millis(500);
+
+impl Membership {
+    /// The state of this node's disk.
+    pub(super) fn disk(&self) -> DiskState {
+        *self.disk.lock()
+    }
+
+    /// Sets the state that this node reports for its disk.
+    pub fn set_disk(&self, state: DiskState) {
+        *self.disk.lock() = state;
+    }
+
+    /// Reports this node's disk to its peers. Returns whether those with responsive disks make up a majority and a
+    /// write quorum of database 0 for every partition that this node stores.
+    pub async fn compare_disks(&self) -> bool {
+        let view = self.view();
+        let is_responsive = join_all(view.nodes.iter().map(|node| self.is_responsive_peer(node))).await;
+        let policy = view.main_policy();
+        (0..view.ring.partitions().count()).all(|partition| {
+            let homes = view.ring.homes(Partition(partition as u16), policy.n.into());
+            let responsive = homes.iter().filter(|at| is_responsive[usize::from(**at)]).count();
+            !homes.contains(&(view.me as u16)) || responsive >= majority(homes.len()).max(policy.w.into())
+        })
+    }
+
+    async fn is_responsive_peer(&self, node: &Node) -> bool {
+        let Some(link) = node.link.as_ref().filter(|_| node.is_reachable()) else { return false };
+        if !link.supports(Level::V5) {
+            return true;
+        }
+        let response = link.ask(Control::Disk(self.disk()).encode_probe(), TIMEOUT + 2 * link.round_trip()).await;
+        response.is_ok_and(|body| Control::decode(&body) == Ok(Control::Disk(DiskState::Responsive)))
+    }
+
+    /// Records a peer's report, and returns the response.
+    pub(super) fn heard_disk(&self, from: NodeId, state: DiskState) -> Control {
+        let view = self.glance();
+        if let Some(at) = view.index_of(&from) {
+            view.nodes[at].health.set_stalled(state == DiskState::Stalled);
+        }
+        Control::Disk(self.disk())
+    }
+}
