@@ -15,7 +15,8 @@
 //! - A pipeline is ordered per key.
 //! - After `WATCH`, `EXEC` may abort without a reason, but must not commit if the key has changed.
 //! - A command that gets `NOREPLICAS`, `BUSY`, `LOADING` or `MISCONF` has no effect. After `NOQUORUM` or a closed
-//!   connection, it may take effect at any later time, or never. At most 2% of the operations may end in these ways.
+//!   connection, it may take effect at any later time, or never. At most 2% of the operations may end in these ways,
+//!   and in [`one_fault`] only those at the faulty node.
 //!
 //! # Reading a failure
 //! A failure prints the end of the longest valid order, and marks with `!` the operations that cannot come next. If

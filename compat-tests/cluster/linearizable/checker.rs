@@ -1,16 +1,19 @@
 //! Searches for a valid order of the operations on one pair of keys.
 //!
 //! In a valid order, the model returns the recorded replies, [`Operation::precedes`] holds, and no key changes between
-//! its `WATCH` and an `EXEC` that committed. The search is depth-first and visits each position once. It tries all
-//! orders without the operations whose outcome is unknown, then all orders with one of them, and so on.
+//! its `WATCH` and an `EXEC` that committed. The search visits each position once, and continues from the one
+//! that has come furthest. It prefers orders in which few operations with an unknown outcome have taken effect.
 
 use super::history::{Form, Operation, abridged};
 use super::model::{Model, State};
-use std::collections::{HashMap, HashSet};
+use std::cmp::Reverse;
+use std::collections::{BinaryHeap, HashMap, HashSet};
 use std::time::Duration;
 
 /// The search fails after this many positions. Only a history with many unknown outcomes has that many.
 const POSITIONS_MAX: usize = 20_000;
+/// How many operations the search backtracks before it assumes that another operation in doubt has taken effect.
+const DOUBT_COST: usize = 12;
 
 /// The index of an operation.
 type Id = usize;
@@ -55,24 +58,23 @@ impl Checker {
     pub fn check(&mut self, model: &mut Model) -> Result<(), String> {
         let (mut position, mut order) = (Position { pending: self.checkable(), ..Position::default() }, Vec::new());
         let (mut visited, mut seen) = (Vec::<(Position, Vec<Id>)>::new(), HashSet::new());
-        let (mut untried, mut deferred) = (Vec::new(), Vec::new());
+        let mut untried = BinaryHeap::new();
         'search: while visited.len() < POSITIONS_MAX {
             self.apply_reads(model, &mut position, &mut order);
-            if self.answered(&position.pending).next().is_none() {
+            let left = self.answered(&position.pending).count();
+            if left == 0 {
                 return Ok(());
             }
             if seen.insert(position.clone()) {
-                for id in self.ready(&position).into_iter().rev() {
-                    let stack = if self.operations[id].replies.is_some() { &mut untried } else { &mut deferred };
-                    stack.push((visited.len(), id));
+                let assumed = order.len() - self.answered(&order).count();
+                for (rank, id) in self.ready(&position).into_iter().enumerate() {
+                    let cost = left + DOUBT_COST * (assumed + usize::from(self.operations[id].replies.is_none()));
+                    untried.push((Reverse((cost, rank)), visited.len(), id));
                 }
                 visited.push((position, order));
             }
             (position, order) = loop {
-                if untried.is_empty() {
-                    untried.append(&mut deferred);
-                }
-                let Some((from, id)) = untried.pop() else { break 'search };
+                let Some((_, from, id)) = untried.pop() else { break 'search };
                 let (from, order) = &visited[from];
                 // If an operation in doubt changes nothing here, it might as well never take effect.
                 if let Ok(next) = self.apply(model, from.clone(), id)

@@ -85,6 +85,8 @@ impl State {
 /// Applies operations to states.
 pub struct Model {
     redis: Connection,
+    /// The keys of the last step and their state in Redis, if it is known. Most steps continue from there.
+    loaded: Option<([String; 2], State)>,
     _server: ReferenceServer,
 }
 
@@ -94,7 +96,7 @@ impl Model {
         let server = reference.start()?;
         let mut redis = server.connect();
         assert_eq!(redis.ask(&["FUNCTION", "LOAD", LIBRARY]).text(), "model");
-        Some(Model { redis, _server: server })
+        Some(Model { redis, loaded: None, _server: server })
     }
 
     /// Runs commands that create the key `filled`, and returns the serialized value.
@@ -109,7 +111,11 @@ impl Model {
 
     /// Applies an operation to a state. Returns the next state, or Redis's replies if they differ from those recorded.
     pub fn step(&mut self, state: &State, keys: &[String; 2], operation: &Operation) -> Result<State, Vec<Value>> {
-        self.call("load", keys, &state.0);
+        let wanted = Some((keys.clone(), state.clone()));
+        if self.loaded != wanted {
+            self.call("load", keys, &state.0);
+        }
+        self.loaded = wanted.filter(|_| operation.action.form == Form::Read);
         let commands = &operation.action.commands;
         let replies = match (operation.action.form, &commands[0][0][..], operation.replies.as_deref()) {
             (Form::Write, b"SPOP", Some([reply])) if !reply.is_error() => vec![self.pop(&commands[0], reply)],
@@ -136,7 +142,9 @@ impl Model {
             return Ok(state.clone());
         }
         let names = self.call("save", keys, &[EXPIRY_STEP_S.to_string()]);
-        Ok(State(std::array::from_fn(|at| names.items()[at].text())))
+        let next = State(std::array::from_fn(|at| names.items()[at].text()));
+        self.loaded = Some((keys.clone(), next.clone()));
+        Ok(next)
     }
 
     fn call(&mut self, function: &str, keys: &[String; 2], arguments: &[String]) -> Value {
