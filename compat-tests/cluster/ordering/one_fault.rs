@@ -1,10 +1,10 @@
-//! A node that returns neither runs old requests nor trusts its old copies.
+//! A broken link loses no edit, and a node that returns neither runs old requests nor trusts its old copies.
 //!
-//! `linearizable/one_fault.rs` covers the other faults. It lets a write in doubt take effect at any time, and its
-//! random commands reach a node that has just started only by chance.
+//! `linearizable/one_fault.rs` covers more faults. It lets a write in doubt take effect at any time, however, and its
+//! random commands hit these races only by chance.
 
 use super::failures::heal;
-use super::others;
+use super::{others, race};
 use crate::harness::cluster::{Cluster, VIEW_SECONDS};
 use crate::harness::resp::Value;
 use crate::harness::table::check;
@@ -17,6 +17,22 @@ fn insist(cluster: &Cluster, node: usize, line: &str) -> Value {
     wait::found(&format!("node {node} accepts {line}"), VIEW_SECONDS, || {
         Some(cluster.nodes[node].try_connect().ok()?.run(line)).filter(|reply| !reply.is_error())
     })
+}
+
+#[test]
+fn both_ends_of_a_broken_link_keep_one_order_of_edits() {
+    let cluster = Cluster::start_linked(3, &[], 2);
+    let homes = cluster.homes(0, 0, "k");
+    cluster.connect(homes[2]).done("SET k x");
+    cluster.links().cut(&homes[..1], &homes[1..2]);
+    let lengths = race(&cluster, &homes[..2], 100, |connection, _, _| {
+        // The pause makes the edits outlast the takeover.
+        thread::sleep(Duration::from_millis(15));
+        connection.done("APPEND k x").integer()
+    });
+    assert!(lengths.iter().copied().eq(2..=201), "APPEND returned {lengths:?}");
+    heal(&cluster);
+    assert_eq!(insist(&cluster, homes[2], "STRLEN k").integer(), 201);
 }
 
 #[test]
