@@ -67,7 +67,7 @@ pub struct Participant {
     /// Notified when a proposal has been applied or discarded.
     settled: Notify,
     pub(super) abstains: AtomicBool,
-    boot: reboot::Boot,
+    boot: Boot,
     pub(super) applying: Applying,
     /// For each executor, a timestamp from after this node lost its data. It is set once all earlier groups have ended.
     horizons: OnceLock<BTreeMap<NodeTag, Hlc>>,
@@ -96,7 +96,7 @@ impl Participant {
             opened: Notify::new(),
             settled: Notify::new(),
             abstains: AtomicBool::new(false),
-            boot: reboot::Boot::default(),
+            boot: Boot::default(),
             applying: Applying::default(),
             horizons: OnceLock::new(),
         })
@@ -142,6 +142,14 @@ impl Participant {
     pub fn open_groups(&self) -> usize {
         self.state.lock().groups.len()
     }
+}
+
+/// What a node knows about its machine's last boot.
+#[derive(Default)]
+struct Boot {
+    is_unsure: AtomicBool,
+    /// The boot's ID, and when this node started.
+    start: OnceLock<(Vec<u8>, Instant)>,
 }
 
 #[derive(Default)]

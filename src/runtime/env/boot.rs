@@ -4,26 +4,30 @@ use super::{random_bytes, simulation};
 use crate::util::simulated::is_simulated;
 use std::path::Path;
 
-/// A value that changes whenever the machine boots or the directory's file system is mounted again. Where the system
-/// cannot tell, it changes with every call.
+/// A value that changes whenever the machine boots or the directory's ext4 or XFS volume is mounted again. Where the
+/// system cannot tell, it changes with every call.
 pub fn boot_id(dir: &Path) -> Vec<u8> {
     if is_simulated() {
         return simulation::boots().to_be_bytes().to_vec();
     }
     let mut id = std::fs::read("/proc/sys/kernel/random/boot_id").unwrap_or_else(|_| random_bytes::<16>().to_vec());
-    id.extend(mount_id(dir).to_be_bytes());
+    id.extend(mount_id(dir).unwrap_or(0).to_be_bytes());
     id
 }
 
+/// The inode number of the file system's folder in sysfs, which is created when the volume is mounted. The mount's own
+/// ID would also change whenever a container restarts.
 #[cfg(target_os = "linux")]
-fn mount_id(dir: &Path) -> u64 {
-    use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
-    /// `STATX_MNT_ID_UNIQUE`. Kernels before 6.8 ignore it, and return an ID that a later mount may reuse.
-    const UNIQUE_MOUNT_ID: StatxFlags = StatxFlags::from_bits_retain(0x4000);
-    statx(CWD, dir, AtFlags::empty(), UNIQUE_MOUNT_ID).map_or(0, |status| status.stx_mnt_id)
+fn mount_id(dir: &Path) -> Option<u64> {
+    use rustix::fs::{major, minor};
+    use std::os::unix::fs::MetadataExt;
+    let device = dir.metadata().ok()?.dev();
+    let link = std::fs::read_link(format!("/sys/dev/block/{}:{}", major(device), minor(device))).ok()?;
+    let name = link.file_name()?;
+    ["/sys/fs/ext4", "/sys/fs/xfs"].iter().find_map(|folder| Some(Path::new(folder).join(name).metadata().ok()?.ino()))
 }
 
 #[cfg(not(target_os = "linux"))]
-fn mount_id(_: &Path) -> u64 {
-    0
+fn mount_id(_: &Path) -> Option<u64> {
+    None
 }

@@ -27,9 +27,8 @@ use crate::storage::engine::Keyspace;
 use crate::storage::error::StorageError;
 use crate::storage::open::Opened;
 use bytes::Bytes;
-use std::sync::atomic::AtomicBool;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -40,14 +39,6 @@ const UNSURE: &[u8] = b"unsure";
 
 /// How long a node waits after its start for other machines that have lost power with it.
 const BOOT_WAIT: Duration = Duration::from_secs(30);
-
-/// What a node knows about its machine's last boot.
-#[derive(Default)]
-pub(super) struct Boot {
-    is_unsure: AtomicBool,
-    /// The boot's ID, and when this node started.
-    start: OnceLock<(Vec<u8>, Instant)>,
-}
 
 impl Participant {
     /// Finds out whether this node is unsure. Call it before peers are served.
@@ -151,7 +142,7 @@ impl Participant {
     ///
     /// Those nodes may have lost earlier transactions too, and the writes would bring back parts of them. Only whole
     /// transactions are dropped, because one with several sets of home nodes has fsynced its locks.
-    pub(in crate::coordinator::transaction) async fn surviving_writes(
+    pub async fn surviving_writes(
         self: &Arc<Self>,
         view: &View,
         group: &GroupHeader,
